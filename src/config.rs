@@ -343,7 +343,7 @@ pub const APPLY_READ_ATTEMPTS_MAX: u32 = 1200;
 pub const INBOUND_MESSAGES_MAX: usize = 64;
 /// Number of requests, such as changes of the cluster or reads of the log, that may wait in one queue for the
 /// Raft thread.
-pub const ORDERS_MAX: usize = 16;
+pub const RAFT_REQUESTS_MAX: usize = 16;
 /// Number of sessions that may hold log entries in memory at the same time, in order to send them to clients
 /// that follow the changes of a database. Further sessions wait.
 pub const LOG_READERS_MAX: usize = 4;

@@ -15,9 +15,9 @@
 //!
 //! Two groups of locks are not wrapped, and so are not checked. The first group is the two locks that guard
 //! the starting and stopping of a node. Only API calls of the application take them, before any lock with a
-//! level: first the lock of `server::Server`, then the lock of `node::RawNode`. The second group is all
-//! remaining locks. These cannot cause a deadlock, because a thread that holds one of them takes no further
-//! lock.
+//! level: first the lock of `server::ManagedServer`, then the lock of `node::RawNode`. The second group is
+//! all remaining locks. These cannot cause a deadlock, because a thread that holds one of them takes no
+//! further lock.
 
 use std::cell::Cell;
 use std::ops::{Deref, DerefMut};
@@ -26,7 +26,7 @@ use parking_lot::{
     Mutex, MutexGuard, ReentrantMutex, ReentrantMutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard,
 };
 
-/// Level of the lock in `db::Registry`, which maps the names of a node's databases to the databases.
+/// Level of the lock in `db::DatabaseRegistry`, which maps the names of a node's databases to the databases.
 pub const REGISTRY: usize = 0;
 /// Level of the lock in `db::ReplicatedDatabase`, which tracks whether executed but uncommitted transactions
 /// are still valid.
@@ -57,20 +57,20 @@ pub struct Ordered<L, const LEVEL: usize>(L);
 
 /// Wraps the guard `G` of an [`Ordered`] lock. Dropping it releases the lock, and then the record that this
 /// thread holds the level.
-pub struct Guard<G, const LEVEL: usize> {
+pub struct OrderedGuard<G, const LEVEL: usize> {
     guard: G,
     /// Must be the last field, so that it is dropped after the lock has been released.
-    _held: Held<LEVEL>,
+    _held: HeldLevel<LEVEL>,
 }
 
 /// Record that this thread holds a lock of this level. Has no size, and has no effect in release builds.
-struct Held<const LEVEL: usize>;
+struct HeldLevel<const LEVEL: usize>;
 
-impl<const LEVEL: usize> Held<LEVEL> {
+impl<const LEVEL: usize> HeldLevel<LEVEL> {
     /// Records that this thread is about to take a lock. Panics if the thread holds a lock of the level
     /// `first_forbidden` or higher.
     #[inline(always)]
-    fn new(first_forbidden: usize) -> Held<LEVEL> {
+    fn new(first_forbidden: usize) -> HeldLevel<LEVEL> {
         if cfg!(debug_assertions) {
             let mut held = HELD.get();
             if let Some(later) = (first_forbidden..NAMES.len()).find(|level| held[*level] > 0) {
@@ -79,11 +79,11 @@ impl<const LEVEL: usize> Held<LEVEL> {
             held[LEVEL] += 1;
             HELD.set(held);
         }
-        Held
+        HeldLevel
     }
 }
 
-impl<const LEVEL: usize> Drop for Held<LEVEL> {
+impl<const LEVEL: usize> Drop for HeldLevel<LEVEL> {
     #[inline(always)]
     fn drop(&mut self) {
         if cfg!(debug_assertions) {
@@ -104,33 +104,33 @@ impl<L, const LEVEL: usize> Ordered<L, LEVEL> {
 impl<T, const LEVEL: usize> Ordered<Mutex<T>, LEVEL> {
     /// Checks the lock order, and then calls [`Mutex::lock`].
     #[inline]
-    pub fn lock(&self) -> Guard<MutexGuard<'_, T>, LEVEL> {
-        let _held = Held::new(LEVEL);
-        Guard { guard: self.0.lock(), _held }
+    pub fn lock(&self) -> OrderedGuard<MutexGuard<'_, T>, LEVEL> {
+        let _held = HeldLevel::new(LEVEL);
+        OrderedGuard { guard: self.0.lock(), _held }
     }
 }
 
 impl<T, const LEVEL: usize> Ordered<RwLock<T>, LEVEL> {
     /// Checks the lock order, and then calls [`RwLock::read`].
     #[inline]
-    pub fn read(&self) -> Guard<RwLockReadGuard<'_, T>, LEVEL> {
-        let _held = Held::new(LEVEL);
-        Guard { guard: self.0.read(), _held }
+    pub fn read(&self) -> OrderedGuard<RwLockReadGuard<'_, T>, LEVEL> {
+        let _held = HeldLevel::new(LEVEL);
+        OrderedGuard { guard: self.0.read(), _held }
     }
 
     /// Checks the lock order, and then calls [`RwLock::write`].
     #[inline]
-    pub fn write(&self) -> Guard<RwLockWriteGuard<'_, T>, LEVEL> {
-        let _held = Held::new(LEVEL);
-        Guard { guard: self.0.write(), _held }
+    pub fn write(&self) -> OrderedGuard<RwLockWriteGuard<'_, T>, LEVEL> {
+        let _held = HeldLevel::new(LEVEL);
+        OrderedGuard { guard: self.0.write(), _held }
     }
 
     /// Takes the write lock even if this thread holds other locks of the same level. At most one thread at a
     /// time may do this, because two such threads could deadlock. Only the installation of a snapshot needs
     /// it, to lock several databases at once.
-    pub fn write_beside_others(&self) -> Guard<RwLockWriteGuard<'_, T>, LEVEL> {
-        let _held = Held::new(LEVEL + 1);
-        Guard { guard: self.0.write(), _held }
+    pub fn write_beside_others(&self) -> OrderedGuard<RwLockWriteGuard<'_, T>, LEVEL> {
+        let _held = HeldLevel::new(LEVEL + 1);
+        OrderedGuard { guard: self.0.write(), _held }
     }
 }
 
@@ -138,13 +138,13 @@ impl<T, const LEVEL: usize> Ordered<ReentrantMutex<T>, LEVEL> {
     /// Checks the lock order, and then calls [`ReentrantMutex::lock`]. The thread may already hold a lock of
     /// the same level.
     #[inline]
-    pub fn lock(&self) -> Guard<ReentrantMutexGuard<'_, T>, LEVEL> {
-        let _held = Held::new(LEVEL + 1);
-        Guard { guard: self.0.lock(), _held }
+    pub fn lock(&self) -> OrderedGuard<ReentrantMutexGuard<'_, T>, LEVEL> {
+        let _held = HeldLevel::new(LEVEL + 1);
+        OrderedGuard { guard: self.0.lock(), _held }
     }
 }
 
-impl<G: Deref, const LEVEL: usize> Deref for Guard<G, LEVEL> {
+impl<G: Deref, const LEVEL: usize> Deref for OrderedGuard<G, LEVEL> {
     type Target = G::Target;
 
     #[inline(always)]
@@ -153,7 +153,7 @@ impl<G: Deref, const LEVEL: usize> Deref for Guard<G, LEVEL> {
     }
 }
 
-impl<G: DerefMut, const LEVEL: usize> DerefMut for Guard<G, LEVEL> {
+impl<G: DerefMut, const LEVEL: usize> DerefMut for OrderedGuard<G, LEVEL> {
     #[inline(always)]
     fn deref_mut(&mut self) -> &mut G::Target {
         &mut self.guard

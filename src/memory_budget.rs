@@ -5,8 +5,8 @@
 //! transaction, until the process is killed. A plain global limit would prevent that, but would fail
 //! whichever client happens to allocate next, even a client that uses almost nothing.
 //!
-//! [`MemoryBudget`] therefore tracks who holds the memory. There are two [`Pool`]s, each with its own limit:
-//! SQLite's heap, and the node's buffers for requests, rows and transactions. Each session (client
+//! [`MemoryBudget`] therefore tracks who holds the memory. There are two [`MemoryPool`]s, each with its own
+//! limit: SQLite's heap, and the node's buffers for requests, rows and transactions. Each session (client
 //! connection) has an [`Account`] of its share. Sessions are grouped into *tenants*, either all sessions of
 //! one database or all sessions with one TLS certificate, so that a client gains nothing by opening many
 //! connections.
@@ -22,7 +22,7 @@
 
 mod account;
 
-pub use account::{Account, Order, count_allocation, count_regardless};
+pub use account::{Account, MemoryCommand, count_allocation, count_regardless};
 
 use std::collections::HashMap;
 use std::hash::RandomState;
@@ -39,7 +39,7 @@ const SMALL_DIVISOR: u64 = 16;
 
 /// Kind of memory that has its own limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Pool {
+pub enum MemoryPool {
     /// SQLite's heap: temporary tables, prepared statements, caches, sorters and values.
     Heap,
     /// The node's buffers for large requests, result rows and transactions. Such a buffer is charged to the
@@ -47,14 +47,14 @@ pub enum Pool {
     Buffers,
 }
 
-impl Pool {
+impl MemoryPool {
     /// Both pools, for iterating over them.
-    pub const ALL: [Pool; 2] = [Pool::Heap, Pool::Buffers];
+    pub const ALL: [MemoryPool; 2] = [MemoryPool::Heap, MemoryPool::Buffers];
 }
 
 /// Limit and current usage of one pool, in bytes.
 #[derive(Debug)]
-struct Level {
+struct PoolUsage {
     limit: AtomicU64,
     used: AtomicU64,
     /// Largest total that a session other than the largest holder wanted and was refused, since the last call
@@ -62,16 +62,16 @@ struct Level {
     unmet: AtomicU64,
 }
 
-impl Default for Level {
-    fn default() -> Level {
-        Level { limit: u64::MAX.into(), used: 0.into(), unmet: 0.into() }
+impl Default for PoolUsage {
+    fn default() -> PoolUsage {
+        PoolUsage { limit: u64::MAX.into(), used: 0.into(), unmet: 0.into() }
     }
 }
 
 /// Memory limits of a node, with the accounts of all its sessions. By default there are no limits.
 #[derive(Debug, Default)]
 pub struct MemoryBudget {
-    levels: [Level; 2],
+    levels: [PoolUsage; 2],
     /// All open accounts, keyed by their addresses. SQLite's allocator takes this lock, so a thread must not
     /// call SQLite while it holds the lock.
     accounts: Mutex<HashMap<usize, Arc<Account>>>,
@@ -84,7 +84,7 @@ pub struct MemoryBudget {
     pub evictions: AtomicU64,
 }
 
-/// Reservation of bytes in [`Pool::Buffers`]. Dropping the reservation returns the bytes to the pool.
+/// Reservation of bytes in [`MemoryPool::Buffers`]. Dropping the reservation returns the bytes to the pool.
 #[derive(Debug)]
 pub struct Charge {
     budget: Arc<MemoryBudget>,
@@ -118,29 +118,29 @@ fn largest_holder(holders: &[(Arc<Account>, u64)]) -> Option<(usize, u64)> {
 }
 
 impl MemoryBudget {
-    /// Sets the limit of [`Pool::Buffers`] in bytes. Existing charges remain, even if they exceed the new
-    /// limit.
+    /// Sets the limit of [`MemoryPool::Buffers`] in bytes. Existing charges remain, even if they exceed the
+    /// new limit.
     pub fn set_limit(&self, limit: u64) {
-        self.level(Pool::Buffers).limit.store(limit, Relaxed);
+        self.level(MemoryPool::Buffers).limit.store(limit, Relaxed);
     }
 
-    /// Returns the limit of [`Pool::Buffers`] in bytes.
+    /// Returns the limit of [`MemoryPool::Buffers`] in bytes.
     pub fn limit(&self) -> u64 {
-        self.limit_of(Pool::Buffers)
+        self.limit_of(MemoryPool::Buffers)
     }
 
-    /// Sets the limit of [`Pool::Heap`] in bytes.
+    /// Sets the limit of [`MemoryPool::Heap`] in bytes.
     pub fn set_heap_limit(&self, limit: u64) {
-        self.level(Pool::Heap).limit.store(limit, Relaxed);
+        self.level(MemoryPool::Heap).limit.store(limit, Relaxed);
     }
 
     /// Returns the limit of a pool in bytes; `u64::MAX` if it has none.
-    pub fn limit_of(&self, pool: Pool) -> u64 {
+    pub fn limit_of(&self, pool: MemoryPool) -> u64 {
         self.level(pool).limit.load(Relaxed)
     }
 
     /// Returns the number of bytes that are currently used in a pool.
-    pub fn used(&self, pool: Pool) -> u64 {
+    pub fn used(&self, pool: MemoryPool) -> u64 {
         self.level(pool).used.load(Relaxed)
     }
 
@@ -149,7 +149,7 @@ impl MemoryBudget {
     pub fn charge(self: &Arc<MemoryBudget>, charge: &mut Option<Charge>, size: usize) -> bool {
         let more = (size as u64).saturating_sub(charge.as_ref().map_or(0, |charge| charge.size));
         let account = charge.as_ref().map_or_else(Account::current, |charge| charge.account.clone());
-        let fits = more == 0 || self.try_add(Pool::Buffers, account.as_ref(), more);
+        let fits = more == 0 || self.try_add(MemoryPool::Buffers, account.as_ref(), more);
         if fits {
             charge.get_or_insert_with(|| Charge { budget: self.clone(), account, size: 0 }).size += more;
         }
@@ -162,19 +162,19 @@ impl MemoryBudget {
     }
 
     /// Returns every open account, with the number of bytes that it holds in `pool`.
-    pub fn holders(&self, pool: Pool) -> Vec<(Arc<Account>, u64)> {
+    pub fn holders(&self, pool: MemoryPool) -> Vec<(Arc<Account>, u64)> {
         self.accounts.lock().values().map(|account| (account.clone(), account.size(pool))).collect()
     }
 
     /// Returns and resets the largest total that a session wanted in `pool`, but was refused because other
     /// sessions hold the memory.
-    pub fn take_unmet(&self, pool: Pool) -> u64 {
+    pub fn take_unmet(&self, pool: MemoryPool) -> u64 {
         self.level(pool).unmet.swap(0, Relaxed)
     }
 
     /// Selects the sessions to evict so that `pool` would have `room` bytes free. Returns at most `count`
     /// accounts, starting with the largest holder.
-    pub fn excess_holders(&self, pool: Pool, room: u64, count: usize) -> Vec<Arc<Account>> {
+    pub fn excess_holders(&self, pool: MemoryPool, room: u64, count: usize) -> Vec<Arc<Account>> {
         let limit = self.limit_of(pool);
         let mut holders = self.holders(pool);
         // Sort the accounts, so that repeated calls choose the same sessions among holders of equal size.
@@ -195,14 +195,14 @@ impl MemoryBudget {
         excess
     }
 
-    fn level(&self, pool: Pool) -> &Level {
+    fn level(&self, pool: MemoryPool) -> &PoolUsage {
         &self.levels[pool as usize]
     }
 
     /// Adds `more` bytes to a pool and to an account. Returns false, and adds nothing, if there is no room.
-    fn try_add(&self, pool: Pool, account: Option<&Arc<Account>>, more: u64) -> bool {
+    fn try_add(&self, pool: MemoryPool, account: Option<&Arc<Account>>, more: u64) -> bool {
         let limit = self.limit_of(pool);
-        let reserve = if pool == Pool::Heap { limit / SMALL_DIVISOR } else { 0 };
+        let reserve = if pool == MemoryPool::Heap { limit / SMALL_DIVISOR } else { 0 };
         let ceiling = (limit - reserve).min(self.ceiling(pool));
         let fits =
             self.add_within(pool, more, ceiling) || account.is_some_and(|own| self.overdraw(pool, own, more));
@@ -217,7 +217,7 @@ impl MemoryBudget {
 
     /// Adds bytes to a pool that is already full. Refuses if the bytes would make `own` the largest holder,
     /// or would exceed the overdraft.
-    fn overdraw(&self, pool: Pool, own: &Arc<Account>, more: u64) -> bool {
+    fn overdraw(&self, pool: MemoryPool, own: &Arc<Account>, more: u64) -> bool {
         let own_size = own.size(pool).saturating_add(more);
         let mut holders = self.holders(pool);
         holders.retain(|(account, _)| !Arc::ptr_eq(account, own));
@@ -236,8 +236,8 @@ impl MemoryBudget {
     }
 
     /// Returns the usage that a pool must never exceed, not even by an overdraft.
-    fn ceiling(&self, pool: Pool) -> u64 {
-        let other = if pool == Pool::Heap { Pool::Buffers } else { Pool::Heap };
+    fn ceiling(&self, pool: MemoryPool) -> u64 {
+        let other = if pool == MemoryPool::Heap { MemoryPool::Buffers } else { MemoryPool::Heap };
         let limit = self.limit_of(pool);
         overdraft_limit(limit)
             .min(limit.saturating_add(self.limit_of(other)).saturating_sub(self.used(other)))
@@ -245,7 +245,7 @@ impl MemoryBudget {
 
     /// Adds `more` bytes to a pool, unless the usage would then exceed `ceiling`. Returns whether the bytes
     /// were added.
-    fn add_within(&self, pool: Pool, more: u64, ceiling: u64) -> bool {
+    fn add_within(&self, pool: MemoryPool, more: u64, ceiling: u64) -> bool {
         let add = |used: u64| used.checked_add(more).filter(|sum| *sum <= ceiling);
         let added = self.level(pool).used.fetch_update(Relaxed, Relaxed, add);
         if added.is_ok_and(|before| before + more > pressure_limit(self.limit_of(pool))) {
@@ -257,9 +257,9 @@ impl MemoryBudget {
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.budget.level(Pool::Buffers).used.fetch_sub(self.size, Relaxed);
+        self.budget.level(MemoryPool::Buffers).used.fetch_sub(self.size, Relaxed);
         if let Some(account) = &self.account {
-            account.sizes[Pool::Buffers as usize].fetch_sub(self.size, Relaxed);
+            account.sizes[MemoryPool::Buffers as usize].fetch_sub(self.size, Relaxed);
         }
     }
 }

@@ -15,15 +15,15 @@ pub mod data_directory {
     pub use crate::cluster_id::record::IdRecord;
     pub use crate::config::{BOOTSTRAP_IDS, COMPATIBLE_VERSION};
     pub use crate::net::advertised::{canonical, is_wildcard};
-    pub use crate::raft::{Configuration, Index, Role, Server, ServerId, Term};
+    pub use crate::raft::{Configuration, ConfiguredServer, Index, RaftRole, ServerId, Term};
     pub use crate::store::{
-        AutoRecovery, Contents, Directory, Error, FileKind, FoundFile, ID_FILE, IdFile, Inspection,
-        Recovered, RepairPlan, RepairStep, give_to_owner,
+        AutoRecovery, DataDirectory, DirectoryContents, DirectoryInspection, Error, FileKind, ForcedEntry,
+        FoundFile, ID_FILE, IdFile, RepairPlan, RepairStep, give_to_owner,
     };
 
     /// Reads a data directory in the same way as a starting node would, and reports what it finds.
-    pub fn inspect(path: &std::path::Path) -> Result<Inspection, Error> {
-        Inspection::with(path, crate::node::verify_snapshot)
+    pub fn inspect(path: &std::path::Path) -> Result<DirectoryInspection, Error> {
+        DirectoryInspection::with(path, crate::node::verify_snapshot)
     }
 
     /// Works out the steps that would repair a damaged data directory, without carrying them out.
@@ -38,9 +38,11 @@ pub mod data_directory {
 }
 
 /// Grouping of servers by the cluster that they belong to.
-pub mod census {
-    pub use crate::client::census::{Cluster, Electorate, ServerClaim, clusters, entries, server_in, weight};
+pub mod clusters {
     pub use crate::client::certificate;
+    pub use crate::client::cluster_choice::{
+        ClusterGroup, Electorate, ServerClaim, clusters, entries, server_in, weight,
+    };
     pub use crate::cluster_id::{ClusterId, guess};
     pub use crate::member::WAITS;
 }
@@ -55,7 +57,7 @@ pub mod certificates {
 /// Digests, which are checksums of a database's content, and their comparison between servers.
 pub mod digests {
     pub use crate::digest::digest_part;
-    pub use crate::node::comparison::{Comparison, Period, Periods, compare_all};
+    pub use crate::node::comparison::{Comparison, ReportedDigest, ReportedDigests, compare_all};
 }
 
 /// Loading of SQLite extensions.
@@ -67,7 +69,7 @@ pub mod extensions {
 /// with which the command checks that cluster.
 pub mod link_files {
     pub use crate::client::link_file::*;
-    pub use crate::client::pages::{LINGER, Options, Program, Session};
+    pub use crate::client::pages::{LINGER, PageSession, Program, UriOptions};
 }
 
 /// Setup of log output on standard error.
@@ -88,7 +90,7 @@ pub mod page_copy {
     pub use crate::config::{PAGE_SIZE, STATEMENT_STACK_SIZE, TRANSACTION_PAGES_MAX};
     pub use crate::node::is_schema_loadable;
     pub use crate::sqlite::check_definitions;
-    pub use crate::wire::pages::{Current, LOCK_BYTE_PAGE, Version};
+    pub use crate::wire::pages::{LOCK_BYTE_PAGE, Version, VersionResponse};
 }
 
 /// Readiness check, which shows whether a node can serve clients.
@@ -117,7 +119,9 @@ pub mod rights {
 
 /// Rules by which the leader assigns the roles of voter, stand-by and spare.
 pub mod role_management {
-    pub use crate::node::roles::rules::{Member, Metadata, RoleChange, Targets, next_change, successors};
+    pub use crate::node::roles::rules::{
+        CheckedServer, RoleChange, RoleMetadata, Targets, next_change, successors,
+    };
 }
 
 /// Name of the database that stores the size limits of other databases.
@@ -127,8 +131,8 @@ pub mod size_limits {
 
 /// Splitting and classification of SQL text that a user types.
 pub mod sql_text {
-    pub use crate::client::sql::{Outline, first_words, outline};
-    pub use crate::sql_tokens::{Token, next_token};
+    pub use crate::client::sql::{SqlOutline, first_words, outline};
+    pub use crate::sql_tokens::{SqlToken, next_token};
     pub use crate::sqlite::is_complete;
 }
 
@@ -143,12 +147,12 @@ pub use dqlite_protocol::units;
 /// Startup of the node that `dqlite serve` runs.
 pub mod starting {
     use crate::member::app::{Node, NodeBuilder, NodeError};
-    pub use crate::node::Obstacle;
-    pub use crate::store::{CLAIM_MARK, read_mark};
+    pub use crate::node::StartObstacle;
+    pub use crate::store::{OTHER_CLUSTER_MARK, read_mark};
 
-    /// Starts a node. If the start fails for a common reason, the error comes with an [`Obstacle`] that
+    /// Starts a node. If the start fails for a common reason, the error comes with an [`StartObstacle`] that
     /// identifies the reason.
-    pub async fn start(builder: NodeBuilder) -> Result<Node, (NodeError, Option<Obstacle>)> {
+    pub async fn start(builder: NodeBuilder) -> Result<Node, (NodeError, Option<StartObstacle>)> {
         builder.start_explained().await
     }
 }

@@ -49,9 +49,9 @@ use dqlite::internals::raft::message::{
     RollCall, SnapshotData, TimeoutNow,
 };
 use dqlite::internals::raft::{
-    Configuration, Entry, EntryKind, Index, Input, MembershipChange, Message, Options, Output, Outputs, Peer,
-    Raft, Role, Seq, Server, ServerId, ServerState, SnapshotPoint, Stamp, Start, StoredLog, Term, Time,
-    Token, TrailingStrategy,
+    Configuration, ConfiguredServer, Entry, EntryKind, Index, Input, MembershipChange, Message, Output,
+    Outputs, PeerIdentity, Raft, RaftOptions, RaftRole, Seq, ServerId, ServerState, SnapshotPoint, Stamp,
+    Start, StoredLog, Term, Time, Token, TrailingStrategy,
 };
 use std::fmt::Write;
 use std::path::Path;
@@ -141,7 +141,7 @@ fn run_command(
             let deadline = server.raft.deadline().map_or("none".into(), |time| time.to_string());
             writeln!(trace, "deadline {deadline}").unwrap();
         }
-        "arrears" => writeln!(trace, "arrears: {:?}", server.raft.arrears()).unwrap(),
+        "arrears" => writeln!(trace, "arrears: {:?}", server.raft.follower_lag()).unwrap(),
         "status" => trace.push_str(&print_status(&server.raft)),
         "log" => {
             let first = server.raft.status().first_index.0;
@@ -176,8 +176,8 @@ fn number(word: Option<&&str>) -> Result<u64, String> {
     word.parse().map_err(|_| format!("{word:?} is not a number"))
 }
 
-fn parse_options(words: &[&str]) -> Result<Options, String> {
-    let mut options = Options {
+fn parse_options(words: &[&str]) -> Result<RaftOptions, String> {
+    let mut options = RaftOptions {
         id: ServerId(1),
         address: "one".into(),
         election_timeout_ms: 3000,
@@ -216,7 +216,7 @@ fn parse_input(words: &[&str], details: &[&str]) -> Result<Input, String> {
     Ok(match words[0] {
         "start" => Input::Start(parse_start(&words[1..], details)?),
         "tick" => Input::Tick,
-        "founded" => Input::Founded,
+        "founded" => Input::CampaignEarly,
         "claimed" => Input::ClaimedByOtherCluster,
         "propose" => Input::Propose {
             token: token()?,
@@ -237,7 +237,7 @@ fn parse_input(words: &[&str], details: &[&str]) -> Result<Input, String> {
         "space-back" => Input::Space { is_low: false },
         "from" => {
             let id = number(words.get(1))?;
-            let from = Peer { id: ServerId(id), address: address_of(id) };
+            let from = PeerIdentity { id: ServerId(id), address: address_of(id) };
             Input::Receive { message: parse_message(from.id, &words[2..], details)?, from }
         }
         "unreachable" => Input::PeerUnreachable { id: ServerId(number(words.get(1))?) },
@@ -280,11 +280,11 @@ fn parse_change(words: &[&str]) -> Result<MembershipChange, String> {
     })
 }
 
-fn parse_role(word: Option<&&str>) -> Result<Role, String> {
+fn parse_role(word: Option<&&str>) -> Result<RaftRole, String> {
     match word {
-        Some(&"voter") => Ok(Role::Voter),
-        Some(&"standby") => Ok(Role::Standby),
-        Some(&"spare") => Ok(Role::Spare),
+        Some(&"voter") => Ok(RaftRole::Voter),
+        Some(&"standby") => Ok(RaftRole::Standby),
+        Some(&"spare") => Ok(RaftRole::Spare),
         _ => Err(format!("unknown role {word:?}")),
     }
 }
@@ -410,7 +410,7 @@ fn parse_start(words: &[&str], details: &[&str]) -> Result<Start, String> {
         has_amnesia: false,
         has_losses: false,
         has_lease_mark: false,
-        recollection: Default::default(),
+        recorded_commits: Default::default(),
     };
     let mut first_index = Index(1);
     let mut entries = Vec::new();
@@ -438,9 +438,11 @@ fn parse_start(words: &[&str], details: &[&str]) -> Result<Start, String> {
             None if *word == "read-leases" => start.has_lease_mark = true,
             None if *word == "losses" => start.has_losses = true,
             Some(("vote", value)) => start.voted_for = Some(ServerId(number(Some(&value))?)),
-            Some(("committed", value)) => start.recollection.committed = Some(parse_position(Some(&value))?),
-            Some(("lost", value)) => start.recollection.lost_commit = Some(parse_position(Some(&value))?),
-            Some(("began", value)) => start.recollection.term_starts.push(parse_position(Some(&value))?),
+            Some(("committed", value)) => {
+                start.recorded_commits.committed = Some(parse_position(Some(&value))?)
+            }
+            Some(("lost", value)) => start.recorded_commits.lost_commit = Some(parse_position(Some(&value))?),
+            Some(("began", value)) => start.recorded_commits.term_starts.push(parse_position(Some(&value))?),
             Some(("first", value)) => first_index = Index(number(Some(&value))?),
             _ => return Err(format!("unknown word {word:?}")),
         }
@@ -479,7 +481,7 @@ fn parse_configuration(words: &[&str]) -> Result<Configuration, String> {
     let server = |word: &&str| {
         let (id, rest) = word.split_once('@').ok_or("a server is written 1@one/voter")?;
         let (address, role) = rest.split_once('/').ok_or("a server is written 1@one/voter")?;
-        Ok(Server {
+        Ok(ConfiguredServer {
             id: ServerId(number(Some(&id))?),
             address: address.into(),
             role: parse_role(Some(&role))?,
@@ -500,14 +502,15 @@ fn command(text: &str) -> Bytes {
 
 fn print_configuration(configuration: &Configuration) -> String {
     let role = |role| match role {
-        Role::Voter => "voter",
-        Role::Standby => "standby",
-        Role::Spare => "spare",
+        RaftRole::Voter => "voter",
+        RaftRole::Standby => "standby",
+        RaftRole::Spare => "spare",
     };
     if configuration.servers.is_empty() {
         return "without servers".into();
     }
-    let server = |server: &Server| format!("{}@{}/{}", server.id, server.address, role(server.role));
+    let server =
+        |server: &ConfiguredServer| format!("{}@{}/{}", server.id, server.address, role(server.role));
     configuration.servers.iter().map(server).collect::<Vec<_>>().join(" ")
 }
 

@@ -20,9 +20,9 @@ use tokio::time::Instant;
 use crate::cluster::arguments::{ClusterArguments, explained, runtime};
 use crate::error::render;
 use crate::foreign_messages;
-use crate::halfway::Leftover;
+use crate::interruption::Leftover;
 use crate::output::table::aligned;
-use crate::output::{Outcome, failed, print_json};
+use crate::output::{CommandOutcome, failed, print_json};
 
 const TABLE: &str = "dqlite_bench";
 
@@ -32,7 +32,7 @@ const TABLE: &str = "dqlite_bench";
 /// Each client waits for the answer before it sends the next request. The rows are in the table dqlite_bench,
 /// which is dropped at the end.
 #[derive(clap::Args)]
-pub struct Arguments {
+pub struct BenchArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
     /// Name of the database
@@ -73,15 +73,15 @@ fn row_size(text: &str) -> Result<u64> {
 
 /// The output of `--json`.
 #[derive(Serialize)]
-struct Report {
+struct BenchJson {
     clients: u64,
     size: u64,
-    writes: Figures,
-    reads: Figures,
+    writes: PhaseJson,
+    reads: PhaseJson,
 }
 
 #[derive(Serialize)]
-struct Figures {
+struct PhaseJson {
     per_second: u64,
     median_us: u64,
     p99_us: u64,
@@ -108,7 +108,7 @@ struct Measurement {
 }
 
 /// Runs the benchmark and prints the results.
-pub fn run(arguments: &Arguments) -> Outcome {
+pub fn run(arguments: &BenchArguments) -> CommandOutcome {
     let measured = arguments.cluster.builder().and_then(|builder| {
         let client = builder.pool_size(arguments.clients as usize).build();
         let database = client.database(&arguments.database);
@@ -116,23 +116,23 @@ pub fn run(arguments: &Arguments) -> Outcome {
     });
     match measured {
         Ok([writes, reads]) if arguments.json => {
-            let Arguments { clients, size, .. } = *arguments;
-            print_json(&Report { clients, size, writes: writes.figures(), reads: reads.figures() });
-            Outcome::Good
+            let BenchArguments { clients, size, .. } = *arguments;
+            print_json(&BenchJson { clients, size, writes: writes.figures(), reads: reads.figures() });
+            CommandOutcome::Good
         }
         Ok([writes, reads]) => {
-            let Arguments { clients, size, .. } = arguments;
+            let BenchArguments { clients, size, .. } = arguments;
             println!("{clients} clients, rows of {size} bytes\n");
             let heading = ["", "PER SECOND", "MEDIAN", "99 %", "LONGEST"].map(str::to_owned).to_vec();
             print!("{}", aligned([heading, writes.row("writes"), reads.row("reads")]));
-            Outcome::Good
+            CommandOutcome::Good
         }
         Err(problem) => failed(arguments.json, &render(&problem)),
     }
 }
 
 /// Creates the table, runs the write phase and the read phase, and drops the table.
-async fn measure(arguments: &Arguments, database: &Database) -> Result<[Measurement; 2]> {
+async fn measure(arguments: &BenchArguments, database: &Database) -> Result<[Measurement; 2]> {
     let name = database.name();
     let left = Leftover::new(format!(
         "The database {name} may still have the table {TABLE}. To remove it, enter in the shell: DROP TABLE \
@@ -163,7 +163,11 @@ async fn measure(arguments: &Arguments, database: &Database) -> Result<[Measurem
 }
 
 /// Runs one phase with all clients. Fails as soon as one request fails.
-async fn all_clients(arguments: &Arguments, database: &Database, work: Work) -> Result<Measurement, Error> {
+async fn all_clients(
+    arguments: &BenchArguments,
+    database: &Database,
+    work: Work,
+) -> Result<Measurement, Error> {
     let begun = Instant::now();
     let end = begun + arguments.seconds;
     let mut clients = JoinSet::new();
@@ -224,10 +228,10 @@ impl Measurement {
         cells
     }
 
-    fn figures(&self) -> Figures {
+    fn figures(&self) -> PhaseJson {
         let us = |share| (self.share_ms(share) * 1000.0).round() as u64;
         let per_second = self.per_second().round() as u64;
-        Figures { per_second, median_us: us(0.5), p99_us: us(0.99), longest_us: us(1.0) }
+        PhaseJson { per_second, median_us: us(0.5), p99_us: us(0.99), longest_us: us(1.0) }
     }
 }
 

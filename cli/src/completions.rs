@@ -11,7 +11,7 @@ use clap::Command;
 use clap_complete::{Shell, generate};
 use clap_mangen::Man;
 
-use crate::output::{Outcome, failed};
+use crate::output::{CommandOutcome, failed};
 
 /// The last sections of the manual page, in roff. No help text contains them.
 const LAST_SECTIONS: &str = r".SH ENVIRONMENT
@@ -36,7 +36,7 @@ Wrong usage, or a directory that cannot be read, for instance because a running 
 
 /// Prints a script that completes commands and options in a shell
 #[derive(clap::Args)]
-pub struct Arguments {
+pub struct CompletionsArguments {
     /// Shell that reads the script
     #[arg(required_unless_present = "manual")]
     shell: Option<Shell>,
@@ -47,7 +47,7 @@ pub struct Arguments {
 
 /// Prints the completion script or the manual page for `definition`, which describes the whole `dqlite`
 /// command.
-pub fn run(arguments: &Arguments, mut definition: Command) -> Outcome {
+pub fn run(arguments: &CompletionsArguments, mut definition: Command) -> CommandOutcome {
     let mut text = Vec::new();
     let made = match arguments.shell {
         Some(shell) => {
@@ -57,7 +57,7 @@ pub fn run(arguments: &Arguments, mut definition: Command) -> Outcome {
         None => manual_page(definition, &mut text),
     };
     match made.and_then(|()| stdout().write_all(&text)) {
-        Ok(()) => Outcome::Good,
+        Ok(()) => CommandOutcome::Good,
         Err(error) => failed(false, &format!("cannot write the result: {error}")),
     }
 }

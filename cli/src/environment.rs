@@ -111,7 +111,7 @@ pub fn unknown_variables(definition: &Command, command: Option<&str>) -> Vec<Str
     known.extend(OTHERS.iter().map(|name| name.to_string()));
     let is_service = matches!(command, Some("serve" | "mount" | "backup"));
     let set = env::vars_os().filter(|(_, value)| !value.is_empty());
-    let doubts = set.filter_map(|(name, _)| doubt(&name.to_string_lossy(), &known, is_service));
+    let doubts = set.filter_map(|(name, _)| variable_warning(&name.to_string_lossy(), &known, is_service));
     // The environment of `dqlite run` is meant for its application, so unknown variables are normal. The
     // exception is a misspelt `DQLITE_LOCK`, with which the application would silently run without its lock.
     let doubts = doubts.filter(|doubt| command != Some("run") || doubt.is_about_lock);
@@ -120,7 +120,7 @@ pub fn unknown_variables(definition: &Command, command: Option<&str>) -> Vec<Str
 
 /// A warning about an unknown variable.
 #[derive(Debug, PartialEq)]
-struct Doubt {
+struct VariableWarning {
     sentence: String,
     /// Whether the variable resembles `DQLITE_LOCK`, or another known variable whose name begins with
     /// `DQLITE_LOCK`.
@@ -129,7 +129,7 @@ struct Doubt {
 
 /// Returns the warning for the variable `name`, or `None` if it needs no warning. Suggests a known variable
 /// if one is similar.
-fn doubt(name: &str, known: &[String], is_service: bool) -> Option<Doubt> {
+fn variable_warning(name: &str, known: &[String], is_service: bool) -> Option<VariableWarning> {
     let upper = name.to_ascii_uppercase().replace('-', "_");
     // Kubernetes sets variables such as `DQLITE_SERVICE_HOST` and `DQLITE_PORT` for each Service whose name
     // begins with `dqlite`.
@@ -148,7 +148,7 @@ fn doubt(name: &str, known: &[String], is_service: bool) -> Option<Doubt> {
         }
         None => return None,
     };
-    Some(Doubt {
+    Some(VariableWarning {
         sentence: format!("the variable {} is unknown, and has no effect. {advice}", printable(name)),
         is_about_lock: meant.is_some_and(|meant| meant.starts_with("DQLITE_LOCK")),
     })
@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn only_a_variable_that_resembles_one_of_the_lock_is_about_the_lock() {
         let known = variable_names(&crate::definition());
-        let is_about_lock = |name| doubt(name, &known, false).unwrap().is_about_lock;
+        let is_about_lock = |name| variable_warning(name, &known, false).unwrap().is_about_lock;
         assert!(is_about_lock("DQLITE_LOKC") && is_about_lock("DQLITE_LOCK_TIMEOUTS"));
         assert!(!is_about_lock("DQLITE_CERT_FILE"));
     }
@@ -177,15 +177,19 @@ mod tests {
             ("dqlite_disk-mode", "DQLITE_DISK_MODE"),
             ("DQLITE_TRACE", "LIBDQLITE_TRACE"),
         ] {
-            assert!(doubt(name, &known, false).unwrap().sentence.ends_with(&format!("{meant}?")), "{name}");
+            assert!(
+                variable_warning(name, &known, false).unwrap().sentence.ends_with(&format!("{meant}?")),
+                "{name}"
+            );
         }
         for name in
             ["DQLITE_SERVERS", "DQLITE_VFS_QUIET", "DQLITE_PORT_9001_TCP", "DQLITE_SERVICE_HOST", "PATH"]
         {
-            assert_eq!(doubt(name, &known, true), None, "{name}");
+            assert_eq!(variable_warning(name, &known, true), None, "{name}");
         }
         assert!(
-            doubt("DQLITE_COLOUR", &known, true).is_some() && doubt("DQLITE_COLOUR", &known, false).is_none()
+            variable_warning("DQLITE_COLOUR", &known, true).is_some()
+                && variable_warning("DQLITE_COLOUR", &known, false).is_none()
         );
     }
 }

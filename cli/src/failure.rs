@@ -3,7 +3,7 @@
 //!
 //! Most of the command uses `anyhow::Error`, because its errors are only printed. These parts must also react
 //! to the kind of failure. For example, the shell adds the script's line number to an SQL error, but not to
-//! an error in writing its output. [`Failure`] keeps such cases apart.
+//! an error in writing its output. [`SqlWorkError`] keeps such cases apart.
 
 use std::io;
 
@@ -18,7 +18,7 @@ use crate::error::render;
 /// No variant has a `#[source]` or `#[from]`. Each message already includes its cause, so [`render`] would
 /// print a source twice.
 #[derive(Debug, thiserror::Error)]
-pub enum Failure {
+pub enum SqlWorkError {
     /// The cluster has refused the request, or has not responded.
     #[error("{}", explain(.0))]
     Client(dqlite::Error),
@@ -34,44 +34,44 @@ pub enum Failure {
     Output(io::Error),
 }
 
-impl From<dqlite::Error> for Failure {
-    fn from(error: dqlite::Error) -> Failure {
-        Failure::Client(error)
+impl From<dqlite::Error> for SqlWorkError {
+    fn from(error: dqlite::Error) -> SqlWorkError {
+        SqlWorkError::Client(error)
     }
 }
 
-impl From<anyhow::Error> for Failure {
-    fn from(error: anyhow::Error) -> Failure {
-        Failure::Other(error)
+impl From<anyhow::Error> for SqlWorkError {
+    fn from(error: anyhow::Error) -> SqlWorkError {
+        SqlWorkError::Other(error)
     }
 }
 
-impl From<io::Error> for Failure {
-    fn from(error: io::Error) -> Failure {
-        Failure::Output(error)
+impl From<io::Error> for SqlWorkError {
+    fn from(error: io::Error) -> SqlWorkError {
+        SqlWorkError::Output(error)
     }
 }
 
-impl Failure {
+impl SqlWorkError {
     /// Prefixes the message with the position of the failed statement in a script. `place` is the text before
     /// the line `number`, such as "line ". A failure to write the output is returned unchanged, because no
     /// line has caused it.
-    pub fn at(self, place: &str, number: u64) -> Failure {
+    pub fn at(self, place: &str, number: u64) -> SqlWorkError {
         match self {
-            Failure::Output(_) => self,
-            failure => Failure::Other(anyhow!(failure).context(format!("{place}{number}"))),
+            SqlWorkError::Output(_) => self,
+            failure => SqlWorkError::Other(anyhow!(failure).context(format!("{place}{number}"))),
         }
     }
 
     /// If the failure is a refusal for lack of rights, makes its message name `right`, which the whole
     /// subcommand needs. See [`needing`].
-    pub fn needing(self, right: Right) -> Failure {
+    pub fn needing(self, right: Right) -> SqlWorkError {
         match self {
-            Failure::Client(mut error) => {
+            SqlWorkError::Client(mut error) => {
                 name_needed_right(&mut error, right);
-                Failure::Client(error)
+                SqlWorkError::Client(error)
             }
-            Failure::Other(error) => Failure::Other(needing(right, error)),
+            SqlWorkError::Other(error) => SqlWorkError::Other(needing(right, error)),
             failure => failure,
         }
     }
@@ -92,9 +92,9 @@ mod tests {
     #[test]
     fn a_failure_has_the_same_message_inside_another_error() {
         let failures = [
-            (Failure::from(refusal(AUTH)), "it needs the right read-only"),
-            (Failure::from(anyhow!("it is empty").context("a.db")), "a.db: it is empty"),
-            (Failure::from(io::Error::other("it is full")), "cannot write the result: it is full"),
+            (SqlWorkError::from(refusal(AUTH)), "it needs the right read-only"),
+            (SqlWorkError::from(anyhow!("it is empty").context("a.db")), "a.db: it is empty"),
+            (SqlWorkError::from(io::Error::other("it is full")), "cannot write the result: it is full"),
         ];
         for (failure, message) in failures {
             assert_eq!(failure.to_string(), message);
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn only_a_refusal_for_lack_of_rights_names_the_right_of_the_command() {
-        let message = |failure: Failure| failure.needing(Right::ReadWrite).to_string();
+        let message = |failure: SqlWorkError| failure.needing(Right::ReadWrite).to_string();
         assert_eq!(message(refusal(AUTH).into()), "it needs the right read-write");
         let with_context = explained(refusal(AUTH)).context("app");
         assert_eq!(message(with_context.into()), "app: it needs the right read-write");

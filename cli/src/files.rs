@@ -34,13 +34,13 @@ pub fn beside(path: &Path, suffix: &str) -> PathBuf {
 
 /// Removes an SQLite database file and its `-wal`, `-shm` and `-journal` files. Errors are ignored.
 pub fn remove(path: &Path) {
-    remove_companions(path);
+    remove_side_files(path);
     let _ = fs::remove_file(path);
 }
 
 /// Removes the `-wal`, `-shm` and `-journal` files of the database at `path`, but not the database. Errors
 /// are ignored.
-pub fn remove_companions(path: &Path) {
+pub fn remove_side_files(path: &Path) {
     for suffix in ["-wal", "-shm", "-journal"] {
         let _ = fs::remove_file(beside(path, suffix));
     }

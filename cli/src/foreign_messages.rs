@@ -11,7 +11,7 @@
 //! Errors that the `dqlite` command creates itself are never matched by text. Each of them that a caller must
 //! recognise has its own type.
 
-use dqlite::tooling::census::WAITS;
+use dqlite::tooling::clusters::WAITS;
 use dqlite::tooling::rights::Right;
 
 /// Returns whether SQLite has refused a statement because a table is missing.

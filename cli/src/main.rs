@@ -28,12 +28,12 @@
 //!
 //! # Shared modules
 //!
-//! * `environment` reads options from environment variables. `options` and `amounts` warn about options that
-//!   are probably mistakes. `extensions` implements `--extension`.
+//! * `environment` reads options from environment variables. `option_warnings` and `unit_warnings` warn about
+//!   options that are probably mistakes. `extensions` implements `--extension`.
 //! * `output` prints text, tables and JSON.
 //! * `error` and `failure` represent and format errors. `foreign_messages` recognises errors of other
 //!   components by their text.
-//! * `halfway` cleans up when a subcommand fails or is interrupted between two steps.
+//! * `interruption` cleans up when a subcommand fails or is interrupted between two steps.
 //! * `files` and `sqlite_file` handle local SQLite files. `quoting` writes names and values as SQL.
 
 // This module must come first. It redefines `println!` and the related macros, and a macro is visible only in
@@ -41,7 +41,6 @@
 #[macro_use]
 mod output;
 
-mod amounts;
 mod backup;
 mod bench;
 mod certificate;
@@ -55,16 +54,17 @@ mod extensions;
 mod failure;
 mod files;
 mod foreign_messages;
-mod halfway;
 mod import;
+mod interruption;
 mod link;
 mod mount;
-mod options;
+mod option_warnings;
 mod quoting;
 mod run;
 mod serve;
 mod shell;
 mod sqlite_file;
+mod unit_warnings;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -76,43 +76,43 @@ use dqlite::tooling::BUILD_ID;
 use dqlite::tooling::data_directory::COMPATIBLE_VERSION;
 
 use cluster::arguments::ClusterArguments;
-use cluster::{duties, members, moves, status};
-use database::naming;
+use cluster::{address_change, maintenance, members, status};
+use database::verb_or_name;
 use datadir::{check, recover, repair};
 use environment::WithEnvironment;
 use import::{load, restore};
-use output::{Outcome, printing, program_name};
+use output::{CommandOutcome, printing, program_name};
 use run::lock::guard;
 
 /// Commands of the program. Its first argument names one; otherwise all arguments are for the SQL shell.
 #[derive(Subcommand)]
-enum Command {
-    Serve(serve::Arguments),
-    Probe(serve::probe::Arguments),
-    Certificate(certificate::Arguments),
-    Status(status::Arguments),
-    Describe(duties::Describe),
+enum CliCommand {
+    Serve(serve::ServeArguments),
+    Probe(serve::probe::ProbeArguments),
+    Certificate(certificate::CertificateArguments),
+    Status(status::StatusArguments),
+    Describe(maintenance::Describe),
     Add(members::Add),
     Remove(members::Remove),
-    Move(moves::Move),
+    Move(address_change::MoveArguments),
     Assign(members::Assign),
-    Transfer(duties::Transfer),
-    Drain(duties::Drain),
-    Weight(duties::Weight),
+    Transfer(maintenance::TransferArguments),
+    Drain(maintenance::Drain),
+    Weight(maintenance::Weight),
     Reconfigure(members::Reconfigure),
-    Database(database::Arguments),
+    Database(database::DatabaseArguments),
     EndTransaction(cluster::blockers::EndTransaction),
-    Backup(backup::command::Arguments),
-    Restore(restore::Arguments),
-    Load(load::Arguments),
-    Bench(bench::Arguments),
-    Link(link::create::Arguments),
-    Run(run::command::Arguments),
-    Mount(mount::Arguments),
-    Check(check::Arguments),
-    Repair(repair::Arguments),
-    Recover(recover::Arguments),
-    Completions(completions::Arguments),
+    Backup(backup::command::BackupArguments),
+    Restore(restore::RestoreArguments),
+    Load(load::LoadArguments),
+    Bench(bench::BenchArguments),
+    Link(link::create::LinkArguments),
+    Run(run::command::RunArguments),
+    Mount(mount::MountArguments),
+    Check(check::CheckArguments),
+    Repair(repair::RepairArguments),
+    Recover(recover::RecoverArguments),
+    Completions(completions::CompletionsArguments),
 }
 
 const ABOUT: &str = "SQL shell for dqlite clusters, and commands for the people who run them";
@@ -155,7 +155,7 @@ fn definition() -> clap::Command {
     let version = env!("CARGO_PKG_VERSION");
     let version = format!("{version} (compatible with dqlite {COMPATIBLE_VERSION}), build {BUILD_ID}");
     let command = clap::Command::new("dqlite").version(version).propagate_version(true);
-    let command = Command::augment_subcommands(shell::Arguments::augment_args(command));
+    let command = CliCommand::augment_subcommands(shell::ShellArguments::augment_args(command));
     let command = command
         .about(ABOUT)
         .long_about(format!("{ABOUT}.\n\n{DESCRIPTION}"))
@@ -239,9 +239,9 @@ fn servers_first(mut arguments: Vec<OsString>) -> Vec<OsString> {
 /// `database` is a subcommand, but can also be the name of a database. If a line begins with `database`, has
 /// no verb such as `list`, and is valid for the SQL shell, then the shell's definition is returned.
 fn definition_for(arguments: &mut [OsString]) -> WithEnvironment {
-    if arguments.get(1).is_some_and(|word| word == naming::COMMAND) {
-        let shell = shell::Arguments::augment_args(clap::Command::new("dqlite"));
-        if !naming::put_verb_first(&shell, arguments) {
+    if arguments.get(1).is_some_and(|word| word == verb_or_name::COMMAND) {
+        let shell = shell::ShellArguments::augment_args(clap::Command::new("dqlite"));
+        if !verb_or_name::put_verb_first(&shell, arguments) {
             let shell = environment::apply(shell, arguments);
             if shell.definition.clone().try_get_matches_from(&*arguments).is_ok() {
                 return shell;
@@ -270,23 +270,25 @@ fn main() -> ExitCode {
                     "{program}: there is no command {word}. To open a database with this name, write: \
                      {program} -- {word}. Try: {program} {meant}"
                 );
-                return Ok(Outcome::Unusable);
+                return Ok(CommandOutcome::Unusable);
             }
             eprintln!("{program}: opening the database {word}. For the command, write: {program} {meant}");
         }
-        for sentence in options::warnings(&definition, &matches) {
+        for sentence in option_warnings::warnings(&definition, &matches) {
             eprintln!("{}: {sentence}", program_name());
         }
         run(&matches)
     });
     let outcome = done.unwrap_or_else(|error| {
-        if let Some(problem) = naming::unknown_verb(&definition, &arguments).filter(|_| error.use_stderr()) {
+        if let Some(problem) =
+            verb_or_name::unknown_verb(&definition, &arguments).filter(|_| error.use_stderr())
+        {
             eprintln!("{}: {problem}", program_name());
-            return Outcome::Unusable;
+            return CommandOutcome::Unusable;
         }
         let outcome = wrong_usage(&error, word.as_deref(), &variables);
         if matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::ArgumentConflict) {
-            tell_order(&definition, &arguments);
+            hint_argument_order(&definition, &arguments);
         }
         outcome
     });
@@ -301,68 +303,69 @@ fn survive_file_size_limit() {
 }
 
 /// Runs the subcommand that `matches` names, or the SQL shell if there is none.
-fn run(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
+fn run(matches: &ArgMatches) -> Result<CommandOutcome, clap::Error> {
     // The application that `dqlite run` starts must inherit the signal settings unchanged.
     if matches.subcommand_name() != Some("run") {
         survive_file_size_limit();
     }
     let Some((_, given)) = matches.subcommand() else { return run_shell(matches) };
-    Ok(printing::judge(match Command::from_arg_matches(matches)? {
-        // Skip `judge`, which turns lost output into exit code 1. A node has done its work even if nobody has
-        // read its output.
-        Command::Serve(arguments) => return Ok(serve::run(&arguments)),
-        Command::Probe(arguments) => serve::probe::run(&arguments),
-        Command::Certificate(arguments) => certificate::run(&arguments),
-        Command::Status(arguments) => status::run(&arguments),
-        Command::Describe(arguments) => arguments.run(),
-        Command::Add(arguments) => arguments.run(),
-        Command::Remove(arguments) => arguments.run(),
-        Command::Move(arguments) => arguments.run(),
-        Command::Assign(arguments) => arguments.run(),
-        Command::Transfer(arguments) => arguments.run(),
-        Command::Drain(arguments) => arguments.run(),
-        Command::Weight(arguments) => arguments.run(),
-        Command::Reconfigure(arguments) => arguments.run(),
-        Command::Database(arguments) => opening_sqlite_files(|| database::run(&arguments)),
-        Command::EndTransaction(arguments) => arguments.run(),
-        Command::Backup(arguments) => backup::command::run(&arguments),
-        Command::Restore(arguments) => {
+    Ok(printing::final_outcome(match CliCommand::from_arg_matches(matches)? {
+        // Skip `final_outcome`, which turns lost output into exit code 1. A node has done its work even if
+        // nobody has read its output.
+        CliCommand::Serve(arguments) => return Ok(serve::run(&arguments)),
+        CliCommand::Probe(arguments) => serve::probe::run(&arguments),
+        CliCommand::Certificate(arguments) => certificate::run(&arguments),
+        CliCommand::Status(arguments) => status::run(&arguments),
+        CliCommand::Describe(arguments) => arguments.run(),
+        CliCommand::Add(arguments) => arguments.run(),
+        CliCommand::Remove(arguments) => arguments.run(),
+        CliCommand::Move(arguments) => arguments.run(),
+        CliCommand::Assign(arguments) => arguments.run(),
+        CliCommand::Transfer(arguments) => arguments.run(),
+        CliCommand::Drain(arguments) => arguments.run(),
+        CliCommand::Weight(arguments) => arguments.run(),
+        CliCommand::Reconfigure(arguments) => arguments.run(),
+        CliCommand::Database(arguments) => opening_sqlite_files(|| database::run(&arguments)),
+        CliCommand::EndTransaction(arguments) => arguments.run(),
+        CliCommand::Backup(arguments) => backup::command::run(&arguments),
+        CliCommand::Restore(arguments) => {
             opening_sqlite_files(|| restore::run(arguments, given.value_source("servers")))
         }
-        Command::Load(arguments) => opening_sqlite_files(|| load::run(arguments)),
-        Command::Bench(arguments) => bench::run(&arguments),
-        Command::Link(arguments) => opening_sqlite_files(|| arguments.run()),
-        Command::Run(arguments) => arguments.run(),
-        Command::Mount(arguments) => mount::run(&arguments, given.value_source("timeout")),
-        Command::Check(arguments) => check::run(&arguments),
-        Command::Repair(arguments) => repair::run(&arguments),
-        Command::Recover(arguments) => recover::run(&arguments),
-        Command::Completions(arguments) => completions::run(&arguments, definition()),
+        CliCommand::Load(arguments) => opening_sqlite_files(|| load::run(arguments)),
+        CliCommand::Bench(arguments) => bench::run(&arguments),
+        CliCommand::Link(arguments) => opening_sqlite_files(|| arguments.run()),
+        CliCommand::Run(arguments) => arguments.run(),
+        CliCommand::Mount(arguments) => mount::run(&arguments, given.value_source("timeout")),
+        CliCommand::Check(arguments) => check::run(&arguments),
+        CliCommand::Repair(arguments) => repair::run(&arguments),
+        CliCommand::Recover(arguments) => recover::run(&arguments),
+        CliCommand::Completions(arguments) => completions::run(&arguments, definition()),
     }))
 }
 
 /// Runs a subcommand that opens SQLite files. SQLite resolves a schema recursively, and the stack of the main
 /// thread may be too small for a schema that a node has accepted.
-fn opening_sqlite_files(subcommand: impl FnOnce() -> Outcome + Send) -> Outcome {
+fn opening_sqlite_files(subcommand: impl FnOnce() -> CommandOutcome + Send) -> CommandOutcome {
     sqlite_file::with_large_stack(subcommand).unwrap_or_else(|error| {
         eprintln!("{}: cannot start a thread: {error}", program_name());
-        Outcome::Unusable
+        CommandOutcome::Unusable
     })
 }
 
 /// Runs the SQL shell. If the database does not exist and its name resembles a subcommand, also prints a
 /// hint. The hint comes before the shell reads its input. If the SQL was given as an argument, the hint comes
 /// only after that SQL has failed.
-fn run_shell(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
+fn run_shell(matches: &ArgMatches) -> Result<CommandOutcome, clap::Error> {
     let cluster = ClusterArguments::from_arg_matches(matches)?;
     let name = matches.get_one::<String>("database").expect("clap demands a database");
-    let hint = || command_near(name).inspect(|meant| naming::hint_unless_existing(&cluster, name, meant));
+    let hint =
+        || command_near(name).inspect(|meant| verb_or_name::hint_unless_existing(&cluster, name, meant));
     let has_sql = matches.contains_id("sql");
     if !has_sql {
         hint();
     }
-    let outcome = shell::run(shell::Arguments::from_arg_matches(matches)?, takes_servers);
-    if has_sql && outcome != Outcome::Good {
+    let outcome = shell::run(shell::ShellArguments::from_arg_matches(matches)?, takes_servers);
+    if has_sql && outcome != CommandOutcome::Good {
         hint();
     }
     Ok(outcome)
@@ -370,10 +373,10 @@ fn run_shell(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
 
 /// If a subcommand follows options, as in `dqlite -s ADDRESS status`, prints that the subcommand must come
 /// first.
-fn tell_order(definition: &clap::Command, arguments: &[OsString]) {
-    let Some(position @ 2..) = naming::first_word(definition, arguments, 1) else { return };
+fn hint_argument_order(definition: &clap::Command, arguments: &[OsString]) {
+    let Some(position @ 2..) = verb_or_name::first_word(definition, arguments, 1) else { return };
     let word = arguments[position].to_string_lossy();
-    if Command::has_subcommand(&word) {
+    if CliCommand::has_subcommand(&word) {
         let program = program_name();
         eprintln!(
             "\nAfter options, {word} is the name of a database. A command stands first: {program} {word} ..."
@@ -384,7 +387,7 @@ fn tell_order(definition: &clap::Command, arguments: &[OsString]) {
 /// Returns whether the subcommand `name`, or one of its own subcommands, has the option `--servers`. Returns
 /// `None` if there is no such subcommand.
 fn takes_servers(name: &str) -> Option<bool> {
-    let definition = Command::has_subcommand(name).then(definition)?;
+    let definition = CliCommand::has_subcommand(name).then(definition)?;
     let command = definition.find_subcommand(name)?;
     let mut options = command.get_subcommands().chain([command]).flat_map(clap::Command::get_arguments);
     Some(options.any(|option| option.get_id() == "servers"))
@@ -409,15 +412,15 @@ fn mistyped_command(word: &str) -> Option<&'static str> {
         return Some(option);
     }
     let (distance, name) = *commands_by_distance(word).first()?;
-    (distance == 1 && word.strip_suffix('s') != Some(name) && name != naming::COMMAND).then_some(name)
+    (distance == 1 && word.strip_suffix('s') != Some(name) && name != verb_or_name::COMMAND).then_some(name)
 }
 
 /// Returns the subcommand that the database name `name` resembles, for example `status` for `Status`, or
 /// `database list` for `list`. Returns `None` if `name` is exactly a subcommand, because the shell prints its
 /// own hint for that case.
 fn command_near(name: &str) -> Option<String> {
-    if naming::is_verb(name) {
-        return Some(format!("{} {name}", naming::COMMAND));
+    if verb_or_name::is_verb(name) {
+        return Some(format!("{} {name}", verb_or_name::COMMAND));
     }
     let (distance, command) = *commands_by_distance(&name.to_lowercase()).first()?;
     (distance <= 1 && name != command).then(|| command.into())
@@ -438,13 +441,13 @@ fn similar_command(word: &str) -> Option<String> {
 /// Prints why the arguments are wrong, or prints the help text if that was requested. `word` is the first
 /// argument if it is neither a subcommand nor an option. `variables` are the environment variables that were
 /// used as options.
-fn wrong_usage(error: &clap::Error, word: Option<&str>, variables: &[String]) -> Outcome {
+fn wrong_usage(error: &clap::Error, word: Option<&str>, variables: &[String]) -> CommandOutcome {
     let program = program_name();
     if !error.use_stderr() {
         // clap reports `--help` and `--version` as errors whose text goes to standard output. It does not
         // matter if that text cannot be written.
         let _ = error.print();
-        return Outcome::Good;
+        return CommandOutcome::Good;
     }
     match (word, word.and_then(similar_command)) {
         (Some(word), next) if error.kind() == ErrorKind::MissingRequiredArgument => eprintln!(
@@ -463,5 +466,5 @@ fn wrong_usage(error: &clap::Error, word: Option<&str>, variables: &[String]) ->
     if !variables.is_empty() {
         eprintln!("\nThese variables of the environment count as options: {}", variables.join(", "));
     }
-    Outcome::Unusable
+    CommandOutcome::Unusable
 }

@@ -20,10 +20,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail};
 use clap::parser::ValueSource;
 use dqlite::Client;
-use dqlite::tooling::census::ClusterId;
+use dqlite::tooling::clusters::ClusterId;
 use dqlite::tooling::rights::Pattern;
 use dqlite::tooling::units::positive_duration;
-use dqlite_mount::{Catalog, Rights, Settings, WORKER_OPTION, WatchedLink};
+use dqlite_mount::{Catalog, FileOwnership, MountSettings, WORKER_OPTION, WatchedLink};
 use nix::unistd::{Group, Uid, User, getegid, geteuid};
 use tokio::runtime::Runtime;
 
@@ -32,7 +32,7 @@ use crate::database::drop_database;
 use crate::database::list::databases;
 use crate::error::render;
 use crate::link::parameters::Parameters;
-use crate::output::{Outcome, failed, printable};
+use crate::output::{CommandOutcome, failed, printable};
 use crate::serve::notify::notify;
 use crate::serve::raise_descriptor_limit;
 
@@ -54,7 +54,7 @@ const PARAMETERS: [&str; 5] = ["cache_size", "lease", "max_age", "mode", "cluste
 /// --timeout. Programs get only general errors; the reasons go to standard error. A small file DIR/db stays
 /// beneath the mount, so that no program makes a local database while nothing is mounted.
 #[derive(clap::Args)]
-pub struct Arguments {
+pub struct MountArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
     #[command(flatten)]
@@ -98,32 +98,32 @@ pub struct Arguments {
 
 /// Runs the supervisor, the worker or the check. `timeout_source` says where the value of `--timeout` came
 /// from, because only an explicit timeout limits how long the start of a transaction waits.
-pub fn run(arguments: &Arguments, timeout_source: Option<ValueSource>) -> Outcome {
+pub fn run(arguments: &MountArguments, timeout_source: Option<ValueSource>) -> CommandOutcome {
     let limits_begin = timeout_source != Some(ValueSource::DefaultValue);
     if arguments.check {
         return probe(arguments);
     }
     if arguments.worker {
         dqlite_mount::run_worker(|| arguments.setup(limits_begin).map_err(|error| render(&error)));
-        return Outcome::Bad;
+        return CommandOutcome::Bad;
     }
     let settings = match arguments.validate().and_then(|()| arguments.setup(limits_begin)) {
         Ok((settings, _)) => settings,
         Err(problem) => {
             failed(false, &printable(&render(&problem)));
-            return Outcome::Unusable;
+            return CommandOutcome::Unusable;
         }
     };
     raise_descriptor_limit();
-    let Err(problem) = dqlite_mount::run_keeper(&settings, notify) else { return Outcome::Good };
+    let Err(problem) = dqlite_mount::run_supervisor(&settings, notify) else { return CommandOutcome::Good };
     let problem = printable(&problem);
     notify(&format!("STATUS=Failed: {problem}"));
     failed(false, &problem)
 }
 
 /// Implements `--check`.
-fn probe(arguments: &Arguments) -> Outcome {
-    let Arguments { directory, alive, cluster, .. } = arguments;
+fn probe(arguments: &MountArguments) -> CommandOutcome {
+    let MountArguments { directory, alive, cluster, .. } = arguments;
     let state = if *alive { "alive" } else { "ready" };
     if let Err(problem) = dqlite_mount::probe(directory, *alive, cluster.timeout()) {
         return failed(
@@ -132,7 +132,7 @@ fn probe(arguments: &Arguments) -> Outcome {
         );
     }
     println!("{state}");
-    Outcome::Good
+    CommandOutcome::Good
 }
 
 /// Lists and deletes databases for the mount, through an SQL client.
@@ -165,11 +165,11 @@ impl Catalog for SqlCatalog {
     }
 }
 
-impl Arguments {
+impl MountArguments {
     /// Returns the settings of the mount and its catalog, without connecting to the cluster yet.
     /// `limits_begin` is whether `--timeout` also applies to the start of a transaction.
-    fn setup(&self, limits_begin: bool) -> Result<(Settings, Box<dyn Catalog>)> {
-        let settings = Settings {
+    fn setup(&self, limits_begin: bool) -> Result<(MountSettings, Box<dyn Catalog>)> {
+        let settings = MountSettings {
             directory: self.directory.clone(),
             uri: self.parameters.uri(&self.cluster, "")?,
             servers: self.cluster.servers().iter().cloned().collect(),
@@ -187,9 +187,9 @@ impl Arguments {
     }
 
     /// Returns the owner, group and file mode that the database files have in the mount.
-    fn rights(&self) -> Rights {
+    fn rights(&self) -> FileOwnership {
         let (user, group) = self.owner.unwrap_or((geteuid().as_raw(), getegid().as_raw()));
-        Rights { user, group, mode: self.mode }
+        FileOwnership { user, group, mode: self.mode }
     }
 
     /// Fails if an option could have no effect, or if a link or a parameter is given twice.

@@ -84,8 +84,8 @@ pub use api::page_copy;
 #[doc(hidden)]
 pub use {
     api::c_session,
-    routing::{census, server_list},
+    routing::{cluster_choice, server_list},
     rules::certificate,
     transport::WaitingStream,
-    values::{Cell, sql},
+    values::{WireCell, sql},
 };

@@ -37,16 +37,16 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use dqlite_client::pages::Token;
+use dqlite_client::pages::FencingToken;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use super::caller::Caller;
-use super::file_name::{ALIVE_NAME, Part};
-use super::fuse::Request;
+use super::caller::CallingThread;
+use super::file_name::{ALIVE_NAME, SqliteFileKind};
+use super::fuse::FuseRequest;
 use super::health::WANTS_PROBLEM;
-use super::open_files::Handle;
-use super::records::{Cell, Kind, Records};
+use super::open_files::OpenFileHandle;
+use super::records::{MountRecordKind, MountRecords, RecordCell};
 
 /// Maximum number of announcements at one time.
 const ANNOUNCEMENTS_MAX: usize = 1024;
@@ -54,13 +54,13 @@ const ANNOUNCEMENTS_MAX: usize = 1024;
 /// The current announcements. Each has the open file that it was written to, the token as text, and the cell
 /// in which both are saved for the next worker.
 pub struct Announcements {
-    all: Mutex<Vec<((Handle, String), Cell)>>,
-    records: Arc<Records>,
+    all: Mutex<Vec<((OpenFileHandle, String), RecordCell)>>,
+    records: Arc<MountRecords>,
 }
 
 /// Announces a fencing token to the mount at `directory`. The announcement lasts until the returned file is
 /// closed. Fails if the mount can see this process in `/proc`, and so needs no announcement.
-pub fn announce(directory: &Path, token: &Token) -> io::Result<File> {
+pub fn announce(directory: &Path, token: &FencingToken) -> io::Result<File> {
     let mut file =
         File::options().write(true).custom_flags(WANTS_PROBLEM).open(directory.join(ALIVE_NAME))?;
     file.write_all(token.to_string().as_bytes())?;
@@ -69,31 +69,34 @@ pub fn announce(directory: &Path, token: &Token) -> io::Result<File> {
 
 impl Announcements {
     /// Restores the announcements that earlier workers have saved.
-    pub fn resume(records: &Arc<Records>) -> io::Result<Announcements> {
-        Ok(Announcements { all: Mutex::new(records.take(Kind::Announcement)?), records: records.clone() })
+    pub fn resume(records: &Arc<MountRecords>) -> io::Result<Announcements> {
+        Ok(Announcements {
+            all: Mutex::new(records.take(MountRecordKind::Announcement)?),
+            records: records.clone(),
+        })
     }
 
     /// Handles a write of a token to `.health`. `id` is the handle of the open file, whose earlier
     /// announcement is replaced. Fails with `EPERM` if the text is not a token, or if the mount can see the
     /// caller.
-    pub fn add(&self, request: &Request<'_>, id: u64, text: &[u8]) -> Result<(), Errno> {
-        let is_hidden = Caller::of(&request.header).process().token().is_err();
-        let token = Token::parse(text).filter(|_| is_hidden).ok_or(Errno::PERM)?;
-        let handle = Handle { device: request.device.id, id, part: Part::Main };
+    pub fn add(&self, request: &FuseRequest<'_>, id: u64, text: &[u8]) -> Result<(), Errno> {
+        let is_hidden = CallingThread::of(&request.header).process().token().is_err();
+        let token = FencingToken::parse(text).filter(|_| is_hidden).ok_or(Errno::PERM)?;
+        let handle = OpenFileHandle { device: request.device.id, id, part: SqliteFileKind::Main };
         self.end(|other| *other == handle);
         let mut all = self.all.lock();
         if all.len() >= ANNOUNCEMENTS_MAX {
             return Err(Errno::NFILE);
         }
         let record = (handle, token.to_string());
-        let cell = self.records.cell(Kind::Announcement);
+        let cell = self.records.cell(MountRecordKind::Announcement);
         cell.store(&record);
         all.push((record, cell));
         Ok(())
     }
 
     /// Removes the announcements whose files `is_closed` selects.
-    pub fn end(&self, is_closed: impl Fn(&Handle) -> bool) {
+    pub fn end(&self, is_closed: impl Fn(&OpenFileHandle) -> bool) {
         self.all.lock().retain(|((handle, _), _)| !is_closed(handle));
     }
 
@@ -105,7 +108,7 @@ impl Announcements {
     /// Returns the most recently announced token for the lock on `database`.
     pub fn newest(&self, database: &str) -> Option<String> {
         let all = self.all.lock();
-        let is_for = |text: &str| Token::parse(text).is_some_and(|token| token.database == database);
+        let is_for = |text: &str| FencingToken::parse(text).is_some_and(|token| token.database == database);
         let records = all.iter().map(|(record, _)| record).filter(|(_, text)| is_for(text));
         records.max_by_key(|(handle, _)| handle.id).map(|(_, text)| text.clone())
     }

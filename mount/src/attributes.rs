@@ -19,7 +19,7 @@ const SEARCH_BITS: u16 = 0o111;
 
 /// Owner, group and permission bits of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rights {
+pub struct FileOwnership {
     /// User id of the owner.
     pub user: u32,
     /// Group id of the owner.
@@ -28,7 +28,7 @@ pub struct Rights {
     pub mode: u16,
 }
 
-impl Rights {
+impl FileOwnership {
     /// Returns the attributes of a regular file.
     pub(crate) fn file(self, inode: u64, size: u64, modified: SystemTime) -> Attributes {
         let time = modified.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();

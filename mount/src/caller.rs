@@ -8,25 +8,25 @@
 
 use std::{fs, io};
 
-use dqlite_client::pages::{Program, Token};
+use dqlite_client::pages::{FencingToken, Program};
 use serde::{Deserialize, Serialize};
 
 use super::fuse::abi::InHeader;
 
-/// Maximum number of ancestors that [`Caller::is_below`] examines.
+/// Maximum number of ancestors that [`CallingThread::is_below`] examines.
 const ANCESTORS_MAX: usize = 64;
 
 /// Thread id of a caller, or 0 if the mount cannot see the thread.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Caller(u32);
+pub struct CallingThread(u32);
 
-impl Caller {
-    pub const MIN: Caller = Caller(0);
-    pub const MAX: Caller = Caller(u32::MAX);
+impl CallingThread {
+    pub const MIN: CallingThread = CallingThread(0);
+    pub const MAX: CallingThread = CallingThread(u32::MAX);
 
     /// Returns the caller of a request.
-    pub fn of(header: &InHeader) -> Caller {
-        Caller(header.thread)
+    pub fn of(header: &InHeader) -> CallingThread {
+        CallingThread(header.thread)
     }
 
     /// Returns whether the caller is in a PID namespace that the mount can see, so that its id is unique.
@@ -35,14 +35,16 @@ impl Caller {
     }
 
     /// Returns the main thread of the caller's process. Its id stays valid when other threads exit.
-    pub fn process(self) -> Caller {
-        Caller(self.status("Tgid:").and_then(|pid| pid.parse().ok()).unwrap_or_default())
+    pub fn process(self) -> CallingThread {
+        CallingThread(self.status("Tgid:").and_then(|pid| pid.parse().ok()).unwrap_or_default())
     }
 
     /// Returns whether this process is `ancestor` or a descendant of `ancestor`. Two processes that the mount
     /// cannot see both have the id 0, and so count as related.
-    pub fn is_below(self, ancestor: Caller) -> bool {
-        let parent = |child: &Caller| child.status("PPid:")?.parse().ok().filter(|pid| *pid > 0).map(Caller);
+    pub fn is_below(self, ancestor: CallingThread) -> bool {
+        let parent = |child: &CallingThread| {
+            child.status("PPid:")?.parse().ok().filter(|pid| *pid > 0).map(CallingThread)
+        };
         std::iter::successors(Some(self), parent).take(ANCESTORS_MAX).any(|process| process == ancestor)
     }
 
@@ -55,8 +57,8 @@ impl Caller {
 
     /// Returns the fencing token of this process, if it runs under `dqlite run --lock`. Fails if `/proc` does
     /// not show the environment of the process.
-    pub fn token(self) -> io::Result<Option<Token>> {
-        Token::of_process(self.0)
+    pub fn token(self) -> io::Result<Option<FencingToken>> {
+        FencingToken::of_process(self.0)
     }
 
     /// Returns whether a signal is terminating the thread, or `None` if `/proc` does not show the thread. The

@@ -34,8 +34,8 @@
 //!    leader, which commits them at log index 42.
 //! 5. SQLite releases the write lock and then the read lock. The mount unpins the view.
 //!
-//! [`Connection::lock_index`] has the complete state machine, and [`Connection`] describes how errors are
-//! handled.
+//! [`MountConnection::lock_index`] has the complete state machine, and [`MountConnection`] describes how
+//! errors are handled.
 //!
 //! # Submodules
 //!
@@ -57,20 +57,22 @@ use dqlite_client::main_file::codes::{
     BUSY, BUSY_SNAPSHOT, FULL, IOERR_LOCK, IOERR_READ, IOERR_WRITE, READONLY, UNKNOWN, is_busy,
 };
 use dqlite_client::main_file::first_page::{ENCRYPTED, PLACEHOLDER_PAGES, placeholder, set_page_size};
-use dqlite_client::main_file::wal::{Commit, FRAME_HEADER_BYTES, Wal};
-use dqlite_client::main_file::{Bookmark, Error, MainFile, PAGE_SIZE, Phase, Source, error, page_offset};
+use dqlite_client::main_file::wal::{ConnectionWal, FRAME_HEADER_BYTES, WalCommit};
+use dqlite_client::main_file::{
+    Bookmark, Error, MainFile, PAGE_SIZE, PageSource, TransactionPhase, error, page_offset,
+};
 
-use super::index::{Change, FRAMES_MAX};
+use super::index::{FRAMES_MAX, WalIndexEdit};
 use creation::Creation;
-pub use record::Saved;
+pub use record::SavedConnection;
 use state::LastCall;
-pub use state::{Condition, Lock, LockKind, Mode, Owner, State};
+pub use state::{ConnectionHealth, FcntlLock, FileUsage, LockKind, LockOwnerId, SqliteFileState};
 
 /// Number of frames above which the mount empties the WAL. At 1000 frames SQLite would start a checkpoint.
 const RESTART_FRAMES: usize = 900;
 
-/// Bytes of the index that SQLite locks for transactions and checkpoints. Bit `n` of [`State::locks`] stands
-/// for byte `120 + n`, and the constants below name those bits.
+/// Bytes of the index that SQLite locks for transactions and checkpoints. Bit `n` of
+/// [`SqliteFileState::locks`] stands for byte `120 + n`, and the constants below name those bits.
 const LOCK_BYTES: RangeInclusive<u64> = WRITE_BYTE..=127;
 /// Byte of the index that SQLite locks for a write transaction.
 pub const WRITE_BYTE: u64 = 120;
@@ -98,12 +100,13 @@ const SALT_BYTES: usize = 16;
 const REOPEN: &str = "The connection has failed for good: open it again. The database is not damaged";
 
 /// Callback that applies a change to the WAL-index, including the copy that the application has mapped.
-pub type Store<'a> = &'a mut dyn FnMut(Change) -> Result<(), Error>;
+pub type IndexUpdater<'a> = &'a mut dyn FnMut(WalIndexEdit) -> Result<(), Error>;
 
 /// One SQLite connection of an application, with its open transaction.
 ///
-/// A connection does I/O only through its [`Source`], which talks to the cluster, through [`Saved`], the copy
-/// of its state that survives a crash of the worker process, and through a [`Store`] callback.
+/// A connection does I/O only through its [`PageSource`], which talks to the cluster, through
+/// [`SavedConnection`], the copy of its state that survives a crash of the worker process, and through a
+/// [`IndexUpdater`] callback.
 ///
 /// After `fork`, several processes may use one connection. Only one of them at a time gets locks.
 ///
@@ -116,11 +119,11 @@ pub type Store<'a> = &'a mut dyn FnMut(Change) -> Result<(), Error>;
 ///
 /// SQLite interprets every refused lock as "busy", and may retry. So if no retry could get the write lock,
 /// for example without the right to write, the mount grants the lock and fails the commit instead.
-pub struct Connection {
+pub struct MountConnection {
     main: MainFile,
-    wal: Wal,
-    saved: Saved,
-    state: State,
+    wal: ConnectionWal,
+    saved: SavedConnection,
+    state: SqliteFileState,
     /// Whether the next transaction must begin with an empty WAL and a new header, even if its view is
     /// unchanged.
     needs_restart: bool,
@@ -134,11 +137,16 @@ pub struct Connection {
     may_hide_errors: bool,
 }
 
-impl Connection {
+impl MountConnection {
     /// Returns a connection without a transaction. `pages` is the last known size of the database.
-    pub fn new(source: Box<dyn Source>, saved: Saved, pages: u32, may_write: bool) -> Connection {
-        let state = State { pages, may_write, ..State::default() };
-        Connection::inherit(source, saved, state, Default::default(), Wal::default())
+    pub fn new(
+        source: Box<dyn PageSource>,
+        saved: SavedConnection,
+        pages: u32,
+        may_write: bool,
+    ) -> MountConnection {
+        let state = SqliteFileState { pages, may_write, ..SqliteFileState::default() };
+        MountConnection::inherit(source, saved, state, Default::default(), ConnectionWal::default())
     }
 
     /// Pins the newest state of the database for a reader that takes no locks, such as `cp` or SQLite with
@@ -146,11 +154,11 @@ impl Connection {
     pub fn take_snapshot(&mut self) -> Result<(), Error> {
         let view = self.main.begin_read()?.view;
         self.state.pages = if view.exists { view.size } else { 0 };
-        self.state.mode = Mode::Snapshot;
+        self.state.mode = FileUsage::Snapshot;
         Ok(())
     }
 
-    /// Replaces the state that [`Connection::take_snapshot`] has pinned by an earlier state.
+    /// Replaces the state that [`MountConnection::take_snapshot`] has pinned by an earlier state.
     pub fn move_snapshot(&mut self, earlier: Bookmark) {
         self.main.return_to(earlier, earlier.size, None);
         self.state.pages = earlier.size;
@@ -187,8 +195,8 @@ impl Connection {
             return reason;
         }
         let may_have_writes =
-            self.is_writing() || self.is_exclusive() || self.state.condition == Condition::Migrated;
-        self.state.condition = Condition::Broken { may_have_writes };
+            self.is_writing() || self.is_exclusive() || self.state.condition == ConnectionHealth::Migrated;
+        self.state.condition = ConnectionHealth::Broken { may_have_writes };
         self.state.pinned_digest = None;
         // This advice is for users of the SQLite extension, who can retry on the same connection.
         let cause = reason.message.trim_end_matches(": repeat it from its beginning");
@@ -201,7 +209,7 @@ impl Connection {
     /// Returns `None` if the connection is not broken. Otherwise returns whether SQLite might roll back
     /// writes of the application without reporting an error.
     pub fn broken(&self) -> Option<bool> {
-        let Condition::Broken { may_have_writes } = self.state.condition else { return None };
+        let ConnectionHealth::Broken { may_have_writes } = self.state.condition else { return None };
         Some(self.may_hide_errors && (may_have_writes || self.is_writing()))
     }
 
@@ -237,12 +245,14 @@ impl Connection {
 
     /// Returns whether the application has done more than open the file and read its header.
     pub fn is_in_use(&self) -> bool {
-        self.state.mode != Mode::Opened
+        self.state.mode != FileUsage::Opened
     }
 
     /// Returns whether no transaction or checkpoint is in progress.
     pub fn is_idle(&self) -> bool {
-        self.state.phase == Phase::Idle && self.state.locks == 0 && self.state.mode != Mode::ClosingWal
+        self.state.phase == TransactionPhase::Idle
+            && self.state.locks == 0
+            && self.state.mode != FileUsage::ClosingWal
     }
 
     /// Returns whether a write at `offset` in the WAL belongs to a transaction that the cluster has
@@ -262,27 +272,28 @@ impl Connection {
         self.state.pages = pages.max(PLACEHOLDER_PAGES);
     }
 
-    /// Handles an `fcntl` lock or unlock on the main file, and updates the [`Mode`] that the call reveals.
-    pub fn lock_main(&mut self, lock: &Lock) -> Result<(), Error> {
+    /// Handles an `fcntl` lock or unlock on the main file, and updates the [`FileUsage`] that the call
+    /// reveals.
+    pub fn lock_main(&mut self, lock: &FcntlLock) -> Result<(), Error> {
         let is_user = self.state.file_user == Some(lock.owner);
         match lock.kind {
             LockKind::Shared if !lock.bytes.contains(&SHARED_BYTE) => {}
             LockKind::Shared if self.is_exclusive() && !is_user => return Err(used_by_other_process()),
             LockKind::Shared if self.is_exclusive() => {
                 self.leave_exclusive_mode(if self.state.index_user.is_some() {
-                    Mode::Wal
+                    FileUsage::Wal
                 } else {
-                    Mode::BeforeWal
+                    FileUsage::BeforeWal
                 });
             }
             LockKind::Shared => {
-                if self.state.mode == Mode::Snapshot {
+                if self.state.mode == FileUsage::Snapshot {
                     self.end_snapshot();
                 }
                 self.state.mode = match self.state.mode {
-                    Mode::Wal if is_user => Mode::Wal,
-                    Mode::WalClosed | Mode::AfterWal if is_user => Mode::AfterWal,
-                    _ => Mode::BeforeWal,
+                    FileUsage::Wal if is_user => FileUsage::Wal,
+                    FileUsage::WalClosed | FileUsage::AfterWal if is_user => FileUsage::AfterWal,
+                    _ => FileUsage::BeforeWal,
                 };
                 self.state.file_user = Some(lock.owner);
                 self.set_pages(self.state.pages);
@@ -291,10 +302,13 @@ impl Connection {
             LockKind::Unlock if is_user && lock.bytes.contains(&SHARED_BYTE) => {
                 self.state.file_user = None;
                 if self.is_exclusive() {
-                    self.leave_exclusive_mode(Mode::BeforeWal);
+                    self.leave_exclusive_mode(FileUsage::BeforeWal);
                 }
-                if matches!(self.state.mode, Mode::ClosingWal | Mode::WalClosed | Mode::AfterWal) {
-                    self.state.mode = Mode::BeforeWal;
+                if matches!(
+                    self.state.mode,
+                    FileUsage::ClosingWal | FileUsage::WalClosed | FileUsage::AfterWal
+                ) {
+                    self.state.mode = FileUsage::BeforeWal;
                 }
             }
             LockKind::Unlock => {}
@@ -304,7 +318,7 @@ impl Connection {
 
     fn end_snapshot(&mut self) {
         self.state.pinned_digest = None;
-        self.state.condition = Condition::Sound;
+        self.state.condition = ConnectionHealth::Sound;
         self.main.source().end();
     }
 
@@ -313,15 +327,15 @@ impl Connection {
     /// Between transactions, SQLite takes this lock to close its WAL. Granting the lock is harmless, because
     /// the next transaction opens the WAL again. At any other time, the lock means that SQLite enters
     /// exclusive locking mode.
-    fn lock_main_exclusively(&mut self, lock: &Lock, is_user: bool) -> Result<(), Error> {
-        let is_other = |owner: Owner| owner != lock.owner;
+    fn lock_main_exclusively(&mut self, lock: &FcntlLock, is_user: bool) -> Result<(), Error> {
+        let is_other = |owner: LockOwnerId| owner != lock.owner;
         if self.state.file_user.is_some_and(is_other)
             || self.state.has_process_locks && self.state.holder.is_some_and(is_other)
         {
             return Err(used_by_other_process());
         }
         // With `vfs=unix-excl`, this is the first and only lock that SQLite takes.
-        if self.state.mode == Mode::Opened && lock.bytes == (SHARED_BYTE..=LAST_SHARED_BYTE) {
+        if self.state.mode == FileUsage::Opened && lock.bytes == (SHARED_BYTE..=LAST_SHARED_BYTE) {
             self.enter_exclusive_mode()?;
             self.state.file_user = Some(lock.owner);
             return Ok(());
@@ -334,16 +348,16 @@ impl Connection {
         if !lock.bytes.contains(&SHARED_BYTE) || self.is_exclusive() {
             return Ok(());
         }
-        if self.state.phase != Phase::Idle || self.state.mode == Mode::BeforeWal {
+        if self.state.phase != TransactionPhase::Idle || self.state.mode == FileUsage::BeforeWal {
             return self.enter_exclusive_mode();
         }
         // A worker of 0.1.2 did not record whether a transaction is open. So SQLite may want this lock for
         // exclusive mode, with an outdated cache. If SQLite only wants to close, it can do so without the
         // lock.
-        if self.state.condition == Condition::Migrated {
+        if self.state.condition == ConnectionHealth::Migrated {
             return Err(lost_in_migration(BUSY));
         }
-        self.state.mode = Mode::ClosingWal;
+        self.state.mode = FileUsage::ClosingWal;
         self.needs_restart = true;
         Ok(())
     }
@@ -352,7 +366,7 @@ impl Connection {
     ///
     /// Until `owner` has locked [`IN_USE_BYTE`] itself, the index must seem to be in use, or SQLite would
     /// truncate the index. Afterwards the index must seem unused, or SQLite would refuse to close the WAL.
-    pub fn seems_locked(&self, owner: Owner, bytes: &RangeInclusive<u64>) -> bool {
+    pub fn seems_locked(&self, owner: LockOwnerId, bytes: &RangeInclusive<u64>) -> bool {
         bytes.contains(&IN_USE_BYTE) && self.state.index_user != Some(owner)
     }
 
@@ -374,7 +388,7 @@ impl Connection {
     /// | reading | last unlock | end the transaction | idle |
     /// | any | the holder of the locks closes the index | drop frames and locks | idle |
     /// | idle | checkpoint | grant its locks, mark all frames as checkpointed | idle |
-    pub fn lock_index(&mut self, lock: &Lock, store: Store<'_>) -> Result<(), Error> {
+    pub fn lock_index(&mut self, lock: &FcntlLock, store: IndexUpdater<'_>) -> Result<(), Error> {
         if lock.bytes.contains(&IN_USE_BYTE) {
             return self.lock_in_use_byte(lock);
         }
@@ -385,8 +399,10 @@ impl Connection {
             LockKind::Unlock if is_foreign => return Ok(()),
             _ if self.is_exclusive() => return self.lock_index_in_exclusive_mode(lock, bits, store),
             LockKind::Unlock => return self.unlock(bits, store),
-            _ if is_foreign || self.state.mode == Mode::ClosingWal => return Err(used_by_other_process()),
-            _ if self.state.mode == Mode::Snapshot => {
+            _ if is_foreign || self.state.mode == FileUsage::ClosingWal => {
+                return Err(used_by_other_process());
+            }
+            _ if self.state.mode == FileUsage::Snapshot => {
                 return Err(error(IOERR_LOCK, "the main file is not locked"));
             }
             LockKind::Shared if bits & READ_LOCKS != 0 => self.lock_for_reading(bits, store)?,
@@ -398,7 +414,7 @@ impl Connection {
             LockKind::Exclusive if bits & RECOVERY_LOCK != 0 => {
                 self.main.fail(&error(IOERR_READ, "the WAL-index was overwritten: retry the transaction"));
             }
-            LockKind::Exclusive if bits == CHECKPOINT_LOCK && self.state.phase == Phase::Idle => {
+            LockKind::Exclusive if bits == CHECKPOINT_LOCK && self.state.phase == TransactionPhase::Idle => {
                 self.begin_checkpoint(store)?;
             }
             // A checkpoint takes several read locks at once in order to empty the WAL.
@@ -416,11 +432,11 @@ impl Connection {
         Ok(())
     }
 
-    fn lock_in_use_byte(&mut self, lock: &Lock) -> Result<(), Error> {
+    fn lock_in_use_byte(&mut self, lock: &FcntlLock) -> Result<(), Error> {
         match lock.kind {
-            LockKind::Shared if !matches!(self.state.mode, Mode::Snapshot | Mode::Exclusive) => {
+            LockKind::Shared if !matches!(self.state.mode, FileUsage::Snapshot | FileUsage::Exclusive) => {
                 self.state.index_user = Some(lock.owner);
-                self.state.mode = Mode::Wal;
+                self.state.mode = FileUsage::Wal;
             }
             LockKind::Unlock => self.close_index(lock.owner),
             _ => return Err(used_by_other_process()),
@@ -430,11 +446,11 @@ impl Connection {
 
     /// Marks all frames as checkpointed, so that SQLite's checkpoint has nothing to copy. The main file
     /// already shows all committed pages.
-    fn begin_checkpoint(&mut self, store: Store<'_>) -> Result<(), Error> {
+    fn begin_checkpoint(&mut self, store: IndexUpdater<'_>) -> Result<(), Error> {
         if self.needs_restart {
             self.empty_wal(store)?;
         }
-        store(Change::Checkpointed { frames: self.frames() })
+        store(WalIndexEdit::Checkpointed { frames: self.frames() })
     }
 
     fn frames(&self) -> u32 {
@@ -443,28 +459,32 @@ impl Connection {
 
     /// Grants a read lock, and begins a transaction unless one is open. First changes the read marks so that
     /// SQLite chooses another read lock next time; [`super::index`] explains why.
-    fn lock_for_reading(&mut self, bits: u8, store: Store<'_>) -> Result<(), Error> {
+    fn lock_for_reading(&mut self, bits: u8, store: IndexUpdater<'_>) -> Result<(), Error> {
         let slot = (bits >> FIRST_READ_BIT).trailing_zeros() as usize;
         if !(1..=LAST_SLOT).contains(&slot) {
-            store(Change::FirstMark { frames: self.frames() })?;
+            store(WalIndexEdit::FirstMark { frames: self.frames() })?;
             return Err(error(BUSY, "SQLite must choose another read lock"));
         }
-        store(Change::Mark { slot: slot + 1, frames: self.frames() })?;
-        if self.state.condition == Condition::Migrated {
-            self.state.condition = Condition::Sound;
+        store(WalIndexEdit::Mark { slot: slot + 1, frames: self.frames() })?;
+        if self.state.condition == ConnectionHealth::Migrated {
+            self.state.condition = ConnectionHealth::Sound;
         }
         self.end_relocking();
-        if self.state.phase != Phase::Idle {
+        if self.state.phase != TransactionPhase::Idle {
             return Ok(());
         }
         self.begin_or_withdraw(store)?;
-        self.state.phase = if self.restart_if_needed(store)? { Phase::Relocking } else { Phase::Reading };
+        self.state.phase = if self.restart_if_needed(store)? {
+            TransactionPhase::Relocking
+        } else {
+            TransactionPhase::Reading
+        };
         Ok(())
     }
 
     fn end_relocking(&mut self) {
-        if self.state.phase == Phase::Relocking {
-            self.state.phase = Phase::Reading;
+        if self.state.phase == TransactionPhase::Relocking {
+            self.state.phase = TransactionPhase::Reading;
         }
     }
 
@@ -490,16 +510,20 @@ impl Connection {
 
     /// Begins a read transaction. If that fails, stores a header that makes SQLite report the refused lock at
     /// once. With a normal header, SQLite would retry a refused read lock for 10 s.
-    fn begin_or_withdraw(&mut self, store: Store<'_>) -> Result<(), Error> {
+    fn begin_or_withdraw(&mut self, store: IndexUpdater<'_>) -> Result<(), Error> {
         let Err(reason) = self.begin_read() else { return Ok(()) };
         self.needs_restart = true;
-        store(if self.broken().is_some() { Change::Farewell } else { Change::Withdraw })?;
+        store(if self.broken().is_some() {
+            WalIndexEdit::FailPermanently
+        } else {
+            WalIndexEdit::Invalidate
+        })?;
         Err(reason)
     }
 
     /// Empties the WAL at the beginning of a transaction if `needs_restart` is set. Returns whether the WAL
     /// was emptied.
-    fn restart_if_needed(&mut self, store: Store<'_>) -> Result<bool, Error> {
+    fn restart_if_needed(&mut self, store: IndexUpdater<'_>) -> Result<bool, Error> {
         if !self.needs_restart {
             return Ok(false);
         }
@@ -508,24 +532,25 @@ impl Connection {
         Ok(true)
     }
 
-    fn empty_wal(&mut self, store: Store<'_>) -> Result<(), Error> {
+    fn empty_wal(&mut self, store: IndexUpdater<'_>) -> Result<(), Error> {
         store(match self.main.view() {
-            Ok(view) => {
-                Change::Restart { pages: view.size.min(self.state.pages), log_index: view.version.index }
-            }
-            Err(_) => Change::Restart { pages: self.state.pages, log_index: 0 },
+            Ok(view) => WalIndexEdit::Restart {
+                pages: view.size.min(self.state.pages),
+                log_index: view.version.index,
+            },
+            Err(_) => WalIndexEdit::Restart { pages: self.state.pages, log_index: 0 },
         })?;
-        self.wal = Wal::default();
+        self.wal = ConnectionWal::default();
         Ok(())
     }
 
     /// Handles SQLite's write lock. Some builds of SQLite ask for the write lock before any read lock if a
     /// busy timeout is set, so this may also have to begin the transaction.
-    fn lock_for_writing(&mut self, store: Store<'_>) -> Result<(), Error> {
-        if self.state.phase == Phase::Idle {
+    fn lock_for_writing(&mut self, store: IndexUpdater<'_>) -> Result<(), Error> {
+        if self.state.phase == TransactionPhase::Idle {
             self.begin_or_withdraw(store)?;
             self.restart_if_needed(store)?;
-            self.state.phase = Phase::Reading;
+            self.state.phase = TransactionPhase::Reading;
         }
         let locked = match self.state.may_write {
             true => self.main.lock(),
@@ -538,20 +563,20 @@ impl Connection {
             }
             locked => self.write_failure = locked.err(),
         }
-        self.state.phase = Phase::Writing;
+        self.state.phase = TransactionPhase::Writing;
         Ok(())
     }
 
-    fn unlock(&mut self, bits: u8, store: Store<'_>) -> Result<(), Error> {
+    fn unlock(&mut self, bits: u8, store: IndexUpdater<'_>) -> Result<(), Error> {
         if bits == 1 << (FIRST_READ_BIT + LAST_SLOT) {
             // The rotation of read locks starts again at 1. A failure is harmless: SQLite then asks for read
             // lock 4, and the refusal of that lock stores the same marks.
-            let _ = store(Change::FirstMark { frames: self.frames() });
+            let _ = store(WalIndexEdit::FirstMark { frames: self.frames() });
         }
         let ends_write = self.is_writing() && bits & WRITE_LOCK != 0;
         let is_lost = ends_write && self.write_failure.is_none() && self.wal.has_unsent_commit();
         if ends_write {
-            self.state.phase = Phase::Reading;
+            self.state.phase = TransactionPhase::Reading;
             self.wal.end_write();
             self.write_failure = None;
             self.main.source().unlock();
@@ -569,15 +594,15 @@ impl Connection {
 
     /// Returns whether a write transaction is open.
     pub fn is_writing(&self) -> bool {
-        self.state.phase == Phase::Writing
+        self.state.phase == TransactionPhase::Writing
     }
 
     fn end_if_unlocked(&mut self) {
-        if self.state.locks != 0 || self.state.phase == Phase::Relocking {
+        if self.state.locks != 0 || self.state.phase == TransactionPhase::Relocking {
             return;
         }
         self.state.holder = None;
-        if std::mem::replace(&mut self.state.phase, Phase::Idle) != Phase::Idle {
+        if std::mem::replace(&mut self.state.phase, TransactionPhase::Idle) != TransactionPhase::Idle {
             self.wal.end_read();
             self.main.source().end();
             self.set_pages(self.state.pages);
@@ -586,14 +611,14 @@ impl Connection {
 
     /// Handles the close of a descriptor of the index, which releases the POSIX locks of the closing process.
     /// A child process that closes an inherited descriptor does not affect the parent's locks.
-    pub fn close_index(&mut self, process: Owner) {
+    pub fn close_index(&mut self, process: LockOwnerId) {
         if self.state.holder == Some(process) {
             self.drop_locks();
         }
-        if self.state.mode == Mode::ClosingWal
+        if self.state.mode == FileUsage::ClosingWal
             && (self.state.file_user == Some(process) || !self.state.has_process_locks)
         {
-            self.state.mode = Mode::WalClosed;
+            self.state.mode = FileUsage::WalClosed;
         }
         self.state.index_user.take_if(|user| *user == process);
     }
@@ -614,23 +639,23 @@ impl Connection {
 
     /// Returns whether a read or write by `process` belongs to the open transaction. The calls of a child
     /// process that has inherited the connection in the middle of a transaction do not.
-    fn is_in_transaction(&self, process: Option<Owner>) -> bool {
+    fn is_in_transaction(&self, process: Option<LockOwnerId>) -> bool {
         let owner = if self.is_exclusive() { self.state.file_user } else { self.state.holder };
-        let is_open = self.state.phase != Phase::Idle || self.is_exclusive();
+        let is_open = self.state.phase != TransactionPhase::Idle || self.is_exclusive();
         is_open && (!self.state.has_process_locks || process.is_none() || process == owner)
     }
 
     /// Returns whether SQLite has closed the WAL in order to change the journal mode. A lookup of the WAL
     /// must fail meanwhile.
     pub fn has_left_wal(&self) -> bool {
-        matches!(self.state.mode, Mode::WalClosed | Mode::AfterWal)
+        matches!(self.state.mode, FileUsage::WalClosed | FileUsage::AfterWal)
     }
 
     /// Returns whether SQLite is running a checkpoint. The main file already shows the pages that SQLite
     /// copies.
     fn is_checkpointing(&self) -> bool {
-        self.state.phase == Phase::Idle
-            && (self.state.locks & CHECKPOINT_LOCK != 0 || self.state.mode == Mode::ClosingWal)
+        self.state.phase == TransactionPhase::Idle
+            && (self.state.locks & CHECKPOINT_LOCK != 0 || self.state.mode == FileUsage::ClosingWal)
     }
 
     /// Classifies a write to the main file, or a change of its size. Returns true if the call is part of a
@@ -647,7 +672,7 @@ impl Connection {
     /// buffer's length at the end of the file.
     pub fn read_main(
         &mut self,
-        process: Option<Owner>,
+        process: Option<LockOwnerId>,
         offset: u64,
         buffer: &mut [u8],
     ) -> Result<usize, Error> {
@@ -659,18 +684,21 @@ impl Connection {
             return Err(error(IOERR_READ, ENCRYPTED));
         }
         let is_header = offset == 0 && buffer.len() as u64 == DATABASE_HEADER_BYTES;
-        self.state.last_call =
-            if is_header && self.state.mode == Mode::Opened { LastCall::Header } else { LastCall::Other };
-        if self.state.mode == Mode::WalClosed {
+        self.state.last_call = if is_header && self.state.mode == FileUsage::Opened {
+            LastCall::Header
+        } else {
+            LastCall::Other
+        };
+        if self.state.mode == FileUsage::WalClosed {
             self.enter_exclusive_mode()?;
         }
-        if self.state.mode == Mode::Opened
+        if self.state.mode == FileUsage::Opened
             && offset.saturating_add(buffer.len() as u64) > DATABASE_HEADER_BYTES
         {
             self.take_late_snapshot()?;
         }
         // SQLite reads the header before it takes its first lock. That read does not need the snapshot.
-        let uses_snapshot = self.state.mode == Mode::Snapshot && (!is_header || self.main.has_view());
+        let uses_snapshot = self.state.mode == FileUsage::Snapshot && (!is_header || self.main.has_view());
         if uses_snapshot || self.is_in_transaction(process) {
             let length = self.main_bytes().saturating_sub(offset).min(buffer.len() as u64) as usize;
             self.read_pages(offset, &mut buffer[..length])?;
@@ -679,19 +707,19 @@ impl Connection {
             }
             return Ok(length);
         }
-        if matches!(self.state.mode, Mode::Wal | Mode::ClosingWal | Mode::Exclusive)
+        if matches!(self.state.mode, FileUsage::Wal | FileUsage::ClosingWal | FileUsage::Exclusive)
             || offset >= PAGE_SIZE as u64
         {
             return Err(self.refuse(IOERR_READ));
         }
         let start = offset as usize;
         let length = buffer.len().min(PAGE_SIZE - start);
-        if self.state.file_user.is_some() || self.state.phase != Phase::Idle {
+        if self.state.file_user.is_some() || self.state.phase != TransactionPhase::Idle {
             if offset == 0 && buffer.len() != PAGE_SIZE {
                 self.creation = Creation::Over;
             }
             buffer[..length]
-                .copy_from_slice(&placeholder(self.state.mode != Mode::AfterWal)[start..start + length]);
+                .copy_from_slice(&placeholder(self.state.mode != FileUsage::AfterWal)[start..start + length]);
             // If SQLite expects a larger page size, a short read would make it ask for the rest, and it would
             // treat the refusal as a failure.
             return Ok(if offset == 0 { buffer.len() } else { length });
@@ -727,11 +755,11 @@ impl Connection {
     /// Returns the error for a read or write that does not belong to an open transaction.
     fn refuse(&mut self, code: i32) -> Error {
         let problem = match self.state.mode {
-            _ if self.state.condition == Condition::Migrated => {
+            _ if self.state.condition == ConnectionHealth::Migrated => {
                 return self.break_down(lost_in_migration(code));
             }
             _ if self.broken().is_some() => REOPEN,
-            Mode::BeforeWal => {
+            FileUsage::BeforeWal => {
                 "the program finds no WAL beside the file, as with a bind mount of this one file. Give it \
                 the directory of the mount"
             }
@@ -744,7 +772,12 @@ impl Connection {
     }
 
     /// Reads from the WAL into `buffer`, which must be zeroed.
-    pub fn read_wal(&mut self, process: Option<Owner>, offset: u64, buffer: &mut [u8]) -> Result<(), Error> {
+    pub fn read_wal(
+        &mut self,
+        process: Option<LockOwnerId>,
+        offset: u64,
+        buffer: &mut [u8],
+    ) -> Result<(), Error> {
         if self.is_checkpointing() {
             return Ok(());
         }
@@ -761,7 +794,12 @@ impl Connection {
 
     /// Writes to the WAL, and commits in the cluster if the write completes a transaction. After an error
     /// nothing is committed, unless the error has the code [`UNKNOWN`].
-    pub fn write_wal(&mut self, process: Option<Owner>, offset: u64, bytes: &[u8]) -> Result<(), Error> {
+    pub fn write_wal(
+        &mut self,
+        process: Option<LockOwnerId>,
+        offset: u64,
+        bytes: &[u8],
+    ) -> Result<(), Error> {
         if !self.is_in_transaction(process) || !(self.is_writing() || self.is_exclusive()) {
             return Err(self.refuse(IOERR_WRITE));
         }
@@ -804,7 +842,7 @@ impl Connection {
         self.commit(&commit)
     }
 
-    fn store_frame(&mut self, offset: u64, bytes: &[u8]) -> Result<Option<Commit>, Error> {
+    fn store_frame(&mut self, offset: u64, bytes: &[u8]) -> Result<Option<WalCommit>, Error> {
         if self.wal.frames() > FRAMES_MAX && !self.wal.has_committed() {
             let text = match self.wal.committed_frames() > FRAMES_MAX / 2 {
                 true => format!("a query has stayed open while {FRAMES_MAX} pages were written: finish it"),
@@ -821,7 +859,7 @@ impl Connection {
         Ok(commit)
     }
 
-    fn commit(&mut self, commit: &Commit) -> Result<(), Error> {
+    fn commit(&mut self, commit: &WalCommit) -> Result<(), Error> {
         self.wal.verify(commit)?;
         self.store_record(true);
         self.main.commit(commit.size, self.wal.pages(commit))?;

@@ -7,21 +7,21 @@ use std::time::Duration;
 
 use dqlite_client::main_file::codes::{BUSY_RECOVERY, FULL};
 use dqlite_client::main_file::wal::{FRAME_BYTES, FRAME_HEADER_BYTES, HEADER_BYTES, MAGIC, checksum};
-use dqlite_client::main_file::{Page, Version, View, first_page};
+use dqlite_client::main_file::{PageImage, TransactionView, Version, first_page};
 use dqlite_client::pages::CommitTicket;
 use parking_lot::Mutex;
 
 use super::LockKind::{Exclusive, Shared, Unlock};
 use super::*;
-use crate::records::{Inherited, Records};
+use crate::records::{Inherited, MountRecords};
 
 #[path = "../../client/src/main_file/wal_writer_test.rs"]
 mod writer;
 
 use writer::{ORDERS, Order, Write, Writer, page_of_frame};
 
-const PROCESS: Owner = 1;
-const CHILD: Owner = 2;
+const PROCESS: LockOwnerId = 1;
+const CHILD: LockOwnerId = 2;
 const CHECKPOINT_BYTE: u64 = 121;
 const RECOVERY_BYTE: u64 = 122;
 const READ_BYTE: u64 = 124;
@@ -53,20 +53,26 @@ impl Cluster {
         }
     }
 
-    fn show(&mut self) -> View {
+    fn show(&mut self) -> TransactionView {
         self.snapshot = Some(self.pages.clone());
         let version = Version { index: self.commits + 1, digest: self.commits + 1 };
         self.history.insert(version.index, self.pages.clone());
         self.bookmark =
             Bookmark { version, size: self.pages.len() as u32, exists: true, is_overtaken: false };
-        View { serial: self.commits + 1, generation: 0, version, size: self.pages.len() as u32, exists: true }
+        TransactionView {
+            serial: self.commits + 1,
+            generation: 0,
+            version,
+            size: self.pages.len() as u32,
+            exists: true,
+        }
     }
 }
 
 struct Client(Arc<Mutex<Cluster>>);
 
-impl Source for Client {
-    fn begin_read(&mut self) -> Result<View, Error> {
+impl PageSource for Client {
+    fn begin_read(&mut self) -> Result<TransactionView, Error> {
         let mut cluster = self.0.lock();
         cluster.request()?;
         Ok(cluster.show())
@@ -95,7 +101,7 @@ impl Source for Client {
         unreachable!("the mount never waits for the lock")
     }
 
-    fn commit(&mut self, size: u32, pages: &[(u32, &Page)]) -> Result<View, Error> {
+    fn commit(&mut self, size: u32, pages: &[(u32, &PageImage)]) -> Result<TransactionView, Error> {
         let mut cluster = self.0.lock();
         assert!(cluster.is_locked, "a commit needs the lock");
         let answer = cluster.request();
@@ -113,7 +119,7 @@ impl Source for Client {
             return Ok(cluster.show());
         }
         cluster.bookmark.is_overtaken = true;
-        Ok(View { size, exists: true, ..View::default() })
+        Ok(TransactionView { size, exists: true, ..TransactionView::default() })
     }
 
     fn unlock(&mut self) {
@@ -146,8 +152,8 @@ impl Source for Client {
     }
 }
 
-fn saved_in(records: &OwnedFd) -> Saved {
-    Saved::open(2, &mut Inherited::take(&Records::open(records).unwrap()).unwrap()).unwrap()
+fn saved_in(records: &OwnedFd) -> SavedConnection {
+    SavedConnection::open(2, &mut Inherited::take(&MountRecords::open(records).unwrap()).unwrap()).unwrap()
 }
 
 /// Moments at which the worker ends.
@@ -163,14 +169,14 @@ const CRASHES: [Crashes; 3] = [Crashes::Never, Crashes::AfterEachAnswer, Crashes
 
 /// Calls that SQLite makes on one connection.
 struct Sqlite {
-    connection: Connection,
+    connection: MountConnection,
     cluster: Arc<Mutex<Cluster>>,
-    process: Owner,
+    process: LockOwnerId,
     order: Order,
     writer: Writer,
     /// Sizes of the database in the headers that were stored.
     headers: Vec<u32>,
-    last_change: Option<Change>,
+    last_change: Option<WalIndexEdit>,
     records: OwnedFd,
     crashes: Crashes,
 }
@@ -180,7 +186,8 @@ impl Sqlite {
     fn unlocked(order: Order, may_write: bool) -> Sqlite {
         let cluster = Arc::new(Mutex::new(Cluster { pages: vec![10, 20, 30], ..Cluster::default() }));
         let records = tempfile::tempfile().unwrap().into();
-        let connection = Connection::new(Box::new(Client(cluster.clone())), saved_in(&records), 3, may_write);
+        let connection =
+            MountConnection::new(Box::new(Client(cluster.clone())), saved_in(&records), 3, may_write);
         Sqlite {
             connection,
             cluster,
@@ -232,15 +239,15 @@ impl Sqlite {
     }
 
     fn lock_main(&mut self, kind: LockKind, byte: u64) -> Result<(), i32> {
-        let lock = Lock { owner: self.process, kind, bytes: byte..=byte };
+        let lock = FcntlLock { owner: self.process, kind, bytes: byte..=byte };
         self.call(|sqlite| sqlite.connection.lock_main(&lock))
     }
 
     fn lock(&mut self, kind: LockKind, byte: u64) -> Result<(), i32> {
-        let lock = Lock { owner: self.process, kind, bytes: byte..=byte };
+        let lock = FcntlLock { owner: self.process, kind, bytes: byte..=byte };
         self.call(|sqlite| {
             sqlite.connection.lock_index(&lock, &mut |change| {
-                if let Change::Restart { pages, .. } = change {
+                if let WalIndexEdit::Restart { pages, .. } = change {
                     sqlite.headers.push(pages);
                     sqlite.writer = Writer::new(sqlite.order);
                 }
@@ -305,7 +312,7 @@ impl Sqlite {
         self.connection.save();
         let mut client = Client(self.cluster.clone());
         client.end();
-        self.connection = Connection::resume(Box::new(client), saved_in(&self.records));
+        self.connection = MountConnection::resume(Box::new(client), saved_in(&self.records));
     }
 
     /// Gives the connection to another process as a worker of 0.1.2 does.
@@ -378,9 +385,9 @@ fn another_view_stores_a_header_and_stays_while_sqlite_locks_again() {
 fn a_header_that_cannot_be_stored_refuses_the_lock_and_is_stored_later() {
     let mut sqlite = Sqlite::open(Order::HeaderFirst);
     sqlite.commit_elsewhere(&[10, 21]);
-    let lock = Lock { owner: PROCESS, kind: Shared, bytes: READ_BYTE..=READ_BYTE };
+    let lock = FcntlLock { owner: PROCESS, kind: Shared, bytes: READ_BYTE..=READ_BYTE };
     let mut store = |change| match change {
-        Change::Restart { .. } => Err(error(IOERR_LOCK, "planted")),
+        WalIndexEdit::Restart { .. } => Err(error(IOERR_LOCK, "planted")),
         _ => Ok(()),
     };
     assert!(sqlite.connection.lock_index(&lock, &mut store).is_err());
@@ -590,7 +597,10 @@ fn whichever_request_fails_a_transaction_is_all_or_nothing_and_only_a_read_break
                     sqlite.hand_over();
                     assert_eq!(sqlite.connection.broken(), READS.contains(&request).then_some(request > 3));
                     if careless_transaction(&mut sqlite).is_err() {
-                        assert!(READS.contains(&request) && sqlite.last_change == Some(Change::Farewell));
+                        assert!(
+                            READS.contains(&request)
+                                && sqlite.last_change == Some(WalIndexEdit::FailPermanently)
+                        );
                         continue;
                     }
                 }
@@ -675,7 +685,7 @@ fn the_exclusive_mode_begins_with_a_change_of_the_journal_mode_or_with_a_first_l
     changing.lock_main(Exclusive, SHARED_BYTE).unwrap();
     changing.connection.close_index(PROCESS);
     let mut first = Sqlite::unlocked(Order::HeaderFirst, true);
-    let lock = Lock { owner: PROCESS, kind: Exclusive, bytes: SHARED_BYTE..=LAST_SHARED_BYTE };
+    let lock = FcntlLock { owner: PROCESS, kind: Exclusive, bytes: SHARED_BYTE..=LAST_SHARED_BYTE };
     first.connection.lock_main(&lock).unwrap();
     for mut sqlite in [changing, first] {
         assert_eq!(sqlite.read(2), Ok(20));
@@ -719,7 +729,7 @@ fn the_exclusive_mode_discards_only_the_writes_of_a_checkpoint() {
 fn a_failed_begin_refuses_the_locks_by_which_sqlite_finds_the_database_busy() {
     let mut sqlite = Sqlite::open(Order::HeaderFirst);
     sqlite.cluster.lock().fault = Some((1, BUSY_RECOVERY));
-    assert_eq!((sqlite.begin(), sqlite.last_change), (Err(BUSY_RECOVERY), Some(Change::Withdraw)));
+    assert_eq!((sqlite.begin(), sqlite.last_change), (Err(BUSY_RECOVERY), Some(WalIndexEdit::Invalidate)));
     assert_eq!(sqlite.lock(Shared, RECOVERY_BYTE), Err(BUSY));
     assert!(sqlite.is_idle());
     assert_eq!((careless_transaction(&mut sqlite), sqlite.headers.len()), (Ok(()), 1));

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::caller::Caller;
+use super::caller::CallingThread;
 
 const LINKS_MAX: usize = 16_384;
 /// Time after the read of a link during which a removal counts as the second half of a move.
@@ -23,7 +23,7 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Read {
     database: Arc<str>,
-    caller: Caller,
+    caller: CallingThread,
     time: Instant,
 }
 
@@ -34,7 +34,7 @@ pub struct CopiedLinks(Mutex<BTreeMap<u64, Read>>);
 
 impl CopiedLinks {
     /// Records that `caller` has read the link of `database`, and got the target with the number `token`.
-    pub fn note_read(&self, token: u64, database: Arc<str>, caller: Caller) {
+    pub fn note_read(&self, token: u64, database: Arc<str>, caller: CallingThread) {
         let mut reads = self.0.lock();
         if reads.len() == LINKS_MAX {
             reads.pop_first();
@@ -48,7 +48,7 @@ impl CopiedLinks {
     }
 
     /// Fails with a message for the log if `caller` seems to be moving `database`.
-    pub fn check_removal(&self, database: &str, caller: Caller) -> Result<(), String> {
+    pub fn check_removal(&self, database: &str, caller: CallingThread) -> Result<(), String> {
         let reads = self.0.lock();
         let mut recent = reads.values().rev().take_while(|read| read.time.elapsed() < MOVE_TIMEOUT);
         if recent.any(|read| read.caller == caller && *read.database == *database) {

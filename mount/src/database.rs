@@ -25,16 +25,16 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant, SystemTime};
 
 use dqlite_client::main_file::codes::is_busy;
-use dqlite_client::main_file::{Bookmark, Error, PAGE_SIZE, View};
-use dqlite_client::pages::{Options, Session};
+use dqlite_client::main_file::{Bookmark, Error, PAGE_SIZE, TransactionView};
+use dqlite_client::pages::{PageSession, UriOptions};
 use dqlite_protocol::cluster_id::ClusterId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::caller::Caller;
+use super::caller::CallingThread;
 use super::flocks::Flocks;
 use super::log;
-use super::records::{Cell, Kind, Records};
+use super::records::{MountRecordKind, MountRecords, RecordCell};
 
 /// Time without such a lookup after which the name of a stored database is a symbolic link for all processes.
 const REGULAR_FILE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,7 +45,7 @@ const RIGHT_STALENESS_MAX: Duration = Duration::from_secs(1);
 
 /// Facts about a database that lookups and `stat` need.
 #[derive(Debug, Clone, Copy)]
-pub struct Status {
+pub struct CachedStatus {
     /// Whether the cluster has the database, or an application has created it in this mount.
     pub exists: bool,
     /// Size in pages. The size is 0 until the first commit.
@@ -58,7 +58,7 @@ pub struct Status {
     pub is_stale: bool,
 }
 
-impl Status {
+impl CachedStatus {
     /// Returns the size of the main file in bytes.
     pub fn bytes(self) -> u64 {
         u64::from(self.pages) * PAGE_SIZE as u64
@@ -78,12 +78,12 @@ pub struct NewName {
     is_created: bool,
     /// Processes that have found the name not to be a symbolic link, and for which it must stay a regular
     /// file.
-    processes: Vec<Caller>,
+    processes: Vec<CallingThread>,
 }
 
 /// Limits that the user has set on waiting for the cluster. By default the mount waits indefinitely.
 #[derive(Clone, Copy)]
-pub struct Limits {
+pub struct WaitLimits {
     /// Time after which a commit whose outcome is unknown fails.
     pub commit_timeout: Option<Duration>,
     /// Whether beginning a transaction fails when the cluster has been unreachable for `--timeout`.
@@ -91,25 +91,25 @@ pub struct Limits {
 }
 
 /// A database whose name an application has looked up. The database need not exist.
-pub struct Database {
+pub struct MountedDatabase {
     pub name: String,
     pub flocks: Flocks,
-    pub limits: Limits,
+    pub limits: WaitLimits,
     /// Whether the mount has returned an error that SQLite reports as corruption. The application may then
     /// try to remove the intact database, which the mount refuses.
     pub seems_damaged: AtomicBool,
-    options: Options,
+    options: UriOptions,
     /// Session that fetches the status. It also keeps the sockets and the page cache alive for applications
     /// that open a new connection for each request.
-    observer: Mutex<Session>,
-    known: Mutex<Known>,
+    observer: Mutex<PageSession>,
+    known: Mutex<StatusCache>,
     /// The `dqlite run --lock` process that last asked whether its application uses this database, and
     /// whether a descendant of that process has opened the database since; see the module `usage`.
-    asker: Mutex<Option<(Caller, bool)>>,
+    asker: Mutex<Option<(CallingThread, bool)>>,
 }
 
-struct Known {
-    status: Status,
+struct StatusCache {
+    status: CachedStatus,
     /// Time at which `status` was current, or `None` if `status` is known to be outdated.
     asked_at: Option<Instant>,
     /// Time of the last commit or deletion through this mount.
@@ -117,23 +117,23 @@ struct Known {
     /// Time at which the mount last checked that its certificate may write, unless the cluster denied that.
     writable_at: Option<Instant>,
     /// Status of the database when its file in `.snapshots` was last opened for a copy.
-    copied: Option<Status>,
+    copied: Option<CachedStatus>,
     new_name: NewName,
     /// Time at which a process last found the name not to be a symbolic link.
     looked_up_at: Instant,
-    cell: Cell,
+    cell: RecordCell,
 }
 
-impl Database {
+impl MountedDatabase {
     pub fn new(
         name: &str,
-        options: Options,
-        limits: Limits,
-        observer: Session,
-        records: Arc<Records>,
-    ) -> Database {
-        let known = Mutex::new(Known {
-            status: Status {
+        options: UriOptions,
+        limits: WaitLimits,
+        observer: PageSession,
+        records: Arc<MountRecords>,
+    ) -> MountedDatabase {
+        let known = Mutex::new(StatusCache {
+            status: CachedStatus {
                 exists: false,
                 pages: 0,
                 modified: SystemTime::now(),
@@ -146,10 +146,10 @@ impl Database {
             copied: None,
             new_name: NewName::default(),
             looked_up_at: Instant::now(),
-            cell: records.cell(Kind::NewName),
+            cell: records.cell(MountRecordKind::NewName),
         });
         let observer = Mutex::new(observer);
-        Database {
+        MountedDatabase {
             name: name.into(),
             flocks: Flocks::default(),
             limits,
@@ -162,7 +162,7 @@ impl Database {
     }
 
     /// Takes over the state that an earlier worker has saved in `cell`.
-    pub fn resume(&self, new_name: NewName, cell: Cell) {
+    pub fn resume(&self, new_name: NewName, cell: RecordCell) {
         let mut known = self.known.lock();
         known.status.exists = new_name.is_created;
         known.new_name = new_name;
@@ -171,9 +171,9 @@ impl Database {
 
     /// Opens a session with the cluster for a new connection. The session's transactions outlast outages of
     /// the cluster.
-    pub fn session(&self) -> Result<Session, Error> {
-        let mut session = Session::open(&self.options)?;
-        session.make_lasting();
+    pub fn session(&self) -> Result<PageSession, Error> {
+        let mut session = PageSession::open(&self.options)?;
+        session.make_resumable();
         session.set_commit_timeout(self.limits.commit_timeout);
         let name = self.name.clone();
         session.while_unknown(Box::new(move |cause| log::commit_waits(&name, &cause.message)));
@@ -190,7 +190,7 @@ impl Database {
         &self,
         staleness_max: Duration,
         note_cluster: impl Fn(Option<ClusterId>),
-    ) -> Result<Status, Error> {
+    ) -> Result<CachedStatus, Error> {
         let called_at = Instant::now();
         let recall = || {
             let known = self.known.lock();
@@ -226,12 +226,12 @@ impl Database {
     }
 
     /// Fetches the status from the cluster, and waits for the reply as long as a new connection would.
-    pub fn wait_for_status(&self) -> Result<Status, Error> {
+    pub fn wait_for_status(&self) -> Result<CachedStatus, Error> {
         let asked_at = Instant::now();
         Ok(self.note_view(self.session()?.begin_read()?, asked_at))
     }
 
-    fn note_view(&self, view: View, asked_at: Instant) -> Status {
+    fn note_view(&self, view: TransactionView, asked_at: Instant) -> CachedStatus {
         let mut known = self.known.lock();
         let bookmark =
             Bookmark { version: view.version, size: view.size, exists: view.exists, is_overtaken: false };
@@ -260,8 +260,8 @@ impl Database {
         self.set_created_in(&mut known, false);
     }
 
-    /// Records that `process` opens the database for writing, for [`Database::was_opened_below`].
-    pub fn note_open(&self, process: Caller) {
+    /// Records that `process` opens the database for writing, for [`MountedDatabase::was_opened_below`].
+    pub fn note_open(&self, process: CallingThread) {
         if let Some((asker, has_opened @ false)) = &mut *self.asker.lock() {
             *has_opened = process.is_below(*asker);
         }
@@ -269,7 +269,7 @@ impl Database {
 
     /// Returns whether a descendant of `process` has opened the database for writing since `process` first
     /// called this function. Only the latest calling process is tracked.
-    pub fn was_opened_below(&self, process: Caller) -> bool {
+    pub fn was_opened_below(&self, process: CallingThread) -> bool {
         let mut asker = self.asker.lock();
         asker.take_if(|(earlier, _)| *earlier != process);
         asker.get_or_insert((process, false)).1
@@ -281,7 +281,7 @@ impl Database {
     }
 
     /// Records that an application copies the database's file in `.snapshots`, after it has seen `status`.
-    pub fn note_copy(&self, status: Status) {
+    pub fn note_copy(&self, status: CachedStatus) {
         self.known.lock().copied = Some(status);
     }
 
@@ -290,8 +290,8 @@ impl Database {
     /// rsync skips a file whose size and modification time, in whole seconds, are those of its last copy. So
     /// if the content has changed since the last copy but the size has not, the time must be in a later
     /// second. This function sleeps until that second has begun.
-    pub fn snapshot_time(&self, status: Status) -> SystemTime {
-        let is_alike = |copied: &Status| {
+    pub fn snapshot_time(&self, status: CachedStatus) -> SystemTime {
+        let is_alike = |copied: &CachedStatus| {
             copied.pages == status.pages && copied.bookmark.version.digest != status.bookmark.version.digest
         };
         let Some(copied) = self.known.lock().copied.filter(is_alike) else { return status.modified };
@@ -326,7 +326,7 @@ impl Database {
         self.set_created_in(&mut self.known.lock(), is_created);
     }
 
-    fn set_created_in(&self, known: &mut Known, is_created: bool) {
+    fn set_created_in(&self, known: &mut StatusCache, is_created: bool) {
         known.status.exists = is_created || known.status.is_stored();
         let is_created = is_created && !known.status.is_stored();
         if std::mem::replace(&mut known.new_name.is_created, is_created) != is_created {
@@ -336,7 +336,7 @@ impl Database {
 
     /// Decides whether `DIR/db/NAME` is a symbolic link for a caller that is looking it up. If not, remembers
     /// the caller's process, as the module header explains.
-    pub fn is_link_for(&self, caller: Caller, status: Status) -> bool {
+    pub fn is_link_for(&self, caller: CallingThread, status: CachedStatus) -> bool {
         let mut known = self.known.lock();
         if !known.new_name.processes.is_empty() && known.looked_up_at.elapsed() >= REGULAR_FILE_TIMEOUT {
             known.new_name.processes.clear();
@@ -359,7 +359,7 @@ impl Database {
         false
     }
 
-    fn save(&self, known: &Known) {
+    fn save(&self, known: &StatusCache) {
         known.cell.store(&(&self.name, &known.new_name));
     }
 }

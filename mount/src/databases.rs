@@ -19,16 +19,16 @@ use std::time::{Duration, Instant};
 
 use dqlite_client::link_file::{CLUSTER_PARAMETER, Uri};
 use dqlite_client::main_file::Error;
-use dqlite_client::pages::{Options, Session};
+use dqlite_client::pages::{PageSession, UriOptions};
 use dqlite_protocol::cluster_id::ClusterId;
 use dqlite_protocol::wire::rights::Pattern;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::database::{Database, Limits, NewName, Status};
+use super::database::{CachedStatus, MountedDatabase, NewName, WaitLimits};
 use super::log;
-use super::records::{Cell, Kind, Records};
-use super::settings::{Catalog, Settings};
+use super::records::{MountRecordKind, MountRecords, RecordCell};
+use super::settings::{Catalog, MountSettings};
 
 /// Maximum number of databases without a connection that keep their cached status and their sockets.
 const UNUSED_DATABASES_MAX: usize = 32;
@@ -56,19 +56,19 @@ impl ClusterName {
 }
 
 /// The mount's cluster, and the databases that were recently looked up.
-pub struct Databases {
+pub struct MountedDatabases {
     /// Parameters for all sessions. The cluster id that was learned at run time is in `cluster` instead.
     uri: Uri,
     servers: BTreeSet<String>,
     status_timeout: Duration,
-    limits: Limits,
+    limits: WaitLimits,
     keeps_to_cluster: bool,
     /// Id of the first cluster that has reported an id. Sessions demand this id, so a reused address cannot
     /// lead into another cluster.
     cluster: OnceLock<ClusterId>,
     /// The records for the next worker, and the cell that holds the cluster id. `None` until this worker
     /// starts to serve.
-    saved: Option<(Arc<Records>, Cell)>,
+    saved: Option<(Arc<MountRecords>, RecordCell)>,
     /// Whether applications may write to databases.
     pub may_write: bool,
     /// Whether applications may create databases.
@@ -76,18 +76,21 @@ pub struct Databases {
     removable: Vec<Pattern>,
     catalog: Box<dyn Catalog>,
     /// Databases by name, each with the time of its last use.
-    known: Mutex<HashMap<String, (Arc<Database>, Instant)>>,
+    known: Mutex<HashMap<String, (Arc<MountedDatabase>, Instant)>>,
 }
 
-impl Databases {
+impl MountedDatabases {
     /// Checks the settings, without connecting to the cluster.
-    pub fn new(settings: &Settings, catalog: Box<dyn Catalog>) -> Result<Databases, String> {
+    pub fn new(settings: &MountSettings, catalog: Box<dyn Catalog>) -> Result<MountedDatabases, String> {
         let options = validated(settings)?;
         let may_write = !options.is_read_only();
-        Ok(Databases {
+        Ok(MountedDatabases {
             servers: settings.servers.clone(),
             status_timeout: settings.timeout.min(STATUS_TIMEOUT),
-            limits: Limits { commit_timeout: settings.commit_timeout, limits_begin: settings.limits_begin },
+            limits: WaitLimits {
+                commit_timeout: settings.commit_timeout,
+                limits_begin: settings.limits_begin,
+            },
             keeps_to_cluster: settings.keeps_to_cluster,
             cluster: options.cluster().map(OnceLock::from).unwrap_or_default(),
             saved: None,
@@ -102,8 +105,8 @@ impl Databases {
 
     /// Takes over what earlier workers have saved. Their cluster id takes precedence over the id of any
     /// cluster that has replied to this worker.
-    pub fn resume(&mut self, records: &Arc<Records>) -> io::Result<()> {
-        let (id, cell) = records.take_single::<Option<String>>(Kind::Cluster)?;
+    pub fn resume(&mut self, records: &Arc<MountRecords>) -> io::Result<()> {
+        let (id, cell) = records.take_single::<Option<String>>(MountRecordKind::Cluster)?;
         if self.keeps_to_cluster
             && let Some(id) = id.and_then(|id| id.parse::<ClusterId>().ok())
         {
@@ -113,7 +116,7 @@ impl Databases {
         self.saved = Some((records.clone(), cell));
         // Holding a reference to each database keeps `get` from evicting it before all are restored.
         let mut resumed = Vec::new();
-        for ((name, new_name), cell) in records.take::<(String, NewName)>(Kind::NewName)? {
+        for ((name, new_name), cell) in records.take::<(String, NewName)>(MountRecordKind::NewName)? {
             let database = self.get(&name).map_err(io::Error::other)?;
             database.resume(new_name, cell);
             resumed.push(database);
@@ -124,7 +127,7 @@ impl Databases {
     /// Checks that the cluster is reachable and serves database pages, and learns the cluster's id.
     pub fn connect(&self, timeout: Duration) -> Result<(), String> {
         let met = self.options(FIRST_NAME, Some(timeout)).and_then(|options| {
-            let mut session = Session::open(&options)?;
+            let mut session = PageSession::open(&options)?;
             match session.connect() {
                 // A certificate may be limited to other databases. A refusal in these words counts as
                 // success, because only a node that serves pages sends it.
@@ -151,7 +154,7 @@ impl Databases {
         }
     }
 
-    fn options(&self, name: &str, timeout: Option<Duration>) -> Result<Options, Error> {
+    fn options(&self, name: &str, timeout: Option<Duration>) -> Result<UriOptions, Error> {
         let mut uri = self.uri.clone();
         if let Some(cluster) = self.cluster.get() {
             uri.set(CLUSTER_PARAMETER, &cluster.to_string());
@@ -159,20 +162,20 @@ impl Databases {
         if let Some(timeout) = timeout {
             uri.set("timeout", &format!("{}ms", timeout.as_millis().max(1)));
         }
-        Options::parse(name, uri.pairs())
+        UriOptions::parse(name, uri.pairs())
     }
 
     /// Returns the table entry for `name`, and creates the entry if necessary. The database need not exist.
-    pub fn get(&self, name: &str) -> Result<Arc<Database>, Error> {
+    pub fn get(&self, name: &str) -> Result<Arc<MountedDatabase>, Error> {
         let mut known = self.known.lock();
         if let Some((database, used_at)) = known.get_mut(name) {
             *used_at = Instant::now();
             return Ok(database.clone());
         }
-        let observer = Session::open(&self.options(name, Some(self.status_timeout))?)?;
+        let observer = PageSession::open(&self.options(name, Some(self.status_timeout))?)?;
         let (records, _) = self.saved.as_ref().expect("programs ask only a worker that serves");
         let options = self.options(name, None)?;
-        let database = Arc::new(Database::new(name, options, self.limits, observer, records.clone()));
+        let database = Arc::new(MountedDatabase::new(name, options, self.limits, observer, records.clone()));
         known.insert(name.into(), (database.clone(), Instant::now()));
         // A database that is created but not yet committed exists only in this table, so it is evicted last.
         let unused = known.values().filter(|(database, _)| Arc::strong_count(database) == 1);
@@ -191,7 +194,7 @@ impl Databases {
 
     /// Returns the status of a database. If the cluster has the database, a cached status up to
     /// `staleness_max` old is accepted.
-    pub fn status(&self, database: &Database, staleness_max: Duration) -> Result<Status, Error> {
+    pub fn status(&self, database: &MountedDatabase, staleness_max: Duration) -> Result<CachedStatus, Error> {
         database.status(staleness_max, |cluster| self.note_cluster(cluster))
     }
 
@@ -214,12 +217,12 @@ impl Databases {
 }
 
 /// Checks the settings for connecting to the cluster, without connecting.
-pub fn validate(settings: &Settings) -> Result<(), String> {
+pub fn validate(settings: &MountSettings) -> Result<(), String> {
     validated(settings).map(drop)
 }
 
-fn validated(settings: &Settings) -> Result<Options, String> {
-    let options = Options::parse(FIRST_NAME, settings.uri.pairs()).map_err(explain)?;
+fn validated(settings: &MountSettings) -> Result<UriOptions, String> {
+    let options = UriOptions::parse(FIRST_NAME, settings.uri.pairs()).map_err(explain)?;
     if options.is_read_only() && !settings.removable.is_empty() {
         return Err("--allow-remove does not go with mode=ro or max_age: remove one".into());
     }

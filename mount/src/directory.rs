@@ -34,21 +34,21 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::announcements::Announcements;
-use super::attributes::Rights;
-use super::caller::Caller;
+use super::attributes::FileOwnership;
+use super::caller::CallingThread;
 use super::copied_links::CopiedLinks;
-use super::database::{Database, Status};
-use super::databases::Databases;
-use super::file_name::{self, FileName, Part};
+use super::database::{CachedStatus, MountedDatabase};
+use super::databases::MountedDatabases;
+use super::file_name::{self, FileName, SqliteFileKind};
 use super::fuse::abi::Attributes;
-use super::fuse::{Device, Request};
-use super::inodes::{Inodes, Node, Offer, common_inode, file_inode};
+use super::fuse::{Device, FuseRequest};
+use super::inodes::{InodeKind, InodeOffer, Inodes, common_inode, file_inode};
 use super::log;
-use super::main_name::MainName;
 use super::migration::OldCommit;
 use super::open_database::{OpenDatabase, refuse_overwriting, unreadable};
-use super::open_files::{Handle, Identity, Record};
-use super::records::{Inherited, Kind, Records};
+use super::open_files::{OpenFileHandle, OpenFileIdentity, OpenFilesRecord};
+use super::records::{Inherited, MountRecordKind, MountRecords};
+use super::shared_file_name::SharedFileName;
 use super::shown_sizes::ShownSizes;
 
 /// Maximum age of the cached status that a lookup accepts. SQLite looks a name up ten times to open it.
@@ -58,7 +58,7 @@ const STATUS_STALENESS_MAX: Duration = Duration::from_millis(100);
 const REGULAR_FILE_STALENESS_MAX: Duration = Duration::from_millis(5);
 
 /// Change of attributes that an application asks for. A change of times is accepted and has no effect.
-pub struct Change {
+pub struct AttributeChange {
     pub user: Option<u32>,
     pub group: Option<u32>,
     pub mode: Option<u32>,
@@ -66,28 +66,28 @@ pub struct Change {
 }
 
 /// The database names of the mount, and all open connections.
-pub struct Directory {
-    pub databases: Databases,
-    pub rights: Rights,
+pub struct DatabaseDirectory {
+    pub databases: MountedDatabases,
+    pub rights: FileOwnership,
     pub mounted_at: SystemTime,
-    records: Arc<Records>,
+    records: Arc<MountRecords>,
     inodes: Mutex<Inodes>,
-    opened: Mutex<Opened>,
+    opened: Mutex<OpenConnectionTable>,
     copied_links: CopiedLinks,
     pub announcements: Announcements,
     pub shown_sizes: ShownSizes,
     /// The last inode for which a request failed with `ESTALE`, and the caller of that request.
-    last_stale: Mutex<(u64, Caller)>,
+    last_stale: Mutex<(u64, CallingThread)>,
 }
 
 /// Open connections by serial number, and the state that connections with the same main file name share.
 #[derive(Default)]
-struct Opened {
+struct OpenConnectionTable {
     connections: HashMap<u64, Arc<OpenDatabase>>,
-    names: HashMap<FileName, Arc<MainName>>,
+    names: HashMap<FileName, Arc<SharedFileName>>,
 }
 
-impl Opened {
+impl OpenConnectionTable {
     fn add(&mut self, mut open: OpenDatabase) -> Arc<OpenDatabase> {
         open.share_name(self.names.entry(open.identity.name.clone()).or_default());
         let open = Arc::new(open);
@@ -96,15 +96,19 @@ impl Opened {
     }
 }
 
-impl Directory {
+impl DatabaseDirectory {
     /// Builds the directory, and restores the connections that earlier workers have saved in `records`.
-    pub fn resume(mut databases: Databases, rights: Rights, records: &Arc<Records>) -> io::Result<Directory> {
+    pub fn resume(
+        mut databases: MountedDatabases,
+        rights: FileOwnership,
+        records: &Arc<MountRecords>,
+    ) -> io::Result<DatabaseDirectory> {
         databases.resume(records)?;
         let mut inherited = Inherited::take(records)?;
         let mut old_commits = OldCommit::resume_all(records)?;
-        let mut opened = Opened::default();
-        for (record, cell) in records.take::<Record>(Kind::Connection)? {
-            let Identity { serial, ref name, .. } = record.identity;
+        let mut opened = OpenConnectionTable::default();
+        for (record, cell) in records.take::<OpenFilesRecord>(MountRecordKind::Connection)? {
+            let OpenFileIdentity { serial, ref name, .. } = record.identity;
             let database = databases.get(&name.database).map_err(io::Error::other)?;
             let open = opened.add(OpenDatabase::resume(
                 database,
@@ -119,7 +123,7 @@ impl Directory {
                 open.database.note_change((open.main_bytes() / PAGE_SIZE as u64) as u32);
             }
         }
-        Ok(Directory {
+        Ok(DatabaseDirectory {
             databases,
             rights,
             mounted_at: SystemTime::now(),
@@ -134,8 +138,8 @@ impl Directory {
     }
 
     /// Returns the connection to which an inode belongs, and which of its three files the inode is.
-    pub fn open_file(&self, inode: u64) -> Result<(Arc<OpenDatabase>, Part), Errno> {
-        let Node::File(serial, part) = Node::of(inode) else { return Err(Errno::BADF) };
+    pub fn open_file(&self, inode: u64) -> Result<(Arc<OpenDatabase>, SqliteFileKind), Errno> {
+        let InodeKind::File(serial, part) = InodeKind::of(inode) else { return Err(Errno::BADF) };
         Ok((self.opened.lock().connections.get(&serial).ok_or(Errno::BADF)?.clone(), part))
     }
 
@@ -152,13 +156,13 @@ impl Directory {
 
     /// Returns the offer for an inode that was looked up but not opened. Fails with `ESTALE` if the offer is
     /// gone, which makes the kernel look the name up again.
-    fn offer(&self, inode: u64) -> Result<Offer, Errno> {
+    fn offer(&self, inode: u64) -> Result<InodeOffer, Errno> {
         self.inodes.lock().offers.get(&(inode / 4)).cloned().ok_or(Errno::STALE)
     }
 
     /// Records that a request has failed with `ESTALE`. If the same caller fails on the same inode twice in a
     /// row, the kernel has no name to look up again, and the likely cause is logged.
-    pub fn note_stale(&self, inode: u64, caller: Caller) {
+    pub fn note_stale(&self, inode: u64, caller: CallingThread) {
         if std::mem::replace(&mut *self.last_stale.lock(), (inode, caller)) == (inode, caller) {
             log::say_once(
                 "refused: a program uses a file without its name, as through a bind mount of one database. \
@@ -174,8 +178,8 @@ impl Directory {
     }
 
     /// Records which size a `stat` of an unopened main file has shown to `caller`.
-    pub fn note_stat(&self, inode: u64, caller: Caller) {
-        if let Ok(Offer { name, status, is_watched: true, .. }) = self.offer(inode) {
+    pub fn note_stat(&self, inode: u64, caller: CallingThread) {
+        if let Ok(InodeOffer { name, status, is_watched: true, .. }) = self.offer(inode) {
             self.shown_sizes.note_stat(&name.database, caller, inode / 4, status);
         }
     }
@@ -190,12 +194,12 @@ impl Directory {
     /// Returns the attributes of a main file, a WAL or a WAL-index.
     pub fn attributes(&self, inode: u64) -> Result<Attributes, Errno> {
         let Ok((open, part)) = self.open_file(inode) else {
-            let Offer { shown_inode, status, .. } = self.offer(inode)?;
+            let InodeOffer { shown_inode, status, .. } = self.offer(inode)?;
             return Ok(self.rights.file(shown_inode, status.bytes(), status.modified));
         };
-        let Identity { serial, shown_inode, modified, companion_rights, .. } = open.identity;
+        let OpenFileIdentity { serial, shown_inode, modified, companion_rights, .. } = open.identity;
         Ok(match part {
-            Part::Main => {
+            SqliteFileKind::Main => {
                 open.await_turn()?;
                 open.name.show(serial, shown_inode);
                 let modified = if open.is_of_sqlite() { open.database.modified() } else { modified };
@@ -203,17 +207,17 @@ impl Directory {
             }
             // The WAL seems empty, so that SQLite's recovery finds no frames. In exclusive mode its size is
             // 1: SQLite must find the WAL again there, and treats an empty file as missing.
-            Part::Wal => companion_rights.file(inode, open.is_exclusive().into(), modified),
-            Part::Index => companion_rights.file(inode, open.index_bytes(), modified),
+            SqliteFileKind::Wal => companion_rights.file(inode, open.is_exclusive().into(), modified),
+            SqliteFileKind::Index => companion_rights.file(inode, open.index_bytes(), modified),
         })
     }
 
     /// Looks up a name in `DIR/db`, and returns its inode.
-    pub fn lookup(&self, name: &OsStr, caller: Caller) -> Result<u64, Errno> {
+    pub fn lookup(&self, name: &OsStr, caller: CallingThread) -> Result<u64, Errno> {
         let (name, part) = parse(name)?;
         let shared = self.opened.lock().names.get(&name).cloned();
-        if part != Part::Main {
-            return shared.and_then(|shared| self.find_companion(&shared, part)).ok_or(Errno::NOENT);
+        if part != SqliteFileKind::Main {
+            return shared.and_then(|shared| self.find_wal_or_index(&shared, part)).ok_or(Errno::NOENT);
         }
         let (database, mut status) = self.ask(&name.database, STATUS_STALENESS_MAX)?;
         if let Some(token) = name.token {
@@ -235,22 +239,28 @@ impl Directory {
         let is_watched = shared.is_none() || name.token.is_none();
         let shown_inode = shared.and_then(|shared| shared.shown_inode(name.token.is_none()));
         let shown_inode = shown_inode.unwrap_or_else(|| common_inode(&name.database, false));
-        Ok(self.inodes.lock().add_offer(Offer { name, is_snapshot: false, shown_inode, status, is_watched }))
+        Ok(self.inodes.lock().add_offer(InodeOffer {
+            name,
+            is_snapshot: false,
+            shown_inode,
+            status,
+            is_watched,
+        }))
     }
 
-    fn find_companion(&self, shared: &MainName, part: Part) -> Option<u64> {
+    fn find_wal_or_index(&self, shared: &SharedFileName, part: SqliteFileKind) -> Option<u64> {
         let turn = shared.turn();
         let inode = file_inode(turn.or_else(|| shared.only_user())?, part);
         let (open, _) = self.open_file(inode).ok()?;
         // Scripts copy `NAME-wal` along with a database if they find it, so hide that name unless SQLite
         // needs it.
         let is_shown = turn.is_some() || open.identity.name.token.is_some() || open.is_exclusive();
-        (is_shown && !(part == Part::Wal && open.has_left_wal())).then_some(inode)
+        (is_shown && !(part == SqliteFileKind::Wal && open.has_left_wal())).then_some(inode)
     }
 
     /// Looks up a name in `DIR/.snapshots`, and returns its inode.
     pub fn lookup_snapshot(&self, name: &OsStr) -> Result<u64, Errno> {
-        let (mut name @ FileName { token: None, .. }, Part::Main) = parse(name)? else {
+        let (mut name @ FileName { token: None, .. }, SqliteFileKind::Main) = parse(name)? else {
             return Err(Errno::NOENT);
         };
         let (database, mut status) = self.ask(&name.database, Duration::ZERO)?;
@@ -265,10 +275,14 @@ impl Directory {
         let shown_inode = common_inode(&name.database, true);
         let mut inodes = self.inodes.lock();
         name.token = Some(inodes.new_serial());
-        Ok(inodes.add_offer(Offer { name, is_snapshot: true, shown_inode, status, is_watched: true }))
+        Ok(inodes.add_offer(InodeOffer { name, is_snapshot: true, shown_inode, status, is_watched: true }))
     }
 
-    fn ask(&self, name: &str, staleness_max: Duration) -> Result<(Arc<Database>, Status), Errno> {
+    fn ask(
+        &self,
+        name: &str,
+        staleness_max: Duration,
+    ) -> Result<(Arc<MountedDatabase>, CachedStatus), Errno> {
         // `dqlite run` looks for a file `.NAME.dqlite` beside each database. If the certificate has no right
         // to a database of that name, the file is simply missing.
         let is_record = name.starts_with('.') && name.ends_with(".dqlite");
@@ -282,8 +296,8 @@ impl Directory {
     }
 
     /// Refreshes the status of a link's database, and returns the link's target, which is a new private name.
-    pub fn read_link(&self, inode: u64, caller: Caller) -> Result<String, Errno> {
-        let Node::Link(serial) = Node::of(inode) else { return Err(Errno::INVAL) };
+    pub fn read_link(&self, inode: u64, caller: CallingThread) -> Result<String, Errno> {
+        let InodeKind::Link(serial) = InodeKind::of(inode) else { return Err(Errno::INVAL) };
         let database = self.inodes.lock().database_of_link(serial).ok_or(Errno::STALE)?;
         self.ask(&database, Duration::ZERO)?;
         let token = self.inodes.lock().new_serial();
@@ -293,13 +307,13 @@ impl Directory {
 
     /// Creates a database in this mount and opens it. Returns the inode of the main file. The cluster gets
     /// the database at the first commit.
-    pub fn create(&self, request: &Request<'_>, name: &OsStr, flags: i32) -> Result<u64, Errno> {
-        let Ok((name, Part::Main)) = parse(name) else { return Err(refuse("create", name)) };
+    pub fn create(&self, request: &FuseRequest<'_>, name: &OsStr, flags: i32) -> Result<u64, Errno> {
+        let Ok((name, SqliteFileKind::Main)) = parse(name) else { return Err(refuse("create", name)) };
         if !self.databases.may_create {
             log::say_once("refused: with mode=ro, mode=rw or max_age the mount creates no database");
             return Err(Errno::ROFS);
         }
-        let handle = Handle::new(request, Part::Main);
+        let handle = OpenFileHandle::new(request, SqliteFileKind::Main);
         let find = || self.connections().into_iter().find(|open| open.files.has(handle));
         let already_open = if request.is_replayed { find() } else { None };
         let open = match already_open {
@@ -311,24 +325,30 @@ impl Directory {
                 self.open_main(
                     request,
                     serial,
-                    Offer { name, is_snapshot: false, shown_inode, status, is_watched: false },
+                    InodeOffer { name, is_snapshot: false, shown_inode, status, is_watched: false },
                     flags,
                 )?
             }
         };
         open.database.set_created(true);
-        Ok(file_inode(open.identity.serial, Part::Main))
+        Ok(file_inode(open.identity.serial, SqliteFileKind::Main))
     }
 
     /// Opens a main file, a WAL or a WAL-index. Opening a main file consumes its offer, and creates a
     /// connection.
-    pub fn open(&self, request: &Request<'_>, serial: u64, part: Part, flags: i32) -> Result<(), Errno> {
-        let handle = Handle::new(request, part);
+    pub fn open(
+        &self,
+        request: &FuseRequest<'_>,
+        serial: u64,
+        part: SqliteFileKind,
+        flags: i32,
+    ) -> Result<(), Errno> {
+        let handle = OpenFileHandle::new(request, part);
         if let Some(open) = self.opened.lock().connections.get(&serial) {
             return match part {
                 _ if open.files.has(handle) => Ok(()),
-                Part::Main => Err(Errno::STALE),
-                _ => request.claim().and_then(|()| open.open_companion(handle)),
+                SqliteFileKind::Main => Err(Errno::STALE),
+                _ => request.claim().and_then(|()| open.open_wal_or_index(handle)),
             };
         }
         let offer = self.inodes.lock().offers.remove(&serial).ok_or(Errno::STALE)?;
@@ -337,9 +357,9 @@ impl Directory {
 
     fn open_main(
         &self,
-        request: &Request<'_>,
+        request: &FuseRequest<'_>,
         serial: u64,
-        offer: Offer,
+        offer: InodeOffer,
         flags: i32,
     ) -> Result<Arc<OpenDatabase>, Errno> {
         let may_write = flags & libc::O_ACCMODE != libc::O_RDONLY;
@@ -361,16 +381,21 @@ impl Directory {
         // inode number. Readers such as `cp` need the number that `stat` has shown before.
         let may_be_sqlite = !offer.is_snapshot && (may_write || flags & libc::O_NOFOLLOW != 0);
         // A user who may only read the database must still be able to write its WAL-index.
-        let own_rights = Rights { user: request.header.user, group: request.header.group, mode: 0o600 };
-        let writer = may_write.then(|| Caller::of(&request.header).process());
-        let token = writer.map_or(Ok(None), Caller::token);
+        let own_rights =
+            FileOwnership { user: request.header.user, group: request.header.group, mode: 0o600 };
+        let writer = may_write.then(|| CallingThread::of(&request.header).process());
+        let token = writer.map_or(Ok(None), CallingThread::token);
         let announced = if token.is_err() { self.announcements.newest(&database.name) } else { None };
-        let identity = Identity {
+        let identity = OpenFileIdentity {
             serial,
             device: request.device.id,
             name: offer.name.clone(),
             token: token.unwrap_or_default().as_ref().map(ToString::to_string),
-            shown_inode: if may_be_sqlite { file_inode(serial, Part::Main) } else { offer.shown_inode },
+            shown_inode: if may_be_sqlite {
+                file_inode(serial, SqliteFileKind::Main)
+            } else {
+                offer.shown_inode
+            },
             modified: offer.status.modified,
             companion_rights: if may_write { self.rights } else { own_rights },
             writer,
@@ -378,8 +403,8 @@ impl Directory {
         if let Some(writer) = identity.writer {
             database.note_open(writer);
         }
-        let handle = Handle::new(request, Part::Main);
-        let caller = Caller::of(&request.header);
+        let handle = OpenFileHandle::new(request, SqliteFileKind::Main);
+        let caller = CallingThread::of(&request.header);
         let shown = if may_be_sqlite {
             self.shown_sizes.forget(&database.name, caller);
             None
@@ -403,7 +428,7 @@ impl Directory {
         // current size. Storing a byte beyond the cached size raises it. The open then empties the kernel's
         // page cache, so that byte is never read.
         if open.main_bytes() > offer.status.bytes() {
-            request.device.store(file_inode(serial, Part::Main), open.main_bytes() - 1, &[0])?;
+            request.device.store(file_inode(serial, SqliteFileKind::Main), open.main_bytes() - 1, &[0])?;
         }
         request.claim()?;
         Ok(self.opened.lock().add(open))
@@ -411,8 +436,8 @@ impl Directory {
 
     /// Closes the files of a connection that `is_closed` selects. Removes the connection when its last file
     /// is closed.
-    pub fn close(&self, open: &OpenDatabase, is_closed: impl Fn(&Handle) -> bool) {
-        let Identity { serial, ref name, .. } = open.identity;
+    pub fn close(&self, open: &OpenDatabase, is_closed: impl Fn(&OpenFileHandle) -> bool) {
+        let OpenFileIdentity { serial, ref name, .. } = open.identity;
         open.close(is_closed);
         let mut opened = self.opened.lock();
         if open.files.is_empty() && opened.connections.remove(&serial).is_some() && open.name.remove(serial) {
@@ -422,7 +447,7 @@ impl Directory {
 
     /// Closes all files that are not on a live member of `devices`. When a FUSE connection ends, the kernel
     /// drops the requests that would have reported these closes.
-    pub fn close_files_beside(&self, devices: &[Arc<Device>]) {
+    pub fn close_files_of_dead_devices(&self, devices: &[Arc<Device>]) {
         let alive: Vec<_> =
             devices.iter().filter(|device| !device.has_ended()).map(|device| device.id).collect();
         self.announcements.end(|handle| !alive.contains(&handle.device));
@@ -433,9 +458,9 @@ impl Directory {
 
     /// Removes a name from `DIR/db`. For a database that the cluster has, this deletes the database if the
     /// options allow that.
-    pub fn unlink(&self, name: &OsStr, caller: Caller) -> Result<(), Errno> {
+    pub fn unlink(&self, name: &OsStr, caller: CallingThread) -> Result<(), Errno> {
         // The WAL and the WAL-index last as long as their connection, which may open them again.
-        let (name, Part::Main) = parse(name)? else { return Ok(()) };
+        let (name, SqliteFileKind::Main) = parse(name)? else { return Ok(()) };
         let (database, status) = self.ask(&name.database, Duration::ZERO)?;
         if status.is_stored() {
             let checked = match database.seems_damaged.load(Ordering::SeqCst) {
@@ -456,11 +481,11 @@ impl Directory {
     }
 
     /// Accepts or refuses a `chmod`, `chown` or `truncate`. An accepted change has no effect.
-    pub fn change(&self, inode: u64, change: &Change) -> Result<(), Errno> {
+    pub fn change(&self, inode: u64, change: &AttributeChange) -> Result<(), Errno> {
         match (self.open_file(inode), change.size) {
-            (Ok((_, Part::Index)), Some(_)) => return Err(Errno::PERM),
-            (Ok((_, Part::Index | Part::Wal)), _) => return Ok(()),
-            (Ok((open, Part::Main)), Some(size)) if size != open.main_bytes() => {
+            (Ok((_, SqliteFileKind::Index)), Some(_)) => return Err(Errno::PERM),
+            (Ok((_, SqliteFileKind::Index | SqliteFileKind::Wal)), _) => return Ok(()),
+            (Ok((open, SqliteFileKind::Main)), Some(size)) if size != open.main_bytes() => {
                 return open.change_main(false);
             }
             (Err(_), Some(size)) if size != self.attributes(inode)?.size => {
@@ -485,7 +510,7 @@ pub fn refuse(action: &str, name: &OsStr) -> Errno {
     Errno::PERM
 }
 
-fn parse(name: &OsStr) -> Result<(FileName, Part), Errno> {
+fn parse(name: &OsStr) -> Result<(FileName, SqliteFileKind), Errno> {
     let (name, part) = name.to_str().and_then(file_name::parse).ok_or(Errno::NOENT)?;
     if name.database.len() > DATABASE_NAME_MAX { Err(Errno::NAMETOOLONG) } else { Ok((name, part)) }
 }

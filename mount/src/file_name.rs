@@ -44,7 +44,7 @@ const INDEX_SUFFIX: &str = "-shm";
 
 /// One of the three files of a connection: main file, WAL or WAL-index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Part {
+pub enum SqliteFileKind {
     Main,
     Wal,
     Index,
@@ -61,7 +61,7 @@ pub struct FileName {
 
 /// Parses a name in the directory of databases. Returns `None` if no main file, WAL or WAL-index can have
 /// that name.
-pub fn parse(name: &str) -> Option<(FileName, Part)> {
+pub fn parse(name: &str) -> Option<(FileName, SqliteFileKind)> {
     let mut token = None;
     let mut rest = name;
     if let Some(private) = name.strip_prefix('@') {
@@ -69,12 +69,12 @@ pub fn parse(name: &str) -> Option<(FileName, Part)> {
         token = Some(u64::from_str_radix(digits, 16).ok()?);
         rest = after;
     }
-    let mut part = Part::Main;
+    let mut part = SqliteFileKind::Main;
     if let Some(stem) = rest.strip_suffix(WAL_SUFFIX) {
-        part = Part::Wal;
+        part = SqliteFileKind::Wal;
         rest = stem;
     } else if let Some(stem) = rest.strip_suffix(INDEX_SUFFIX) {
-        part = Part::Index;
+        part = SqliteFileKind::Index;
         rest = stem;
     }
     // No connection has a rollback journal, and a database name that ends with one of SQLite's suffixes is
@@ -166,8 +166,10 @@ mod tests {
             let meaning = |token, part| Some((FileName { database: database.into(), token }, part));
             let name = public(database);
             assert!(!name.contains('/') && name != "." && name != "..", "{name}");
-            assert_eq!(parse(&name), meaning(None, Part::Main), "{name}");
-            for (suffix, part) in [("", Part::Main), ("-wal", Part::Wal), ("-shm", Part::Index)] {
+            assert_eq!(parse(&name), meaning(None, SqliteFileKind::Main), "{name}");
+            for (suffix, part) in
+                [("", SqliteFileKind::Main), ("-wal", SqliteFileKind::Wal), ("-shm", SqliteFileKind::Index)]
+            {
                 assert_eq!(parse(&(private(database, 171) + suffix)), meaning(Some(171), part));
             }
         }

@@ -26,28 +26,28 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use zerocopy::{Immutable, IntoBytes};
 
-use super::caller::Caller;
-use super::connection::{Lock, LockKind, Owner};
-use super::databases::Databases;
-use super::directory::{Change, Directory, refuse};
+use super::caller::CallingThread;
+use super::connection::{FcntlLock, LockKind, LockOwnerId};
+use super::databases::MountedDatabases;
+use super::directory::{AttributeChange, DatabaseDirectory, refuse};
 use super::file_name::{
-    self, ALIVE_NAME, DIRECTORY_NAME, Part, READY_NAME, SNAPSHOTS_NAME, is_super_journal,
+    self, ALIVE_NAME, DIRECTORY_NAME, READY_NAME, SNAPSHOTS_NAME, SqliteFileKind, is_super_journal,
 };
 use super::fuse::abi::{
     self, Attributes, AttributesOut, CreateIn, DirectoryEntry, EntryOut, FileLock, FlushIn, Init, InitOut,
     LockIn, OpenOut, SetattrIn, StatfsOut, TransferIn, WriteOut, opcode,
 };
-use super::fuse::{Handler, Request, WRITE_BYTES_MAX};
-use super::gate::{Gate, Position};
+use super::fuse::{FuseRequest, Handler, WRITE_BYTES_MAX};
+use super::gate::{GatePosition, TransactionGate};
 use super::health::{HEALTHY, Health};
 use super::inodes::{
-    ALIVE_INODE, DIRECTORY_INODE, Node, READY_INODE, ROOT_INODE, SNAPSHOTS_INODE, common_inode,
+    ALIVE_INODE, DIRECTORY_INODE, InodeKind, READY_INODE, ROOT_INODE, SNAPSHOTS_INODE, common_inode,
     super_journal_inode,
 };
 use super::log;
 use super::open_database::OpenDatabase;
-use super::records::Records;
-use super::settings::Settings;
+use super::records::MountRecords;
+use super::settings::MountSettings;
 use super::super_journals::SuperJournals;
 use super::usage::{self, USAGE_PREFIX};
 
@@ -70,30 +70,30 @@ const UNCACHED: u32 = abi::DIRECT_IO | abi::NO_FLUSH;
 ///
 /// A database uses its inode number, a hash of its name, as that offset. So the next worker continues a
 /// listing at the same name, even if other databases were dropped meanwhile.
-type Listing = BTreeMap<u64, (String, u64, u8)>;
+type DirectoryEntries = BTreeMap<u64, (String, u64, u8)>;
 
 /// The mounted file system: all state that the request handlers share.
 pub struct FileSystem {
-    pub directory: Directory,
-    pub gate: Gate,
+    pub directory: DatabaseDirectory,
+    pub gate: TransactionGate,
     pub health: Health,
     super_journals: SuperJournals,
     /// Listings of the open directories, by device id and file handle.
-    listings: Mutex<HashMap<(u64, u64), Listing>>,
+    listings: Mutex<HashMap<(u64, u64), DirectoryEntries>>,
 }
 
 impl Handler for FileSystem {
-    fn handle(&self, request: &Request<'_>, body: &mut Vec<u8>) -> Result<(), Errno> {
+    fn handle(&self, request: &FuseRequest<'_>, body: &mut Vec<u8>) -> Result<(), Errno> {
         let result = self.dispatch(request, body);
         if result == Err(Errno::STALE) {
-            self.directory.note_stale(request.header.inode, Caller::of(&request.header));
+            self.directory.note_stale(request.header.inode, CallingThread::of(&request.header));
         }
         result
     }
 }
 
 impl FileSystem {
-    fn dispatch(&self, request: &Request<'_>, body: &mut Vec<u8>) -> Result<(), Errno> {
+    fn dispatch(&self, request: &FuseRequest<'_>, body: &mut Vec<u8>) -> Result<(), Errno> {
         let inode = request.header.inode;
         match request.header.opcode {
             opcode::SETLK | opcode::SETLKW => self.lock(request)?,
@@ -102,11 +102,11 @@ impl FileSystem {
             opcode::WRITE => append(body, self.write(request)?),
             opcode::LOOKUP => append(body, self.entry(self.lookup(request)?)?),
             opcode::READLINK => {
-                body.extend(self.directory.read_link(inode, Caller::of(&request.header))?.bytes())
+                body.extend(self.directory.read_link(inode, CallingThread::of(&request.header))?.bytes())
             }
             opcode::GETATTR => {
                 append(body, self.timed_attributes(inode)?);
-                self.directory.note_stat(inode, Caller::of(&request.header));
+                self.directory.note_stat(inode, CallingThread::of(&request.header));
             }
             opcode::SETATTR => {
                 self.directory.change(inode, &change(request.arguments()?))?;
@@ -118,7 +118,7 @@ impl FileSystem {
                 append(body, opened(request, UNCACHED));
             }
             opcode::FLUSH => {
-                if let Ok((open, Part::Index)) = self.directory.open_file(inode) {
+                if let Ok((open, SqliteFileKind::Index)) = self.directory.open_file(inode) {
                     open.answer_early_if_busy(request);
                     open.flush_index(request.arguments::<FlushIn>()?.owner);
                 }
@@ -154,15 +154,15 @@ impl FileSystem {
     /// Builds the file system from the `records` of earlier workers, which are empty for a new mount.
     /// `beneath` is the directory that the mount hides.
     pub fn resume(
-        settings: &Settings,
+        settings: &MountSettings,
         mount_point: &Path,
-        databases: Databases,
-        records: &Arc<Records>,
+        databases: MountedDatabases,
+        records: &Arc<MountRecords>,
         beneath: OwnedFd,
     ) -> io::Result<FileSystem> {
         Ok(FileSystem {
-            directory: Directory::resume(databases, settings.rights, records)?,
-            gate: Gate::default(),
+            directory: DatabaseDirectory::resume(databases, settings.rights, records)?,
+            gate: TransactionGate::default(),
             health: Health::new(mount_point, &settings.links),
             super_journals: SuperJournals(beneath),
             listings: Mutex::default(),
@@ -170,13 +170,13 @@ impl FileSystem {
     }
 
     fn attributes(&self, inode: u64) -> Result<Attributes, Errno> {
-        let Directory { rights, mounted_at, .. } = self.directory;
-        Ok(match Node::of(inode) {
-            Node::Directory => rights.directory(inode, mounted_at),
-            Node::Link(serial) => self.directory.link_attributes(serial)?,
-            Node::Health => rights.file(inode, HEALTHY.len() as u64, mounted_at),
-            Node::SuperJournal => rights.file(inode, self.super_journals.size(inode)?, mounted_at),
-            Node::File(..) => self.directory.attributes(inode)?,
+        let DatabaseDirectory { rights, mounted_at, .. } = self.directory;
+        Ok(match InodeKind::of(inode) {
+            InodeKind::Directory => rights.directory(inode, mounted_at),
+            InodeKind::Link(serial) => self.directory.link_attributes(serial)?,
+            InodeKind::Health => rights.file(inode, HEALTHY.len() as u64, mounted_at),
+            InodeKind::SuperJournal => rights.file(inode, self.super_journals.size(inode)?, mounted_at),
+            InodeKind::File(..) => self.directory.attributes(inode)?,
         })
     }
 
@@ -189,9 +189,10 @@ impl FileSystem {
     }
 
     fn entry(&self, inode: u64) -> Result<EntryOut, Errno> {
-        let node = Node::of(inode);
-        let name_ttl_s = if node == Node::Directory { TTL_S } else { 0 };
-        let is_offer = matches!(node, Node::File(_, Part::Main)) && self.directory.is_unwatched_offer(inode);
+        let node = InodeKind::of(inode);
+        let name_ttl_s = if node == InodeKind::Directory { TTL_S } else { 0 };
+        let is_offer = matches!(node, InodeKind::File(_, SqliteFileKind::Main))
+            && self.directory.is_unwatched_offer(inode);
         Ok(EntryOut {
             inode,
             ttls_s: [name_ttl_s, if is_offer { TTL_S } else { attributes_ttl_s(inode) }],
@@ -200,24 +201,27 @@ impl FileSystem {
         })
     }
 
-    fn lookup(&self, request: &Request<'_>) -> Result<u64, Errno> {
+    fn lookup(&self, request: &FuseRequest<'_>) -> Result<u64, Errno> {
         let name = request.name_after::<()>();
         match (request.header.inode, name.to_str()) {
             (DIRECTORY_INODE, _) if is_super_journal(name) => Ok(super_journal_inode(name)),
-            (DIRECTORY_INODE, _) => self.directory.lookup(name, Caller::of(&request.header)),
+            (DIRECTORY_INODE, _) => self.directory.lookup(name, CallingThread::of(&request.header)),
             (SNAPSHOTS_INODE, _) => self.directory.lookup_snapshot(name),
             (_, Some(DIRECTORY_NAME)) => Ok(DIRECTORY_INODE),
             (_, Some(SNAPSHOTS_NAME)) => Ok(SNAPSHOTS_INODE),
             (_, Some(ALIVE_NAME)) => Ok(ALIVE_INODE),
             (_, Some(READY_NAME)) => Ok(READY_INODE),
-            (_, Some(name)) if let Some(name) = name.strip_prefix(USAGE_PREFIX) => {
-                Err(usage::answer(name, Caller::of(&request.header).process(), &self.directory, &self.health))
-            }
+            (_, Some(name)) if let Some(name) = name.strip_prefix(USAGE_PREFIX) => Err(usage::answer(
+                name,
+                CallingThread::of(&request.header).process(),
+                &self.directory,
+                &self.health,
+            )),
             _ => Err(Errno::NOENT),
         }
     }
 
-    fn create(&self, request: &Request<'_>) -> Result<u64, Errno> {
+    fn create(&self, request: &FuseRequest<'_>) -> Result<u64, Errno> {
         let name = request.name_after::<CreateIn>();
         match request.header.inode {
             DIRECTORY_INODE if is_super_journal(name) => {
@@ -229,47 +233,47 @@ impl FileSystem {
         }
     }
 
-    fn unlink(&self, request: &Request<'_>) -> Result<(), Errno> {
+    fn unlink(&self, request: &FuseRequest<'_>) -> Result<(), Errno> {
         let name = request.name_after::<()>();
         match request.header.inode {
             DIRECTORY_INODE if is_super_journal(name) => self.super_journals.remove(name),
-            DIRECTORY_INODE => self.directory.unlink(name, Caller::of(&request.header)),
+            DIRECTORY_INODE => self.directory.unlink(name, CallingThread::of(&request.header)),
             _ => Err(Errno::ROFS),
         }
     }
 
     /// Opens a file, and returns the flags that tell the kernel how to cache it.
-    fn open(&self, request: &Request<'_>) -> Result<u32, Errno> {
-        match Node::of(request.header.inode) {
-            Node::Directory => Ok(0),
-            Node::Health => {
+    fn open(&self, request: &FuseRequest<'_>) -> Result<u32, Errno> {
+        match InodeKind::of(request.header.inode) {
+            InodeKind::Directory => Ok(0),
+            InodeKind::Health => {
                 self.health.open(self.cluster_for(request), request.arguments()?).map(|()| UNCACHED)
             }
-            Node::SuperJournal => Ok(UNCACHED),
-            Node::Link(_) => Err(Errno::LOOP),
-            Node::File(serial, part) => {
-                if part == Part::Main {
+            InodeKind::SuperJournal => Ok(UNCACHED),
+            InodeKind::Link(_) => Err(Errno::LOOP),
+            InodeKind::File(serial, part) => {
+                if part == SqliteFileKind::Main {
                     request.device.invalidate_attributes(request.header.inode)?;
                 }
                 self.directory.open(request, serial, part, request.arguments()?)?;
-                Ok(if part == Part::Index { abi::KEEP_CACHE } else { UNCACHED })
+                Ok(if part == SqliteFileKind::Index { abi::KEEP_CACHE } else { UNCACHED })
             }
         }
     }
 
-    fn read(&self, request: &Request<'_>, body: &mut Vec<u8>) -> Result<(), Errno> {
+    fn read(&self, request: &FuseRequest<'_>, body: &mut Vec<u8>) -> Result<(), Errno> {
         let inode = request.header.inode;
         let read: TransferIn = request.arguments()?;
         body.resize(read.length as usize, 0);
-        match Node::of(inode) {
-            Node::Health => {
+        match InodeKind::of(inode) {
+            InodeKind::Health => {
                 *body = self.health.read(self.cluster_for(request), read.offset, body.len())?;
                 Ok(())
             }
-            Node::SuperJournal => self.super_journals.read(inode, read.offset, body),
+            InodeKind::SuperJournal => self.super_journals.read(inode, read.offset, body),
             _ => {
                 let (open, part) = self.directory.open_file(inode)?;
-                if part == Part::Main {
+                if part == SqliteFileKind::Main {
                     self.await_mount(request, &open)?;
                 }
                 open.read(request, part, owner(request, &open, &read), read.offset, body)
@@ -279,15 +283,15 @@ impl FileSystem {
 
     /// Returns the cluster to check if the request is for the readiness file. The liveness file does not
     /// depend on the cluster.
-    fn cluster_for(&self, request: &Request<'_>) -> Option<&Databases> {
+    fn cluster_for(&self, request: &FuseRequest<'_>) -> Option<&MountedDatabases> {
         (request.header.inode == READY_INODE).then_some(&self.directory.databases)
     }
 
     /// Blocks a connection that is about to open its WAL while `dqlite mount` is stopped. The file system may
     /// be unmounted then, so the path of the WAL would lead nowhere. The next worker runs the request again.
-    fn await_mount(&self, request: &Request<'_>, open: &OpenDatabase) -> Result<(), Errno> {
+    fn await_mount(&self, request: &FuseRequest<'_>, open: &OpenDatabase) -> Result<(), Errno> {
         while self.health.is_stopped.load(Ordering::SeqCst)
-            && self.gate.position() == Position::Closed
+            && self.gate.position() == GatePosition::Closed
             && open.name.turn() == Some(open.identity.serial)
         {
             request.check_awaited()?;
@@ -296,17 +300,17 @@ impl FileSystem {
         Ok(())
     }
 
-    fn write(&self, request: &Request<'_>) -> Result<WriteOut, Errno> {
+    fn write(&self, request: &FuseRequest<'_>) -> Result<WriteOut, Errno> {
         let inode = request.header.inode;
         let write: TransferIn = request.arguments()?;
         let bytes = request.bytes_after::<TransferIn>();
-        if Node::of(inode) == Node::SuperJournal {
+        if InodeKind::of(inode) == InodeKind::SuperJournal {
             self.super_journals.write(inode, write.offset, bytes)?;
         } else if inode == ALIVE_INODE {
             self.directory.announcements.add(request, write.handle, bytes)?;
         } else {
             match self.directory.open_file(inode)? {
-                (open, Part::Wal) => {
+                (open, SqliteFileKind::Wal) => {
                     if open.write_wal(
                         request,
                         &self.gate,
@@ -316,26 +320,26 @@ impl FileSystem {
                     )? {
                         self.directory
                             .shown_sizes
-                            .note_commit(&open.database.name, Caller::of(&request.header));
+                            .note_commit(&open.database.name, CallingThread::of(&request.header));
                     }
                 }
-                (open, Part::Index) => open.write_index(write.offset, bytes)?,
-                (open, Part::Main) => open.change_main(request.is_replayed)?,
+                (open, SqliteFileKind::Index) => open.write_index(write.offset, bytes)?,
+                (open, SqliteFileKind::Main) => open.change_main(request.is_replayed)?,
             }
         }
         Ok(WriteOut { length: write.length, unused: 0 })
     }
 
-    fn test_lock(&self, request: &Request<'_>) -> Result<FileLock, Errno> {
+    fn test_lock(&self, request: &FuseRequest<'_>) -> Result<FileLock, Errno> {
         let LockIn { owner, lock, .. } = request.arguments()?;
         let seems_locked = match self.directory.open_file(request.header.inode) {
-            Ok((open, Part::Index)) => open.seems_locked(owner, &(lock.first..=lock.last)),
+            Ok((open, SqliteFileKind::Index)) => open.seems_locked(owner, &(lock.first..=lock.last)),
             _ => false,
         };
         Ok(FileLock { kind: if seems_locked { libc::F_RDLCK } else { libc::F_UNLCK }, process: 0, ..lock })
     }
 
-    fn lock(&self, request: &Request<'_>) -> Result<(), Errno> {
+    fn lock(&self, request: &FuseRequest<'_>) -> Result<(), Errno> {
         let LockIn { owner, lock, flags, .. } = request.arguments()?;
         let kind = match lock.kind {
             libc::F_RDLCK => LockKind::Shared,
@@ -346,16 +350,18 @@ impl FileSystem {
         if kind != LockKind::Unlock {
             open.check_announcement(request, &self.directory.announcements)?;
         }
-        let lock = Lock { owner, kind, bytes: lock.first..=lock.last };
+        let lock = FcntlLock { owner, kind, bytes: lock.first..=lock.last };
         match (part, flags & abi::IS_FLOCK != 0) {
-            (Part::Index, false) => open.lock_index(request, &self.gate, &lock),
-            (Part::Main, false) => open.lock_main(request, &lock),
-            (Part::Main, true) => open.flock(request, kind, request.header.opcode == opcode::SETLKW),
+            (SqliteFileKind::Index, false) => open.lock_index(request, &self.gate, &lock),
+            (SqliteFileKind::Main, false) => open.lock_main(request, &lock),
+            (SqliteFileKind::Main, true) => {
+                open.flock(request, kind, request.header.opcode == opcode::SETLKW)
+            }
             _ => Err(Errno::NOLCK),
         }
     }
 
-    fn read_directory(&self, request: &Request<'_>, body: &mut Vec<u8>) -> Result<(), Errno> {
+    fn read_directory(&self, request: &FuseRequest<'_>, body: &mut Vec<u8>) -> Result<(), Errno> {
         let read: TransferIn = request.arguments()?;
         let key = (request.device.id, read.handle);
         // SQLite opens the directory only to sync it. So the list is fetched from the cluster at the first
@@ -380,13 +386,13 @@ impl FileSystem {
         Ok(())
     }
 
-    fn list(&self, inode: u64) -> Result<Listing, Errno> {
+    fn list(&self, inode: u64) -> Result<DirectoryEntries, Errno> {
         let mut directories = vec![(".", inode), ("..", ROOT_INODE)];
         if inode == ROOT_INODE {
             directories.extend([(DIRECTORY_NAME, DIRECTORY_INODE), (SNAPSHOTS_NAME, SNAPSHOTS_INODE)]);
         }
         let directories = directories.into_iter().map(|(name, inode)| (name.into(), inode, libc::DT_DIR));
-        let mut listing: Listing = (1..).zip(directories).collect();
+        let mut listing: DirectoryEntries = (1..).zip(directories).collect();
         if inode == ROOT_INODE {
             return Ok(listing);
         }
@@ -412,27 +418,29 @@ fn append(body: &mut Vec<u8>, value: impl IntoBytes + Immutable) {
 }
 
 fn attributes_ttl_s(inode: u64) -> u64 {
-    match Node::of(inode) {
-        Node::Directory | Node::Link(_) | Node::File(_, Part::Wal | Part::Index) => TTL_S,
-        Node::Health | Node::SuperJournal | Node::File(_, Part::Main) => 0,
+    match InodeKind::of(inode) {
+        InodeKind::Directory
+        | InodeKind::Link(_)
+        | InodeKind::File(_, SqliteFileKind::Wal | SqliteFileKind::Index) => TTL_S,
+        InodeKind::Health | InodeKind::SuperJournal | InodeKind::File(_, SqliteFileKind::Main) => 0,
     }
 }
 
-fn opened(request: &Request<'_>, flags: u32) -> OpenOut {
+fn opened(request: &FuseRequest<'_>, flags: u32) -> OpenOut {
     OpenOut { handle: request.header.id, flags, unused: 0 }
 }
 
 /// Returns the lock owner of the process that reads or writes, if the kernel has sent one that can be
 /// compared with the holders of the connection's locks. Each device numbers owners differently.
-fn owner(request: &Request<'_>, open: &OpenDatabase, transfer: &TransferIn) -> Option<Owner> {
+fn owner(request: &FuseRequest<'_>, open: &OpenDatabase, transfer: &TransferIn) -> Option<LockOwnerId> {
     let is_comparable =
         transfer.flags & abi::HAS_LOCK_OWNER != 0 && request.device.id == open.identity.device;
     is_comparable.then_some(transfer.owner)
 }
 
-fn change(wanted: SetattrIn) -> Change {
+fn change(wanted: SetattrIn) -> AttributeChange {
     let sets = |bit| wanted.valid & bit != 0;
-    Change {
+    AttributeChange {
         user: sets(abi::SETS_USER).then_some(wanted.user),
         group: sets(abi::SETS_GROUP).then_some(wanted.group),
         mode: sets(abi::SETS_MODE).then_some(wanted.mode),

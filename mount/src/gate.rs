@@ -22,7 +22,7 @@ const DRAIN_POLL_PERIOD: Duration = Duration::from_millis(1);
 
 /// Determines which new transactions may pass the gate.
 #[derive(Clone, Copy, Default, PartialEq)]
-pub enum Position {
+pub enum GatePosition {
     #[default]
     Open,
     /// Read transactions may begin, and requests for the write lock wait.
@@ -35,17 +35,17 @@ pub enum Position {
 
 /// The gate of one worker, which all its connections pass.
 #[derive(Default)]
-pub struct Gate {
-    position: Mutex<Position>,
+pub struct TransactionGate {
+    position: Mutex<GatePosition>,
     has_moved: Condvar,
 }
 
-impl Gate {
-    pub fn position(&self) -> Position {
+impl TransactionGate {
+    pub fn position(&self) -> GatePosition {
         *self.position.lock()
     }
 
-    pub fn set(&self, position: Position) {
+    pub fn set(&self, position: GatePosition) {
         *self.position.lock() = position;
         self.has_moved.notify_all();
     }
@@ -57,8 +57,8 @@ impl Gate {
 
     /// Closes the gate for new writers, and waits until `has_writers` returns false or `grace` has passed.
     pub fn drain(&self, grace: Duration, has_writers: impl Fn() -> bool) {
-        if self.position() == Position::Open {
-            self.set(Position::ClosedForWriters);
+        if self.position() == GatePosition::Open {
+            self.set(GatePosition::ClosedForWriters);
         }
         let start = Instant::now();
         while has_writers() && start.elapsed() < grace {

@@ -23,7 +23,7 @@ use std::time::Duration;
 use dqlite_protocol::terminal::printable;
 use rustix::io::Errno;
 
-use super::databases::Databases;
+use super::databases::MountedDatabases;
 use super::file_name::{ALIVE_NAME, READY_NAME};
 use super::log;
 use super::watched_link::WatchedLink;
@@ -64,7 +64,7 @@ impl Health {
 
     /// Handles the open of a probe file, and fails if the check fails. `cluster` is given for the readiness
     /// file only.
-    pub fn open(&self, cluster: Option<&Databases>, flags: i32) -> Result<(), Errno> {
+    pub fn open(&self, cluster: Option<&MountedDatabases>, flags: i32) -> Result<(), Errno> {
         if flags & WANTS_PROBLEM != 0 {
             return Ok(());
         }
@@ -76,7 +76,12 @@ impl Health {
 
     /// Handles a read of a probe file. `cluster` is given for the readiness file only. The description of a
     /// problem is returned by a single read at offset 0, so reads at later offsets need no second check.
-    pub fn read(&self, cluster: Option<&Databases>, offset: u64, length: usize) -> Result<Vec<u8>, Errno> {
+    pub fn read(
+        &self,
+        cluster: Option<&MountedDatabases>,
+        offset: u64,
+        length: usize,
+    ) -> Result<Vec<u8>, Errno> {
         let rest = HEALTHY.get(usize::try_from(offset).unwrap_or(usize::MAX)..).ok_or(Errno::NOLINK)?;
         let checked = if offset == 0 { self.check(cluster) } else { Ok(()) };
         let mut text = match checked {
@@ -88,7 +93,7 @@ impl Health {
         Ok(text)
     }
 
-    fn check(&self, cluster: Option<&Databases>) -> Result<(), String> {
+    fn check(&self, cluster: Option<&MountedDatabases>) -> Result<(), String> {
         if self.is_stopped.load(Ordering::SeqCst) {
             return Err("`dqlite mount` has ended, and programs wait for the next one: start it".into());
         }

@@ -26,7 +26,7 @@
 //! read locks. Suppose that the mount dies during a transaction. SQLite's unlock then fails, and SQLite
 //! believes that it still holds the lock. If SQLite chose the same lock for its next transaction, it would
 //! make no lock call. It would never notice that the mount is gone, and would read its outdated cache
-//! forever. A different lock forces a lock call, which fails. [`Change`] shows how the mount controls
+//! forever. A different lock forces a lock call, which fails. [`WalIndexEdit`] shows how the mount controls
 //! SQLite's choice.
 
 use std::ops::Range;
@@ -35,7 +35,7 @@ use dqlite_protocol::wal_index::{
     REGION_BYTES, STAMP_OFFSETS, START_BYTES, start_for_empty_wal, start_in_unknown_format,
 };
 
-use crate::records::Stream;
+use crate::records::RecordStream;
 
 /// Maximum number of frames in a WAL. Only a huge transaction, or a query that stays open across many
 /// commits, comes near this limit.
@@ -75,7 +75,7 @@ const NO_FRAMES: u32 = u32::MAX;
 /// | `5 5 - -` | lock 2 | `5 5 5 -` |
 /// | `5 5 5 -` | lock 3 | `5 5 5 5`, and to `5 - - -` at the unlock |
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Change {
+pub enum WalIndexEdit {
     /// Writes the header of an empty WAL, for a database of `pages` pages at the Raft log index `log_index`.
     Restart { pages: u32, log_index: u64 },
     /// Sets the read marks so that SQLite chooses read lock 1, for a WAL of `frames` frames.
@@ -86,14 +86,14 @@ pub enum Change {
     Checkpointed { frames: u32 },
     /// Makes the header invalid. SQLite then asks for the write lock in order to recover the WAL-index, and
     /// reports `SQLITE_BUSY` if that lock is refused.
-    Withdraw,
-    /// Makes all later transactions fail; see [`farewell_header`].
-    Farewell,
+    Invalidate,
+    /// Makes all later transactions fail; see [`failing_header`].
+    FailPermanently,
 }
 
 /// Returns the first bytes of a WAL-index in a format that no SQLite knows. With these bytes, every
 /// transaction fails with `SQLITE_CANTOPEN` before it takes a lock.
-pub fn farewell_header() -> [u8; START_BYTES] {
+pub fn failing_header() -> [u8; START_BYTES] {
     start_in_unknown_format(0)
 }
 
@@ -102,20 +102,20 @@ pub struct Index {
     /// The headers and read marks. `stream` may have older marks, which only make SQLite choose another read
     /// lock.
     start: [u8; START_BYTES],
-    stream: Stream,
+    stream: RecordStream,
     size: u64,
 }
 
 impl Index {
     /// Returns the WAL-index whose content is in `stream`. If the stream is empty, initializes it for an
     /// empty WAL, with a stamp above `stamp`. That header is valid, so SQLite never runs WAL recovery.
-    pub fn new(stream: Stream, size: u64, stamp: u32) -> Index {
+    pub fn new(stream: RecordStream, size: u64, stamp: u32) -> Index {
         let mut start = [0; START_BYTES];
         stream.read(0, &mut start);
         let mut index = Index { start, stream, size: size.clamp(REGION_BYTES as u64, BYTES_MAX as u64) };
         if start == [0; START_BYTES] {
             index.set_words(STAMP_OFFSETS[0], &[stamp]);
-            index.apply(Change::Restart { pages: 0, log_index: 0 });
+            index.apply(WalIndexEdit::Restart { pages: 0, log_index: 0 });
         }
         index
     }
@@ -126,23 +126,23 @@ impl Index {
 
     /// Applies a change to this copy. Returns the offset and the new bytes, which the caller must store in
     /// the kernel's page cache.
-    pub fn apply(&mut self, change: Change) -> (u64, Vec<u8>) {
+    pub fn apply(&mut self, change: WalIndexEdit) -> (u64, Vec<u8>) {
         let changed = match change {
-            Change::Restart { pages, log_index } => self.restart(pages, log_index),
-            Change::FirstMark { frames } => self.set_first_mark(frames),
-            Change::Mark { slot, frames } => self.set_words(MARKS_OFFSET + 4 * slot, &[frames]),
-            Change::Checkpointed { frames } => self.set_words(CHECKPOINTED_OFFSET, &[frames]),
-            Change::Withdraw => {
+            WalIndexEdit::Restart { pages, log_index } => self.restart(pages, log_index),
+            WalIndexEdit::FirstMark { frames } => self.set_first_mark(frames),
+            WalIndexEdit::Mark { slot, frames } => self.set_words(MARKS_OFFSET + 4 * slot, &[frames]),
+            WalIndexEdit::Checkpointed { frames } => self.set_words(CHECKPOINTED_OFFSET, &[frames]),
+            WalIndexEdit::Invalidate => {
                 self.restart(0, 0);
                 self.start[VALID_OFFSET] = 0;
                 0..START_BYTES
             }
-            Change::Farewell => {
+            WalIndexEdit::FailPermanently => {
                 self.start = start_in_unknown_format(u32::from_ne_bytes(self.stamp()).wrapping_add(1));
                 0..START_BYTES
             }
         };
-        if !matches!(change, Change::FirstMark { .. } | Change::Mark { .. }) {
+        if !matches!(change, WalIndexEdit::FirstMark { .. } | WalIndexEdit::Mark { .. }) {
             self.stream.write(0, &self.start);
         }
         (changed.start as u64, self.start[changed].to_vec())
@@ -208,10 +208,11 @@ impl Index {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::records::{Inherited, Records, StreamName};
+    use crate::records::{Inherited, MountRecords, StreamName};
 
     fn index_in(file: &std::os::fd::OwnedFd, size: u64, stamp: u32) -> Index {
-        let stream = Inherited::take(&Records::open(file).unwrap()).unwrap().stream(2, StreamName::Index);
+        let stream =
+            Inherited::take(&MountRecords::open(file).unwrap()).unwrap().stream(2, StreamName::Index);
         Index::new(stream, size, stamp)
     }
 
@@ -240,7 +241,7 @@ mod tests {
         for new_bytes in [0, 48, 96, START_BYTES - 4] {
             let mut index = new_index();
             let mut page = after_commit(&index);
-            let (_, header) = index.apply(Change::Restart { pages: 5, log_index: 0 });
+            let (_, header) = index.apply(WalIndexEdit::Restart { pages: 5, log_index: 0 });
             page[..new_bytes].copy_from_slice(&header[..new_bytes]);
             page[96] = 1;
             assert!(index.write(0, &page));
@@ -253,7 +254,7 @@ mod tests {
     fn a_late_write_back_does_not_undo_a_mark() {
         let mut index = new_index();
         let page = after_commit(&index);
-        let (offset, mark) = index.apply(Change::Mark { slot: 2, frames: 1 });
+        let (offset, mark) = index.apply(WalIndexEdit::Mark { slot: 2, frames: 1 });
         assert!(index.write(0, &page));
         assert_eq!(index.read(offset, 4), mark);
     }
@@ -275,7 +276,7 @@ mod tests {
     #[test]
     fn snapshots_compare_by_their_position_in_the_log() {
         let first_salt = |log_index| {
-            let (_, header) = new_index().apply(Change::Restart { pages: 1, log_index });
+            let (_, header) = new_index().apply(WalIndexEdit::Restart { pages: 1, log_index });
             u32::from_ne_bytes(header[32..36].try_into().unwrap())
         };
         assert!(first_salt(255) < first_salt(256));

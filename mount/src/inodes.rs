@@ -24,9 +24,9 @@ use std::sync::Arc;
 
 use crc_fast::{CrcAlgorithm, checksum};
 
-use super::database::Status;
-use super::file_name::{FileName, Part};
-use super::records::{Cell, Kind, Records};
+use super::database::CachedStatus;
+use super::file_name::{FileName, SqliteFileKind};
+use super::records::{MountRecordKind, MountRecords, RecordCell};
 
 pub const ROOT_INODE: u64 = 1;
 pub const DIRECTORY_INODE: u64 = 2;
@@ -44,31 +44,33 @@ const UNOPENED_MAX: usize = 16_384;
 
 /// Kind of file that an inode number stands for. The numbers in the variants are serials.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Node {
+pub enum InodeKind {
     Directory,
     Health,
     SuperJournal,
     Link(u64),
-    File(u64, Part),
+    File(u64, SqliteFileKind),
 }
 
-impl Node {
+impl InodeKind {
     /// Decodes an inode number.
-    pub fn of(inode: u64) -> Node {
+    pub fn of(inode: u64) -> InodeKind {
         match inode {
-            ..=SNAPSHOTS_INODE => Node::Directory,
-            ALIVE_INODE | READY_INODE => Node::Health,
-            HASHED_INODE_MIN.. => Node::SuperJournal,
+            ..=SNAPSHOTS_INODE => InodeKind::Directory,
+            ALIVE_INODE | READY_INODE => InodeKind::Health,
+            HASHED_INODE_MIN.. => InodeKind::SuperJournal,
             _ => {
-                let part = [Part::Main, Part::Wal, Part::Index].get((inode % 4) as usize).copied();
-                part.map_or(Node::Link(inode / 4), |part| Node::File(inode / 4, part))
+                let part = [SqliteFileKind::Main, SqliteFileKind::Wal, SqliteFileKind::Index]
+                    .get((inode % 4) as usize)
+                    .copied();
+                part.map_or(InodeKind::Link(inode / 4), |part| InodeKind::File(inode / 4, part))
             }
         }
     }
 }
 
 /// Returns the inode of one of the three files of the connection `serial`.
-pub fn file_inode(serial: u64, part: Part) -> u64 {
+pub fn file_inode(serial: u64, part: SqliteFileKind) -> u64 {
     4 * serial + part as u64
 }
 
@@ -89,13 +91,13 @@ fn hashed_inode(name: &[u8]) -> u64 {
 
 /// A main file that was looked up, and that nobody has opened yet.
 #[derive(Clone)]
-pub struct Offer {
+pub struct InodeOffer {
     pub name: FileName,
     /// Whether the file is in the directory `.snapshots`.
     pub is_snapshot: bool,
     /// Inode number that `stat` shows.
     pub shown_inode: u64,
-    pub status: Status,
+    pub status: CachedStatus,
     /// Whether a `stat` of this file may precede a copy, and so must be recorded; see the module
     /// `shown_sizes`. False for SQLite's lookups of a file that it has open already.
     pub is_watched: bool,
@@ -111,16 +113,16 @@ pub struct Inodes {
     /// First serial that this worker has not reserved. It is saved in `cell`, and the next worker starts
     /// there.
     serial_limit: u64,
-    cell: Cell,
+    cell: RecordCell,
     links: BTreeMap<u64, Arc<str>>,
     link_serials: HashMap<Arc<str>, u64>,
-    pub offers: BTreeMap<u64, Offer>,
+    pub offers: BTreeMap<u64, InodeOffer>,
 }
 
 impl Inodes {
     /// Returns an empty table whose serials start above those of all earlier workers.
-    pub fn resume(records: &Arc<Records>) -> io::Result<Inodes> {
-        let (serial_limit, cell) = records.take_single::<u64>(Kind::Serials)?;
+    pub fn resume(records: &Arc<MountRecords>) -> io::Result<Inodes> {
+        let (serial_limit, cell) = records.take_single::<u64>(MountRecordKind::Serials)?;
         Ok(Inodes {
             next_serial: serial_limit.max(SERIAL_MIN),
             serial_limit,
@@ -167,13 +169,13 @@ impl Inodes {
     }
 
     /// Adds an offer, and returns its inode. Drops the oldest offer if the table is full.
-    pub fn add_offer(&mut self, offer: Offer) -> u64 {
+    pub fn add_offer(&mut self, offer: InodeOffer) -> u64 {
         if self.offers.len() == UNOPENED_MAX {
             self.offers.pop_first();
         }
         let serial = self.new_serial();
         self.offers.insert(serial, offer);
-        file_inode(serial, Part::Main)
+        file_inode(serial, SqliteFileKind::Main)
     }
 }
 
@@ -186,23 +188,23 @@ mod tests {
     #[test]
     fn lookups_leave_the_table_bounded_and_the_next_worker_repeats_no_inode() {
         let file = tempfile::tempfile().unwrap().into();
-        let resume = || Inodes::resume(&Records::open(&file).unwrap()).unwrap();
+        let resume = || Inodes::resume(&MountRecords::open(&file).unwrap()).unwrap();
         let name = FileName { database: "app".into(), token: None };
-        let status = Status {
+        let status = CachedStatus {
             exists: true,
             pages: 1,
             modified: SystemTime::now(),
             bookmark: Default::default(),
             is_stale: false,
         };
-        let offer = Offer { name, is_snapshot: false, shown_inode: 0, status, is_watched: true };
+        let offer = InodeOffer { name, is_snapshot: false, shown_inode: 0, status, is_watched: true };
         let mut table = resume();
         let mut last = READY_INODE;
         for number in 0..RESERVED_SERIALS {
             let link = table.link(&number.to_string());
-            assert!(link > last && matches!(Node::of(link), Node::Link(_)));
+            assert!(link > last && matches!(InodeKind::of(link), InodeKind::Link(_)));
             last = table.add_offer(offer.clone());
-            assert!(last > link && matches!(Node::of(last), Node::File(_, Part::Main)));
+            assert!(last > link && matches!(InodeKind::of(last), InodeKind::File(_, SqliteFileKind::Main)));
         }
         assert_eq!([table.links.len(), table.link_serials.len(), table.offers.len()], [UNOPENED_MAX; 3]);
         assert_eq!(table.link("0"), table.link("0"));

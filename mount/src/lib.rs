@@ -45,7 +45,7 @@
 //!     * `announcements`: learns an application's fencing token if `/proc` does not show it.
 //!     * `shown_sizes`: keeps `tar` from truncating a database that grows while it is archived.
 //!     * `file_name` and `inodes`: file names and inode numbers.
-//!     * `main_name`: keeps connections apart that have opened the same file name.
+//!     * `shared_file_name`: keeps connections apart that have opened the same file name.
 //!     * `databases`: connects to the cluster, and keeps a table of its databases.
 //!     * `database`: caches the existence and size of one database.
 //!     * `flocks`: locks of `flock(2)`.
@@ -75,13 +75,13 @@ mod health;
 mod index;
 mod inodes;
 mod log;
-mod main_name;
 mod migration;
 mod open_database;
 mod open_files;
 mod process;
 mod records;
 mod settings;
+mod shared_file_name;
 mod shared_memory;
 mod shown_sizes;
 mod super_journals;
@@ -89,12 +89,12 @@ mod usage;
 mod watched_link;
 
 pub use announcements::announce;
-pub use attributes::Rights;
+pub use attributes::FileOwnership;
 pub use databases::validate;
 pub use health::probe;
-pub use process::keeper::run as run_keeper;
 pub use process::mount_table::mount_points;
+pub use process::supervisor::run as run_supervisor;
 pub use process::worker::run as run_worker;
-pub use settings::{Catalog, Settings, WORKER_OPTION};
+pub use settings::{Catalog, MountSettings, WORKER_OPTION};
 pub use usage::{Usage, usage_of};
 pub use watched_link::WatchedLink;

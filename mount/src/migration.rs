@@ -19,24 +19,26 @@ use std::sync::Arc;
 
 use dqlite_client::main_file::codes::{IOERR_WRITE, UNKNOWN};
 use dqlite_client::main_file::first_page::Cookie;
-use dqlite_client::main_file::wal::{FRAME_HEADER_BYTES, Outline, Wal};
-use dqlite_client::main_file::{Error, Source, error};
+use dqlite_client::main_file::wal::{ConnectionWal, FRAME_HEADER_BYTES, WalOutline};
+use dqlite_client::main_file::{Error, PageSource, error};
 use dqlite_client::pages::CommitTicket;
 use serde::Deserialize;
 
-use crate::connection::{Condition, Connection, Mode, Owner, Saved, State};
-use crate::database::Database;
-use crate::records::{Cell, Kind, Records};
+use crate::connection::{
+    ConnectionHealth, FileUsage, LockOwnerId, MountConnection, SavedConnection, SqliteFileState,
+};
+use crate::database::MountedDatabase;
+use crate::records::{MountRecordKind, MountRecords, RecordCell};
 
 /// The state of a connection as a worker of 0.1.2 saves it, inside the record of the open files. Later
 /// workers save this state in a separate record.
 #[derive(Deserialize)]
 pub struct OldConnection {
-    mode: Mode,
+    mode: FileUsage,
     may_write: bool,
     pages: u32,
-    file_user: Option<Owner>,
-    index_user: Option<Owner>,
+    file_user: Option<LockOwnerId>,
+    index_user: Option<LockOwnerId>,
     has_process_locks: bool,
     cookie: (u32, Option<u32>),
     pinned_digest: Option<u64>,
@@ -55,22 +57,37 @@ struct OldFrames {
 impl OldConnection {
     /// Converts the saved state into a connection. A connection that may be in a transaction is marked as
     /// `Migrated`, or as `Broken` if it is in exclusive mode and has uncommitted frames.
-    pub fn resume(self, source: Box<dyn Source>, saved: Saved) -> Connection {
+    pub fn resume(self, source: Box<dyn PageSource>, saved: SavedConnection) -> MountConnection {
         let OldConnection { mode, may_write, pages, file_user, index_user, has_process_locks, .. } = self;
         let condition = match mode {
-            Mode::Exclusive if self.has_open_frames => Condition::Broken { may_have_writes: true },
-            Mode::Wal => Condition::Migrated,
-            _ => Condition::Sound,
+            FileUsage::Exclusive if self.has_open_frames => {
+                ConnectionHealth::Broken { may_have_writes: true }
+            }
+            FileUsage::Wal => ConnectionHealth::Migrated,
+            _ => ConnectionHealth::Sound,
         };
         let pinned_digest = self.pinned_digest.filter(|_| !self.has_open_frames);
-        let state = State { mode, condition, may_write, pages, pinned_digest, ..State::default() };
-        let state = State { file_user, index_user, has_process_locks, ..state };
+        let state = SqliteFileState {
+            mode,
+            condition,
+            may_write,
+            pages,
+            pinned_digest,
+            ..SqliteFileState::default()
+        };
+        let state = SqliteFileState { file_user, index_user, has_process_locks, ..state };
         let mut cookie = Cookie { offset: self.cookie.0, highest_shown: self.cookie.1, gap: None };
         cookie.note_failure();
         let OldFrames { count, mut page_numbers } = self.frames;
         page_numbers.resize(count, 0);
-        let outline = Outline { committed: count, has_committed: count > 0, ..Outline::default() };
-        Connection::inherit(source, saved, state, cookie, Wal::resume(outline, page_numbers, Vec::new()))
+        let outline = WalOutline { committed: count, has_committed: count > 0, ..WalOutline::default() };
+        MountConnection::inherit(
+            source,
+            saved,
+            state,
+            cookie,
+            ConnectionWal::resume(outline, page_numbers, Vec::new()),
+        )
     }
 }
 
@@ -86,16 +103,16 @@ pub struct OldCommit {
     /// Byte range of the write to the WAL that completes the commit.
     write: Range<u64>,
     ticket: CommitTicket,
-    _cell: Cell,
+    _cell: RecordCell,
 }
 
 impl OldCommit {
     /// Returns all such commits, by the serial numbers of their connections.
-    pub fn resume_all(records: &Arc<Records>) -> io::Result<HashMap<u64, OldCommit>> {
+    pub fn resume_all(records: &Arc<MountRecords>) -> io::Result<HashMap<u64, OldCommit>> {
         let sent = |(CommitRecord { serial, write, ticket }, _cell)| {
             Some((serial, OldCommit { write, ticket: CommitTicket::from_bytes(ticket?)?, _cell }))
         };
-        Ok(records.take(Kind::OldCommit)?.into_iter().filter_map(sent).collect())
+        Ok(records.take(MountRecordKind::OldCommit)?.into_iter().filter_map(sent).collect())
     }
 
     /// Handles a write to the WAL if it belongs to this commit. For the committing write itself, asks the
@@ -105,7 +122,7 @@ impl OldCommit {
     /// transaction, and the result is `None`.
     pub fn answer(
         &self,
-        database: &Database,
+        database: &MountedDatabase,
         write: Range<u64>,
         is_exclusive: bool,
     ) -> Option<Result<(), Error>> {

@@ -28,25 +28,25 @@ use std::thread;
 use std::time::Duration;
 
 use dqlite_client::main_file::codes::{BUSY_RECOVERY, FULL, IOERR_READ, UNKNOWN, is_busy};
-use dqlite_client::main_file::{Error, PAGE_SIZE, Source, error};
-use dqlite_client::pages::{Program, Token};
+use dqlite_client::main_file::{Error, PAGE_SIZE, PageSource, error};
+use dqlite_client::pages::{FencingToken, Program};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 
 use super::announcements::Announcements;
-use super::connection::{Connection, Owner, Saved};
-use super::database::Database;
-use super::file_name::Part;
-use super::fuse::Request;
-use super::gate::{Gate, Position};
+use super::connection::{LockOwnerId, MountConnection, SavedConnection};
+use super::database::MountedDatabase;
+use super::file_name::SqliteFileKind;
+use super::fuse::FuseRequest;
+use super::gate::{GatePosition, TransactionGate};
 use super::index::Index;
 use super::inodes::file_inode;
 use super::log;
-use super::main_name::{MainName, NameTurn};
 use super::migration::OldCommit;
-use super::open_files::{Handle, Identity, MainLock, OpenFiles, Record};
-use super::records::{Cell, Inherited, Kind, Records, StreamName};
-use super::shown_sizes::Shown;
+use super::open_files::{MainLock, OpenFileHandle, OpenFileIdentity, OpenFiles, OpenFilesRecord};
+use super::records::{Inherited, MountRecordKind, MountRecords, RecordCell, StreamName};
+use super::shared_file_name::{NameTurn, SharedFileName};
+use super::shown_sizes::ShownState;
 
 const ONLY_SQLITE_WRITES: &str = "only transactions of SQLite can change it, so it cannot be overwritten or \
     truncated. `dqlite restore` replaces it by a file. Keep other files, such as lock files with content, \
@@ -62,9 +62,9 @@ const HANDLES_MAX: usize = 64;
 /// One connection with its three files. The file sizes, the WAL-index and the list of open files are outside
 /// the lock of `state`, so access to them never waits for the cluster.
 pub struct OpenDatabase {
-    pub database: Arc<Database>,
-    pub identity: Identity,
-    pub name: Arc<MainName>,
+    pub database: Arc<MountedDatabase>,
+    pub identity: OpenFileIdentity,
+    pub name: Arc<SharedFileName>,
     pub files: OpenFiles,
     index: Mutex<Index>,
     main_bytes: AtomicU64,
@@ -72,11 +72,11 @@ pub struct OpenDatabase {
     /// Copy of [`Connection::may_commit`] that can be read without locking `state`.
     may_commit: AtomicBool,
     is_broken: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<GuardedConnection>,
 }
 
-struct State {
-    connection: Connection,
+struct GuardedConnection {
+    connection: MountConnection,
     old_commit: Option<OldCommit>,
 }
 
@@ -87,25 +87,25 @@ impl OpenDatabase {
     /// `shown` is the state that an earlier `stat` has shown to a reader such as `tar`. If the size has
     /// changed since, the reader gets that earlier state, or the open fails; see the module `shown_sizes`.
     pub fn new(
-        database: Arc<Database>,
-        mut identity: Identity,
+        database: Arc<MountedDatabase>,
+        mut identity: OpenFileIdentity,
         announced_token: Option<String>,
-        handle: Handle,
+        handle: OpenFileHandle,
         pages: u32,
-        shown: Option<Shown>,
-        records: &Arc<Records>,
+        shown: Option<ShownState>,
+        records: &Arc<MountRecords>,
     ) -> Result<OpenDatabase, Error> {
         let places = &mut Inherited::none(records);
-        let saved = Saved::open(identity.serial, places);
+        let saved = SavedConnection::open(identity.serial, places);
         let saved = saved.map_err(|cause| error(IOERR_READ, format!("the mount has no memory: {cause}")))?;
         let may_write = identity.writer.is_some();
         let source = source(&database, &identity, announced_token.as_ref(), &saved)?;
-        let mut connection = Connection::new(source, saved, pages, may_write);
+        let mut connection = MountConnection::new(source, saved, pages, may_write);
         if !may_write {
             connection.take_snapshot()?;
         }
-        let has_other_size = |shown: &Shown| shown.status.bytes() != connection.main_bytes();
-        if let Some(Shown { status, is_outdated }) = shown.filter(has_other_size) {
+        let has_other_size = |shown: &ShownState| shown.status.bytes() != connection.main_bytes();
+        if let Some(ShownState { status, is_outdated }) = shown.filter(has_other_size) {
             if is_outdated || status.bookmark.size != status.pages {
                 let problem =
                     "its size has changed since the program asked for it, so a copy could be cut: try again";
@@ -115,7 +115,7 @@ impl OpenDatabase {
             identity.modified = status.modified;
         }
         connection.save();
-        let record = Record {
+        let record = OpenFilesRecord {
             identity,
             handles: vec![handle],
             main_lock: MainLock::default(),
@@ -126,19 +126,19 @@ impl OpenDatabase {
             connection: None,
             stamp_limit: 0,
         };
-        let state = State { connection, old_commit: None };
-        Ok(OpenDatabase::with(database, record, records.cell(Kind::Connection), places, state))
+        let state = GuardedConnection { connection, old_commit: None };
+        Ok(OpenDatabase::with(database, record, records.cell(MountRecordKind::Connection), places, state))
     }
 
     /// Rebuilds a connection from the records of an earlier worker.
     pub fn resume(
-        database: Arc<Database>,
-        mut record: Record,
-        cell: Cell,
+        database: Arc<MountedDatabase>,
+        mut record: OpenFilesRecord,
+        cell: RecordCell,
         inherited: &mut Inherited,
         old_commit: Option<OldCommit>,
     ) -> io::Result<OpenDatabase> {
-        let saved = Saved::open(record.identity.serial, inherited)?;
+        let saved = SavedConnection::open(record.identity.serial, inherited)?;
         let source = source(&database, &record.identity, record.announced_token.as_ref(), &saved);
         let source = source.map_err(io::Error::other)?;
         let connection = match record.connection.take() {
@@ -147,20 +147,26 @@ impl OpenDatabase {
                 connection.save();
                 connection
             }
-            None => Connection::resume(source, saved),
+            None => MountConnection::resume(source, saved),
         };
         if let Some(flock) = record.flock {
             database.flocks.take(record.identity.serial, flock, Duration::ZERO);
         }
-        Ok(OpenDatabase::with(database, record, cell, inherited, State { connection, old_commit }))
+        Ok(OpenDatabase::with(
+            database,
+            record,
+            cell,
+            inherited,
+            GuardedConnection { connection, old_commit },
+        ))
     }
 
     fn with(
-        database: Arc<Database>,
-        record: Record,
-        cell: Cell,
+        database: Arc<MountedDatabase>,
+        record: OpenFilesRecord,
+        cell: RecordCell,
         places: &mut Inherited,
-        state: State,
+        state: GuardedConnection,
     ) -> OpenDatabase {
         let stream = places.stream(record.identity.serial, StreamName::Index);
         OpenDatabase {
@@ -178,7 +184,7 @@ impl OpenDatabase {
     }
 
     /// Registers the connection in `name`, the state that all connections with the same file name share.
-    pub fn share_name(&mut self, name: &Arc<MainName>) {
+    pub fn share_name(&mut self, name: &Arc<SharedFileName>) {
         self.name = name.clone();
         name.show(self.identity.serial, self.identity.shown_inode);
         name.end_comparison();
@@ -210,7 +216,7 @@ impl OpenDatabase {
 
     /// Returns whether the file may have been opened by SQLite, and so shows an inode number of its own.
     pub fn is_of_sqlite(&self) -> bool {
-        self.identity.shown_inode == file_inode(self.identity.serial, Part::Main)
+        self.identity.shown_inode == file_inode(self.identity.serial, SqliteFileKind::Main)
     }
 
     /// Returns whether a write to the WAL, which may be a commit, is being handled.
@@ -236,7 +242,7 @@ impl OpenDatabase {
 
     /// Removes the connection's fencing token if the token came from an announcement that has ended; see the
     /// module `announcements`. An open write transaction keeps the token.
-    pub fn check_announcement(&self, request: &Request<'_>, all: &Announcements) -> Result<(), Errno> {
+    pub fn check_announcement(&self, request: &FuseRequest<'_>, all: &Announcements) -> Result<(), Errno> {
         let token = self.files.get(|record| record.announced_token.clone());
         if token.is_some_and(|token| !all.has(&token)) && !self.may_commit() {
             self.state_for(request)?.connection.forget_token();
@@ -247,7 +253,7 @@ impl OpenDatabase {
 
     /// Locks the state of the connection. The handler of an earlier, interrupted request may still hold the
     /// lock. Fails with `EINTR` if `request` is interrupted too.
-    fn state_for(&self, request: &Request<'_>) -> Result<MutexGuard<'_, State>, Errno> {
+    fn state_for(&self, request: &FuseRequest<'_>) -> Result<MutexGuard<'_, GuardedConnection>, Errno> {
         self.name.end_comparison();
         loop {
             let state = self.state.try_lock_for(WAIT_PERIOD);
@@ -262,7 +268,7 @@ impl OpenDatabase {
     /// unreachable, and must fail once the application has stopped waiting.
     fn outlast_outage<T>(
         &self,
-        request: &Request<'_>,
+        request: &FuseRequest<'_>,
         mut call: impl FnMut() -> Result<Option<T>, Errno>,
     ) -> Result<T, Errno> {
         loop {
@@ -290,7 +296,7 @@ impl OpenDatabase {
 
     /// Replies to a close request in advance if the connection is busy. The application would otherwise block
     /// in `close`, where no signal ends the wait.
-    pub fn answer_early_if_busy(&self, request: &Request<'_>) {
+    pub fn answer_early_if_busy(&self, request: &FuseRequest<'_>) {
         if self.state.try_lock_for(WAIT_PERIOD).is_none() {
             request.answer(Ok(&[]));
         }
@@ -298,7 +304,7 @@ impl OpenDatabase {
 
     /// Runs a call that may change the connection. Then saves the connection for the next worker, and updates
     /// the atomic copies of its state.
-    fn change<T>(&self, connection: &mut Connection, call: impl FnOnce(&mut Connection) -> T) -> T {
+    fn change<T>(&self, connection: &mut MountConnection, call: impl FnOnce(&mut MountConnection) -> T) -> T {
         let result = call(connection);
         connection.save();
         self.main_bytes.store(connection.main_bytes(), Ordering::SeqCst);
@@ -311,25 +317,25 @@ impl OpenDatabase {
     /// of the file.
     pub fn read(
         &self,
-        request: &Request<'_>,
-        part: Part,
-        process: Option<Owner>,
+        request: &FuseRequest<'_>,
+        part: SqliteFileKind,
+        process: Option<LockOwnerId>,
         offset: u64,
         buffer: &mut Vec<u8>,
     ) -> Result<(), Errno> {
         let length = buffer.len();
-        if part == Part::Index {
+        if part == SqliteFileKind::Index {
             *buffer = self.index.lock().read(offset, length);
             return Ok(());
         }
         let length = self.outlast_outage(request, || {
-            let State { connection, old_commit } = &mut *self.state_for(request)?;
+            let GuardedConnection { connection, old_commit } = &mut *self.state_for(request)?;
             let read = self.change(connection, |connection| match part {
                 _ if length == 1 && connection.broken().is_some() => Err(error(IOERR_READ, "")),
                 // SQLite rereads frames to correct their checksums, but a worker of 0.1.2 has not saved these
                 // frames. Zeros will do.
-                Part::Wal if old_commit.is_some() && length != PAGE_SIZE => Ok(length),
-                Part::Wal => connection.read_wal(process, offset, buffer).map(|()| length),
+                SqliteFileKind::Wal if old_commit.is_some() && length != PAGE_SIZE => Ok(length),
+                SqliteFileKind::Wal => connection.read_wal(process, offset, buffer).map(|()| length),
                 _ => connection.read_main(process, offset, buffer),
             });
             if connection.is_in_use() && self.must_wait(&read) {
@@ -352,7 +358,12 @@ impl OpenDatabase {
     /// are lost. After `EIO`, in contrast, the transaction stays open, so its commit reports the loss. But
     /// SQLite reports `EIO` as corruption. So `EIO` is used only if the transaction may have writes and the
     /// database has tables for which SQLite can hide an error.
-    fn fail_read(&self, connection: &Connection, error: &Error, buffer: &mut [u8]) -> Result<usize, Errno> {
+    fn fail_read(
+        &self,
+        connection: &MountConnection,
+        error: &Error,
+        buffer: &mut [u8],
+    ) -> Result<usize, Errno> {
         let name = &self.database.name;
         let Some(may_lose_writes) = connection.broken().filter(|_| self.is_of_sqlite() && !is_busy(error))
         else {
@@ -385,16 +396,17 @@ impl OpenDatabase {
     /// transaction is committed.
     pub fn write_wal(
         &self,
-        request: &Request<'_>,
-        gate: &Gate,
-        process: Option<Owner>,
+        request: &FuseRequest<'_>,
+        gate: &TransactionGate,
+        process: Option<LockOwnerId>,
         offset: u64,
         bytes: &[u8],
     ) -> Result<bool, Errno> {
         self.outlast_outage(request, || {
             let state = &mut *self.state_for(request)?;
             self.is_committing.store(true, Ordering::SeqCst);
-            let is_refused = gate.position() == Position::Ended && !state.connection.has_committed(offset);
+            let is_refused =
+                gate.position() == GatePosition::Ended && !state.connection.has_committed(offset);
             let result = if is_refused {
                 Err(Errno::NOTCONN)
             } else {
@@ -411,12 +423,12 @@ impl OpenDatabase {
 
     fn write_frame(
         &self,
-        state: &mut State,
-        process: Option<Owner>,
+        state: &mut GuardedConnection,
+        process: Option<LockOwnerId>,
         offset: u64,
         bytes: &[u8],
     ) -> Result<bool, Error> {
-        let State { connection, old_commit } = state;
+        let GuardedConnection { connection, old_commit } = state;
         let write = offset..offset.saturating_add(bytes.len() as u64);
         if let Some(answer) =
             old_commit.as_ref().and_then(|old| old.answer(&self.database, write, connection.is_exclusive()))
@@ -438,7 +450,7 @@ impl OpenDatabase {
     /// tell an unknown outcome from a refusal, and would retry a transaction that may be committed. So unless
     /// the user has set a commit timeout, a commit whose outcome cannot be determined blocks until the
     /// application is killed.
-    fn fail_commit(&self, request: &Request<'_>, error: &Error) -> Errno {
+    fn fail_commit(&self, request: &FuseRequest<'_>, error: &Error) -> Errno {
         let name = &self.database.name;
         log::commit_failed(name, error);
         let is_awaited = || request.check_awaited().is_ok() && !request.device.has_ended();
@@ -473,7 +485,7 @@ impl OpenDatabase {
     }
 
     /// Records an open of the WAL or the WAL-index.
-    pub fn open_companion(&self, handle: Handle) -> Result<(), Errno> {
+    pub fn open_wal_or_index(&self, handle: OpenFileHandle) -> Result<(), Errno> {
         if self.files.get(|record| record.handles.len() >= HANDLES_MAX) {
             return Err(Errno::NFILE);
         }
@@ -487,28 +499,28 @@ impl OpenDatabase {
     }
 
     /// Records that `process` has closed a descriptor of the WAL-index, which releases its POSIX locks.
-    pub fn flush_index(&self, process: Owner) {
+    pub fn flush_index(&self, process: LockOwnerId) {
         let process = self.without_alias(process);
         self.change(&mut self.state.lock().connection, |connection| connection.close_index(process));
     }
 
     /// Records that the files that `is_closed` selects have lost their last descriptors. This releases the
     /// locks that belong to an open file rather than to a process.
-    pub fn close(&self, is_closed: impl Fn(&Handle) -> bool) {
+    pub fn close(&self, is_closed: impl Fn(&OpenFileHandle) -> bool) {
         let closed: Vec<_> =
             self.files.get(|record| record.handles.iter().copied().filter(is_closed).collect());
         for handle in closed {
-            if handle.part == Part::Main {
+            if handle.part == SqliteFileKind::Main {
                 self.release_flock();
             }
             self.files.update(|record| record.handles.retain(|other| *other != handle));
-            if handle.part == Part::Main {
+            if handle.part == SqliteFileKind::Main {
                 let _state = self.state.lock();
                 self.end_turn();
-            } else if handle.part == Part::Index {
+            } else if handle.part == SqliteFileKind::Index {
                 let connection = &mut self.state.lock().connection;
-                if !self.files.is_open(Part::Index) {
-                    self.change(connection, Connection::drop_locks);
+                if !self.files.is_open(SqliteFileKind::Index) {
+                    self.change(connection, MountConnection::drop_locks);
                 }
             }
         }
@@ -516,14 +528,14 @@ impl OpenDatabase {
 }
 
 fn source(
-    database: &Database,
-    identity: &Identity,
+    database: &MountedDatabase,
+    identity: &OpenFileIdentity,
     announced_token: Option<&String>,
-    saved: &Saved,
-) -> Result<Box<dyn Source>, Error> {
+    saved: &SavedConnection,
+) -> Result<Box<dyn PageSource>, Error> {
     let mut session = database.session()?;
     session.program = identity.writer.map(|writer| writer.program().unwrap_or_else(Program::current));
-    session.set_token(identity.token.as_ref().or(announced_token).and_then(Token::parse));
+    session.set_token(identity.token.as_ref().or(announced_token).and_then(FencingToken::parse));
     saved.watch(&mut session);
     Ok(Box::new(session))
 }

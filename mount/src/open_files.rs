@@ -9,8 +9,8 @@
 //! connection's transaction, which changes with every call, has a separate record in `connection::record`.
 //!
 //! The records have a second use when the mount shuts down for good. SQLite would take the lock errors of a
-//! dead mount for "busy", and keep retrying. So [`dismiss`] finds each open WAL-index in the records, and
-//! overwrites its header with one that makes SQLite fail at once.
+//! dead mount for "busy", and keep retrying. So [`fail_connections`] finds each open WAL-index in the
+//! records, and overwrites its header with one that makes SQLite fail at once.
 
 use std::io;
 use std::sync::Arc;
@@ -19,21 +19,21 @@ use std::time::SystemTime;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::attributes::Rights;
-use super::caller::Caller;
-use super::connection::Owner;
-use super::file_name::{FileName, Part};
+use super::attributes::FileOwnership;
+use super::caller::CallingThread;
+use super::connection::LockOwnerId;
+use super::file_name::{FileName, SqliteFileKind};
 use super::flocks::Flock;
-use super::fuse::{Device, Request};
-use super::index::farewell_header;
+use super::fuse::{Device, FuseRequest};
+use super::index::failing_header;
 use super::inodes::file_inode;
-use super::main_name::NameTurn;
 use super::migration::OldConnection;
-use super::records::{Cell, Kind, Records};
+use super::records::{MountRecordKind, MountRecords, RecordCell};
+use super::shared_file_name::NameTurn;
 
 /// Facts about a connection that do not change while its main file is open.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Identity {
+pub struct OpenFileIdentity {
     /// Unique number of the connection, from which the inodes of its three files are computed.
     pub serial: u64,
     /// Id of the FUSE device on which the main file was opened.
@@ -44,9 +44,9 @@ pub struct Identity {
     pub shown_inode: u64,
     pub modified: SystemTime,
     /// Owner and mode of the WAL and the WAL-index.
-    pub companion_rights: Rights,
+    pub companion_rights: FileOwnership,
     /// Process that has opened the main file, or `None` if the file was opened read-only.
-    pub writer: Option<Caller>,
+    pub writer: Option<CallingThread>,
     /// Fencing token of that process as text, if `/proc` has shown one.
     #[serde(default)]
     pub token: Option<String>,
@@ -55,36 +55,36 @@ pub struct Identity {
 /// Identifies an open file. If `dqlite mount` has unmounted and mounted again, the files of one connection
 /// may be on different FUSE devices.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Handle {
+pub struct OpenFileHandle {
     pub device: u64,
     pub id: u64,
-    pub part: Part,
+    pub part: SqliteFileKind,
 }
 
-impl Handle {
+impl OpenFileHandle {
     /// Returns the handle of the file that `request` opens.
-    pub fn new(request: &Request<'_>, part: Part) -> Handle {
-        Handle { device: request.device.id, id: request.header.id, part }
+    pub fn new(request: &FuseRequest<'_>, part: SqliteFileKind) -> OpenFileHandle {
+        OpenFileHandle { device: request.device.id, id: request.header.id, part }
     }
 }
 
 /// SQLite's lock on the main file.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct MainLock {
-    pub holder: Option<Owner>,
+    pub holder: Option<LockOwnerId>,
     pub is_exclusive: bool,
     pub turn: NameTurn,
 }
 
 /// Everything about a connection's files that is saved for the next worker.
 #[derive(Serialize, Deserialize)]
-pub struct Record {
-    pub identity: Identity,
-    pub handles: Vec<Handle>,
+pub struct OpenFilesRecord {
+    pub identity: OpenFileIdentity,
+    pub handles: Vec<OpenFileHandle>,
     pub main_lock: MainLock,
     /// The lock owner id that the holder of `main_lock` has on the device of the WAL-index, if that is
     /// another device. Each FUSE device numbers lock owners differently.
-    pub holder_alias: Option<Owner>,
+    pub holder_alias: Option<LockOwnerId>,
     pub flock: Option<Flock>,
     /// Fencing token that a process hidden from `/proc` has got from an announcement, in place of
     /// `identity.token`.
@@ -102,36 +102,36 @@ pub struct Record {
     pub stamp_limit: u32,
 }
 
-/// A connection's [`Record`], with the cell in which each change is saved. The mutex is never held during a
-/// wait.
+/// A connection's [`OpenFilesRecord`], with the cell in which each change is saved. The mutex is never held
+/// during a wait.
 pub struct OpenFiles {
-    record: Mutex<Record>,
-    cell: Cell,
+    record: Mutex<OpenFilesRecord>,
+    cell: RecordCell,
 }
 
 impl OpenFiles {
-    pub fn new(record: Record, cell: Cell) -> OpenFiles {
+    pub fn new(record: OpenFilesRecord, cell: RecordCell) -> OpenFiles {
         cell.store(&record);
         OpenFiles { record: Mutex::new(record), cell }
     }
 
     /// Calls `look` with the record, and returns its result.
-    pub fn get<T>(&self, look: impl FnOnce(&Record) -> T) -> T {
+    pub fn get<T>(&self, look: impl FnOnce(&OpenFilesRecord) -> T) -> T {
         look(&self.record.lock())
     }
 
     /// Changes the record, and saves it for the next worker.
-    pub fn update(&self, change: impl FnOnce(&mut Record)) {
+    pub fn update(&self, change: impl FnOnce(&mut OpenFilesRecord)) {
         let mut record = self.record.lock();
         change(&mut record);
         self.cell.store(&*record);
     }
 
-    pub fn has(&self, handle: Handle) -> bool {
+    pub fn has(&self, handle: OpenFileHandle) -> bool {
         self.get(|record| record.handles.contains(&handle))
     }
 
-    pub fn is_open(&self, part: Part) -> bool {
+    pub fn is_open(&self, part: SqliteFileKind) -> bool {
         self.get(|record| record.handles.iter().any(|handle| handle.part == part))
     }
 
@@ -143,12 +143,13 @@ impl OpenFiles {
 /// Makes the connections on `devices` fail from their next transaction on, by storing a header of an unknown
 /// format in each WAL-index. Otherwise SQLite would interpret the lock errors of a dead mount as "busy", and
 /// keep retrying.
-pub fn dismiss(records: &Records, devices: &[Arc<Device>]) -> io::Result<()> {
-    for record in records.peek::<Record>(Kind::Connection)? {
-        let indexes = record.handles.iter().filter(|handle| handle.part == Part::Index);
+pub fn fail_connections(records: &MountRecords, devices: &[Arc<Device>]) -> io::Result<()> {
+    for record in records.peek::<OpenFilesRecord>(MountRecordKind::Connection)? {
+        let indexes = record.handles.iter().filter(|handle| handle.part == SqliteFileKind::Index);
         for device in indexes.filter_map(|handle| devices.iter().find(|device| device.id == handle.device)) {
             // The call fails if the application has closed the file meanwhile.
-            let _ = device.store(file_inode(record.identity.serial, Part::Index), 0, &farewell_header());
+            let _ =
+                device.store(file_inode(record.identity.serial, SqliteFileKind::Index), 0, &failing_header());
         }
     }
     Ok(())

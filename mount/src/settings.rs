@@ -1,9 +1,9 @@
 //! Defines what the `dqlite` command passes to this crate to run a mount.
 //!
 //! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
-//! [`Settings`] holds the parsed options of `dqlite mount`. [`Catalog`] is a callback interface for listing
-//! and deleting databases. These two operations need the asynchronous SQL client, so the command implements
-//! them, and this crate only exchanges database pages with the cluster.
+//! [`MountSettings`] holds the parsed options of `dqlite mount`. [`Catalog`] is a callback interface for
+//! listing and deleting databases. These two operations need the asynchronous SQL client, so the command
+//! implements them, and this crate only exchanges database pages with the cluster.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -13,14 +13,14 @@ use dqlite_client::link_file::Uri;
 use dqlite_protocol::cluster_id::ClusterId;
 use dqlite_protocol::wire::rights::Pattern;
 
-use crate::attributes::Rights;
+use crate::attributes::FileOwnership;
 use crate::watched_link::WatchedLink;
 
 /// Hidden command-line option with which the supervisor process starts its worker process.
 pub const WORKER_OPTION: &str = "mount-worker";
 
 /// Settings of a mount. `dqlite mount --help` describes the corresponding options.
-pub struct Settings {
+pub struct MountSettings {
     /// The mount point, as the user has given it.
     pub directory: PathBuf,
     /// Connection parameters for all sessions with the cluster. The database name in the URI is not used.
@@ -39,7 +39,7 @@ pub struct Settings {
     /// indefinitely.
     pub commit_timeout: Option<Duration>,
     /// Owner and mode of the database files.
-    pub rights: Rights,
+    pub rights: FileOwnership,
     /// Whether users other than the mounting user may access the file system (`allow_other`).
     pub allows_other: bool,
     /// Patterns for the databases that applications may delete by removing their files.

@@ -20,8 +20,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::caller::Caller;
-use super::database::Status;
+use super::caller::CallingThread;
+use super::database::CachedStatus;
 
 /// Maximum age of a remembered state that an application still gets. Files in `.snapshots` have no such
 /// limit, because rsync lists all files before it copies the first.
@@ -33,8 +33,8 @@ const ENTRIES_MAX: usize = 32_768;
 
 /// The state of a database that a `stat` has shown to an application.
 #[derive(Clone, Copy)]
-pub struct Shown {
-    pub status: Status,
+pub struct ShownState {
+    pub status: CachedStatus,
     /// Whether the application must not get this state any more, so that its open fails if the size has
     /// changed.
     ///
@@ -44,23 +44,23 @@ pub struct Shown {
 }
 
 #[derive(Clone, Copy)]
-enum Event {
+enum SizeEvent {
     /// A `stat` of the unopened file with this serial number. An open causes such a `stat` too, when the
     /// kernel checks permissions.
-    Stat(u64, Status),
+    Stat(u64, CachedStatus),
     Commit,
 }
 
 /// Events with their times, the most recent first.
-type Events = Vec<(Instant, Event)>;
+type SizeEvents = Vec<(Instant, SizeEvent)>;
 
 /// The last two events for each database and thread.
 #[derive(Default)]
-pub struct ShownSizes(Mutex<BTreeMap<(String, Caller), Events>>);
+pub struct ShownSizes(Mutex<BTreeMap<(String, CallingThread), SizeEvents>>);
 
 impl ShownSizes {
     /// Records that a `stat` of the unopened file `serial` has shown `status` to `thread`.
-    pub fn note_stat(&self, database: &str, thread: Caller, serial: u64, status: Status) {
+    pub fn note_stat(&self, database: &str, thread: CallingThread, serial: u64, status: CachedStatus) {
         let mut entries = self.0.lock();
         if entries.len() >= ENTRIES_MAX {
             let mut times: Vec<_> = entries.values().map(|events| events[0].0).collect();
@@ -68,42 +68,48 @@ impl ShownSizes {
             entries.retain(|_, events| events[0].0 > median);
         }
         let events = entries.entry((database.into(), thread)).or_default();
-        events.retain(|(_, event)| matches!(event, Event::Stat(other, _) if *other != serial));
+        events.retain(|(_, event)| matches!(event, SizeEvent::Stat(other, _) if *other != serial));
         events.truncate(1);
-        events.insert(0, (Instant::now(), Event::Stat(serial, status)));
+        events.insert(0, (Instant::now(), SizeEvent::Stat(serial, status)));
     }
 
     /// Records a commit by `thread`. That thread is not in the middle of a copy, and its process must not get
     /// a state from before the commit.
-    pub fn note_commit(&self, database: &str, thread: Caller) {
+    pub fn note_commit(&self, database: &str, thread: CallingThread) {
         let mut entries = self.0.lock();
         if thread.is_seen() && entries.len() < ENTRIES_MAX {
-            entries.insert((database.into(), thread), vec![(Instant::now(), Event::Commit)]);
+            entries.insert((database.into(), thread), vec![(Instant::now(), SizeEvent::Commit)]);
         }
     }
 
     /// Forgets the `stat` calls of `thread`, because they came from SQLite opening the database and not from
     /// an archiver.
-    pub fn forget(&self, database: &str, thread: Caller) {
+    pub fn forget(&self, database: &str, thread: CallingThread) {
         self.0.lock().remove(&(database.into(), thread));
     }
 
     /// Returns the last state that any thread of `thread`'s process was shown, and forgets all events of that
     /// process for `database`. Ignores the `stat` of the file `opened`, which was part of the open itself.
-    pub fn take(&self, database: &str, thread: Caller, opened: u64, is_snapshot: bool) -> Option<Shown> {
+    pub fn take(
+        &self,
+        database: &str,
+        thread: CallingThread,
+        opened: u64,
+        is_snapshot: bool,
+    ) -> Option<ShownState> {
         let process = thread.process();
-        let all = (database.to_owned(), Caller::MIN)..=(database.to_owned(), Caller::MAX);
+        let all = (database.to_owned(), CallingThread::MIN)..=(database.to_owned(), CallingThread::MAX);
         let is_own =
-            |(_, other): &(String, Caller), _: &mut _| *other == thread || other.process() == process;
+            |(_, other): &(String, CallingThread), _: &mut _| *other == thread || other.process() == process;
         let mut events: Vec<_> =
             self.0.lock().extract_if(all, is_own).flat_map(|(_, events)| events).collect();
-        events.retain(|(_, event)| !matches!(event, Event::Stat(serial, _) if *serial == opened));
+        events.retain(|(_, event)| !matches!(event, SizeEvent::Stat(serial, _) if *serial == opened));
         events.sort_by_key(|(time, _)| std::cmp::Reverse(*time));
         events.iter().enumerate().find_map(|(later_commits, (time, event))| match event {
-            Event::Stat(_, status) if time.elapsed() < SHOWN_TIMEOUT => {
+            SizeEvent::Stat(_, status) if time.elapsed() < SHOWN_TIMEOUT => {
                 let is_old = status.is_stale || !is_snapshot && time.elapsed() > STALENESS_MAX;
                 let is_outdated = later_commits > 0 || is_old || !thread.is_seen();
-                Some(Shown { status: *status, is_outdated })
+                Some(ShownState { status: *status, is_outdated })
             }
             _ => None,
         })

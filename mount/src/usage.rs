@@ -19,8 +19,8 @@ use std::os::fd::OwnedFd;
 use rustix::fs::{AtFlags, FsWord, fstatfs, statat};
 use rustix::io::Errno;
 
-use super::caller::Caller;
-use super::directory::Directory;
+use super::caller::CallingThread;
+use super::directory::DatabaseDirectory;
 use super::file_name;
 use super::health::Health;
 
@@ -62,7 +62,7 @@ pub fn usage_of(database: &str, place: &OwnedFd) -> Usage {
 }
 
 /// Computes the mount's reply, as an error number. `name` is the looked-up name without [`USAGE_PREFIX`].
-pub fn answer(name: &str, asker: Caller, directory: &Directory, health: &Health) -> Errno {
+pub fn answer(name: &str, asker: CallingThread, directory: &DatabaseDirectory, health: &Health) -> Errno {
     let database = file_name::parse(name).and_then(|(name, _)| directory.databases.get(&name.database).ok());
     let Some(database) = database else { return Errno::NOENT };
     let mut own = directory.connections();

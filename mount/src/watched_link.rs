@@ -18,7 +18,7 @@ use std::path::{self, Path, PathBuf};
 
 use dqlite_protocol::config::DATABASE_NAME_MAX;
 
-use super::attributes::Rights;
+use super::attributes::FileOwnership;
 use super::file_name::resolve;
 use super::file_name::{self, DIRECTORY_NAME};
 
@@ -52,7 +52,7 @@ impl WatchedLink {
     }
 
     /// Creates the link unless it exists already. Fails if anything else is at its path.
-    pub(crate) fn create(&self, mount_point: &Path, owner: Rights) -> Result<(), String> {
+    pub(crate) fn create(&self, mount_point: &Path, owner: FileOwnership) -> Result<(), String> {
         let shown = self.path.display();
         let directory = self.path.ancestors().skip(1).find_map(|ancestor| ancestor.canonicalize().ok());
         if directory.is_some_and(|directory| directory.starts_with(mount_point)) {

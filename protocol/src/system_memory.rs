@@ -15,10 +15,10 @@ use std::path::{Path, PathBuf};
 const TAKEN_PER_FREE_MAX: u64 = 4;
 /// Maximum size of a transaction in memory, in bytes, if the free memory is unknown or addresses have only 32
 /// bits.
-const BLIND_BYTES_MAX: u64 = 512 << 20;
+const FALLBACK_BYTES_MAX: u64 = 512 << 20;
 
 /// Names of a cgroup's files, which differ between cgroup v1 and v2.
-struct Version {
+struct CgroupLayout {
     /// Directory of the root cgroup, relative to `/sys/fs/cgroup`.
     root: &'static str,
     limit: &'static str,
@@ -30,14 +30,14 @@ struct Version {
     kernel_usage: Option<&'static str>,
 }
 
-const VERSION_1: Version = Version {
+const VERSION_1: CgroupLayout = CgroupLayout {
     root: "memory",
     limit: "memory.limit_in_bytes",
     usage: "memory.usage_in_bytes",
     cache: &["total_active_file ", "total_inactive_file "],
     kernel_usage: Some("memory.kmem.usage_in_bytes"),
 };
-const VERSION_2: Version = Version {
+const VERSION_2: CgroupLayout = CgroupLayout {
     root: "",
     limit: "memory.max",
     usage: "memory.current",
@@ -46,23 +46,23 @@ const VERSION_2: Version = Version {
 };
 
 /// A cgroup that has a memory limit.
-struct Group {
+struct MemoryCgroup {
     path: PathBuf,
-    version: &'static Version,
+    version: &'static CgroupLayout,
     limit_bytes: u64,
 }
 
-impl Group {
+impl MemoryCgroup {
     /// Returns this process's cgroup and its ancestors, as far as they have limits. In a container, the
     /// process's own cgroup may appear as the root.
-    fn all() -> Vec<Group> {
-        Group::listed(
+    fn all() -> Vec<MemoryCgroup> {
+        MemoryCgroup::listed(
             &fs::read_to_string("/proc/self/cgroup").unwrap_or_default(),
             Path::new("/sys/fs/cgroup"),
         )
     }
 
-    fn listed(lines: &str, directory: &Path) -> Vec<Group> {
+    fn listed(lines: &str, directory: &Path) -> Vec<MemoryCgroup> {
         let path_of = |wanted: &str| {
             let fields = lines.lines().filter_map(|line| line.split_once(':')?.1.split_once(":/"));
             fields
@@ -75,7 +75,7 @@ impl Group {
         let root = directory.join(version.root);
         let own = root.join(path.unwrap_or_default());
         let group = |path: &Path| {
-            Some(Group {
+            Some(MemoryCgroup {
                 path: path.to_owned(),
                 version,
                 limit_bytes: read_number(&path.join(version.limit))?,
@@ -105,7 +105,7 @@ impl Group {
 /// Returns the total memory of the machine in bytes, or the smallest limit of this process's cgroups if that
 /// is less.
 pub fn available_memory() -> Option<u64> {
-    let limits = Group::all().into_iter().map(|group| group.limit_bytes);
+    let limits = MemoryCgroup::all().into_iter().map(|group| group.limit_bytes);
     read_bytes("/proc/meminfo", "MemTotal:").into_iter().chain(limits).min()
 }
 
@@ -113,7 +113,7 @@ pub fn available_memory() -> Option<u64> {
 /// whether free swap space counts as free memory.
 pub fn lets_grow(taken_bytes: u64, counts_swap: bool) -> bool {
     let free = free_bytes(counts_swap).filter(|_| usize::BITS > 32);
-    taken_bytes <= free.map_or(BLIND_BYTES_MAX, |free| free.saturating_mul(TAKEN_PER_FREE_MAX))
+    taken_bytes <= free.map_or(FALLBACK_BYTES_MAX, |free| free.saturating_mul(TAKEN_PER_FREE_MAX))
 }
 
 /// Returns whether `size_bytes` of memory or swap space are still free. Returns true if the kernel does not
@@ -125,13 +125,13 @@ pub fn has_room(size_bytes: u64) -> bool {
 fn free_bytes(counts_swap: bool) -> Option<u64> {
     let own_bytes = read_bytes("/proc/self/status", "VmRSS:")?;
     let swap_bytes = read_bytes("/proc/meminfo", "SwapFree:").filter(|_| counts_swap).unwrap_or(0);
-    let left = |group: Group| {
+    let left = |group: MemoryCgroup| {
         let held_bytes = group.held_bytes().unwrap_or(0).max(own_bytes);
         let swap_bytes = group.swap_left_bytes().map_or(swap_bytes, |left| left.min(swap_bytes));
         group.limit_bytes.saturating_sub(held_bytes).saturating_add(swap_bytes)
     };
     let machine = read_bytes("/proc/meminfo", "MemAvailable:")? + swap_bytes;
-    Group::all().into_iter().map(left).chain([machine]).min()
+    MemoryCgroup::all().into_iter().map(left).chain([machine]).min()
 }
 
 fn read_number(path: &Path) -> Option<u64> {
@@ -179,7 +179,7 @@ mod tests {
             fs::write(path, content).unwrap();
         }
         let figures = |lines| -> Vec<_> {
-            let groups = Group::listed(lines, directory.path());
+            let groups = MemoryCgroup::listed(lines, directory.path());
             groups.iter().map(|group| (group.limit_bytes, group.held_bytes())).collect()
         };
         assert_eq!(figures("0::/pod/box\n"), [(1000, Some(400))]);

@@ -15,7 +15,7 @@
 //! operator gets the error [`failure::NO_SUCH_BLOCKER`].
 
 use super::lane::Lane;
-use super::{Failure, Refused};
+use super::{RequestFailure, RequestRefusal};
 use crate::wire::failure;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -32,36 +32,37 @@ use tokio::time::{Instant, timeout};
 const BLOCKER_AFTER: Duration = Duration::from_secs(3);
 /// How long an operator waits for the blocker's session to carry out an end request. The session may not
 /// react, because SQLite cannot be interrupted at every point.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(10);
+const END_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of an end request that a session has carried out. `Ok(Some(receiver))` means that the end is
 /// final only when a further log entry is committed, and `receiver` reports that commit. Page clients need
 /// such an entry.
-pub(super) type Ending = Result<Option<oneshot::Receiver<Result<(), Refused>>>, Failure>;
+pub(super) type EndRequestResult =
+    Result<Option<oneshot::Receiver<Result<(), RequestRefusal>>>, RequestFailure>;
 
 /// Tracks the write transaction that a connection currently has open, if any. One object lasts for all
 /// transactions of the connection, which shares it with the status tables.
 pub struct WriteTransaction {
     database: Bytes,
     lane: Arc<Lane>,
-    open: Mutex<Option<Open>>,
-    /// Whether [`Open::order`] is set. Running statements check this flag, so that they need not take the
-    /// mutex.
-    is_ordered: AtomicBool,
-    ordered: Notify,
+    open: Mutex<Option<OpenWriteTransaction>>,
+    /// Whether [`OpenWriteTransaction::end_request`] is set. Running statements check this flag, so that they
+    /// need not take the mutex.
+    has_end_request: AtomicBool,
+    end_signal: Notify,
 }
 
-struct Open {
+struct OpenWriteTransaction {
     began_at: Instant,
     /// The id that operators use. It is drawn at random when the transaction is first reported as a blocker,
     /// so that an id from another server or from before a restart matches nothing.
     id: Option<u64>,
     // Set when an operator has asked to end the transaction. The result is sent through this channel.
-    order: Option<oneshot::Sender<Ending>>,
+    end_request: Option<oneshot::Sender<EndRequestResult>>,
 }
 
 /// A description of a transaction that keeps other writers out, for the status table.
-pub struct Blocker {
+pub struct BlockerReport {
     /// The id that an operator passes to [`WriteTransaction::end`].
     pub id: u64,
     /// The name of the database whose writers are blocked.
@@ -78,42 +79,46 @@ impl WriteTransaction {
             database: database.clone(),
             lane: lane.clone(),
             open: Mutex::default(),
-            is_ordered: AtomicBool::new(false),
-            ordered: Notify::new(),
+            has_end_request: AtomicBool::new(false),
+            end_signal: Notify::new(),
         })
     }
 
     /// Records the start of a write transaction, unless one is already open. Must be called when the
     /// connection holds the write lane and is about to write.
     pub(super) fn begin(&self) {
-        self.open.lock().get_or_insert_with(|| Open { began_at: Instant::now(), id: None, order: None });
+        self.open.lock().get_or_insert_with(|| OpenWriteTransaction {
+            began_at: Instant::now(),
+            id: None,
+            end_request: None,
+        });
     }
 
     /// Records the end of the transaction. Must be called before the write lane is released.
     ///
     /// If an operator has asked to end the transaction, returns the channel for the reply. Dropping that
     /// channel tells the operator that the request came too late.
-    pub(super) fn finish(&self) -> Option<oneshot::Sender<Ending>> {
+    pub(super) fn finish(&self) -> Option<oneshot::Sender<EndRequestResult>> {
         let mut open = self.open.lock();
-        self.is_ordered.store(false, Ordering::Relaxed);
-        open.take()?.order
+        self.has_end_request.store(false, Ordering::Relaxed);
+        open.take()?.end_request
     }
 
     /// Whether an operator has asked to end the open transaction.
-    pub fn is_ordered_to_end(&self) -> bool {
-        self.is_ordered.load(Ordering::Relaxed)
+    pub fn is_end_requested(&self) -> bool {
+        self.has_end_request.load(Ordering::Relaxed)
     }
 
     /// Waits until an operator asks to end the open transaction. Only the session that owns the connection
     /// may call this, because only one waiter is woken.
-    pub async fn ordered_to_end(&self) {
-        while !self.is_ordered_to_end() {
-            self.ordered.notified().await;
+    pub async fn end_requested(&self) {
+        while !self.is_end_requested() {
+            self.end_signal.notified().await;
         }
     }
 
     /// Returns the open transaction if it is a blocker.
-    pub fn blocker(&self) -> Option<Blocker> {
+    pub fn blocker(&self) -> Option<BlockerReport> {
         let mut open = self.open.lock();
         let open = open.as_mut()?;
         let blocking = self.lane.wanted_since()?.max(open.began_at).elapsed();
@@ -121,30 +126,31 @@ impl WriteTransaction {
             return None;
         }
         let id = *open.id.get_or_insert_with(|| RandomState::new().hash_one(open.began_at));
-        Some(Blocker { id, database: self.database.clone(), age: open.began_at.elapsed(), blocking })
+        Some(BlockerReport { id, database: self.database.clone(), age: open.began_at.elapsed(), blocking })
     }
 
     /// Ends the open transaction if it has this id, on behalf of an operator. After `Ok`, the transaction can
     /// never commit, and the write lane has been released.
-    pub async fn end(&self, id: u64) -> Result<(), Failure> {
-        let ending = self.order(id)?;
-        let ending = timeout(ORDER_TIMEOUT, ending).await.map_err(|_| failure::TRANSACTION_STILL_RUNS)?;
+    pub async fn end(&self, id: u64) -> Result<(), RequestFailure> {
+        let ending = self.request_end(id)?;
+        let ending =
+            timeout(END_REQUEST_TIMEOUT, ending).await.map_err(|_| failure::TRANSACTION_STILL_RUNS)?;
         match ending.map_err(|_| failure::NO_SUCH_BLOCKER)?? {
-            Some(commit) => Ok(commit.await.unwrap_or(Err(Refused::LeadershipLost))?),
+            Some(commit) => Ok(commit.await.unwrap_or(Err(RequestRefusal::LeadershipLost))?),
             None => Ok(()),
         }
     }
 
-    fn order(&self, id: u64) -> Result<oneshot::Receiver<Ending>, failure::Failure> {
+    fn request_end(&self, id: u64) -> Result<oneshot::Receiver<EndRequestResult>, failure::Failure> {
         let mut open = self.open.lock();
         let open = open.as_mut().filter(|open| open.id == Some(id)).ok_or(failure::NO_SUCH_BLOCKER)?;
-        if open.order.as_ref().is_some_and(|earlier| !earlier.is_closed()) {
+        if open.end_request.as_ref().is_some_and(|earlier| !earlier.is_closed()) {
             return Err(failure::TRANSACTION_STILL_RUNS);
         }
         let (order, ending) = oneshot::channel();
-        open.order = Some(order);
-        self.is_ordered.store(true, Ordering::Relaxed);
-        self.ordered.notify_one();
+        open.end_request = Some(order);
+        self.has_end_request.store(true, Ordering::Relaxed);
+        self.end_signal.notify_one();
         Ok(ending)
     }
 }
@@ -189,7 +195,7 @@ mod tests {
         sleep(BLOCKER_AFTER).await;
         let id = transaction.blocker().unwrap().id;
         assert_eq!(transaction.end(id).await, Err(failure::TRANSACTION_STILL_RUNS.into()));
-        assert!(transaction.is_ordered_to_end(), "the order stands");
+        assert!(transaction.is_end_requested(), "the order stands");
         let commit = async { drop(transaction.finish()) };
         let (ended, ()) = tokio::join!(transaction.end(id), commit);
         assert_eq!(ended, Err(failure::NO_SUCH_BLOCKER.into()));
@@ -198,6 +204,6 @@ mod tests {
         sleep(BLOCKER_AFTER).await;
         assert_ne!(transaction.blocker().unwrap().id, id);
         assert_eq!(transaction.end(id).await, Err(failure::NO_SUCH_BLOCKER.into()));
-        assert!(!transaction.is_ordered_to_end());
+        assert!(!transaction.is_end_requested());
     }
 }

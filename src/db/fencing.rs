@@ -8,21 +8,21 @@
 //! network. Without fencing, that commit could be applied after the second instance has started.
 //!
 //! The application runs its own SQLite and sends changed pages to the leader. As with Chubby's sequencers, a
-//! [`Token`] with the number of the holder is attached to each request that commits pages (COMMIT, PART), or
-//! that takes or reserves the write lock of the application's database (LOCK, KEEP). A token is *fenced* if
-//! the lock database shows that its holder has had the lock and no longer has it. The leader refuses requests
-//! with a fenced token.
+//! [`FencingToken`] with the number of the holder is attached to each request that commits pages (COMMIT,
+//! PART), or that takes or reserves the write lock of the application's database (LOCK, KEEP). A token is
+//! *fenced* if the lock database shows that its holder has had the lock and no longer has it. The leader
+//! refuses requests with a fenced token.
 //!
 //! That check alone is not enough, because the lock can change hands between the check and the commit. So the
 //! leader follows two rules:
 //!
 //! * **Admission.** The leader first adds the client's connection to an in-memory list for that lock
-//!   ([`Admission`]). Only then does it check the token, against a state of the lock database that contains
-//!   all earlier commits. The connection stays listed while it uses this token, and until Raft has committed
-//!   or refused its last commit.
+//!   ([`TokenAdmission`]). Only then does it check the token, against a state of the lock database that
+//!   contains all earlier commits. The connection stays listed while it uses this token, and until Raft has
+//!   committed or refused its last commit.
 //! * **Eviction.** Whenever any client queries a lock database, the leader closes the listed connections
 //!   whose tokens are fenced. It completes the reply to the query only when those connections have left the
-//!   list ([`Registry::evict`]).
+//!   list ([`DatabaseRegistry::evict`]).
 //!
 //! # Example
 //!
@@ -60,15 +60,15 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::fairness::budget::ClientWatch;
-use super::{Failure, Registry, ReplicatedDatabase, WatchedClient};
-use crate::sqlite::{self, Step, Value, ffi};
-use crate::wire::token::Token;
+use super::{DatabaseRegistry, ReplicatedDatabase, RequestFailure, WatchedClient};
+use crate::sqlite::{self, SqliteStep, SqliteValue, ffi};
+use crate::wire::token::FencingToken;
 
 /// The fencing state of one lock: the connections that write on behalf of its current or former holders. It
 /// is stored with the lock database.
 #[derive(Default)]
-pub(super) struct Holders {
-    admitted: Mutex<Vec<Weak<Admission>>>,
+pub(super) struct FencingState {
+    admitted: Mutex<Vec<Weak<TokenAdmission>>>,
     /// A cache of the last check. The key is the digest of the lock database and a holder's number, and the
     /// value is whether that holder is fenced.
     verdict: Mutex<Option<((u64, i64), bool)>>,
@@ -76,26 +76,28 @@ pub(super) struct Holders {
 
 /// The registration of a session that uses a fencing token. The session shares it with its undecided
 /// proposal, so the registration ends only when both are gone.
-pub struct Admission {
-    pub(super) token: Token,
+pub struct TokenAdmission {
+    pub(super) token: FencingToken,
     client: Weak<dyn WatchedClient>,
     /// Nothing is sent on this channel. It closes when the registration is dropped, which wakes
-    /// [`Registry::evict`].
+    /// [`DatabaseRegistry::evict`].
     ended: watch::Sender<()>,
 }
 
-impl Registry {
-    fn lock_of(&self, token: &Token) -> Option<Arc<ReplicatedDatabase>> {
+impl DatabaseRegistry {
+    fn lock_of(&self, token: &FencingToken) -> Option<Arc<ReplicatedDatabase>> {
         self.get(lock_database_of(std::str::from_utf8(&token.database).ok()?).as_bytes())
     }
 
     /// Registers a session that uses `token`. Returns `None` if this cluster does not have the token's lock
-    /// database. The caller must check the token with [`Registry::is_fenced`] after this call, not before.
-    pub(super) fn admit(&self, token: &Token, client: &ClientWatch) -> Option<Arc<Admission>> {
+    /// database. The caller must check the token with [`DatabaseRegistry::is_fenced`] after this call, not
+    /// before.
+    pub(super) fn admit(&self, token: &FencingToken, client: &ClientWatch) -> Option<Arc<TokenAdmission>> {
         let lock = self.lock_of(token)?;
         let client = Arc::downgrade(client);
-        let admission = Arc::new(Admission { token: token.clone(), client, ended: watch::Sender::new(()) });
-        let mut admitted = lock.holders.admitted.lock();
+        let admission =
+            Arc::new(TokenAdmission { token: token.clone(), client, ended: watch::Sender::new(()) });
+        let mut admitted = lock.fencing.admitted.lock();
         admitted.retain(|other| other.strong_count() > 0);
         admitted.push(Arc::downgrade(&admission));
         Some(admission)
@@ -103,10 +105,10 @@ impl Registry {
 
     /// Whether the committed state of the lock database shows that `token` belongs to a former holder. This
     /// may run SQL, so the caller must not hold any of the node's mutexes.
-    pub(super) fn is_fenced(&self, token: &Token) -> Result<bool, Failure> {
+    pub(super) fn is_fenced(&self, token: &FencingToken) -> Result<bool, RequestFailure> {
         let Some(lock) = self.lock_of(token) else { return Ok(false) };
         let question = (lock.vfs.head().digest, token.holder);
-        if let Some((_, is_fenced)) = lock.holders.verdict.lock().filter(|(last, _)| *last == question) {
+        if let Some((_, is_fenced)) = lock.fencing.verdict.lock().filter(|(last, _)| *last == question) {
             return Ok(is_fenced);
         }
         let is_fenced = match read_verdict(&*self.vfs().connect(&lock.name)?, token.holder) {
@@ -115,14 +117,14 @@ impl Registry {
             Err(error) if matches!(error.primary_code(), ffi::SQLITE_ERROR | ffi::SQLITE_CORRUPT) => false,
             verdict => verdict?,
         };
-        *lock.holders.verdict.lock() = Some((question, is_fenced));
+        *lock.fencing.verdict.lock() = Some((question, is_fenced));
         Ok(is_fenced)
     }
 
     /// Closes the sessions that write for former holders of `lock`, which is a lock database. Returns when
     /// these sessions can no longer commit anything.
-    pub async fn evict(&self, lock: &ReplicatedDatabase) -> Result<(), Failure> {
-        let admitted = lock.holders.admitted.lock().clone();
+    pub async fn evict(&self, lock: &ReplicatedDatabase) -> Result<(), RequestFailure> {
+        let admitted = lock.fencing.admitted.lock().clone();
         let mut ends = Vec::new();
         for admission in admitted.iter().filter_map(Weak::upgrade) {
             if self.is_fenced(&admission.token)? {
@@ -139,25 +141,26 @@ impl Registry {
         Ok(())
     }
 
-    /// Calls [`Registry::evict`] for the lock database that `token` refers to, if that database exists.
-    pub(super) async fn evict_with(&self, token: &Token) -> Result<(), Failure> {
+    /// Calls [`DatabaseRegistry::evict`] for the lock database that `token` refers to, if that database
+    /// exists.
+    pub(super) async fn evict_with(&self, token: &FencingToken) -> Result<(), RequestFailure> {
         let Some(lock) = self.lock_of(token) else { return Ok(()) };
         self.evict(&lock).await
     }
 }
 
-fn read_verdict(lock: &sqlite::Connection, holder: i64) -> Result<bool, sqlite::Error> {
-    let ask = |sql: &str, values: &[Value<'_>]| {
+fn read_verdict(lock: &sqlite::SqliteConnection, holder: i64) -> Result<bool, sqlite::Error> {
+    let ask = |sql: &str, values: &[SqliteValue<'_>]| {
         let Some(mut statement) = lock.prepare(sql.as_bytes())?.statement else { return Ok(false) };
         for (number, value) in (1..).zip(values) {
             statement.bind(number, *value)?;
         }
-        Ok(statement.step()? == Step::Row)
+        Ok(statement.step()? == SqliteStep::Row)
     };
     // First check that both tables have the expected definitions. A client can create anything under their
     // names, such as a view that never ends.
     let tables = [SCHEMA[0], SCHEMA[1]].map(|sql| sql.replace(" IF NOT EXISTS", ""));
-    let tables = tables.each_ref().map(|sql| Value::Text(sql.as_bytes()));
+    let tables = tables.each_ref().map(|sql| SqliteValue::Text(sql.as_bytes()));
     let has_tables = ask("SELECT 1 FROM sqlite_master WHERE sql IN (?1, ?2) LIMIT 1 OFFSET 1", &tables)?;
-    Ok(has_tables && ask(IS_FENCED, &[Value::Integer(holder)])?)
+    Ok(has_tables && ask(IS_FENCED, &[SqliteValue::Integer(holder)])?)
 }

@@ -87,7 +87,7 @@ impl Busy {
 
 /// The current activity of the session that holds the lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Holder {
+enum HolderActivity {
     /// The holder is executing a statement.
     Statement,
     /// The holder is waiting for its client to read rows.
@@ -102,7 +102,7 @@ enum Holder {
     Kept(Instant),
 }
 
-struct Waiter {
+struct LaneWaiter {
     number: u64,
     /// Whether the session has set no timer for the end of the holder's pause, so that it must be woken when
     /// the holder pauses.
@@ -111,7 +111,7 @@ struct Waiter {
     signal: Arc<Notify>,
 }
 
-impl Waiter {
+impl LaneWaiter {
     fn give_notice(&mut self) {
         if std::mem::take(&mut self.needs_notice) {
             self.signal.notify_one();
@@ -138,16 +138,16 @@ pub enum LaneRequest {
 
 #[derive(Default)]
 struct LaneState {
-    holder: Option<Holder>,
+    holder: Option<HolderActivity>,
     /// The number of the request that holds the lane. Requests are numbered in the order of their arrival.
     holder_number: u64,
     /// While the holder is idle in a transaction, the client whose next request the holder is waiting for.
     client: Option<ClientWatch>,
-    queue: VecDeque<Waiter>,
+    queue: VecDeque<LaneWaiter>,
     /// The number of the [`LaneRequest::Continued`] request that was last moved from `later` to `queue`.
     continuing: Option<u64>,
     /// The other waiting [`LaneRequest::Continued`] requests. They enter `queue` one at a time.
-    later: VecDeque<Waiter>,
+    later: VecDeque<LaneWaiter>,
     arrivals: u64,
     /// The number of the latest [`LaneRequest::Reservation`].
     reservation: Option<u64>,
@@ -184,7 +184,7 @@ pub struct LaneGuard {
 }
 
 /// The next action of a waiting session.
-enum Decision {
+enum WaitDecision {
     Granted,
     GiveUp(Busy),
     /// The session must sleep until it is woken, but at most until this time.
@@ -219,7 +219,7 @@ impl Lane {
             }
             state.wanted_since.get_or_insert(guard.requested_at);
             let signal = Arc::new(Notify::new());
-            let waiter = Waiter { number, needs_notice: false, signal: signal.clone() };
+            let waiter = LaneWaiter { number, needs_notice: false, signal: signal.clone() };
             match request {
                 LaneRequest::First | LaneRequest::Within(_) | LaneRequest::Reservation => {
                     state.queue.push_back(waiter)
@@ -237,15 +237,15 @@ impl Lane {
         loop {
             let decision = self.state.lock().decide(&guard, busy_timeout);
             match decision {
-                Decision::Granted => return Ok(guard),
-                Decision::GiveUp(Busy::Transaction) if self.has_unread_request(&guard) => {
+                WaitDecision::Granted => return Ok(guard),
+                WaitDecision::GiveUp(Busy::Transaction) if self.has_unread_request(&guard) => {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
-                Decision::GiveUp(busy) => {
+                WaitDecision::GiveUp(busy) => {
                     self.refusal.notify_waiters();
                     return Err(busy);
                 }
-                Decision::Wait(until) => {
+                WaitDecision::Wait(until) => {
                     tokio::select! {
                         biased;
                         () = signal.notified() => {}
@@ -258,7 +258,7 @@ impl Lane {
 
     /// Takes the lane if it is free, without waiting.
     pub fn try_acquire(self: &Arc<Lane>) -> Option<LaneGuard> {
-        self.take_if_free(Holder::Statement)
+        self.take_if_free(HolderActivity::Statement)
     }
 
     /// Takes the lane if it is free, as an *idle lock*: a client that runs its own SQLite and sends pages
@@ -268,10 +268,10 @@ impl Lane {
     /// No session fails because of an idle lock. A session waits until the client has returned the lane or
     /// has started a transaction, and the usual limits apply from then on.
     pub fn try_keep(self: &Arc<Lane>, end: Instant) -> Option<LaneGuard> {
-        self.take_if_free(Holder::Kept(end))
+        self.take_if_free(HolderActivity::Kept(end))
     }
 
-    fn take_if_free(self: &Arc<Lane>, holder: Holder) -> Option<LaneGuard> {
+    fn take_if_free(self: &Arc<Lane>, holder: HolderActivity) -> Option<LaneGuard> {
         let mut state = self.state.lock();
         if state.holder.is_some() {
             state.wanted_since.get_or_insert_with(Instant::now);
@@ -294,7 +294,7 @@ impl Lane {
     /// busy.
     fn has_unread_request(&self, waiting: &LaneGuard) -> bool {
         let state = self.state.lock();
-        let (Some(Holder::Idle(since)), Some(client)) = (state.holder, state.client.clone()) else {
+        let (Some(HolderActivity::Idle(since)), Some(client)) = (state.holder, state.client.clone()) else {
             return true;
         };
         drop(state);
@@ -357,7 +357,7 @@ impl Lane {
 
 impl LaneState {
     fn give_to(&mut self, number: u64) {
-        self.holder = Some(Holder::Statement);
+        self.holder = Some(HolderActivity::Statement);
         self.holder_number = number;
         self.request_ended_at = None;
         self.refused_for_rows = false;
@@ -367,7 +367,7 @@ impl LaneState {
     }
 
     fn is_kept(&self) -> bool {
-        matches!(self.holder, Some(Holder::Kept(_)))
+        matches!(self.holder, Some(HolderActivity::Kept(_)))
     }
 
     /// Must be called before the holder's state changes. If the lane was kept as an idle lock, wakes all
@@ -384,7 +384,7 @@ impl LaneState {
         self.end_keeping();
         // If the holder gives up because it has stalled, that is no progress. It must not restart the time
         // limit of the waiting sessions.
-        let has_backlog = self.holder == Some(Holder::Backlog);
+        let has_backlog = self.holder == Some(HolderActivity::Backlog);
         let is_progress = !has_backlog && !self.refused_for_rows;
         self.holder = None;
         self.client = None;
@@ -394,7 +394,7 @@ impl LaneState {
             }
             self.give_to(waiter.number);
             if has_backlog {
-                self.holder = Some(Holder::Backlog);
+                self.holder = Some(HolderActivity::Backlog);
             }
             waiter.signal.notify_one();
             self.let_one_continue();
@@ -421,12 +421,12 @@ impl LaneState {
     /// enough. If all sessions watched, each request of a transaction would cost a wake-up for every waiting
     /// writer.
     fn wake_watcher(&mut self) {
-        if let (Some(Holder::Idle(_)), Some(first)) = (self.holder, self.queue.front_mut()) {
+        if let (Some(HolderActivity::Idle(_)), Some(first)) = (self.holder, self.queue.front_mut()) {
             first.give_notice();
         }
     }
 
-    fn waiters(&mut self) -> impl Iterator<Item = &mut Waiter> {
+    fn waiters(&mut self) -> impl Iterator<Item = &mut LaneWaiter> {
         self.queue.iter_mut().chain(&mut self.later)
     }
 
@@ -436,16 +436,16 @@ impl LaneState {
         since + Duration::from_millis(STALL_MS)
     }
 
-    fn decide(&mut self, waiting: &LaneGuard, busy_timeout: Duration) -> Decision {
+    fn decide(&mut self, waiting: &LaneGuard, busy_timeout: Duration) -> WaitDecision {
         if self.holder_number == waiting.number {
-            return Decision::Granted;
+            return WaitDecision::Granted;
         }
         let now = Instant::now();
         let stalls_at = self.stalls_at(waiting);
         let has_many_requests = self.request_ended_at.is_some_and(|at| at > waiting.requested_at);
         let is_first = self.queue.front().is_some_and(|first| first.number == waiting.number);
         let pause_ends_at = match self.holder {
-            Some(Holder::Idle(since)) => Some(since + Duration::from_millis(TRANSACTION_PAUSE_MS)),
+            Some(HolderActivity::Idle(since)) => Some(since + Duration::from_millis(TRANSACTION_PAUSE_MS)),
             _ => None,
         };
         if is_first && pause_ends_at.is_some_and(|at| at <= now) {
@@ -456,26 +456,28 @@ impl LaneState {
         let (until, busy) = match self.holder {
             // Do not give up at `end`. If the node's threads were delayed, the idle lock is taken away long
             // after that time.
-            Some(Holder::Kept(end)) if now < end.max(stalls_at) => return Decision::Wait(end.max(stalls_at)),
-            Some(Holder::Idle(_)) => match pause_ends_at {
+            Some(HolderActivity::Kept(end)) if now < end.max(stalls_at) => {
+                return WaitDecision::Wait(end.max(stalls_at));
+            }
+            Some(HolderActivity::Idle(_)) => match pause_ends_at {
                 Some(at) if now < stalls_at => (at, Busy::Transaction),
                 _ => (stalls_at, Busy::LongTransaction),
             },
-            Some(Holder::Backlog) => (stalls_at, Busy::Backlog),
-            Some(Holder::Rows) => (stalls_at, Busy::Rows),
+            Some(HolderActivity::Backlog) => (stalls_at, Busy::Backlog),
+            Some(HolderActivity::Rows) => (stalls_at, Busy::Rows),
             _ if has_many_requests => (stalls_at, Busy::LongTransaction),
-            Some(Holder::Statement | Holder::Kept(_)) | None => (stalls_at, Busy::Statement),
+            Some(HolderActivity::Statement | HolderActivity::Kept(_)) | None => (stalls_at, Busy::Statement),
         };
         let until = waiting.gives_up_at(until, busy_timeout);
         if until <= now {
             self.refused_for_rows |= busy == Busy::Rows && stalls_at <= now;
-            return Decision::GiveUp(busy);
+            return WaitDecision::GiveUp(busy);
         }
         let pause_ends_at = pause_ends_at.filter(|at| *at > now);
         if let Some(waiter) = self.waiters().find(|waiter| waiter.number == waiting.number) {
             waiter.needs_notice = !is_first || pause_ends_at.is_none();
         }
-        Decision::Wait(match pause_ends_at {
+        WaitDecision::Wait(match pause_ends_at {
             Some(at) if is_first => at.min(until),
             Some(_) => waiting.gives_up_at(stalls_at, busy_timeout),
             None => until,
@@ -505,7 +507,7 @@ impl LaneGuard {
     ) -> Result<T, Busy> {
         let until = {
             let mut state = self.lane.state.lock();
-            state.holder = Some(Holder::Backlog);
+            state.holder = Some(HolderActivity::Backlog);
             self.gives_up_at(state.stalls_at(self), busy_timeout)
         };
         let committed = match self.request {
@@ -513,7 +515,7 @@ impl LaneGuard {
             _ => tokio::time::timeout_at(until, commit).await.map_err(|_| Busy::Backlog)?,
         };
         let mut state = self.lane.state.lock();
-        state.holder = Some(Holder::Statement);
+        state.holder = Some(HolderActivity::Statement);
         state.progress_at = Some(Instant::now());
         Ok(committed)
     }
@@ -521,8 +523,8 @@ impl LaneGuard {
     /// Records that the holder is about to wait for its client to read a reply.
     pub fn wait_for_reader(&self) {
         let mut state = self.lane.state.lock();
-        if state.holder == Some(Holder::Statement) {
-            state.holder = Some(Holder::Rows);
+        if state.holder == Some(HolderActivity::Statement) {
+            state.holder = Some(HolderActivity::Rows);
         }
     }
 
@@ -531,7 +533,7 @@ impl LaneGuard {
     pub fn resume(&self) {
         let mut state = self.lane.state.lock();
         state.end_keeping();
-        state.holder = Some(Holder::Statement);
+        state.holder = Some(HolderActivity::Statement);
         state.client = None;
     }
 
@@ -541,7 +543,7 @@ impl LaneGuard {
         let mut state = self.lane.state.lock();
         debug_assert_eq!(state.holder_number, self.number, "only the holder keeps the lane");
         let now = Instant::now();
-        state.holder = Some(Holder::Idle(now));
+        state.holder = Some(HolderActivity::Idle(now));
         state.client = Some(client);
         state.request_ended_at = Some(now);
         state.wake_watcher();

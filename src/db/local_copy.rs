@@ -5,10 +5,10 @@
 //! for a linearizable read, or for data that is at most a given number of milliseconds old. Both are
 //! implemented with the read index of section 6.4 of the Raft dissertation.
 //!
-//! The follower sends a *read-index request* ([`Question`]) to the leader. The leader confirms that it is
-//! still the leader, and replies with the log position that it has applied. Once the follower has applied
-//! that position too, its copy contains every commit that was acknowledged before the request was *sent*.
-//! Therefore:
+//! The follower sends a *read-index request* ([`ReadIndexRequest`]) to the leader. The leader confirms that
+//! it is still the leader, and replies with the log position that it has applied. Once the follower has
+//! applied that position too, its copy contains every commit that was acknowledged before the request was
+//! *sent*. Therefore:
 //!
 //! * A linearizable read must wait for a request that is sent after the read has arrived.
 //! * If the follower sent a request at time T, and has applied the position in the reply, its copy is at
@@ -27,7 +27,7 @@
 //! This module does no network I/O, so that tests can run it in a simulated cluster. In a real node,
 //! `node::follower_reads` carries the requests and replies.
 
-use super::{Failure, Leadership, Refused, Resources, clock_ms};
+use super::{Leadership, RequestFailure, RequestRefusal, Resources, clock_ms};
 use crate::vfs::{DatabaseDefect, Vfs};
 use crate::wire::changes::Position;
 use crate::wire::failure;
@@ -46,13 +46,13 @@ pub const FOLLOWER_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of read-index requests that may be in flight to a leader that has a leader lease. Requests are
 /// pipelined because a reader that had to wait for the replies to earlier requests would pay up to a second
 /// round trip.
-const QUESTIONS_MAX: usize = 64;
+const REQUESTS_IN_FLIGHT_MAX: usize = 64;
 /// How long a reader counts as active after its last read, in milliseconds. The time is longer for a reader
 /// that accepts a greater staleness than this.
 const ACTIVE_MS: u64 = 5000;
 /// The number of periodic requests within a reader's maximum staleness. With four, the reader never waits if
 /// a reply takes less than three quarters of that staleness.
-const QUESTIONS_PER_AGE: u64 = 4;
+const REQUESTS_PER_AGE: u64 = 4;
 /// The shortest interval between two periodic requests, in milliseconds.
 const PERIOD_MIN_MS: u64 = 5;
 /// The interval between periodic requests while linearizable readers are active, in milliseconds. These
@@ -85,14 +85,14 @@ pub struct LocalCopy {
 
 /// Identifies a read-index request to the leader, by its sequence number and the time at which it was sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Question {
+pub struct ReadIndexRequest {
     number: u64,
     sent_ms: u64,
 }
 
 /// The schedule of periodic requests that active readers need: one every `period_ms`, until `until_ms`.
 #[derive(Debug, Clone, Copy, Default)]
-struct Demand {
+struct RequestSchedule {
     period_ms: u64,
     until_ms: u64,
 }
@@ -107,18 +107,18 @@ struct CopyState {
     /// Without a new reply from the leader, reads wait for this entry.
     recovered: Option<Position>,
     /// The last request that was sent.
-    asked: Question,
+    asked: ReadIndexRequest,
     /// Whether a reader is waiting for a request that has not been sent yet.
     is_awaited: bool,
     /// The schedules for readers that accept some staleness (index 0), and for linearizable readers (index
     /// 1).
-    demands: [Demand; 2],
+    demands: [RequestSchedule; 2],
     /// Whether the leader had a lease when it sent its last reply.
     is_leased: bool,
     /// The replies whose positions this node has not applied yet, oldest first.
-    unapplied: VecDeque<(Question, Position)>,
+    unapplied: VecDeque<(ReadIndexRequest, Position)>,
     /// The last request whose position this node has applied.
-    confirmed: Option<Question>,
+    confirmed: Option<ReadIndexRequest>,
     /// How many times the leader could not be asked, and the most recent reason.
     obstacle: (u64, failure::Failure),
 }
@@ -140,7 +140,7 @@ impl CopyState {
 
     fn is_young(&self, max_age_ms: u64, at_ms: u64) -> bool {
         // Both times are rounded down to milliseconds, so an age that seems to equal the limit may exceed it.
-        let is_recent = |question: Question| at_ms < question.sent_ms.saturating_add(max_age_ms);
+        let is_recent = |question: ReadIndexRequest| at_ms < question.sent_ms.saturating_add(max_age_ms);
         max_age_ms == ANY_AGE || self.confirmed.is_some_and(is_recent)
     }
 
@@ -161,12 +161,12 @@ impl CopyState {
             0 if !self.is_leased => return false,
             0 => (&mut self.demands[1], LEASE_PERIOD_MS),
             ANY_AGE => (&mut self.demands[0], ANY_AGE_PERIOD_MS),
-            _ => (&mut self.demands[0], (max_age_ms / QUESTIONS_PER_AGE).max(PERIOD_MIN_MS)),
+            _ => (&mut self.demands[0], (max_age_ms / REQUESTS_PER_AGE).max(PERIOD_MIN_MS)),
         };
         let is_more = demand.until_ms <= now_ms || period_ms < demand.period_ms;
         if is_more || period_ms == demand.period_ms {
-            let active_ms = ACTIVE_MS.max(period_ms.saturating_mul(QUESTIONS_PER_AGE));
-            *demand = Demand { period_ms, until_ms: now_ms.saturating_add(active_ms) };
+            let active_ms = ACTIVE_MS.max(period_ms.saturating_mul(REQUESTS_PER_AGE));
+            *demand = RequestSchedule { period_ms, until_ms: now_ms.saturating_add(active_ms) };
         }
         is_more
     }
@@ -200,7 +200,7 @@ impl LocalCopy {
             unusable: Some(failure::NO_COPY),
             is_dismissed: false,
             recovered: None,
-            asked: Question { number: 0, sent_ms: 0 },
+            asked: ReadIndexRequest { number: 0, sent_ms: 0 },
             is_awaited: false,
             demands: Default::default(),
             is_leased: true,
@@ -254,7 +254,7 @@ impl LocalCopy {
 
     /// Waits until the copy meets `freshness`. Fails after [`FOLLOWER_READ_TIMEOUT`], or earlier if the
     /// leader cannot be asked.
-    pub async fn reach(&self, freshness: Freshness) -> Result<(), Failure> {
+    pub async fn reach(&self, freshness: Freshness) -> Result<(), RequestFailure> {
         if self.is_fresh(freshness) {
             return Ok(());
         }
@@ -354,14 +354,14 @@ impl LocalCopy {
     /// Whether another request may be sent while `unanswered` requests are in flight. A leader without a
     /// lease needs a round of heartbeats for each request, so it gets only one request at a time.
     pub fn may_ask(&self, unanswered: usize) -> bool {
-        unanswered == 0 || unanswered < QUESTIONS_MAX && self.state.lock().is_leased
+        unanswered == 0 || unanswered < REQUESTS_IN_FLIGHT_MAX && self.state.lock().is_leased
     }
 
     /// Starts the next request and records the current time for it. The request must be sent after this call,
     /// not before, or the copy would seem fresher than it is.
-    pub fn ask(&self) -> Question {
+    pub fn ask(&self) -> ReadIndexRequest {
         let mut state = self.state.lock();
-        state.asked = Question { number: state.asked.number + 1, sent_ms: self.now_ms() };
+        state.asked = ReadIndexRequest { number: state.asked.number + 1, sent_ms: self.now_ms() };
         state.is_awaited = false;
         state.asked
     }
@@ -369,7 +369,7 @@ impl LocalCopy {
     /// Records the leader's reply to `question`. Returns whether this node has yet to apply the position in
     /// the reply. The caller should then pass the position to the Raft core, which might otherwise learn of
     /// the commit only with the next heartbeat.
-    pub fn answered(&self, mut question: Question, answer: ReadIndex) -> bool {
+    pub fn answered(&self, mut question: ReadIndexRequest, answer: ReadIndex) -> bool {
         if self.vfs.has(DatabaseDefect::AgeCountsFromAnswer) {
             question.sent_ms = self.now_ms();
         }
@@ -378,12 +378,12 @@ impl LocalCopy {
             state.is_leased = answer.has_lease;
             state.is_dismissed = false;
             if !answer.has_lease {
-                state.demands[1] = Demand::default();
+                state.demands[1] = RequestSchedule::default();
             }
             // Drop earlier replies with the same or a higher index; this reply also serves their readers.
             // After `dqlite recover` has cut the log, those higher positions may never be reached.
             state.unapplied.retain(|(_, earlier)| earlier.index < answer.position.index);
-            state.unapplied.truncate(QUESTIONS_MAX);
+            state.unapplied.truncate(REQUESTS_IN_FLIGHT_MAX);
             state.unapplied.push_back((question, answer.position));
             state.confirm_applied(self.vfs.has(DatabaseDefect::ReadBeforeIndexIsApplied));
             is_ahead = !state.has_applied(answer.position);
@@ -411,7 +411,7 @@ impl LocalCopy {
 impl Resources {
     /// Handles a follower's read-index request on the leader: confirms the leadership, and returns the
     /// applied position.
-    pub async fn read_index(&self) -> Result<ReadIndex, Refused> {
+    pub async fn read_index(&self) -> Result<ReadIndex, RequestRefusal> {
         let copy = &self.copy;
         if !self.leadership.has_lease() {
             self.confirm_read().await?;
@@ -423,13 +423,16 @@ impl Resources {
         // `set_applied`. Wait for that call, so that the position covers every acknowledged commit.
         let begun = copy.vfs.index();
         let applied = copy.wait_for(|state| (state.applied.index >= begun).then_some(state.applied)).await;
-        Ok(ReadIndex { position: applied.ok_or(Refused::NotLeader)?, has_lease: self.leadership.has_lease() })
+        Ok(ReadIndex {
+            position: applied.ok_or(RequestRefusal::NotLeader)?,
+            has_lease: self.leadership.has_lease(),
+        })
     }
 
     /// Waits until the copy meets `freshness`, and fails if the database `name` does not exist. A stale copy
     /// may simply not have the database yet, so the database is reported as missing only after a check with
     /// the leader.
-    pub async fn reach_database(&self, name: &[u8], freshness: Freshness) -> Result<(), Failure> {
+    pub async fn reach_database(&self, name: &[u8], freshness: Freshness) -> Result<(), RequestFailure> {
         let exists = || self.registry.get(name).is_some_and(|database| database.vfs.exists());
         self.copy.reach(freshness).await?;
         if !exists() && freshness.max_age_ms > 0 {

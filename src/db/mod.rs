@@ -20,7 +20,7 @@
 //!    transaction to the committed view. Only then does the session reply to its client.
 //!
 //! If the node loses the leadership, it drops all speculative transactions in one step, and their sessions
-//! fail with the error [`Refused`].
+//! fail with the error [`RequestRefusal`].
 //!
 //! # Submodules
 //!
@@ -28,7 +28,7 @@
 //! |---|---|
 //! | `connection` | executes the requests of a SQL client |
 //! | `pages` | executes the requests of a page client |
-//! | `lane`, `writing` | the write lane, and the checks that a writer passes when it takes the lane |
+//! | `lane`, `write_admission` | the write lane, and the checks that a writer passes when it takes the lane |
 //! | `blockers` | lets an operator find and end a transaction that blocks other writers |
 //! | `fairness` | keeps long statements from delaying short ones |
 //! | `read_leases` | lets page clients read their caches without contacting the leader |
@@ -52,28 +52,28 @@ mod registry;
 mod replication;
 mod resources;
 mod size_limits;
-mod writing;
+mod write_admission;
 
-pub use blockers::{Blocker, WriteTransaction};
+pub use blockers::{BlockerReport, WriteTransaction};
 pub use connection::DatabaseConnection;
-pub use connection::batch::BatchAnswer;
-pub use connection::progress::Text as RequestText;
-pub use connection::progress::{Latency, Progress, ReportSlow, RunningRequest, Stage};
+pub use connection::batch::BatchReply;
+pub use connection::progress::RequestText;
+pub use connection::progress::{Latency, ReportSlow, RequestProgress, RequestStage, RunningRequest};
 pub use connection::query::{Fill, Query};
 pub use connection::timeouts::Timeouts;
 pub use connection::totals::{ClientName, Totals};
 pub use connection::wait_pragma::WaitPragma;
 pub use fairness::budget::{ClientState, WatchedClient};
-pub use fairness::reserve::Reserve;
-pub use local_copy::{FOLLOWER_READ_TIMEOUT, LocalCopy, Question};
-pub use pages::{LockClaim, PageCommits, PageConnection, PageLease, is_schema_loadable};
-pub use read_leases::LeaseFigures;
-pub use registry::{Registry, ReplicatedDatabase};
+pub use fairness::spare_worker::Reserve;
+pub use local_copy::{FOLLOWER_READ_TIMEOUT, LocalCopy, ReadIndexRequest};
+pub use pages::{LockReservation, PageCommits, PageConnection, PageLease, is_schema_loadable};
+pub use read_leases::LeaseStats;
+pub use registry::{DatabaseRegistry, ReplicatedDatabase};
 pub use replication::command::{
-    Command, StagedCommit, check as check_command, decode as decode_command, mark as command_mark,
+    LogCommand, StagedCommit, check as check_command, decode as decode_command, mark as command_mark,
 };
 pub use replication::difference;
-pub use replication::fsm::{Error as FsmError, Fsm};
+pub use replication::fsm::{Fsm, FsmError};
 pub use replication::leadership::{Leadership, clock_ms};
 pub use replication::proposal_group::{GroupedRequests, ProposalGroup};
 pub use replication::snapshot::Snapshot;
@@ -81,7 +81,7 @@ pub use replication::staging::{AskForRoom, StagingQueue};
 pub use resources::{DiskSpace, Resources};
 
 use crate::sqlite;
-use crate::vfs::{self, DatabaseDefect, Limit, Page, TransactionId};
+use crate::vfs::{self, DatabaseDefect, Limit, TransactionId, VfsPage};
 use crate::wire::failure;
 use crate::wire::result_code::{CANTOPEN, INTERRUPT, IOERR_SHMLOCK};
 use bytes::Bytes;
@@ -101,7 +101,7 @@ pub struct Proposal {
     /// changed since, the state on which the transaction was built has been dropped, and the transaction must
     /// not be appended.
     pub void_count: u64,
-    /// The payload of the log entry: an encoded [`Command`].
+    /// The payload of the log entry: an encoded [`LogCommand`].
     pub command: Bytes,
     /// The action that the leader takes when the entry is committed.
     pub effect: Effect,
@@ -112,13 +112,13 @@ pub struct Proposal {
     /// proposals. See [`GroupedRequests`].
     pub may_wait: bool,
     /// Receives `Ok` when the transaction has been published, or the reason why it was not published.
-    pub done: oneshot::Sender<Result<(), Refused>>,
+    pub done: oneshot::Sender<Result<(), RequestRefusal>>,
     /// While this reference exists, an OUTCOME request ("was my request committed?") for the proposing
     /// connection waits. So the leader cannot reply "not committed" while the proposal is undecided.
-    pub _registration: Option<Arc<outcomes::Registration>>,
-    /// While this reference exists, [`Registry::evict`] waits if the proposal has the fencing token of a
-    /// former lock holder. So the next holder of the lock cannot start while the proposal is undecided.
-    pub _admission: Option<Arc<fencing::Admission>>,
+    pub _registration: Option<Arc<outcomes::TrackedRegistration>>,
+    /// While this reference exists, [`DatabaseRegistry::evict`] waits if the proposal has the fencing token
+    /// of a former lock holder. So the next holder of the lock cannot start while the proposal is undecided.
+    pub _admission: Option<Arc<fencing::TokenAdmission>>,
 }
 
 /// The action that the leader takes when the log entry of a [`Proposal`] is committed.
@@ -131,7 +131,7 @@ pub enum Effect {
         offset: usize,
         /// The pages of this piece. They are passed along so that the leader need not copy them out of the
         /// command.
-        pages: Vec<(u32, Page)>,
+        pages: Vec<(u32, VfsPage)>,
     },
     /// Drops the pieces that were set aside for the database. Such an entry belongs to no transaction.
     Discard,
@@ -143,7 +143,7 @@ impl Proposal {
         database: &Arc<ReplicatedDatabase>,
         transaction: TransactionId,
         void_count: u64,
-    ) -> (Proposal, oneshot::Receiver<Result<(), Refused>>) {
+    ) -> (Proposal, oneshot::Receiver<Result<(), RequestRefusal>>) {
         let (done, outcome) = oneshot::channel();
         let proposal = Proposal {
             database: database.clone(),
@@ -174,7 +174,7 @@ impl Proposal {
 /// The queue of these requests is unbounded. With a bounded queue, a session could be cancelled while it
 /// waits for room. Its transaction would then be executed but never proposed, and would block all later
 /// transactions of the database. Other limits apply instead: each database limits its uncommitted
-/// transactions ([`ReplicatedDatabase::has_backlog`]), and each read needs a [`ReadPlace`].
+/// transactions ([`ReplicatedDatabase::has_backlog`]), and each read needs a [`ReadPermit`].
 pub enum SessionRequest {
     /// Asks Raft to append and commit an entry.
     Propose(Proposal),
@@ -182,18 +182,18 @@ pub enum SessionRequest {
     /// the request was sent, and has applied all entries that were committed before that time.
     Read {
         /// Receives the confirmation or the refusal.
-        done: oneshot::Sender<Result<(), Refused>>,
+        done: oneshot::Sender<Result<(), RequestRefusal>>,
         /// The permit to be in the queue. It is released when the Raft thread takes the request.
-        place: ReadPlace,
+        place: ReadPermit,
     },
     /// Asks for the same confirmation as `Read`, and also for the guarantee on which a page client's read
     /// lease rests.
     ReadLease {
         /// Receives the time during which no other server, and no later process of this server, commits
         /// anything. The time may be 0.
-        done: oneshot::Sender<Result<Duration, Refused>>,
+        done: oneshot::Sender<Result<Duration, RequestRefusal>>,
         /// The permit to be in the queue. It is released when the Raft thread takes the request.
-        place: ReadPlace,
+        place: ReadPermit,
     },
 }
 
@@ -210,14 +210,14 @@ impl SessionRequest {
 
 /// A permit for one read request in the queue to the Raft thread. There are
 /// [`READS_WAITING_MAX`](crate::config::READS_WAITING_MAX) permits.
-pub type ReadPlace = tokio::sync::OwnedSemaphorePermit;
+pub type ReadPermit = tokio::sync::OwnedSemaphorePermit;
 
 /// The reason why a request to the Raft thread did not succeed.
 ///
 /// Clients may retry a request after `NotLeader`. That variant must therefore be used only if no part of the
 /// request can have reached a log. Otherwise the retry could execute a write twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refused {
+pub enum RequestRefusal {
     /// This node is not the leader, and no part of the request is in any log.
     NotLeader,
     /// The leadership ended while a transaction of the request was waiting for its commit. The outcome is
@@ -232,7 +232,7 @@ pub enum Refused {
 
 /// An error in the form in which it is sent to a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Failure {
+pub struct RequestFailure {
     /// An extended result code of SQLite, or one of the codes that [`failure`] defines.
     pub code: u64,
     /// The message for the client.
@@ -243,40 +243,40 @@ pub struct Failure {
 /// the database was dropped, just as a statement began.
 const STATE_DROPPED: i32 = IOERR_SHMLOCK as i32;
 
-impl Failure {
+impl RequestFailure {
     /// Returns SQLite's error for an interrupted statement.
-    pub fn interrupted() -> Failure {
+    pub fn interrupted() -> RequestFailure {
         sqlite::Error::from_code(INTERRUPT as i32).into()
     }
 }
 
-impl From<failure::Failure> for Failure {
-    fn from(fixed: failure::Failure) -> Failure {
-        Failure { code: fixed.code, text: Cow::Borrowed(fixed.text) }
+impl From<failure::Failure> for RequestFailure {
+    fn from(fixed: failure::Failure) -> RequestFailure {
+        RequestFailure { code: fixed.code, text: Cow::Borrowed(fixed.text) }
     }
 }
 
-impl From<sqlite::Error> for Failure {
-    fn from(error: sqlite::Error) -> Failure {
+impl From<sqlite::Error> for RequestFailure {
+    fn from(error: sqlite::Error) -> RequestFailure {
         if error.code == STATE_DROPPED {
             return failure::NOT_LEADER.into();
         }
         let code = u64::from(error.code.unsigned_abs());
-        Failure { code, text: Cow::Owned(failure::with_required_words(code, error.message)) }
+        RequestFailure { code, text: Cow::Owned(failure::with_required_words(code, error.message)) }
     }
 }
 
-impl From<vfs::Error> for Failure {
-    fn from(error: vfs::Error) -> Failure {
+impl From<vfs::Error> for RequestFailure {
+    fn from(error: vfs::Error) -> RequestFailure {
         match error {
             vfs::Error::Sqlite(error) if error.code == STATE_DROPPED => error.into(),
-            error => Failure { code: CANTOPEN, text: Cow::Owned(error.to_string()) },
+            error => RequestFailure { code: CANTOPEN, text: Cow::Owned(error.to_string()) },
         }
     }
 }
 
-impl From<Limit> for Failure {
-    fn from(limit: Limit) -> Failure {
+impl From<Limit> for RequestFailure {
+    fn from(limit: Limit) -> RequestFailure {
         match limit {
             Limit::OldServer => failure::TOO_LARGE_FOR_OLD_SERVER.into(),
             Limit::Budget => failure::TOO_LARGE_FOR_BUDGET.into(),
@@ -288,13 +288,13 @@ impl From<Limit> for Failure {
     }
 }
 
-impl From<Refused> for Failure {
-    fn from(refused: Refused) -> Failure {
+impl From<RequestRefusal> for RequestFailure {
+    fn from(refused: RequestRefusal) -> RequestFailure {
         match refused {
-            Refused::NotLeader => failure::NOT_LEADER.into(),
-            Refused::LeadershipLost => failure::LEADERSHIP_LOST.into(),
-            Refused::DiskFull => failure::DISK_FULL.into(),
-            Refused::GivenUp(reason) => reason.into(),
+            RequestRefusal::NotLeader => failure::NOT_LEADER.into(),
+            RequestRefusal::LeadershipLost => failure::LEADERSHIP_LOST.into(),
+            RequestRefusal::DiskFull => failure::DISK_FULL.into(),
+            RequestRefusal::GivenUp(reason) => reason.into(),
         }
     }
 }

@@ -3,8 +3,8 @@
 //! If the connection breaks or the leader fails during a write, the client cannot know whether it may retry:
 //! the retry might execute the write twice. So our clients give each request an id, which is stored in the
 //! request's log entry, and every server remembers the ids of recent entries. The client sends an OUTCOME
-//! request to the current leader, with a [`Ticket`] that contains three numbers: the id of the lost request,
-//! an id that identifies the old connection, and a log index from before the lost request.
+//! request to the current leader, with a [`OutcomeRequest`] that contains three numbers: the id of the lost
+//! request, an id that identifies the old connection, and a log index from before the lost request.
 //! [`crate::wire::outcome`] describes the messages.
 //!
 //! Searching for the id is not enough, because the lost request may still be under way, and could commit just
@@ -19,8 +19,8 @@
 //! 3. The leader searches the ids of all entries after the ticket's index.
 //!
 //! Only a limited number of ids is kept in memory. If they do not reach back to the ticket's index, this
-//! module returns [`Outcome::Forgotten`], and the task that serves the client goes on to search the log on
-//! disk.
+//! module returns [`OutcomeResponse::Forgotten`], and the task that serves the client goes on to search the
+//! log on disk.
 //!
 //! # Example
 //!
@@ -39,11 +39,11 @@
 
 use super::fairness::budget::{ClientWatch, WatchedClient};
 use super::replication::commit_ids::name_digest;
-use super::{Failure, Resources};
+use super::{RequestFailure, Resources};
 use crate::vfs::DatabaseDefect;
 use crate::wire::access::Access;
 use crate::wire::failure;
-use crate::wire::outcome::{Outcome, Ticket};
+use crate::wire::outcome::{OutcomeRequest, OutcomeResponse};
 use crate::wire::rights::{Right, Rights};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -64,19 +64,19 @@ struct Tracked {
     /// The client of the session. The reference is weak, so that this list does not keep the client's socket
     /// open.
     client: Weak<dyn WatchedClient>,
-    /// Closes when the connection's [`Registration`] is dropped.
+    /// Closes when the connection's [`TrackedRegistration`] is dropped.
     ended: watch::Receiver<()>,
 }
 
 /// Keeps a connection listed in [`TrackedConnections`]. The connection shares it with its undecided
 /// proposals, so it is dropped only when the connection can no longer commit anything.
-pub struct Registration {
+pub struct TrackedRegistration {
     first_id: u64,
     all: Arc<TrackedConnections>,
     _ended: watch::Sender<()>,
 }
 
-impl Drop for Registration {
+impl Drop for TrackedRegistration {
     fn drop(&mut self) {
         self.all.0.lock().remove(&self.first_id);
     }
@@ -91,18 +91,18 @@ impl TrackedConnections {
         database: &Bytes,
         rights: &Rights,
         client: &ClientWatch,
-    ) -> Option<Arc<Registration>> {
+    ) -> Option<Arc<TrackedRegistration>> {
         let access = rights.on(database)?.in_sql();
         let mut all = self.0.lock();
         let Entry::Vacant(place) = all.entry(first_id) else { return None };
         let (sender, ended) = watch::channel(());
         place.insert(Tracked { database: database.clone(), access, client: Arc::downgrade(client), ended });
-        Some(Arc::new(Registration { first_id, all: self.clone(), _ended: sender }))
+        Some(Arc::new(TrackedRegistration { first_id, all: self.clone(), _ended: sender }))
     }
 
     /// Closes the session with this first id, if there is one, and waits until it can no longer commit. Fails
     /// if the asking client has fewer `rights` than that session.
-    async fn end(&self, first_id: u64, rights: &Rights) -> Result<(), Failure> {
+    async fn end(&self, first_id: u64, rights: &Rights) -> Result<(), RequestFailure> {
         let Some(mut tracked) = self.0.lock().get(&first_id).cloned() else { return Ok(()) };
         if rights.on(&tracked.database).map(Right::in_sql) < Some(tracked.access) {
             return Err(failure::NOT_PERMITTED.into());
@@ -118,8 +118,13 @@ impl TrackedConnections {
 
 impl Resources {
     /// Returns the outcome of the request that `ticket` names, for a client with these rights. After this
-    /// call no entry with the request's id can be committed, even if the result is [`Outcome::Forgotten`].
-    pub async fn outcome(&self, ticket: Ticket, rights: &Rights) -> Result<Outcome, Failure> {
+    /// call no entry with the request's id can be committed, even if the result is
+    /// [`OutcomeResponse::Forgotten`].
+    pub async fn outcome(
+        &self,
+        ticket: OutcomeRequest,
+        rights: &Rights,
+    ) -> Result<OutcomeResponse, RequestFailure> {
         let vfs = self.registry.vfs();
         if !vfs.has(DatabaseDefect::OutcomeIgnoresSession) {
             self.tracked.end(ticket.first_id, rights).await?;
@@ -128,14 +133,16 @@ impl Resources {
             self.confirm_read().await?;
         }
         Ok(match self.search(ticket.id, ticket.index, rights)? {
-            Outcome::Forgotten if vfs.has(DatabaseDefect::ShortHistoryDenies) => Outcome::NotCommitted,
+            OutcomeResponse::Forgotten if vfs.has(DatabaseDefect::ShortHistoryDenies) => {
+                OutcomeResponse::NotCommitted
+            }
             outcome => outcome,
         })
     }
 
     /// Searches the ids in memory for an applied entry with this `id` after the index `after`. Fails if the
     /// entry belongs to a database to which the client may not write.
-    pub fn search(&self, id: u64, after: u64, rights: &Rights) -> Result<Outcome, Failure> {
+    pub fn search(&self, id: u64, after: u64, rights: &Rights) -> Result<OutcomeResponse, RequestFailure> {
         let (outcome, database) = self.registry.ids().search(id, after);
         if database.is_some_and(|digest| !self.may_write(rights, digest)) {
             return Err(failure::NOT_PERMITTED.into());
@@ -143,7 +150,9 @@ impl Resources {
         Ok(match outcome {
             // If this cluster has not reached the client's index, the index belongs to another history of the
             // log. Nothing is known about the request then.
-            Outcome::NotCommitted if after > self.registry.vfs().index() => Outcome::Forgotten,
+            OutcomeResponse::NotCommitted if after > self.registry.vfs().index() => {
+                OutcomeResponse::Forgotten
+            }
             outcome => outcome,
         })
     }

@@ -66,7 +66,7 @@
 //! log. Second, after a holder has delayed a commit by more than 2 ms, the database grants no leases for ten
 //! times the excess.
 
-use super::{ReadPlace, Refused, ReplicatedDatabase, Resources, SessionRequest};
+use super::{ReadPermit, ReplicatedDatabase, RequestRefusal, Resources, SessionRequest};
 use crate::config::LEASE_MS_MAX;
 use crate::vfs::DatabaseDefect;
 use parking_lot::Mutex;
@@ -90,7 +90,7 @@ const GRANT_WAIT: Duration = Duration::from_millis(20);
 
 /// Statistics about the read leases of all databases of a node.
 #[derive(Debug, Default)]
-pub struct LeaseFigures {
+pub struct LeaseStats {
     /// The number of leases that are neither returned nor expired.
     pub held: AtomicU64,
     /// The number of leases that were granted since the node started.
@@ -106,7 +106,7 @@ pub struct LeaseFigures {
     delays: Mutex<Option<(Instant, Instant)>>,
 }
 
-impl LeaseFigures {
+impl LeaseStats {
     /// Records that a holder has delayed a commit from `begin` to `end`, beyond the tolerated delay. Returns
     /// the time until which the holder's database grants no leases.
     ///
@@ -124,22 +124,22 @@ impl LeaseFigures {
 
 /// The read leases on one database.
 #[derive(Default)]
-pub(super) struct ReadLeases {
-    /// The length of [`Holders::all`]. It lets a writer skip the mutex if there are no holders.
+pub(super) struct DatabaseLeases {
+    /// The length of [`LeaseHolders::all`]. It lets a writer skip the mutex if there are no holders.
     count: AtomicUsize,
-    holders: Mutex<Holders>,
+    holders: Mutex<LeaseHolders>,
 }
 
 #[derive(Default)]
-struct Holders {
-    all: Vec<Holder>,
+struct LeaseHolders {
+    all: Vec<LeaseHolder>,
     /// The number of the newest lease.
     newest: u64,
     /// The time until which no lease is granted, because a holder has delayed a commit.
     paused_until: Option<Instant>,
 }
 
-struct Holder {
+struct LeaseHolder {
     number: u64,
     end: Instant,
     /// Wakes the holder's session, which then asks its client to return the lease.
@@ -149,17 +149,17 @@ struct Holder {
     is_lost: bool,
     /// The time since which a writer has been waiting for this holder.
     delays_since: Option<Instant>,
-    figures: Arc<LeaseFigures>,
+    figures: Arc<LeaseStats>,
 }
 
-impl Holders {
+impl LeaseHolders {
     /// Removes the expired leases, and the lease with the number `returned`. Returns whether a writer was
     /// waiting for one of these leases and is not waiting for any other.
     ///
     /// If a removed holder has delayed a writer for too long, the pause in granting starts here. It is not
     /// left to the writer, which may have given up.
     fn remove(&mut self, returned: Option<u64>, now: Instant) -> bool {
-        let leaves = |holder: &Holder| holder.end <= now || Some(holder.number) == returned;
+        let leaves = |holder: &LeaseHolder| holder.end <= now || Some(holder.number) == returned;
         let mut longest = None;
         for holder in self.all.iter().filter(|holder| leaves(holder)) {
             let Some(since) = holder.delays_since else { continue };
@@ -191,14 +191,14 @@ impl Holders {
     }
 }
 
-impl ReadLeases {
+impl DatabaseLeases {
     fn has_holders(&self) -> bool {
         self.count.load(Ordering::Acquire) > 0
     }
 
     /// Removes the expired leases, calls `change` with the remaining holders and the current time, and
     /// updates `count`.
-    fn update<T>(&self, change: impl FnOnce(&mut Holders, Instant) -> T) -> T {
+    fn update<T>(&self, change: impl FnOnce(&mut LeaseHolders, Instant) -> T) -> T {
         let mut holders = self.holders.lock();
         let now = Instant::now();
         holders.remove(None, now);
@@ -246,7 +246,7 @@ impl ReplicatedDatabase {
     /// `has_quorum` says that a quorum has stored the entry, so that only the holders delay the commit. Their
     /// delay is measured from then on, and the last holder that returns its lease wakes the Raft thread.
     pub fn is_leased(&self, has_quorum: bool) -> bool {
-        let note_delay = |holders: &mut Holders, now| {
+        let note_delay = |holders: &mut LeaseHolders, now| {
             for holder in &mut holders.all {
                 holder.delays_since.get_or_insert(now);
             }
@@ -267,15 +267,15 @@ impl ReplicatedDatabase {
 /// This module uses tokio's clock, which stands still while the machine is suspended. That is safe, because
 /// the leader requests this guarantee after the client's request has arrived. A suspension can then only make
 /// the lease seem shorter to its holder and longer to writers.
-pub(super) struct Promise {
+pub(super) struct PendingGuarantee {
     period: u64,
     asked_at: Instant,
-    answer: oneshot::Receiver<Result<Duration, Refused>>,
+    answer: oneshot::Receiver<Result<Duration, RequestRefusal>>,
 }
 
-/// The Raft core's reply to a [`Promise`]: nobody else commits anything until `end`.
+/// The Raft core's reply to a [`PendingGuarantee`]: nobody else commits anything until `end`.
 #[derive(Clone, Copy)]
-pub(super) struct Promised {
+pub(super) struct LeaseGuarantee {
     /// The value of `Leadership::current_period` when the request was made.
     period: u64,
     /// The time from which the lease's duration counts.
@@ -283,40 +283,48 @@ pub(super) struct Promised {
     pub(super) end: Instant,
 }
 
-impl Promise {
-    fn ask(resources: &Resources, place: ReadPlace) -> Promise {
+impl PendingGuarantee {
+    fn ask(resources: &Resources, place: ReadPermit) -> PendingGuarantee {
         let (done, answer) = oneshot::channel();
         let period = resources.leadership.current_period();
         let asked_at = Instant::now();
         resources.send(SessionRequest::ReadLease { done, place });
-        Promise { period, asked_at, answer }
+        PendingGuarantee { period, asked_at, answer }
     }
 
     /// Sends the request to the Raft thread, unless its queue of reads is full.
-    pub(super) fn try_ask(resources: &Resources) -> Option<Promise> {
-        Some(Promise::ask(resources, resources.try_read_place()?))
+    pub(super) fn try_ask(resources: &Resources) -> Option<PendingGuarantee> {
+        Some(PendingGuarantee::ask(resources, resources.try_read_permit()?))
     }
 
-    /// Like [`Promise::try_ask`], but sends no request if `database` cannot grant a lease at present.
-    pub(super) fn for_reader(resources: &Resources, database: &ReplicatedDatabase) -> Option<Promise> {
+    /// Like [`PendingGuarantee::try_ask`], but sends no request if `database` cannot grant a lease at
+    /// present.
+    pub(super) fn for_reader(
+        resources: &Resources,
+        database: &ReplicatedDatabase,
+    ) -> Option<PendingGuarantee> {
         let is_paused = || database.leases.update(|holders, now| holders.no_lease_before(now)).is_some();
-        if database.is_between_transactions() && !is_paused() { Promise::try_ask(resources) } else { None }
+        if database.is_between_transactions() && !is_paused() {
+            PendingGuarantee::try_ask(resources)
+        } else {
+            None
+        }
     }
 
     /// Returns the guarantee if it has already arrived. Does not wait.
-    pub(super) fn if_given(mut self) -> Option<Promised> {
+    pub(super) fn if_given(mut self) -> Option<LeaseGuarantee> {
         let duration = self.answer.try_recv().ok()?.ok()?;
-        Some(self.lasting(duration))
+        Some(self.valid_for(duration))
     }
 
     /// Waits for the guarantee. Fails if this node is not the leader.
-    pub(super) async fn given(mut self) -> Result<Promised, Refused> {
-        let Ok(Ok(duration)) = (&mut self.answer).await else { return Err(Refused::NotLeader) };
-        Ok(self.lasting(duration))
+    pub(super) async fn given(mut self) -> Result<LeaseGuarantee, RequestRefusal> {
+        let Ok(Ok(duration)) = (&mut self.answer).await else { return Err(RequestRefusal::NotLeader) };
+        Ok(self.valid_for(duration))
     }
 
-    fn lasting(self, duration: Duration) -> Promised {
-        Promised { period: self.period, asked_at: self.asked_at, end: self.asked_at + duration }
+    fn valid_for(self, duration: Duration) -> LeaseGuarantee {
+        LeaseGuarantee { period: self.period, asked_at: self.asked_at, end: self.asked_at + duration }
     }
 }
 
@@ -324,9 +332,9 @@ impl Promise {
 /// closes, it stays in force until it expires, because the client may still be reading.
 pub(super) struct ReadLease {
     /// Always `Some`, except while the lease is being returned or dropped.
-    tenure: Option<Tenure>,
+    tenure: Option<LeaseRegistration>,
     resources: Arc<Resources>,
-    promised: Promised,
+    promised: LeaseGuarantee,
     renew_at: Instant,
     recall: Arc<Notify>,
     runtime: Handle,
@@ -337,14 +345,14 @@ pub(super) struct ReadLease {
 ///
 /// It also keeps the database open in the registry. Otherwise a database without content could be removed and
 /// replaced by a new object, whose writers would know nothing of the lease.
-struct Tenure {
+struct LeaseRegistration {
     database: Arc<ReplicatedDatabase>,
     resources: Arc<Resources>,
     number: u64,
     is_returned: bool,
 }
 
-impl Drop for Tenure {
+impl Drop for LeaseRegistration {
     fn drop(&mut self) {
         let returned = self.is_returned.then_some(self.number);
         if self.database.leases.update(|holders, now| holders.remove(returned, now)) {
@@ -368,7 +376,7 @@ impl ReadLease {
     pub(super) async fn request(
         resources: &Arc<Resources>,
         database: &ReplicatedDatabase,
-    ) -> Result<Option<ReadLease>, Refused> {
+    ) -> Result<Option<ReadLease>, RequestRefusal> {
         let asked_at = Instant::now();
         let deadline = asked_at + GRANT_WAIT;
         match database.leases.update(|holders, now| holders.no_lease_before(now)) {
@@ -376,12 +384,12 @@ impl ReadLease {
             Some(earliest) => sleep_until(earliest).await,
             None => {}
         }
-        let promised = Promise::ask(resources, resources.read_place().await).given().await?;
+        let promised = PendingGuarantee::ask(resources, resources.read_permit().await).given().await?;
         let end = promised.end.min(asked_at + Duration::from_millis(LEASE_MS_MAX));
         let outcome = database.wait_published(database.void_count(), |_| database.is_between_transactions());
         // The result can be ignored: if the wait fails, `grant` refuses the lease.
         let _ = timeout_at(deadline.min(end), outcome).await;
-        Ok(ReadLease::grant(resources, database, Promised { asked_at, end, ..promised }))
+        Ok(ReadLease::grant(resources, database, LeaseGuarantee { asked_at, end, ..promised }))
     }
 
     /// Grants a lease that ends with the guarantee `promised`. Returns `None` if the guarantee has expired,
@@ -390,7 +398,7 @@ impl ReadLease {
     pub(super) fn grant(
         resources: &Arc<Resources>,
         database: &ReplicatedDatabase,
-        promised: Promised,
+        promised: LeaseGuarantee,
     ) -> Option<ReadLease> {
         let end = promised.end;
         let recall = Arc::new(Notify::new());
@@ -406,14 +414,26 @@ impl ReadLease {
             let number = holders.newest;
             let recall = recall.clone();
             let figures = figures.clone();
-            holders.all.push(Holder { number, end, recall, is_lost: false, delays_since: None, figures });
+            holders.all.push(LeaseHolder {
+                number,
+                end,
+                recall,
+                is_lost: false,
+                delays_since: None,
+                figures,
+            });
             Some((number, now))
         })?;
         figures.held.fetch_add(1, Ordering::Relaxed);
         figures.granted.fetch_add(1, Ordering::Relaxed);
         let database = resources.registry.open(&database.name).expect("the session has this database open");
         let lease = ReadLease {
-            tenure: Some(Tenure { database, resources: resources.clone(), number, is_returned: false }),
+            tenure: Some(LeaseRegistration {
+                database,
+                resources: resources.clone(),
+                number,
+                is_returned: false,
+            }),
             resources: resources.clone(),
             promised,
             renew_at: now + (end - now) / 2,

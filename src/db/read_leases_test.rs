@@ -4,7 +4,7 @@ use super::*;
 use crate::config::CHECKPOINT_THRESHOLD_FRAMES;
 use crate::db::{ClientState, DatabaseConnection};
 use crate::vfs::Vfs;
-use crate::wire::tuple::Params;
+use crate::wire::tuple::WireParams;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -52,14 +52,14 @@ impl Leader {
         let mut session = DatabaseConnection::open(&self.resources, &"db".into(), watch).unwrap();
         tokio::spawn(async move {
             let begin = Instant::now();
-            session.exec_sql(sql.into(), Params::none()).await.unwrap();
+            session.exec_sql(sql.into(), WireParams::none()).await.unwrap();
             (begin.elapsed(), session)
         })
     }
 
     /// Returns the figures `held`, `granted`, `recalls` and `lapsed`.
     fn figures(&self) -> [u64; 4] {
-        let LeaseFigures { held, granted, recalls, lapsed, .. } = &*self.resources.leases;
+        let LeaseStats { held, granted, recalls, lapsed, .. } = &*self.resources.leases;
         [held, granted, recalls, lapsed].map(|figure| figure.load(Ordering::Relaxed))
     }
 }
@@ -128,7 +128,7 @@ async fn a_silent_holder_delays_one_write_and_prevents_leases_for_ten_times_as_l
 
 #[tokio::test(start_paused = true)]
 async fn the_pauses_of_all_databases_add_up_but_delays_at_the_same_time_count_once() {
-    let figures = LeaseFigures::default();
+    let figures = LeaseStats::default();
     let at = |count| Instant::now() + ms(count);
     assert_eq!(figures.pause_after(at(0), at(10)), at(110));
     assert_eq!(figures.pause_after(at(5), at(10)), at(110));
@@ -151,7 +151,7 @@ async fn an_open_transaction_prevents_no_lease_and_recalls_none_before_its_commi
     };
     let commit = async {
         sleep(ms(5)).await;
-        session.exec_sql("COMMIT".into(), Params::none()).await.unwrap();
+        session.exec_sql("COMMIT".into(), WireParams::none()).await.unwrap();
     };
     tokio::join!(holders, commit);
 }

@@ -3,7 +3,7 @@
 //!
 //! Sessions, the tasks that serve clients, open databases and execute transactions on them. The Raft thread
 //! applies log entries and snapshots to the same databases. Both find a [`ReplicatedDatabase`] in the
-//! [`Registry`].
+//! [`DatabaseRegistry`].
 //!
 //! # Speculative transactions
 //!
@@ -21,17 +21,17 @@
 //! Otherwise a session of an earlier leadership could keep the old object, and after this node has become the
 //! leader again, write to a database that nobody replicates.
 
-use super::fencing::Holders;
+use super::fencing::FencingState;
 use super::lane::Lane;
-use super::pages::{FailoverGrace, Pollers, Reservation};
-use super::read_leases::ReadLeases;
+use super::pages::{FailoverGrace, LockReservations, Pollers};
+use super::read_leases::DatabaseLeases;
 use super::replication::commit_ids::CommitIds;
 use super::size_limits::SizeLimits;
-use super::{Failure, Refused};
+use super::{RequestFailure, RequestRefusal};
 use crate::config::{PIPELINE_BYTES_MAX, PIPELINE_TRANSACTIONS_MAX};
 use crate::lock_order::{DATABASE, Ordered, REGISTRY};
-use crate::sqlite::{Definitions, TransactionState};
-use crate::vfs::{self, DatabaseDefect, Replacement, TransactionId, Vfs, VfsConnection, View};
+use crate::sqlite::{DefinitionSizes, SqliteTransactionState};
+use crate::vfs::{self, DatabaseDefect, ReplacementContent, TransactionId, Vfs, VfsConnection, View};
 use crate::wire::failure;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -59,13 +59,13 @@ pub struct ReplicatedDatabase {
     /// The page clients that poll for the write lane instead of waiting in its queue.
     pub(super) pollers: Pollers,
     /// The reservations of the write lane by a client in exclusive locking mode.
-    pub(super) reservation: Reservation,
+    pub(super) reservation: LockReservations,
     /// If this database stores a lock of `dqlite run --lock`, the sessions that write with fencing tokens of
     /// that lock.
-    pub(super) holders: Holders,
+    pub(super) fencing: FencingState,
     pub(super) failover_grace: FailoverGrace,
     /// The read leases of page clients. Each transaction recalls them.
-    pub(super) leases: ReadLeases,
+    pub(super) leases: DatabaseLeases,
     /// The number of the newest transaction that was sent to the Raft thread. Written by the session that
     /// holds the write lane.
     proposed: AtomicU64,
@@ -84,7 +84,7 @@ pub struct ReplicatedDatabase {
 }
 
 /// A schema version, and the expanded sizes of the views, triggers and generated columns in that schema.
-pub type SchemaDefinitions = (u64, Arc<Definitions>);
+pub type SchemaDefinitions = (u64, Arc<DefinitionSizes>);
 
 impl ReplicatedDatabase {
     fn new(name: Bytes, vfs: Arc<vfs::VfsDatabase>) -> ReplicatedDatabase {
@@ -93,10 +93,10 @@ impl ReplicatedDatabase {
             vfs,
             lane: Arc::default(),
             pollers: Pollers::default(),
-            reservation: Reservation::default(),
-            holders: Holders::default(),
+            reservation: LockReservations::default(),
+            fencing: FencingState::default(),
             failover_grace: FailoverGrace::default(),
-            leases: ReadLeases::default(),
+            leases: DatabaseLeases::default(),
             proposed: AtomicU64::new(0),
             published: AtomicU64::new(0),
             void_count: AtomicU64::new(0),
@@ -114,7 +114,7 @@ impl ReplicatedDatabase {
         if known.0 == version {
             return known;
         }
-        let has_lock = sqlite.transaction_state() != TransactionState::None;
+        let has_lock = sqlite.transaction_state() != SqliteTransactionState::None;
         if !has_lock && !sqlite.autocommit() {
             // The client has executed a deferred BEGIN, so a read here would keep its lock and fix the
             // transaction's snapshot. The client's first statement must choose the view and the snapshot. So
@@ -122,7 +122,7 @@ impl ReplicatedDatabase {
             return vfs.connect(&self.name).map_or(known, |other| self.definitions(&other, vfs));
         }
         let is_current = sqlite.view() == View::Committed && !has_lock;
-        match Definitions::read(sqlite) {
+        match DefinitionSizes::read(sqlite) {
             Ok(read) if is_current => {
                 let read = (version, Arc::new(read));
                 self.definitions.lock().clone_from(&read);
@@ -187,12 +187,12 @@ impl ReplicatedDatabase {
     ///
     /// Returns [`ReplicatedDatabase::void_count`]. If the count changes before the Raft thread receives this
     /// session's transactions, those transactions are void.
-    pub fn begin_writing(&self) -> Result<u64, Refused> {
+    pub fn begin_writing(&self) -> Result<u64, RequestRefusal> {
         let mut has_void = self.has_void.lock();
         if *has_void {
             *has_void = !self.drop_speculation();
         }
-        if *has_void { Err(Refused::NotLeader) } else { Ok(self.void_count()) }
+        if *has_void { Err(RequestRefusal::NotLeader) } else { Ok(self.void_count()) }
     }
 
     /// Must be called before a session releases the write lane, with the result of
@@ -238,7 +238,7 @@ impl ReplicatedDatabase {
 
     /// In disk mode, waits until enough pages have been moved to the scratch file that there is memory for
     /// another transaction. Fails if the disk is full or does not keep up.
-    pub async fn wait_for_memory(&self) -> Result<(), Failure> {
+    pub async fn wait_for_memory(&self) -> Result<(), RequestFailure> {
         for _ in 0..SCRATCH_TIMEOUT_MS / SCRATCH_CHECK_MS {
             if self.vfs.has_room() {
                 return Ok(());
@@ -265,7 +265,7 @@ impl ReplicatedDatabase {
         &self,
         void_count: u64,
         mut done: impl FnMut(u64) -> bool,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), RequestRefusal> {
         loop {
             let progress = self.progress.notified();
             tokio::pin!(progress);
@@ -273,7 +273,7 @@ impl ReplicatedDatabase {
             // lost.
             progress.as_mut().enable();
             if self.void_count() != void_count {
-                return Err(Refused::NotLeader);
+                return Err(RequestRefusal::NotLeader);
             }
             if done(self.published()) {
                 return Ok(());
@@ -284,30 +284,30 @@ impl ReplicatedDatabase {
 }
 
 /// All databases of a node, by name.
-pub struct Registry {
+pub struct DatabaseRegistry {
     vfs: Arc<Vfs>,
-    databases: Ordered<Mutex<HashMap<Bytes, Entry>>, REGISTRY>,
+    databases: Ordered<Mutex<HashMap<Bytes, RegistryEntry>>, REGISTRY>,
     ids: CommitIds,
     pub(super) size_limits: SizeLimits,
     /// The log index of the last command or snapshot that was applied. Written by the Raft thread.
     applied: AtomicU64,
 }
 
-struct Entry {
+struct RegistryEntry {
     database: Arc<ReplicatedDatabase>,
     /// The number of sessions that have the database open.
     sessions: usize,
 }
 
-impl Registry {
+impl DatabaseRegistry {
     /// Creates a registry without databases. Removes any databases that a failed start of the node has left
     /// in `vfs`.
-    pub fn new(vfs: Arc<Vfs>) -> Registry {
+    pub fn new(vfs: Arc<Vfs>) -> DatabaseRegistry {
         vfs.staged().clear();
         for left in vfs.databases() {
             vfs.remove_database(left.name());
         }
-        Registry {
+        DatabaseRegistry {
             vfs,
             databases: Ordered::default(),
             ids: CommitIds::default(),
@@ -327,8 +327,8 @@ impl Registry {
         self.applied.load(Ordering::Acquire)
     }
 
-    /// Advances [`Registry::applied`] to [`Vfs::index`]. Must be called after the command or snapshot at that
-    /// index was applied.
+    /// Advances [`DatabaseRegistry::applied`] to [`Vfs::index`]. Must be called after the command or snapshot
+    /// at that index was applied.
     pub fn note_applied(&self) {
         self.applied.store(self.vfs.index(), Ordering::Release);
     }
@@ -345,10 +345,10 @@ impl Registry {
     }
 
     /// Opens a database for a session, and creates it if necessary. The database stays in the registry at
-    /// least until the matching call of [`Registry::close`].
+    /// least until the matching call of [`DatabaseRegistry::close`].
     pub fn open(&self, name: &Bytes) -> Result<Arc<ReplicatedDatabase>, vfs::Error> {
         let mut databases = self.databases.lock();
-        let entry = Registry::entry(&self.vfs, &mut databases, name)?;
+        let entry = DatabaseRegistry::entry(&self.vfs, &mut databases, name)?;
         entry.sessions += 1;
         Ok(entry.database.clone())
     }
@@ -362,15 +362,15 @@ impl Registry {
         self.remove_locked(&mut databases, &database.name);
     }
 
-    /// Removes a deleted or empty database that no session has open. Normally [`Registry::close`] does that.
-    /// But a follower has no session that would, and on the leader the session may have ended before its
-    /// transaction was decided.
+    /// Removes a deleted or empty database that no session has open. Normally [`DatabaseRegistry::close`]
+    /// does that. But a follower has no session that would, and on the leader the session may have ended
+    /// before its transaction was decided.
     pub fn remove_if_unused(&self, name: &[u8]) {
         self.remove_locked(&mut self.databases.lock(), name);
     }
 
-    fn remove_locked(&self, databases: &mut HashMap<Bytes, Entry>, name: &[u8]) {
-        let Some(Entry { database, sessions: 0 }) = databases.get(name) else { return };
+    fn remove_locked(&self, databases: &mut HashMap<Bytes, RegistryEntry>, name: &[u8]) {
+        let Some(RegistryEntry { database, sessions: 0 }) = databases.get(name) else { return };
         if !database.vfs.exists() && database.vfs.drained() {
             self.vfs.remove_database(name);
             databases.remove(name);
@@ -385,7 +385,7 @@ impl Registry {
         apply: impl FnOnce(&ReplicatedDatabase) -> T,
     ) -> Result<T, vfs::Error> {
         let mut databases = self.databases.lock();
-        Registry::entry(&self.vfs, &mut databases, name).map(|entry| apply(&entry.database))
+        DatabaseRegistry::entry(&self.vfs, &mut databases, name).map(|entry| apply(&entry.database))
     }
 
     /// Replaces all databases with the `images` of a snapshot, in one step. If this fails, nothing has
@@ -400,7 +400,7 @@ impl Registry {
     /// [`SchemaEpoch`](crate::sqlite::SchemaEpoch). An open transaction holds locks, which make this call
     /// fail, so a restore has to wait for that transaction. On a database that serves follower reads, open
     /// read transactions are cancelled instead.
-    pub fn restore(&self, images: &[(Bytes, vfs::Image)]) -> Result<(), (Bytes, vfs::Error)> {
+    pub fn restore(&self, images: &[(Bytes, vfs::DatabaseImage)]) -> Result<(), (Bytes, vfs::Error)> {
         let mut databases = self.databases.lock();
         let mut created = Vec::new();
         let restored = self.restore_locked(&mut databases, images, &mut created);
@@ -417,18 +417,18 @@ impl Registry {
 
     fn restore_locked(
         &self,
-        databases: &mut HashMap<Bytes, Entry>,
-        images: &[(Bytes, vfs::Image)],
+        databases: &mut HashMap<Bytes, RegistryEntry>,
+        images: &[(Bytes, vfs::DatabaseImage)],
         created: &mut Vec<Bytes>,
     ) -> Result<(), (Bytes, vfs::Error)> {
         for (name, _) in images.iter().filter(|(name, _)| !databases.contains_key(name)).collect::<Vec<_>>() {
-            Registry::entry(&self.vfs, databases, name).map_err(|error| (name.clone(), error))?;
+            DatabaseRegistry::entry(&self.vfs, databases, name).map_err(|error| (name.clone(), error))?;
             created.push(name.clone());
         }
         let images: HashMap<_, _> = images.iter().map(|(name, image)| (name, image)).collect();
         let replacement = |name| match images.get(name) {
-            Some(image) => Replacement::Image((*image).clone()),
-            None => Replacement::Deleted,
+            Some(image) => ReplacementContent::Image((*image).clone()),
+            None => ReplacementContent::Deleted,
         };
         let all: Vec<Arc<ReplicatedDatabase>> =
             databases.values().map(|entry| entry.database.clone()).collect();
@@ -454,15 +454,15 @@ impl Registry {
 
     fn entry<'a>(
         vfs: &Vfs,
-        databases: &'a mut HashMap<Bytes, Entry>,
+        databases: &'a mut HashMap<Bytes, RegistryEntry>,
         name: &Bytes,
-    ) -> Result<&'a mut Entry, vfs::Error> {
+    ) -> Result<&'a mut RegistryEntry, vfs::Error> {
         if !databases.contains_key(name) {
             // The name is copied, because a slice would keep a whole request, log entry or snapshot in
             // memory.
             let name = Bytes::copy_from_slice(name);
             let database = Arc::new(ReplicatedDatabase::new(name.clone(), vfs.create_database(&name)?));
-            databases.insert(name, Entry { database, sessions: 0 });
+            databases.insert(name, RegistryEntry { database, sessions: 0 });
         }
         Ok(databases.get_mut(name).expect("it was inserted above if it was absent"))
     }

@@ -13,11 +13,11 @@ use super::fairness::watchdog::Watchdog;
 use super::outcomes::TrackedConnections;
 use super::replication::proposal_group::ProposalGroup;
 use super::{
-    Latency, Leadership, LeaseFigures, LocalCopy, PageCommits, ReadPlace, Refused, Registry, SessionRequest,
-    StagingQueue, Timeouts,
+    DatabaseRegistry, Latency, Leadership, LeaseStats, LocalCopy, PageCommits, ReadPermit, RequestRefusal,
+    SessionRequest, StagingQueue, Timeouts,
 };
 use crate::config::READS_WAITING_MAX;
-use crate::sqlite::{self, Connection, Table};
+use crate::sqlite::{self, SqliteConnection, VirtualTable};
 use crate::vfs::Vfs;
 use crate::wire::failure;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +27,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 /// The node-wide state that all database connections share.
 pub struct Resources {
     /// All databases of the node.
-    pub registry: Arc<Registry>,
+    pub registry: Arc<DatabaseRegistry>,
     /// Whether the node is the leader, and whether its leader lease is valid.
     pub leadership: Arc<Leadership>,
     /// How fresh this node's copy of the databases is, for follower reads.
@@ -43,7 +43,7 @@ pub struct Resources {
     /// The timing statistics of requests.
     pub latency: Arc<Latency>,
     /// Statistics about the read leases of all databases.
-    pub leases: Arc<LeaseFigures>,
+    pub leases: Arc<LeaseStats>,
     /// Statistics about the commits of page clients.
     pub page_commits: Arc<PageCommits>,
     /// The queue that carries transactions and read confirmations to the Raft thread.
@@ -55,7 +55,7 @@ pub struct Resources {
     /// The connections whose clients may ask for the outcome of a request.
     pub(super) tracked: Arc<TrackedConnections>,
     /// The status tables: virtual tables that describe the node, and are added to every SQL connection.
-    tables: OnceLock<Vec<Arc<Table>>>,
+    tables: OnceLock<Vec<Arc<VirtualTable>>>,
     reads: Arc<Semaphore>,
 }
 
@@ -70,7 +70,7 @@ impl Resources {
     ) -> Resources {
         Resources {
             copy: Arc::new(LocalCopy::new(vfs.clone(), leadership.clone())),
-            registry: Arc::new(Registry::new(vfs)),
+            registry: Arc::new(DatabaseRegistry::new(vfs)),
             leadership,
             disk_space: Arc::default(),
             timeouts,
@@ -96,17 +96,17 @@ impl Resources {
 
     /// Sets the status tables, which SQL connections get when they are opened. Only the first call has an
     /// effect.
-    pub fn set_tables(&self, tables: Vec<Arc<Table>>) {
+    pub fn set_tables(&self, tables: Vec<Arc<VirtualTable>>) {
         self.tables.get_or_init(|| tables);
     }
 
     /// Returns the status tables, or nothing before [`Resources::set_tables`].
-    pub fn tables(&self) -> &[Arc<Table>] {
+    pub fn tables(&self) -> &[Arc<VirtualTable>] {
         self.tables.get().map_or(&[], Vec::as_slice)
     }
 
     /// Adds the status tables to a SQLite connection.
-    pub(super) fn add_tables(&self, connection: &Connection) -> Result<(), sqlite::Error> {
+    pub(super) fn add_tables(&self, connection: &SqliteConnection) -> Result<(), sqlite::Error> {
         for table in self.tables() {
             connection.add_table(table)?;
         }
@@ -122,31 +122,31 @@ impl Resources {
     }
 
     /// Waits for a permit to put a read request into the queue to the Raft thread.
-    pub async fn read_place(&self) -> ReadPlace {
+    pub async fn read_permit(&self) -> ReadPermit {
         let place = self.reads.clone().acquire_owned().await;
         place.expect("nobody closes the semaphore")
     }
 
-    /// Like [`Resources::read_place`], but returns `None` instead of waiting.
-    pub(super) fn try_read_place(&self) -> Option<ReadPlace> {
+    /// Like [`Resources::read_permit`], but returns `None` instead of waiting.
+    pub(super) fn try_read_permit(&self) -> Option<ReadPermit> {
         self.reads.clone().try_acquire_owned().ok()
     }
 
     /// Sends the Raft thread a read request whose result is ignored. That makes the leader renew its lease if
     /// half of the lease is over. Does not wait.
     pub(super) fn renew_lease(&self) {
-        if let Some(place) = self.try_read_place() {
+        if let Some(place) = self.try_read_permit() {
             self.send(SessionRequest::Read { done: oneshot::channel().0, place });
         }
     }
 
     /// Confirms that this node is the leader and has applied everything that was committed before the call.
-    pub async fn confirm_read(&self) -> Result<(), Refused> {
-        let place = self.read_place().await;
+    pub async fn confirm_read(&self) -> Result<(), RequestRefusal> {
+        let place = self.read_permit().await;
         let (done, confirmed) = oneshot::channel();
         self.send(SessionRequest::Read { done, place });
         // Whatever the reason, report `NotLeader`. A read puts nothing into any log, so the client may retry.
-        confirmed.await.unwrap_or(Err(Refused::NotLeader)).map_err(|_| Refused::NotLeader)
+        confirmed.await.unwrap_or(Err(RequestRefusal::NotLeader)).map_err(|_| RequestRefusal::NotLeader)
     }
 }
 
@@ -177,12 +177,12 @@ impl DiskSpace {
 
     /// Fails if no write transaction may start, because this node or too many of its followers lack disk
     /// space.
-    pub fn check(&self) -> Result<(), Refused> {
+    pub fn check(&self) -> Result<(), RequestRefusal> {
         if self.is_low() {
-            return Err(Refused::DiskFull);
+            return Err(RequestRefusal::DiskFull);
         }
         match self.followers_are_full.load(Ordering::Relaxed) {
-            true => Err(Refused::GivenUp(failure::FOLLOWERS_FULL)),
+            true => Err(RequestRefusal::GivenUp(failure::FOLLOWERS_FULL)),
             false => Ok(()),
         }
     }

@@ -24,30 +24,30 @@ use std::collections::HashMap;
 use dqlite_protocol::lock_database::{LOCK_DATABASE_PAGES_MAX, is_lock_database};
 use parking_lot::Mutex;
 
-use super::{Failure, Registry};
+use super::{DatabaseRegistry, RequestFailure};
 use crate::config::{LIMITS_DATABASE, PAGE_SIZE};
-use crate::sqlite::{self, Step, Value, ffi};
+use crate::sqlite::{self, SqliteStep, SqliteValue, ffi};
 use crate::wire::rights::Pattern;
 
 /// The cached content of the table `size_limits`. Its mutex is never held while another lock is taken.
 #[derive(Default)]
-pub(super) struct SizeLimits(Mutex<Loaded>);
+pub(super) struct SizeLimits(Mutex<CachedLimits>);
 
 #[derive(Default)]
-struct Loaded {
+struct CachedLimits {
     /// The index of the last change and the digest of the limits database, from just before the table was
     /// read. `None` if that database did not exist.
     version: Option<(u64, u64)>,
-    sizes: Sizes,
+    sizes: LimitTable,
 }
 
 #[derive(Default)]
-struct Sizes {
+struct LimitTable {
     by_name: HashMap<Vec<u8>, u64>,
     by_pattern: Vec<(Pattern, u64)>,
 }
 
-impl Sizes {
+impl LimitTable {
     fn of(&self, name: &[u8]) -> Option<u64> {
         // The limits database has no limit, because an administrator must always be able to change the
         // limits. A lock database has a fixed limit instead.
@@ -59,10 +59,10 @@ impl Sizes {
     }
 }
 
-impl Registry {
+impl DatabaseRegistry {
     /// Returns the number of pages to which the database `name` may grow. This may run SQL to refresh the
     /// cache, so the caller must not hold any of the node's mutexes.
-    pub(super) fn size_limit_pages(&self, name: &[u8]) -> Result<u32, Failure> {
+    pub(super) fn size_limit_pages(&self, name: &[u8]) -> Result<u32, RequestFailure> {
         if is_lock_database(name) {
             return Ok(LOCK_DATABASE_PAGES_MAX);
         }
@@ -76,15 +76,15 @@ impl Registry {
         self.size_limits.0.lock().sizes.of(name)
     }
 
-    /// Refreshes the cache that [`Registry::shown_size_limit`] reads. The caller must not hold any of the
-    /// node's mutexes.
+    /// Refreshes the cache that [`DatabaseRegistry::shown_size_limit`] reads. The caller must not hold any of
+    /// the node's mutexes.
     pub fn refresh_shown_size_limits(&self) {
         // After a failure the earlier limits are shown, and the next call tries again.
         let _ = self.with_size_limits(|_| ());
     }
 
     /// Calls `read` with the committed limits. First reloads the cache if the limits database has changed.
-    fn with_size_limits<T>(&self, read: impl FnOnce(&Sizes) -> T) -> Result<T, Failure> {
+    fn with_size_limits<T>(&self, read: impl FnOnce(&LimitTable) -> T) -> Result<T, RequestFailure> {
         let head = self.get(LIMITS_DATABASE.as_bytes()).map(|database| database.vfs.head());
         let version = head.filter(|head| head.exists).map(|head| (head.last_change, head.digest));
         let loaded = self.size_limits.0.lock();
@@ -92,7 +92,7 @@ impl Registry {
             return Ok(read(&loaded.sizes));
         }
         drop(loaded);
-        let mut sizes = Sizes::default();
+        let mut sizes = LimitTable::default();
         if version.is_some() {
             let connection = self.vfs().connect(LIMITS_DATABASE)?;
             match read_sizes(&connection, &mut sizes) {
@@ -104,17 +104,17 @@ impl Registry {
             }
         }
         let result = read(&sizes);
-        *self.size_limits.0.lock() = Loaded { version, sizes };
+        *self.size_limits.0.lock() = CachedLimits { version, sizes };
         Ok(result)
     }
 }
 
-fn read_sizes(connection: &sqlite::Connection, sizes: &mut Sizes) -> Result<(), sqlite::Error> {
+fn read_sizes(connection: &sqlite::SqliteConnection, sizes: &mut LimitTable) -> Result<(), sqlite::Error> {
     let prepared = connection.prepare(b"SELECT database, size FROM size_limits")?;
     let Some(mut statement) = prepared.statement else { return Ok(()) };
-    while statement.step()? == Step::Row {
-        let Value::Integer(size @ 0..) = statement.value(1)? else { continue };
-        if let Value::Text(name) | Value::Blob(name) = statement.value(0)? {
+    while statement.step()? == SqliteStep::Row {
+        let SqliteValue::Integer(size @ 0..) = statement.value(1)? else { continue };
+        if let SqliteValue::Text(name) | SqliteValue::Blob(name) = statement.value(0)? {
             let starred = std::str::from_utf8(name).ok().filter(|name| name.contains('*'));
             if let Some(pattern) = starred.and_then(|name| Pattern::parse(name).ok()) {
                 sizes.by_pattern.push((pattern, size.unsigned_abs()));

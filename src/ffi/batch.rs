@@ -11,7 +11,7 @@ use std::ffi::c_int;
 use std::sync::Arc;
 
 use super::client::{ClientHandle, call};
-use super::objects::{self, Prepared, Problem, no_object};
+use super::client_handles::{self, CClientError, CStatementState, no_object};
 use super::statement::StatementHandle;
 use crate::client::Error;
 
@@ -59,7 +59,7 @@ pub unsafe extern "C" fn dqlite_client_commit(
     let mut position = None;
     let code = call(client, |session, interruption| {
         let Some(count) = usize::try_from(count).ok().filter(|_| !items.is_null()) else {
-            return Err(Problem::misuse("items is NULL, or count is negative"));
+            return Err(CClientError::misuse("items is NULL, or count is negative"));
         };
         // SAFETY: by the module's contract the array has `count` elements, and nothing else uses it during
         // the call.
@@ -72,7 +72,8 @@ pub unsafe extern "C" fn dqlite_client_commit(
             let execution = statement.execution.try_lock();
             position = Some(number);
             executions.push(
-                execution.ok_or_else(|| Problem::misuse("a statement occurs twice: prepare it again"))?,
+                execution
+                    .ok_or_else(|| CClientError::misuse("a statement occurs twice: prepare it again"))?,
             );
         }
         let expected = items.iter().map(|item| {
@@ -102,13 +103,13 @@ fn statements_of(
     client: *const ClientHandle,
     items: &[BatchItem],
     position: &mut Option<usize>,
-) -> Result<Vec<Arc<Prepared>>, Problem> {
-    let owner = objects::client(client).ok_or_else(|| no_object("client"))?;
+) -> Result<Vec<Arc<CStatementState>>, CClientError> {
+    let owner = client_handles::client(client).ok_or_else(|| no_object("client"))?;
     let own = |(number, item): (usize, &BatchItem)| {
         let statement =
-            objects::statement(item.stmt).filter(|statement| Arc::ptr_eq(&statement.client, &owner));
+            client_handles::statement(item.stmt).filter(|statement| Arc::ptr_eq(&statement.client, &owner));
         *position = statement.is_none().then_some(number);
-        statement.ok_or_else(|| Problem::misuse("stmt is no open statement of this client"))
+        statement.ok_or_else(|| CClientError::misuse("stmt is no open statement of this client"))
     };
     items.iter().enumerate().map(own).collect()
 }

@@ -6,16 +6,16 @@
 //! client is async, and its futures are polled on the calling thread, so a `dqlite_client` needs no permanent
 //! thread of its own.
 //!
-//! A client handle is not a real pointer, but a key into a table (see [`super::objects`]). A closed or
+//! A client handle is not a real pointer, but a key into a table (see [`super::client_handles`]). A closed or
 //! invalid handle therefore gives `DQLITE_MISUSE` instead of undefined behaviour.
 
 use std::ffi::{c_char, c_int, c_uint};
 use std::time::Duration;
 
+use super::client_handles::{self, CClientError, add_client, no_object};
 use super::node::NodeHandle;
-use super::objects::{self, Problem, add_client, no_object};
 use super::tls::files;
-use super::{Failure, OK, guarded, object, process, text};
+use super::{CApiError, OK, guarded, object, process, text};
 use crate::client::c_session::{CSession, Interruption};
 use crate::client::{Client, ClientBuilder, Database, Dialer, ReadMode, WaitingStream};
 use crate::config::CALL_TIMEOUT_MS;
@@ -32,9 +32,9 @@ pub struct ClientHandle {
 /// `dqlite_client_errmsg`.
 pub(super) fn call(
     client: *const ClientHandle,
-    body: impl FnOnce(&mut CSession, Interruption<'_>) -> Result<(), Problem>,
+    body: impl FnOnce(&mut CSession, Interruption<'_>) -> Result<(), CClientError>,
 ) -> c_int {
-    let Some(client) = objects::client(client) else { return no_object("client").code };
+    let Some(client) = client_handles::client(client) else { return no_object("client").code };
     client.call(body).map_or_else(|code| code, |()| OK)
 }
 
@@ -52,20 +52,20 @@ fn new_session(database: Database) -> std::io::Result<CSession> {
 /// # Safety
 /// `database` and `out` must follow the module's contract for strings and output pointers.
 unsafe fn open_client(
-    client: impl FnOnce() -> Result<Client, Failure>,
+    client: impl FnOnce() -> Result<Client, CApiError>,
     database: *const c_char,
     out: *mut *mut ClientHandle,
 ) -> c_int {
     guarded(|| {
         if out.is_null() {
-            return Err(Failure::misuse("client is NULL"));
+            return Err(CApiError::misuse("client is NULL"));
         }
         // SAFETY: an output pointer, checked for NULL.
         unsafe { out.write(std::ptr::null_mut()) };
         // SAFETY: guaranteed by the caller.
         let database = unsafe { text(database, "database") }?;
         let session = new_session(client()?.database(database));
-        let handle = add_client(session.map_err(|error| Failure::error(error.to_string()))?);
+        let handle = add_client(session.map_err(|error| CApiError::error(error.to_string()))?);
         // SAFETY: an output pointer, checked for NULL.
         unsafe { out.write(handle) };
         Ok(OK)
@@ -100,12 +100,12 @@ pub unsafe extern "C" fn dqlite_client_open(
 ///
 /// # Safety
 /// `addresses` must follow the module's contract for strings.
-unsafe fn client_of(addresses: *const c_char) -> Result<ClientBuilder, Failure> {
+unsafe fn client_of(addresses: *const c_char) -> Result<ClientBuilder, CApiError> {
     // SAFETY: guaranteed by the caller.
     let addresses = unsafe { text(addresses, "addresses") }?;
     let addresses: Vec<&str> = addresses.split(',').map(str::trim).filter(|one| !one.is_empty()).collect();
     if addresses.is_empty() {
-        return Err(Failure::misuse("addresses has no address"));
+        return Err(CApiError::misuse("addresses has no address"));
     }
     Ok(Client::builder(addresses))
 }
@@ -131,7 +131,7 @@ pub unsafe extern "C" fn dqlite_client_open_tls(
         let builder = unsafe { client_of(addresses) }?;
         // SAFETY: the module's contract for strings.
         let (certificate, key) = unsafe { files(certificate, key) }?;
-        let dialer = Dialer::encrypted(certificate, key, WaitingStream::new).map_err(Failure::error)?;
+        let dialer = Dialer::encrypted(certificate, key, WaitingStream::new).map_err(CApiError::error)?;
         Ok(builder.dialer(dialer).build())
     };
     // SAFETY: the module's contract for strings and output pointers.
@@ -197,13 +197,13 @@ pub unsafe extern "C" fn dqlite_client_open_reader(
     let mut opened = std::ptr::null_mut();
     let code = call(client, |session, _| {
         let mode = match max_age_ms {
-            _ if reader.is_null() => return Err(Problem::misuse("reader is NULL")),
+            _ if reader.is_null() => return Err(CClientError::misuse("reader is NULL")),
             ANY_AGE => ReadMode::AnyAge,
             0.. => ReadMode::MaxAge(Duration::from_millis(max_age_ms.unsigned_abs())),
-            _ => return Err(Problem::misuse("max_age_ms is negative, and not DQLITE_CLIENT_ANY_AGE")),
+            _ => return Err(CClientError::misuse("max_age_ms is negative, and not DQLITE_CLIENT_ANY_AGE")),
         };
         let session = new_session(session.database().with_read_mode(mode));
-        opened = add_client(session.map_err(|error| Failure::error(error.to_string()))?);
+        opened = add_client(session.map_err(|error| CApiError::error(error.to_string()))?);
         Ok(())
     });
     if !reader.is_null() {
@@ -219,8 +219,8 @@ pub unsafe extern "C" fn dqlite_client_open_reader(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_close(client: *mut ClientHandle) {
     guarded(|| {
-        let Some(connected) = objects::client(client) else { return Ok(()) };
-        objects::remove(client);
+        let Some(connected) = client_handles::client(client) else { return Ok(()) };
+        client_handles::remove(client);
         let mut session = loop {
             // Interrupt repeatedly. Another thread may just be entering a call, and would then miss the first
             // interrupt.
@@ -296,7 +296,7 @@ pub unsafe extern "C" fn dqlite_client_wait(
     let mut has_changed = false;
     let code = call(client, |session, interruption| {
         if changed.is_null() {
-            return Err(Problem::misuse("changed is NULL"));
+            return Err(CClientError::misuse("changed is NULL"));
         }
         has_changed = session.wait(Duration::from_millis(milliseconds.into()), interruption)?;
         Ok(())
@@ -341,7 +341,7 @@ pub unsafe extern "C" fn dqlite_client_changes(client: *mut ClientHandle) -> i64
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_interrupt(client: *mut ClientHandle) -> c_int {
     guarded(|| {
-        let Some(client) = objects::client(client) else { return Ok(no_object("client").code) };
+        let Some(client) = client_handles::client(client) else { return Ok(no_object("client").code) };
         client.interrupter.interrupt();
         Ok(OK)
     })
@@ -353,8 +353,8 @@ pub unsafe extern "C" fn dqlite_client_interrupt(client: *mut ClientHandle) -> c
 /// The string is valid until this function is called again on the client, or until the client is closed.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_errmsg(client: *mut ClientHandle) -> *const c_char {
-    let Some(client) = objects::client(client) else {
-        return objects::why_no_client(client).as_ptr();
+    let Some(client) = client_handles::client(client) else {
+        return client_handles::why_no_client(client).as_ptr();
     };
     guarded(|| Ok(client.shown_failure.show(&client.failure.lock().text)))
 }
@@ -363,7 +363,7 @@ pub unsafe extern "C" fn dqlite_client_errmsg(client: *mut ClientHandle) -> *con
 /// SQLITE_CONSTRAINT_UNIQUE (2067). Returns 0 if the failure did not come from SQLite.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_errcode(client: *mut ClientHandle) -> c_int {
-    guarded(|| Ok(objects::client(client).map_or(0, |client| client.failure.lock().sql_code)))
+    guarded(|| Ok(client_handles::client(client).map_or(0, |client| client.failure.lock().sql_code)))
 }
 
 #[cfg(test)]

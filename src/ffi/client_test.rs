@@ -18,7 +18,7 @@ use rusqlite::types::ValueRef;
 
 use super::*;
 use crate::client::{Value, blocking};
-use crate::ffi::objects::{DONE, ROW};
+use crate::ffi::client_handles::{DONE, ROW};
 use crate::ffi::statement::*;
 use crate::node::RawNode;
 

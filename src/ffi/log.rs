@@ -15,7 +15,7 @@ use std::thread::JoinHandle;
 use parking_lot::Mutex;
 use tracing::Level;
 
-use super::{Failure, OK, guarded};
+use super::{CApiError, OK, guarded};
 use crate::trace::{self, LogLine};
 
 /// Capacity of the queue of lines for the application's log function. Further lines are dropped.
@@ -83,7 +83,7 @@ pub unsafe extern "C" fn dqlite_set_log_func(level: c_int, f: LogFunction, arg: 
     guarded(|| {
         let level = LEVELS.into_iter().find(|(number, _)| *number == level).map(|(_, level)| level);
         if IS_LOG_THREAD.get() || (level.is_none() && f.is_some()) {
-            return Err(Failure::misuse("unknown level, or a call in the log function"));
+            return Err(CApiError::misuse("unknown level, or a call in the log function"));
         }
         let mut thread = THREAD.lock();
         if let Some((previous, process)) = thread.take() {
@@ -104,14 +104,14 @@ pub unsafe extern "C" fn dqlite_set_log_func(level: c_int, f: LogFunction, arg: 
 impl LogCallback {
     /// Starts the log thread and routes log lines to it. The thread ends after the next
     /// `trace::set_receiver`, which drops the sending end of the queue.
-    fn start(self, level: Level) -> Result<JoinHandle<()>, Failure> {
+    fn start(self, level: Level) -> Result<JoinHandle<()>, CApiError> {
         let (queue, lines) = sync_channel(LOG_LINES_QUEUED_MAX);
         let lost = Arc::<AtomicU64>::default();
         let counted = lost.clone();
         let thread = std::thread::Builder::new().name("dqlite/log".into());
         super::process::prepare();
         let thread = crate::host::without_signals(|| thread.spawn(move || self.run(&lines, &counted)));
-        let thread = thread.map_err(|error| Failure::error(error.to_string()))?;
+        let thread = thread.map_err(|error| CApiError::error(error.to_string()))?;
         let receive = move |line| {
             if queue.try_send(line).is_err() {
                 lost.fetch_add(1, Ordering::Relaxed);

@@ -36,7 +36,7 @@
 //! | `node`, `node_info`, `tls` | `dqlite_node`: a server whose id and membership the application manages |
 //! | `server` | `dqlite_server`: a node that bootstraps or joins its cluster by itself |
 //! | `client`, `statement`, `batch` | `dqlite_client`: an SQL client, which C dqlite does not have |
-//! | `objects` | maps client and statement handles to their objects |
+//! | `client_handles` | maps client and statement handles to their objects |
 //! | `connect`, `log` | call the application's connect function and log function |
 //! | `process` | keeps the library's threads from interfering with signals and `fork` |
 //! | `version`, `tracing`, `vfs_compat` | version, debugging and obsolete symbols of C dqlite |
@@ -48,10 +48,10 @@ mod client;
 mod connect;
 mod log;
 // rustdoc would mistake the bracketed IPv6 address in a doc comment for a link.
+mod client_handles;
 #[allow(rustdoc::broken_intra_doc_links)]
 mod node;
 mod node_info;
-mod objects;
 mod process;
 mod server;
 mod statement;
@@ -78,75 +78,75 @@ const NOMEM: c_int = 3;
 
 /// The error of a C API call: the code to return, and the message for the `errmsg` function.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Failure {
+struct CApiError {
     code: c_int,
     text: String,
 }
 
-impl Failure {
-    fn error(text: impl Into<String>) -> Failure {
-        Failure { code: ERROR, text: text.into() }
+impl CApiError {
+    fn error(text: impl Into<String>) -> CApiError {
+        CApiError { code: ERROR, text: text.into() }
     }
 
-    fn misuse(text: impl Into<String>) -> Failure {
-        Failure { code: MISUSE, text: text.into() }
+    fn misuse(text: impl Into<String>) -> CApiError {
+        CApiError { code: MISUSE, text: text.into() }
     }
 }
 
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
+impl From<Error> for CApiError {
+    fn from(error: Error) -> CApiError {
         let code = match error.kind {
             ErrorKind::Failed => ERROR,
             ErrorKind::Misuse => MISUSE,
         };
-        Failure { code, text: error.to_string() }
+        CApiError { code, text: error.to_string() }
     }
 }
 
 /// A return type of exported functions, with the value that a function returns when it fails.
 trait Fallback {
-    fn fallback(failure: &Failure) -> Self;
+    fn fallback(failure: &CApiError) -> Self;
 }
 
 impl Fallback for c_int {
-    fn fallback(failure: &Failure) -> c_int {
+    fn fallback(failure: &CApiError) -> c_int {
         failure.code
     }
 }
 
 impl Fallback for () {
-    fn fallback(_: &Failure) {}
+    fn fallback(_: &CApiError) {}
 }
 
 impl Fallback for u64 {
-    fn fallback(_: &Failure) -> u64 {
+    fn fallback(_: &CApiError) -> u64 {
         0
     }
 }
 
 impl Fallback for *const c_char {
-    fn fallback(_: &Failure) -> *const c_char {
+    fn fallback(_: &CApiError) -> *const c_char {
         std::ptr::null()
     }
 }
 
 /// Calls `body`, and converts a panic to a `DQLITE_ERROR` failure.
-fn catch<T>(body: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
+fn catch<T>(body: impl FnOnce() -> Result<T, CApiError>) -> Result<T, CApiError> {
     // Unwind safety: any state that a panic leaves behind is protected by locks, and a node halts after a
     // panic.
     catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(|panic| {
-        Err(Failure::error(format!("internal error: {}", panic_text(panic.as_ref()).unwrap_or("panic"))))
+        Err(CApiError::error(format!("internal error: {}", panic_text(panic.as_ref()).unwrap_or("panic"))))
     })
 }
 
 /// Runs the body of an exported function, and converts an error or a panic to the function's error value. The
 /// error message is discarded, so this is for functions that have no handle in which to store it.
-fn guarded<T: Fallback>(body: impl FnOnce() -> Result<T, Failure>) -> T {
+fn guarded<T: Fallback>(body: impl FnOnce() -> Result<T, CApiError>) -> T {
     catch(body).unwrap_or_else(|failure| T::fallback(&failure))
 }
 
 /// An object that the application refers to through an opaque pointer.
-trait Handle: Sized {
+trait OpaqueHandle: Sized {
     /// The magic number that identifies live objects of this type in memory.
     const MAGIC: u64;
     /// The name of the handle in error messages.
@@ -166,7 +166,7 @@ struct Marked<T> {
 
 /// Moves `object` to the heap and returns its handle. The application owns the object until [`take`] is
 /// called.
-fn give<T: Handle>(object: T) -> *mut T {
+fn give<T: OpaqueHandle>(object: T) -> *mut T {
     Box::into_raw(Box::new(Marked { magic: AtomicU64::new(T::MAGIC), object })).cast()
 }
 
@@ -176,13 +176,13 @@ fn give<T: Handle>(object: T) -> *mut T {
 /// # Safety
 /// `pointer` must follow the module's contract for handles, and the object must not be destroyed while the
 /// result is in use.
-unsafe fn object<'a, T: Handle>(pointer: *const T) -> Result<&'a T, Failure> {
+unsafe fn object<'a, T: OpaqueHandle>(pointer: *const T) -> Result<&'a T, CApiError> {
     // SAFETY: NULL gives `None`. Every other handle was created by `give`, and so starts with the magic
     // number.
     let magic = unsafe { pointer.cast::<AtomicU64>().as_ref() };
-    let magic = magic.ok_or_else(|| Failure::misuse(format!("{} is NULL", T::NAME)))?;
+    let magic = magic.ok_or_else(|| CApiError::misuse(format!("{} is NULL", T::NAME)))?;
     if magic.load(Ordering::Relaxed) != T::MAGIC {
-        return Err(Failure::misuse(format!("this is not a {}, or a destroyed one", T::NAME)));
+        return Err(CApiError::misuse(format!("this is not a {}, or a destroyed one", T::NAME)));
     }
     // SAFETY: the magic number shows that `give` was called with a `T`, and the caller guarantees that the
     // object still exists.
@@ -194,7 +194,7 @@ unsafe fn object<'a, T: Handle>(pointer: *const T) -> Result<&'a T, Failure> {
 ///
 /// # Safety
 /// See [`object`]. No other call may use the handle at the same time or later.
-unsafe fn take<T: Handle>(pointer: *mut T) -> Option<T> {
+unsafe fn take<T: OpaqueHandle>(pointer: *mut T) -> Option<T> {
     // SAFETY: guaranteed by the caller.
     unsafe { object(pointer.cast_const()) }.ok()?;
     // SAFETY: `give` created the pointer, and the magic number shows that the object has not been destroyed.
@@ -208,17 +208,17 @@ unsafe fn take<T: Handle>(pointer: *mut T) -> Option<T> {
 ///
 /// # Safety
 /// `pointer` must follow the module's contract for strings.
-unsafe fn text<'a>(pointer: *const c_char, name: &str) -> Result<&'a str, Failure> {
+unsafe fn text<'a>(pointer: *const c_char, name: &str) -> Result<&'a str, CApiError> {
     // SAFETY: guaranteed by the caller.
     let bytes = unsafe { bytes(pointer, name) }?;
-    std::str::from_utf8(bytes).map_err(|_| Failure::misuse(format!("{name} is not valid UTF-8")))
+    std::str::from_utf8(bytes).map_err(|_| CApiError::misuse(format!("{name} is not valid UTF-8")))
 }
 
 /// Converts a C string argument to a path, which need not be UTF-8. Fails if the argument is NULL.
 ///
 /// # Safety
 /// `pointer` must follow the module's contract for strings.
-unsafe fn path<'a>(pointer: *const c_char, name: &str) -> Result<&'a Path, Failure> {
+unsafe fn path<'a>(pointer: *const c_char, name: &str) -> Result<&'a Path, CApiError> {
     // SAFETY: guaranteed by the caller.
     Ok(Path::new(OsStr::from_bytes(unsafe { bytes(pointer, name) }?)))
 }
@@ -227,9 +227,9 @@ unsafe fn path<'a>(pointer: *const c_char, name: &str) -> Result<&'a Path, Failu
 ///
 /// # Safety
 /// `pointer` must follow the module's contract for strings.
-unsafe fn bytes<'a>(pointer: *const c_char, name: &str) -> Result<&'a [u8], Failure> {
+unsafe fn bytes<'a>(pointer: *const c_char, name: &str) -> Result<&'a [u8], CApiError> {
     if pointer.is_null() {
-        return Err(Failure::misuse(format!("{name} is NULL")));
+        return Err(CApiError::misuse(format!("{name} is NULL")));
     }
     // SAFETY: the pointer is not NULL, so by the contract it points to a NUL-terminated string.
     Ok(unsafe { CStr::from_ptr(pointer) }.to_bytes())
@@ -238,9 +238,9 @@ unsafe fn bytes<'a>(pointer: *const c_char, name: &str) -> Result<&'a [u8], Fail
 /// Owns a string that has been returned to the application, so that the returned pointer stays valid until a
 /// different string replaces it.
 #[derive(Default)]
-struct ShownText(Mutex<CString>);
+struct ReturnedString(Mutex<CString>);
 
-impl ShownText {
+impl ReturnedString {
     /// Stores `text` without any NUL bytes, and returns it as a C string. If the text is unchanged, the
     /// previous pointer stays valid.
     fn show(&self, text: &str) -> *const c_char {

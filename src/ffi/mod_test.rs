@@ -4,7 +4,7 @@
 #![allow(clippy::undocumented_unsafe_blocks)]
 
 use super::*;
-use crate::raft::types::Role;
+use crate::raft::types::RaftRole;
 use connect::connect_func;
 use node::*;
 use node_info::{NodeInfo, NodeInfoExt, read_infos, read_infos_ext};
@@ -34,7 +34,7 @@ fn a_panic_becomes_the_error_value_of_the_functions_type() {
     assert_eq!(guarded::<u64>(|| panic!("broken")), 0);
     assert!(guarded::<*const c_char>(|| panic!("broken")).is_null());
     let failure = catch::<()>(|| panic!("page {} is lost", 7)).unwrap_err();
-    assert_eq!(failure, Failure::error("internal error: page 7 is lost"));
+    assert_eq!(failure, CApiError::error("internal error: page 7 is lost"));
 }
 
 #[test]
@@ -88,13 +88,13 @@ fn an_object_of_another_type_is_refused() {
     let mut server: *mut ServerHandle = null_mut();
     assert_eq!(unsafe { dqlite_server_create(c"/tmp".as_ptr(), &mut server) }, OK);
     let failure = unsafe { object::<NodeHandle>(server.cast::<NodeHandle>()) }.err().unwrap();
-    assert_eq!(failure, Failure::misuse("this is not a node, or a destroyed one"));
+    assert_eq!(failure, CApiError::misuse("this is not a node, or a destroyed one"));
     unsafe { dqlite_server_destroy(server) };
 }
 
 #[test]
 fn a_shown_text_stays_in_place_until_another_one_is_shown() {
-    let shown = ShownText::default();
+    let shown = ReturnedString::default();
     let first = shown.show("disk full");
     assert_eq!(shown.show("disk full"), first);
     assert_eq!(unsafe { CStr::from_ptr(shown.show("a\0b")) }, c"ab");
@@ -109,7 +109,7 @@ fn recover_takes_all_servers_as_voters_in_their_order() {
     let configuration = unsafe { read_infos(infos.as_ptr(), 2) }.unwrap();
     let ids: Vec<u64> = configuration.servers.iter().map(|server| server.id.0).collect();
     assert_eq!(ids, [2, 1]);
-    assert!(configuration.servers.iter().all(|server| server.role == Role::Voter));
+    assert!(configuration.servers.iter().all(|server| server.role == RaftRole::Voter));
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn info_ext(size: u64, id: u64, address: &'static CStr, role: u64) -> [u64; 4] {
     [size, id, address.as_ptr().expose_provenance() as u64, role]
 }
 
-fn read_words(words: &[u64], count: c_int) -> Result<Vec<(u64, Role)>, Failure> {
+fn read_words(words: &[u64], count: c_int) -> Result<Vec<(u64, RaftRole)>, CApiError> {
     let configuration = unsafe { read_infos_ext(words.as_ptr().cast::<NodeInfoExt>(), count) }?;
     Ok(configuration.servers.iter().map(|server| (server.id.0, server.role)).collect())
 }
@@ -146,7 +146,10 @@ fn recover_ext_reads_entries_by_their_own_size() {
     words.push(0);
     words.extend(info_ext(32, 2, c"b:1", 1));
     words.extend(info_ext(32, 3, c"c:1", 2));
-    assert_eq!(read_words(&words, 3).unwrap(), [(1, Role::Voter), (2, Role::Standby), (3, Role::Spare)]);
+    assert_eq!(
+        read_words(&words, 3).unwrap(),
+        [(1, RaftRole::Voter), (2, RaftRole::Standby), (3, RaftRole::Spare)]
+    );
 }
 
 #[test]

@@ -17,7 +17,7 @@ use super::connect::connect_func;
 use super::node_info::{NodeId, NodeInfo, NodeInfoExt, read_infos, read_infos_ext};
 use super::process::run_starting_threads;
 use super::tracing::enable_if_asked;
-use super::{Failure, Handle, OK, ShownText, catch, give, guarded, object, path, take, text};
+use super::{CApiError, OK, OpaqueHandle, ReturnedString, catch, give, guarded, object, path, take, text};
 use crate::node::{self, RawNode, TrailingStrategy, Warning};
 use crate::trace::tell;
 
@@ -27,11 +27,11 @@ pub struct NodeHandle {
     /// The node, or the reason why it could not be created.
     node: Result<RawNode, String>,
     last_failure: Mutex<String>,
-    shown_failure: ShownText,
-    shown_address: ShownText,
+    shown_failure: ReturnedString,
+    shown_address: ReturnedString,
 }
 
-impl Handle for NodeHandle {
+impl OpaqueHandle for NodeHandle {
     const MAGIC: u64 = u64::from_be_bytes(*b"dqNODE01");
     const NAME: &'static str = "node";
 }
@@ -42,8 +42,8 @@ impl NodeHandle {
         NodeHandle {
             node,
             last_failure: Mutex::new(last_failure),
-            shown_failure: ShownText::default(),
-            shown_address: ShownText::default(),
+            shown_failure: ReturnedString::default(),
+            shown_address: ReturnedString::default(),
         }
     }
 
@@ -60,9 +60,10 @@ impl NodeHandle {
 
     /// Returns the node. Fails with `DQLITE_MISUSE` if its creation failed, or if this process is a fork of
     /// the one that runs the node.
-    pub(super) fn node(&self) -> Result<&RawNode, Failure> {
+    pub(super) fn node(&self) -> Result<&RawNode, CApiError> {
         let node = self.node.as_ref();
-        let node = node.map_err(|reason| Failure::misuse(format!("this node was not created: {reason}")))?;
+        let node =
+            node.map_err(|reason| CApiError::misuse(format!("this node was not created: {reason}")))?;
         node.check_process()?;
         Ok(node)
     }
@@ -75,7 +76,7 @@ impl NodeHandle {
 /// `handle` must follow the module's contract for handles.
 pub(super) unsafe fn call(
     handle: *const NodeHandle,
-    body: impl FnOnce(&NodeHandle) -> Result<(), Failure>,
+    body: impl FnOnce(&NodeHandle) -> Result<(), CApiError>,
 ) -> c_int {
     // SAFETY: guaranteed by the caller.
     let handle = match unsafe { object(handle) } {
@@ -132,7 +133,7 @@ pub unsafe extern "C" fn dqlite_node_create(
 ) -> c_int {
     guarded(|| {
         if n.is_null() {
-            return Err(Failure::misuse("n is NULL"));
+            return Err(CApiError::misuse("n is NULL"));
         }
         let created = catch(|| {
             // SAFETY: the module's contract for strings.
@@ -390,7 +391,7 @@ pub unsafe extern "C" fn dqlite_node_set_snapshot_params_v2(
         let strategy = match trailing_strategy {
             0 => TrailingStrategy::Static,
             1 => TrailingStrategy::Dynamic,
-            other => return Err(Failure::misuse(format!("no such trailing strategy: {other}"))),
+            other => return Err(CApiError::misuse(format!("no such trailing strategy: {other}"))),
         };
         Ok(handle.node()?.set_snapshot_params(snapshot_threshold, snapshot_trailing, strategy)?)
     };
@@ -851,7 +852,7 @@ pub unsafe extern "C" fn dqlite_node_describe_last_entry(
 ) -> c_int {
     let body = |handle: &NodeHandle| {
         if last_entry_index.is_null() || last_entry_term.is_null() {
-            return Err(Failure::misuse("last_entry_index and last_entry_term must not be NULL"));
+            return Err(CApiError::misuse("last_entry_index and last_entry_term must not be NULL"));
         }
         let node = handle.node()?;
         let (index, term) = run_starting_threads(|| node.last_entry())?;

@@ -8,10 +8,10 @@
 
 use std::ffi::{c_char, c_int, c_ulonglong};
 
-use super::{Failure, NOMEM, bytes, guarded, text};
+use super::{CApiError, NOMEM, bytes, guarded, text};
 use crate::node;
-use crate::raft::configuration::{Configuration, Server};
-use crate::raft::types::{Role, ServerId};
+use crate::raft::configuration::{Configuration, ConfiguredServer};
+use crate::raft::types::{RaftRole, ServerId};
 use crate::wire::role::Role as WireRole;
 
 /// The id of a server within its cluster. An id is never 0, and is chosen once for each data directory, for
@@ -80,14 +80,14 @@ pub unsafe extern "C" fn dqlite_generate_node_id(address: *const c_char) -> Node
 /// # Safety
 /// `infos` must be NULL or have `count` elements, whose addresses must follow the module's contract for
 /// strings.
-pub(super) unsafe fn read_infos(infos: *const NodeInfo, count: c_int) -> Result<Configuration, Failure> {
+pub(super) unsafe fn read_infos(infos: *const NodeInfo, count: c_int) -> Result<Configuration, CApiError> {
     let count = checked_count(infos.is_null(), count)?;
     let mut servers = Vec::new();
     for position in 0..count {
         // SAFETY: the position is below the count, so the array has this element.
         let info = unsafe { &*infos.add(position) };
         // SAFETY: the address belongs to an element of the array.
-        servers.push(unsafe { server(info.id, info.address, Role::Voter) }?);
+        servers.push(unsafe { server(info.id, info.address, RaftRole::Voter) }?);
     }
     checked(servers)
 }
@@ -101,7 +101,7 @@ pub(super) unsafe fn read_infos(infos: *const NodeInfo, count: c_int) -> Result<
 pub(super) unsafe fn read_infos_ext(
     infos: *const NodeInfoExt,
     count: c_int,
-) -> Result<Configuration, Failure> {
+) -> Result<Configuration, CApiError> {
     let count = checked_count(infos.is_null(), count)?;
     let mut servers = Vec::new();
     let mut element = infos;
@@ -110,7 +110,9 @@ pub(super) unsafe fn read_infos_ext(
         // readable.
         let size = unsafe { (&raw const (*element).size).read() };
         if size < INFO_EXT_SIZE || size % 8 != 0 {
-            return Err(Failure::misuse(format!("server {position}: {size} is no valid size of its entry")));
+            return Err(CApiError::misuse(format!(
+                "server {position}: {size} is no valid size of its entry"
+            )));
         }
         // SAFETY: the element is at least as long as the structure.
         let info = unsafe { &*element };
@@ -118,11 +120,13 @@ pub(super) unsafe fn read_infos_ext(
             // SAFETY: the word is inside the element, whose size is a multiple of 8.
             let value = unsafe { element.cast::<u64>().add(word as usize).read() };
             if value != 0 {
-                return Err(Failure::misuse(format!("server {position}: unknown field with value {value}")));
+                return Err(CApiError::misuse(format!(
+                    "server {position}: unknown field with value {value}"
+                )));
             }
         }
         let role = WireRole::from_u64(info.dqlite_role).ok_or_else(|| {
-            Failure::misuse(format!("server {position}: no such role: {}", info.dqlite_role))
+            CApiError::misuse(format!("server {position}: no such role: {}", info.dqlite_role))
         })?;
         let address = std::ptr::with_exposed_provenance(info.address as usize);
         // SAFETY: the address belongs to an element of the array.
@@ -133,13 +137,13 @@ pub(super) unsafe fn read_infos_ext(
     checked(servers)
 }
 
-fn checked_count(is_null: bool, count: c_int) -> Result<usize, Failure> {
+fn checked_count(is_null: bool, count: c_int) -> Result<usize, CApiError> {
     match usize::try_from(count) {
         // For compatibility: C dqlite tries to allocate a negative number of entries, and so returns
         // `DQLITE_NOMEM`.
-        Err(_) => Err(Failure { code: NOMEM, text: format!("{count} is no number of servers") }),
-        Ok(0) => Err(Failure::misuse("no servers given")),
-        Ok(_) if is_null => Err(Failure::misuse("infos is NULL")),
+        Err(_) => Err(CApiError { code: NOMEM, text: format!("{count} is no number of servers") }),
+        Ok(0) => Err(CApiError::misuse("no servers given")),
+        Ok(_) if is_null => Err(CApiError::misuse("infos is NULL")),
         Ok(count) => Ok(count),
     }
 }
@@ -148,30 +152,30 @@ fn checked_count(is_null: bool, count: c_int) -> Result<usize, Failure> {
 ///
 /// # Safety
 /// `address` must follow the module's contract for strings.
-unsafe fn server(id: u64, address: *const c_char, role: Role) -> Result<Server, Failure> {
+unsafe fn server(id: u64, address: *const c_char, role: RaftRole) -> Result<ConfiguredServer, CApiError> {
     if id == 0 {
-        return Err(Failure::misuse("0 is no server id"));
+        return Err(CApiError::misuse("0 is no server id"));
     }
     // SAFETY: guaranteed by the caller.
     let address = unsafe { text(address, "address") }?;
-    Ok(Server { id: ServerId(id), address: address.to_owned(), role })
+    Ok(ConfiguredServer { id: ServerId(id), address: address.to_owned(), role })
 }
 
 /// Turns `servers` into a configuration. Fails if an id or an address occurs twice, or if there is no voter.
-fn checked(servers: Vec<Server>) -> Result<Configuration, Failure> {
+fn checked(servers: Vec<ConfiguredServer>) -> Result<Configuration, CApiError> {
     for (position, server) in servers.iter().enumerate() {
         for earlier in &servers[..position] {
             if earlier.id == server.id {
-                return Err(Failure::misuse(format!("two servers have the id {}", server.id.0)));
+                return Err(CApiError::misuse(format!("two servers have the id {}", server.id.0)));
             }
             if earlier.address == server.address {
-                return Err(Failure::misuse(format!("two servers have the address {}", server.address)));
+                return Err(CApiError::misuse(format!("two servers have the address {}", server.address)));
             }
         }
     }
     let configuration = Configuration { servers };
     if configuration.voters().next().is_none() {
-        return Err(Failure::misuse(
+        return Err(CApiError::misuse(
             "without a voter nobody could lead: at least one server must be a voter",
         ));
     }

@@ -3,7 +3,7 @@
 //!
 //! With the lower-level `dqlite_node_*` functions, the application has to choose the server's id and have a
 //! client add the server to the cluster. A `dqlite_server` does both automatically. Each function here
-//! converts its arguments and calls a method of [`Server`].
+//! converts its arguments and calls a method of [`ManagedServer`].
 //!
 //! The message of an error is stored in the handle, for `dqlite_server_errmsg`. The message is also logged,
 //! because Canonical's original C implementation lacks that function, so applications that were written for
@@ -19,8 +19,8 @@ use super::node_info::NodeId;
 use super::process::run_starting_threads;
 use super::tls::{access_named, files};
 use super::tracing::enable_if_asked;
-use super::{Failure, Handle, OK, ShownText, catch, give, guarded, object, take, text};
-use crate::member::server::{self, Server};
+use super::{CApiError, OK, OpaqueHandle, ReturnedString, catch, give, guarded, object, take, text};
+use crate::member::server::{self, ManagedServer};
 
 /// A server: a node that bootstraps or joins its cluster by itself, and remembers its own id and the other
 /// servers in files in its directory. Unlike a dqlite_node, a server may be started again after a stop.
@@ -31,19 +31,19 @@ use crate::member::server::{self, Server};
 ///
 /// Since 1.15.1.
 pub struct ServerHandle {
-    server: Server,
+    server: ManagedServer,
     last_failure: Mutex<String>,
-    shown_failure: ShownText,
+    shown_failure: ReturnedString,
 }
 
-impl Handle for ServerHandle {
+impl OpaqueHandle for ServerHandle {
     const MAGIC: u64 = u64::from_be_bytes(*b"dqSERV01");
     const NAME: &'static str = "server";
 }
 
-impl From<server::Error> for Failure {
-    fn from(error: server::Error) -> Failure {
-        Failure::error(error.to_string())
+impl From<server::ManagedServerError> for CApiError {
+    fn from(error: server::ManagedServerError) -> CApiError {
+        CApiError::error(error.to_string())
     }
 }
 
@@ -52,19 +52,22 @@ impl From<server::Error> for Failure {
 ///
 /// # Safety
 /// `handle` must follow the module's contract for handles.
-unsafe fn call(handle: *const ServerHandle, body: impl FnOnce(&Server) -> Result<(), Failure>) -> c_int {
+unsafe fn call(
+    handle: *const ServerHandle,
+    body: impl FnOnce(&ManagedServer) -> Result<(), CApiError>,
+) -> c_int {
     // SAFETY: guaranteed by the caller.
     let handle = match unsafe { object(handle) } {
         Ok(handle) => handle,
         Err(failure) => return failure.code,
     };
     let checked = || {
-        handle.server.check_process().map_err(|error| Failure::misuse(error.to_string()))?;
+        handle.server.check_process().map_err(|error| CApiError::misuse(error.to_string()))?;
         body(&handle.server)
     };
     match catch(checked) {
         Ok(()) => OK,
-        Err(Failure { code, text }) => {
+        Err(CApiError { code, text }) => {
             tracing::error!(path = %handle.server.path().display(), "dqlite_server: {text}");
             *handle.last_failure.lock() = text;
             code
@@ -76,8 +79,8 @@ unsafe fn call(handle: *const ServerHandle, body: impl FnOnce(&Server) -> Result
 ///
 /// # Safety
 /// `handle` must follow the module's contract for handles.
-unsafe fn set(handle: *const ServerHandle, setter: impl FnOnce(&Server)) -> c_int {
-    let body = |server: &Server| {
+unsafe fn set(handle: *const ServerHandle, setter: impl FnOnce(&ManagedServer)) -> c_int {
+    let body = |server: &ManagedServer| {
         setter(server);
         Ok(())
     };
@@ -97,14 +100,14 @@ unsafe fn set(handle: *const ServerHandle, setter: impl FnOnce(&Server)) -> c_in
 pub unsafe extern "C" fn dqlite_server_create(path: *const c_char, server: *mut *mut ServerHandle) -> c_int {
     guarded(|| {
         if server.is_null() {
-            return Err(Failure::misuse("server is NULL"));
+            return Err(CApiError::misuse("server is NULL"));
         }
         // SAFETY: the module's contract for strings.
         let path = unsafe { super::path(path, "path") }?;
         let handle = ServerHandle {
-            server: Server::new(path),
+            server: ManagedServer::new(path),
             last_failure: Mutex::default(),
-            shown_failure: ShownText::default(),
+            shown_failure: ReturnedString::default(),
         };
         // SAFETY: an output pointer, checked for NULL.
         unsafe { server.write(give(handle)) };
@@ -171,7 +174,7 @@ pub unsafe extern "C" fn dqlite_server_set_address(
     server: *mut ServerHandle,
     address: *const c_char,
 ) -> c_int {
-    let body = |server: &Server| {
+    let body = |server: &ManagedServer| {
         // SAFETY: the module's contract for strings.
         server.set_address(unsafe { text(address, "address") }?);
         Ok(())
@@ -207,7 +210,7 @@ pub unsafe extern "C" fn dqlite_server_set_auto_join(
     addrs: *const *const c_char,
     n: c_uint,
 ) -> c_int {
-    let body = |server: &Server| {
+    let body = |server: &ManagedServer| {
         // SAFETY: the module's contract for arrays and strings.
         server.add_auto_join(unsafe { addresses(addrs, n) }?);
         Ok(())
@@ -245,7 +248,7 @@ pub unsafe extern "C" fn dqlite_server_set_cluster(
     addrs: *const *const c_char,
     n: c_uint,
 ) -> c_int {
-    let body = |server: &Server| {
+    let body = |server: &ManagedServer| {
         // SAFETY: the module's contract for arrays and strings.
         server.set_cluster(unsafe { addresses(addrs, n) }?);
         Ok(())
@@ -258,9 +261,9 @@ pub unsafe extern "C" fn dqlite_server_set_cluster(
 ///
 /// # Safety
 /// `addrs` must be NULL or have `n` elements, which must follow the module's contract for strings.
-unsafe fn addresses(addrs: *const *const c_char, n: c_uint) -> Result<Vec<String>, Failure> {
+unsafe fn addresses(addrs: *const *const c_char, n: c_uint) -> Result<Vec<String>, CApiError> {
     if addrs.is_null() && n > 0 {
-        return Err(Failure::misuse("addrs is NULL"));
+        return Err(CApiError::misuse("addrs is NULL"));
     }
     let mut addresses = Vec::new();
     for position in 0..n as usize {
@@ -282,7 +285,7 @@ pub unsafe extern "C" fn dqlite_server_set_bind_address(
     server: *mut ServerHandle,
     addr: *const c_char,
 ) -> c_int {
-    let body = |server: &Server| {
+    let body = |server: &ManagedServer| {
         // SAFETY: the module's contract for strings.
         server.set_bind_address(unsafe { text(addr, "addr") }?);
         Ok(())
@@ -319,7 +322,7 @@ pub unsafe extern "C" fn dqlite_server_set_connect_func(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_server_enable_role_management(server: *mut ServerHandle) -> c_int {
     // SAFETY: the module's contract for handles.
-    unsafe { set(server, Server::enable_role_management) }
+    unsafe { set(server, ManagedServer::enable_role_management) }
 }
 
 /// Enables TLS for all connections of the server, as dqlite_node_set_tls does. The files are read at the next
@@ -333,7 +336,7 @@ pub unsafe extern "C" fn dqlite_server_set_tls(
     certificate: *const c_char,
     key: *const c_char,
 ) -> c_int {
-    let body = |server: &Server| {
+    let body = |server: &ManagedServer| {
         // SAFETY: the module's contract for strings.
         let (certificate, key) = unsafe { files(certificate, key) }?;
         server.set_tls(certificate, key);
@@ -354,7 +357,7 @@ pub unsafe extern "C" fn dqlite_server_set_tls_access(
     name: *const c_char,
     access: *const c_char,
 ) -> c_int {
-    let body = |server: &Server| {
+    let body = |server: &ManagedServer| {
         // SAFETY: the module's contract for strings.
         let name = unsafe { text(name, "name") }?;
         // SAFETY: the module's contract for strings.
@@ -375,7 +378,7 @@ pub unsafe extern "C" fn dqlite_server_set_metrics_address(
     server: *mut ServerHandle,
     address: *const c_char,
 ) -> c_int {
-    let body = |server: &Server| {
+    let body = |server: &ManagedServer| {
         // SAFETY: the module's contract for strings.
         server.set_metrics_address(unsafe { text(address, "address") }?);
         Ok(())

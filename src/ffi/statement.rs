@@ -11,10 +11,10 @@ use std::ffi::{c_char, c_int, c_void};
 use bytes::Bytes;
 
 use super::client::{ClientHandle, call};
-use super::objects::{self, DONE, Execution, Problem, ROW, add_statement, no_object};
+use super::client_handles::{self, CClientError, DONE, Execution, ROW, add_statement, no_object};
 use super::{OK, guarded, text};
 use crate::client::c_session::{CSession, Interruption};
-use crate::client::{Cell, Value};
+use crate::client::{Value, WireCell};
 
 /// A prepared statement. It belongs to the client that prepared it.
 pub struct StatementHandle {
@@ -33,9 +33,9 @@ const NULL: c_int = 5;
 /// waits.
 fn with<T>(
     statement: *const StatementHandle,
-    body: impl FnOnce(&mut CSession, &mut Execution, Interruption<'_>) -> Result<T, Problem>,
+    body: impl FnOnce(&mut CSession, &mut Execution, Interruption<'_>) -> Result<T, CClientError>,
 ) -> Result<T, c_int> {
-    let Some(prepared) = objects::statement(statement) else { return Err(no_object("stmt").code) };
+    let Some(prepared) = client_handles::statement(statement) else { return Err(no_object("stmt").code) };
     prepared.client.call(|session, interruption| body(session, &mut prepared.execution.lock(), interruption))
 }
 
@@ -59,12 +59,12 @@ pub unsafe extern "C" fn dqlite_client_prepare(
     }
     call(client, |session, interruption| {
         if stmt.is_null() {
-            return Err(Problem::misuse("stmt is NULL"));
+            return Err(CClientError::misuse("stmt is NULL"));
         }
         // SAFETY: the module's contract for strings.
         let sql = unsafe { text(sql, "sql") }?;
         let statement = session.prepare(sql, interruption)?;
-        let owner = objects::client(client).ok_or_else(|| no_object("client"))?;
+        let owner = client_handles::client(client).ok_or_else(|| no_object("client"))?;
         // SAFETY: an output pointer, checked for NULL.
         unsafe { stmt.write(add_statement(owner, statement)) };
         Ok(())
@@ -132,7 +132,7 @@ pub unsafe extern "C" fn dqlite_client_bind_blob(
         return bind(stmt, number, Value::Null);
     }
     if size > isize::MAX as usize {
-        return with::<()>(stmt, |_, _, _| Err(Problem::misuse("size is too large")))
+        return with::<()>(stmt, |_, _, _| Err(CClientError::misuse("size is too large")))
             .map_or_else(|c| c, |()| OK);
     }
     // SAFETY: by the module's contract for arrays, `value` points to `size` bytes.
@@ -182,7 +182,7 @@ pub unsafe extern "C" fn dqlite_client_reset(stmt: *mut StatementHandle) -> c_in
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_finalize(stmt: *mut StatementHandle) {
     guarded(|| {
-        if objects::statement(stmt).is_none() {
+        if client_handles::statement(stmt).is_none() {
             // The handle may belong to a client, which must not be removed from the table.
             return Ok(());
         }
@@ -192,7 +192,7 @@ pub unsafe extern "C" fn dqlite_client_finalize(stmt: *mut StatementHandle) {
             session.reset(&mut execution.statement, interruption);
             Ok(())
         });
-        objects::remove(stmt);
+        client_handles::remove(stmt);
         Ok(())
     })
 }
@@ -203,16 +203,16 @@ fn column<T>(
     stmt: *const StatementHandle,
     index: c_int,
     none: T,
-    read: impl FnOnce(&Cell, &mut Option<Box<[u8]>>) -> T,
+    read: impl FnOnce(&WireCell, &mut Option<Box<[u8]>>) -> T,
 ) -> T {
     let value = with(stmt, |_, execution, _| {
         let Some(row) = &execution.row else {
-            return Err(Problem::misuse("the statement has no current row: step to one"));
+            return Err(CClientError::misuse("the statement has no current row: step to one"));
         };
         let cells = row.cells();
         let cell = usize::try_from(index).ok().and_then(|index| cells.get(index));
         let cell = cell.ok_or_else(|| {
-            Problem::misuse(&format!("no column {index}: the row has {}, counted from 0", cells.len()))
+            CClientError::misuse(&format!("no column {index}: the row has {}, counted from 0", cells.len()))
         })?;
         execution.texts.resize(cells.len(), None);
         Ok(read(cell, &mut execution.texts[index as usize]))
@@ -237,7 +237,8 @@ pub unsafe extern "C" fn dqlite_client_column_name(
     let name = with(stmt, |_, execution, _| {
         let names = execution.row.as_ref().map_or(&[][..], |row| row.names());
         let name = usize::try_from(index).ok().and_then(|index| names.get(index));
-        let name = name.ok_or_else(|| Problem::misuse(&format!("no column {index} in the current row")))?;
+        let name =
+            name.ok_or_else(|| CClientError::misuse(&format!("no column {index} in the current row")))?;
         execution.names.resize(names.len().max(execution.names.len()), Vec::new());
         Ok(shown_name(&mut execution.names[index as usize], name).as_ptr().cast())
     });
@@ -253,12 +254,12 @@ pub unsafe extern "C" fn dqlite_client_column_name(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_column_type(stmt: *mut StatementHandle, index: c_int) -> c_int {
     column(stmt, index, NULL, |cell, _| match cell {
-        Cell::Integer(_) | Cell::UnixTime(_) | Cell::Boolean(_) => INTEGER,
-        Cell::Float(_) => FLOAT,
-        Cell::Iso8601(text) if text.is_empty() => NULL,
-        Cell::Text(_) | Cell::SizedText(_) | Cell::Iso8601(_) => TEXT,
-        Cell::Blob(_) => BLOB,
-        Cell::Null | Cell::NullBoolean => NULL,
+        WireCell::Integer(_) | WireCell::UnixTime(_) | WireCell::Boolean(_) => INTEGER,
+        WireCell::Float(_) => FLOAT,
+        WireCell::Iso8601(text) if text.is_empty() => NULL,
+        WireCell::Text(_) | WireCell::SizedText(_) | WireCell::Iso8601(_) => TEXT,
+        WireCell::Blob(_) => BLOB,
+        WireCell::Null | WireCell::NullBoolean => NULL,
     })
 }
 
@@ -266,8 +267,8 @@ pub unsafe extern "C" fn dqlite_client_column_type(stmt: *mut StatementHandle, i
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_column_int64(stmt: *mut StatementHandle, index: c_int) -> i64 {
     column(stmt, index, 0, |cell, _| match cell {
-        Cell::Integer(n) | Cell::UnixTime(n) | Cell::Boolean(n) => *n,
-        Cell::Text(text) | Cell::Iso8601(text) => parse(text).unwrap_or_else(|| number(cell) as i64),
+        WireCell::Integer(n) | WireCell::UnixTime(n) | WireCell::Boolean(n) => *n,
+        WireCell::Text(text) | WireCell::Iso8601(text) => parse(text).unwrap_or_else(|| number(cell) as i64),
         cell => number(cell) as i64,
     })
 }
@@ -300,8 +301,8 @@ pub unsafe extern "C" fn dqlite_client_column_blob(
     index: c_int,
 ) -> *const c_void {
     column(stmt, index, std::ptr::null(), |cell, shown| match cell {
-        Cell::Blob(blob) if blob.is_empty() => std::ptr::null(),
-        Cell::Blob(blob) => blob.as_ptr().cast(),
+        WireCell::Blob(blob) if blob.is_empty() => std::ptr::null(),
+        WireCell::Blob(blob) => blob.as_ptr().cast(),
         cell => shown_text(cell, shown).map_or(std::ptr::null(), |text| text.as_ptr().cast()),
     })
 }
@@ -310,7 +311,7 @@ pub unsafe extern "C" fn dqlite_client_column_blob(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_column_bytes(stmt: *mut StatementHandle, index: c_int) -> usize {
     column(stmt, index, 0, |cell, shown| match cell {
-        Cell::Text(bytes) | Cell::Iso8601(bytes) | Cell::Blob(bytes) => bytes.len(),
+        WireCell::Text(bytes) | WireCell::Iso8601(bytes) | WireCell::Blob(bytes) => bytes.len(),
         cell => shown_text(cell, shown).map_or(0, |text| text.len() - 1),
     })
 }
@@ -333,16 +334,19 @@ fn shown_name<'a>(shown: &'a mut Vec<Box<[u8]>>, name: &[u8]) -> &'a [u8] {
 }
 
 /// Returns the value as NUL-terminated text, which is cached in `shown`. Returns `None` for an SQL NULL.
-fn shown_text<'a>(cell: &Cell, shown: &'a mut Option<Box<[u8]>>) -> Option<&'a [u8]> {
+fn shown_text<'a>(cell: &WireCell, shown: &'a mut Option<Box<[u8]>>) -> Option<&'a [u8]> {
     let text = match cell {
-        Cell::Null | Cell::NullBoolean => return None,
-        Cell::Iso8601(text) if text.is_empty() => return None,
+        WireCell::Null | WireCell::NullBoolean => return None,
+        WireCell::Iso8601(text) if text.is_empty() => return None,
         _ if shown.is_some() => return shown.as_deref(),
-        Cell::Text(bytes) | Cell::SizedText(bytes) | Cell::Iso8601(bytes) | Cell::Blob(bytes) => {
-            terminated(bytes)
+        WireCell::Text(bytes)
+        | WireCell::SizedText(bytes)
+        | WireCell::Iso8601(bytes)
+        | WireCell::Blob(bytes) => terminated(bytes),
+        WireCell::Integer(n) | WireCell::UnixTime(n) | WireCell::Boolean(n) => {
+            terminated(n.to_string().as_bytes())
         }
-        Cell::Integer(n) | Cell::UnixTime(n) | Cell::Boolean(n) => terminated(n.to_string().as_bytes()),
-        Cell::Float(x) => terminated(format!("{x:?}").as_bytes()),
+        WireCell::Float(x) => terminated(format!("{x:?}").as_bytes()),
     };
     Some(shown.insert(text))
 }
@@ -356,14 +360,14 @@ fn parse<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
     std::str::from_utf8(text).ok()?.trim().parse().ok()
 }
 
-fn number(cell: &Cell) -> f64 {
+fn number(cell: &WireCell) -> f64 {
     match cell {
-        Cell::Integer(n) | Cell::UnixTime(n) | Cell::Boolean(n) => *n as f64,
-        Cell::Float(x) => *x,
-        Cell::Text(text) | Cell::SizedText(text) | Cell::Iso8601(text) | Cell::Blob(text) => {
+        WireCell::Integer(n) | WireCell::UnixTime(n) | WireCell::Boolean(n) => *n as f64,
+        WireCell::Float(x) => *x,
+        WireCell::Text(text) | WireCell::SizedText(text) | WireCell::Iso8601(text) | WireCell::Blob(text) => {
             parse(text).unwrap_or_default()
         }
-        Cell::Null | Cell::NullBoolean => 0.0,
+        WireCell::Null | WireCell::NullBoolean => 0.0,
     }
 }
 

@@ -10,7 +10,7 @@ use std::ffi::{c_char, c_int};
 use std::path::Path;
 
 use super::node::{NodeHandle, call};
-use super::{Failure, path, text};
+use super::{CApiError, path, text};
 use crate::node::Rights;
 
 /// Enables TLS for all connections of the node, including those of clients. The node then refuses every peer
@@ -47,7 +47,7 @@ pub unsafe extern "C" fn dqlite_node_set_tls(
 pub(super) unsafe fn files<'a>(
     certificate: *const c_char,
     key: *const c_char,
-) -> Result<(&'a Path, &'a Path), Failure> {
+) -> Result<(&'a Path, &'a Path), CApiError> {
     // SAFETY: guaranteed by the caller.
     let certificate = unsafe { path(certificate, "certificate") }?;
     // SAFETY: guaranteed by the caller.
@@ -94,8 +94,8 @@ pub unsafe extern "C" fn dqlite_node_set_tls_access(
 }
 
 /// Parses the `access` argument of the C API. Fails with `DQLITE_MISUSE` if it is invalid.
-pub(super) fn access_named(text: &str) -> Result<Rights, Failure> {
+pub(super) fn access_named(text: &str) -> Result<Rights, CApiError> {
     let wrong =
         |cause| format!("access is not admin, read-write, read-only or dump, nor other rights: {cause}");
-    text.parse().map_err(|cause: String| Failure::misuse(wrong(cause)))
+    text.parse().map_err(|cause: String| CApiError::misuse(wrong(cause)))
 }

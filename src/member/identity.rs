@@ -8,8 +8,8 @@
 //!
 //! | format | identity | list of servers | used by |
 //! |---|---|---|---|
-//! | [`Form::Yaml`] | `info.yaml` | `cluster.yaml` | the Rust API, `dqlite serve`, go-dqlite's `app` |
-//! | [`Form::Lines`] | `server-info` | `node-store` | `dqlite_server` in the C API |
+//! | [`IdentityFormat::Yaml`] | `info.yaml` | `cluster.yaml` | the Rust API, `dqlite serve`, go-dqlite |
+//! | [`IdentityFormat::Lines`] | `server-info` | `node-store` | `dqlite_server` in the C API |
 //!
 //! # Identity after a recovery
 //!
@@ -26,7 +26,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use super::server::files::{Files, ServerInfo, node_store_text};
+use super::server::files::{ManagedServerFiles, ServerInfo, node_store_text};
 pub use super::server::files::{NODE_STORE, SERVER_INFO};
 use crate::client::server_list::files::FileError;
 use crate::client::server_list::yaml;
@@ -45,30 +45,30 @@ pub const RECOVERED: &str = "recovered.yaml";
 
 /// The format of the two files that store a server's identity and its list of servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Form {
+pub enum IdentityFormat {
     /// `info.yaml` and `cluster.yaml`, as go-dqlite writes them.
     Yaml,
     /// `server-info` and `node-store`, as C dqlite writes them.
     Lines,
 }
 
-impl Form {
+impl IdentityFormat {
     /// Both formats, for code that has to find out which one a directory uses.
-    pub const ALL: [Form; 2] = [Form::Yaml, Form::Lines];
+    pub const ALL: [IdentityFormat; 2] = [IdentityFormat::Yaml, IdentityFormat::Lines];
 
     /// Returns the name of the identity file.
     pub fn identity_file(self) -> &'static str {
         match self {
-            Form::Yaml => INFO,
-            Form::Lines => SERVER_INFO,
+            IdentityFormat::Yaml => INFO,
+            IdentityFormat::Lines => SERVER_INFO,
         }
     }
 
     /// Returns the name of the file with the list of servers.
     pub fn list_file(self) -> &'static str {
         match self {
-            Form::Yaml => CLUSTER,
-            Form::Lines => NODE_STORE,
+            IdentityFormat::Yaml => CLUSTER,
+            IdentityFormat::Lines => NODE_STORE,
         }
     }
 
@@ -77,16 +77,16 @@ impl Form {
     pub fn read_identity(self, directory: &Path) -> Result<Option<Server>, FileError> {
         let server = |ServerInfo { id, address }| Server { id, address, role: Role::Voter };
         match self {
-            Form::Yaml => yaml::read_server(&directory.join(INFO)),
-            Form::Lines => Ok(Files::new(directory).server_info()?.map(server)),
+            IdentityFormat::Yaml => yaml::read_server(&directory.join(INFO)),
+            IdentityFormat::Lines => Ok(ManagedServerFiles::new(directory).server_info()?.map(server)),
         }
     }
 
     /// Reads the list of servers. Returns `None` if the file is missing or empty.
     pub fn read_list(self, directory: &Path) -> Result<Option<Vec<Server>>, FileError> {
         match self {
-            Form::Yaml => yaml::read_servers(&directory.join(CLUSTER)),
-            Form::Lines => Files::new(directory).node_store(),
+            IdentityFormat::Yaml => yaml::read_servers(&directory.join(CLUSTER)),
+            IdentityFormat::Lines => ManagedServerFiles::new(directory).node_store(),
         }
     }
 
@@ -94,16 +94,16 @@ impl Form {
     pub fn identity_text(self, id: u64, address: &str) -> String {
         let address = address.to_owned();
         match self {
-            Form::Yaml => yaml::server_text(&Server { id, address, role: Role::Voter }),
-            Form::Lines => ServerInfo { id, address }.text(),
+            IdentityFormat::Yaml => yaml::server_text(&Server { id, address, role: Role::Voter }),
+            IdentityFormat::Lines => ServerInfo { id, address }.text(),
         }
     }
 
     /// Returns the content that the file with the list of servers would have for `servers`.
     pub fn list_text(self, servers: &[Server]) -> String {
         match self {
-            Form::Yaml => yaml::servers_text(servers),
-            Form::Lines => node_store_text(servers),
+            IdentityFormat::Yaml => yaml::servers_text(servers),
+            IdentityFormat::Lines => node_store_text(servers),
         }
     }
 
@@ -111,10 +111,12 @@ impl Form {
     pub fn write_identity(self, directory: &Path, id: u64, address: &str) -> Result<(), FileError> {
         let address = address.to_owned();
         match self {
-            Form::Yaml => {
+            IdentityFormat::Yaml => {
                 yaml::write_server(&directory.join(INFO), &Server { id, address, role: Role::Voter })
             }
-            Form::Lines => Files::new(directory).write_server_info(&ServerInfo { id, address }),
+            IdentityFormat::Lines => {
+                ManagedServerFiles::new(directory).write_server_info(&ServerInfo { id, address })
+            }
         }
     }
 
@@ -125,13 +127,13 @@ impl Form {
             self.write_identity(directory, own.id, &own.address)?;
         }
         match self {
-            Form::Yaml => {
+            IdentityFormat::Yaml => {
                 yaml::write_servers(&directory.join(CLUSTER), servers)?;
                 // All listed servers are members already. Besides, go-dqlite refuses to start a bootstrap
                 // node that has a `join` file.
                 remove(&directory.join(JOIN))
             }
-            Form::Lines => Files::new(directory).write_node_store(servers),
+            IdentityFormat::Lines => ManagedServerFiles::new(directory).write_node_store(servers),
         }
     }
 }
@@ -153,7 +155,7 @@ pub fn of_server(
     directory: &Path,
     address: Option<&str>,
 ) -> Result<(Option<ServerInfo>, Option<Vec<Server>>), FileError> {
-    let files = Files::new(directory);
+    let files = ManagedServerFiles::new(directory);
     let recovered = recovered(directory)?;
     match recovered.iter().find(|server| Some(&*server.address) == address).cloned() {
         Some(Server { id, address, .. }) => Ok((Some(ServerInfo { id, address }), Some(recovered))),
@@ -165,7 +167,7 @@ pub fn of_server(
 /// `recovered.yaml`, and removes that file. Does nothing unless the file exists and contains `own`.
 ///
 /// The server's node must hold the lock of the data directory.
-pub fn settle(directory: &Path, form: Form, own: u64) -> Result<(), FileError> {
+pub fn complete_recovery(directory: &Path, form: IdentityFormat, own: u64) -> Result<(), FileError> {
     let servers = recovered(directory)?;
     if servers.iter().all(|server| server.id != own) {
         return Ok(());

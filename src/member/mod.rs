@@ -12,25 +12,25 @@
 //! | module | job |
 //! |---|---|
 //! | `start` | runs the startup procedure that both APIs share |
-//! | [`founding`] | at the first start, decides with the other servers whether to bootstrap or to join |
-//! | [`contact`] | runs the thread that joins the cluster and keeps the list of servers current |
+//! | [`bootstrap`] | at the first start, decides with the other servers whether to bootstrap or to join |
+//! | [`membership_thread`] | runs the thread that joins the cluster and keeps the list of servers current |
 //! | [`identity`] | reads and writes both sets of files, and assigns ids after a forced recovery |
 //! | `scrub` | rewrites those files if they are damaged while the server runs |
 
 pub mod app;
-pub mod contact;
-pub mod founding;
+pub mod bootstrap;
 pub mod identity;
+pub mod membership_thread;
 mod scrub;
 pub mod server;
 mod start;
 
 use crate::client::Server;
 use crate::raft;
-pub use founding::WAITS;
+pub use bootstrap::WAITS;
 
-impl From<raft::Server> for Server {
-    fn from(server: raft::Server) -> Server {
+impl From<raft::ConfiguredServer> for Server {
+    fn from(server: raft::ConfiguredServer) -> Server {
         Server { id: server.id.0, address: server.address, role: server.role.into() }
     }
 }

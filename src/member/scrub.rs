@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use super::contact::StoreServers;
-use super::identity::Form;
+use super::identity::IdentityFormat;
+use super::membership_thread::StoreServers;
 use super::start::Started;
 use crate::client::Server;
 use crate::client::server_list::files::FileError;
@@ -24,7 +24,7 @@ pub struct OwnFiles {
     /// The inode of the directory's lock file at the start. It shows whether the path still leads to the same
     /// data directory.
     lock_inode: Option<u64>,
-    form: Form,
+    form: IdentityFormat,
     own: Server,
     observer: Observer,
     /// The last stored list of servers, and the function that writes the list.
@@ -33,7 +33,7 @@ pub struct OwnFiles {
 
 impl OwnFiles {
     /// Creates the checker for a node that has started. `store` writes the list of servers to its file.
-    pub fn new(started: &Started, directory: &Path, form: Form, store: StoreServers) -> OwnFiles {
+    pub fn new(started: &Started, directory: &Path, form: IdentityFormat, store: StoreServers) -> OwnFiles {
         OwnFiles {
             directory: directory.to_owned(),
             lock_inode: lock_inode(directory),
@@ -57,17 +57,19 @@ impl OwnFiles {
         let OwnFiles { directory, form, own, .. } = self;
         let is_own = |found: Server| found.id == own.id && found.address == own.address;
         let found = form.read_identity(directory).map(|found| found.is_some_and(is_own));
-        self.mend(form.identity_file(), found, || form.write_identity(directory, own.id, &own.address));
+        self.rewrite_if_damaged(form.identity_file(), found, || {
+            form.write_identity(directory, own.id, &own.address)
+        });
         self.scrub_list();
     }
 
     fn scrub_list(&self) {
         let (last, store) = &mut *self.list.lock();
         let found = self.form.read_list(&self.directory).map(|found| found.is_some() || last.is_empty());
-        self.mend(self.form.list_file(), found, || store(last));
+        self.rewrite_if_damaged(self.form.list_file(), found, || store(last));
     }
 
-    fn mend(
+    fn rewrite_if_damaged(
         &self,
         name: &str,
         is_sound: Result<bool, FileError>,

@@ -1,8 +1,9 @@
 //! Runs the startup procedure of a server that bootstraps or joins its cluster by itself.
 //!
 //! The Rust API (`Node`) and the C API (`dqlite_server`) both offer such servers. They store the server's
-//! identity (its id and address) in different files, which the [`Home`] trait abstracts. The caller reads the
-//! stored identity or chooses a new one, and then [`Setup::start`] does the following on the calling thread:
+//! identity (its id and address) in different files, which the [`MemberDirectory`] trait abstracts. The
+//! caller reads the stored identity or chooses a new one, and then [`Setup::start`] does the following on the
+//! calling thread:
 //!
 //! 1. It creates the node and binds its socket.
 //! 2. If the server is started with another address than the stored one, it checks that the server is not
@@ -24,9 +25,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use super::contact::{Contact, RunningContact, for_node};
-use super::founding::{self, Founding};
-use super::identity::{self, Form};
+use super::bootstrap::{self, BootstrapOrJoin};
+use super::identity::{self, IdentityFormat};
+use super::membership_thread::{MembershipThread, MembershipThreadHandle, for_node};
 use super::scrub::OwnFiles;
 use super::server::files::ServerInfo;
 use crate::client::Server;
@@ -36,16 +37,16 @@ use crate::cluster_id::record::IdRecord;
 use crate::config::{NODE_JOIN_TIMEOUT_MS, SERVER_REFRESH_PERIOD_MS};
 use crate::net::advertised::resolve;
 use crate::net::connect::Connect;
-use crate::node::membership::lookout::Named;
-use crate::node::membership::{self, moves::check_before_start};
-use crate::node::{self, LiveSettings, Observer, RawNode, Rights, Settings};
+use crate::node::membership::leader_polling::SuppliedAddresses;
+use crate::node::membership::{self, address_changes::check_before_start};
+use crate::node::{self, LiveSettings, NodeSettings, Observer, RawNode, Rights};
 use crate::raft;
 
 /// The settings that the Rust API and `dqlite_server` have in common.
 #[derive(Clone)]
 pub struct Setup {
     /// The node's settings that cannot change while it runs.
-    pub settings: Settings,
+    pub settings: NodeSettings,
     /// The node's settings that can change while it runs. The number of voters in here is ignored; the start
     /// computes it with [`Setup::voters()`].
     pub live: LiveSettings,
@@ -63,7 +64,7 @@ pub struct Setup {
     /// The desired number of voters, if the application has set it.
     pub voters: Option<u32>,
     /// How long the first start may take to bootstrap or join a cluster with the servers in `cluster`.
-    pub founding_timeout: Duration,
+    pub bootstrap_timeout: Duration,
     /// Time between two fetches of the list of servers from the leader.
     pub refresh_period: Duration,
 }
@@ -74,7 +75,7 @@ pub struct Setup {
 /// A damaged identity file makes the start fail, because an id must never be guessed. A damaged list of
 /// servers is less serious, and a node of the Rust API rebuilds that list from its Raft log.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct MemberIdentity {
     /// This server's id and address. The role is meaningless.
     pub own: Server,
     /// The last known servers of the cluster.
@@ -91,9 +92,9 @@ pub struct Identity {
 
 /// The parts of the startup procedure that differ between the Rust API and `dqlite_server`, above all the
 /// files in the data directory.
-pub trait Home {
+pub trait MemberDirectory {
     /// The format of the files with the identity and the list of servers.
-    const FORM: Form;
+    const FORM: IdentityFormat;
 
     /// Returns the server's data directory.
     fn directory(&self) -> &Path;
@@ -106,21 +107,21 @@ pub trait Home {
 
     /// Stores the identity and the list of servers that were agreed with the other servers. Called before the
     /// node starts.
-    fn write_place(&self, identity: &mut Identity) -> Result<(), FileError>;
+    fn write_place(&self, identity: &mut MemberIdentity) -> Result<(), FileError>;
 
     /// Stores the server's changed address. Called after the node has started.
-    fn write_address(&self, identity: &Identity) -> Result<(), FileError>;
+    fn write_address(&self, identity: &MemberIdentity) -> Result<(), FileError>;
 
     /// Returns the addresses of other servers that the application has listed in its settings.
     fn named(&self) -> Vec<String>;
 
     /// Stores a new identity. Called after the node has started.
-    fn write_identity(&self, identity: &Identity) -> Result<(), FileError>;
+    fn write_identity(&self, identity: &MemberIdentity) -> Result<(), FileError>;
 }
 
 /// The reason why a start has failed. Each API converts this to its own error type and wording.
 #[derive(Debug)]
-pub enum Error {
+pub enum MemberStartError {
     /// An address cannot be used.
     Address(String),
     /// The certificate or its key cannot be used.
@@ -130,7 +131,7 @@ pub enum Error {
     /// A file in the data directory cannot be read or written.
     File(FileError),
     /// The server could neither bootstrap nor join a cluster with the servers in its list.
-    Founding(founding::Error),
+    Bootstrap(bootstrap::BootstrapError),
     /// The directory has no identity file, but contains the data of a node. The text says how that node
     /// differs from this server.
     ForeignDirectory(String),
@@ -139,24 +140,24 @@ pub enum Error {
     OtherCluster(String),
     /// The server was started with a new address, but the directory may be a clone of a server that still
     /// runs at the old address. The text tells the operator what to do.
-    Copy(String),
+    PossibleClone(String),
 }
 
-impl From<node::Error> for Error {
-    fn from(error: node::Error) -> Error {
-        Error::Node(error)
+impl From<node::Error> for MemberStartError {
+    fn from(error: node::Error) -> MemberStartError {
+        MemberStartError::Node(error)
     }
 }
 
-impl From<FileError> for Error {
-    fn from(error: FileError) -> Error {
-        Error::File(error)
+impl From<FileError> for MemberStartError {
+    fn from(error: FileError) -> MemberStartError {
+        MemberStartError::File(error)
     }
 }
 
-impl From<founding::Error> for Error {
-    fn from(error: founding::Error) -> Error {
-        Error::Founding(error)
+impl From<bootstrap::BootstrapError> for MemberStartError {
+    fn from(error: bootstrap::BootstrapError) -> MemberStartError {
+        MemberStartError::Bootstrap(error)
     }
 }
 
@@ -167,7 +168,7 @@ pub struct Started {
     /// A handle for watching the node's status.
     pub observer: Observer,
     /// The identity with which the node runs.
-    pub identity: Identity,
+    pub identity: MemberIdentity,
     /// The address on which the node listens. `None` for a Unix socket.
     pub listening: Option<SocketAddr>,
     /// The address on which the node serves metrics, if it does.
@@ -185,7 +186,7 @@ impl Setup {
     /// Returns the default settings of the C API.
     pub fn new(connect: Connect) -> Setup {
         Setup {
-            settings: Settings::default(),
+            settings: NodeSettings::default(),
             live: LiveSettings::default(),
             connect,
             tls: None,
@@ -193,7 +194,7 @@ impl Setup {
             metrics_address: None,
             cluster: Vec::new(),
             voters: None,
-            founding_timeout: Duration::from_millis(NODE_JOIN_TIMEOUT_MS),
+            bootstrap_timeout: Duration::from_millis(NODE_JOIN_TIMEOUT_MS),
             refresh_period: Duration::from_millis(SERVER_REFRESH_PERIOD_MS),
         }
     }
@@ -201,7 +202,7 @@ impl Setup {
     /// Returns the desired number of voters: the application's setting, or else a default that depends on the
     /// number of servers. `address` is this server's own address.
     pub fn voters(&self, address: &str) -> u32 {
-        self.voters.unwrap_or_else(|| founding::default_voters(address, &self.cluster))
+        self.voters.unwrap_or_else(|| bootstrap::default_voters(address, &self.cluster))
     }
 
     /// Returns the listed addresses that can be checked for their syntax. With a custom connect function
@@ -212,12 +213,12 @@ impl Setup {
 
     /// Runs the startup procedure and returns the running node. Setting `is_cancelled` ends the wait for the
     /// other servers early.
-    pub fn start<H: Home>(
+    pub fn start<H: MemberDirectory>(
         &self,
         home: &H,
-        mut identity: Identity,
+        mut identity: MemberIdentity,
         is_cancelled: &AtomicBool,
-    ) -> Result<Started, Error> {
+    ) -> Result<Started, MemberStartError> {
         let directory = home.directory();
         let mut node = self.create_node(home, &identity.own)?;
         let [listening, metrics] = node.bound_addresses();
@@ -229,14 +230,14 @@ impl Setup {
             identity.own.address = format!("{host}:{}", bound.port());
             node.set_address(&identity.own.address);
         }
-        check_move(&node, directory, &identity, &self.cluster)?;
+        check_address_change(&node, directory, &identity, &self.cluster)?;
         if !self.cluster.is_empty() && (identity.is_new || identity.must_join) {
-            let founding = Founding {
+            let founding = BootstrapOrJoin {
                 directory,
                 listed: &self.cluster,
                 voters: self.voters,
                 earlier_id: (!identity.is_new).then_some(identity.own.id),
-                timeout: self.founding_timeout,
+                timeout: self.bootstrap_timeout,
                 is_cancelled,
             };
             let place = founding.find_place(&mut node)?;
@@ -248,19 +249,19 @@ impl Setup {
         let stored = identity.known.iter().map(|server| &server.address);
         let mut known: Vec<String> = stored.chain(home.also_known()).cloned().collect();
         let has_others = identity.has_lost_list || known.iter().any(|address| address != node.address());
-        founding::set_bootstrap(&node, directory, has_others)?;
+        bootstrap::set_bootstrap(&node, directory, has_others)?;
         node.hints().remember(&identity.last_list());
-        node.hints().set_named(Named { cluster: self.cluster.clone(), others: home.named() });
+        node.hints().set_named(SuppliedAddresses { cluster: self.cluster.clone(), others: home.named() });
         // Ignore an error here. If the directory cannot be read, `node.start()` reports that.
         let record = node.id_record().ok().flatten();
         let cluster = IdRecord::settled(record.as_ref()).map(|record| record.lineage.id);
         node.start()?;
-        founding::note_started(directory)?;
+        bootstrap::remove_plan(directory)?;
         if !identity.is_new {
-            node.tell_urgent_warnings();
+            node.print_urgent_warnings();
         }
-        identity::settle(directory, H::FORM, identity.own.id)?;
-        let stopped = || founding::Error::System("the node has stopped by itself".into());
+        identity::complete_recovery(directory, H::FORM, identity.own.id)?;
+        let stopped = || bootstrap::BootstrapError::System("the node has stopped by itself".into());
         let mut observer = node.observe().ok_or_else(stopped)?;
         let logged = observer.status().servers;
         if identity.has_lost_list && !logged.is_empty() {
@@ -273,7 +274,7 @@ impl Setup {
             // The directory has no identity file, but the node has found data of another node. Continuing
             // with that data would mix two clusters.
             if let Some(warning) = node.warnings().into_iter().find(|warning| warning.is_urgent) {
-                return Err(Error::ForeignDirectory(warning.text));
+                return Err(MemberStartError::ForeignDirectory(warning.text));
             }
             home.write_identity(&identity)?;
         } else if identity.former_address.is_some() {
@@ -292,44 +293,44 @@ impl Setup {
         })
     }
 
-    fn create_node(&self, home: &impl Home, own: &Server) -> Result<RawNode, Error> {
+    fn create_node(&self, home: &impl MemberDirectory, own: &Server) -> Result<RawNode, MemberStartError> {
         let live = LiveSettings { voters: self.voters(&own.address), ..self.live.clone() };
         let node =
             RawNode::with_settings(own.id, &own.address, home.directory(), self.settings.clone(), &live)?;
         node.set_connect(self.connect.clone())?;
         if let Some([certificate, key]) = &self.tls {
-            node.set_tls(certificate, key).map_err(Error::Certificate)?;
+            node.set_tls(certificate, key).map_err(MemberStartError::Certificate)?;
         }
         for (name, access) in &self.access {
             node.set_tls_access(name, access.clone())?;
         }
         if let Some(address) = &self.metrics_address {
-            node.set_metrics_address(&resolve(address).map_err(Error::Address)?)?;
+            node.set_metrics_address(&resolve(address).map_err(MemberStartError::Address)?)?;
         }
-        node.set_bind_address(&home.listen_address(&own.address).map_err(Error::Address)?)?;
+        node.set_bind_address(&home.listen_address(&own.address).map_err(MemberStartError::Address)?)?;
         Ok(node)
     }
 
     /// Fails if this server has bootstrapped a cluster alone at an earlier start, and a listed server belongs
     /// to a different cluster. Listed servers that have no cluster are no problem, because they will join
     /// this server's cluster.
-    fn check_cluster(&self, node: &RawNode, observer: &Observer) -> Result<(), Error> {
+    fn check_cluster(&self, node: &RawNode, observer: &Observer) -> Result<(), MemberStartError> {
         let others: Vec<String> =
             self.cluster.iter().filter(|other| *other != node.address()).cloned().collect();
         if others.is_empty() || !observer.has_started_alone() {
             return Ok(());
         }
-        match founding::find_other_cluster(node, &others)? {
-            Some(other) => Err(Error::OtherCluster(other)),
+        match bootstrap::find_other_cluster(node, &others)? {
+            Some(other) => Err(MemberStartError::OtherCluster(other)),
             None => Ok(()),
         }
     }
 }
 
-impl Identity {
+impl MemberIdentity {
     /// Returns the stored list of servers. A server that has bootstrapped its cluster may appear in that list
     /// with id 0, which is replaced by its real id.
-    fn last_list(&self) -> Vec<raft::Server> {
+    fn last_list(&self) -> Vec<raft::ConfiguredServer> {
         let address = self.former_address.as_ref().unwrap_or(&self.own.address);
         let id = |server: &Server| {
             if server.id == 0 && server.address == *address { self.own.id } else { server.id }
@@ -340,21 +341,28 @@ impl Identity {
 
 /// Checks that a server with a changed address is not a clone. Fails if the server is still running at its
 /// old address, or if its cluster is running on servers that are not in `list`.
-fn check_move(node: &RawNode, directory: &Path, identity: &Identity, list: &[String]) -> Result<(), Error> {
+fn check_address_change(
+    node: &RawNode,
+    directory: &Path,
+    identity: &MemberIdentity,
+    list: &[String],
+) -> Result<(), MemberStartError> {
     let Some(former) = &identity.former_address else { return Ok(()) };
-    let own = raft::Peer { id: raft::ServerId(identity.own.id), address: identity.own.address.clone() };
+    let own =
+        raft::PeerIdentity { id: raft::ServerId(identity.own.id), address: identity.own.address.clone() };
     let cluster = raft::Configuration { servers: identity.last_list() };
-    let moved = membership::identity::Identity::at_rest(own, cluster, node.id_record()?);
+    let moved = membership::identity::NodeIdentity::at_rest(own, cluster, node.id_record()?);
     let connect = node.connect();
     let check = || async { Ok(check_before_start(&connect, directory, &moved, former, list).await) };
     // Hold the directory's lock during the check. A second start on the original's own directory then fails
     // on the lock, and is not mistaken for a clone.
-    node.before_start_with_socket(|_, _| founding::block_on(check))??.map_err(Error::Copy)
+    node.before_start_with_socket(|_, _| bootstrap::block_on(check))??
+        .map_err(MemberStartError::PossibleClone)
 }
 
 impl Started {
     /// Starts the thread that joins the cluster and keeps the list of servers current. The arguments become
-    /// the fields of the same names in [`Contact`].
+    /// the fields of the same names in [`MembershipThread`].
     ///
     /// The Rust API passes a `join_timeout`, and so waits for a leader, only until the server has joined
     /// once. A `dqlite_server` waits at every start, because its files do not record whether it has joined.
@@ -364,9 +372,9 @@ impl Started {
         join: Vec<String>,
         join_timeout: Option<Duration>,
         voters: Option<u32>,
-    ) -> Result<RunningContact, node::Error> {
+    ) -> Result<MembershipThreadHandle, node::Error> {
         let Server { id, address, .. } = self.identity.own.clone();
-        let contact = Contact {
+        let contact = MembershipThread {
             connect: self.node.connect().one_at_a_time(),
             own: ServerInfo { id, address },
             files: Arc::new(files),

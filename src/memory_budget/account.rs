@@ -11,7 +11,7 @@
 //! 64 KiB. The remainder is booked when the poll ends.
 //!
 //! An account also carries commands in the other direction. When memory is short, the node leaves an
-//! [`Order`] in the account, which tells the session to shrink its caches or to close its databases.
+//! [`MemoryCommand`] in the account, which tells the session to shrink its caches or to close its databases.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::task::{Poll, Waker};
 
-use super::{MemoryBudget, Pool};
+use super::{MemoryBudget, MemoryPool};
 
 /// Accumulated change of the heap, in bytes, at which a thread books the change in the budget.
 const STEP_BYTES: i64 = 64 << 10;
@@ -36,7 +36,7 @@ thread_local! {
 /// Command to a session to release memory. The session carries out the command while it waits for its next
 /// request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Order {
+pub enum MemoryCommand {
     /// Free cached data that can be read again.
     ShrinkCaches,
     /// Close the session's databases, which frees all memory that SQLite holds for the session.
@@ -46,8 +46,8 @@ pub enum Order {
 /// Record of the memory that one session holds in each pool of the [`MemoryBudget`].
 pub struct Account {
     budget: Arc<MemoryBudget>,
-    /// Bytes that the session holds, indexed by [`Pool`]. Only the session itself changes the value for the
-    /// heap.
+    /// Bytes that the session holds, indexed by [`MemoryPool`]. Only the session itself changes the value for
+    /// the heap.
     pub(super) sizes: [AtomicU64; 2],
     tenant: AtomicU64,
     must_shrink: AtomicBool,
@@ -79,7 +79,7 @@ pub fn count_allocation(bytes: i64) -> bool {
 
 #[cold]
 fn ask_budget(more: u64) -> bool {
-    let fits = Account::current().is_none_or(|own| own.budget.try_add(Pool::Heap, Some(&own), more));
+    let fits = Account::current().is_none_or(|own| own.budget.try_add(MemoryPool::Heap, Some(&own), more));
     if fits {
         UNSETTLED.set(0);
     }
@@ -92,14 +92,14 @@ pub fn count_regardless(bytes: i64) {
     let change = UNSETTLED.get() + bytes;
     UNSETTLED.set(change);
     if change <= -STEP_BYTES {
-        settle(Account::current());
+        book_pending_change(Account::current());
     }
 }
 
-fn settle(account: Option<Arc<Account>>) {
+fn book_pending_change(account: Option<Arc<Account>>) {
     let change = UNSETTLED.take();
     if let Some(account) = account.filter(|_| change != 0) {
-        account.set_heap_size(account.size(Pool::Heap).saturating_add_signed(change));
+        account.set_heap_size(account.size(MemoryPool::Heap).saturating_add_signed(change));
     }
 }
 
@@ -109,7 +109,7 @@ struct Charging;
 
 impl Drop for Charging {
     fn drop(&mut self) {
-        settle(CURRENT.take());
+        book_pending_change(CURRENT.take());
     }
 }
 
@@ -129,8 +129,8 @@ impl Account {
         account
     }
 
-    /// Unregisters the account, after its session has closed its databases. Reservations in [`Pool::Buffers`]
-    /// remain until they are dropped.
+    /// Unregisters the account, after its session has closed its databases. Reservations in
+    /// [`MemoryPool::Buffers`] remain until they are dropped.
     pub fn close(&self) {
         self.set_heap_size(0);
         self.budget.accounts.lock().remove(&std::ptr::from_ref(self).addr());
@@ -157,22 +157,22 @@ impl Account {
     }
 
     /// Returns the number of bytes that the session holds in `pool`.
-    pub fn size(&self, pool: Pool) -> u64 {
+    pub fn size(&self, pool: MemoryPool) -> u64 {
         self.sizes[pool as usize].load(Relaxed)
     }
 
     fn total_size(&self) -> u64 {
-        self.size(Pool::Heap) + self.size(Pool::Buffers)
+        self.size(MemoryPool::Heap) + self.size(MemoryPool::Buffers)
     }
 
     /// Sets the number of bytes that the session holds in SQLite's heap, regardless of the limit. Only the
     /// session itself may call this.
     pub fn set_heap_size(&self, size: u64) {
-        let before = self.sizes[Pool::Heap as usize].swap(size, Relaxed);
+        let before = self.sizes[MemoryPool::Heap as usize].swap(size, Relaxed);
         if size > before {
-            self.budget.add_within(Pool::Heap, size - before, u64::MAX);
+            self.budget.add_within(MemoryPool::Heap, size - before, u64::MAX);
         } else if size < before {
-            self.budget.level(Pool::Heap).used.fetch_sub(before - size, Relaxed);
+            self.budget.level(MemoryPool::Heap).used.fetch_sub(before - size, Relaxed);
         }
     }
 
@@ -187,17 +187,17 @@ impl Account {
     }
 
     /// Leaves a command for the session, and wakes its task.
-    pub fn give_order(&self, order: Order) {
+    pub fn send_command(&self, order: MemoryCommand) {
         match order {
-            Order::ShrinkCaches => self.must_shrink.store(true, Relaxed),
-            Order::Evict => self.evicted_size.store(self.total_size(), Relaxed),
+            MemoryCommand::ShrinkCaches => self.must_shrink.store(true, Relaxed),
+            MemoryCommand::Evict => self.evicted_size.store(self.total_size(), Relaxed),
         }
         if let Some(waker) = self.waker.get() {
             waker.wake_by_ref();
         }
     }
 
-    /// Withdraws a pending [`Order::Evict`].
+    /// Withdraws a pending [`MemoryCommand::Evict`].
     pub fn cancel_eviction(&self) {
         self.evicted_size.store(0, Relaxed);
     }
@@ -205,18 +205,18 @@ impl Account {
     /// Waits for the next command. Must be awaited inside [`Account::run`]. An eviction does not take effect
     /// if the session has freed at least half of its memory since the request, as happens at the end of a
     /// large request.
-    pub async fn order(&self) -> Order {
+    pub async fn next_command(&self) -> MemoryCommand {
         poll_fn(|_| {
             if self.must_shrink.load(Relaxed) {
                 self.must_shrink.store(false, Relaxed);
-                return Poll::Ready(Order::ShrinkCaches);
+                return Poll::Ready(MemoryCommand::ShrinkCaches);
             }
             let evicted_size = self.evicted_size.load(Relaxed);
             if evicted_size == 0 || self.total_size() <= evicted_size / 2 {
                 return Poll::Pending;
             }
             self.cancel_eviction();
-            Poll::Ready(Order::Evict)
+            Poll::Ready(MemoryCommand::Evict)
         })
         .await
     }

@@ -46,7 +46,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 const PREPARATION_MAX: Duration = Duration::from_secs(600);
 
 /// The leader's side of a transfer, which computes the responses.
-pub trait Answerer: Send {
+pub trait DifferenceResponder: Send {
     /// Returns the response to `request`. May block.
     fn answer(&mut self, request: &[u8]) -> io::Result<Vec<u8>>;
     /// Whether the last request has been answered.
@@ -55,7 +55,7 @@ pub trait Answerer: Send {
 
 /// The follower's side of a transfer, which computes the requests and assembles the snapshot. A request must
 /// not be empty, because an empty frame is a keepalive.
-pub trait Asker: Send {
+pub trait DifferenceRequester: Send {
     /// Returns the request that starts the transfer.
     fn first_request(&self) -> Vec<u8>;
     /// Processes the response to the oldest outstanding request, and returns any further requests to send.
@@ -70,7 +70,7 @@ pub trait Asker: Send {
 pub(super) async fn answer_all(
     stream: &Stream,
     head: &[u8],
-    mut answerer: Box<dyn Answerer>,
+    mut answerer: Box<dyn DifferenceResponder>,
     mut heard: impl FnMut(),
 ) -> io::Result<()> {
     within_silence(stream.write_all(head)).await?;
@@ -95,7 +95,7 @@ pub(super) async fn answer_all(
 /// and returns the assembled snapshot. Calls `heard` whenever bytes arrive.
 pub(super) async fn ask_all(
     stream: &Stream,
-    preparing: impl Future<Output = io::Result<Box<dyn Asker>>>,
+    preparing: impl Future<Output = io::Result<Box<dyn DifferenceRequester>>>,
     mut heard: impl FnMut(),
 ) -> io::Result<SnapshotData> {
     let mut preparing = pin!(preparing);
@@ -178,7 +178,7 @@ mod tests {
     /// Side that counts its frames down.
     struct Countdown(u8);
 
-    impl Answerer for Countdown {
+    impl DifferenceResponder for Countdown {
         fn answer(&mut self, request: &[u8]) -> io::Result<Vec<u8>> {
             self.0 -= 1;
             Ok(vec![request[0]; FRAME_SIZE_MAX])
@@ -189,7 +189,7 @@ mod tests {
         }
     }
 
-    impl Asker for Countdown {
+    impl DifferenceRequester for Countdown {
         fn first_request(&self) -> Vec<u8> {
             vec![3]
         }
@@ -219,7 +219,7 @@ mod tests {
         let contact = tokio::sync::Notify::new();
         let preparing = async {
             contact.notified().await;
-            Ok(Box::new(Countdown(3)) as Box<dyn Asker>)
+            Ok(Box::new(Countdown(3)) as Box<dyn DifferenceRequester>)
         };
         let leading = async {
             answer_all(&leader, &[], Box::new(Countdown(3)), || {}).await?;

@@ -8,7 +8,7 @@
 //! Only GET and HEAD are supported, and each connection carries a single request. The caller supplies a
 //! function that maps a path to a short text response.
 
-use super::listen::{Listener, Room};
+use super::listen::{DescriptorHeadroom, ListeningSocket};
 use super::stream::Stream;
 use bytes::BytesMut;
 use std::io;
@@ -30,7 +30,7 @@ const HTTP_TIMEOUT_MS: u64 = 5000;
 
 /// An HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct HttpResponse {
     /// The HTTP status code.
     pub status: u16,
     /// The value of the `Content-Type` header.
@@ -39,18 +39,18 @@ pub struct Answer {
     pub body: String,
 }
 
-impl Answer {
+impl HttpResponse {
     /// Creates a plain-text response whose body is the single line `text`.
-    pub fn line(status: u16, text: &str) -> Answer {
-        Answer { status, content_type: "text/plain; charset=utf-8", body: format!("{text}\n") }
+    pub fn line(status: u16, text: &str) -> HttpResponse {
+        HttpResponse { status, content_type: "text/plain; charset=utf-8", body: format!("{text}\n") }
     }
 }
 
 /// A function that returns the response for a request's path, without the query string.
-pub type Respond = Arc<dyn Fn(&str) -> Answer + Send + Sync>;
+pub type Respond = Arc<dyn Fn(&str) -> HttpResponse + Send + Sync>;
 
 /// Serves HTTP requests on `listener` until the future is dropped.
-pub async fn serve(listener: Listener, respond: Respond) {
+pub async fn serve(listener: ListeningSocket, respond: Respond) {
     let places = Arc::new(Semaphore::new(HTTP_CONNECTIONS_MAX));
     loop {
         let place = places.clone().acquire_owned().await;
@@ -58,7 +58,7 @@ pub async fn serve(listener: Listener, respond: Respond) {
         let respond = respond.clone();
         // If file descriptors are scarce, close the connection. The last descriptors are kept for other
         // servers and for database clients.
-        if Room::beside(&stream) == Room::Ample {
+        if DescriptorHeadroom::beside(&stream) == DescriptorHeadroom::Ample {
             tokio::spawn(async move {
                 // After a timeout or an error, the connection is simply closed.
                 let _ = timeout(Duration::from_millis(HTTP_TIMEOUT_MS), converse(stream, &respond)).await;
@@ -80,7 +80,7 @@ async fn converse(mut stream: Stream, respond: &Respond) -> io::Result<()> {
         // reads.
         searched = request.len().saturating_sub(3);
         if request.len() > HTTP_REQUEST_SIZE_MAX {
-            break encode(&Answer::line(431, "the request is too large"), true);
+            break encode(&HttpResponse::line(431, "the request is too large"), true);
         }
         if stream.read_buf(&mut request).await? == 0 {
             return Ok(());
@@ -99,17 +99,17 @@ fn answer(request: &[u8], respond: &Respond) -> Vec<u8> {
     let version = words.next();
     let is_http_1 = version.is_some_and(|version| version.starts_with("HTTP/1."));
     let Some(target) = target.filter(|_| is_http_1) else {
-        return encode(&Answer::line(400, "this is no request of HTTP/1.1"), true);
+        return encode(&HttpResponse::line(400, "this is no request of HTTP/1.1"), true);
     };
     let path = target.split('?').next().unwrap_or_default();
     match method {
         Some("GET") => encode(&respond(path), true),
         Some("HEAD") => encode(&respond(path), false),
-        _ => encode(&Answer::line(405, "only GET and HEAD are answered"), true),
+        _ => encode(&HttpResponse::line(405, "only GET and HEAD are answered"), true),
     }
 }
 
-fn encode(answer: &Answer, has_body: bool) -> Vec<u8> {
+fn encode(answer: &HttpResponse, has_body: bool) -> Vec<u8> {
     let reason = match answer.status {
         200 => "OK",
         400 => "Bad Request",
@@ -118,7 +118,7 @@ fn encode(answer: &Answer, has_body: bool) -> Vec<u8> {
         431 => "Request Header Fields Too Large",
         _ => "Service Unavailable",
     };
-    let Answer { status, content_type, body } = answer;
+    let HttpResponse { status, content_type, body } = answer;
     let allow = if *status == 405 { "Allow: GET, HEAD\r\n" } else { "" };
     let header = format!(
         "HTTP/1.1 {status} {reason}\r\nContent-Type: {content_type}\r\nContent-Length: {}\r\n{allow}\

@@ -2,12 +2,12 @@
 //!
 //! Binding and listening are separate steps. The C API binds when the application sets the address, so that a
 //! bad address is reported at once, but no connection may be accepted before the node starts. A
-//! [`BoundSocket`] therefore becomes a [`Listener`] only at the start.
+//! [`BoundSocket`] therefore becomes a [`ListeningSocket`] only at the start.
 //!
 //! A flood of clients must not use up the file descriptors that the node needs for its log and for other
-//! servers. So for each accepted connection, [`Room`] estimates how many descriptors are left. When they run
-//! low, the node serves only other servers and short connections from clients. When only a reserve for its
-//! own files is left, the node serves no new connection.
+//! servers. So for each accepted connection, [`DescriptorHeadroom`] estimates how many descriptors are left.
+//! When they run low, the node serves only other servers and short connections from clients. When only a
+//! reserve for its own files is left, the node serves no new connection.
 
 use std::io;
 use std::net::SocketAddr;
@@ -58,13 +58,13 @@ impl BoundSocket {
     ///
     /// The listener gets a duplicate of the descriptor, so the address stays bound until both `self` and the
     /// listener are dropped. If a later step of the node's start fails, the start can therefore be retried.
-    pub fn listen(&self) -> io::Result<Listener> {
+    pub fn listen(&self) -> io::Result<ListeningSocket> {
         self.check_accept()?;
         net::listen(&self.socket, LISTEN_BACKLOG)?;
         let socket = self.socket.try_clone()?;
         Ok(match self.address {
-            BindAddress::Tcp(_) => Listener::Tcp(TcpListener::from_std(socket.into())?),
-            _ => Listener::Unix(UnixListener::from_std(socket.into())?),
+            BindAddress::Tcp(_) => ListeningSocket::Tcp(TcpListener::from_std(socket.into())?),
+            _ => ListeningSocket::Unix(UnixListener::from_std(socket.into())?),
         })
     }
 
@@ -110,7 +110,7 @@ fn bind_unix(address: &SocketAddrUnix) -> io::Result<(OwnedFd, BindAddress)> {
 /// The kinds of connection for which the process still has enough file descriptors. This is estimated from
 /// the descriptor number of a new connection, because the kernel always assigns the lowest free number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Room {
+pub enum DescriptorHeadroom {
     /// Any connection may be served.
     Ample,
     /// Only connections from other servers, and short connections from clients, may be served.
@@ -119,35 +119,37 @@ pub enum Room {
     None,
 }
 
-impl Room {
+impl DescriptorHeadroom {
     /// Returns the room that is left while the newly accepted `stream` is open.
-    pub fn beside(stream: &Stream) -> Room {
+    pub fn beside(stream: &Stream) -> DescriptorHeadroom {
         let descriptor = u64::try_from(stream.as_fd().as_raw_fd()).unwrap_or_default();
         let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-        limit.map_or(Room::Ample, |limit| Room::after_descriptor(descriptor, limit))
+        limit.map_or(DescriptorHeadroom::Ample, |limit| {
+            DescriptorHeadroom::after_descriptor(descriptor, limit)
+        })
     }
 
-    fn after_descriptor(descriptor: u64, limit: u64) -> Room {
+    fn after_descriptor(descriptor: u64, limit: u64) -> DescriptorHeadroom {
         let left = limit.saturating_sub(descriptor + 1);
         let reserved = DESCRIPTORS_RESERVED.min(limit / 4);
         match left.checked_sub(reserved) {
-            None => Room::None,
-            Some(left) if left < DESCRIPTORS_FOR_SERVERS.min(limit / 8) => Room::Brief,
-            Some(_) => Room::Ample,
+            None => DescriptorHeadroom::None,
+            Some(left) if left < DESCRIPTORS_FOR_SERVERS.min(limit / 8) => DescriptorHeadroom::Brief,
+            Some(_) => DescriptorHeadroom::Ample,
         }
     }
 }
 
 /// A listening socket.
 #[derive(Debug)]
-pub enum Listener {
+pub enum ListeningSocket {
     /// A TCP socket.
     Tcp(TcpListener),
     /// An abstract Unix socket. Only connections from this process are accepted.
     Unix(UnixListener),
 }
 
-impl Listener {
+impl ListeningSocket {
     /// Waits for the next connection. If `accept` fails, for example for lack of file descriptors or memory,
     /// logs a warning once and retries with backoff. Giving up is not an option, because a node that accepts
     /// no connections appears to be dead.
@@ -171,8 +173,10 @@ impl Listener {
     /// Accepts one connection. Returns `None` if the connection must be refused or is already closed.
     async fn try_accept(&self) -> io::Result<Option<Stream>> {
         let accepted = match self {
-            Listener::Tcp(listener) => listener.accept().await.map(|(stream, _)| Stream::Tcp(stream)),
-            Listener::Unix(listener) => listener.accept().await.map(|(stream, _)| Stream::Unix(stream)),
+            ListeningSocket::Tcp(listener) => listener.accept().await.map(|(stream, _)| Stream::Tcp(stream)),
+            ListeningSocket::Unix(listener) => {
+                listener.accept().await.map(|(stream, _)| Stream::Unix(stream))
+            }
         };
         match accepted {
             Ok(stream) if stream.as_fd().as_raw_fd() <= host::LAST_STANDARD_DESCRIPTOR => {

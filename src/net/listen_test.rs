@@ -198,16 +198,25 @@ fn another_process_is_kept_out_of_an_abstract_socket() {
 
 #[test]
 fn clients_leave_descriptors_to_other_servers_and_to_the_node_itself() {
-    let rooms = |limit, from| (from..limit).map(move |descriptor| Room::after_descriptor(descriptor, limit));
+    let rooms = |limit, from| {
+        (from..limit).map(move |descriptor| DescriptorHeadroom::after_descriptor(descriptor, limit))
+    };
     let count = |room, limit| rooms(limit, 0).filter(|it| *it == room).count() as u64;
     for (limit, servers, none) in [(1 << 20, 16, 32), (1024, 16, 32), (96, 12, 24), (64, 8, 16), (20, 2, 5)] {
-        assert_eq!((count(Room::Brief, limit), count(Room::None, limit)), (servers, none), "{limit}");
-        assert_eq!(Room::after_descriptor(0, limit), Room::Ample);
-        assert_eq!(Room::after_descriptor(limit - none - servers - 1, limit), Room::Ample);
-        assert_eq!(Room::after_descriptor(limit - 1, limit), Room::None);
+        assert_eq!(
+            (count(DescriptorHeadroom::Brief, limit), count(DescriptorHeadroom::None, limit)),
+            (servers, none),
+            "{limit}"
+        );
+        assert_eq!(DescriptorHeadroom::after_descriptor(0, limit), DescriptorHeadroom::Ample);
+        assert_eq!(
+            DescriptorHeadroom::after_descriptor(limit - none - servers - 1, limit),
+            DescriptorHeadroom::Ample
+        );
+        assert_eq!(DescriptorHeadroom::after_descriptor(limit - 1, limit), DescriptorHeadroom::None);
     }
     // The limit was lowered below the number of open descriptors.
-    assert_eq!(Room::after_descriptor(100, 50), Room::None);
+    assert_eq!(DescriptorHeadroom::after_descriptor(100, 50), DescriptorHeadroom::None);
 }
 
 #[test]

@@ -21,7 +21,7 @@ use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::difference::Answerer;
+use super::difference::DifferenceResponder;
 use super::stream::Stream;
 use crate::config::{PEER_QUEUE_BYTES_MAX, SNAPSHOT_PIECE_SIZE};
 use crate::lock_order::{OUTBOX, Ordered};
@@ -35,12 +35,12 @@ const PEER_WRITE_PIECES: usize = 256;
 
 /// Tracks the fate of a queued snapshot for its sender. The value is dropped when the snapshot has been
 /// written or cannot be sent.
-pub trait Ticket: Send {
+pub trait SnapshotCompletion: Send {
     /// Called when the snapshot has been written to the socket completely.
     fn sent(&mut self);
     /// Takes the object that responds to the follower's requests, if the snapshot is sent as a difference
     /// (see `difference.rs`). Returns `None` for an ordinary snapshot.
-    fn take_answerer(&mut self) -> Option<Box<dyn Answerer>> {
+    fn take_answerer(&mut self) -> Option<Box<dyn DifferenceResponder>> {
         None
     }
 }
@@ -57,16 +57,16 @@ pub enum Pushed {
 }
 
 /// A queued message.
-struct Parcel {
+struct QueuedMessage {
     encoded: Encoded,
     /// The number of bytes with which the message counts toward the queue's limit.
     charge: usize,
-    ticket: Option<Box<dyn Ticket>>,
+    ticket: Option<Box<dyn SnapshotCompletion>>,
 }
 
 #[derive(Default)]
-struct Queue {
-    parcels: VecDeque<Parcel>,
+struct OutboxState {
+    parcels: VecDeque<QueuedMessage>,
     /// Total size of the messages that are queued or being written. `count` is their number.
     bytes: usize,
     count: usize,
@@ -84,7 +84,7 @@ struct Queue {
     closed: bool,
 }
 
-impl Queue {
+impl OutboxState {
     /// Begins a direct write and returns the connection, if no other message is queued or being written. The
     /// caller must then call [`Outbox::end_write`].
     fn begin_write(&mut self) -> Option<Arc<Stream>> {
@@ -114,7 +114,7 @@ impl Queue {
 ///   disk piece by piece while it is sent. Later messages wait behind the snapshot.
 #[derive(Default)]
 pub struct Outbox {
-    state: Ordered<Mutex<Queue>, OUTBOX>,
+    state: Ordered<Mutex<OutboxState>, OUTBOX>,
     pushed: Notify,
     /// Whether a long message is in progress: the socket did not accept all of the task's last write, or a
     /// snapshot is being sent as a difference.
@@ -148,8 +148,8 @@ impl Outbox {
         self.end_write(&connection, encoded, sent)
     }
 
-    /// Ends a direct write that [`Queue::begin_write`] has begun. The socket has accepted `sent` bytes of
-    /// `encoded`, and the remainder goes to the front of the queue.
+    /// Ends a direct write that [`OutboxState::begin_write`] has begun. The socket has accepted `sent` bytes
+    /// of `encoded`, and the remainder goes to the front of the queue.
     fn end_write(
         &self,
         connection: &Arc<Stream>,
@@ -171,7 +171,7 @@ impl Outbox {
             let charge = encoded.size() as usize;
             state.bytes += charge;
             state.count += 1;
-            state.parcels.push_front(Parcel { encoded, charge, ticket: None });
+            state.parcels.push_front(QueuedMessage { encoded, charge, ticket: None });
         }
         if !state.parcels.is_empty() {
             self.pushed.notify_one();
@@ -179,7 +179,7 @@ impl Outbox {
         Ok(Pushed::Queued)
     }
 
-    fn queue(&self, state: &mut Queue, encoded: Encoded) -> Pushed {
+    fn queue(&self, state: &mut OutboxState, encoded: Encoded) -> Pushed {
         state.last_push = Some(Instant::now());
         let has_entries = !encoded.payloads.is_empty();
         if has_entries && state.bytes >= PEER_QUEUE_BYTES_MAX || state.count >= PEER_QUEUE_MESSAGES_MAX {
@@ -188,7 +188,7 @@ impl Outbox {
         }
         state.overflowing &= state.bytes >= PEER_QUEUE_BYTES_MAX;
         let charge = encoded.size() as usize;
-        self.put(state, Parcel { encoded, charge, ticket: None });
+        self.put(state, QueuedMessage { encoded, charge, ticket: None });
         Pushed::Queued
     }
 
@@ -211,7 +211,7 @@ impl Outbox {
 
     /// Adds a snapshot to the queue. If another snapshot is queued or being written, drops the new snapshot
     /// and its `ticket`.
-    pub fn push_snapshot(&self, encoded: Encoded, ticket: Box<dyn Ticket>) {
+    pub fn push_snapshot(&self, encoded: Encoded, ticket: Box<dyn SnapshotCompletion>) {
         let mut state = self.state.lock();
         state.last_push = Some(Instant::now());
         if state.snapshot {
@@ -222,10 +222,10 @@ impl Outbox {
         }
         state.snapshot = true;
         let charge = encoded.head.len();
-        self.put(&mut state, Parcel { encoded, charge, ticket: Some(ticket) });
+        self.put(&mut state, QueuedMessage { encoded, charge, ticket: Some(ticket) });
     }
 
-    fn put(&self, state: &mut Queue, parcel: Parcel) {
+    fn put(&self, state: &mut OutboxState, parcel: QueuedMessage) {
         state.bytes += parcel.charge;
         state.count += 1;
         state.parcels.push_back(parcel);
@@ -250,7 +250,7 @@ impl Outbox {
 
     /// Moves the queued messages to `writing`, up to and including the first snapshot. `writing` must hold no
     /// other messages from the queue.
-    pub fn take(&self, writing: &mut Writing) {
+    pub fn take(&self, writing: &mut WriteBatch) {
         let mut state = self.state.lock();
         while writing.payload.is_none() && writing.difference.is_none() && state.is_ready() {
             let Some(parcel) = state.parcels.pop_front() else { break };
@@ -259,7 +259,7 @@ impl Outbox {
     }
 
     /// Subtracts messages that have been written completely from the queue's size.
-    fn written(&self, written: Written) {
+    fn written(&self, written: WrittenTotals) {
         let mut state = self.state.lock();
         // Saturate, because another thread may have cleared the outbox meanwhile. That is possible if the
         // task was started before the Raft thread, and so runs on another thread.
@@ -269,7 +269,7 @@ impl Outbox {
     }
 
     /// Discards all queued messages and forgets the connection. Returns whether any message was queued. The
-    /// task must already have dropped the messages in its [`Writing`].
+    /// task must already have dropped the messages in its [`WriteBatch`].
     pub fn clear(&self) -> bool {
         let mut state = self.state.lock();
         let dropped = std::mem::take(&mut state.parcels);
@@ -291,7 +291,7 @@ impl Outbox {
 
 /// Totals of the messages that one write to the socket has completed.
 #[derive(Default)]
-struct Written {
+struct WrittenTotals {
     bytes: usize,
     count: usize,
     snapshot: bool,
@@ -299,14 +299,14 @@ struct Written {
 
 /// The messages that the task has taken from the queue and is writing to the socket.
 #[derive(Default)]
-pub struct Writing {
+pub struct WriteBatch {
     pieces: VecDeque<Bytes>,
     parcels: VecDeque<Remaining>,
     /// The content of a snapshot that has yet to be read. It belongs to the last message, and follows
     /// `pieces`.
     payload: Option<Payload>,
     /// A snapshot to send as a difference, once the other messages have been written.
-    difference: Option<(Difference, Box<dyn Answerer>)>,
+    difference: Option<(Difference, Box<dyn DifferenceResponder>)>,
 }
 
 /// The message that offers a snapshot as a difference. It counts in the queue until the whole transfer has
@@ -314,38 +314,43 @@ pub struct Writing {
 pub struct Difference {
     /// The encoded message.
     pub head: Bytes,
-    ticket: Option<Box<dyn Ticket>>,
+    ticket: Option<Box<dyn SnapshotCompletion>>,
 }
 
 impl Difference {
     /// Removes the message from the queue's size and notifies its ticket. Called after the last response of
     /// the transfer was written.
     pub fn sent(self, outbox: &Outbox) {
-        outbox.written(Written { bytes: self.head.len(), count: 1, snapshot: true });
+        outbox.written(WrittenTotals { bytes: self.head.len(), count: 1, snapshot: true });
         if let Some(mut ticket) = self.ticket {
             ticket.sent();
         }
     }
 }
 
-/// The progress of one message in a [`Writing`]. `size` is the number of bytes that are still to be written.
+/// The progress of one message in a [`WriteBatch`]. `size` is the number of bytes that are still to be
+/// written.
 struct Remaining {
     size: u64,
     charge: usize,
     /// How much the message adds to the queue's `count`: 0 for the handshake, and otherwise 1.
     count: usize,
-    ticket: Option<Box<dyn Ticket>>,
+    ticket: Option<Box<dyn SnapshotCompletion>>,
 }
 
-impl Writing {
+impl WriteBatch {
     /// Starts with `bytes`, the handshake of a new connection. The handshake does not count in the queue.
-    pub fn greeting(bytes: Bytes) -> Writing {
+    pub fn greeting(bytes: Bytes) -> WriteBatch {
         let greeting = Remaining { size: bytes.len() as u64, charge: 0, count: 0, ticket: None };
-        Writing { pieces: VecDeque::from([bytes]), parcels: VecDeque::from([greeting]), ..Writing::default() }
+        WriteBatch {
+            pieces: VecDeque::from([bytes]),
+            parcels: VecDeque::from([greeting]),
+            ..WriteBatch::default()
+        }
     }
 
-    fn add(&mut self, parcel: Parcel) {
-        let Parcel { encoded, charge, mut ticket } = parcel;
+    fn add(&mut self, parcel: QueuedMessage) {
+        let QueuedMessage { encoded, charge, mut ticket } = parcel;
         if let Some(answerer) = ticket.as_mut().and_then(|ticket| ticket.take_answerer()) {
             self.difference = Some((Difference { head: encoded.head, ticket }, answerer));
             return;
@@ -357,7 +362,7 @@ impl Writing {
     }
 
     /// Takes the pending difference, but only after all messages before it have been written.
-    pub fn take_difference(&mut self) -> Option<(Difference, Box<dyn Answerer>)> {
+    pub fn take_difference(&mut self) -> Option<(Difference, Box<dyn DifferenceResponder>)> {
         self.difference.take_if(|_| self.parcels.is_empty())
     }
 
@@ -388,7 +393,7 @@ impl Writing {
     /// Consumes the first `size` bytes, which the socket has accepted, and subtracts completed messages from
     /// the size of `outbox`.
     pub fn advance(&mut self, mut size: usize, outbox: &Outbox) {
-        let mut written = Written::default();
+        let mut written = WrittenTotals::default();
         while size > 0 {
             let piece = self.pieces.front_mut().expect("no more is written than there is");
             let here = size.min(piece.len());
@@ -404,7 +409,7 @@ impl Writing {
 
     /// Records that `size` more bytes of the first message have been written. If that completes the message,
     /// adds it to `written`.
-    fn count(&mut self, size: usize, written: &mut Written) {
+    fn count(&mut self, size: usize, written: &mut WrittenTotals) {
         let parcel = self.parcels.front_mut().expect("pieces are parts of messages");
         parcel.size -= size as u64;
         if parcel.size > 0 {

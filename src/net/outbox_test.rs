@@ -17,7 +17,7 @@ fn snapshot(head: &'static [u8], size: usize) -> Encoded {
 }
 
 /// Writes all available bytes and returns their number.
-async fn write_all(writing: &mut Writing, outbox: &Outbox) -> usize {
+async fn write_all(writing: &mut WriteBatch, outbox: &Outbox) -> usize {
     writing.refill().await.unwrap();
     let size = writing.slices().iter().map(|slice| slice.len()).sum();
     writing.advance(size, outbox);
@@ -27,7 +27,7 @@ async fn write_all(writing: &mut Writing, outbox: &Outbox) -> usize {
 /// Counts sent snapshots in the low half, and dropped tickets in the high half.
 struct Count(Arc<AtomicU32>);
 
-impl Ticket for Count {
+impl SnapshotCompletion for Count {
     fn sent(&mut self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
@@ -48,7 +48,7 @@ fn messages_beyond_the_byte_limit_are_dropped_until_others_were_written() {
     }
     assert_eq!(outbox.push(mib()), Pushed::FirstDropped);
     assert_eq!(outbox.push(mib()), Pushed::Dropped);
-    let mut writing = Writing::default();
+    let mut writing = WriteBatch::default();
     outbox.take(&mut writing);
     assert_eq!(outbox.push(mib()), Pushed::Dropped, "what is being written counts");
     writing.advance((1 << 20) - 1, &outbox);
@@ -91,7 +91,7 @@ fn heartbeats_wait_behind_a_large_entry_and_end_no_overflow() {
 fn bytes_are_written_in_order_however_few_the_socket_takes() {
     let outbox = Outbox::default();
     for step in 1..=15 {
-        let mut writing = Writing::greeting(Bytes::from_static(b"hello "));
+        let mut writing = WriteBatch::greeting(Bytes::from_static(b"hello "));
         outbox.push(message(b"abc", 3));
         outbox.push(message(b"de", 0));
         outbox.take(&mut writing);
@@ -118,7 +118,7 @@ async fn a_snapshot_is_reported_when_its_last_byte_was_written_and_not_before() 
     for _ in 0..16 {
         assert_eq!(outbox.push(message(b"", 1 << 20)), Pushed::Queued, "a snapshot counts apart");
     }
-    let mut writing = Writing::default();
+    let mut writing = WriteBatch::default();
     outbox.take(&mut writing);
     let mut written = 0;
     while written < 2 + size - 8 {
@@ -164,7 +164,7 @@ async fn the_last_bytes_of_a_snapshot_that_turns_out_damaged_are_never_written()
         let count = Arc::new(AtomicU32::new(0));
         let encoded = Encoded { snapshot: Some(SnapshotData::new(Damaged(size))), ..message(b"2", 0) };
         outbox.push_snapshot(encoded, Box::new(Count(count.clone())));
-        let mut writing = Writing::default();
+        let mut writing = WriteBatch::default();
         outbox.take(&mut writing);
         let mut written = 0;
         let mut error = None;
@@ -190,7 +190,7 @@ fn a_second_snapshot_is_dropped_while_the_first_one_waits() {
     let outbox = Outbox::default();
     let count = Arc::new(AtomicU32::new(0));
     outbox.push_snapshot(snapshot(b"1", 8), Box::new(Count(count.clone())));
-    outbox.take(&mut Writing::default());
+    outbox.take(&mut WriteBatch::default());
     outbox.push_snapshot(snapshot(b"1", 8), Box::new(Count(Arc::default())));
     let second = Arc::new(AtomicU32::new(0));
     outbox.push_snapshot(snapshot(b"2", 8), Box::new(Count(second.clone())));
@@ -203,7 +203,7 @@ fn everything_is_forgotten_when_the_connection_breaks() {
     let count = Arc::new(AtomicU32::new(0));
     assert!(!outbox.clear());
     outbox.push(message(b"1", 0));
-    let mut writing = Writing::default();
+    let mut writing = WriteBatch::default();
     outbox.take(&mut writing);
     outbox.push_snapshot(snapshot(b"2", 8), Box::new(Count(count.clone())));
     assert!(outbox.clear());
@@ -236,7 +236,7 @@ async fn a_message_is_written_at_once_if_nothing_is_before_it() {
     assert_eq!(outbox.bytes(), 0, "it was not queued");
     outbox.push(message(b"first", 0));
     assert_eq!(outbox.push_now(message(b"second", 0)).ok(), Some(Pushed::Queued));
-    let mut writing = Writing::default();
+    let mut writing = WriteBatch::default();
     outbox.take(&mut writing);
     assert_eq!(outbox.push_now(message(b"third", 0)).ok(), Some(Pushed::Queued));
     assert_eq!(arrived(&other), b"", "what another thread is writing comes first");
@@ -255,7 +255,7 @@ async fn the_rest_of_a_message_that_the_socket_did_not_take_is_the_next_to_be_wr
     }
     assert_eq!(outbox.push_now(message(b"last", 0)).ok(), Some(Pushed::Queued));
     let mut all = arrived(&other);
-    let mut writing = Writing::default();
+    let mut writing = WriteBatch::default();
     outbox.take(&mut writing);
     all.extend(writing.slices().iter().flat_map(|slice| slice.to_vec()));
     let one: Vec<u8> = b"head".iter().copied().chain(std::iter::repeat_n(b'.', 100_000)).collect();
@@ -283,7 +283,7 @@ async fn messages_that_are_added_while_another_thread_writes_follow_what_it_writ
     let connection = outbox.state.lock().begin_write().unwrap();
     outbox.push(message(b"second", 0));
     assert_eq!(outbox.push_now(message(b"third", 0)).ok(), Some(Pushed::Queued));
-    let mut writing = Writing::default();
+    let mut writing = WriteBatch::default();
     outbox.take(&mut writing);
     assert!(writing.is_empty(), "the first message is not complete");
     assert!(outbox.end_write(&connection, message(b"first", 0), 2).is_ok());

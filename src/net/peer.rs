@@ -50,18 +50,18 @@ use tracing::debug;
 
 use super::advertised::look_up;
 use super::connect::{Connect, ConnectError};
-use super::difference::{Answerer, answer_all};
+use super::difference::{DifferenceResponder, answer_all};
 use super::framed::TryRead;
-use super::outbox::{Difference, Outbox, Pushed, Ticket, Writing};
+use super::outbox::{Difference, Outbox, Pushed, SnapshotCompletion, WriteBatch};
 use super::stream::{Detached, Stream};
 use crate::cluster_id::record::IdRecord;
 use crate::config::{CONTACT_PERIOD_MS, PEER_RECONNECT_MAX_MS, PEERS_MAX};
-use crate::raft::input::Peer;
+use crate::raft::input::PeerIdentity;
 use crate::raft::message::{InstallSnapshot, Message};
 use crate::raft::types::ServerId;
 use crate::wire::handshake::{NEEDS_TLS, Protocol, TLS_ALERT};
 use crate::wire::raft::{Encoded, encode};
-use crate::wire::request::{Request, Server};
+use crate::wire::request::{Request, ServerIdAndAddress};
 
 /// Initial delay between attempts to connect to another server, in milliseconds. C dqlite always waits 1000
 /// ms.
@@ -105,7 +105,7 @@ pub enum PeerEvent {
 
 /// The callback that receives each [`PeerEvent`]. It may be called on any thread, even from within a method
 /// of [`Peers`], and must not block.
-pub type Events = Arc<dyn Fn(PeerEvent) + Send + Sync>;
+pub type PeerEventCallback = Arc<dyn Fn(PeerEvent) + Send + Sync>;
 
 /// All outgoing connections of a node. Dropping this value closes them.
 pub struct Peers {
@@ -114,33 +114,33 @@ pub struct Peers {
     members: BTreeSet<ServerId>,
     /// For each server whose address has changed: the address in the configuration, and its current address.
     moved: BTreeMap<ServerId, (String, String)>,
-    shared: Arc<Shared>,
+    shared: Arc<PeersShared>,
     runtime: Handle,
     /// The number of sends so far. Serves as a logical clock to find the least recently used connection.
     sends: u64,
 }
 
 /// The state that [`Peers`] shares with the tasks of all connections.
-struct Shared {
+struct PeersShared {
     /// The encoded handshake with which each new connection starts.
     greeting: Mutex<Bytes>,
     connect: Connect,
     /// The runtime on which connections are opened.
     connecting: Handle,
-    events: Events,
+    events: PeerEventCallback,
     /// The server whose connection is kept open. See [`Peers::keep`].
-    kept: watch::Sender<Option<Peer>>,
+    kept: watch::Sender<Option<PeerIdentity>>,
 }
 
 /// The reason why there is currently no connection to a server, in words for the operator.
-type Problem = Arc<Mutex<Option<String>>>;
+type ConnectionProblem = Arc<Mutex<Option<String>>>;
 
 /// The queue and the task for one server at one address.
 struct Outgoing {
     address: String,
     outbox: Arc<Outbox>,
     heard: Arc<Notify>,
-    problem: Problem,
+    problem: ConnectionProblem,
     task: JoinHandle<Infallible>,
     last_send: u64,
 }
@@ -156,7 +156,7 @@ impl Drop for Outgoing {
 pub struct Recipient {
     to: ServerId,
     outbox: Arc<Outbox>,
-    shared: Arc<Shared>,
+    shared: Arc<PeersShared>,
 }
 
 impl Recipient {
@@ -169,7 +169,7 @@ impl Recipient {
     }
 }
 
-impl Shared {
+impl PeersShared {
     /// Reports the server as unreachable when its queue first overflows.
     fn note(&self, to: ServerId, pushed: Pushed) {
         if pushed == Pushed::FirstDropped {
@@ -185,10 +185,10 @@ impl Peers {
     /// `own` is this server's id and address. They are sent in CONNECT, and the other servers send their
     /// responses to that address. Connections are always opened on `runtime`. Their tasks also run there,
     /// until [`Peers::run_on`] sets another runtime.
-    pub fn new(own: &Peer, connect: Connect, runtime: Handle, events: Events) -> Peers {
+    pub fn new(own: &PeerIdentity, connect: Connect, runtime: Handle, events: PeerEventCallback) -> Peers {
         let greeting = Mutex::new(greeting(own, None));
         let kept = watch::Sender::default();
-        let shared = Arc::new(Shared { greeting, connect, connecting: runtime.clone(), events, kept });
+        let shared = Arc::new(PeersShared { greeting, connect, connecting: runtime.clone(), events, kept });
         Peers {
             outgoing: BTreeMap::new(),
             members: BTreeSet::new(),
@@ -201,7 +201,7 @@ impl Peers {
 
     /// Sets the handshake for new connections. The handshake includes the cluster id from `record`, unless
     /// that id is still only a proposal.
-    pub fn introduce(&self, own: &Peer, record: Option<&IdRecord>) {
+    pub fn introduce(&self, own: &PeerIdentity, record: Option<&IdRecord>) {
         *self.shared.greeting.lock() = greeting(own, IdRecord::settled(record));
     }
 
@@ -227,7 +227,7 @@ impl Peers {
     /// Queues a snapshot. [`PeerEvent::SnapshotSent`] is reported when the snapshot has been written or
     /// cannot be sent. Later messages to the server wait behind the snapshot.
     pub fn send_snapshot(&mut self, to: ServerId, address: &str, message: InstallSnapshot) {
-        let ticket = SnapshotTicket { to, sent: false, answerer: None, shared: self.shared.clone() };
+        let ticket = SnapshotSentReporter { to, sent: false, answerer: None, shared: self.shared.clone() };
         let encoded = encode(Message::InstallSnapshot(message));
         self.outgoing_to(to, address).outbox.push_snapshot(encoded, Box::new(ticket));
     }
@@ -235,9 +235,15 @@ impl Peers {
     /// Like [`Peers::send_snapshot`], but sends only the pages that the follower lacks (see
     /// [`super::difference`]). `head` is the encoded message that offers the snapshot, and `answerer`
     /// responds to the follower's requests.
-    pub fn send_difference(&mut self, to: ServerId, address: &str, head: Bytes, answerer: Box<dyn Answerer>) {
+    pub fn send_difference(
+        &mut self,
+        to: ServerId,
+        address: &str,
+        head: Bytes,
+        answerer: Box<dyn DifferenceResponder>,
+    ) {
         let ticket =
-            SnapshotTicket { to, sent: false, answerer: Some(answerer), shared: self.shared.clone() };
+            SnapshotSentReporter { to, sent: false, answerer: Some(answerer), shared: self.shared.clone() };
         let encoded = Encoded { head, payloads: Vec::new(), snapshot: None };
         self.outgoing_to(to, address).outbox.push_snapshot(encoded, Box::new(ticket));
     }
@@ -249,7 +255,7 @@ impl Peers {
 
     /// Records a sign of life from the server `id`, which ends the wait before a reconnect. Must be called
     /// whenever a server has connected to this server or has sent a message.
-    pub fn note_contact(&self, id: ServerId) {
+    pub fn record_contact(&self, id: ServerId) {
         if let Some(peer) = self.outgoing.get(&id) {
             peer.heard.notify_waiters();
         }
@@ -281,15 +287,16 @@ impl Peers {
     /// Voters do this for the bootstrap node. If that node loses its data directory, it bootstraps a second
     /// cluster at its next start. The kept connection is reopened within [`KEPT_RECONNECT`] after the node
     /// begins to listen, so the node learns of its real cluster before it serves clients. See
-    /// `node::membership::founder`.
-    pub fn keep(&mut self, server: Option<Peer>) {
+    /// `node::membership::split_brain`.
+    pub fn keep(&mut self, server: Option<PeerIdentity>) {
         self.shared.kept.send_replace(server);
         self.open_kept();
     }
 
     fn open_kept(&mut self) {
         let kept = self.shared.kept.borrow().clone();
-        if let Some(Peer { id, address }) = kept.filter(|kept| !self.outgoing.contains_key(&kept.id)) {
+        if let Some(PeerIdentity { id, address }) = kept.filter(|kept| !self.outgoing.contains_key(&kept.id))
+        {
             self.outgoing_to(id, &address);
         }
     }
@@ -325,8 +332,8 @@ impl Peers {
             let outbox = Arc::new(Outbox::default());
             let heard = Arc::new(Notify::new());
             let address = address.to_owned();
-            let problem = Problem::default();
-            let task = Task {
+            let problem = ConnectionProblem::default();
+            let task = PeerTask {
                 to,
                 address: address.clone(),
                 shared: self.shared.clone(),
@@ -342,11 +349,11 @@ impl Peers {
 }
 
 /// Encodes the handshake of a connection: the protocol version and the CONNECT request.
-fn greeting(own: &Peer, record: Option<&IdRecord>) -> Bytes {
+fn greeting(own: &PeerIdentity, record: Option<&IdRecord>) -> Bytes {
     let mut out = BytesMut::new();
     out.put_slice(&Protocol::Current.encode());
     let address = Bytes::copy_from_slice(own.address.as_bytes());
-    let server = Server { id: own.id.0, address };
+    let server = ServerIdAndAddress { id: own.id.0, address };
     let connect = match record {
         Some(record) => Request::ConnectWithId(server, Box::new(record.clone())),
         None => Request::Connect(server),
@@ -357,24 +364,24 @@ fn greeting(own: &Peer, record: Option<&IdRecord>) -> Bytes {
 
 /// Reports [`PeerEvent::SnapshotSent`] when it is dropped, so that every queued snapshot gets exactly one
 /// report.
-struct SnapshotTicket {
+struct SnapshotSentReporter {
     to: ServerId,
     sent: bool,
-    answerer: Option<Box<dyn Answerer>>,
-    shared: Arc<Shared>,
+    answerer: Option<Box<dyn DifferenceResponder>>,
+    shared: Arc<PeersShared>,
 }
 
-impl Ticket for SnapshotTicket {
+impl SnapshotCompletion for SnapshotSentReporter {
     fn sent(&mut self) {
         self.sent = true;
     }
 
-    fn take_answerer(&mut self) -> Option<Box<dyn Answerer>> {
+    fn take_answerer(&mut self) -> Option<Box<dyn DifferenceResponder>> {
         self.answerer.take()
     }
 }
 
-impl Drop for SnapshotTicket {
+impl Drop for SnapshotSentReporter {
     fn drop(&mut self) {
         (self.shared.events)(PeerEvent::SnapshotSent { to: self.to, ok: self.sent });
     }
@@ -400,17 +407,17 @@ enum PeerError {
 }
 
 /// The task that connects to one server and writes its messages. It runs until it is aborted.
-struct Task {
+struct PeerTask {
     to: ServerId,
     address: String,
-    shared: Arc<Shared>,
+    shared: Arc<PeersShared>,
     outbox: Arc<Outbox>,
     /// Notified when the other server connects to this server or sends a message.
     heard: Arc<Notify>,
-    problem: Problem,
+    problem: ConnectionProblem,
 }
 
-impl Task {
+impl PeerTask {
     async fn run(self) -> Infallible {
         let longest = Duration::from_millis(PEER_RECONNECT_MAX_MS);
         let shortest = Duration::from_millis(PEER_RECONNECT_MIN_MS);
@@ -462,7 +469,7 @@ impl Task {
         }
     }
 
-    fn is(&self, server: &Option<Peer>) -> bool {
+    fn is(&self, server: &Option<PeerIdentity>) -> bool {
         server.as_ref().is_some_and(|server| server.id == self.to)
     }
 
@@ -533,7 +540,7 @@ impl Task {
         &self,
         stream: &Stream,
         difference: Difference,
-        answerer: Box<dyn Answerer>,
+        answerer: Box<dyn DifferenceResponder>,
     ) -> io::Result<()> {
         let mut reported = Instant::now();
         let heard = || {
@@ -553,7 +560,7 @@ impl Task {
     /// the end.
     async fn converse(&self, stream: &Arc<Stream>) -> PeerError {
         let mut ended = pin!(end(stream));
-        let mut writing = Writing::greeting(self.shared.greeting.lock().clone());
+        let mut writing = WriteBatch::greeting(self.shared.greeting.lock().clone());
         let mut attached = false;
         // A successful write does not prove that the other server is alive, because the kernel buffers some
         // bytes even if the other machine has disappeared. But if a full socket accepts more bytes, the other

@@ -9,8 +9,8 @@ use super::*;
 use crate::config::{PEER_QUEUE_BYTES_MAX, PEER_RECONNECT_MAX_MS};
 use crate::net::connect::Connector;
 use crate::net::framed::ReadBuffer;
-use crate::net::listen::{BoundSocket, Listener};
-use crate::net::receive::{Ended, Spool, SpoolSource, receive};
+use crate::net::listen::{BoundSocket, ListeningSocket};
+use crate::net::receive::{ReceiveEnd, SnapshotSpool, SpoolSource, receive};
 use crate::raft::message::{AppendEntries, SnapshotData, TimeoutNow};
 use crate::raft::types::{Entry, EntryKind, Index, Stamp, Term};
 
@@ -55,14 +55,14 @@ fn snapshot(size: usize) -> InstallSnapshot {
 struct Memory;
 
 impl SpoolSource for Memory {
-    fn begin(&self, _: u64) -> io::Result<Box<dyn Spool>> {
+    fn begin(&self, _: u64) -> io::Result<Box<dyn SnapshotSpool>> {
         Ok(Box::new(Received(Vec::new())))
     }
 }
 
 struct Received(Vec<u8>);
 
-impl Spool for Received {
+impl SnapshotSpool for Received {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.0.extend(bytes);
         Ok(())
@@ -80,7 +80,7 @@ fn peers(connect: Connect) -> (Peers, UnboundedReceiver<PeerEvent>) {
 
 fn peers_with(connect: Connect, is_wanted: fn(&PeerEvent) -> bool) -> (Peers, UnboundedReceiver<PeerEvent>) {
     let (sender, events) = unbounded_channel();
-    let own = Peer { id: ServerId(1), address: "10.0.0.1:9001".into() };
+    let own = PeerIdentity { id: ServerId(1), address: "10.0.0.1:9001".into() };
     let report = move |event| {
         if is_wanted(&event) {
             let _ = sender.send(event);
@@ -91,7 +91,7 @@ fn peers_with(connect: Connect, is_wanted: fn(&PeerEvent) -> bool) -> (Peers, Un
 
 /// Another server.
 struct Other {
-    listener: Listener,
+    listener: ListeningSocket,
     address: String,
 }
 
@@ -123,13 +123,13 @@ impl Other {
 
 struct Accepted {
     stream: Stream,
-    from: Server,
+    from: ServerIdAndAddress,
     received: BytesMut,
 }
 
 impl Accepted {
     /// Receives `count` messages and closes the stream. Returns fewer if the stream ends before.
-    async fn receive(self, count: usize) -> (Vec<Message>, Ended) {
+    async fn receive(self, count: usize) -> (Vec<Message>, ReceiveEnd) {
         let mut messages = Vec::new();
         let spools: Arc<dyn SpoolSource> = Arc::new(Memory);
         let ended = soon(receive(
@@ -161,7 +161,7 @@ async fn a_server_introduces_itself_and_its_messages_arrive_in_order() {
         peers.send(TWO, &other.address, message.clone());
     }
     let accepted = other.accept().await;
-    assert_eq!(accepted.from, Server { id: 1, address: Bytes::from_static(b"10.0.0.1:9001") });
+    assert_eq!(accepted.from, ServerIdAndAddress { id: 1, address: Bytes::from_static(b"10.0.0.1:9001") });
     assert_eq!(accepted.receive(sent.len()).await.0, sent);
 }
 
@@ -224,7 +224,7 @@ async fn a_peer_that_moves_gets_what_is_sent_to_its_new_address_only() {
     assert_eq!(soon(events.recv()).await, Some(UNREACHABLE));
     assert_eq!(new.accept().await.receive(1).await.0, [message(2)]);
     let (received, ended) = accepted.receive(2).await;
-    assert!(received.len() <= 1 && matches!(ended, Ended::Closed | Ended::Failed(_)), "{ended}");
+    assert!(received.len() <= 1 && matches!(ended, ReceiveEnd::Closed | ReceiveEnd::Failed(_)), "{ended}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -237,10 +237,10 @@ async fn connections_end_with_membership_and_with_their_owner() {
     let two = two.accept().await;
     let three = three.accept().await;
     peers.set_members([ServerId(3)].into());
-    assert!(matches!(two.receive(9).await.1, Ended::Closed));
+    assert!(matches!(two.receive(9).await.1, ReceiveEnd::Closed));
     assert!(peers.outgoing.contains_key(&ServerId(3)));
     drop(peers);
-    assert!(matches!(three.receive(9).await.1, Ended::Closed));
+    assert!(matches!(three.receive(9).await.1, ReceiveEnd::Closed));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -261,7 +261,7 @@ async fn a_server_that_leads_no_more_ends_its_long_messages_and_no_others() {
     })
     .await;
     peers.abandon_long_messages();
-    assert!(matches!(two.receive(1).await.1, Ended::ClosedInMessage | Ended::Failed(_)));
+    assert!(matches!(two.receive(1).await.1, ReceiveEnd::ClosedInMessage | ReceiveEnd::Failed(_)));
     peers.send(ServerId(3), &address, message(2));
     assert_eq!(three.receive(2).await.0, [message(1), message(2)]);
 }
@@ -275,14 +275,14 @@ async fn a_peer_that_writes_is_cut_off() {
     accepted.stream.write_all(b"?").await.unwrap();
     assert_eq!(soon(events.recv()).await, Some(UNREACHABLE));
     let ended = accepted.receive(9).await.1;
-    assert!(matches!(ended, Ended::Closed | Ended::Failed(_)), "{ended}");
+    assert!(matches!(ended, ReceiveEnd::Closed | ReceiveEnd::Failed(_)), "{ended}");
 }
 
 /// Accepts the next connection to a server that sends messages all the time.
 async fn accept_during_contact(peers: &Peers, other: &Other) -> Stream {
     let heard = async {
         loop {
-            peers.note_contact(TWO);
+            peers.record_contact(TWO);
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };

@@ -20,11 +20,11 @@ use bytes::{BufMut, BytesMut};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use super::difference::{self, Asker};
+use super::difference::{self, DifferenceRequester};
 use super::stream::Stream;
 use crate::config::{CONTACT_PERIOD_MS, LARGE_ALLOCATION, SNAPSHOT_PIECE_SIZE};
 use crate::raft::message::{InstallSnapshot, Message, SnapshotData};
-use crate::wire::raft::{Head, MessageError};
+use crate::wire::raft::{MessageError, MessageHead};
 use crate::wire::raft_decoder::{Decoded, MessageDecoder};
 
 /// How long an incoming snapshot waits for another snapshot to be received and installed, in milliseconds.
@@ -39,7 +39,7 @@ const SNAPSHOT_SILENCE_MS: u64 = 10_000;
 
 /// The reason why [`receive`] has returned.
 #[derive(Debug, thiserror::Error)]
-pub enum Ended {
+pub enum ReceiveEnd {
     /// The other server closed the connection after a complete message.
     #[error("closed by the other server")]
     Closed,
@@ -75,22 +75,27 @@ pub struct NotTaken;
 /// Provides temporary storage for snapshots while they are being received.
 pub trait SpoolSource: Send + Sync {
     /// Begins to store a snapshot of `size` bytes. Fails with [`io::ErrorKind::WouldBlock`] while another
-    /// snapshot is being stored. This method and those of [`Spool`] may block.
-    fn begin(&self, size: u64) -> io::Result<Box<dyn Spool>>;
+    /// snapshot is being stored. This method and those of [`SnapshotSpool`] may block.
+    fn begin(&self, size: u64) -> io::Result<Box<dyn SnapshotSpool>>;
 
     /// Prepares to receive the offered snapshot of `size` bytes as a difference, and to assemble it in the
     /// given spool. Must not block. The default implementation fails with [`io::ErrorKind::Unsupported`].
-    fn prepare_difference(&self, _: &InstallSnapshot, _size: u64, _: Box<dyn Spool>) -> Preparing<'_> {
+    fn prepare_difference(
+        &self,
+        _: &InstallSnapshot,
+        _size: u64,
+        _: Box<dyn SnapshotSpool>,
+    ) -> Preparing<'_> {
         Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
     }
 }
 
 /// The future that [`SpoolSource::prepare_difference`] returns. It yields the follower's side of the
 /// transfer.
-pub type Preparing<'a> = Pin<Box<dyn Future<Output = io::Result<Box<dyn Asker>>> + Send + 'a>>;
+pub type Preparing<'a> = Pin<Box<dyn Future<Output = io::Result<Box<dyn DifferenceRequester>>> + Send + 'a>>;
 
 /// The temporary storage of one snapshot that is being received. Dropping it deletes the partial snapshot.
-pub trait Spool: Send {
+pub trait SnapshotSpool: Send {
     /// Appends `bytes` to the snapshot.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()>;
     /// Completes the snapshot after all its bytes have been written.
@@ -117,7 +122,7 @@ pub async fn receive<F, D>(
     hold: impl Fn(u64) -> Result<(), String>,
     arriving: impl Fn() + Sync,
     mut deliver: F,
-) -> Ended
+) -> ReceiveEnd
 where
     F: FnMut(Message) -> D,
     D: Future<Output = Result<(), NotTaken>>,
@@ -127,25 +132,25 @@ where
     }
     let mut decoder = MessageDecoder::new(received);
     loop {
-        let mut contact = Contact { since: Instant::now(), report: &arriving };
+        let mut contact = ProgressReporter { since: Instant::now(), report: &arriving };
         let message = match next_message(stream, &mut decoder, spools, &check, &hold, &mut contact).await {
             Ok(message) => message,
             Err(ended) => return ended,
         };
         if deliver(message).await == Err(NotTaken) {
-            return Ended::NotTaken;
+            return ReceiveEnd::NotTaken;
         }
     }
 }
 
 /// Reports at a limited rate that parts of a long message keep arriving.
-struct Contact<'a> {
+struct ProgressReporter<'a> {
     /// When the message began to arrive, or when its progress was last reported.
     since: Instant,
     report: &'a (dyn Fn() + Sync),
 }
 
-impl Contact<'_> {
+impl ProgressReporter<'_> {
     /// Records that more bytes of an incomplete message have arrived, and reports that if a report is due.
     fn has_arrived(&mut self) {
         if self.since.elapsed() >= Duration::from_millis(CONTACT_PERIOD_MS) {
@@ -161,28 +166,28 @@ async fn next_message(
     spools: &Arc<dyn SpoolSource>,
     check: impl Fn(&Message) -> Result<(), String>,
     hold: impl Fn(u64) -> Result<(), String>,
-    contact: &mut Contact<'_>,
-) -> Result<Message, Ended> {
+    contact: &mut ProgressReporter<'_>,
+) -> Result<Message, ReceiveEnd> {
     loop {
         match decoder.next_message()? {
             Some(Decoded::Message(message)) => {
-                check(&message).map_err(Ended::Refused)?;
+                check(&message).map_err(ReceiveEnd::Refused)?;
                 return Ok(message);
             }
             Some(Decoded::Snapshot(head)) => {
-                check(head.message()).map_err(Ended::Refused)?;
+                check(head.message()).map_err(ReceiveEnd::Refused)?;
                 return receive_snapshot(stream, decoder, spools, head, contact).await;
             }
             None => contact.has_arrived(),
         }
         let size = decoder.size_announced();
         if size > LARGE_ALLOCATION as u64 {
-            hold(size).map_err(Ended::Refused)?;
+            hold(size).map_err(ReceiveEnd::Refused)?;
         }
         let is_first = decoder.is_between_messages();
         match read(stream, &mut decoder.space()).await? {
-            0 if decoder.is_between_messages() => return Err(Ended::Closed),
-            0 => return Err(Ended::ClosedInMessage),
+            0 if decoder.is_between_messages() => return Err(ReceiveEnd::Closed),
+            0 => return Err(ReceiveEnd::ClosedInMessage),
             _ if is_first => contact.since = Instant::now(),
             _ => {}
         }
@@ -193,11 +198,11 @@ async fn receive_snapshot(
     stream: &Stream,
     decoder: &mut MessageDecoder,
     spools: &Arc<dyn SpoolSource>,
-    head: Head,
-    contact: &mut Contact<'_>,
-) -> Result<Message, Ended> {
+    head: MessageHead,
+    contact: &mut ProgressReporter<'_>,
+) -> Result<Message, ReceiveEnd> {
     let size = head.payload_size();
-    let not_stored = |error| Ended::NotStored { size, error };
+    let not_stored = |error| ReceiveEnd::NotStored { size, error };
     if let Some(offer) = head.offer() {
         if !decoder.is_between_messages() {
             return Err(not_stored(difference::unrequested()));
@@ -216,7 +221,7 @@ async fn receive_snapshot(
             let room = full - piece.len();
             let silence = Duration::from_millis(SNAPSHOT_SILENCE_MS);
             match timeout(silence, read(stream, &mut (&mut piece).limit(room))).await {
-                Ok(Ok(0)) => return Err(Ended::ClosedInMessage),
+                Ok(Ok(0)) => return Err(ReceiveEnd::ClosedInMessage),
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => return Err(error.into()),
                 Err(_) => return Err(not_stored(io::Error::other("the other server has stopped sending"))),
@@ -238,7 +243,7 @@ async fn receive_snapshot(
 
 /// Waits until no other snapshot is being received, for at most [`SNAPSHOT_WAIT_MS`], and then begins to
 /// store this snapshot.
-async fn begin(spools: &Arc<dyn SpoolSource>, size: u64) -> io::Result<Box<dyn Spool>> {
+async fn begin(spools: &Arc<dyn SpoolSource>, size: u64) -> io::Result<Box<dyn SnapshotSpool>> {
     for _ in 0..SNAPSHOT_WAIT_MS / SNAPSHOT_WAIT_STEP_MS {
         let spools = spools.clone();
         match spawn_blocking(move || spools.begin(size)).await.map_err(io::Error::other)? {

@@ -58,7 +58,7 @@ struct Received {
 }
 
 impl SpoolSource for Memory {
-    fn begin(&self, _: u64) -> io::Result<Box<dyn Spool>> {
+    fn begin(&self, _: u64) -> io::Result<Box<dyn SnapshotSpool>> {
         if self.taken.swap(true, Ordering::SeqCst) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
@@ -68,7 +68,7 @@ impl SpoolSource for Memory {
     }
 }
 
-impl Spool for Received {
+impl SnapshotSpool for Received {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.largest_write.fetch_max(bytes.len(), Ordering::SeqCst);
         self.bytes.extend(bytes);
@@ -136,7 +136,7 @@ async fn a_snapshot_arrives_whole_and_piece_by_piece_and_what_follows_after_it()
             let memory = Memory::default();
             let largest_write = memory.largest_write.clone();
             let (received, ended) = receive_into(&ours, &before, Arc::new(memory)).await;
-            assert!(matches!(ended, Ended::Closed), "{ended}");
+            assert!(matches!(ended, ReceiveEnd::Closed), "{ended}");
             assert_eq!((&received[0], &received[2]), (&timeout_now(1), &timeout_now(3)));
             assert!(content(&received[1])[..] == snapshot(2, size)[bytes_of_head(2, size)..]);
             let most = if split < bytes.len() { SNAPSHOT_PIECE_SIZE } else { bytes.len() };
@@ -160,7 +160,7 @@ async fn a_snapshot_that_is_cut_off_or_finds_no_space_is_dropped() {
         let memory = Memory::default();
         let taken = memory.taken.clone();
         let (received, ended) = receive_into(&ours, &[], Arc::new(memory)).await;
-        assert!(received.is_empty() && matches!(ended, Ended::ClosedInMessage), "{ended}");
+        assert!(received.is_empty() && matches!(ended, ReceiveEnd::ClosedInMessage), "{ended}");
         assert!(!taken.load(Ordering::SeqCst), "there is room for another one");
         writing.join().unwrap();
     }
@@ -194,7 +194,7 @@ async fn a_second_snapshot_waits_for_the_first_one_for_a_bounded_time() {
         drop(first);
     };
     let ((received, ended), ()) = tokio::join!(waiting, release);
-    assert!(received.len() == 1 && matches!(ended, Ended::Closed), "{ended}");
+    assert!(received.len() == 1 && matches!(ended, ReceiveEnd::Closed), "{ended}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -210,7 +210,7 @@ async fn a_server_that_stops_in_the_middle_of_a_snapshot_is_not_waited_for() {
 }
 
 /// Receives all messages until the connection ends.
-async fn receive_all(stream: &Stream, received: &[u8]) -> (Vec<Message>, Ended) {
+async fn receive_all(stream: &Stream, received: &[u8]) -> (Vec<Message>, ReceiveEnd) {
     receive_into(stream, received, spools()).await
 }
 
@@ -218,7 +218,7 @@ async fn receive_into(
     stream: &Stream,
     received: &[u8],
     spools: Arc<dyn SpoolSource>,
-) -> (Vec<Message>, Ended) {
+) -> (Vec<Message>, ReceiveEnd) {
     let mut messages = Vec::new();
     let ended = receive(
         stream,
@@ -246,7 +246,7 @@ async fn messages_arrive_in_order_and_those_read_with_connect_first() {
         drop(theirs);
         let (received, ended) = receive_all(&ours, &bytes[..split]).await;
         assert_eq!(received, messages);
-        assert!(matches!(ended, Ended::Closed), "{ended}");
+        assert!(matches!(ended, ReceiveEnd::Closed), "{ended}");
     }
 }
 
@@ -258,7 +258,7 @@ async fn an_end_within_a_message_is_told_from_one_between_messages() {
         theirs.write_all(&bytes[..size]).unwrap();
         drop(theirs);
         let (_, ended) = receive_all(&ours, &[]).await;
-        assert!(matches!(ended, Ended::ClosedInMessage), "{size} bytes: {ended}");
+        assert!(matches!(ended, ReceiveEnd::ClosedInMessage), "{size} bytes: {ended}");
     }
 }
 
@@ -271,7 +271,7 @@ async fn nothing_after_a_malformed_message_is_delivered() {
     theirs.write_all(&bytes).unwrap();
     let (received, ended) = receive_all(&ours, &[]).await;
     assert_eq!(received, [timeout_now(1)]);
-    assert!(matches!(ended, Ended::Malformed(MessageError::UnknownType(0))), "{ended}");
+    assert!(matches!(ended, ReceiveEnd::Malformed(MessageError::UnknownType(0))), "{ended}");
 }
 
 #[tokio::test]
@@ -292,7 +292,7 @@ async fn nothing_is_delivered_after_the_node_stops_taking() {
         },
     )
     .await;
-    assert!(matches!(ended, Ended::NotTaken), "{ended}");
+    assert!(matches!(ended, ReceiveEnd::NotTaken), "{ended}");
     assert_eq!(calls, 1);
 }
 
@@ -346,7 +346,7 @@ async fn a_sender_that_is_too_fast_is_held_up_and_loses_nothing() {
     release.send(()).unwrap();
     theirs.set_nonblocking(false).unwrap();
     std::thread::spawn(move || theirs.write_all(&bytes[written..]).unwrap());
-    assert!(matches!(receiving.await.unwrap(), Ended::Closed));
+    assert!(matches!(receiving.await.unwrap(), ReceiveEnd::Closed));
     let mut received = vec![first];
     while let Ok(message) = takes.try_recv() {
         received.push(message);
@@ -374,5 +374,5 @@ async fn the_parts_of_a_long_message_are_reported_while_it_arrives() {
         tokio::time::sleep(Duration::from_millis(2 * CONTACT_PERIOD_MS)).await;
     }
     drop(theirs);
-    assert!(matches!(receiving.await.unwrap(), Ended::ClosedInMessage));
+    assert!(matches!(receiving.await.unwrap(), ReceiveEnd::ClosedInMessage));
 }

@@ -5,12 +5,12 @@
 //! votes, writes, acknowledges entries or answers clients. But the node is a library inside another program,
 //! such as LXD, and that program should keep running.
 //!
-//! So the node's threads catch their panics and record each failure in a shared [`Fence`]. The `Fence` keeps
-//! the reason of the first failure and notifies its subscribers, and `dqlite_node_stop` returns that reason.
-//! With `DQLITE_ABORT_ON_PANIC=1` in the environment, the process aborts instead, as it does with C dqlite,
-//! Canonical's original implementation.
+//! So the node's threads catch their panics and record each failure in a shared [`FailStop`]. The `FailStop`
+//! keeps the reason of the first failure and notifies its subscribers, and `dqlite_node_stop` returns that
+//! reason. With `DQLITE_ABORT_ON_PANIC=1` in the environment, the process aborts instead, as it does with C
+//! dqlite, Canonical's original implementation.
 
-use super::report::Records;
+use super::report::NodeRecords;
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -18,16 +18,16 @@ use tokio::sync::watch;
 
 /// Records the first fault of a node, and notifies subscribers of it.
 #[derive(Default)]
-pub struct Fence {
+pub struct FailStop {
     reason: watch::Sender<Option<String>>,
-    records: Arc<Records>,
+    records: Arc<NodeRecords>,
 }
 
-impl Fence {
+impl FailStop {
     /// Creates the state of a node that has had no fault. `records` holds the node's journal of recent
     /// events.
-    pub fn new(records: Arc<Records>) -> Fence {
-        Fence { reason: watch::Sender::default(), records }
+    pub fn new(records: Arc<NodeRecords>) -> FailStop {
+        FailStop { reason: watch::Sender::default(), records }
     }
 
     /// Logs a fault, and records it if it is the first.
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn a_panic_fences_the_node_and_only_the_first_reason_counts() {
-        let fence = Fence::default();
+        let fence = FailStop::default();
         fence.guard("one", || {});
         assert_eq!(fence.reason(), None);
         fence.guard("two", || panic!("broken"));
@@ -102,7 +102,7 @@ mod tests {
     #[test]
     fn the_environment_may_ask_for_the_end_of_the_process() {
         if std::env::var_os(CHILD).is_some() {
-            Fence::default().raise("broken".into());
+            FailStop::default().raise("broken".into());
             return;
         }
         let test = "node::fault::tests::the_environment_may_ask_for_the_end_of_the_process";

@@ -37,17 +37,17 @@
 
 use super::Error;
 use super::loading::{Loading, listen};
-use super::membership::identity::Identity;
+use super::membership::identity::NodeIdentity;
 use super::membership::probe::Probe;
-use super::report::Fate;
-use crate::cluster_id::Kinship;
+use super::report::RepairState;
+use crate::cluster_id::ClusterMatch;
 use crate::db::Snapshot;
 use crate::net::connect::Connect;
-use crate::net::framed::{Frame, ReadBuffer, ReadOutcome};
+use crate::net::framed::{ProtocolFrame, ReadBuffer, ReadOutcome};
 use crate::net::handshakes::Handshakes;
-use crate::net::listen::Listener;
+use crate::net::listen::ListeningSocket;
 use crate::net::stream::Stream;
-use crate::raft::{Configuration, Peer, Role};
+use crate::raft::{Configuration, PeerIdentity, RaftRole};
 use crate::store;
 use crate::wire::request::Request;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -68,7 +68,7 @@ const ELECTION_WAIT_MAX: Duration = Duration::from_secs(15);
 const DIAL_WAIT: Duration = Duration::from_secs(11);
 /// Time after which the host application's connect function is called for the next address, although the
 /// previous call has not returned.
-const DIAL_PATIENCE: Duration = Duration::from_secs(2);
+const DIAL_OVERLAP_AFTER: Duration = Duration::from_secs(2);
 /// Upper limit on the whole search for a leader.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Interval at which each server is polled.
@@ -83,23 +83,23 @@ const REQUEST_SIZE_MAX: u64 = 4096;
 pub struct Healing<'a>(pub &'a Loading<'a>);
 
 /// Reply of one server to a poll: the leader and the configuration that it knows.
-struct Answer {
-    leader: Option<Peer>,
+struct HealingReply {
+    leader: Option<PeerIdentity>,
     servers: Configuration,
     /// The server's description of itself. `None` if the server runs C dqlite, which sends none, or knows no
     /// leader.
-    identity: Option<Identity>,
+    identity: Option<NodeIdentity>,
 }
 
 /// Latest reply from each address, together with the identity of this node (`asker`).
-struct Answers {
-    asker: Identity,
-    by_address: BTreeMap<String, Answer>,
+struct HealingReplies {
+    asker: NodeIdentity,
+    by_address: BTreeMap<String, HealingReply>,
 }
 
 /// Queue of the addresses to which a connection must still be opened.
 #[derive(Default)]
-struct Dialer {
+struct DialQueue {
     known: BTreeSet<String>,
     /// Addresses whose first connection attempt has not finished yet.
     untried: BTreeSet<String>,
@@ -121,10 +121,10 @@ impl Healing<'_> {
     /// A second failure must not have a worse outcome than it would have had after a failed start. These
     /// rules ensure that:
     ///
-    /// 1. A voter accepts amnesia only if the cluster can commit without it ([`Answers::can_spare`]). Further
-    ///    failures can still give amnesia to so many voters that the remaining voters are no quorum. The
-    ///    voters then end their amnesia with a *roll call*: a poll of all voters that finds the most complete
-    ///    log (`src/raft/roll_call.rs`).
+    /// 1. A voter accepts amnesia only if the cluster can commit without it ([`HealingReplies::can_spare`]).
+    ///    Further failures can still give amnesia to so many voters that the remaining voters are no quorum.
+    ///    The voters then end their amnesia with a *roll call*: a poll of all voters that finds the most
+    ///    complete log (`src/raft/roll_call.rs`).
     /// 2. If all voters were restored from backups, a roll call lets them elect the server with the most
     ///    complete log, with a warning. A roll call requires at least two voters with amnesia. So if only one
     ///    voter was restored, no roll call succeeds, and that voter never votes with its outdated log.
@@ -150,7 +150,7 @@ impl Healing<'_> {
         let Some(addresses) = self.other_servers() else { return Err(refusal.into()) };
         let Some(plan) = node.directory.plan_healing(Snapshot::verify) else { return Err(refusal.into()) };
         let listener = listen(clients, socket)?;
-        let takes_vote = plan.takes_vote();
+        let takes_vote = plan.suspends_voting();
         let answers = clients.block_on(self.ask_servers(addresses, listener, takes_vote));
         let path = node.directory.path().display();
         let refuse = |why| Error::failed(format!("{refusal}. {why} first, or see 'dqlite check {path}'"));
@@ -167,7 +167,7 @@ impl Healing<'_> {
         let failed = |error| Error::failed(format!("{refusal}; moving the damage aside failed: {error}"));
         let (folder, are_deleted) = plan.run(node.id, servers).map_err(failed)?;
         let cause = refusal.unloadable().unwrap_or_default();
-        self.0.records.damage.note(cause.into(), Fate::Replaced);
+        self.0.records.damage.note(cause.into(), RepairState::Replaced);
         Ok(format!(
             "the data directory was damaged: {cause}. The files {} {}, and this server catches up with its \
              leader, server {} at {}",
@@ -185,7 +185,7 @@ impl Healing<'_> {
         let node = self.0.node;
         let mut configurations = node.directory.readable_configurations();
         for configuration in &mut configurations {
-            configuration.servers.sort_by_key(|server| server.role != Role::Voter);
+            configuration.servers.sort_by_key(|server| server.role != RaftRole::Voter);
         }
         let listed = configurations.iter().rev().flat_map(|configuration| &configuration.servers);
         let listed = listed.filter(|server| server.id != node.id).map(|server| server.address.clone());
@@ -198,11 +198,16 @@ impl Healing<'_> {
 
     /// Polls the servers until their replies allow healing, or until the time is up. `takes_vote` says that
     /// healing would give this server amnesia, in which case a leader alone is not enough.
-    async fn ask_servers(&self, addresses: Vec<String>, listener: Listener, takes_vote: bool) -> Answers {
+    async fn ask_servers(
+        &self,
+        addresses: Vec<String>,
+        listener: ListeningSocket,
+        takes_vote: bool,
+    ) -> HealingReplies {
         let Loading { node, settings, connect, .. } = *self.0;
-        let own = Peer { id: node.id, address: node.address.clone() };
-        let asker = Identity::at_rest(own, Configuration::default(), node.id_record().ok().flatten());
-        let mut answers = Answers { asker, by_address: BTreeMap::new() };
+        let own = PeerIdentity { id: node.id, address: node.address.clone() };
+        let asker = NodeIdentity::at_rest(own, Configuration::default(), node.id_record().ok().flatten());
+        let mut answers = HealingReplies { asker, by_address: BTreeMap::new() };
         let election_wait = Duration::from_millis(settings.election_timeout_ms * ELECTIONS_AWAITED);
         let election_wait = election_wait.clamp(SILENT_WAIT, ELECTION_WAIT_MAX);
         // If this node knows no address, it must wait until the leader connects to it. A leader that runs C
@@ -212,7 +217,7 @@ impl Healing<'_> {
         let begin = Instant::now();
         let mut first_answer_at = None;
         let mut progress_at = begin;
-        let mut dialer = Dialer::default();
+        let mut dialer = DialQueue::default();
         dialer.known.insert(node.address.clone());
         for address in addresses {
             dialer.add(address);
@@ -275,17 +280,18 @@ impl Healing<'_> {
     }
 }
 
-impl Answers {
+impl HealingReplies {
     /// Returns the leader and its configuration, if some server has confirmed that it leads this node's
     /// cluster. That configuration must have this server at its current address, and the leader must not have
     /// a different cluster id.
-    fn leader(&self) -> Option<(&Peer, &Configuration)> {
+    fn leader(&self) -> Option<(&PeerIdentity, &Configuration)> {
         let own = &self.asker.own;
-        self.by_address.iter().find_map(|(address, Answer { leader, servers, identity })| {
+        self.by_address.iter().find_map(|(address, HealingReply { leader, servers, identity })| {
             let leader =
                 leader.as_ref().filter(|leader| leader.address == *address && leader.id != own.id)?;
             let is_listed = servers.get(own.id).is_some_and(|server| server.address == own.address);
-            let is_other = |node: &Identity| !node.leads || node.kinship(&self.asker) == Kinship::Different;
+            let is_other =
+                |node: &NodeIdentity| !node.leads || node.kinship(&self.asker) == ClusterMatch::Different;
             (is_listed && !identity.as_ref().is_some_and(is_other)).then_some((leader, servers))
         })
     }
@@ -301,7 +307,7 @@ impl Answers {
     fn can_spare(&self) -> bool {
         let Some((leader, servers)) = self.leader() else { return false };
         let own = self.asker.own.id;
-        let is_led = |answer: &&Answer| {
+        let is_led = |answer: &&HealingReply| {
             answer.leader.as_ref() == Some(leader)
                 && answer.identity.as_ref().is_none_or(|it| it.hears_leader)
         };
@@ -314,7 +320,7 @@ impl Answers {
     }
 }
 
-impl Dialer {
+impl DialQueue {
     /// Queues an address, unless it is known already.
     fn add(&mut self, address: String) {
         if self.known.insert(address.clone()) {
@@ -336,9 +342,10 @@ impl Dialer {
     }
 
     /// Dials all queued addresses at once. With a connect function of the host application, dials only one
-    /// address, and only if the previous call has returned or has taken `DIAL_PATIENCE`.
+    /// address, and only if the previous call has returned or has taken `DIAL_OVERLAP_AFTER`.
     fn dial(&mut self, connect: &Connect) {
-        let is_free = self.dials.is_empty() || self.dialed_at.is_none_or(|at| at.elapsed() >= DIAL_PATIENCE);
+        let is_free =
+            self.dials.is_empty() || self.dialed_at.is_none_or(|at| at.elapsed() >= DIAL_OVERLAP_AFTER);
         let count = if connect.is_built_in() { usize::MAX } else { usize::from(is_free) };
         let time = if connect.is_built_in() { SILENT_WAIT } else { WAIT_MAX };
         for address in self.waiting.drain(..count.min(self.waiting.len())) {
@@ -354,18 +361,22 @@ impl Dialer {
 
 /// Waits for `pause`, and then polls the server at `address` through the connection `probe`. Returns the
 /// reply together with the connection for reuse, or `None` if there is no connection or the poll fails.
-async fn ask(address: String, probe: Option<Probe>, pause: Duration) -> (String, Option<(Probe, Answer)>) {
+async fn ask(
+    address: String,
+    probe: Option<Probe>,
+    pause: Duration,
+) -> (String, Option<(Probe, HealingReply)>) {
     let asking = async {
         let mut probe = probe?;
         sleep(pause).await;
         probe.renew();
         let leader = probe.leader().await.ok()?;
         if leader.is_none() {
-            return Some((probe, Answer { leader, servers: Configuration::default(), identity: None }));
+            return Some((probe, HealingReply { leader, servers: Configuration::default(), identity: None }));
         }
         let servers = probe.servers().await.ok()?;
         let identity = probe.identity(None).await.ok()?;
-        Some((probe, Answer { leader, servers, identity }))
+        Some((probe, HealingReply { leader, servers, identity }))
     };
     (address, asking.await)
 }
@@ -381,7 +392,7 @@ async fn address_of_server(stream: Stream) -> Option<String> {
             if received.peek_header().is_some_and(|header| header.body_size() > REQUEST_SIZE_MAX) {
                 return None;
             }
-            if let Some(Frame { header, body }) = received.next_frame().ok()? {
+            if let Some(ProtocolFrame { header, body }) = received.next_frame().ok()? {
                 let (Request::Connect(server) | Request::ConnectWithId(server, _)) =
                     Request::decode(header, body).ok()?
                 else {
@@ -402,23 +413,23 @@ async fn address_of_server(stream: Stream) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::{Server, ServerId};
+    use crate::raft::{ConfiguredServer, ServerId};
 
     /// Whether the last voter can be spared. The others are whole (w), have amnesia (a), run C (c) or are
     /// down (-), and the first one leads.
     fn can_spare(others: &str) -> bool {
-        let peer = |id: usize| Peer { id: ServerId(id as u64), address: id.to_string() };
-        let voter = |Peer { id, address }| Server { id, address, role: Role::Voter };
+        let peer = |id: usize| PeerIdentity { id: ServerId(id as u64), address: id.to_string() };
+        let voter = |PeerIdentity { id, address }| ConfiguredServer { id, address, role: RaftRole::Voter };
         let servers = Configuration { servers: (1..=others.len() + 1).map(peer).map(voter).collect() };
-        let at_rest = |id| Identity::at_rest(peer(id), servers.clone(), None);
+        let at_rest = |id| NodeIdentity::at_rest(peer(id), servers.clone(), None);
         let answer = |(kind, id): (char, usize)| {
             let has_amnesia = Some(kind == 'a');
-            let node = Identity { leads: id == 1, hears_leader: true, has_amnesia, ..at_rest(id) };
+            let node = NodeIdentity { leads: id == 1, hears_leader: true, has_amnesia, ..at_rest(id) };
             let identity = (kind != 'c').then_some(node);
-            (peer(id).address, Answer { leader: Some(peer(1)), servers: servers.clone(), identity })
+            (peer(id).address, HealingReply { leader: Some(peer(1)), servers: servers.clone(), identity })
         };
         let by_address = others.chars().zip(1..).filter(|(kind, _)| *kind != '-').map(answer).collect();
-        Answers { asker: at_rest(others.len() + 1), by_address }.can_spare()
+        HealingReplies { asker: at_rest(others.len() + 1), by_address }.can_spare()
     }
 
     #[test]

@@ -11,14 +11,14 @@
 //! acknowledged the dropped entries, so the caller then gets a warning for the operator.
 
 use super::healing::Healing;
-use super::membership::moves;
-use super::report::{Fate, Records};
-use super::settings::Settings;
-use super::{AutoRecovery, Error, Obstacle, RawNode, Warning};
+use super::membership::address_changes;
+use super::report::{NodeRecords, RepairState};
+use super::settings::NodeSettings;
+use super::{AutoRecovery, Error, RawNode, StartObstacle, Warning};
 use crate::db::Snapshot;
 use crate::net::connect::Connect;
-use crate::net::listen::{BoundSocket, Listener};
-use crate::store::{self, Loaded, LockedDirectory};
+use crate::net::listen::{BoundSocket, ListeningSocket};
+use crate::store::{self, LoadedState, LockedDirectory};
 use std::io::Read;
 use std::time::Instant;
 use tokio::runtime::Runtime;
@@ -28,7 +28,7 @@ pub struct Loading<'a> {
     /// The node that is starting.
     pub node: &'a RawNode,
     /// Settings with which the node starts.
-    pub settings: &'a Settings,
+    pub settings: &'a NodeSettings,
     /// Bound socket on which the node will accept clients and other servers.
     pub socket: &'a BoundSocket,
     /// Method of connecting to other servers, which healing needs.
@@ -36,40 +36,44 @@ pub struct Loading<'a> {
     /// Runtime that will serve the clients.
     pub clients: &'a Runtime,
     /// Journal and damage list, in which repairs are recorded for the status tables.
-    pub records: &'a Records,
+    pub records: &'a NodeRecords,
 }
 
 /// Data directory that has been locked and loaded.
-pub struct Opened {
+pub struct LoadedDirectory {
     /// The directory, whose lock is held as long as this value exists.
     pub directory: LockedDirectory,
     /// Snapshot, log, term and vote that were read from the directory.
-    pub loaded: Loaded<Snapshot>,
+    pub loaded: LoadedState<Snapshot>,
     /// Listener on the node's socket. It is opened before the load, so clients that connect during a long
     /// load wait in its backlog.
-    pub listener: Listener,
+    pub listener: ListeningSocket,
     /// Warning for the operator, if damage was repaired or entries were lost.
     pub warning: Option<Warning>,
 }
 
 /// Reason why an attempt to load the directory has failed.
-enum Refusal {
+enum LoadFailure {
     /// Files cannot be decoded, or are inconsistent with each other. Healing may help.
     Unloadable(store::Error),
     Other(Error),
 }
 
-impl From<store::Error> for Refusal {
-    fn from(error: store::Error) -> Refusal {
-        if error.unloadable().is_some() { Refusal::Unloadable(error) } else { Refusal::Other(error.into()) }
+impl From<store::Error> for LoadFailure {
+    fn from(error: store::Error) -> LoadFailure {
+        if error.unloadable().is_some() {
+            LoadFailure::Unloadable(error)
+        } else {
+            LoadFailure::Other(error.into())
+        }
     }
 }
 
-impl Refusal {
+impl LoadFailure {
     fn into_error(self) -> Error {
         match self {
-            Refusal::Unloadable(error) => error.into(),
-            Refusal::Other(error) => error,
+            LoadFailure::Unloadable(error) => error.into(),
+            LoadFailure::Other(error) => error,
         }
     }
 }
@@ -77,36 +81,39 @@ impl Refusal {
 impl Loading<'_> {
     /// Locks and loads the directory. If the directory is damaged and automatic recovery is on, heals it and
     /// loads it again.
-    pub fn open(&self) -> Result<Opened, Error> {
+    pub fn open(&self) -> Result<LoadedDirectory, Error> {
         let refusal = match self.attempt() {
-            Err(Refusal::Unloadable(refusal)) if self.settings.auto_recovery == AutoRecovery::On => refusal,
-            opened => return opened.map_err(Refusal::into_error),
+            Err(LoadFailure::Unloadable(refusal)) if self.settings.auto_recovery == AutoRecovery::On => {
+                refusal
+            }
+            opened => return opened.map_err(LoadFailure::into_error),
         };
         let text = Healing(self).run(refusal)?;
         self.records.journal.keep("warning", text.clone());
-        let opened = self.attempt().map_err(Refusal::into_error)?;
-        Ok(Opened { warning: Some(Warning { text, is_urgent: true }), ..opened })
+        let opened = self.attempt().map_err(LoadFailure::into_error)?;
+        Ok(LoadedDirectory { warning: Some(Warning { text, is_urgent: true }), ..opened })
     }
 
-    fn attempt(&self) -> Result<Opened, Refusal> {
+    fn attempt(&self) -> Result<LoadedDirectory, LoadFailure> {
         let Loading { node, settings, .. } = *self;
         let mut directory = node.directory.lock()?;
         directory.check_system_calls()?;
-        moves::mark::check(directory.path(), &node.address).map_err(|e| Refusal::Other(Error::failed(e)))?;
+        address_changes::clone_marker::check(directory.path(), &node.address)
+            .map_err(|e| LoadFailure::Other(Error::failed(e)))?;
         if let Some(first) = settings.bootstrap.configuration(node.id, &node.address) {
             directory.bootstrap(&first)?;
         }
         if settings.auto_recovery == AutoRecovery::Off {
-            directory.id_file().read().map_err(|e| Refusal::Other(Error::failed(e)))?;
+            directory.id_file().read().map_err(|e| LoadFailure::Other(Error::failed(e)))?;
         }
-        let listener = listen(self.clients, self.socket).map_err(Refusal::Other)?;
+        let listener = listen(self.clients, self.socket).map_err(LoadFailure::Other)?;
         let loaded = self.load(&mut directory)?;
         let warning = damage_warning(&directory, &loaded);
-        Ok(Opened { directory, loaded, listener, warning })
+        Ok(LoadedDirectory { directory, loaded, listener, warning })
     }
 
     /// Loads the directory, and logs the repairs that were necessary.
-    fn load(&self, directory: &mut LockedDirectory) -> Result<Loaded<Snapshot>, store::Error> {
+    fn load(&self, directory: &mut LockedDirectory) -> Result<LoadedState<Snapshot>, store::Error> {
         let Loading { node, settings, records, .. } = *self;
         let begin = Instant::now();
         if settings.disk_mode {
@@ -129,7 +136,8 @@ impl Loading<'_> {
         }
         // If entries were lost but the server did not get amnesia, the server knows no other voter that could
         // send these entries again.
-        let fate = if loaded.is_lossy && !loaded.has_amnesia { Fate::Missing } else { Fate::Replaced };
+        let fate =
+            if loaded.is_lossy && !loaded.has_amnesia { RepairState::Missing } else { RepairState::Replaced };
         for damage in &loaded.damage {
             records.damage.note(damage.clone(), fate);
         }
@@ -144,15 +152,15 @@ pub fn verify_snapshot(content: &mut dyn Read) -> Result<(), String> {
 }
 
 /// Starts listening on `socket`, and registers the listener with the runtime `clients`.
-pub fn listen(clients: &Runtime, socket: &BoundSocket) -> Result<Listener, Error> {
+pub fn listen(clients: &Runtime, socket: &BoundSocket) -> Result<ListeningSocket, Error> {
     let _inside = clients.enter();
     socket
         .listen()
-        .map_err(|e| Error::failed(format!("cannot listen: {e}")).because(Obstacle::Bind(e.kind())))
+        .map_err(|e| Error::failed(format!("cannot listen: {e}")).because(StartObstacle::Bind(e.kind())))
 }
 
 /// Describes the content of a data directory, for a log line.
-fn content(loaded: &Loaded<Snapshot>) -> String {
+fn content(loaded: &LoadedState<Snapshot>) -> String {
     let snapshot = loaded.snapshot.as_ref().map(|s| {
         let databases = s.content.databases.len();
         format!("a snapshot of entry {} with {databases} databases", s.point.index)
@@ -167,7 +175,7 @@ fn content(loaded: &Loaded<Snapshot>) -> String {
 
 /// Returns a warning if the load has dropped the end of the log. If this server is the only voter, the
 /// dropped entries are lost for good.
-fn damage_warning(directory: &LockedDirectory, loaded: &Loaded<Snapshot>) -> Option<Warning> {
+fn damage_warning(directory: &LockedDirectory, loaded: &LoadedState<Snapshot>) -> Option<Warning> {
     let path = directory.path().display();
     let notes = loaded.notes.join("; ");
     let text = format!(

@@ -12,13 +12,13 @@
 //! Returning memory and moving pages take milliseconds or more, which would delay heartbeats and commits on
 //! the Raft thread. So the tasks run on the tokio runtime that serves clients.
 
-use super::fault::Fence;
+use super::fault::FailStop;
 use crate::config::{
     DISK_FULL_RETRY_MS, PAGE_SIZE, PINNED_PAGES_MAX, RETURN_MEMORY_PERIOD_MS, RETURNED_BYTES_MIN,
     SHORT_ADDRESSES,
 };
-use crate::db::{Registry, Reserve};
-use crate::memory_budget::Pool;
+use crate::db::{DatabaseRegistry, Reserve};
+use crate::memory_budget::MemoryPool;
 use crate::vfs::Vfs;
 use crate::{sqlite, vfs};
 use std::sync::Arc;
@@ -57,7 +57,11 @@ pub fn old_pages_limit(budget: Option<u64>) -> u64 {
 
 /// Checks every [`RETURN_MEMORY_PERIOD_MS`] whether freed memory should be returned to the operating system,
 /// and returns it. Runs until the node stops.
-pub async fn return_freed_memory(reserve: Arc<Reserve>, registry: Arc<Registry>, fence: Arc<Fence>) {
+pub async fn return_freed_memory(
+    reserve: Arc<Reserve>,
+    registry: Arc<DatabaseRegistry>,
+    fence: Arc<FailStop>,
+) {
     let vfs = registry.vfs();
     let mut peak_used = 0;
     let mut idle = IdleReturn::default();
@@ -74,7 +78,7 @@ pub async fn return_freed_memory(reserve: Arc<Reserve>, registry: Arc<Registry>,
             idle.returned(resident_bytes());
         }
         let for_readers = vfs.histories().memory() as u64 + vfs.histories().old_pages().size();
-        let for_clients = sqlite::memory_used() + vfs.memory_budget().used(Pool::Buffers);
+        let for_clients = sqlite::memory_used() + vfs.memory_budget().used(MemoryPool::Buffers);
         let used = sweep.size + for_readers + for_clients;
         peak_used = peak_used.max(used);
         let is_much_freed = vfs::take_many_freed() || peak_used - used >= RETURNED_BYTES_MIN as u64;
@@ -105,7 +109,7 @@ struct Sweep {
 }
 
 impl Sweep {
-    fn run(&mut self, registry: &Registry) {
+    fn run(&mut self, registry: &DatabaseRegistry) {
         let vfs = registry.vfs();
         let index = vfs.index();
         if self.clean_at.replace(index) == Some(index) {
@@ -127,7 +131,7 @@ impl Sweep {
 
 /// Moves database pages to the scratch file of disk mode whenever many pages are in memory. After a failure,
 /// retries every [`DISK_FULL_RETRY_MS`]. Runs until the node stops.
-pub async fn move_pages(vfs: Arc<Vfs>, fence: Arc<Fence>) {
+pub async fn move_pages(vfs: Arc<Vfs>, fence: Arc<FailStop>) {
     let mut has_failed = false;
     loop {
         if !has_failed {
@@ -288,7 +292,7 @@ mod tests {
     #[test]
     fn a_deleted_database_leaves_the_memory_of_a_follower_unless_it_is_open() {
         sqlite::initialize().unwrap();
-        let registry = Registry::new(Arc::new(Vfs::register(1000).unwrap()));
+        let registry = DatabaseRegistry::new(Arc::new(Vfs::register(1000).unwrap()));
         let commit = |name: &'static str, size: u8| {
             let append = |database: &crate::db::ReplicatedDatabase| {
                 let mut page = database.vfs.capture().pages[0].load();

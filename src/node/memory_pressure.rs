@@ -20,16 +20,16 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::report::Records;
-use crate::memory_budget::{Account, MemoryBudget, Order, Pool, pressure_limit};
+use super::report::NodeRecords;
+use crate::memory_budget::{Account, MemoryBudget, MemoryCommand, MemoryPool, pressure_limit};
 
 /// Interval between two checks of a budget that is under pressure.
-const LOOK_PERIOD: Duration = Duration::from_millis(100);
+const CHECK_PERIOD: Duration = Duration::from_millis(100);
 /// Number of consecutive checks that must find a session among the excess holders before it is evicted. A
 /// pool usually returns below its limit sooner.
-const EVICTION_LOOKS: u32 = 5;
+const EVICTION_CHECKS: u32 = 5;
 /// Number of such consecutive checks after which the session's connection is closed.
-const DISMISSAL_LOOKS: u32 = 30;
+const DISCONNECT_CHECKS: u32 = 30;
 /// Largest number of sessions that are evicted from one pool at the same time.
 const EVICTED_MAX: usize = 64;
 /// Heap size in bytes from which it is worthwhile to empty the caches of a session.
@@ -43,27 +43,27 @@ struct Excess {
     /// Number of bytes that a client whose request was refused needs for its next attempt.
     unmet: u64,
     /// Number of consecutive checks that have found any excess holder. Sessions may take turns in being the
-    /// largest, so that none of them reaches `EVICTION_LOOKS` by itself.
+    /// largest, so that none of them reaches `EVICTION_CHECKS` by itself.
     looks: u32,
 }
 
 /// Keeps both pools of `budget` within their limits. Sleeps while there is no pressure, and runs until the
 /// node stops.
-pub async fn relieve(budget: Arc<MemoryBudget>, records: Arc<Records>) {
+pub async fn relieve(budget: Arc<MemoryBudget>, records: Arc<NodeRecords>) {
     let mut excesses = [Excess::default(), Excess::default()];
     loop {
         if excesses.iter().all(|excess| excess.holders.is_empty()) {
             budget.pressure().await;
         }
-        if budget.used(Pool::Heap) > pressure_limit(budget.limit_of(Pool::Heap)) {
-            for (account, size) in budget.holders(Pool::Heap) {
+        if budget.used(MemoryPool::Heap) > pressure_limit(budget.limit_of(MemoryPool::Heap)) {
+            for (account, size) in budget.holders(MemoryPool::Heap) {
                 if size >= SHRUNK_BYTES_MIN {
-                    account.give_order(Order::ShrinkCaches);
+                    account.send_command(MemoryCommand::ShrinkCaches);
                 }
             }
         }
-        tokio::time::sleep(LOOK_PERIOD).await;
-        for (excess, pool) in excesses.iter_mut().zip(Pool::ALL) {
+        tokio::time::sleep(CHECK_PERIOD).await;
+        for (excess, pool) in excesses.iter_mut().zip(MemoryPool::ALL) {
             excess.look(&budget, pool, &records);
         }
     }
@@ -72,16 +72,16 @@ pub async fn relieve(budget: Arc<MemoryBudget>, records: Arc<Records>) {
 impl Excess {
     /// Finds the current excess holders of `pool`, and takes the next step against each of them. Cancels the
     /// eviction of sessions that are no excess holders any more.
-    fn look(&mut self, budget: &MemoryBudget, pool: Pool, records: &Records) {
+    fn look(&mut self, budget: &MemoryBudget, pool: MemoryPool, records: &NodeRecords) {
         let mut earlier = std::mem::take(&mut self.holders);
         self.unmet = self.unmet.max(budget.take_unmet(pool));
         for account in budget.excess_holders(pool, self.unmet, EVICTED_MAX) {
             let position = earlier.iter().position(|(found, _)| Arc::ptr_eq(found, &account));
             let looks = position.map_or(0, |position| earlier.swap_remove(position).1).saturating_add(1);
             match looks {
-                DISMISSAL_LOOKS => dismiss(&account, records),
-                EVICTION_LOOKS.. => account.give_order(Order::Evict),
-                _ if self.looks >= DISMISSAL_LOOKS => account.give_order(Order::Evict),
+                DISCONNECT_CHECKS => dismiss(&account, records),
+                EVICTION_CHECKS.. => account.send_command(MemoryCommand::Evict),
+                _ if self.looks >= DISCONNECT_CHECKS => account.send_command(MemoryCommand::Evict),
                 _ => {}
             }
             self.holders.push((account, looks));
@@ -100,7 +100,7 @@ impl Excess {
 
 /// Closes the connection of the session that owns `account`, which also interrupts the session's running
 /// statement.
-fn dismiss(account: &Arc<Account>, records: &Records) {
+fn dismiss(account: &Arc<Account>, records: &NodeRecords) {
     for (_, activity) in records.sessions.all() {
         if activity.account.get().is_some_and(|found| Arc::ptr_eq(found, account)) {
             records.note_eviction(&activity);

@@ -18,7 +18,7 @@
 //! |---|---|
 //! | `settings`, `id` | validate the options of a node; generate server ids |
 //! | `loading`, `healing` | load the data directory; repair it if it is damaged |
-//! | `newcomer` | sets aside a log that belongs to a cluster without this server |
+//! | `foreign_log` | sets aside a log that belongs to a cluster without this server |
 //! | `running`, `stopping`, `threads` | start and stop the threads and background tasks |
 //! | `shared` | bundles the handles that the background tasks need |
 //! | `replica` | drives the Raft core and carries out its outputs, without doing I/O itself |
@@ -28,7 +28,7 @@
 //! | `membership` | decides which servers belong to this cluster, and at which addresses |
 //! | `roles` | decides which servers vote, and hands duties over before a stop |
 //! | `report`, `status` | describe the node to operators, and to the program that embeds it |
-//! | `exposure` | warns of problems with the node's address and TLS setup |
+//! | `network_warnings` | warns of problems with the node's address and TLS setup |
 //! | `memory`, `memory_pressure` | return freed memory to the system; enforce the limit on clients' memory |
 //! | `fault` | halts the node, but not the process, after a panic or a disk failure |
 //!
@@ -72,16 +72,16 @@
 //!   `PIPELINE_TRANSACTIONS_MAX` uncommitted transactions.
 //! * **Locks** are taken in the order that `src/lock_order.rs` defines.
 
-mod exposure;
 mod fault;
 pub mod follower_reads;
+mod foreign_log;
 mod healing;
 mod id;
 mod loading;
 pub mod membership;
 mod memory;
 mod memory_pressure;
-mod newcomer;
+mod network_warnings;
 pub mod raft_thread;
 pub mod replica;
 mod report;
@@ -105,10 +105,10 @@ pub use crate::wire::rights::{Pattern, Right, Rights, parse_named};
 pub(crate) use fault::panic_text;
 pub use id::generate_node_id;
 pub use loading::verify_snapshot;
-pub use membership::lookout::Hints;
+pub use membership::leader_polling::Hints;
 pub use report::comparison;
-pub use settings::{Bootstrap, LiveSettings, Settings};
-pub use status::{Observer, Status};
+pub use settings::{Bootstrap, LiveSettings, NodeSettings};
+pub use status::{ObservedStatus, Observer};
 
 use crate::cluster_id::record::IdRecord;
 use crate::config;
@@ -119,12 +119,12 @@ use crate::net::listen::BoundSocket;
 use crate::net::tls::Tls;
 use crate::raft::{Configuration, ServerId};
 use crate::sqlite;
-use crate::store::{self, Directory};
+use crate::store::{self, DataDirectory};
 use crate::vfs::{self, Vfs};
 use parking_lot::Mutex;
 use roles::manager::RoleSettings;
-use roles::rules::Metadata;
-use running::Running;
+use roles::rules::RoleMetadata;
+use running::NodeThreads;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -166,12 +166,12 @@ pub struct Error {
     /// that wording.
     pub message: String,
     /// Machine-readable cause, set only for the causes for which the `dqlite` command prints advice.
-    pub obstacle: Option<Obstacle>,
+    pub obstacle: Option<StartObstacle>,
 }
 
 /// Common reason why a node fails to start. The `dqlite` command has specific advice for each reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Obstacle {
+pub enum StartObstacle {
     /// The socket for clients and other servers cannot be bound, or cannot listen.
     Bind(io::ErrorKind),
     /// The socket for the HTTP metrics endpoint cannot be bound.
@@ -179,7 +179,7 @@ pub enum Obstacle {
     /// Another node holds the lock of the data directory.
     Locked,
     /// The cluster already has a different server at this node's address.
-    FormerSelf,
+    AddressInCluster,
 }
 
 impl Error {
@@ -188,7 +188,7 @@ impl Error {
         Error { kind: ErrorKind::Failed, message: message.to_string(), obstacle: None }
     }
 
-    fn because(self, obstacle: Obstacle) -> Error {
+    fn because(self, obstacle: StartObstacle) -> Error {
         Error { obstacle: Some(obstacle), ..self }
     }
 
@@ -199,7 +199,7 @@ impl Error {
 
 impl From<store::Error> for Error {
     fn from(error: store::Error) -> Error {
-        let obstacle = matches!(error, store::Error::Locked).then_some(Obstacle::Locked);
+        let obstacle = matches!(error, store::Error::Locked).then_some(StartObstacle::Locked);
         Error { obstacle, ..Error::failed(error) }
     }
 }
@@ -221,7 +221,7 @@ impl From<vfs::Error> for Error {
 pub struct Warning {
     /// Describes the problem and its solution.
     pub text: String,
-    /// Whether the user must see the warning even if logging is off. See [`RawNode::tell_urgent_warnings`].
+    /// Whether the user must see the warning even if logging is off. See [`RawNode::print_urgent_warnings`].
     pub is_urgent: bool,
 }
 
@@ -271,11 +271,11 @@ pub struct Warning {
 pub struct RawNode {
     id: ServerId,
     address: String,
-    directory: Directory,
+    directory: DataDirectory,
     vfs: Arc<Vfs>,
     leadership: Arc<Leadership>,
     timeouts: Arc<Timeouts>,
-    metadata: Arc<Mutex<Metadata>>,
+    metadata: Arc<Mutex<RoleMetadata>>,
     compression: Arc<AtomicBool>,
     roles: Arc<RoleSettings>,
     hints: Hints,
@@ -286,18 +286,18 @@ pub struct RawNode {
 
 /// State of a node that is configured before the start, and changes when the node starts or stops.
 struct Lifecycle {
-    settings: Settings,
+    settings: NodeSettings,
     connect: Connect,
     bind_address: Option<String>,
     /// Socket for the HTTP metrics endpoint. A successful start takes the socket out of this field.
     metrics: Option<BoundSocket>,
-    stage: Stage,
+    stage: LifecycleStage,
 }
 
-enum Stage {
+enum LifecycleStage {
     /// The node has not been started. Holds the socket, once a bind address is set.
     Created(Option<BoundSocket>),
-    Running(Box<Running>),
+    Running(Box<NodeThreads>),
     Stopped,
 }
 
@@ -305,7 +305,7 @@ impl RawNode {
     /// Creates a node for a data directory, and registers the node's SQLite VFS. Neither opens a socket nor
     /// locks the directory.
     pub fn create(id: u64, address: &str, data_dir: &Path) -> Result<RawNode, Error> {
-        RawNode::with_settings(id, address, data_dir, Settings::default(), &LiveSettings::default())
+        RawNode::with_settings(id, address, data_dir, NodeSettings::default(), &LiveSettings::default())
     }
 
     /// Creates a node like [`RawNode::create`], but with the given settings instead of the defaults.
@@ -313,13 +313,13 @@ impl RawNode {
         id: u64,
         address: &str,
         data_dir: &Path,
-        settings: Settings,
+        settings: NodeSettings,
         live: &LiveSettings,
     ) -> Result<RawNode, Error> {
         settings.check()?;
         check_random_numbers()?;
         crate::host::occupy_standard_descriptors();
-        let directory = Directory::open(data_dir)?;
+        let directory = DataDirectory::open(data_dir)?;
         sqlite::initialize()?;
         if sqlite::threading() == sqlite::Threading::OneAtATime {
             tracing::warn!(
@@ -332,7 +332,7 @@ impl RawNode {
             connect: Connect::Tcp,
             bind_address: None,
             metrics: None,
-            stage: Stage::Created(None),
+            stage: LifecycleStage::Created(None),
         };
         Ok(RawNode {
             id: ServerId(id),
@@ -354,19 +354,19 @@ impl RawNode {
     /// is started. Another call replaces the socket.
     pub fn set_bind_address(&self, address: &str) -> Result<(), Error> {
         let mut lifecycle = self.lifecycle.lock();
-        let Stage::Created(socket) = &mut lifecycle.stage else { return Err(not_before_start()) };
+        let LifecycleStage::Created(socket) = &mut lifecycle.stage else { return Err(not_before_start()) };
         let parsed: BindAddress = address.parse().map_err(Error::failed)?;
         // Close the previous socket first, because it may be bound to the same address.
         *socket = None;
         let bound = BoundSocket::bind(&parsed);
         let bound = bound.map_err(|e| {
-            Error::failed(format!("cannot bind to '{address}': {e}")).because(Obstacle::Bind(e.kind()))
+            Error::failed(format!("cannot bind to '{address}': {e}")).because(StartObstacle::Bind(e.kind()))
         })?;
         lifecycle.bind_address = Some(match bound.address() {
             BindAddress::Abstract(name) => format!("@{name}"),
             _ => address.to_owned(),
         });
-        lifecycle.stage = Stage::Created(Some(bound));
+        lifecycle.stage = LifecycleStage::Created(Some(bound));
         Ok(())
     }
 
@@ -387,7 +387,7 @@ impl RawNode {
         let bound = BoundSocket::bind(&parsed);
         let bound = bound.map_err(|e| {
             Error::failed(format!("cannot bind to '{address}' for metrics: {e}"))
-                .because(Obstacle::BindMetrics)
+                .because(StartObstacle::BindMetrics)
         })?;
         lifecycle.metrics = Some(bound);
         Ok(())
@@ -397,7 +397,8 @@ impl RawNode {
     /// port 0 is replaced by the port that the kernel chose. Must be called before the start.
     pub fn bound_addresses(&self) -> [Option<SocketAddr>; 2] {
         let lifecycle = self.lifecycle.lock();
-        let main = if let Stage::Created(socket) = &lifecycle.stage { socket.as_ref() } else { None };
+        let main =
+            if let LifecycleStage::Created(socket) = &lifecycle.stage { socket.as_ref() } else { None };
         [main, lifecycle.metrics.as_ref()].map(|socket| match socket?.address() {
             BindAddress::Tcp(address) => Some(*address),
             BindAddress::Abstract(_) | BindAddress::Autobind => None,
@@ -438,7 +439,7 @@ impl RawNode {
         work: impl FnOnce(&BoundSocket, Option<Arc<Tls>>) -> T,
     ) -> Result<T, Error> {
         let lifecycle = self.lifecycle.lock();
-        let Stage::Created(Some(socket)) = &lifecycle.stage else { return Err(not_before_start()) };
+        let LifecycleStage::Created(Some(socket)) = &lifecycle.stage else { return Err(not_before_start()) };
         let _locked = self.directory.lock()?;
         Ok(work(socket, lifecycle.settings.tls.clone()))
     }
@@ -685,8 +686,10 @@ impl RawNode {
     pub fn handover(&self) -> Result<(), Error> {
         // Release the lock before waiting, so that another thread can stop the node during the handover.
         let end = match &self.lifecycle.lock().stage {
-            Stage::Running(running) => running.hand_over(),
-            Stage::Created(_) | Stage::Stopped => return Err(Error::misuse("the node is not running")),
+            LifecycleStage::Running(running) => running.hand_over(),
+            LifecycleStage::Created(_) | LifecycleStage::Stopped => {
+                return Err(Error::misuse("the node is not running"));
+            }
         };
         if !end.wait(Duration::from_millis(config::HANDOVER_WAIT_MS)) {
             return Err(Error::failed("no thread was free for the handover"));
@@ -701,11 +704,11 @@ impl RawNode {
     pub fn recover(&self, configuration: &Configuration) -> Result<(), Error> {
         let _signal = FileSizeSignalBlock::begin();
         let lifecycle = self.lifecycle.lock();
-        if let Stage::Running(_) = lifecycle.stage {
+        if let LifecycleStage::Running(_) = lifecycle.stage {
             return Err(store::Error::Locked.into());
         }
         let mut directory = self.directory.lock()?;
-        let store::Recovered { index, term } =
+        let store::ForcedEntry { index, term } =
             directory.recover(configuration, lifecycle.settings.auto_recovery)?;
         tracing::warn!(%index, %term, "the configuration in the log was overwritten");
         Ok(())
@@ -733,7 +736,7 @@ impl RawNode {
     pub fn last_entry(&self) -> Result<(u64, u64), Error> {
         let _signal = FileSizeSignalBlock::begin();
         let lifecycle = self.lifecycle.lock();
-        let Stage::Created(_) = lifecycle.stage else {
+        let LifecycleStage::Created(_) = lifecycle.stage else {
             return Err(Error::misuse("the node was started; its last entry can be read only before"));
         };
         let (index, term) = self.directory.last_entry(lifecycle.settings.auto_recovery)?;
@@ -750,10 +753,10 @@ impl RawNode {
         let mut lifecycle = self.lifecycle.lock();
         let lifecycle = &mut *lifecycle;
         let socket = match &mut lifecycle.stage {
-            Stage::Created(socket) => socket.take(),
+            LifecycleStage::Created(socket) => socket.take(),
             // C dqlite returns this error for a second start, because it tries to lock the directory again.
-            Stage::Running(_) => return Err(store::Error::Locked.into()),
-            Stage::Stopped => {
+            LifecycleStage::Running(_) => return Err(store::Error::Locked.into()),
+            LifecycleStage::Stopped => {
                 return Err(Error::misuse("a node can be started only once: create a new one"));
             }
         };
@@ -763,17 +766,17 @@ impl RawNode {
         let settings = &lifecycle.settings;
         let connect = lifecycle.connect();
         let metrics = lifecycle.metrics.take();
-        let start = || Running::start(self, settings, &socket, metrics.as_ref(), connect);
+        let start = || NodeThreads::start(self, settings, &socket, metrics.as_ref(), connect);
         let started = threads::run_outside_runtime("dqlite/start", start)
             .unwrap_or_else(|e| Err(Error::failed(format!("cannot start a thread: {e}"))));
         match started {
             Ok(running) => {
                 self.process.store(std::process::id(), Ordering::Relaxed);
-                lifecycle.stage = Stage::Running(Box::new(running));
+                lifecycle.stage = LifecycleStage::Running(Box::new(running));
                 Ok(())
             }
             Err(error) => {
-                lifecycle.stage = Stage::Created(Some(socket));
+                lifecycle.stage = LifecycleStage::Created(Some(socket));
                 lifecycle.metrics = metrics;
                 Err(error)
             }
@@ -783,14 +786,14 @@ impl RawNode {
     /// Returns the problems that were found during the start. The list is empty unless the node is running.
     pub fn warnings(&self) -> Vec<Warning> {
         match &self.lifecycle.lock().stage {
-            Stage::Running(running) => running.warnings().to_vec(),
-            Stage::Created(_) | Stage::Stopped => Vec::new(),
+            LifecycleStage::Running(running) => running.warnings().to_vec(),
+            LifecycleStage::Created(_) | LifecycleStage::Stopped => Vec::new(),
         }
     }
 
     /// Writes the urgent [warnings](RawNode::warnings) to standard error. Does nothing if logging is enabled
     /// for warnings, because the log already contains them.
-    pub fn tell_urgent_warnings(&self) {
+    pub fn print_urgent_warnings(&self) {
         if !tracing::enabled!(tracing::Level::WARN) {
             for warning in self.warnings() {
                 if warning.is_urgent {
@@ -804,8 +807,8 @@ impl RawNode {
     /// running.
     pub fn observe(&self) -> Option<Observer> {
         match &self.lifecycle.lock().stage {
-            Stage::Running(running) => Some(running.observe()),
-            Stage::Created(_) | Stage::Stopped => None,
+            LifecycleStage::Running(running) => Some(running.observe()),
+            LifecycleStage::Created(_) | LifecycleStage::Stopped => None,
         }
     }
 
@@ -826,8 +829,8 @@ impl RawNode {
     pub fn stop(&self) -> Result<(), Error> {
         self.check_process()?;
         let mut lifecycle = self.lifecycle.lock();
-        match std::mem::replace(&mut lifecycle.stage, Stage::Stopped) {
-            Stage::Running(running) => running.stop(),
+        match std::mem::replace(&mut lifecycle.stage, LifecycleStage::Stopped) {
+            LifecycleStage::Running(running) => running.stop(),
             other => {
                 lifecycle.stage = other;
                 Err(Error::misuse("the node is not running"))
@@ -835,7 +838,7 @@ impl RawNode {
         }
     }
 
-    fn before_start(&self, change: impl FnOnce(&mut Settings) -> Result<(), Error>) -> Result<(), Error> {
+    fn before_start(&self, change: impl FnOnce(&mut NodeSettings) -> Result<(), Error>) -> Result<(), Error> {
         let mut lifecycle = self.lifecycle.lock();
         lifecycle.check_not_running()?;
         change(&mut lifecycle.settings)
@@ -846,7 +849,7 @@ impl Drop for RawNode {
     fn drop(&mut self) {
         if self.check_process().is_err() {
             // This process is a fork and does not have the threads, so joining them would block forever.
-            std::mem::forget(std::mem::replace(&mut self.lifecycle.get_mut().stage, Stage::Stopped));
+            std::mem::forget(std::mem::replace(&mut self.lifecycle.get_mut().stage, LifecycleStage::Stopped));
             return;
         }
         // `drop` cannot report an error. Besides, `stop` also fails if the node simply is not running.
@@ -864,8 +867,8 @@ impl Lifecycle {
 
     fn check_not_running(&self) -> Result<(), Error> {
         match self.stage {
-            Stage::Running(_) => Err(not_before_start()),
-            Stage::Created(_) | Stage::Stopped => Ok(()),
+            LifecycleStage::Running(_) => Err(not_before_start()),
+            LifecycleStage::Created(_) | LifecycleStage::Stopped => Ok(()),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Starts the threads and background tasks of a node, and owns them until the node stops.
 //!
-//! `RawNode::start` calls [`Running::start`], which connects all parts of the node in this order:
+//! `RawNode::start` calls [`NodeThreads::start`], which connects all parts of the node in this order:
 //!
 //! 1. It creates the tokio runtime that serves clients (threads `dqlite/client-N`).
 //! 2. It locks and loads the data directory. The lock is held until the node has stopped.
@@ -13,33 +13,33 @@
 //! Accepting comes last, so that no client is served by a node whose start may still fail. The [parent
 //! module](super) describes the work of each of these threads, and [`stopping`](super::stopping) stops them.
 
-use super::exposure;
-use super::fault::Fence;
-use super::follower_reads::Asker;
-use super::loading::{Loading, Opened, listen};
+use super::fault::FailStop;
+use super::follower_reads::ReadIndexTask;
+use super::loading::{LoadedDirectory, Loading, listen};
 use super::membership::Membership;
-use super::membership::founder::FounderCheck;
+use super::membership::address_changes::AddressChangeTask;
 use super::membership::id_task::IdTask;
-use super::membership::lookout::Lookout;
-use super::membership::moves::Moves;
+use super::membership::leader_polling::LeaderPolling;
 use super::membership::space::quorum_has_room;
+use super::membership::split_brain::SplitBrainCheck;
 use super::memory;
-use super::raft_thread::driver::{Driver, Sources};
+use super::network_warnings;
+use super::raft_thread::admin_requests::{AdminRequest, AdminRequests};
+use super::raft_thread::driver::{Driver, EventSources};
 use super::raft_thread::inbound::{Inbound, Receivers};
-use super::raft_thread::orders::{Order, Orders};
-use super::raft_thread::ports::{Held, NodePorts};
+use super::raft_thread::ports::{HeldMessage, NodePorts};
 use super::raft_thread::spools::NodeSpools;
 use super::replica::HeldMessages;
-use super::report::{self, Monitor, Records, Watcher};
+use super::report::{self, Monitor, NodeRecords, Watcher};
 use super::roles::handover::Handover;
-use super::roles::health::Poller;
+use super::roles::health::HealthChecker;
 use super::roles::manager::RoleManagement;
 use super::session::busy_polling::RequestCounter;
 use super::session::gateway::{self, Gateway};
 use super::session::log_reader::{LogReader, LogSource};
-use super::session::socket::{Client, RequestMemory};
-use super::settings::Settings;
-use super::shared::Shared;
+use super::session::socket::{ConnectedClient, RequestMemory};
+use super::settings::NodeSettings;
+use super::shared::NodeHandles;
 use super::status::Observer;
 use super::stopping::{Accepting, Shutdown, Starting};
 use super::threads::{self, ThreadEnd};
@@ -49,11 +49,11 @@ use crate::db::{self, Resources, Snapshot};
 use crate::net::connect::Connect;
 use crate::net::handshakes::{Handshake, Handshakes};
 use crate::net::http;
-use crate::net::listen::{BoundSocket, Listener, Room};
+use crate::net::listen::{BoundSocket, DescriptorHeadroom, ListeningSocket};
 use crate::net::peer::Peers;
 use crate::net::tls::Tls;
-use crate::raft::{Options, Peer, Raft};
-use crate::store::{self, Loaded, LockedDirectory, Store};
+use crate::raft::{PeerIdentity, Raft, RaftOptions};
+use crate::store::{self, LoadedState, LockedDirectory, Store};
 use crate::vfs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -79,8 +79,8 @@ const BLOCKING_THREADS_MAX: usize = if crate::config::SHORT_ADDRESSES { 8 } else
 /// transactions and replaces its log, which is not worthwhile after a short absence.
 const DIFFERENCE_LOG_BYTES_MIN: u64 = 8 << 20;
 
-/// Threads and tasks of a running node. Must be stopped with [`Running::stop`] before it is dropped.
-pub struct Running {
+/// Threads and tasks of a running node. Must be stopped with [`NodeThreads::stop`] before it is dropped.
+pub struct NodeThreads {
     statements: StatementsGuard,
     resources: Arc<Resources>,
     handover: Arc<Handover>,
@@ -101,16 +101,16 @@ impl Drop for StatementsGuard {
     }
 }
 
-impl Running {
+impl NodeThreads {
     /// Loads the data directory and starts the threads of `node`. Accepts clients only after every step that
     /// can fail has succeeded.
     pub fn start(
         node: &RawNode,
-        settings: &Settings,
+        settings: &NodeSettings,
         socket: &BoundSocket,
         metrics: Option<&BoundSocket>,
         connect: Connect,
-    ) -> Result<Running, Error> {
+    ) -> Result<NodeThreads, Error> {
         check_threads(settings)?;
         let group = Arc::new(db::ProposalGroup::with_client_threads());
         let clients = client_runtime(settings.client_threads, &group)
@@ -121,23 +121,23 @@ impl Running {
         let resources =
             Resources::new(node.vfs.clone(), node.leadership.clone(), node.timeouts.clone(), requests);
         let resources = Arc::new(resources.with_group(group));
-        let records = Arc::<Records>::default();
-        let fence = Arc::new(Fence::new(records.clone()));
+        let records = Arc::<NodeRecords>::default();
+        let fence = Arc::new(FailStop::new(records.clone()));
         let loading =
             Loading { node, settings, socket, connect: &connect, clients: &clients, records: &records };
-        let Opened { mut directory, mut loaded, listener, warning } = loading.open()?;
+        let LoadedDirectory { mut directory, mut loaded, listener, warning } = loading.open()?;
         // A server that stores a list of its cluster's servers reads its id from the same data directory, so
         // its id cannot be a mistake. Only other servers are checked for a foreign log.
         let has_list = !node.hints.all_addresses().is_empty();
-        let foreign = if has_list { None } else { directory.disown(node.id, &mut loaded)? };
-        exposure::watch(&node.address, settings.tls.clone(), &directory, &clients, records.clone());
+        let foreign = if has_list { None } else { directory.ignore_foreign_log(node.id, &mut loaded)? };
+        network_warnings::watch(&node.address, settings.tls.clone(), &directory, &clients, records.clone());
         let id_file = directory.id_file();
         let membership = membership(node, foreign.is_none().then_some(&id_file))?;
-        let (orders, orders_in) = Orders::new();
+        let (orders, orders_in) = AdminRequests::new();
         let (log, log_in) = LogReader::new();
         let (inbound, visitors) = mpsc::channel(config::INBOUND_MESSAGES_MAX);
         let (stop_raft, stop) = oneshot::channel();
-        let shared = Shared { resources, membership, records, fence, orders, log, connect };
+        let shared = NodeHandles { resources, membership, records, fence, orders, log, connect };
         answer_http(&clients, metrics, add_tables(node, &shared))?;
         let lease_permit = settings.read_leases.then(|| gateway::LeasePermit::new(directory.lease_mark()));
         let stored = foreign.as_ref().map(|log| log.configuration.clone());
@@ -151,17 +151,20 @@ impl Running {
         for warning in &warnings {
             tracing::warn!("{}", warning.text);
         }
-        clients.spawn(Asker { shared: shared.for_task() }.run());
+        clients.spawn(ReadIndexTask { shared: shared.for_task() }.run());
         clients.spawn(
             IdTask { shared: shared.for_task(), file: id_file, scrub_period: settings.scrub_period }.run(),
         );
-        clients.spawn(Moves { shared: shared.for_task(), directory: node.directory.path().to_owned() }.run());
-        clients.spawn(Lookout { shared: shared.for_task() }.run(metrics.is_some()));
+        clients.spawn(
+            AddressChangeTask { shared: shared.for_task(), directory: node.directory.path().to_owned() }
+                .run(),
+        );
+        clients.spawn(LeaderPolling { shared: shared.for_task() }.run(metrics.is_some()));
         clients.spawn(report::compare_replicas(shared.for_task(), settings.scrub_period));
         let handover = manage_roles(node, &clients, shared.for_task());
         manage_memory(node, settings, &clients, &shared);
         stage_transactions(node, &clients, &shared);
-        let Shared { resources, membership, records, fence, orders, log, .. } = shared;
+        let NodeHandles { resources, membership, records, fence, orders, log, .. } = shared;
         let statements = StatementsGuard(resources.clone());
         clients.spawn(resources.turns.reserve.clone().watch());
         clients.spawn(resources.watchdog.clone().run());
@@ -182,7 +185,7 @@ impl Running {
         let shutdown =
             Shutdown { accepting, stop_raft, raft, spare_thread, clients: clients.into_runtime(), fence };
         let stop_timeout = settings.stop_timeout;
-        Ok(Running { statements, resources, handover, observer, warnings, shutdown, stop_timeout })
+        Ok(NodeThreads { statements, resources, handover, observer, warnings, shutdown, stop_timeout })
     }
 
     /// Returns the problems that were found during the start.
@@ -223,7 +226,7 @@ impl Running {
 }
 
 /// Checks that the system allows as many additional threads as the node needs.
-fn check_threads(settings: &Settings) -> Result<(), Error> {
+fn check_threads(settings: &NodeSettings) -> Result<(), Error> {
     let threads = settings.client_threads.clamp(1, CLIENT_THREADS_MAX) as usize + OWN_THREADS;
     threads::check_available(threads).map_err(|e| {
         let advice = "raise the limit of the user (ulimit -u) or of the service (TasksMax)";
@@ -233,7 +236,7 @@ fn check_threads(settings: &Settings) -> Result<(), Error> {
 
 /// Creates the node's [`Membership`], with the cluster id that is stored in `id_file`, if there is one.
 fn membership(node: &RawNode, id_file: Option<&store::IdFile>) -> Result<Arc<Membership>, Error> {
-    let own = Peer { id: node.id, address: node.address.clone() };
+    let own = PeerIdentity { id: node.id, address: node.address.clone() };
     let membership = Membership::new(own).with_hints(node.hints());
     let record = match id_file {
         Some(file) => file.read().map_err(Error::failed)?,
@@ -255,13 +258,13 @@ fn answer_http(clients: &Runtime, socket: Option<&BoundSocket>, monitor: Monitor
 
 /// Makes the status tables of the node available to client connections. Returns the monitor, which answers
 /// HTTP requests from the same tables.
-fn add_tables(node: &RawNode, shared: &Shared) -> Monitor {
-    let Shared { resources, membership, records, fence, .. } = shared;
+fn add_tables(node: &RawNode, shared: &NodeHandles) -> Monitor {
+    let NodeHandles { resources, membership, records, fence, .. } = shared;
     let slow = report::SlowRequests::new(records.clone());
     let report_slow: db::ReportSlow = Box::new(move |request| slow.report(request));
     resources.latency.report_slow.get_or_init(|| report_slow);
     records.loss_alarm.begin(node.directory.path(), &records.journal);
-    let sources = report::Sources {
+    let sources = report::ReportSources {
         started: Instant::now(),
         records: records.clone(),
         membership: membership.clone(),
@@ -279,8 +282,8 @@ fn add_tables(node: &RawNode, shared: &Shared) -> Monitor {
 
 /// Divides the memory budget equally between buffers and SQLite's heap, and starts the tasks that keep the
 /// memory use of the process low.
-fn manage_memory(node: &RawNode, settings: &Settings, clients: &Runtime, shared: &Shared) {
-    let Shared { resources, fence, .. } = shared;
+fn manage_memory(node: &RawNode, settings: &NodeSettings, clients: &Runtime, shared: &NodeHandles) {
+    let NodeHandles { resources, fence, .. } = shared;
     let half = settings.memory_budget.map(|budget| budget / 2);
     node.vfs.memory_budget().set_limit(half.unwrap_or(u64::MAX));
     if let Some(half) = half {
@@ -304,7 +307,7 @@ fn manage_memory(node: &RawNode, settings: &Settings, clients: &Runtime, shared:
 
 /// Starts the task that stages large transactions, that is, proposes each of them as several log entries. If
 /// that task panics, the node halts.
-fn stage_transactions(node: &RawNode, clients: &Runtime, shared: &Shared) {
+fn stage_transactions(node: &RawNode, clients: &Runtime, shared: &NodeHandles) {
     node.vfs.transaction_limits().set_directory(node.directory.path().to_owned());
     let asker = shared.for_task();
     let has_room: db::AskForRoom = Box::new(move |pages| Box::pin(quorum_has_room(asker.clone(), pages)));
@@ -320,9 +323,9 @@ fn stage_transactions(node: &RawNode, clients: &Runtime, shared: &Shared) {
 
 /// Starts the task for role management. Returns the [`Handover`], which shares that task's settings so that
 /// it can disable the task.
-fn manage_roles(node: &RawNode, clients: &Runtime, shared: Shared) -> Arc<Handover> {
+fn manage_roles(node: &RawNode, clients: &Runtime, shared: NodeHandles) -> Arc<Handover> {
     let settings = node.roles.clone();
-    let poller = Poller::new(node.id, shared.connect.clone(), node.metadata.clone());
+    let poller = HealthChecker::new(node.id, shared.connect.clone(), node.metadata.clone());
     let poller = Arc::new(poller.within(shared.membership.clone()));
     let management =
         RoleManagement { shared: shared.clone(), settings: settings.clone(), poller: poller.clone() };
@@ -333,7 +336,7 @@ fn manage_roles(node: &RawNode, clients: &Runtime, shared: Shared) -> Arc<Handov
 /// Receiving ends of the queues from the rest of the node to the Raft thread.
 struct Queues {
     requests: mpsc::UnboundedReceiver<db::SessionRequest>,
-    orders: mpsc::Receiver<Order>,
+    orders: mpsc::Receiver<AdminRequest>,
     log: LogSource,
     visitors: mpsc::Receiver<Inbound>,
     /// Log of another cluster, which must be set aside before the first connection in `visitors` reaches the
@@ -346,14 +349,14 @@ struct Queues {
 /// returns the spools, which write incoming snapshots to temporary files.
 fn start_store(
     node: &RawNode,
-    settings: &Settings,
-    shared: &Shared,
+    settings: &NodeSettings,
+    shared: &NodeHandles,
     clients: &Runtime,
     directory: LockedDirectory,
-    loaded: &Loaded<Snapshot>,
+    loaded: &LoadedState<Snapshot>,
     queues: Queues,
 ) -> Result<(Driver, store::Spools), Error> {
-    let Shared { resources, membership, connect, .. } = shared;
+    let NodeHandles { resources, membership, connect, .. } = shared;
     let Queues { requests, orders, log, visitors, foreign, stop } = queues;
     let own = membership.own();
     let runtime = clients.handle();
@@ -362,7 +365,7 @@ fn start_store(
     let report_peer = Arc::new(move |event| {
         let _ = peer_reports.send(event);
     });
-    let founder = FounderCheck::new(
+    let split_brain = SplitBrainCheck::new(
         own.clone(),
         directory.path(),
         connect.clone(),
@@ -371,7 +374,7 @@ fn start_store(
     );
     let held = Arc::new(HeldMessages::default());
     let (report, store_events) = store_reports(held.clone());
-    let options = store::Options { segment_size: settings.segment_size };
+    let options = store::StoreOptions { segment_size: settings.segment_size };
     let lease_mark = directory.lease_mark();
     let store = Store::start(directory, loaded, options, report)?;
     let inbound = match foreign {
@@ -382,7 +385,7 @@ fn start_store(
         Some(log) => {
             let (raft, inbound) = mpsc::channel(1);
             let scrub = store.scrub_later(settings.scrub_period);
-            runtime.spawn(super::newcomer::await_cluster(shared.for_task(), log, visitors, raft, scrub));
+            runtime.spawn(super::foreign_log::await_cluster(shared.for_task(), log, visitors, raft, scrub));
             inbound
         }
     };
@@ -404,8 +407,17 @@ fn start_store(
         watcher: Watcher::new(shared.records.clone()),
     };
     let receivers = Receivers::new(membership.clone());
-    let sources =
-        Sources { store: store_events, peers, reads, inbound, orders, log, stop, receivers, founder };
+    let sources = EventSources {
+        store: store_events,
+        peers,
+        reads,
+        inbound,
+        orders,
+        log,
+        stop,
+        receivers,
+        split_brain,
+    };
     let core = Raft::new(core_options(node, settings), seed()).with_differences(DIFFERENCE_LOG_BYTES_MIN);
     let core = core.with_staging_avoided(!settings.has_staging());
     Ok((Driver::new(core, ports, sources, resources, shared.fence.clone(), lease_mark), spools))
@@ -414,9 +426,9 @@ fn start_store(
 /// Starts the Raft thread, and waits until the Raft core has started with the loaded state.
 fn start_raft(
     driver: Driver,
-    loaded: Loaded<Snapshot>,
-    settings: Settings,
-    shared: &Shared,
+    loaded: LoadedState<Snapshot>,
+    settings: NodeSettings,
+    shared: &NodeHandles,
 ) -> Result<JoinHandle<()>, Error> {
     let fence = shared.fence.clone();
     let leadership = shared.resources.leadership.clone();
@@ -440,12 +452,14 @@ fn start_raft(
 /// Returns the callback through which the store reports its events, and the queue in which the Raft thread
 /// receives them. The callback sends the `held` messages that waited for a write, and wakes the Raft thread
 /// only if necessary.
-fn store_reports(held: Arc<HeldMessages<Held>>) -> (store::OnEvent, mpsc::UnboundedReceiver<store::Event>) {
+fn store_reports(
+    held: Arc<HeldMessages<HeldMessage>>,
+) -> (store::OnEvent, mpsc::UnboundedReceiver<store::StoreEvent>) {
     let (events, store_events) = mpsc::unbounded_channel();
     // Sending fails only if the Raft thread has exited because of a fault. Without a fault, the Raft thread
     // outlives the store's threads.
-    let report = Box::new(move |event: store::Event| {
-        if held.report(&event, Held::send) {
+    let report = Box::new(move |event: store::StoreEvent| {
+        if held.report(&event, HeldMessage::send) {
             let _ = events.send(event);
         }
     });
@@ -454,8 +468,8 @@ fn store_reports(held: Arc<HeldMessages<Held>>) -> (store::OnEvent, mpsc::Unboun
 
 fn raft_thread(
     mut driver: Driver,
-    loaded: Loaded<Snapshot>,
-    settings: &Settings,
+    loaded: LoadedState<Snapshot>,
+    settings: &NodeSettings,
     ready: oneshot::Sender<Result<(), Error>>,
 ) {
     let runtime = match raft_runtime() {
@@ -499,8 +513,8 @@ fn seed() -> u64 {
     if filled.is_err() { std::process::id().into() } else { u64::from_le_bytes(seed) }
 }
 
-fn core_options(node: &RawNode, settings: &Settings) -> Options {
-    Options {
+fn core_options(node: &RawNode, settings: &NodeSettings) -> RaftOptions {
+    RaftOptions {
         id: node.id,
         address: node.address.clone(),
         election_timeout_ms: settings.election_timeout_ms,
@@ -545,7 +559,7 @@ fn occupy_thread(clients: &Runtime) -> oneshot::Sender<()> {
 
 fn begin_accepting(
     clients: &Runtime,
-    listener: Listener,
+    listener: ListeningSocket,
     gateway: Gateway,
     tls: Option<Arc<Tls>>,
 ) -> Accepting {
@@ -561,7 +575,7 @@ fn begin_accepting(
 /// Accepts clients until `stopped` is signalled. Then closes all sessions, and waits until their statements
 /// have ended.
 async fn accept_clients(
-    listener: Listener,
+    listener: ListeningSocket,
     gateway: Gateway,
     tls: Option<Arc<Tls>>,
     mut stopped: oneshot::Receiver<()>,
@@ -580,16 +594,16 @@ async fn accept_clients(
             _ = &mut stopped => break,
             Some(_) = sessions.join_next(), if !sessions.is_empty() => {}
             stream = listener.accept() => {
-                let room = Room::beside(&stream);
-                if room != Room::Ample && !is_crowded {
+                let room = DescriptorHeadroom::beside(&stream);
+                if room != DescriptorHeadroom::Ample && !is_crowded {
                     tracing::warn!("too few file descriptors are left for new clients");
                 }
-                is_crowded = room != Room::Ample;
+                is_crowded = room != DescriptorHeadroom::Ample;
                 let memory = request_memory.clone();
                 match &tls {
-                    _ if room == Room::None => continue,
+                    _ if room == DescriptorHeadroom::None => continue,
                     None => {
-                        let client = Client::new(stream, memory);
+                        let client = ConnectedClient::new(stream, memory);
                         sessions.spawn(gateway::serve(client, room, gateway.clone()))
                     }
                     Some(tls) => {
@@ -606,9 +620,14 @@ async fn accept_clients(
 
 /// Serves a client once it has completed the TLS handshake in time and with an accepted certificate.
 /// Otherwise drops the connection.
-async fn serve_encrypted(handshake: Handshake, memory: RequestMemory, room: Room, gateway: Gateway) {
+async fn serve_encrypted(
+    handshake: Handshake,
+    memory: RequestMemory,
+    room: DescriptorHeadroom,
+    gateway: Gateway,
+) {
     if let Some((stream, grant)) = handshake.complete().await {
-        gateway::serve_granted(Client::new(stream, memory), grant, room, gateway).await;
+        gateway::serve_granted(ConnectedClient::new(stream, memory), grant, room, gateway).await;
     }
 }
 
@@ -617,10 +636,13 @@ mod tests {
     use super::*;
     use crate::node::ErrorKind;
 
-    fn start(node: &RawNode, socket: &BoundSocket) -> Result<Running, Error> {
-        let settings =
-            Settings { client_threads: 1, segment_size: config::SEGMENT_SIZE_MIN, ..Settings::default() };
-        Running::start(node, &settings, socket, None, Connect::Tcp)
+    fn start(node: &RawNode, socket: &BoundSocket) -> Result<NodeThreads, Error> {
+        let settings = NodeSettings {
+            client_threads: 1,
+            segment_size: config::SEGMENT_SIZE_MIN,
+            ..NodeSettings::default()
+        };
+        NodeThreads::start(node, &settings, socket, None, Connect::Tcp)
     }
 
     #[test]

@@ -1,17 +1,17 @@
 //! Defines the options of a node, with their defaults and their valid ranges.
 //!
-//! [`Settings`] holds the options that are fixed when the node starts, such as Raft's timeouts and the
+//! [`NodeSettings`] holds the options that are fixed when the node starts, such as Raft's timeouts and the
 //! snapshot policy. [`LiveSettings`] holds the initial values of the options that can also be changed while
 //! the node runs. The C API and the Rust API both use the checks in this module, so they accept the same
 //! values and report the same errors.
 
 use super::roles::manager::RoleSettings;
-use super::roles::rules::Metadata;
+use super::roles::rules::RoleMetadata;
 use super::{Error, TrailingStrategy};
 use crate::config;
 use crate::db::Timeouts;
 use crate::net::tls::Tls;
-use crate::raft::{Configuration, Server, ServerId};
+use crate::raft::{Configuration, ConfiguredServer, ServerId};
 use crate::store::AutoRecovery;
 use crate::wire::role::Role;
 use std::sync::Arc;
@@ -34,8 +34,11 @@ pub enum Bootstrap {
 impl Bootstrap {
     /// Returns [`Bootstrap::With`] for the ids, addresses and roles of some servers.
     pub fn with(servers: impl Iterator<Item = (u64, String, Role)>) -> Bootstrap {
-        let servers =
-            servers.map(|(id, address, role)| Server { id: ServerId(id), address, role: role.into() });
+        let servers = servers.map(|(id, address, role)| ConfiguredServer {
+            id: ServerId(id),
+            address,
+            role: role.into(),
+        });
         Bootstrap::With(Configuration { servers: servers.collect() })
     }
 
@@ -44,7 +47,7 @@ impl Bootstrap {
     pub(super) fn configuration(&self, id: ServerId, address: &str) -> Option<Configuration> {
         match self {
             Bootstrap::ById if config::BOOTSTRAP_IDS.contains(&id.0) => {
-                let own = Server { id, address: address.to_owned(), role: Role::Voter.into() };
+                let own = ConfiguredServer { id, address: address.to_owned(), role: Role::Voter.into() };
                 Some(Configuration { servers: vec![own] })
             }
             Bootstrap::ById | Bootstrap::Never => None,
@@ -55,7 +58,7 @@ impl Bootstrap {
 
 /// Options that are read once, when the node starts.
 #[derive(Clone)]
-pub struct Settings {
+pub struct NodeSettings {
     /// Election timeout in milliseconds.
     pub election_timeout_ms: u64,
     /// Time between two heartbeats, in milliseconds.
@@ -102,9 +105,9 @@ pub struct Settings {
     pub bootstrap: Bootstrap,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for NodeSettings {
+    fn default() -> NodeSettings {
+        NodeSettings {
             election_timeout_ms: config::ELECTION_TIMEOUT_MS,
             heartbeat_timeout_ms: config::HEARTBEAT_TIMEOUT_MS,
             has_network_latency: false,
@@ -138,7 +141,7 @@ pub struct LiveSettings {
     /// Number of stand-bys that role management tries to maintain.
     pub standbys: u32,
     /// Failure domain and weight, by which role management ranks this server.
-    pub metadata: Metadata,
+    pub metadata: RoleMetadata,
     /// Whether snapshots are compressed.
     pub compression: bool,
     /// Time for which a write waits for another client's transaction to finish.
@@ -158,7 +161,7 @@ impl Default for LiveSettings {
             manages_roles: false,
             voters: config::NODE_VOTERS,
             standbys: 0,
-            metadata: Metadata::default(),
+            metadata: RoleMetadata::default(),
             compression: true,
             busy_timeout_ms: 0,
             transaction_timeout_ms: 0,
@@ -218,7 +221,7 @@ fn default_client_threads() -> u32 {
     processors.min(config::CLIENT_THREADS_DEFAULT)
 }
 
-impl Settings {
+impl NodeSettings {
     /// Validates the snapshot parameters and the memory budget, which callers may have assigned directly
     /// instead of through the setters.
     pub(super) fn check(&self) -> Result<(), Error> {
@@ -309,7 +312,7 @@ mod tests {
 
     #[test]
     fn network_latency_sets_both_timeouts_within_its_range() {
-        let mut settings = Settings::default();
+        let mut settings = NodeSettings::default();
         settings.set_network_latency_ms(5).unwrap();
         assert_eq!((settings.heartbeat_timeout_ms, settings.election_timeout_ms), (7, 75));
         settings.set_network_latency_ms(3_600_000).unwrap();
@@ -321,8 +324,8 @@ mod tests {
 
     #[test]
     fn quick_failover_is_off_unless_it_is_asked_for_and_no_latency_is_set() {
-        assert_eq!(Settings::default().quick_timeout_ms(), None);
-        let mut settings = Settings { quick_failover: true, ..Settings::default() };
+        assert_eq!(NodeSettings::default().quick_timeout_ms(), None);
+        let mut settings = NodeSettings { quick_failover: true, ..NodeSettings::default() };
         assert_eq!(settings.quick_timeout_ms(), Some(300));
         settings.set_network_latency_ms(200).unwrap();
         assert_eq!(settings.quick_timeout_ms(), None);
@@ -330,7 +333,7 @@ mod tests {
 
     #[test]
     fn snapshot_parameters_are_refused_whole() {
-        let mut settings = Settings::default();
+        let mut settings = NodeSettings::default();
         for (threshold, trailing) in [(1, 3), (10, 9)] {
             let outcome = settings.set_snapshot_params(threshold, trailing, TrailingStrategy::Dynamic);
             assert_eq!(outcome.unwrap_err().kind, ErrorKind::Misuse);
@@ -342,7 +345,7 @@ mod tests {
 
     #[test]
     fn block_sizes_are_powers_of_two_between_512_and_256_kib() {
-        let mut settings = Settings::default();
+        let mut settings = NodeSettings::default();
         for good in (9..=18).map(|bits| 1 << bits) {
             settings.set_block_size(good).unwrap();
         }
@@ -353,7 +356,7 @@ mod tests {
 
     #[test]
     fn segments_have_at_most_their_usual_size_and_room_for_a_page() {
-        let mut settings = Settings::default();
+        let mut settings = NodeSettings::default();
         assert_eq!(settings.segment_size, 8 << 20);
         for bad in [0, 8191, (8 << 20) + 1] {
             assert_eq!(settings.set_segment_size(bad).unwrap_err().kind, ErrorKind::Misuse);

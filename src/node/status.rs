@@ -1,25 +1,25 @@
 //! Lets the program that embeds a node watch the node's state: the current leader, the servers and their
 //! roles, a nearly full disk, and a fault that has halted the node.
 //!
-//! An [`Observer`] waits until something changes, and then returns the current [`Status`]. There is
+//! An [`Observer`] waits until something changes, and then returns the current [`ObservedStatus`]. There is
 //! deliberately no queue of events. The caller compares each status with the previous status that it saw. So
 //! a slow caller never delays the node, builds up no backlog in memory, and never acts on an outdated event.
 //! In return, the caller may miss a state that lasted only briefly.
 
-use super::membership::View;
-use super::report::Records;
-use super::shared::Shared;
-use crate::raft::{Peer, Server};
+use super::membership::MembershipView;
+use super::report::NodeRecords;
+use super::shared::NodeHandles;
+use crate::raft::{ConfiguredServer, PeerIdentity};
 use std::sync::Arc;
 use tokio::sync::watch;
 
 /// State of a node at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Status {
+pub struct ObservedStatus {
     /// Current leader, if this node knows one. The leader may be this node.
-    pub leader: Option<Peer>,
+    pub leader: Option<PeerIdentity>,
     /// Servers of the configuration, with their roles.
-    pub servers: Vec<Server>,
+    pub servers: Vec<ConfiguredServer>,
     /// Whether the disk has only its reserved space left, so that writes are refused.
     pub is_space_low: bool,
     /// Reason why the node has halted, or `None` while it works.
@@ -29,15 +29,15 @@ pub struct Status {
 /// Handle for watching the state of a running node. The handle does not keep the node running.
 #[derive(Clone)]
 pub struct Observer {
-    cluster: watch::Receiver<View>,
+    cluster: watch::Receiver<MembershipView>,
     is_space_low: watch::Receiver<bool>,
     fault: watch::Receiver<Option<String>>,
-    records: Arc<Records>,
+    records: Arc<NodeRecords>,
 }
 
 impl Observer {
     /// Creates an observer of the node to which `shared` belongs.
-    pub(super) fn new(shared: &Shared) -> Observer {
+    pub(super) fn new(shared: &NodeHandles) -> Observer {
         Observer {
             cluster: shared.membership.subscribe(),
             is_space_low: shared.resources.disk_space.subscribe(),
@@ -48,9 +48,9 @@ impl Observer {
 
     /// Returns the current state, and marks it as seen for [`Observer::changed`]. After the node has stopped,
     /// returns its last state.
-    pub fn status(&mut self) -> Status {
-        let View { configuration, leader, .. } = self.cluster.borrow_and_update().clone();
-        Status {
+    pub fn status(&mut self) -> ObservedStatus {
+        let MembershipView { configuration, leader, .. } = self.cluster.borrow_and_update().clone();
+        ObservedStatus {
             leader,
             servers: configuration.servers,
             is_space_low: *self.is_space_low.borrow_and_update(),

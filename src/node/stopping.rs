@@ -16,7 +16,7 @@
 //! Such a statement cannot write to the directory, because only the Raft thread appends transactions to the
 //! log, and that thread has stopped.
 
-use super::fault::Fence;
+use super::fault::FailStop;
 use super::threads::{self, ThreadOutcome};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -50,7 +50,7 @@ pub struct Shutdown {
     /// Runtime that serves the sessions and opens connections to other servers.
     pub clients: Runtime,
     /// Holds the reason why the node has halted, if it has.
-    pub fence: Arc<Fence>,
+    pub fence: Arc<FailStop>,
 }
 
 /// Owns the client runtime while a node starts.
@@ -92,12 +92,12 @@ impl Drop for Starting {
 
 /// Progress of a shutdown, from which the caller learns what is stuck when the timeout expires.
 #[derive(Default)]
-struct Progress {
+struct ShutdownProgress {
     sessions_remain: AtomicBool,
     log_is_closed: AtomicBool,
 }
 
-impl Progress {
+impl ShutdownProgress {
     /// Describes the operation for which the shutdown is waiting.
     fn pending_operation(&self) -> &'static str {
         if !self.log_is_closed.load(Ordering::Relaxed) {
@@ -114,7 +114,7 @@ impl Shutdown {
     /// Stops the node, beginning with the sessions, and waits for at most `timeout`. An error says what is
     /// still running, or why the node had already halted by itself.
     pub fn execute(self, timeout: Duration) -> Result<(), String> {
-        let progress = Arc::new(Progress::default());
+        let progress = Arc::new(ShutdownProgress::default());
         let fence = self.fence.clone();
         let shown = progress.clone();
         let body = move || self.run(timeout / 3, &shown);
@@ -135,7 +135,7 @@ impl Shutdown {
     /// Stops the parts one after the other. Waits at most `sessions_timeout` for the sessions, and then
     /// closes the log anyway. That is safe, because their statements cannot reach the log once the Raft
     /// thread has stopped.
-    fn run(self, sessions_timeout: Duration, progress: &Progress) {
+    fn run(self, sessions_timeout: Duration, progress: &ShutdownProgress) {
         // After a fault, the receivers of both signals may not exist any more.
         let _ = self.accepting.stop.send(());
         let mut remain = true;
@@ -223,7 +223,7 @@ mod tests {
         let (release, end_sessions) = endless();
         let (closed, is_closed) = channel();
         let stopping = shutdown(end_sessions, move || closed.send(()).unwrap());
-        let progress = Arc::new(Progress::default());
+        let progress = Arc::new(ShutdownProgress::default());
         let shown = progress.clone();
         let thread = std::thread::spawn(move || stopping.run(Duration::from_millis(1), &shown));
         is_closed.recv_timeout(TIMEOUT).expect("the log is closed");

@@ -123,18 +123,18 @@
 //!   C dqlite votes and acknowledges as soon as it has a configuration, and can thus cause the loss described
 //!   above.
 
-use super::election::Follower;
-use super::input::{Peer, Start};
+use super::election::FollowerState;
+use super::input::{PeerIdentity, Start};
 use super::message::{AppendEntries, Message, Nonce, RequestVote, RequestVoteResult};
 use super::output::{Output, Outputs};
 use super::planted::RaftDefect;
 use super::progress::LossNotice;
-use super::roll_call::Roll;
+use super::roll_call::RollCallState;
 use super::types::{Entry, Index, ServerId, Stamp, Term, Time};
 use super::{Configuration, Raft, StateData};
 
 /// Lowest index that cannot be the end of a leader's log. An AppendEntries at such an index is a marker,
-/// which the leader sends only to provoke a rejection; see [`answer_counter`](super::answer_counter).
+/// which the leader sends only to provoke a rejection; see [`reply_counter`](super::reply_counter).
 const LOG_END_MAX: Index = Index(super::log::INDEX_MAX.0 / 4);
 
 /// Number of consecutive rejected heartbeats after which a follower concludes that its leader ignores
@@ -164,7 +164,7 @@ pub struct Amnesia {
     /// Index up to which the log of a bootstrap node has been compared with the leader's log, payloads
     /// included. `None` if no comparison is needed, or if the comparison is complete.
     proven: Option<Index>,
-    pub(super) roll: Roll,
+    pub(super) roll: RollCallState,
 }
 
 /// Index at which the leader's log ended at some moment after this server's start.
@@ -212,17 +212,17 @@ impl Raft {
 
     fn amnesia(&mut self, marked: bool) -> Amnesia {
         let nonce = Nonce(self.rng.below(Nonce::COUNT) as u16);
-        self.was_put_back = false;
+        self.may_have_lost_commits = false;
         Amnesia {
             marked,
             nonce,
-            roll: Roll::new(Time(self.now.0 + self.options.election_timeout_ms), nonce),
+            roll: RollCallState::new(Time(self.now.0 + self.options.election_timeout_ms), nonce),
             asked: None,
             term: self.term,
             first_end: None,
             end: None,
             matched: Index(0),
-            proven: (self.is_lone_founder() && self.log.last_index() <= Index(1)).then_some(Index(0)),
+            proven: (self.is_lone_bootstrap_node() && self.log.last_index() <= Index(1)).then_some(Index(0)),
         }
     }
 
@@ -247,7 +247,7 @@ impl Raft {
 
     /// Whether this server is a bootstrap node that no other server has joined: its only configuration is the
     /// bootstrap entry, which lists only this server. No other server can lead or campaign in such a cluster.
-    pub fn is_lone_founder(&self) -> bool {
+    pub fn is_lone_bootstrap_node(&self) -> bool {
         let configuration = self.configurations.current();
         configuration.servers.len() == 1
             && configuration.is_sole_voter(self.options.id)
@@ -273,12 +273,12 @@ impl Raft {
     /// The same rules apply to a bootstrap node that was restored from a backup of the time when it was
     /// alone. The caller may learn of the other cluster before any leader sends a message, and then passes
     /// [`Input::ClaimedByOtherCluster`](super::Input).
-    pub(super) fn may_follow(&mut self, leader: &Peer, out: &mut Outputs) -> bool {
-        if self.amnesia.is_some() || !self.is_lone_founder() {
+    pub(super) fn may_follow(&mut self, leader: &PeerIdentity, out: &mut Outputs) -> bool {
+        if self.amnesia.is_some() || !self.is_lone_bootstrap_node() {
             return true;
         }
         if self.log.last_index() > Index(1) {
-            self.report_difference(leader, self.log.last_index(), out);
+            self.report_foreign_history(leader, self.log.last_index(), out);
             return false;
         }
         self.become_amnesiac(out);
@@ -289,15 +289,15 @@ impl Raft {
     /// member. The server then waits, with amnesia, for the leader of that other cluster. Does nothing unless
     /// the server is still alone and its log contains only the bootstrap entry.
     pub(super) fn yield_to_other_cluster(&mut self, out: &mut Outputs) {
-        if self.is_lone_founder() && self.log.last_index() <= Index(1) {
+        if self.is_lone_bootstrap_node() && self.log.last_index() <= Index(1) {
             self.become_amnesiac(out);
             self.step_down(out);
         }
     }
 
     /// Emits [`Output::HistoriesDiffer`]. The output is emitted only once, although the leader keeps sending.
-    fn report_difference(&mut self, leader: &Peer, index: Index, out: &mut Outputs) {
-        if !std::mem::replace(&mut self.difference_reported, true) {
+    fn report_foreign_history(&mut self, leader: &PeerIdentity, index: Index, out: &mut Outputs) {
+        if !std::mem::replace(&mut self.has_reported_foreign_history, true) {
             out.push(Output::HistoriesDiffer { leader: leader.id, index });
         }
     }
@@ -307,8 +307,8 @@ impl Raft {
     /// never votes.
     pub(super) fn may_vote(&self, request: &RequestVote) -> bool {
         let is_harmless =
-            self.amnesia.is_none() || self.reaches_floor((request.last_term, request.last_index));
-        (is_harmless || self.has(RaftDefect::AmnesiacVotes)) && !self.is_lone_founder()
+            self.amnesia.is_none() || self.reaches_required_position((request.last_term, request.last_index));
+        (is_harmless || self.has(RaftDefect::AmnesiacVotes)) && !self.is_lone_bootstrap_node()
     }
 
     // ---- following ----
@@ -316,7 +316,7 @@ impl Raft {
     /// Asks the leader where its log ends, unless that index is known already. Called for each message from
     /// the leader, but sends at most one request in a heartbeat interval. For an AppendEntries, `end` is the
     /// last index or the commit index of the message, whichever is higher.
-    pub(super) fn ask_for_log_end(&mut self, leader: &Peer, end: Option<Index>, out: &mut Outputs) {
+    pub(super) fn ask_for_log_end(&mut self, leader: &PeerIdentity, end: Option<Index>, out: &mut Outputs) {
         let now = self.now;
         let term = self.term;
         let Some(amnesia) = &mut self.amnesia else { return };
@@ -337,10 +337,10 @@ impl Raft {
         }
         amnesia.asked = Some(now);
         let nonce = amnesia.nonce;
-        self.send_log_end_question(leader, term.next(), nonce, out);
+        self.send_log_end_request(leader, term.next(), nonce, out);
     }
 
-    fn send_log_end_question(&self, leader: &Peer, term: Term, nonce: Nonce, out: &mut Outputs) {
+    fn send_log_end_request(&self, leader: &PeerIdentity, term: Term, nonce: Nonce, out: &mut Outputs) {
         let last_index = self.log.last_index();
         let question = RequestVote {
             term,
@@ -376,7 +376,7 @@ impl Raft {
     ///   leader; see condition 3 at `is_harmless_at`.
     pub(super) fn receive_log_notice(
         &mut self,
-        from: &Peer,
+        from: &PeerIdentity,
         result: &RequestVoteResult,
         out: &mut Outputs,
     ) -> bool {
@@ -406,7 +406,7 @@ impl Raft {
                 _ => None,
             };
             if amnesia.end.is_none() && is_refusal && result.supports_lease && result.term == term.next() {
-                self.send_log_end_question(from, returned_term, nonce, out);
+                self.send_log_end_request(from, returned_term, nonce, out);
             }
             self.end_amnesia_if_safe(Index(0), out);
         }
@@ -428,21 +428,26 @@ impl Raft {
     /// This function sends these two rejections in turn. In every other state the leader ignores both. If the
     /// leader has not yet shown that it runs C dqlite, the function asks for the end of the log instead,
     /// because the reply reveals the implementation.
-    pub(super) fn press_c_leader(&mut self, leader: &Peer, refused: &AppendEntries, out: &mut Outputs) {
+    pub(super) fn make_c_leader_resend(
+        &mut self,
+        leader: &PeerIdentity,
+        refused: &AppendEntries,
+        out: &mut Outputs,
+    ) {
         // In the simulator, servers with this defect play the role of C dqlite, which does not send these
         // rejections.
         if !refused.entries.is_empty() || self.has(RaftDefect::NoLeaseSupport) {
             return;
         }
         let supports_lease = self.supports_lease(leader.id);
-        let StateData::Follower(Follower { refusals, .. }) = &mut self.state else { return };
+        let StateData::Follower(FollowerState { refusals, .. }) = &mut self.state else { return };
         refusals.count = refusals.count.saturating_add(1);
         if refusals.count < IGNORED_REFUSALS || supports_lease {
             return;
         }
         if !refusals.by_c_leader {
             let nonce = Nonce(self.rng.below(Nonce::COUNT) as u16);
-            self.send_log_end_question(leader, self.term.next(), nonce, out);
+            self.send_log_end_request(leader, self.term.next(), nonce, out);
             return;
         }
         // Every third time nothing is sent. The leader must handle an ordinary rejection between the two
@@ -476,7 +481,7 @@ impl Raft {
         let reaches = |end: LogEnd| {
             commit_index > end.index || matched >= end.index && self.is_harmless_at(end, leader)
         };
-        if end.is_some_and(reaches) || self.has_reached_floor() || wrongly_ends {
+        if end.is_some_and(reaches) || self.has_required_position() || wrongly_ends {
             // An entry of the current term prevents a second vote in this term, but a full disk may still
             // drop an entry that is not durable. In that case, store a vote as well.
             let stored_term = self.log.term_at(self.persistence.persisted_index());
@@ -563,7 +568,7 @@ impl Raft {
     /// Otherwise this function has rejected the message or has reported the differing histories.
     pub(super) fn is_of_our_history(
         &mut self,
-        from: &Peer,
+        from: &PeerIdentity,
         message: &AppendEntries,
         out: &mut Outputs,
     ) -> bool {
@@ -571,11 +576,11 @@ impl Raft {
             HistoryComparison::Same => true,
             HistoryComparison::From(index) => {
                 self.refuse_append(from, message.prev_index, index, message.stamp, out);
-                self.press_c_leader(from, message, out);
+                self.make_c_leader_resend(from, message, out);
                 false
             }
             HistoryComparison::Differs(index) => {
-                self.report_difference(from, index, out);
+                self.report_foreign_history(from, index, out);
                 false
             }
         }
@@ -607,10 +612,15 @@ impl Raft {
     /// Whether a snapshot that ends at `index` may be handled as usual. If the log of a bootstrap node has
     /// not been compared with the leader's log, the log must end before `index`, so that the snapshot
     /// replaces all of it. Otherwise this function reports differing histories.
-    pub(super) fn may_take_snapshot(&mut self, leader: &Peer, index: Index, out: &mut Outputs) -> bool {
+    pub(super) fn may_take_snapshot(
+        &mut self,
+        leader: &PeerIdentity,
+        index: Index,
+        out: &mut Outputs,
+    ) -> bool {
         let proven = self.amnesia.as_ref().is_none_or(|amnesia| amnesia.proven.is_none());
         if !proven && index <= self.log.last_index() {
-            self.report_difference(leader, index, out);
+            self.report_foreign_history(leader, index, out);
             return false;
         }
         true
@@ -629,7 +639,13 @@ impl Raft {
 
     /// Replies to a server with amnesia that asks where the leader's log ends, and appends a barrier. The
     /// commit of that barrier ends the amnesia of that server.
-    pub(super) fn send_log_end(&mut self, to: &Peer, request: &RequestVote, nonce: Nonce, out: &mut Outputs) {
+    pub(super) fn send_log_end(
+        &mut self,
+        to: &PeerIdentity,
+        request: &RequestVote,
+        nonce: Nonce,
+        out: &mut Outputs,
+    ) {
         let now = self.now;
         let pause_ms = self.options.heartbeat_timeout_ms;
         if request.term != self.term.next() || self.accepting_leader().is_none() {
@@ -651,7 +667,7 @@ impl Raft {
     /// Notifies a follower that it has lost acknowledged entries, and repeats the notice until the follower's
     /// replies show amnesia. Early builds of 0.1.0 do not understand the notice. So after a limited number of
     /// attempts the leader counts the follower again, because there may be no quorum without that follower.
-    pub(super) fn notify_log_lost(&mut self, to: &Peer, out: &mut Outputs) {
+    pub(super) fn notify_log_lost(&mut self, to: &PeerIdentity, out: &mut Outputs) {
         let now = self.now;
         let pause_ms = self.options.heartbeat_timeout_ms;
         let StateData::Leader(leader) = &mut self.state else { return };

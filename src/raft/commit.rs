@@ -17,11 +17,11 @@
 //! write to that database must not be committed until the promise has ended (see
 //! [`read_leases`](super::read_leases)).
 
-use super::configuration::Server;
+use super::configuration::ConfiguredServer;
 use super::error::StepError;
 use super::output::{Output, Outputs};
 use super::planted::RaftDefect;
-use super::types::{Index, Role, Seq, ServerId};
+use super::types::{Index, RaftRole, Seq, ServerId};
 use super::{Raft, StateData};
 
 impl Raft {
@@ -123,9 +123,11 @@ impl Raft {
     /// up to `own`. A leader that is not a voter does not count itself (dissertation 4.2.2).
     fn quorum_index(&self, own: Index) -> Option<Index> {
         let configuration = self.configurations.current();
-        let counts = |server: &&Server| server.role == Role::Voter || self.wrongly_counts(server);
-        let stored =
-            |server: &Server| if server.id == self.options.id { own } else { self.match_index(server.id) };
+        let counts =
+            |server: &&ConfiguredServer| server.role == RaftRole::Voter || self.wrongly_counts(server);
+        let stored = |server: &ConfiguredServer| {
+            if server.id == self.options.id { own } else { self.match_index(server.id) }
+        };
         let mut stored: Vec<Index> = configuration.servers.iter().filter(counts).map(stored).collect();
         stored.sort_unstable_by(|a, b| b.cmp(a));
         let quorum = configuration.quorum() - self.servers_missing_from_quorum();
@@ -203,7 +205,7 @@ impl Raft {
 mod tests {
     use super::*;
     use crate::raft::tests::{answer, change, force_leader, propose, start_of, started, step, voters};
-    use crate::raft::{Input, Refusal};
+    use crate::raft::{Input, RaftRefusal};
 
     #[test]
     fn a_leader_awaits_its_disk_only_while_that_would_complete_a_quorum() {
@@ -240,7 +242,7 @@ mod tests {
         step(&mut raft, propose(8, &[2]));
         let outputs = step(&mut raft, Input::DiskFull { seq: Seq(2), stored: Index(2) });
         let is_lost = |output: &&Output| {
-            matches!(output, Output::Complete { result: Err(Refusal::LeadershipLost), .. })
+            matches!(output, Output::Complete { result: Err(RaftRefusal::LeadershipLost), .. })
         };
         assert_eq!(outputs.iter().filter(is_lost).count(), 2, "{outputs:?}");
     }

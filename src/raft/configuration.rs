@@ -19,7 +19,7 @@
 //! reader ignores everything after the last server. Other implementations leave garbage in the padding, so
 //! compare decoded configurations, never their bytes.
 
-use super::types::{Role, ServerId};
+use super::types::{RaftRole, ServerId};
 use crate::codec::{Reader, Truncated, Writer, pad8};
 use crate::config::CONFIGURATION_SIZE_MAX;
 use bytes::{BufMut, Bytes};
@@ -30,21 +30,21 @@ const HEADER_SIZE: usize = 1 + 8;
 
 /// One member of a cluster, as a [`Configuration`] lists it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Server {
+pub struct ConfiguredServer {
     /// Id of the server, unique within the cluster.
     pub id: ServerId,
     /// Address at which other servers reach this server. The Raft core does not interpret the address, which
     /// must not contain a NUL byte.
     pub address: String,
     /// Whether the server is a voter, a stand-by or a spare.
-    pub role: Role,
+    pub role: RaftRole,
 }
 
 /// The members of a cluster, with their addresses and roles.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Configuration {
     /// Members in the order in which they were added. The encoding preserves this order.
-    pub servers: Vec<Server>,
+    pub servers: Vec<ConfiguredServer>,
 }
 
 /// Reason why [`Configuration::decode`] failed.
@@ -82,12 +82,12 @@ impl Configuration {
     }
 
     /// Returns the server with this id.
-    pub fn get(&self, id: ServerId) -> Option<&Server> {
+    pub fn get(&self, id: ServerId) -> Option<&ConfiguredServer> {
         self.servers.iter().find(|server| server.id == id)
     }
 
     /// Returns the server at this address.
-    pub fn by_address(&self, address: &str) -> Option<&Server> {
+    pub fn by_address(&self, address: &str) -> Option<&ConfiguredServer> {
         self.servers.iter().find(|server| server.address == address)
     }
 
@@ -97,13 +97,13 @@ impl Configuration {
     }
 
     /// Returns the members that are voters, in the order of `servers`.
-    pub fn voters(&self) -> impl Iterator<Item = &Server> {
-        self.servers.iter().filter(|server| server.role == Role::Voter)
+    pub fn voters(&self) -> impl Iterator<Item = &ConfiguredServer> {
+        self.servers.iter().filter(|server| server.role == RaftRole::Voter)
     }
 
     /// Whether the server `id` is a member and a voter.
     pub fn is_voter(&self, id: ServerId) -> bool {
-        self.get(id).is_some_and(|server| server.role == Role::Voter)
+        self.get(id).is_some_and(|server| server.role == RaftRole::Voter)
     }
 
     /// Whether the server `id` is the only voter, and thus a quorum by itself.
@@ -185,18 +185,18 @@ impl Configuration {
     }
 }
 
-fn decode_server(reader: &mut Reader) -> Result<Server, ConfigurationError> {
+fn decode_server(reader: &mut Reader) -> Result<ConfiguredServer, ConfigurationError> {
     let id = ServerId(reader.u64()?);
     let address = reader.cstring()?;
     let address =
         std::str::from_utf8(&address).map_err(|_| ConfigurationError::AddressNotText(id))?.to_owned();
     let role = match reader.u8()? {
-        0 => Role::Standby,
-        1 => Role::Voter,
-        2 => Role::Spare,
+        0 => RaftRole::Standby,
+        1 => RaftRole::Voter,
+        2 => RaftRole::Spare,
         role => return Err(ConfigurationError::UnknownRole { id, role }),
     };
-    Ok(Server { id, address, role })
+    Ok(ConfiguredServer { id, address, role })
 }
 
 #[cfg(test)]

@@ -7,23 +7,23 @@ const GOLDEN: [u8; 40] = [
     0x3a, 0x32, 0x31, 0x30, 0x30, 0x31, 0, 1, 0, 0, 0, 0, 0, 0,
 ];
 
-fn server(id: u64, address: &str, role: Role) -> Server {
-    Server { id: ServerId(id), address: address.into(), role }
+fn server(id: u64, address: &str, role: RaftRole) -> ConfiguredServer {
+    ConfiguredServer { id: ServerId(id), address: address.into(), role }
 }
 
 fn three() -> Configuration {
     Configuration {
         servers: vec![
-            server(7, "one:9001", Role::Voter),
-            server(3, "two:9001", Role::Standby),
-            server(u64::MAX, "three:9001", Role::Spare),
+            server(7, "one:9001", RaftRole::Voter),
+            server(3, "two:9001", RaftRole::Standby),
+            server(u64::MAX, "three:9001", RaftRole::Spare),
         ],
     }
 }
 
 #[test]
 fn the_golden_bytes_of_the_c_library_are_read_and_written() {
-    let one = Configuration { servers: vec![server(1, "127.0.0.1:21001", Role::Voter)] };
+    let one = Configuration { servers: vec![server(1, "127.0.0.1:21001", RaftRole::Voter)] };
     assert_eq!(one.encode(), &GOLDEN[..]);
     assert_eq!(Configuration::decode(Bytes::from_static(&GOLDEN)), Ok(one));
 }
@@ -75,7 +75,7 @@ fn a_quorum_is_more_than_half_of_the_voters_and_only_of_them() {
     let mut configuration = three();
     assert_eq!((configuration.voters().count(), configuration.quorum()), (1, 1));
     for (voters, quorum) in [(2, 2), (3, 2), (4, 3), (5, 3)] {
-        configuration.servers.push(server(100 + voters, &format!("v{voters}"), Role::Voter));
+        configuration.servers.push(server(100 + voters, &format!("v{voters}"), RaftRole::Voter));
         assert_eq!(configuration.quorum(), quorum, "{voters} voters");
     }
     assert_eq!(Configuration::default().quorum(), 1);
@@ -87,7 +87,7 @@ fn a_sole_voter_is_the_only_one_and_a_voter() {
     assert!(configuration.is_sole_voter(ServerId(7)));
     assert!(!configuration.is_sole_voter(ServerId(3)), "a stand-by");
     assert!(!configuration.is_sole_voter(ServerId(4)), "a stranger");
-    configuration.servers[1].role = Role::Voter;
+    configuration.servers[1].role = RaftRole::Voter;
     assert!(!configuration.is_sole_voter(ServerId(7)), "one of two");
 }
 
@@ -102,16 +102,16 @@ fn servers_are_found_by_id_and_by_address() {
 
 #[test]
 fn a_configuration_may_be_as_large_as_a_snapshot_allows_and_no_larger() {
-    let with_address = |len| Configuration { servers: vec![server(1, &"a".repeat(len), Role::Voter)] };
+    let with_address = |len| Configuration { servers: vec![server(1, &"a".repeat(len), RaftRole::Voter)] };
     let len_max = CONFIGURATION_SIZE_MAX as usize - HEADER_SIZE - (8 + 2);
     assert_eq!(with_address(len_max).check(), Ok(()));
     assert!(with_address(len_max + 1).check().is_err());
 }
 
 fn any_configuration() -> impl Strategy<Value = Configuration> {
-    let role = prop_oneof![Just(Role::Standby), Just(Role::Voter), Just(Role::Spare)];
+    let role = prop_oneof![Just(RaftRole::Standby), Just(RaftRole::Voter), Just(RaftRole::Spare)];
     proptest::collection::btree_map(any::<u64>(), ("[^\0]{0,20}", role), 0..8).prop_map(|members| {
-        let servers = members.into_iter().enumerate().map(|(n, (id, (address, role)))| Server {
+        let servers = members.into_iter().enumerate().map(|(n, (id, (address, role)))| ConfiguredServer {
             id: ServerId(id),
             address: format!("{n}{address}"),
             role,

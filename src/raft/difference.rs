@@ -12,7 +12,7 @@
 //! # The decision
 //!
 //! A follower announces in each reply whether it accepts differences. If a reply shows that the follower is
-//! far behind, the Raft state machine records a [`Gap`] and sends that follower nothing more. The state
+//! far behind, the Raft state machine records a [`LogGap`] and sends that follower nothing more. The state
 //! machine does not know the databases, and so cannot tell how much a difference would save. Its caller
 //! therefore chooses the method, and reports the choice at once with
 //! [`Input::CloseGap`](super::Input::CloseGap).
@@ -29,8 +29,8 @@
 //!
 //! S1 leads S2 and S3, and has applied its log up to index 9000. S3 returns after an outage, and its first
 //! reply shows that its log ends at 5000. The log of S1 still has entries 5001 to 9000, which take 40 MiB,
-//! and S1 and S2 form a quorum. So S1 records `Gap::InLog`. The caller finds that these entries changed only
-//! 2 MiB of distinct pages, and chooses a difference. S3 receives these pages, installs the result as a
+//! and S1 and S2 form a quorum. So S1 records `LogGap::InLog`. The caller finds that these entries changed
+//! only 2 MiB of distinct pages, and chooses a difference. S3 receives these pages, installs the result as a
 //! snapshot at index 9000, and then receives ordinary entries from 9001 on.
 //!
 //! # Why this is safe
@@ -42,7 +42,7 @@
 
 use super::message::AppendEntriesResult;
 use super::output::Outputs;
-use super::progress::{Mode, Progress};
+use super::progress::{FollowerProgress, ReplicationMode};
 use super::types::{Index, ServerId, Term, Time};
 use super::{Raft, StateData};
 
@@ -54,7 +54,7 @@ const ABSENCE_HEARTBEATS: u64 = 2;
 
 /// Range of entries that a follower lacks, for which the caller must choose a way of catching up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Gap {
+pub enum LogGap {
     /// The leader cannot send the entries from its log, so the follower needs a difference or the snapshot
     /// file.
     BeyondLog,
@@ -78,7 +78,7 @@ pub struct Differences {
     sent: Index,
     answered_at: Time,
     /// Gap for which the caller has not chosen yet. The follower is sent nothing meanwhile.
-    pub gap: Option<Gap>,
+    pub gap: Option<LogGap>,
     /// Last index of the difference that the caller has chosen, until `Output::SendSnapshot` is emitted for
     /// it.
     pub chosen: Option<Index>,
@@ -92,7 +92,7 @@ impl Differences {
     }
 }
 
-impl Progress {
+impl FollowerProgress {
     /// Records a reply of the follower, and returns whether the follower has just returned: it was silent for
     /// a while, or the leader is still probing its log. Must be called before the reply is handled.
     pub(super) fn returns_with(
@@ -106,7 +106,7 @@ impl Progress {
         let was_silent = now.0 > before.0 + ABSENCE_HEARTBEATS * heartbeat_ms;
         // A success at index 0 is the reply of a follower that is installing a snapshot or has a full disk.
         let is_busy = result.rejected == Index(0) && result.last_index == Index(0);
-        (was_silent || matches!(self.mode, Mode::Probe { .. })) && !is_busy
+        (was_silent || matches!(self.mode, ReplicationMode::Probe { .. })) && !is_busy
     }
 }
 
@@ -120,7 +120,7 @@ impl Raft {
 
     /// Returns the gap of the follower `id`, if the caller must choose how that follower catches up. Any
     /// reply can reveal a gap, so the caller checks after each message.
-    pub fn gap(&self, id: ServerId) -> Option<Gap> {
+    pub fn gap(&self, id: ServerId) -> Option<LogGap> {
         let StateData::Leader(leader) = &self.state else { return None };
         leader.progress.get(&id)?.differences.gap
     }
@@ -158,11 +158,11 @@ impl Raft {
             return;
         }
         if progress.prev_in(&self.log).is_none() {
-            progress.differences.gap = Some(Gap::BeyondLog);
+            progress.differences.gap = Some(LogGap::BeyondLog);
         } else if has_choice && !has_new_snapshot {
             let log_bytes = self.log.size_between(after, index);
             progress.differences.gap =
-                (log_bytes >= log_bytes_min).then_some(Gap::InLog { after, log_bytes });
+                (log_bytes >= log_bytes_min).then_some(LogGap::InLog { after, log_bytes });
         }
     }
 
@@ -170,7 +170,9 @@ impl Raft {
     /// `absent`.
     fn has_quorum_without(&self, absent: ServerId) -> bool {
         let StateData::Leader(leader) = &self.state else { return false };
-        let replicates = |other: &Progress| other.mode == Mode::Pipeline && other.checks_since_answer < 2;
+        let replicates = |other: &FollowerProgress| {
+            other.mode == ReplicationMode::Pipeline && other.checks_since_answer < 2
+        };
         let counts = |id| id == self.options.id || leader.progress.get(&id).is_some_and(replicates);
         let configuration = self.configurations.current();
         let others = configuration.voters().filter(|voter| voter.id != absent && counts(voter.id));

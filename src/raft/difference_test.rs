@@ -52,7 +52,7 @@ fn the_owner_chooses_between_a_long_log_and_a_difference() {
     for by_difference in [false, true] {
         let mut raft = leader();
         assert_eq!(reply(&mut raft, 30, 20), []);
-        assert_eq!(raft.gap(AWAY), Some(Gap::InLog { after: Index(20), log_bytes: 240 }));
+        assert_eq!(raft.gap(AWAY), Some(LogGap::InLog { after: Index(20), log_bytes: 240 }));
         let outputs = choose(&mut raft, by_difference);
         assert_eq!(outputs.iter().any(|output| matches!(output, Output::ReadEntries { .. })), !by_difference);
         assert_eq!(snapshot_in(outputs), by_difference.then_some((30, true)));
@@ -109,7 +109,7 @@ fn after_repeated_failures_the_file_or_the_log_is_sent() {
 #[test]
 fn a_restarted_follower_commits_what_it_knew_if_the_difference_goes_beyond_that() {
     let mut start = start_of(1, entries());
-    start.recollection.committed = Some((Index(25), Term(1)));
+    start.recorded_commits.committed = Some((Index(25), Term(1)));
     let raft = started(start);
     assert_eq!(raft.commit_before_difference(Index(99)), Some((Index(25), Term(1))));
     assert_eq!(raft.commit_before_difference(Index(25)), None);

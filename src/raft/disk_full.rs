@@ -36,7 +36,7 @@
 
 use super::error::StepError;
 use super::output::{Output, Outputs};
-use super::progress::Progress;
+use super::progress::FollowerProgress;
 use super::types::{Index, Seq, Time};
 use super::{Raft, StateData};
 use crate::config::DISK_FULL_RETRY_MS;
@@ -112,7 +112,8 @@ impl Raft {
         }
         let configuration = self.configurations.current();
         let followers = || configuration.voters().filter_map(|voter| leader.progress.get(&voter.id));
-        let is_silent = |one: &Progress| self.now.0 >= one.last_contact.0 + self.options.election_timeout_ms;
+        let is_silent =
+            |one: &FollowerProgress| self.now.0 >= one.last_contact.0 + self.options.election_timeout_ms;
         let unable = followers().filter(|one| one.is_space_low || is_silent(one)).count();
         followers().any(|one| one.is_space_low)
             && configuration.voters().count() - unable < configuration.quorum()

@@ -30,13 +30,13 @@
 
 use super::Raft;
 use super::StateData;
-use super::configuration::Server;
-use super::input::Peer;
-use super::leader::Leader;
+use super::configuration::ConfiguredServer;
+use super::input::PeerIdentity;
+use super::leader::LeaderState;
 use super::message::{Message, RequestVote, RequestVoteResult, TimeoutNow};
-use super::output::{Output, Outputs, Refusal, ServerState};
+use super::output::{Output, Outputs, RaftRefusal, ServerState};
 use super::planted::RaftDefect;
-use super::suspicion::LeaderSilence;
+use super::quick_failover::LeaderSilence;
 use super::types::{Seq, ServerId, Term, Time};
 use std::collections::BTreeSet;
 
@@ -56,31 +56,31 @@ pub struct ElectionTimer {
 
 /// State that a server has only while it is a follower.
 #[derive(Debug, Clone, Default)]
-pub struct Follower {
+pub struct FollowerState {
     /// Leader of the current term, if known.
-    pub leader: Option<Peer>,
+    pub leader: Option<PeerIdentity>,
     /// Whether the leader is suspected to have failed: its connection has closed or its silence deadline has
     /// expired, and no message from the leader has arrived since.
     pub connection_lost: bool,
     /// Deadline for the leader's next message, if the leader has promised to send one soon; see
-    /// [`suspicion`](super::suspicion).
+    /// [`quick_failover`](super::quick_failover).
     pub silence: Option<LeaderSilence>,
     /// The leader's request to take over the leadership, which waits until this server's log is durable.
     handover: Option<TimeoutNow>,
     /// Heartbeats that this server has rejected in a row.
-    pub refusals: Refusals,
+    pub refusals: RejectedHeartbeats,
 }
 
 /// A follower's count of consecutive rejected heartbeats, from which it detects a C dqlite leader that
 /// ignores the rejections. The count restarts when an AppendEntries matches the log.
 #[derive(Debug, Clone, Default)]
-pub struct Refusals {
+pub struct RejectedHeartbeats {
     pub count: u32,
     /// Whether a reply of the leader has shown that the leader runs C dqlite.
     pub by_c_leader: bool,
 }
 
-impl Follower {
+impl FollowerState {
     /// Whether the leader has asked this server to take over, so that it campaigns as soon as its log is
     /// durable.
     pub fn is_handed_over_to(&self) -> bool {
@@ -90,8 +90,8 @@ impl Follower {
 
 /// State that a server has only while it is a candidate.
 #[derive(Debug, Clone)]
-pub struct Candidate {
-    phase: Phase,
+pub struct CandidateState {
+    phase: CampaignPhase,
     /// Servers that have granted their vote or pre-vote in the current phase.
     votes: BTreeSet<ServerId>,
     /// Disk request that stores the candidate's vote for itself. That vote counts only once it is durable.
@@ -103,7 +103,7 @@ pub struct Candidate {
 
 /// Phase of a campaign.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Phase {
+enum CampaignPhase {
     /// The candidate asks whether it would win an election, without raising its term (dissertation 9.6).
     PreVote,
     /// The candidate has raised its term and requests real votes.
@@ -131,7 +131,8 @@ impl Raft {
     /// C dqlite lets only a leader campaign during its own demotion or removal, so its clusters can be left
     /// without any electable server.
     fn may_lead(&self) -> bool {
-        if self.amnesia.is_some() && !self.has_reached_floor() && !self.has(RaftDefect::AmnesiacCampaigns) {
+        if self.amnesia.is_some() && !self.has_required_position() && !self.has(RaftDefect::AmnesiacCampaigns)
+        {
             return false;
         }
         let committed = self.configurations.current_index() <= self.commit_index;
@@ -175,7 +176,7 @@ impl Raft {
     /// Whether this server observes the voting rule of `lease`. Always true unless a planted defect is
     /// switched on.
     fn keeps_promises(&self) -> bool {
-        let lost = matches!(&self.state, StateData::Follower(Follower { connection_lost: true, .. }));
+        let lost = matches!(&self.state, StateData::Follower(FollowerState { connection_lost: true, .. }));
         !(self.has(RaftDefect::NoLeaseSupport) || lost && self.has(RaftDefect::ConnectionLostIsDeath))
     }
 
@@ -183,7 +184,8 @@ impl Raft {
     /// lease, so this only brings the campaign forward, and never to before the end of the vote window.
     ///
     /// The proof in [`lease`](super::lease) relies only on the vote window, so this is safe whatever closed
-    /// the connection. [`suspicion`](super::suspicion) treats a leader that falls silent in the same way.
+    /// the connection. [`quick_failover`](super::quick_failover) treats a leader that falls silent in the
+    /// same way.
     pub(super) fn connection_lost(&mut self, id: ServerId) {
         let StateData::Follower(follower) = &mut self.state else { return };
         if follower.leader.as_ref().is_none_or(|leader| leader.id != id) {
@@ -201,7 +203,7 @@ impl Raft {
     /// short campaigns go on for a whole election timeout. The network may be down for that long, and its
     /// return should not be followed by the wait for another election timeout.
     fn fast_campaigns(&self) -> u8 {
-        if !self.is_alarmed() {
+        if !self.has_silence_expired() {
             return FAST_CAMPAIGNS_MAX;
         }
         let count = self.options.election_timeout_ms / self.options.vote_window_ms();
@@ -214,9 +216,11 @@ impl Raft {
     pub(super) fn campaign_soon(&mut self) {
         let fast_campaigns = self.fast_campaigns();
         match &mut self.state {
-            StateData::Follower(Follower { leader: None, connection_lost, .. }) => *connection_lost = true,
+            StateData::Follower(FollowerState { leader: None, connection_lost, .. }) => {
+                *connection_lost = true
+            }
             // The candidate's earlier requests may have gone to outdated addresses, so it asks again soon.
-            StateData::Candidate(candidate) if candidate.phase == Phase::PreVote => {
+            StateData::Candidate(candidate) if candidate.phase == CampaignPhase::PreVote => {
                 candidate.fast_campaigns_left = fast_campaigns;
             }
             _ => return,
@@ -259,12 +263,12 @@ impl Raft {
             return;
         }
         let was_elected_in_vain =
-            matches!(&self.state, StateData::Candidate(candidate) if candidate.phase == Phase::Vote);
+            matches!(&self.state, StateData::Candidate(candidate) if candidate.phase == CampaignPhase::Vote);
         if was_elected_in_vain && self.wrongly_disrupts_forever() {
-            self.campaign(Phase::Vote, true, 0, out);
+            self.campaign(CampaignPhase::Vote, true, 0, out);
             return;
         }
-        if self.is_lone_founder() {
+        if self.is_lone_bootstrap_node() {
             // No other server can lead this server's own cluster, so no new term is needed. A new term would
             // even do harm: if this bootstrap node was emptied, the term would depose the leader of the
             // cluster that it belonged to.
@@ -273,7 +277,7 @@ impl Raft {
         }
         // A sole voter needs no pre-vote.
         let sole_voter = self.configurations.current().is_sole_voter(self.options.id);
-        let phase = if sole_voter { Phase::Vote } else { Phase::PreVote };
+        let phase = if sole_voter { CampaignPhase::Vote } else { CampaignPhase::PreVote };
         self.campaign(phase, false, fast_campaigns_left, out);
     }
 
@@ -299,7 +303,13 @@ impl Raft {
         }
     }
 
-    fn campaign(&mut self, phase: Phase, disrupt_leader: bool, fast_campaigns_left: u8, out: &mut Outputs) {
+    fn campaign(
+        &mut self,
+        phase: CampaignPhase,
+        disrupt_leader: bool,
+        fast_campaigns_left: u8,
+        out: &mut Outputs,
+    ) {
         if fast_campaigns_left > 0 {
             self.draw_fast_timer()
         } else {
@@ -308,29 +318,29 @@ impl Raft {
         let mut own_vote = None;
         let mut votes = BTreeSet::new();
         match phase {
-            Phase::PreVote => {
+            CampaignPhase::PreVote => {
                 votes.insert(self.options.id);
             }
-            Phase::Vote => {
+            CampaignPhase::Vote => {
                 own_vote = Some(self.set_term_and_vote(self.term.next(), Some(self.options.id), out));
             }
         }
-        self.state = StateData::Candidate(Candidate { phase, votes, own_vote, fast_campaigns_left });
+        self.state = StateData::Candidate(CandidateState { phase, votes, own_vote, fast_campaigns_left });
         self.report_role(out);
         let last_index = self.persistence.persisted_index();
         let request = RequestVote {
-            term: if phase == Phase::PreVote { self.term.next() } else { self.term },
+            term: if phase == CampaignPhase::PreVote { self.term.next() } else { self.term },
             candidate: self.options.id,
             last_index,
             last_term: self.log.term_at(last_index).expect("the durable end of the log is in memory"),
             disrupt_leader,
-            pre_vote: phase == Phase::PreVote,
+            pre_vote: phase == CampaignPhase::PreVote,
             supports_lease: true,
             asks_log_end: None,
             roll_call: None,
         };
         let others = self.configurations.current().voters().filter(|voter| voter.id != self.options.id);
-        for Server { id, address, .. } in others {
+        for ConfiguredServer { id, address, .. } in others {
             self.send(*id, address, Message::RequestVote(request.clone()), own_vote, out);
         }
     }
@@ -348,25 +358,25 @@ impl Raft {
             return;
         }
         match candidate.phase {
-            Phase::PreVote => {
+            CampaignPhase::PreVote => {
                 let fast_campaigns_left = candidate.fast_campaigns_left;
-                self.campaign(Phase::Vote, false, fast_campaigns_left, out);
+                self.campaign(CampaignPhase::Vote, false, fast_campaigns_left, out);
             }
-            Phase::Vote => self.become_leader(out),
+            CampaignPhase::Vote => self.become_leader(out),
         }
     }
 
     fn become_leader(&mut self, out: &mut Outputs) {
         assert!(!matches!(self.state, StateData::Leader(_)), "became leader twice in term {}", self.term);
         assert!(!self.persistence.has_failed(), "became leader without a disk");
-        if self.has_reached_floor() {
+        if self.has_required_position() {
             self.end_amnesia(out);
         }
         // If this server becomes leader again, a transfer that it started in an earlier term has failed.
         self.abort_transfer(out);
         let sole_voter = self.configurations.current().is_sole_voter(self.options.id);
         let term_start = if sole_voter { self.log.last_index() } else { self.log.last_index().next() };
-        let mut leader = Leader::new(self.now, self.options.lease_ms(), term_start);
+        let mut leader = LeaderState::new(self.now, self.options.lease_ms(), term_start);
         leader.follow_configuration(self.configurations.current(), self.options.id, self.log.last_index());
         self.state = StateData::Leader(Box::new(leader));
         self.report_role(out);
@@ -389,9 +399,9 @@ impl Raft {
     /// Enters the follower state. If the server was the leader, the requests that wait for a commit fail,
     /// because their outcome is unknown (dissertation 6.3). `RoleChanged` is emitted before these failures,
     /// so that the caller first undoes the uncommitted transactions.
-    pub(super) fn become_follower(&mut self, leader: Option<Peer>, out: &mut Outputs) {
+    pub(super) fn become_follower(&mut self, leader: Option<PeerIdentity>, out: &mut Outputs) {
         let was_follower = matches!(self.state, StateData::Follower(_));
-        let follower = StateData::Follower(Follower { leader, ..Follower::default() });
+        let follower = StateData::Follower(FollowerState { leader, ..FollowerState::default() });
         let before = std::mem::replace(&mut self.state, follower);
         if !was_follower {
             self.draw_timer();
@@ -400,7 +410,7 @@ impl Raft {
         if let StateData::Leader(leader) = before {
             leader.fail_pending(out);
             self.completeness.note(true, self.now);
-            self.read_leases.refuse_orders(out);
+            self.read_leases.refuse_deferred_requests(out);
         }
     }
 
@@ -455,7 +465,7 @@ impl Raft {
 
     /// Becomes a follower of `leader`, after a message from that leader in the current or a later term
     /// (dissertation 3.4).
-    pub(super) fn follow(&mut self, term: Term, leader: Peer, out: &mut Outputs) {
+    pub(super) fn follow(&mut self, term: Term, leader: PeerIdentity, out: &mut Outputs) {
         if term > self.term {
             self.adopt_term(term, out);
         }
@@ -493,7 +503,12 @@ impl Raft {
     ///   would refuse for ever.
     /// * **A server never grants two votes in one term.** C dqlite makes an exception for the target of a
     ///   leadership transfer.
-    pub(super) fn receive_request_vote(&mut self, from: Peer, request: RequestVote, out: &mut Outputs) {
+    pub(super) fn receive_request_vote(
+        &mut self,
+        from: PeerIdentity,
+        request: RequestVote,
+        out: &mut Outputs,
+    ) {
         let RequestVote { term, candidate, pre_vote, disrupt_leader, .. } = request;
         if candidate != from.id {
             // No correct server sends this. The vote would be recorded for one id and sent to another.
@@ -551,7 +566,7 @@ impl Raft {
         let own_id = self.options.id;
         match &mut self.state {
             StateData::Follower(follower) if follower.connection_lost => {}
-            StateData::Candidate(candidate) if candidate.phase == Phase::PreVote => {
+            StateData::Candidate(candidate) if candidate.phase == CampaignPhase::PreVote => {
                 if behind || request.candidate < own_id {
                     candidate.votes.remove(&own_id);
                 }
@@ -571,7 +586,7 @@ impl Raft {
     /// term, so that the candidate adopts it. C dqlite does not report that term, and two of its servers can
     /// refuse each other for ever: one because it has the more complete log, and the other because it has the
     /// higher term.
-    fn answer_vote(&self, to: Peer, request: &RequestVote, granted: bool, out: &mut Outputs) {
+    fn answer_vote(&self, to: PeerIdentity, request: &RequestVote, granted: bool, out: &mut Outputs) {
         let result = RequestVoteResult {
             term: if request.pre_vote { self.term.max(request.term) } else { self.term },
             granted,
@@ -599,7 +614,12 @@ impl Raft {
         }
     }
 
-    pub(super) fn receive_vote_result(&mut self, from: Peer, result: &RequestVoteResult, out: &mut Outputs) {
+    pub(super) fn receive_vote_result(
+        &mut self,
+        from: PeerIdentity,
+        result: &RequestVoteResult,
+        out: &mut Outputs,
+    ) {
         self.note_lease_support(from.id, result.supports_lease);
         if self.receive_log_notice(&from, result, out) {
             return;
@@ -608,7 +628,7 @@ impl Raft {
             return;
         }
         let StateData::Candidate(candidate) = &mut self.state else { return };
-        let asks_pre_vote = candidate.phase == Phase::PreVote;
+        let asks_pre_vote = candidate.phase == CampaignPhase::PreVote;
         // A granted pre-vote repeats the term of the request, which is one higher than this server's term.
         let asked = if asks_pre_vote { self.term.next() } else { self.term };
         if result.term > asked {
@@ -624,7 +644,12 @@ impl Raft {
 
     /// Handles TimeoutNow, the leader's request that this server take over the leadership (dissertation
     /// 3.10).
-    pub(super) fn receive_timeout_now(&mut self, from: &Peer, message: TimeoutNow, out: &mut Outputs) {
+    pub(super) fn receive_timeout_now(
+        &mut self,
+        from: &PeerIdentity,
+        message: TimeoutNow,
+        out: &mut Outputs,
+    ) {
         let StateData::Follower(follower) = &mut self.state else { return };
         let from_leader = follower.leader.as_ref().is_some_and(|leader| leader.id == from.id);
         // `follower.leader` is always the leader of the current term.
@@ -651,7 +676,7 @@ impl Raft {
         follower.handover = None;
         let voter = self.may_lead() && self.configurations.current().is_voter(self.options.id);
         if same_log && voter && self.installation.is_none() && self.term < TERM_MAX {
-            self.campaign(Phase::Vote, true, 0, out);
+            self.campaign(CampaignPhase::Vote, true, 0, out);
         }
     }
 
@@ -662,7 +687,7 @@ impl Raft {
     fn complete_transfer(&mut self, leader: ServerId, out: &mut Outputs) {
         if let Some(transfer) = self.transfer.take() {
             let result =
-                if transfer.to == leader { Ok(self.commit_index) } else { Err(Refusal::NotTransferred) };
+                if transfer.to == leader { Ok(self.commit_index) } else { Err(RaftRefusal::NotTransferred) };
             out.push(Output::Complete { token: transfer.token, result });
         }
     }
@@ -680,11 +705,13 @@ impl Raft {
     }
 
     /// Returns the id and the address of the leader, if known.
-    fn leader(&self) -> Option<Peer> {
+    fn leader(&self) -> Option<PeerIdentity> {
         match &self.state {
             StateData::Follower(follower) => follower.leader.clone(),
             StateData::Candidate(_) => None,
-            StateData::Leader(_) => Some(Peer { id: self.options.id, address: self.options.address.clone() }),
+            StateData::Leader(_) => {
+                Some(PeerIdentity { id: self.options.id, address: self.options.address.clone() })
+            }
         }
     }
 

@@ -16,14 +16,14 @@
 //! ignored, so that a faulty peer cannot crash the server or corrupt its log.
 
 use super::Raft;
-use super::arrears::is_partial;
-use super::companions::Companions;
 use super::configuration::Configuration;
-use super::history::ConfigurationHistory;
-use super::input::{Peer, SnapshotPoint};
-use super::log::{INDEX_MAX, Log};
+use super::configuration_history::ConfigurationHistory;
+use super::follower_lag::is_partial;
+use super::input::{PeerIdentity, SnapshotPoint};
+use super::log::{INDEX_MAX, RaftLog};
 use super::message::{AppendEntries, AppendEntriesResult, Features, InstallSnapshot, Message};
 use super::output::{Output, Outputs};
+use super::past_members::PastMembers;
 use super::planted::RaftDefect;
 use super::stored_log::StoredLog;
 use super::types::{Entry, EntryKind, Index, Seq, Stamp};
@@ -35,7 +35,7 @@ use crate::config::{PEER_INDEX_MAX, PEER_STEP_MAX};
 #[derive(Debug, Clone)]
 pub struct Installation {
     point: SnapshotPoint,
-    leader: Peer,
+    leader: PeerIdentity,
     term: super::Term,
     size_bytes: u64,
 }
@@ -52,7 +52,12 @@ enum TailComparison {
 }
 
 impl Raft {
-    pub(super) fn receive_append_entries(&mut self, from: Peer, message: AppendEntries, out: &mut Outputs) {
+    pub(super) fn receive_append_entries(
+        &mut self,
+        from: PeerIdentity,
+        message: AppendEntries,
+        out: &mut Outputs,
+    ) {
         let AppendEntries { prev_index, stamp, .. } = message;
         if message.term < self.term {
             // The sender may have become the leader of the current term meanwhile, and must not take this
@@ -86,7 +91,7 @@ impl Raft {
         }
         if !self.matches_at(&message) {
             self.answer_mismatch(&from, prev_index, stamp, out);
-            self.press_c_leader(&from, &message, out);
+            self.make_c_leader_resend(&from, &message, out);
             return;
         }
         self.accept_entries(&from, message, changes, out);
@@ -96,7 +101,7 @@ impl Raft {
     /// the new entries, acknowledges them, and advances the commit index.
     fn accept_entries(
         &mut self,
-        from: &Peer,
+        from: &PeerIdentity,
         message: AppendEntries,
         changes: Vec<(Index, Configuration)>,
         out: &mut Outputs,
@@ -163,7 +168,7 @@ impl Raft {
     /// Rejects the AppendEntries with this `prev_index`. `hint` is an index at which the two logs may match.
     pub(super) fn refuse_append(
         &self,
-        to: &Peer,
+        to: &PeerIdentity,
         prev_index: Index,
         hint: Index,
         stamp: Stamp,
@@ -175,7 +180,14 @@ impl Raft {
     /// Acknowledges the entries up to `last_new`, and no later entries, because those may not be in the
     /// leader's log. If the message has `appended` entries, the reply is sent when they are durable.
     /// Otherwise the reply is sent at once, and covers only entries that are durable already.
-    fn acknowledge(&self, to: &Peer, last_new: Index, appended: bool, stamp: Stamp, out: &mut Outputs) {
+    fn acknowledge(
+        &self,
+        to: &PeerIdentity,
+        last_new: Index,
+        appended: bool,
+        stamp: Stamp,
+        out: &mut Outputs,
+    ) {
         let last_new = self.acknowledgeable(last_new);
         let in_flight = self.persistence.append_in_flight(last_new);
         let in_flight = if self.has(RaftDefect::AcknowledgeBeforePersist) { None } else { in_flight };
@@ -189,7 +201,7 @@ impl Raft {
         }
     }
 
-    fn answer_mismatch(&self, to: &Peer, prev_index: Index, stamp: Stamp, out: &mut Outputs) {
+    fn answer_mismatch(&self, to: &PeerIdentity, prev_index: Index, stamp: Stamp, out: &mut Outputs) {
         if self.disk_retry_at.is_some() {
             // This server could not store the missing entries anyway. So it replies with a success at index
             // 0, which keeps the leader from searching for the matching index.
@@ -212,7 +224,7 @@ impl Raft {
         AppendEntriesResult { term: self.term, rejected, last_index, features }
     }
 
-    fn answer(&self, to: &Peer, result: AppendEntriesResult, after: Option<Seq>, out: &mut Outputs) {
+    fn answer(&self, to: &PeerIdentity, result: AppendEntriesResult, after: Option<Seq>, out: &mut Outputs) {
         self.send(to.id, &to.address, Message::AppendEntriesResult(result), after, out);
     }
 
@@ -220,7 +232,7 @@ impl Raft {
     /// invalid. The exception is a bootstrap node that is still alone: there, the sender is the leader of
     /// another cluster.
     fn leads_in(&self, term: super::Term) -> bool {
-        term == self.term && matches!(self.state, StateData::Leader(_)) && !self.is_lone_founder()
+        term == self.term && matches!(self.state, StateData::Leader(_)) && !self.is_lone_bootstrap_node()
     }
 
     /// Performs the consistency check of AppendEntries (dissertation 3.5). An entry that is only in the
@@ -284,7 +296,7 @@ impl Raft {
 
     pub(super) fn receive_install_snapshot(
         &mut self,
-        from: Peer,
+        from: PeerIdentity,
         message: InstallSnapshot,
         out: &mut Outputs,
     ) {
@@ -383,14 +395,14 @@ impl Raft {
     fn replace_log(&mut self, point: SnapshotPoint, size_bytes: u64, out: &mut Outputs) {
         let SnapshotPoint { index, term, configuration, configuration_index } = point;
         assert!(index > self.commit_index, "a snapshot at {index} replaces what is committed");
-        self.log = Log::new(index, term, StoredLog::new(index.next(), Vec::new()));
+        self.log = RaftLog::new(index, term, StoredLog::new(index.next(), Vec::new()));
         self.persistence.replace_log(index);
         self.commit_index = index;
         self.applied_index = index;
         self.agree_up_to(index);
         self.snapshots.restart_at(index, size_bytes);
         self.configurations = ConfigurationHistory::default();
-        self.companions = Companions::default();
+        self.past_members = PastMembers::default();
         self.adopt_configuration(configuration_index.min(index), configuration, out);
     }
 }

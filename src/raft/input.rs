@@ -10,10 +10,10 @@
 //! first input must be [`Input::Start`], with the state that was loaded from disk.
 
 use super::configuration::Configuration;
-use super::lost_commits::Recollection;
+use super::lost_commits::RecordedCommits;
 use super::message::Message;
 use super::stored_log::StoredLog;
-use super::types::{Entry, Index, Role, Seq, ServerId, Term, Token};
+use super::types::{Entry, Index, RaftRole, Seq, ServerId, Term, Token};
 use bytes::Bytes;
 
 /// Metadata of a snapshot: the position in the log at which the snapshot ends, and the configuration at that
@@ -52,12 +52,12 @@ pub struct Start {
     /// Whether clients may still hold [read leases](super::read_leases) that the previous process granted.
     pub has_lease_mark: bool,
     /// Positions of committed entries that the previous process recorded on disk.
-    pub recollection: Recollection,
+    pub recorded_commits: RecordedCommits,
 }
 
 /// Id and address of another server, as that server stated them when it opened its connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Peer {
+pub struct PeerIdentity {
     /// Id of the server.
     pub id: ServerId,
     /// Address to which replies are sent. The address is not looked up in the configuration, because this
@@ -82,7 +82,7 @@ pub enum MembershipChange {
         /// Server whose role changes.
         id: ServerId,
         /// New role.
-        role: Role,
+        role: RaftRole,
     },
     /// Removes a server, which may be the leader itself.
     Remove {
@@ -91,9 +91,9 @@ pub enum MembershipChange {
     },
     /// Changes the addresses of servers. This affects no quorum, so one change may cover several servers, and
     /// two servers can swap their addresses.
-    Move {
+    ChangeAddresses {
         /// The servers with their new addresses.
-        servers: Vec<Peer>,
+        servers: Vec<PeerIdentity>,
     },
 }
 
@@ -108,7 +108,7 @@ pub enum Input {
     /// Delivers a message from another server.
     Receive {
         /// Server that sent the message.
-        from: Peer,
+        from: PeerIdentity,
         /// The decoded message.
         message: Message,
     },
@@ -133,7 +133,7 @@ pub enum Input {
     /// Reports that the cluster probably has no leader, so that this server campaigns without waiting for an
     /// election timeout. Passed after a cluster was bootstrapped, after address changes, and by some nodes
     /// shortly after their start.
-    Founded,
+    CampaignEarly,
     /// Reports that another cluster lists this server as a member. Ignored unless this server is a bootstrap
     /// node that is still alone and has written nothing; see [`amnesia`](super::amnesia).
     ClaimedByOtherCluster,

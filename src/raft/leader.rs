@@ -12,12 +12,12 @@
 
 use super::configuration::Configuration;
 use super::error::StepError;
-use super::lease::Leases;
+use super::lease::LeaderLease;
 use super::membership::Promotion;
-use super::output::{Output, Outputs, Refusal};
+use super::output::{Output, Outputs, RaftRefusal};
 use super::planted::RaftDefect;
-use super::progress::Progress;
-use super::suspicion::Pulse;
+use super::progress::FollowerProgress;
+use super::quick_failover::FastHeartbeats;
 use super::types::{Entry, EntryKind, Index, Seq, ServerId, Time, Token};
 use super::{Raft, StateData};
 use bytes::Bytes;
@@ -25,22 +25,22 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Proposal or configuration change that completes when the entry at `index` is committed.
 #[derive(Debug, Clone)]
-struct Pending {
+struct PendingCommit {
     token: Token,
     index: Index,
 }
 
 /// State that a server has only while it is the leader.
 #[derive(Debug, Clone)]
-pub struct Leader {
+pub struct LeaderState {
     /// Requests that wait for a commit, in log order.
-    pending: VecDeque<Pending>,
+    pending: VecDeque<PendingCommit>,
     /// Replication state of every other server in the configuration.
-    pub progress: BTreeMap<ServerId, Progress>,
+    pub progress: BTreeMap<ServerId, FollowerProgress>,
     /// The leader's lease, and the reads that are waiting.
-    pub leases: Leases,
-    /// State of the fast heartbeats for quick failover; see [`suspicion`](super::suspicion).
-    pub pulse: Pulse,
+    pub leases: LeaderLease,
+    /// State of the fast heartbeats for quick failover; see [`quick_failover`](super::quick_failover).
+    pub fast_heartbeats: FastHeartbeats,
     /// Server that is catching up in order to become a voter, if any.
     pub promotion: Option<Promotion>,
     /// Time at which the leader last checked that a quorum is still replying.
@@ -56,14 +56,14 @@ pub struct Leader {
     pub held_from: Option<Index>,
 }
 
-impl Leader {
+impl LeaderState {
     /// Creates the state of a server that has just been elected.
-    pub fn new(now: Time, lease_ms: u64, term_start: Index) -> Leader {
-        Leader {
+    pub fn new(now: Time, lease_ms: u64, term_start: Index) -> LeaderState {
+        LeaderState {
             pending: VecDeque::new(),
             progress: BTreeMap::new(),
-            leases: Leases::new(lease_ms),
-            pulse: Pulse::default(),
+            leases: LeaderLease::new(lease_ms),
+            fast_heartbeats: FastHeartbeats::default(),
             promotion: None,
             quorum_checked: now,
             is_check_postponed: false,
@@ -82,7 +82,7 @@ impl Leader {
     ) {
         self.progress.retain(|id, _| configuration.contains(*id));
         for server in configuration.servers.iter().filter(|server| server.id != own_id) {
-            self.progress.entry(server.id).or_insert_with(|| Progress::new(last_index));
+            self.progress.entry(server.id).or_insert_with(|| FollowerProgress::new(last_index));
         }
     }
 
@@ -92,13 +92,14 @@ impl Leader {
         if let Some(last) = self.pending.back() {
             assert!(last.index <= index, "waiting for {index} after waiting for {}", last.index);
         }
-        self.pending.push_back(Pending { token, index });
+        self.pending.push_back(PendingCommit { token, index });
     }
 
     /// Completes, with success, the requests that wait for an index up to `commit_index`.
     pub fn complete_through(&mut self, commit_index: Index, out: &mut Outputs) {
         while self.pending.front().is_some_and(|pending| pending.index <= commit_index) {
-            let Pending { token, index } = self.pending.pop_front().expect("front() has just returned it");
+            let PendingCommit { token, index } =
+                self.pending.pop_front().expect("front() has just returned it");
             out.push(Output::Complete { token, result: Ok(index) });
         }
     }
@@ -107,16 +108,16 @@ impl Leader {
     /// entries.
     pub fn fail_pending_after(&mut self, last_index: Index, out: &mut Outputs) {
         let split = self.pending.partition_point(|pending| pending.index <= last_index);
-        for Pending { token, .. } in self.pending.drain(split..) {
-            out.push(Output::Complete { token, result: Err(Refusal::DiskFull) });
+        for PendingCommit { token, .. } in self.pending.drain(split..) {
+            out.push(Output::Complete { token, result: Err(RaftRefusal::DiskFull) });
         }
     }
 
-    /// Fails all waiting proposals, changes and reads with [`Refusal::LeadershipLost`].
+    /// Fails all waiting proposals, changes and reads with [`RaftRefusal::LeadershipLost`].
     pub fn fail_pending(self, out: &mut Outputs) {
         let promoted = self.promotion.iter().map(|promotion| promotion.token);
         for token in self.pending.iter().map(|pending| pending.token).chain(promoted) {
-            out.push(Output::Complete { token, result: Err(Refusal::LeadershipLost) });
+            out.push(Output::Complete { token, result: Err(RaftRefusal::LeadershipLost) });
         }
         self.leases.fail_reads(out);
     }
@@ -148,7 +149,7 @@ impl Raft {
             return Err(StepError::UnalignedCommand { len: command.len() });
         }
         if self.accepting_leader().is_none() {
-            out.push(Output::Complete { token, result: Err(Refusal::NotLeader) });
+            out.push(Output::Complete { token, result: Err(RaftRefusal::NotLeader) });
             return Ok(());
         }
         self.note_backlog(commands.iter().map(|command| command.len() as u64).sum());

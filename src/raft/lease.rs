@@ -28,8 +28,8 @@
 //! leader answers reads at once. There are three rules:
 //!
 //! * **The promise.** Each acknowledgement states the length p of the follower's promise, because servers may
-//!   have different settings ([`Options::lease_ms`](super::Options::lease_ms)). No release promises more than
-//!   [`LEASE_MS_MAX`], which is 150 ms.
+//!   have different settings ([`RaftOptions::lease_ms`](super::RaftOptions::lease_ms)). No release promises
+//!   more than [`LEASE_MS_MAX`], which is 150 ms.
 //! * **The voting rule.** After a server has processed a message from a leader, the server grants no vote,
 //!   not even to itself, for a time called the [*vote window*](vote_window_ms). The window lasts p + p/8 + 2
 //!   ms, which is longer than the promise in order to allow for clock drift and rounding. A restart erases
@@ -84,11 +84,11 @@
 //! round.
 
 use super::configuration::Configuration;
-use super::leader::Leader;
+use super::leader::LeaderState;
 use super::options::vote_window_ms;
-use super::output::{Output, Outputs, Refusal};
+use super::output::{Output, Outputs, RaftRefusal};
 use super::planted::RaftDefect;
-use super::progress::Progress;
+use super::progress::FollowerProgress;
 use super::types::{Index, ServerId, Stamp, Time, Token};
 use super::{Raft, StateData};
 use crate::config::LEASE_MS_MAX;
@@ -111,7 +111,7 @@ struct PendingRead {
 
 /// A leader's state for linearizable reads: the stamps that it has issued, and the reads that are waiting.
 #[derive(Debug, Clone)]
-pub struct Leases {
+pub struct LeaderLease {
     lease_ms: u64,
     /// Newest stamp that the leader has issued.
     current: Stamp,
@@ -127,10 +127,10 @@ pub struct Leases {
     reads: VecDeque<PendingRead>,
 }
 
-impl Leases {
+impl LeaderLease {
     /// Creates the state of a new leader, whose lease lasts at most `lease_ms`.
-    pub fn new(lease_ms: u64) -> Leases {
-        Leases {
+    pub fn new(lease_ms: u64) -> LeaderLease {
+        LeaderLease {
             lease_ms,
             current: Stamp(0),
             given: VecDeque::new(),
@@ -192,10 +192,10 @@ impl Leases {
         self.ended = true;
     }
 
-    /// Fails all waiting reads with [`Refusal::LeadershipLost`].
+    /// Fails all waiting reads with [`RaftRefusal::LeadershipLost`].
     pub fn fail_reads(self, out: &mut Outputs) {
         for PendingRead { token, .. } in self.reads {
-            out.push(Output::Complete { token, result: Err(Refusal::LeadershipLost) });
+            out.push(Output::Complete { token, result: Err(RaftRefusal::LeadershipLost) });
         }
     }
 }
@@ -215,7 +215,7 @@ impl Raft {
     /// `step`.
     ///
     /// A follower supports the lease for as long as it has promised, but at most for the leader's own
-    /// `Options::lease_ms`. The promise arrives in the [`Features`](super::message::Features) of each
+    /// `RaftOptions::lease_ms`. The promise arrives in the [`Features`](super::message::Features) of each
     /// acknowledgement.
     ///
     /// # A sole voter
@@ -263,7 +263,7 @@ impl Raft {
         }
         let own_ms = self.options.lease_ms();
         let end = |stamp, lease_ms| leader.leases.given_at(stamp).map(|sent| Time(sent.0 + lease_ms));
-        let promised_end = |voter: &Progress| {
+        let promised_end = |voter: &FollowerProgress| {
             let promise_ms = if self.ignores_promises() { own_ms } else { voter.promise_ms.min(own_ms) };
             end(voter.answered_stamp, promise_ms)
         };
@@ -271,13 +271,13 @@ impl Raft {
     }
 
     /// Returns the newest stamp that a quorum has returned. All reads up to that stamp are confirmed.
-    fn quorum_stamp(&self, leader: &Leader) -> Stamp {
-        self.reached_by_quorum(leader, leader.leases.current, Progress::confirmed_stamp)
+    fn quorum_stamp(&self, leader: &LeaderState) -> Stamp {
+        self.reached_by_quorum(leader, leader.leases.current, FollowerProgress::confirmed_stamp)
     }
 
     /// Returns the highest value that a quorum of the voters reaches or exceeds. `own` is the value of this
     /// server, and `other` computes the value of each other voter.
-    fn reached_by_quorum<T>(&self, leader: &Leader, own: T, other: impl Fn(&Progress) -> T) -> T
+    fn reached_by_quorum<T>(&self, leader: &LeaderState, own: T, other: impl Fn(&FollowerProgress) -> T) -> T
     where
         T: Ord + Copy + Default,
     {
@@ -352,7 +352,7 @@ impl Raft {
         let last_index = self.log.last_index();
         let now = self.now;
         let Some(leader) = self.accepting_leader() else {
-            out.push(Output::Complete { token, result: Err(Refusal::NotLeader) });
+            out.push(Output::Complete { token, result: Err(RaftRefusal::NotLeader) });
             return;
         };
         let index = if self.has(RaftDefect::ReadBeforeTermCommit) {
@@ -445,13 +445,14 @@ impl Raft {
 mod tests {
     use super::*;
     use crate::raft::{
-        Entry, EntryKind, Input, Options, Role, Server, Start, StoredLog, Term, TrailingStrategy,
+        ConfiguredServer, Entry, EntryKind, Input, RaftOptions, RaftRole, Start, StoredLog, Term,
+        TrailingStrategy,
     };
 
     /// Starts the only server of a cluster. It leads, and has not applied its first entry.
     fn founder() -> Raft {
-        let server = Server { id: ServerId(1), address: "one".into(), role: Role::Voter };
-        let options = Options {
+        let server = ConfiguredServer { id: ServerId(1), address: "one".into(), role: RaftRole::Voter };
+        let options = RaftOptions {
             id: server.id,
             address: server.address.clone(),
             election_timeout_ms: 3000,
@@ -473,7 +474,7 @@ mod tests {
             has_amnesia: false,
             has_losses: false,
             has_lease_mark: false,
-            recollection: Default::default(),
+            recorded_commits: Default::default(),
         };
         let mut raft = Raft::new(options, 1);
         raft.step(Time(0), Input::Start(start), &mut Outputs::new()).unwrap();
@@ -493,7 +494,7 @@ mod tests {
 
     #[test]
     fn a_leader_remembers_one_time_for_each_millisecond_of_a_lease_and_no_more() {
-        let mut leases = Leases::new(150);
+        let mut leases = LeaderLease::new(150);
         let first = leases.stamp(Time(1000));
         for now in (1000..1150).map(Time) {
             leases.next_stamp(now);

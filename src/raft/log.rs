@@ -19,7 +19,8 @@
 //! An evicted payload is usually needed only for a slow follower, and is then read from disk; see
 //! [`super::read_back`]. A payload is also read back if its entry was evicted before it was applied, as
 //! happens when a server starts with a long log. Configurations stay available in decoded form in
-//! [`super::history`]. This module does not know which entries are durable; `persistence` tracks that.
+//! [`super::configuration_history`]. This module does not know which entries are durable; `persistence`
+//! tracks that.
 
 use super::stored_log::StoredLog;
 use super::types::{Entry, EntryKind, Index, Term};
@@ -61,7 +62,7 @@ impl EntryHeader {
 /// Contiguous range of log entries, together with the position of the snapshot that precedes or overlaps
 /// them.
 #[derive(Debug, Clone)]
-pub struct Log {
+pub struct RaftLog {
     snapshot_index: Index,
     snapshot_term: Term,
     /// Term of the entry just before `first_index`, if known. A follower whose log ends at that entry can
@@ -80,21 +81,21 @@ pub struct Log {
     last_staged_commit: Index,
 }
 
-impl Default for Log {
-    fn default() -> Log {
-        Log::new(Index(0), Term(0), StoredLog::new(Index(1), Vec::new()))
+impl Default for RaftLog {
+    fn default() -> RaftLog {
+        RaftLog::new(Index(0), Term(0), StoredLog::new(Index(1), Vec::new()))
     }
 }
 
-impl Log {
+impl RaftLog {
     /// Creates a log from the entries that were loaded from disk, and from the position of the newest
     /// snapshot.
-    pub fn new(snapshot_index: Index, snapshot_term: Term, stored: StoredLog) -> Log {
+    pub fn new(snapshot_index: Index, snapshot_term: Term, stored: StoredLog) -> RaftLog {
         let StoredLog { first_index, evicted: headers, entries, .. } = stored;
         let entries_size = entries.iter().map(Entry::size_in_memory).sum();
         let entries = VecDeque::from(entries);
         let term_before = (first_index == snapshot_index.next()).then_some(snapshot_term);
-        let mut log = Log {
+        let mut log = RaftLog {
             snapshot_index,
             snapshot_term,
             term_before,
@@ -298,8 +299,8 @@ impl Log {
         starts
     }
 
-    /// Restores the result of [`Log::term_starts`] that an earlier process has stored. Only the positions of
-    /// dropped entries are used.
+    /// Restores the result of [`RaftLog::term_starts`] that an earlier process has stored. Only the positions
+    /// of dropped entries are used.
     pub fn recall_term_starts(&mut self, starts: Vec<(Index, Term)>) {
         for (index, term) in starts {
             if index < self.first_index && term <= self.snapshot_term {

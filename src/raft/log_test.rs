@@ -6,22 +6,22 @@ fn entry(term: u64) -> Entry {
     Entry { term: Term(term), kind: EntryKind::Command, payload: Bytes::from(vec![term as u8; 8]) }
 }
 
-fn log(terms: &[u64]) -> Log {
-    Log::new(Index(0), Term(0), StoredLog::new(Index(1), terms.iter().copied().map(entry).collect()))
+fn log(terms: &[u64]) -> RaftLog {
+    RaftLog::new(Index(0), Term(0), StoredLog::new(Index(1), terms.iter().copied().map(entry).collect()))
 }
 
 /// Creates a log with the trailing entries 3 and 4, a snapshot at 4, and the entries 5 and 6.
-fn compacted() -> Log {
-    Log::new(Index(4), Term(2), StoredLog::new(Index(3), [2, 2, 2, 3].map(entry).into()))
+fn compacted() -> RaftLog {
+    RaftLog::new(Index(4), Term(2), StoredLog::new(Index(3), [2, 2, 2, 3].map(entry).into()))
 }
 
-fn terms(log: &Log, from: u64) -> Vec<u64> {
+fn terms(log: &RaftLog, from: u64) -> Vec<u64> {
     log.entries_from(Index(from)).map(|entry| entry.term.0).collect()
 }
 
 #[test]
 fn an_empty_log_ends_at_index_0_in_term_0() {
-    let log = Log::default();
+    let log = RaftLog::default();
     assert_eq!((log.first_index(), log.last_index(), log.last_term()), (Index(1), Index(0), Term(0)));
     assert_eq!(log.term_at(Index(0)), Some(Term(0)));
     assert_eq!(log.term_at(Index(1)), None);
@@ -30,7 +30,7 @@ fn an_empty_log_ends_at_index_0_in_term_0() {
 
 #[test]
 fn a_log_of_nothing_but_a_snapshot_ends_where_the_snapshot_does() {
-    let log = Log::new(Index(9), Term(4), StoredLog::new(Index(10), vec![]));
+    let log = RaftLog::new(Index(9), Term(4), StoredLog::new(Index(10), vec![]));
     assert_eq!((log.last_index(), log.last_term()), (Index(9), Term(4)));
     assert_eq!(log.term_at(Index(8)), None);
 }
@@ -48,7 +48,7 @@ fn appended_entries_follow_the_newest_and_share_their_payload() {
 #[test]
 fn terms_are_known_for_entries_in_memory_and_for_the_snapshot() {
     let mut log = compacted();
-    let known = |log: &Log| (2..8).map(|i| log.term_at(Index(i)).map(|t| t.0)).collect::<Vec<_>>();
+    let known = |log: &RaftLog| (2..8).map(|i| log.term_at(Index(i)).map(|t| t.0)).collect::<Vec<_>>();
     assert_eq!(known(&log), [None, Some(2), Some(2), Some(2), Some(3), None]);
     log.drop_through(Index(4));
     assert_eq!(known(&log), [None, None, Some(2), Some(2), Some(3), None]);

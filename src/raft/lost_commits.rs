@@ -16,7 +16,7 @@
 //! its log and snapshot in a subdirectory, and alerts the operator.
 //!
 //! Raft forgets the commit index at a restart. So that the check also works afterwards, a running node
-//! records its commit index on disk about once a second, and reads it back at startup ([`Recollection`]).
+//! records its commit index on disk about once a second, and reads it back at startup ([`RecordedCommits`]).
 //!
 //! After the report, the follower continues in one of two ways:
 //!
@@ -42,7 +42,7 @@
 //! entry 91 of S1 has term 5, and the usual comparison finds the contradiction.
 
 use super::Raft;
-use super::input::Peer;
+use super::input::PeerIdentity;
 use super::message::AppendEntries;
 use super::output::{Output, Outputs};
 use super::types::{Index, Term};
@@ -54,7 +54,7 @@ const FORCED_BY_C: Term = Term(1);
 /// Positions of committed entries, each an index and a term, that an earlier process recorded on disk. The
 /// positions may be outdated or missing.
 #[derive(Debug, Clone, Default)]
-pub struct Recollection {
+pub struct RecordedCommits {
     /// Newest entry that was known to be committed. Ignored unless the log still has this entry.
     pub committed: Option<(Index, Term)>,
     /// Newest committed entry at the time when the log was found to have lost that entry. A [roll
@@ -91,7 +91,7 @@ pub struct LostCommits {
 
 impl Raft {
     /// Restores what an earlier process knew about commits, as far as the log confirms that knowledge.
-    pub(super) fn recall(&mut self, Recollection { committed, term_starts, .. }: Recollection) {
+    pub(super) fn recall(&mut self, RecordedCommits { committed, term_starts, .. }: RecordedCommits) {
         let committed = committed.filter(|(index, term)| self.log.term_at(*index) == Some(*term));
         self.lost_commits.recalled = committed.map_or(Index(0), |(index, _)| index);
         self.log.recall_term_starts(term_starts);
@@ -110,7 +110,12 @@ impl Raft {
 
     /// Compares an AppendEntries with the committed entries, and reports a contradiction. Returns `false` if
     /// the message must be ignored, because this server has diverged from the leader.
-    pub(super) fn check_commits(&mut self, from: &Peer, message: &AppendEntries, out: &mut Outputs) -> bool {
+    pub(super) fn check_commits(
+        &mut self,
+        from: &PeerIdentity,
+        message: &AppendEntries,
+        out: &mut Outputs,
+    ) -> bool {
         let terms = std::iter::once(message.prev_term).chain(message.entries.iter().map(|entry| entry.term));
         let positions = (message.prev_index.0..).map(Index).zip(terms);
         let contradicts = |committed: Index| {
@@ -133,7 +138,12 @@ impl Raft {
     /// Compares a snapshot that ends at `last` with the committed entries, and reports a contradiction.
     /// Returns `false` if the snapshot must be ignored. A snapshot beyond the commit index is always
     /// accepted.
-    pub(super) fn check_snapshot(&mut self, from: &Peer, last: (Index, Term), out: &mut Outputs) -> bool {
+    pub(super) fn check_snapshot(
+        &mut self,
+        from: &PeerIdentity,
+        last: (Index, Term),
+        out: &mut Outputs,
+    ) -> bool {
         let is_ahead = last.0 > self.commit_index;
         if !is_ahead && self.contradicts(self.commit_index, last) {
             self.diverge(from, out);
@@ -167,7 +177,7 @@ impl Raft {
     /// Records a contradiction of entries that this process has committed. Nothing in the log changes. Only
     /// the first such contradiction is reported, because the sender may belong to another cluster and keep
     /// sending for ever.
-    fn diverge(&mut self, leader: &Peer, out: &mut Outputs) {
+    fn diverge(&mut self, leader: &PeerIdentity, out: &mut Outputs) {
         self.lost_commits.has_diverged = true;
         if self.lost_commits.reported.is_none() {
             self.report_contradiction(leader, out);
@@ -175,12 +185,12 @@ impl Raft {
     }
 
     /// Reports a contradiction, and then allows the leader to replace the committed entries.
-    fn give_up_commits(&mut self, leader: &Peer, out: &mut Outputs) {
+    fn give_up_commits(&mut self, leader: &PeerIdentity, out: &mut Outputs) {
         self.report_contradiction(leader, out);
         self.lost_commits.recalled = Index(0);
     }
 
-    fn report_contradiction(&mut self, leader: &Peer, out: &mut Outputs) {
+    fn report_contradiction(&mut self, leader: &PeerIdentity, out: &mut Outputs) {
         let index = self.known_commit();
         let term = self.log.term_at(index).unwrap_or_default();
         if self.lost_commits.reported.replace((index, term)) != Some((index, term)) {

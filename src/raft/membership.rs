@@ -30,14 +30,14 @@
 //! a short time. A transfer or a configuration change could let another leader commit a write during that
 //! time. So both start only after all read leases have ended.
 
-use super::configuration::{Configuration, Server};
-use super::input::{MembershipChange, Peer};
-use super::leader::Leader;
+use super::configuration::{Configuration, ConfiguredServer};
+use super::input::{MembershipChange, PeerIdentity};
+use super::leader::LeaderState;
 use super::message::{Message, TimeoutNow};
-use super::output::{Output, Outputs, Refusal};
+use super::output::{Output, Outputs, RaftRefusal};
 use super::planted::RaftDefect;
-use super::progress::Mode;
-use super::types::{Entry, EntryKind, Index, Role, ServerId, Time, Token};
+use super::progress::ReplicationMode;
+use super::types::{Entry, EntryKind, Index, RaftRole, ServerId, Time, Token};
 use super::{Raft, StateData, StepError};
 use crate::config::CONFIGURATION_SIZE_MAX;
 use std::collections::BTreeSet;
@@ -67,7 +67,7 @@ pub struct Promotion {
 /// Leadership transfer in progress. The record outlives the leadership of this server, because the result is
 /// known only when a new leader appears.
 #[derive(Debug, Clone)]
-pub struct Transfer {
+pub struct LeadershipTransfer {
     /// Voter that is to become leader.
     pub to: ServerId,
     /// Token of the request, which is completed when the result is known.
@@ -78,20 +78,20 @@ pub struct Transfer {
 
 /// How a valid configuration change is carried out: by appending the new configuration at once, or by first
 /// letting a server catch up.
-enum Plan {
+enum ChangePlan {
     Append(Configuration),
     Promote(ServerId),
 }
 
 /// Replaces the addresses of servers. Fails if a server is unknown, or if two servers would have the same
 /// address afterwards.
-fn move_servers(configuration: &mut Configuration, moved: Vec<Peer>) -> Result<(), Refusal> {
-    for Peer { id, address } in moved {
+fn change_addresses(configuration: &mut Configuration, moved: Vec<PeerIdentity>) -> Result<(), RaftRefusal> {
+    for PeerIdentity { id, address } in moved {
         let server = configuration.servers.iter_mut().find(|server| server.id == id);
-        server.ok_or(Refusal::UnknownServer(id))?.address = address;
+        server.ok_or(RaftRefusal::UnknownServer(id))?.address = address;
     }
     let addresses: BTreeSet<&String> = configuration.servers.iter().map(|server| &server.address).collect();
-    if addresses.len() == configuration.servers.len() { Ok(()) } else { Err(Refusal::DuplicateAddress) }
+    if addresses.len() == configuration.servers.len() { Ok(()) } else { Err(RaftRefusal::DuplicateAddress) }
 }
 
 impl Raft {
@@ -104,7 +104,9 @@ impl Raft {
         let has_nul = |address: &&String| address.contains('\0');
         let invalid = match &change {
             MembershipChange::Add { address, .. } => Some(address).filter(has_nul),
-            MembershipChange::Move { servers } => servers.iter().map(|server| &server.address).find(has_nul),
+            MembershipChange::ChangeAddresses { servers } => {
+                servers.iter().map(|server| &server.address).find(has_nul)
+            }
             MembershipChange::Assign { .. } | MembershipChange::Remove { .. } => None,
         };
         if let Some(address) = invalid {
@@ -123,19 +125,19 @@ impl Raft {
         };
         match self.plan(change.clone()) {
             Err(refusal) => out.push(Output::Complete { token, result: Err(refusal) }),
-            Ok(Plan::Append(_)) if self.must_await_read_leases(RaftDefect::ChangeIgnoresReadLeases) => {
+            Ok(ChangePlan::Append(_)) if self.must_await_read_leases(RaftDefect::ChangeIgnoresReadLeases) => {
                 self.read_leases.defer_change(token, change);
             }
-            Ok(Plan::Append(configuration)) => {
+            Ok(ChangePlan::Append(configuration)) => {
                 self.cancel_promotion(removed, out);
                 self.append_configuration(token, configuration, out);
             }
-            Ok(Plan::Promote(id)) => self.start_promotion(token, id, out),
+            Ok(ChangePlan::Promote(id)) => self.start_promotion(token, id, out),
         }
     }
 
-    fn plan(&self, change: MembershipChange) -> Result<Plan, Refusal> {
-        let leader = self.accepting_leader().ok_or(Refusal::NotLeader)?;
+    fn plan(&self, change: MembershipChange) -> Result<ChangePlan, RaftRefusal> {
+        let leader = self.accepting_leader().ok_or(RaftRefusal::NotLeader)?;
         // Only one change at a time is allowed, and none before an entry of this term is committed. Otherwise
         // a new leader could start from a configuration that shares no majority with the configuration in
         // effect on other servers (dissertation 4.1, as corrected on the raft-dev list on 10 July 2015).
@@ -146,8 +148,8 @@ impl Raft {
         // removed, which cancels its promotion.
         let removes = |id| matches!(&change, MembershipChange::Remove { id: removed } if *removed == id);
         let is_promoting = leader.promotion.as_ref().is_some_and(|promotion| !removes(promotion.id));
-        if uncommitted || unknown || is_promoting || self.read_leases.has_order() {
-            return Err(Refusal::CantChange);
+        if uncommitted || unknown || is_promoting || self.read_leases.has_deferred_request() {
+            return Err(RaftRefusal::CantChange);
         }
         let current = self.configurations.current();
         let mut configuration = current.clone();
@@ -156,46 +158,47 @@ impl Raft {
         match change {
             MembershipChange::Add { id, address } => {
                 if configuration.contains(id) {
-                    return Err(Refusal::DuplicateId);
+                    return Err(RaftRefusal::DuplicateId);
                 }
                 if configuration.by_address(&address).is_some() {
-                    return Err(Refusal::DuplicateAddress);
+                    return Err(RaftRefusal::DuplicateAddress);
                 }
-                configuration.servers.push(Server { id, address, role: Role::Spare });
+                configuration.servers.push(ConfiguredServer { id, address, role: RaftRole::Spare });
             }
             MembershipChange::Assign { id, role } => {
                 let server = configuration.servers.iter_mut().find(|server| server.id == id);
-                let server = server.ok_or(Refusal::UnknownServer(id))?;
+                let server = server.ok_or(RaftRefusal::UnknownServer(id))?;
                 if server.role == role {
-                    return Err(Refusal::AlreadyInRole(role));
+                    return Err(RaftRefusal::AlreadyInRole(role));
                 }
-                if role == Role::Voter && (matched(id) != Some(self.log.last_index()) || has_amnesia(id)) {
-                    return Ok(Plan::Promote(id));
+                if role == RaftRole::Voter && (matched(id) != Some(self.log.last_index()) || has_amnesia(id))
+                {
+                    return Ok(ChangePlan::Promote(id));
                 }
                 server.role = role;
             }
             MembershipChange::Remove { id } => {
                 if !configuration.contains(id) {
-                    return Err(Refusal::BadId);
+                    return Err(RaftRefusal::BadId);
                 }
                 configuration.servers.retain(|server| server.id != id);
             }
-            MembershipChange::Move { servers } => move_servers(&mut configuration, servers)?,
+            MembershipChange::ChangeAddresses { servers } => change_addresses(&mut configuration, servers)?,
         }
         let loses_voters = configuration.voters().count() < current.voters().count();
         if loses_voters && configuration.voters().any(|voter| has_amnesia(voter.id)) {
             // With fewer voters, a quorum may need the voter with amnesia, which cannot acknowledge new
             // entries.
-            return Err(Refusal::CantChange);
+            return Err(RaftRefusal::CantChange);
         }
         if configuration.voters().next().is_none() {
             // Without voters no entry could ever be committed.
-            return Err(Refusal::NoOtherVoter);
+            return Err(RaftRefusal::NoOtherVoter);
         }
         if configuration.encoded_len() as u64 > CONFIGURATION_SIZE_MAX {
-            return Err(Refusal::TooBig);
+            return Err(RaftRefusal::TooBig);
         }
-        Ok(Plan::Append(configuration))
+        Ok(ChangePlan::Append(configuration))
     }
 
     fn append_configuration(&mut self, token: Token, configuration: Configuration, out: &mut Outputs) {
@@ -221,7 +224,7 @@ impl Raft {
             return;
         }
         out.push(Output::ConfigurationChanged { configuration: configuration.clone() });
-        self.companions.add(&configuration);
+        self.past_members.add(&configuration);
         self.configurations.push(index, configuration);
         let last_index = self.log.last_index();
         if let StateData::Leader(leader) = &mut self.state {
@@ -244,7 +247,7 @@ impl Raft {
     fn cancel_promotion(&mut self, removed: Option<ServerId>, out: &mut Outputs) {
         let StateData::Leader(leader) = &mut self.state else { return };
         if let Some(Promotion { id, token, .. }) = leader.promotion.take_if(|own| Some(own.id) == removed) {
-            out.push(Output::Complete { token, result: Err(Refusal::UnknownServer(id)) });
+            out.push(Output::Complete { token, result: Err(RaftRefusal::UnknownServer(id)) });
         }
     }
 
@@ -256,7 +259,7 @@ impl Raft {
         let must_wait = self.must_await_read_leases(RaftDefect::ChangeIgnoresReadLeases);
         let last_index = self.log.last_index();
         let StateData::Leader(leader) = &mut self.state else { return };
-        let Leader { promotion: Some(promotion), progress, .. } = &mut **leader else { return };
+        let LeaderState { promotion: Some(promotion), progress, .. } = &mut **leader else { return };
         promotion.awaits_read_leases &= must_wait || promotion.id != id;
         if self.transfer.is_some() {
             return;
@@ -285,7 +288,7 @@ impl Raft {
         leader.promotion = None;
         let mut configuration = self.configurations.current().clone();
         for server in configuration.servers.iter_mut().filter(|server| server.id == id) {
-            server.role = Role::Voter;
+            server.role = RaftRole::Voter;
         }
         self.append_configuration(token, configuration, out);
     }
@@ -297,13 +300,13 @@ impl Raft {
         }
         let StateData::Leader(leader) = &mut self.state else { return };
         if let Some(Promotion { token, .. }) = leader.promotion.take() {
-            out.push(Output::Complete { token, result: Err(Refusal::NoConnection) });
+            out.push(Output::Complete { token, result: Err(RaftRefusal::NoConnection) });
         }
     }
 
     /// Returns the time at which the promotion in progress fails, unless the server finishes its current
     /// round before.
-    pub(super) fn promotion_deadline(&self, leader: &Leader) -> Option<Time> {
+    pub(super) fn promotion_deadline(&self, leader: &LeaderState) -> Option<Time> {
         let promotion = leader.promotion.as_ref()?;
         let last_round = promotion.round >= CATCH_UP_ROUNDS_MAX;
         let limit_ms = if last_round { self.options.election_timeout_ms } else { CATCH_UP_ROUND_MS_MAX };
@@ -320,7 +323,7 @@ impl Raft {
                 self.read_leases.defer_transfer(token, to);
             }
             Ok(to) => {
-                self.transfer = Some(Transfer { to, token, started: self.now, sent: false });
+                self.transfer = Some(LeadershipTransfer { to, token, started: self.now, sent: false });
                 self.send_timeout_now(out);
             }
             Err(refusal) => out.push(Output::Complete { token, result: Err(refusal) }),
@@ -329,23 +332,23 @@ impl Raft {
 
     /// Validates the requested target of a transfer. Without a requested target, chooses the voter with the
     /// most complete log, preferring voters that are replicating normally and have no amnesia.
-    fn transfer_target(&self, to: Option<ServerId>) -> Result<ServerId, Refusal> {
+    fn transfer_target(&self, to: Option<ServerId>) -> Result<ServerId, RaftRefusal> {
         let leader = if self.read_leases.has_transfer() { None } else { self.accepting_leader() };
-        let leader = leader.ok_or(Refusal::NotLeader)?;
+        let leader = leader.ok_or(RaftRefusal::NotLeader)?;
         let others = || self.configurations.current().voters().filter(|voter| voter.id != self.options.id);
         match to {
             Some(to) if others().any(|voter| voter.id == to) => Ok(to),
-            Some(_) => Err(Refusal::BadId),
+            Some(_) => Err(RaftRefusal::BadId),
             None => {
                 // Among equally complete logs, the highest stamp selects the voter that has replied most
                 // recently.
                 let rank = |id| {
                     let progress = leader.progress.get(&id)?;
-                    let is_fit = progress.mode == Mode::Pipeline && !progress.has_amnesia;
+                    let is_fit = progress.mode == ReplicationMode::Pipeline && !progress.has_amnesia;
                     Some((is_fit, progress.match_index, progress.answered_stamp))
                 };
                 let best = others().max_by_key(|voter| rank(voter.id));
-                best.map(|voter| voter.id).ok_or(Refusal::NoOtherVoter)
+                best.map(|voter| voter.id).ok_or(RaftRefusal::NoOtherVoter)
             }
         }
     }
@@ -383,8 +386,8 @@ impl Raft {
     /// Fails the transfer in progress, if any. If this server is still the leader, it accepts requests again
     /// (dissertation 3.10).
     pub(super) fn abort_transfer(&mut self, out: &mut Outputs) {
-        if let Some(Transfer { token, .. }) = self.transfer.take() {
-            out.push(Output::Complete { token, result: Err(Refusal::NotTransferred) });
+        if let Some(LeadershipTransfer { token, .. }) = self.transfer.take() {
+            out.push(Output::Complete { token, result: Err(RaftRefusal::NotTransferred) });
         }
     }
 
@@ -402,7 +405,7 @@ impl Raft {
 
     /// Returns the leader state if this server is the leader and accepts requests. A leader accepts no
     /// requests during a transfer (dissertation 3.10).
-    pub(super) fn accepting_leader(&self) -> Option<&Leader> {
+    pub(super) fn accepting_leader(&self) -> Option<&LeaderState> {
         match &self.state {
             StateData::Leader(leader)
                 if self.transfer.is_none() || self.has(RaftDefect::LeaseAfterTransfer) =>
@@ -431,7 +434,7 @@ mod tests {
         let mut raft = started(start_of(1, vec![change(1, &voters(&[1]))]));
         // The header has 9 bytes, and each server 10 and its address.
         let len_max = CONFIGURATION_SIZE_MAX as usize - 9 - (10 + "s1".len()) - 10;
-        let refusal = Output::Complete { token: Token(1), result: Err(Refusal::TooBig) };
+        let refusal = Output::Complete { token: Token(1), result: Err(RaftRefusal::TooBig) };
         assert!(step(&mut raft, add("a".repeat(len_max + 1))).contains(&refusal));
         step(&mut raft, add("a".repeat(len_max)));
         assert_eq!(raft.status().configuration.encoded_len() as u64, CONFIGURATION_SIZE_MAX);
@@ -442,9 +445,9 @@ mod tests {
         let mut raft = started(start_of(1, vec![change(1, &voters(&[1]))]));
         step(&mut raft, add("s2".into()));
         step(&mut raft, Input::Persisted { seq: Seq(1) });
-        let assign = MembershipChange::Assign { id: ServerId(2), role: Role::Voter };
+        let assign = MembershipChange::Assign { id: ServerId(2), role: RaftRole::Voter };
         step(&mut raft, Input::Change { token: Token(2), change: assign });
-        let failure = Output::Complete { token: Token(2), result: Err(Refusal::NoConnection) };
+        let failure = Output::Complete { token: Token(2), result: Err(RaftRefusal::NoConnection) };
         for round in 1..=CATCH_UP_ROUNDS_MAX {
             let end = raft.log.last_index();
             step(&mut raft, propose(3, &[1]));
@@ -461,16 +464,17 @@ mod tests {
         step(&mut raft, add("s2".into()));
         step(&mut raft, Input::Persisted { seq: Seq(1) });
         let mut moved = |servers: &[(u64, &str)]| {
-            let peer = |(id, address): &(u64, &str)| Peer { id: ServerId(*id), address: (*address).into() };
-            let change = MembershipChange::Move { servers: servers.iter().map(peer).collect() };
+            let peer =
+                |(id, address): &(u64, &str)| PeerIdentity { id: ServerId(*id), address: (*address).into() };
+            let change = MembershipChange::ChangeAddresses { servers: servers.iter().map(peer).collect() };
             step(&mut raft, Input::Change { token: Token(2), change })
         };
         let refusal = |refusal| Output::Complete { token: Token(2), result: Err(refusal) };
-        assert!(moved(&[(1, "s2")]).contains(&refusal(Refusal::DuplicateAddress)));
-        assert!(moved(&[(3, "s3")]).contains(&refusal(Refusal::UnknownServer(ServerId(3)))));
+        assert!(moved(&[(1, "s2")]).contains(&refusal(RaftRefusal::DuplicateAddress)));
+        assert!(moved(&[(3, "s3")]).contains(&refusal(RaftRefusal::UnknownServer(ServerId(3)))));
         moved(&[(1, "s2"), (2, "s1")]);
         let servers = raft.status().configuration.servers.iter().map(|s| (s.id.0, &*s.address, s.role));
-        assert!(servers.eq([(1, "s2", Role::Voter), (2, "s1", Role::Spare)]));
+        assert!(servers.eq([(1, "s2", RaftRole::Voter), (2, "s1", RaftRole::Spare)]));
     }
 
     #[test]

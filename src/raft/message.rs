@@ -170,8 +170,8 @@ impl Stamp {
     }
 
     /// Adds to a marked stamp the flag which promises that the next message follows soon; see
-    /// [`suspicion`](super::suspicion). The flag alters the bit pattern of the mark, so it may be sent only
-    /// to servers that have [announced quick failover](Features::with_quick_failover).
+    /// [`quick_failover`](super::quick_failover). The flag alters the bit pattern of the mark, so it may be
+    /// sent only to servers that have [announced quick failover](Features::with_quick_failover).
     pub fn quick(self) -> Stamp {
         Stamp(self.0 | Stamp::IS_QUICK)
     }
@@ -311,7 +311,7 @@ impl Features {
     }
 
     /// Sets the flag which says that the sender takes part in quick failover; see
-    /// [`suspicion`](super::suspicion).
+    /// [`quick_failover`](super::quick_failover).
     pub fn with_quick_failover(self) -> Features {
         Features(self.0 | Features::HAS_QUICK_FAILOVER)
     }

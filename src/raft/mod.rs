@@ -34,43 +34,41 @@
 //! |---|---|---|
 //! | interface | `input`, `output`, `error` | the arguments and results of `step` |
 //! | | `options`, `types`, `message` | settings, basic types, and the messages between servers |
-//! | | `report`, `arrears` | diagnostics for operators and for readiness checks |
+//! | | `report`, `follower_lag` | diagnostics for operators and for readiness checks |
 //! | startup | `start`, `stored_log` | restoring the state that was loaded from disk |
 //! | elections | `election`, `rng` | votes, pre-votes and randomised timers |
-//! | | `suspicion` | replacing a silent leader before the election timeout |
+//! | | `quick_failover` | replacing a silent leader before the election timeout |
 //! | replication | `leader`, `barrier` | appending commands and no-op entries on the leader |
 //! | | `replication`, `progress` | sending entries, and tracking the log of each follower |
-//! | | `answer_counter` | matching the replies of C dqlite with their requests |
+//! | | `reply_counter` | matching the replies of C dqlite with their requests |
 //! | | `follower` | receiving entries and snapshots |
-//! | | `commit`, `announced` | advancing the commit index |
+//! | | `commit`, `announced_commits` | advancing the commit index |
 //! | | `staging` | large transactions that span several entries |
 //! | storage | `log`, `read_back` | the log in memory, and entries that are only on disk |
 //! | | `persistence`, `disk_full` | disk requests in flight, and running out of space |
-//! | snapshots | `snapshot`, `proportion` | when to take a snapshot, and how much log to keep |
+//! | snapshots | `snapshot`, `snapshot_sizing` | when to take a snapshot, and how much log to keep |
 //! | | `difference` | when to send a follower only the pages that it lacks |
-//! | membership | `configuration`, `history` | the current and the earlier configurations |
+//! | membership | `configuration`, `configuration_history` | the current and the earlier configurations |
 //! | | `membership` | changing the configuration, and transferring leadership |
 //! | reads | `lease`, `round_marker` | linearizable reads on the leader |
 //! | | `read_leases` | linearizable reads from the cache of a client |
 //! | lost data | `amnesia`, `roll_call` | keeping a server that lost data from voting until that is safe |
 //! | | `lost_commits` | detecting a leader that lacks committed entries |
-//! | | `companions` | recognising servers that belong to another cluster |
+//! | | `past_members` | recognising servers that belong to another cluster |
 //! | tests | `planted` | deliberate bugs that the simulator must find |
 
 pub mod amnesia;
-mod announced;
-mod answer_counter;
-mod arrears;
+mod announced_commits;
 mod barrier;
 mod commit;
-mod companions;
 pub mod configuration;
+mod configuration_history;
 mod difference;
 mod disk_full;
 mod election;
 mod error;
 mod follower;
-mod history;
+mod follower_lag;
 pub mod input;
 mod leader;
 pub mod lease;
@@ -80,35 +78,37 @@ mod membership;
 pub mod message;
 mod options;
 pub mod output;
+mod past_members;
 mod persistence;
 mod planted;
 mod progress;
-mod proportion;
+mod quick_failover;
 mod read_back;
 pub mod read_leases;
 mod replication;
+mod reply_counter;
 mod report;
 mod rng;
 mod roll_call;
 mod round_marker;
 mod snapshot;
+mod snapshot_sizing;
 mod staging;
 mod start;
 mod stored_log;
-mod suspicion;
 pub mod types;
 
-pub use arrears::Arrears;
-pub use configuration::{Configuration, Server};
-pub use difference::Gap;
+pub use configuration::{Configuration, ConfiguredServer};
+pub use difference::LogGap;
 pub use election::TERM_MAX;
 pub use error::StepError;
-pub use input::{Input, MembershipChange, Peer, SnapshotPoint, Start};
+pub use follower_lag::FollowerLag;
+pub use input::{Input, MembershipChange, PeerIdentity, SnapshotPoint, Start};
 pub use log::EntryHeader;
-pub use lost_commits::Recollection;
+pub use lost_commits::RecordedCommits;
 pub use message::{Message, SnapshotData, SnapshotSource};
-pub use options::{Options, TrailingStrategy};
-pub use output::{Output, Outputs, Refusal, ServerState};
+pub use options::{RaftOptions, TrailingStrategy};
+pub use output::{Output, Outputs, RaftRefusal, ServerState};
 #[doc(hidden)]
 pub use planted::RaftDefect;
 pub use report::{CampaignObstacle, CatchUp, Replication, VoteObstacle};
@@ -116,30 +116,30 @@ pub use staging::STAGED_COMMIT_HEAD;
 pub use stored_log::StoredLog;
 #[cfg(feature = "internals")]
 pub use types::Stamp;
-pub use types::{Entry, EntryKind, Index, Role, Seq, ServerId, Term, Time, Token};
+pub use types::{Entry, EntryKind, Index, RaftRole, Seq, ServerId, Term, Time, Token};
 
 use crate::config::{PEER_STEP_MAX, PEER_TERM_MAX};
 use amnesia::Amnesia;
-use arrears::Completeness;
-use companions::Companions;
-use election::{Candidate, ElectionTimer, Follower};
+use configuration_history::ConfigurationHistory;
+use election::{CandidateState, ElectionTimer, FollowerState};
 use follower::Installation;
-use history::ConfigurationHistory;
-use leader::Leader;
-use log::Log;
+use follower_lag::Completeness;
+use leader::LeaderState;
+use log::RaftLog;
 use lost_commits::LostCommits;
-use membership::Transfer;
+use membership::LeadershipTransfer;
+use past_members::PastMembers;
 use persistence::Persistence;
-use read_leases::ReadLeases;
+use quick_failover::SilenceHistory;
+use read_leases::GrantedReadLeases;
 use rng::Rng;
 use snapshot::SnapshotSchedule;
 use std::collections::{BTreeMap, BTreeSet};
-use suspicion::Suspicion;
 
 /// The Raft state machine of one server, called the Raft core. Drive it with [`Raft::step`].
 #[derive(Debug, Clone)]
 pub struct Raft {
-    options: Options,
+    options: RaftOptions,
     rng: Rng,
     started: bool,
     now: Time,
@@ -151,27 +151,27 @@ pub struct Raft {
     voted_for: Option<ServerId>,
     state: StateData,
     /// State, term and leader that [`Output::RoleChanged`] last reported to the caller.
-    reported_role: Option<(ServerState, Term, Option<Peer>)>,
+    reported_role: Option<(ServerState, Term, Option<PeerIdentity>)>,
     timer: ElectionTimer,
-    suspicion: Suspicion,
+    silence_history: SilenceHistory,
     /// Time at which a message from a leader, or a part of a long message, last arrived.
     last_contact: Option<Time>,
     /// Present while this server may have forgotten votes or acknowledged entries; see [`amnesia`].
     amnesia: Option<Amnesia>,
     /// Whether [`Output::HistoriesDiffer`] has been emitted. That output is emitted only once.
-    difference_reported: bool,
-    /// Whether a roll call may have lost commits; see [`Raft::was_put_back`].
-    was_put_back: bool,
+    has_reported_foreign_history: bool,
+    /// Whether a roll call may have lost commits; see [`Raft::may_have_lost_commits`].
+    may_have_lost_commits: bool,
     lost_commits: LostCommits,
     completeness: Completeness,
     /// Other servers that are known to observe the voting rule on which a [`lease`] depends.
     lease_supporters: BTreeSet<ServerId>,
-    read_leases: ReadLeases,
-    transfer: Option<Transfer>,
-    log: Log,
+    read_leases: GrantedReadLeases,
+    transfer: Option<LeadershipTransfer>,
+    log: RaftLog,
     persistence: Persistence,
     configurations: ConfigurationHistory,
-    companions: Companions,
+    past_members: PastMembers,
     commit_index: Index,
     /// Term and index of the newest entry that [`Input::Committed`] has reported while that term was current.
     announced: (Term, Index),
@@ -195,16 +195,16 @@ pub struct Raft {
     /// Time at which appends are retried after the disk was full; `None` while appends are not suspended.
     disk_retry_at: Option<Time>,
     /// Newest snapshot from a leader that arrived while another snapshot was being installed or written.
-    next_installation: Option<(Peer, message::InstallSnapshot)>,
+    next_installation: Option<(PeerIdentity, message::InstallSnapshot)>,
     defect: Option<planted::RaftDefect>,
 }
 
 /// State of a server (dissertation figure 3.3), together with the data that is valid only in that state.
 #[derive(Debug, Clone)]
 enum StateData {
-    Follower(Follower),
-    Candidate(Candidate),
-    Leader(Box<Leader>),
+    Follower(FollowerState),
+    Candidate(CandidateState),
+    Leader(Box<LeaderState>),
 }
 
 /// Summary of a server's state, as returned by [`Raft::status`].
@@ -239,7 +239,7 @@ pub struct RaftStatus<'a> {
 impl Raft {
     /// Creates a Raft core, whose first input must be [`Input::Start`]. `seed` determines the random election
     /// timeouts and nonces.
-    pub fn new(options: Options, seed: u64) -> Raft {
+    pub fn new(options: RaftOptions, seed: u64) -> Raft {
         Raft {
             options,
             rng: Rng::new(seed),
@@ -249,23 +249,23 @@ impl Raft {
             promised_until: Time(0),
             term: Term(0),
             voted_for: None,
-            state: StateData::Follower(Follower::default()),
+            state: StateData::Follower(FollowerState::default()),
             reported_role: None,
             timer: ElectionTimer::default(),
-            suspicion: Suspicion::default(),
+            silence_history: SilenceHistory::default(),
             last_contact: None,
             amnesia: None,
-            difference_reported: false,
-            was_put_back: false,
+            has_reported_foreign_history: false,
+            may_have_lost_commits: false,
             lost_commits: LostCommits::default(),
             completeness: Completeness::default(),
             lease_supporters: BTreeSet::new(),
-            read_leases: ReadLeases::default(),
+            read_leases: GrantedReadLeases::default(),
             transfer: None,
-            log: Log::default(),
+            log: RaftLog::default(),
             persistence: Persistence::default(),
             configurations: ConfigurationHistory::default(),
-            companions: Companions::default(),
+            past_members: PastMembers::default(),
             commit_index: Index(0),
             announced: (Term(0), Index(0)),
             applied_index: Index(0),
@@ -317,7 +317,7 @@ impl Raft {
             Input::PeerUnreachable { id } => self.peer_unreachable(id),
             Input::Contact { id } => self.contact(id),
             Input::ConnectionLost { leader } => self.connection_lost(leader),
-            Input::Founded => self.campaign_soon(),
+            Input::CampaignEarly => self.campaign_soon(),
             Input::ClaimedByOtherCluster => self.yield_to_other_cluster(out),
             Input::Persisted { seq } => self.persisted(seq, out)?,
             Input::DiskFailed { seq } => self.disk_failed(seq, out)?,
@@ -358,7 +358,7 @@ impl Raft {
         self.transfer_tick(out);
         self.disk_full_tick(out);
         self.read_leases_tick(out);
-        self.suspicion_tick();
+        self.silence_tick();
         self.roll_call_tick(out);
         match self.state {
             StateData::Leader(_) => self.leader_tick(out),
@@ -373,14 +373,14 @@ impl Raft {
         term.0 <= most.min(TERM_MAX.0)
     }
 
-    fn receive(&mut self, from: Peer, message: Message, out: &mut Outputs) {
+    fn receive(&mut self, from: PeerIdentity, message: Message, out: &mut Outputs) {
         // After a disk failure this server cannot store votes or entries, so it ignores all messages. A
         // message from this server's own id means that two servers have the same id or address, and is
         // ignored too.
         if self.persistence.has_failed() || !self.accepts_term(message.term()) || from.id == self.options.id {
             return;
         }
-        self.review_alarm(from.id, &message);
+        self.note_end_of_silence(from.id, &message);
         match message {
             Message::RequestVote(message) => self.receive_request_vote(from, message, out),
             Message::RequestVoteResult(message) => self.receive_vote_result(from, &message, out),
@@ -405,8 +405,8 @@ impl Raft {
         let deadline = match &self.state {
             _ if !self.started => None,
             StateData::Leader(leader) => self.leader_deadline(leader),
-            StateData::Follower(Follower { silence: Some(silence), .. }) => {
-                Some(self.election_deadline().map_or(silence.alarm_at, |time| time.min(silence.alarm_at)))
+            StateData::Follower(FollowerState { silence: Some(silence), .. }) => {
+                Some(self.election_deadline().map_or(silence.deadline, |time| time.min(silence.deadline)))
             }
             StateData::Follower(_) | StateData::Candidate(_) => self.election_deadline(),
         };

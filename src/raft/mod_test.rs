@@ -7,8 +7,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-pub(super) fn options() -> Options {
-    Options {
+pub(super) fn options() -> RaftOptions {
+    RaftOptions {
         id: ServerId(1),
         address: "one".into(),
         election_timeout_ms: 3000,
@@ -24,7 +24,8 @@ pub(super) fn options() -> Options {
 
 /// Creates a configuration of voters with these ids.
 pub(super) fn voters(ids: &[u64]) -> Configuration {
-    let server = |id: &u64| Server { id: ServerId(*id), address: format!("s{id}"), role: Role::Voter };
+    let server =
+        |id: &u64| ConfiguredServer { id: ServerId(*id), address: format!("s{id}"), role: RaftRole::Voter };
     Configuration { servers: ids.iter().map(server).collect() }
 }
 
@@ -47,7 +48,7 @@ pub(super) fn start_of(term: u64, entries: Vec<Entry>) -> Start {
         has_amnesia: false,
         has_losses: false,
         has_lease_mark: false,
-        recollection: Default::default(),
+        recorded_commits: Default::default(),
     }
 }
 
@@ -70,7 +71,7 @@ pub(super) fn propose(token: u64, contents: &[u64]) -> Input {
 }
 
 pub(super) fn receive(id: u64, message: Message) -> Input {
-    Input::Receive { from: Peer { id: ServerId(id), address: format!("s{id}") }, message }
+    Input::Receive { from: PeerIdentity { id: ServerId(id), address: format!("s{id}") }, message }
 }
 
 /// Creates an answer to AppendEntries in term 1. If `rejected` is 0, it is a success.
@@ -84,7 +85,7 @@ pub(super) fn answer(id: u64, rejected: u64, last_index: u64) -> Input {
 
 /// Makes a server the leader without an election.
 pub(super) fn force_leader(raft: &mut Raft) {
-    let mut leader = Leader::new(raft.now, raft.options.lease_ms(), raft.log.last_index());
+    let mut leader = LeaderState::new(raft.now, raft.options.lease_ms(), raft.log.last_index());
     leader.follow_configuration(raft.configurations.current(), raft.options.id, raft.log.last_index());
     raft.state = StateData::Leader(Box::new(leader));
 }
@@ -194,7 +195,7 @@ fn messages_of(term: u64) -> Vec<Message> {
 
 #[test]
 fn a_term_that_leaves_no_room_for_elections_is_dropped() {
-    let from = || Peer { id: ServerId(2), address: "s2".into() };
+    let from = || PeerIdentity { id: ServerId(2), address: "s2".into() };
     let too_high = [PEER_TERM_MAX + PEER_STEP_MAX + 1, TERM_MAX.0 - 1, TERM_MAX.0, u64::MAX - 1, u64::MAX];
     for message in too_high.into_iter().flat_map(messages_of) {
         for ids in [&[1][..], &[1, 2]] {
@@ -217,7 +218,7 @@ fn a_snapshot_that_leaves_no_room_for_a_log_is_dropped() {
         let mut message = messages_of(9).swap_remove(5);
         let Message::InstallSnapshot(snapshot) = &mut message else { panic!() };
         snapshot.last_index = Index(index);
-        let from = Peer { id: ServerId(2), address: "s2".into() };
+        let from = PeerIdentity { id: ServerId(2), address: "s2".into() };
         let outputs = step(&mut raft, Input::Receive { from, message });
         outputs.iter().any(|output| matches!(output, Output::InstallSnapshot { .. }))
     };
@@ -229,7 +230,7 @@ fn a_snapshot_that_leaves_no_room_for_a_log_is_dropped() {
 
 #[test]
 fn a_cluster_that_was_brought_to_a_high_term_goes_on_electing() {
-    let from = || Peer { id: ServerId(2), address: "s2".into() };
+    let from = || PeerIdentity { id: ServerId(2), address: "s2".into() };
     for highest in [5_000_001, PEER_TERM_MAX, PEER_TERM_MAX + PEER_STEP_MAX] {
         let mut raft = started(start_of(1, vec![change(1, &voters(&[1, 2]))]));
         let [vote, ..] = &messages_of(highest)[..] else { panic!() };
@@ -247,7 +248,7 @@ fn a_cluster_that_was_brought_to_a_high_term_goes_on_electing() {
 #[test]
 fn a_follower_awaits_its_disk_only_when_it_is_handed_the_leadership() {
     let mut raft = started(start_of(1, vec![change(1, &voters(&[1, 2]))]));
-    let from = || Peer { id: ServerId(2), address: "s2".into() };
+    let from = || PeerIdentity { id: ServerId(2), address: "s2".into() };
     let term = Term(2);
     let index = Index(2);
     let append = message::AppendEntries {
@@ -360,7 +361,7 @@ fn any_start() -> impl Strategy<Value = Start> {
             has_amnesia: term == 3,
             has_losses: term == 2,
             has_lease_mark: false,
-            recollection: Default::default(),
+            recorded_commits: Default::default(),
         },
     )
 }
@@ -462,7 +463,7 @@ fn any_message() -> impl Strategy<Value = Message> {
 }
 
 fn any_change() -> impl Strategy<Value = MembershipChange> {
-    let role = prop_oneof![Just(Role::Voter), Just(Role::Standby), Just(Role::Spare)];
+    let role = prop_oneof![Just(RaftRole::Voter), Just(RaftRole::Standby), Just(RaftRole::Spare)];
     prop_oneof![
         (0..5u64, "[a-z\\x00]{0,3}")
             .prop_map(|(id, address)| MembershipChange::Add { id: ServerId(id), address }),
@@ -473,7 +474,7 @@ fn any_change() -> impl Strategy<Value = MembershipChange> {
 
 /// Generates messages of other servers, and events that concern them.
 fn any_cluster_input() -> impl Strategy<Value = Input> {
-    let peer = || (0..4u64).prop_map(|id| Peer { id: ServerId(id), address: format!("s{id}") });
+    let peer = || (0..4u64).prop_map(|id| PeerIdentity { id: ServerId(id), address: format!("s{id}") });
     let id = || (0..4u64).prop_map(ServerId);
     let token = || any::<u64>().prop_map(Token);
     prop_oneof![
@@ -524,7 +525,7 @@ fn a_leader_that_gets_no_answers_gives_up_although_others_accept_its_messages() 
             log_lost: false,
             log_end: None,
         };
-        let from = Peer { id: ServerId(2), address: "s2".into() };
+        let from = PeerIdentity { id: ServerId(2), address: "s2".into() };
         Input::Receive { from, message: Message::RequestVoteResult(result) }
     };
     now = now.max(raft.deadline().unwrap());
@@ -569,7 +570,7 @@ proptest! {
         dynamic in any::<bool>(),
     ) {
         let trailing_strategy = if dynamic { TrailingStrategy::Dynamic } else { TrailingStrategy::Static };
-        let mut raft = Raft::new(Options { trailing_strategy, ..options() }, 1);
+        let mut raft = Raft::new(RaftOptions { trailing_strategy, ..options() }, 1);
         let mut out = Outputs::new();
         // The steps are far enough apart for timeouts to pass.
         for (now, input) in (0..).step_by(400).map(Time).zip(script) {

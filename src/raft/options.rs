@@ -1,7 +1,7 @@
 //! Defines the settings of one Raft server: its identity, its timeouts, when it takes snapshots, and how much
 //! log it keeps.
 //!
-//! A node fills in [`Options`] from its own settings and passes them to `Raft::new`. They do not change
+//! A node fills in [`RaftOptions`] from its own settings and passes them to `Raft::new`. They do not change
 //! afterwards. The module also derives two durations from the election timeout: the lease, during which a
 //! leader may answer reads without contacting other servers, and the slightly longer time for which a
 //! follower refuses to vote in order to protect that lease.
@@ -10,29 +10,29 @@ use super::types::ServerId;
 use crate::config::LEASE_MS_MAX;
 use std::ops::RangeInclusive;
 
-/// Largest number of log entries between two snapshots, as a multiple of [`Options::snapshot_trailing`].
+/// Largest number of log entries between two snapshots, as a multiple of [`RaftOptions::snapshot_trailing`].
 const SNAPSHOT_DISTANCE_FACTOR: u64 = 4;
 
 /// Rule for the number of trailing entries: entries that stay in the log although a snapshot contains them,
 /// so that a slow follower does not need the snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum TrailingStrategy {
-    /// Keeps [`Options::snapshot_trailing`] entries.
+    /// Keeps [`RaftOptions::snapshot_trailing`] entries.
     #[default]
     Static,
     /// Keeps as many of the newest entries as together fit into the size of the snapshot, but at least
-    /// [`Options::snapshot_threshold`] and at most [`Options::snapshot_trailing`] entries.
+    /// [`RaftOptions::snapshot_threshold`] and at most [`RaftOptions::snapshot_trailing`] entries.
     Dynamic,
-    /// Keeps [`Options::snapshot_trailing`] entries unless they are large, and more entries while followers
-    /// or clients are still reading them. The size of the data also decides when a snapshot is due, instead
-    /// of [`Options::snapshot_log_bytes`] and [`Options::snapshot_distance_max`]. This strategy applies if
-    /// the host application sets no snapshot parameters.
+    /// Keeps [`RaftOptions::snapshot_trailing`] entries unless they are large, and more entries while
+    /// followers or clients are still reading them. The size of the data also decides when a snapshot is due,
+    /// instead of [`RaftOptions::snapshot_log_bytes`] and [`RaftOptions::snapshot_distance_max`]. This
+    /// strategy applies if the host application sets no snapshot parameters.
     Proportional,
 }
 
 /// Settings of one Raft server, fixed when the Raft core is created.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Options {
+pub struct RaftOptions {
     /// Id of this server in the configuration.
     pub id: ServerId,
     /// Address at which other servers reach this server. The server announces this address to them.
@@ -44,7 +44,7 @@ pub struct Options {
     pub heartbeat_timeout_ms: u64,
     /// Shortest silence after which quick failover replaces a leader, in milliseconds. `None` turns quick
     /// failover off, so that only the election timeout applies. All servers that set this option must use the
-    /// same value. See [`suspicion`](super::suspicion).
+    /// same value. See [`quick_failover`](super::quick_failover).
     pub quick_timeout_ms: Option<u64>,
     /// Smallest number of applied entries between two snapshots. 0 acts like 1.
     pub snapshot_threshold: u64,
@@ -60,7 +60,7 @@ pub struct Options {
     pub log_memory_bytes: usize,
 }
 
-impl Options {
+impl RaftOptions {
     /// Returns the number of applied entries after which the next snapshot is taken, however small these
     /// entries are compared with the snapshot.
     pub fn snapshot_distance_max(&self) -> u64 {
@@ -74,7 +74,7 @@ impl Options {
     }
 
     /// Returns the time, in milliseconds, for which this server refuses votes after a message from a leader,
-    /// in order to keep the promise of [`Options::lease_ms`].
+    /// in order to keep the promise of [`RaftOptions::lease_ms`].
     pub fn vote_window_ms(&self) -> u64 {
         vote_window_ms(self.lease_ms())
     }

@@ -21,9 +21,9 @@
 //! its own `Input::Persisted` (section 10.2.1 of the Raft dissertation).
 
 use super::configuration::Configuration;
-use super::input::{Peer, SnapshotPoint};
+use super::input::{PeerIdentity, SnapshotPoint};
 use super::message::{Message, SnapshotData};
-use super::types::{Entry, Index, Role, Seq, ServerId, Term, Token};
+use super::types::{Entry, Index, RaftRole, Seq, ServerId, Term, Token};
 
 /// Actions that one or more steps have requested, oldest first.
 pub type Outputs = Vec<Output>;
@@ -31,7 +31,7 @@ pub type Outputs = Vec<Output>;
 /// Reason why a proposal, a read, a configuration change or a leadership transfer has failed. The error texts
 /// are those of C dqlite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum RaftRefusal {
     /// This server is not the leader, or is transferring its leadership. Nothing was appended.
     #[error("not leader")]
     NotLeader,
@@ -53,7 +53,7 @@ pub enum Refusal {
     DuplicateAddress,
     /// The server already has the requested role.
     #[error("server is already {}", .0.name())]
-    AlreadyInRole(Role),
+    AlreadyInRole(RaftRole),
     /// No member has this id.
     #[error("no server has ID {0}")]
     UnknownServer(ServerId),
@@ -196,7 +196,7 @@ pub enum Output {
         token: Token,
         /// On success, the index of the last entry of a proposal or change, the applied index for a read, or
         /// the commit index for a transfer. Otherwise the reason for the failure.
-        result: Result<Index, Refusal>,
+        result: Result<Index, RaftRefusal>,
     },
     /// Completes a request for a [read lease](super::read_leases), whose read has been confirmed.
     ReadLease {
@@ -226,7 +226,7 @@ pub enum Output {
         /// Current term.
         term: Term,
         /// Current leader, if known.
-        leader: Option<Peer>,
+        leader: Option<PeerIdentity>,
     },
     /// Warns that a follower has lost entries that it had acknowledged, because its directory was emptied or
     /// restored from a backup. The leader sends the entries again. Until then, the follower counts towards no

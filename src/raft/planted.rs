@@ -10,10 +10,10 @@
 //! The code tests for a bug with `Raft::has`. Without the cargo feature `planted-bugs`, that function is the
 //! constant `false`, so the compiler removes the bugs from normal builds.
 
-use super::configuration::{Configuration, Server};
+use super::configuration::{Configuration, ConfiguredServer};
 use super::message::{AppendEntries, Features, Message, RequestVote};
 use super::output::{Output, Outputs};
-use super::types::{Entry, EntryKind, Index, Role, ServerId, Stamp, Term};
+use super::types::{Entry, EntryKind, Index, RaftRole, ServerId, Stamp, Term};
 use super::{Raft, StateData};
 
 defects! {
@@ -207,8 +207,8 @@ impl Raft {
 /// does nothing, or returns the value that leaves the correct behaviour unchanged.
 impl Raft {
     /// Whether a server is counted towards a commit although it is not a voter.
-    pub(super) fn wrongly_counts(&self, server: &Server) -> bool {
-        (server.role == Role::Standby && self.has(RaftDefect::StandbysCount))
+    pub(super) fn wrongly_counts(&self, server: &ConfiguredServer) -> bool {
+        (server.role == RaftRole::Standby && self.has(RaftDefect::StandbysCount))
             || (server.id == self.options.id && self.has(RaftDefect::RemovedLeaderCountsItself))
     }
 

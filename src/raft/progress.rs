@@ -2,8 +2,8 @@
 //!
 //! A leader does not know at first where a follower's log stops matching its own. Sending many entries to the
 //! wrong position wastes bandwidth, but waiting for each reply limits throughput. So besides Raft's nextIndex
-//! and matchIndex (figure 3.1 of the Raft dissertation), [`Progress`] keeps each follower in one of three
-//! modes:
+//! and matchIndex (figure 3.1 of the Raft dissertation), [`FollowerProgress`] keeps each follower in one of
+//! three modes:
 //!
 //! * In `Probe` mode, the leader sends one message at a time to find the index at which the logs match.
 //! * In `Pipeline` mode, the logs match, and the leader streams entries without waiting for replies, up to a
@@ -29,16 +29,16 @@
 //! A follower that runs C dqlite, Canonical's original C implementation, silently ignores a snapshot that
 //! arrives while it is writing a snapshot of its own. The leader detects this from later replies, because
 //! messages stay in order: if the follower still rejects an AppendEntries that was sent after the snapshot,
-//! it has ignored the snapshot. The replies of C dqlite do not name their requests, so [`AnswerCounter`]
+//! it has ignored the snapshot. The replies of C dqlite do not name their requests, so [`ReplyCounter`]
 //! matches them by counting.
 //!
 //! After a failure, the next snapshot is delayed by the time that the failed snapshot took. So a follower
 //! that is busy for a long time spends at most half of that time receiving snapshots. There is also a minimum
 //! delay, which doubles with each failure, because a follower without disk space refuses a snapshot at once.
 
-use super::answer_counter::AnswerCounter;
 use super::difference::Differences;
-use super::log::Log;
+use super::log::RaftLog;
+use super::reply_counter::ReplyCounter;
 use super::round_marker::RoundMarkers;
 use super::types::{Entry, Index, Stamp, Term, Time};
 use crate::config::{INFLIGHT_MESSAGES_MAX, INSTALL_SNAPSHOT_TIMEOUT_MS, LEASE_MS_MAX};
@@ -59,7 +59,7 @@ const CATCH_UP_SILENCE_MS_MAX: u64 = 60_000;
 
 /// How the leader currently sends entries to a follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
+pub enum ReplicationMode {
     /// The leader only guesses at which index the logs match, and sends one message at a time until a message
     /// is accepted.
     Probe {
@@ -96,9 +96,9 @@ struct Inflight {
 /// The leader's record of one other server: the state of its log, its capabilities, and the messages in
 /// flight.
 #[derive(Debug, Clone)]
-pub struct Progress {
+pub struct FollowerProgress {
     /// How entries are currently sent to the follower.
-    pub mode: Mode,
+    pub mode: ReplicationMode,
     /// Index of the next entry to send (nextIndex).
     pub next_index: Index,
     /// Highest index up to which the follower is known to store the same log as the leader (matchIndex).
@@ -126,8 +126,8 @@ pub struct Progress {
     pub is_space_low: bool,
     /// Whether the follower takes part in quick failover, and so wants fast heartbeats; `None` before its
     /// first reply.
-    pub wants_pulse: Option<bool>,
-    answers: AnswerCounter,
+    pub has_quick_failover: Option<bool>,
+    answers: ReplyCounter,
     /// State of the round markers, which replace stamps in confirming reads if the follower runs C dqlite.
     pub round_markers: RoundMarkers,
     /// Newest stamp that the leader had issued when `match_index` last rose. A message with a later stamp was
@@ -169,12 +169,12 @@ pub struct Progress {
     inflight_size: usize,
 }
 
-impl Progress {
+impl FollowerProgress {
     /// Creates the record of a follower whose log is unknown. The first probe is at `last_index`, the end of
     /// the leader's log.
-    pub fn new(last_index: Index) -> Progress {
-        Progress {
-            mode: Mode::Probe { waiting: false },
+    pub fn new(last_index: Index) -> FollowerProgress {
+        FollowerProgress {
+            mode: ReplicationMode::Probe { waiting: false },
             next_index: last_index.next(),
             match_index: Index(0),
             last_send: None,
@@ -186,8 +186,8 @@ impl Progress {
             has_staging: None,
             avoids_staging: false,
             is_space_low: false,
-            wants_pulse: None,
-            answers: AnswerCounter::new(),
+            has_quick_failover: None,
+            answers: ReplyCounter::new(),
             round_markers: RoundMarkers::default(),
             match_stamp: Stamp(0),
             loss_stamp: Stamp(0),
@@ -219,11 +219,11 @@ impl Progress {
     /// Whether entries may be sent now, without waiting for the next heartbeat.
     pub fn may_send(&self) -> bool {
         match self.mode {
-            Mode::Probe { waiting } => !waiting,
-            Mode::Pipeline => {
+            ReplicationMode::Probe { waiting } => !waiting,
+            ReplicationMode::Pipeline => {
                 self.inflight_size < INFLIGHT_BYTES_MAX && self.inflight.len() < INFLIGHT_MESSAGES_MAX
             }
-            Mode::Snapshot { .. } => false,
+            ReplicationMode::Snapshot { .. } => false,
         }
     }
 
@@ -236,7 +236,7 @@ impl Progress {
     /// Returns `prev_index` and `prev_term` for the next AppendEntries. Returns `None` if the follower needs
     /// a snapshot, because the next entries have been dropped from the log, cannot be read from disk, or
     /// include a staged commit that the follower cannot apply.
-    pub fn prev_in(&self, log: &Log) -> Option<(Index, Term)> {
+    pub fn prev_in(&self, log: &RaftLog) -> Option<(Index, Term)> {
         let next = self.next_index;
         let is_unreadable =
             self.has_read_back_failed() && log.is_evicted(next) && next <= log.snapshot_index();
@@ -254,7 +254,7 @@ impl Progress {
     /// Otherwise a steady stream of heartbeats for reads could postpone the probe for ever.
     pub fn heartbeat_sent(&mut self, now: Time, last_index: Index, is_beside_probe: bool) {
         self.message_sent(if is_beside_probe { self.last_send.unwrap_or(now) } else { now });
-        if matches!(self.mode, Mode::Probe { .. }) {
+        if matches!(self.mode, ReplicationMode::Probe { .. }) {
             self.extend_probe(last_index);
         }
     }
@@ -264,8 +264,8 @@ impl Progress {
     pub fn append_sent(&mut self, now: Time, last_index: Index, size: usize) {
         self.message_sent(now);
         match &mut self.mode {
-            Mode::Probe { .. } => self.extend_probe(last_index),
-            Mode::Pipeline if size > 0 => {
+            ReplicationMode::Probe { .. } => self.extend_probe(last_index),
+            ReplicationMode::Pipeline if size > 0 => {
                 assert!(
                     last_index >= self.next_index,
                     "sent up to {last_index}, next is {}",
@@ -275,7 +275,7 @@ impl Progress {
                 self.inflight.push_back(Inflight { last_index, size });
                 self.inflight_size += size;
             }
-            Mode::Pipeline | Mode::Snapshot { .. } => {}
+            ReplicationMode::Pipeline | ReplicationMode::Snapshot { .. } => {}
         }
     }
 
@@ -286,14 +286,15 @@ impl Progress {
     }
 
     fn extend_probe(&mut self, last_index: Index) {
-        self.mode = Mode::Probe { waiting: true };
+        self.mode = ReplicationMode::Probe { waiting: true };
         self.probe_end = Some(self.probe_end.map_or(last_index, |end| end.min(last_index)));
     }
 
     /// Whether the leader must send a marker before it can interpret the replies of this C dqlite follower;
-    /// see [`AnswerCounter`].
+    /// see [`ReplyCounter`].
     pub fn needs_marker(&self) -> bool {
-        let is_uncertain = matches!(self.mode, Mode::Probe { .. }) && self.answers.has_lost_count();
+        let is_uncertain =
+            matches!(self.mode, ReplicationMode::Probe { .. }) && self.answers.has_lost_count();
         is_uncertain || self.answers.suspects_loss()
     }
 
@@ -310,7 +311,7 @@ impl Progress {
     /// no commit. Markers are sent only in `Pipeline` mode. In the other modes the leader is interpreting the
     /// order of replies, so the marker waits until that mode ends.
     pub fn round_marker(&mut self, term: Term, round: Stamp, now: Time, heartbeat_ms: u64) -> Option<Index> {
-        if self.mode != Mode::Pipeline {
+        if self.mode != ReplicationMode::Pipeline {
             return None;
         }
         let index = self.round_markers.next(term, round, now, heartbeat_ms)?;
@@ -321,7 +322,7 @@ impl Progress {
     /// Whether a snapshot may be sent now: the follower is replying, no snapshot is under way, and the delay
     /// after a failed snapshot has passed.
     pub fn may_send_snapshot(&self, now: Time) -> bool {
-        self.is_active && now >= self.next_snapshot && !matches!(self.mode, Mode::Snapshot { .. })
+        self.is_active && now >= self.next_snapshot && !matches!(self.mode, ReplicationMode::Snapshot { .. })
     }
 
     /// Enters `Snapshot` mode, because a snapshot that ends at `index` is about to be sent.
@@ -331,7 +332,7 @@ impl Progress {
         self.answers.snapshot_started();
         self.sent_snapshot = Some((index, now));
         self.is_sending_snapshot = true;
-        self.set_mode(Mode::Snapshot { index, since: now });
+        self.set_mode(ReplicationMode::Snapshot { index, since: now });
     }
 
     /// Returns the index after which the leader should keep its log, if this follower was sent a snapshot and
@@ -352,7 +353,7 @@ impl Progress {
 
     /// Records that the snapshot has been transmitted completely.
     pub fn snapshot_sent(&mut self) {
-        if let Mode::Snapshot { .. } = self.mode {
+        if let ReplicationMode::Snapshot { .. } = self.mode {
             self.answers.snapshot_sent();
         }
     }
@@ -361,7 +362,7 @@ impl Progress {
     /// applies if the attempt took so long that the leader has already left `Snapshot` mode.
     pub fn snapshot_failed(&mut self, now: Time, heartbeat_ms: u64) {
         match (self.mode, self.sent_snapshot) {
-            (Mode::Snapshot { .. }, _) => self.connection_lost(now, heartbeat_ms),
+            (ReplicationMode::Snapshot { .. }, _) => self.connection_lost(now, heartbeat_ms),
             (_, Some((sent, since))) if self.match_index < sent => {
                 self.delay_next_snapshot(now, heartbeat_ms, since);
             }
@@ -397,7 +398,7 @@ impl Progress {
     /// Handles a rejection if it is the reply to a marker, and returns whether it is. The reply to the newest
     /// marker resets the count of outstanding replies and restarts the probe.
     pub fn marker_refused(&mut self, rejected: Index) -> bool {
-        if !AnswerCounter::is_marker(rejected) {
+        if !ReplyCounter::is_marker(rejected) {
             return false;
         }
         if self.answers.is_newest_marker(rejected) && self.needs_marker() {
@@ -417,11 +418,11 @@ impl Progress {
     /// each reply belongs to.
     pub fn succeeded_with_tail(&mut self, last_index: Index, term_start: Index) -> bool {
         let end = match self.mode {
-            Mode::Pipeline => return self.succeeded(last_index),
-            Mode::Snapshot { index, .. } if last_index < index => return false,
-            Mode::Snapshot { index, .. } => index,
-            Mode::Probe { .. } if !self.answers.is_probe_answered() => return false,
-            Mode::Probe { .. } => self.probe_end.unwrap_or(Index(0)),
+            ReplicationMode::Pipeline => return self.succeeded(last_index),
+            ReplicationMode::Snapshot { index, .. } if last_index < index => return false,
+            ReplicationMode::Snapshot { index, .. } => index,
+            ReplicationMode::Probe { .. } if !self.answers.is_probe_answered() => return false,
+            ReplicationMode::Probe { .. } => self.probe_end.unwrap_or(Index(0)),
         };
         if self.match_index.max(end) >= term_start {
             return self.succeeded(last_index);
@@ -432,7 +433,7 @@ impl Progress {
         self.probe_from(self.match_index.next());
         // If nothing new matched, the probe had no entries. The next probe then waits for the next heartbeat,
         // because sending it at once would repeat this exchange endlessly.
-        self.mode = Mode::Probe { waiting: !has_risen };
+        self.mode = ReplicationMode::Probe { waiting: !has_risen };
         has_risen
     }
 
@@ -447,14 +448,16 @@ impl Progress {
         self.match_index = self.match_index.max(last_index);
         self.move_to(self.next_index.max(self.match_index.next()));
         match self.mode {
-            Mode::Snapshot { index, .. } if self.match_index < index => {}
+            ReplicationMode::Snapshot { index, .. } if self.match_index < index => {}
             // A success at index 0 proves nothing, because all logs match there. Such a reply is no reason to
             // resend the entries either: the follower may still be writing them.
-            Mode::Probe { .. } | Mode::Snapshot { .. } if self.match_index > Index(0) => {
+            ReplicationMode::Probe { .. } | ReplicationMode::Snapshot { .. }
+                if self.match_index > Index(0) =>
+            {
                 self.failed_snapshots = 0;
-                self.set_mode(Mode::Pipeline);
+                self.set_mode(ReplicationMode::Pipeline);
             }
-            Mode::Probe { .. } | Mode::Snapshot { .. } | Mode::Pipeline => {}
+            ReplicationMode::Probe { .. } | ReplicationMode::Snapshot { .. } | ReplicationMode::Pipeline => {}
         }
         has_risen
     }
@@ -465,12 +468,12 @@ impl Progress {
         let lower = Index(hint.0.saturating_add(1)).min(rejected).max(self.match_index.next());
         match self.mode {
             // Ignore the reply to a message that was sent before the current probe.
-            Mode::Probe { .. } if rejected.next() != self.next_index => {}
-            Mode::Pipeline if rejected <= self.match_index => {}
+            ReplicationMode::Probe { .. } if rejected.next() != self.next_index => {}
+            ReplicationMode::Pipeline if rejected <= self.match_index => {}
             // Either the snapshot itself was rejected, or a later message was rejected by a follower that
             // still has a log. A C dqlite follower has no log while it installs a snapshot, so this follower
             // has ignored the snapshot.
-            Mode::Snapshot { index, since }
+            ReplicationMode::Snapshot { index, since }
                 if self.answers.has_reached_snapshot() && (rejected == index || hint > Index(0)) =>
             {
                 if rejected != index {
@@ -479,8 +482,8 @@ impl Progress {
                 self.delay_next_snapshot(now, heartbeat_ms, since);
                 self.probe_from(self.match_index.next());
             }
-            Mode::Snapshot { .. } => {}
-            Mode::Probe { .. } | Mode::Pipeline => self.probe_from(lower),
+            ReplicationMode::Snapshot { .. } => {}
+            ReplicationMode::Probe { .. } | ReplicationMode::Pipeline => self.probe_from(lower),
         }
     }
 
@@ -496,7 +499,7 @@ impl Progress {
     /// way, the next snapshot is delayed, because a follower without space for a snapshot closes the
     /// connection.
     pub fn connection_lost(&mut self, now: Time, heartbeat_ms: u64) {
-        if let Mode::Snapshot { since, .. } = self.mode {
+        if let ReplicationMode::Snapshot { since, .. } = self.mode {
             self.delay_next_snapshot(now, heartbeat_ms, since);
         }
         self.messages_lost();
@@ -507,11 +510,11 @@ impl Progress {
     pub fn messages_lost(&mut self) {
         let next_index = match self.mode {
             // If the snapshot did arrive, the follower's log continues after the snapshot.
-            Mode::Snapshot { index, .. } => index.max(self.match_index).next(),
-            Mode::Pipeline => self.match_index.next(),
+            ReplicationMode::Snapshot { index, .. } => index.max(self.match_index).next(),
+            ReplicationMode::Pipeline => self.match_index.next(),
             // Keep the current guess. A follower that has not replied to this leader yet has a `match_index`
             // of 0, and probing from there would send it the whole log or a snapshot.
-            Mode::Probe { .. } => self.next_index,
+            ReplicationMode::Probe { .. } => self.next_index,
         };
         // The follower may come back with an older release, so it must announce support for staging again.
         if self.has_staging == Some(true) {
@@ -521,7 +524,7 @@ impl Progress {
         self.round_markers.messages_lost();
         self.forget_fetched();
         self.probe_from(next_index);
-        self.mode = Mode::Probe { waiting: true };
+        self.mode = ReplicationMode::Probe { waiting: true };
     }
 
     // ---- servers that lost entries ----
@@ -562,7 +565,7 @@ impl Progress {
         if self.loss_stamp == Stamp(0) || stamp > self.loss_stamp {
             return false;
         }
-        let Mode::Snapshot { index, .. } = self.mode else { return true };
+        let ReplicationMode::Snapshot { index, .. } = self.mode else { return true };
         if self.answers.is_snapshot_sent() && last_index >= index {
             self.probe_from(index.next());
             // The follower probably has the snapshot, so rejections of earlier messages must not count as
@@ -589,7 +592,7 @@ impl Progress {
     /// entries to send.
     pub fn fetch(&mut self, first: Index, entries: Vec<Entry>) {
         self.failed_reads = 0;
-        if first == self.next_index && !matches!(self.mode, Mode::Snapshot { .. }) {
+        if first == self.next_index && !matches!(self.mode, ReplicationMode::Snapshot { .. }) {
             self.fetched = entries;
         }
     }
@@ -617,7 +620,7 @@ impl Progress {
         self.move_to(next_index);
         self.answers.probe_started();
         self.probe_end = None;
-        self.set_mode(Mode::Probe { waiting: false });
+        self.set_mode(ReplicationMode::Probe { waiting: false });
     }
 
     fn move_to(&mut self, next_index: Index) {
@@ -627,7 +630,7 @@ impl Progress {
         self.next_index = next_index;
     }
 
-    fn set_mode(&mut self, mode: Mode) {
+    fn set_mode(&mut self, mode: ReplicationMode) {
         self.mode = mode;
         self.inflight.clear();
         self.inflight_size = 0;

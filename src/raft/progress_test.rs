@@ -3,20 +3,20 @@ use super::*;
 const HEARTBEAT_MS: u64 = 100;
 
 /// Creates the record of a server that stores the entries 1 to 5 of 10.
-fn pipeline() -> Progress {
-    let mut progress = Progress::new(Index(10));
+fn pipeline() -> FollowerProgress {
+    let mut progress = FollowerProgress::new(Index(10));
     progress.append_sent(Time(1), Index(10), 0);
     progress.rejected(Time(9), HEARTBEAT_MS, Index(10), Index(5));
-    assert_eq!((progress.mode, progress.next_index), (Mode::Probe { waiting: false }, Index(6)));
+    assert_eq!((progress.mode, progress.next_index), (ReplicationMode::Probe { waiting: false }, Index(6)));
     progress.append_sent(Time(2), Index(5), 0);
     assert!(progress.succeeded(Index(5)));
-    assert_eq!((progress.mode, progress.match_index), (Mode::Pipeline, Index(5)));
+    assert_eq!((progress.mode, progress.match_index), (ReplicationMode::Pipeline, Index(5)));
     progress
 }
 
 #[test]
 fn a_probe_sends_one_message_and_waits() {
-    let mut progress = Progress::new(Index(10));
+    let mut progress = FollowerProgress::new(Index(10));
     assert!(progress.may_send());
     progress.append_sent(Time(1), Index(10), 0);
     assert!(!progress.may_send());
@@ -48,9 +48,9 @@ fn a_refused_pipeline_probes_where_the_logs_are_known_to_agree() {
     progress.append_sent(Time(3), Index(7), 8);
     progress.append_sent(Time(3), Index(8), 8);
     progress.rejected(Time(9), HEARTBEAT_MS, Index(5), Index(5));
-    assert_eq!(progress.mode, Mode::Pipeline, "what is known to agree cannot be refused");
+    assert_eq!(progress.mode, ReplicationMode::Pipeline, "what is known to agree cannot be refused");
     progress.rejected(Time(9), HEARTBEAT_MS, Index(7), Index(0));
-    assert_eq!((progress.mode, progress.next_index), (Mode::Probe { waiting: false }, Index(6)));
+    assert_eq!((progress.mode, progress.next_index), (ReplicationMode::Probe { waiting: false }, Index(6)));
     progress.rejected(Time(9), HEARTBEAT_MS, Index(8), Index(0));
     assert_eq!(progress.next_index, Index(6));
 }
@@ -60,20 +60,20 @@ fn a_lost_connection_sends_again_from_what_was_acknowledged_but_not_at_once() {
     let mut progress = pipeline();
     progress.append_sent(Time(3), Index(8), 8);
     progress.connection_lost(Time(4), HEARTBEAT_MS);
-    assert_eq!((progress.mode, progress.next_index), (Mode::Probe { waiting: true }, Index(6)));
+    assert_eq!((progress.mode, progress.next_index), (ReplicationMode::Probe { waiting: true }, Index(6)));
 }
 
 #[test]
 fn a_server_that_was_down_when_the_leader_was_elected_is_asked_where_its_log_ends() {
-    let mut progress = Progress::new(Index(10));
+    let mut progress = FollowerProgress::new(Index(10));
     (0..2).for_each(|_| progress.connection_lost(Time(1), HEARTBEAT_MS));
     progress.append_sent(Time(9), Index(10), 0);
     progress.rejected(Time(9), HEARTBEAT_MS, Index(10), Index(8));
-    assert_eq!((progress.mode, progress.next_index), (Mode::Probe { waiting: false }, Index(9)));
+    assert_eq!((progress.mode, progress.next_index), (ReplicationMode::Probe { waiting: false }, Index(9)));
 }
 
 /// Creates the record of a server to which a snapshot at 9 was sent, after a message without an answer.
-fn snapshot() -> Progress {
+fn snapshot() -> FollowerProgress {
     let mut progress = pipeline();
     (0..2).for_each(|_| progress.answer_received());
     progress.append_sent(Time(4), Index(10), 0);
@@ -82,7 +82,7 @@ fn snapshot() -> Progress {
     progress
 }
 
-fn reject(progress: &mut Progress, now: u64, rejected: u64, hint: u64) {
+fn reject(progress: &mut FollowerProgress, now: u64, rejected: u64, hint: u64) {
     progress.answer_received();
     progress.rejected(Time(now), HEARTBEAT_MS, Index(rejected), Index(hint));
 }
@@ -94,16 +94,19 @@ fn a_snapshot_ends_with_its_confirmation() {
     progress.succeeded(Index(6));
     assert_eq!(progress.mode, mode);
     progress.succeeded(Index(9));
-    assert_eq!((progress.mode, progress.next_index), (Mode::Pipeline, Index(10)));
+    assert_eq!((progress.mode, progress.next_index), (ReplicationMode::Pipeline, Index(10)));
 }
 
 #[test]
 fn a_snapshot_ends_with_its_refusal_and_the_next_one_waits() {
     let mut progress = snapshot();
     reject(&mut progress, 6, 9, 5);
-    assert!(matches!(progress.mode, Mode::Snapshot { .. }), "that may have been a message before it");
+    assert!(
+        matches!(progress.mode, ReplicationMode::Snapshot { .. }),
+        "that may have been a message before it"
+    );
     reject(&mut progress, 7, 9, 0);
-    assert_eq!((progress.mode, progress.next_index), (Mode::Probe { waiting: false }, Index(6)));
+    assert_eq!((progress.mode, progress.next_index), (ReplicationMode::Probe { waiting: false }, Index(6)));
     assert!(!progress.may_send_snapshot(Time(7 + HEARTBEAT_MS - 1)));
     assert!(progress.may_send_snapshot(Time(7 + HEARTBEAT_MS)));
 }
@@ -113,12 +116,15 @@ fn a_snapshot_was_ignored_when_a_message_after_it_finds_another_log() {
     let mut progress = snapshot();
     progress.append_sent(Time(300), Index(10), 0);
     reject(&mut progress, 310, 10, 5);
-    assert!(matches!(progress.mode, Mode::Snapshot { .. }), "that was a message before it");
+    assert!(matches!(progress.mode, ReplicationMode::Snapshot { .. }), "that was a message before it");
     let mut installing = progress.clone();
     reject(&mut installing, 311, 10, 0);
-    assert!(matches!(installing.mode, Mode::Snapshot { .. }), "a C server that installs has no log");
+    assert!(
+        matches!(installing.mode, ReplicationMode::Snapshot { .. }),
+        "a C server that installs has no log"
+    );
     reject(&mut progress, 311, 10, 5);
-    assert_eq!(progress.mode, Mode::Probe { waiting: false });
+    assert_eq!(progress.mode, ReplicationMode::Probe { waiting: false });
     assert!(!progress.may_send_snapshot(Time(311 + 305)), "as long as this one took");
     assert!(progress.may_send_snapshot(Time(311 + 306)));
 }
@@ -127,9 +133,9 @@ fn a_snapshot_was_ignored_when_a_message_after_it_finds_another_log() {
 fn after_a_lost_connection_a_snapshot_is_taken_for_installed_until_a_probe_tells() {
     let mut progress = snapshot();
     progress.connection_lost(Time(6), HEARTBEAT_MS);
-    assert_eq!((progress.mode, progress.next_index), (Mode::Probe { waiting: true }, Index(10)));
+    assert_eq!((progress.mode, progress.next_index), (ReplicationMode::Probe { waiting: true }, Index(10)));
     reject(&mut progress, 20, 9, 5);
-    assert_eq!((progress.mode, progress.next_index), (Mode::Probe { waiting: false }, Index(6)));
+    assert_eq!((progress.mode, progress.next_index), (ReplicationMode::Probe { waiting: false }, Index(6)));
 }
 
 #[test]
@@ -179,26 +185,26 @@ fn the_log_after_a_snapshot_is_needed_until_the_server_has_caught_up_or_is_silen
 #[test]
 fn what_a_c_server_stores_after_a_message_of_old_entries_does_not_count() {
     let term_start = Index(100);
-    let mut progress = Progress::new(Index(100));
+    let mut progress = FollowerProgress::new(Index(100));
     progress.append_sent(Time(1), Index(100), 0);
     reject(&mut progress, 2, 100, 60);
     progress.append_sent(Time(3), Index(70), 8);
     progress.append_sent(Time(9), Index(70), 8);
     progress.answer_received();
     assert!(progress.succeeded_with_tail(Index(120), term_start));
-    assert_eq!((progress.mode, progress.match_index), (Mode::Probe { waiting: false }, Index(70)));
+    assert_eq!((progress.mode, progress.match_index), (ReplicationMode::Probe { waiting: false }, Index(70)));
 
     progress.append_sent(Time(10), Index(105), 8);
     progress.answer_received();
     assert!(!progress.succeeded_with_tail(Index(120), term_start), "the second answer to the last probe");
     progress.answer_received();
     assert!(progress.succeeded_with_tail(Index(104), term_start));
-    assert_eq!((progress.mode, progress.match_index), (Mode::Pipeline, Index(104)));
+    assert_eq!((progress.mode, progress.match_index), (ReplicationMode::Pipeline, Index(104)));
 }
 
 #[test]
 fn a_probe_that_carried_nothing_is_followed_by_one_that_does() {
-    let mut progress = Progress::new(Index(10));
+    let mut progress = FollowerProgress::new(Index(10));
     progress.append_sent(Time(1), Index(10), 0);
     reject(&mut progress, 2, 10, 5);
     progress.append_sent(Time(3), Index(5), 0);
@@ -207,17 +213,17 @@ fn a_probe_that_carried_nothing_is_followed_by_one_that_does() {
     progress.heartbeat_sent(Time(4), Index(5), false);
     progress.answer_received();
     assert!(!progress.succeeded_with_tail(Index(8), Index(11)));
-    assert_eq!(progress.mode, Mode::Probe { waiting: true });
+    assert_eq!(progress.mode, ReplicationMode::Probe { waiting: true });
     progress.append_sent(Time(9), Index(12), 8);
     progress.answer_received();
     assert!(progress.succeeded_with_tail(Index(12), Index(11)));
-    assert_eq!((progress.mode, progress.match_index), (Mode::Pipeline, Index(12)));
+    assert_eq!((progress.mode, progress.match_index), (ReplicationMode::Pipeline, Index(12)));
 }
 
 /// Many answers of this C server were lost, and it may have entries of other leaders.
 #[test]
 fn a_marker_tells_where_counting_answers_begins_again() {
-    let mut progress = Progress::new(Index(10));
+    let mut progress = FollowerProgress::new(Index(10));
     (0..9).for_each(|_| progress.append_sent(Time(1), Index(10), 0));
     reject(&mut progress, 2, 10, 5);
     assert!(progress.needs_marker());
@@ -227,7 +233,7 @@ fn a_marker_tells_where_counting_answers_begins_again() {
     assert!(!progress.succeeded_with_tail(Index(20), Index(7)), "behind the marker, and not yet known to be");
     progress.answer_received();
     assert!(progress.marker_refused(marker));
-    assert_eq!((progress.mode, progress.next_index), (Mode::Probe { waiting: false }, Index(6)));
+    assert_eq!((progress.mode, progress.next_index), (ReplicationMode::Probe { waiting: false }, Index(6)));
     progress.append_sent(Time(5), Index(8), 8);
     progress.answer_received();
     assert!(!progress.succeeded_with_tail(Index(20), Index(7)), "the answer to the message before this one");
@@ -241,15 +247,15 @@ fn the_log_of_a_c_server_after_a_snapshot_is_not_trusted_either() {
     let mut progress = snapshot();
     assert!(!progress.succeeded_with_tail(Index(7), Index(10)));
     assert!(progress.succeeded_with_tail(Index(12), Index(10)));
-    assert_eq!((progress.mode, progress.match_index), (Mode::Probe { waiting: false }, Index(9)));
+    assert_eq!((progress.mode, progress.match_index), (ReplicationMode::Probe { waiting: false }, Index(9)));
 }
 
 #[test]
 fn success_at_the_beginning_of_the_log_proves_no_agreement() {
-    let mut progress = Progress::new(Index(10));
+    let mut progress = FollowerProgress::new(Index(10));
     progress.append_sent(Time(1), Index(10), 0);
     assert!(!progress.succeeded(Index(0)));
-    assert_eq!((progress.mode, progress.next_index), (Mode::Probe { waiting: true }, Index(11)));
+    assert_eq!((progress.mode, progress.next_index), (ReplicationMode::Probe { waiting: true }, Index(11)));
 }
 
 #[test]
@@ -302,6 +308,6 @@ fn after_a_loss_the_confirmation_of_a_snapshot_is_checked_by_a_probe_after_it() 
     assert!(progress.may_precede_loss(Stamp(0), Index(8), Stamp(6)));
     assert_eq!(progress.mode, mode, "the answer ends before the snapshot does");
     assert!(progress.may_precede_loss(Stamp(0), Index(9), Stamp(6)));
-    assert_eq!((progress.mode, progress.next_index), (Mode::Probe { waiting: false }, Index(10)));
+    assert_eq!((progress.mode, progress.next_index), (ReplicationMode::Probe { waiting: false }, Index(10)));
     assert_eq!(progress.match_index, Index(0));
 }

@@ -49,7 +49,7 @@
 //!   must refuse too until 1150, because the votes of S1 and S3 would elect S3.
 
 use super::input::MembershipChange;
-use super::output::{Output, Outputs, Refusal};
+use super::output::{Output, Outputs, RaftRefusal};
 use super::planted::RaftDefect;
 use super::types::{ServerId, Time, Token};
 use super::{Raft, StateData};
@@ -57,7 +57,7 @@ use crate::config::LEASE_MS_MAX;
 
 /// End of the last read lease that this server has granted, and the requests that wait for that time.
 #[derive(Debug, Clone, Default)]
-pub struct ReadLeases {
+pub struct GrantedReadLeases {
     /// Time at which the last read lease ends. Also covers read leases of earlier terms and of the previous
     /// process.
     end: Time,
@@ -65,7 +65,7 @@ pub struct ReadLeases {
     transfer: Option<(Token, Option<ServerId>)>,
 }
 
-impl ReadLeases {
+impl GrantedReadLeases {
     /// Assumes that the previous process of this server granted the longest possible read lease just before
     /// `now`.
     pub fn inherit(&mut self, now: Time) {
@@ -85,7 +85,7 @@ impl ReadLeases {
     }
 
     /// Whether a configuration change or a leadership transfer is waiting for the read leases to end.
-    pub fn has_order(&self) -> bool {
+    pub fn has_deferred_request(&self) -> bool {
         self.change.is_some() || self.has_transfer()
     }
 
@@ -95,13 +95,13 @@ impl ReadLeases {
     }
 
     /// Fails the waiting change and the waiting transfer, because this server has lost its leadership. They
-    /// fail with [`Refusal::NotLeader`], since they have had no effect.
-    pub fn refuse_orders(&mut self, out: &mut Outputs) {
+    /// fail with [`RaftRefusal::NotLeader`], since they have had no effect.
+    pub fn refuse_deferred_requests(&mut self, out: &mut Outputs) {
         if let Some((token, _)) = self.change.take() {
-            out.push(Output::Complete { token, result: Err(Refusal::NotLeader) });
+            out.push(Output::Complete { token, result: Err(RaftRefusal::NotLeader) });
         }
         if let Some((token, _)) = self.transfer.take() {
-            out.push(Output::Complete { token, result: Err(Refusal::NotLeader) });
+            out.push(Output::Complete { token, result: Err(RaftRefusal::NotLeader) });
         }
     }
 }
@@ -116,7 +116,7 @@ impl Raft {
     /// Whether a configuration change, a promotion to voter or a leadership transfer is waiting for the read
     /// leases to end.
     pub fn awaits_read_leases(&self) -> bool {
-        self.read_leases.has_order() || self.promotion_awaiting_read_leases().is_some()
+        self.read_leases.has_deferred_request() || self.promotion_awaiting_read_leases().is_some()
     }
 
     /// Whether a read lease may still be valid, so that an action must wait. `defect` is the planted bug that

@@ -5,8 +5,8 @@
 //! an entry. Whenever entries are appended, a reply arrives or a heartbeat is due, `Raft::replicate_to`
 //! decides what one follower gets next. That is a batch of entries from memory, a batch that must first be
 //! read from disk, a snapshot if the log no longer has the needed entries, or an empty heartbeat. The
-//! decision is based on the leader's [`Progress`] record of that follower. Servers with the role *spare* hold
-//! no data, and get nothing unless they are being promoted to voter.
+//! decision is based on the leader's [`FollowerProgress`] record of that follower. Servers with the role
+//! *spare* hold no data, and get nothing unless they are being promoted to voter.
 //!
 //! A successful reply advances the follower's matching index, and may thereby commit entries. A rejection
 //! makes the leader retry from an earlier index. If a follower rejects entries that it had already
@@ -16,15 +16,15 @@
 //! The module also runs the leader's timers. In particular, a leader that has not heard from a quorum for an
 //! election timeout steps down, so that its clients look for another leader instead of waiting.
 
-use super::input::Peer;
-use super::leader::Leader;
-use super::lease::Leases;
-use super::log::{ENTRY_HEADER_SIZE, Log};
+use super::input::PeerIdentity;
+use super::leader::LeaderState;
+use super::lease::LeaderLease;
+use super::log::{ENTRY_HEADER_SIZE, RaftLog};
 use super::message::{AppendEntries, AppendEntriesResult, Features, Message};
 use super::output::{Output, Outputs};
 use super::planted::RaftDefect;
-use super::progress::{LossNotice, Mode, Progress};
-use super::types::{Entry, Index, Role, ServerId, Stamp, Term, Time};
+use super::progress::{FollowerProgress, LossNotice, ReplicationMode};
+use super::types::{Entry, Index, RaftRole, ServerId, Stamp, Term, Time};
 use super::{Raft, StateData};
 use crate::config::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, CONTACT_CHECKS_MAX, INSTALL_SNAPSHOT_TIMEOUT_MS};
 
@@ -61,15 +61,17 @@ impl Raft {
         let StateData::Leader(leader) = &mut self.state else { return };
         let Some(server) = self.configurations.current().get(id) else { return };
         let promoted = leader.promotion.as_ref().is_some_and(|promotion| promotion.id == id);
-        if id == self.options.id || (server.role == Role::Spare && !promoted) {
+        if id == self.options.id || (server.role == RaftRole::Spare && !promoted) {
             return;
         }
-        let Leader { progress, leases, pulse, .. } = &mut **leader;
+        let LeaderState { progress, leases, fast_heartbeats, .. } = &mut **leader;
         let Some(progress) = progress.get_mut(&id) else { return };
-        let gets_pulse = server.role == Role::Voter && progress.wants_pulse == Some(true);
+        let gets_fast_heartbeats =
+            server.role == RaftRole::Voter && progress.has_quick_failover == Some(true);
         // Promise frequent messages only in `Pipeline` mode. A probe may lead to a snapshot, and heartbeats
         // behind a snapshot must wait for the follower's disk.
-        let is_quick = pulse.is_quick && gets_pulse && progress.mode == Mode::Pipeline;
+        let is_quick =
+            fast_heartbeats.is_quick && gets_fast_heartbeats && progress.mode == ReplicationMode::Pipeline;
         let sender = Sender {
             log: &self.log,
             now: self.now,
@@ -104,7 +106,7 @@ impl Raft {
     /// have waited for that reply.
     pub(super) fn receive_append_result(
         &mut self,
-        from: &Peer,
+        from: &PeerIdentity,
         result: &AppendEntriesResult,
         out: &mut Outputs,
     ) {
@@ -128,7 +130,7 @@ impl Raft {
         progress.has_amnesia = result.features.has_amnesia();
         progress.avoids_staging = result.features.avoids_staging();
         progress.is_space_low = result.features.is_space_low();
-        progress.wants_pulse = Some(result.features.has_quick_failover());
+        progress.has_quick_failover = Some(result.features.has_quick_failover());
         let trusted_stamp = if progress.has_amnesia || progress.loss_notice.is_some() { None } else { stamp };
         if let Some(stamp) = trusted_stamp {
             progress.stamp_returned(stamp, result.features.promise_ms());
@@ -152,7 +154,7 @@ impl Raft {
         }
         self.find_gap(from.id, has_returned);
         let was_silent = self.has_fallen_silent();
-        self.note_pulse_answered();
+        self.note_fast_heartbeat_reply();
         if was_silent {
             self.replicate(out);
         }
@@ -180,7 +182,7 @@ impl Raft {
         // A reply with a stamp belongs to a heartbeat. Even if that heartbeat had the index of the snapshot,
         // its rejection is not a rejection of the snapshot.
         let of_heartbeat = stamp.is_some_and(|stamp| stamp > Stamp(0));
-        if let (true, Mode::Snapshot { index, .. }) = (of_heartbeat, progress.mode) {
+        if let (true, ReplicationMode::Snapshot { index, .. }) = (of_heartbeat, progress.mode) {
             // If the follower's log ends exactly with the snapshot, the snapshot is installed and the reply
             // to it was lost. Replies travel on a connection that the follower opens, so the leader is not
             // notified when that connection fails.
@@ -189,7 +191,7 @@ impl Raft {
             }
             return;
         }
-        if !(progress.mode == Mode::Pipeline && ignores_refusal) {
+        if !(progress.mode == ReplicationMode::Pipeline && ignores_refusal) {
             let heartbeat_ms = self.options.heartbeat_timeout_ms;
             progress.rejected(self.now, heartbeat_ms, result.rejected, result.last_index);
         }
@@ -263,7 +265,7 @@ impl Raft {
                 if wrongly_renews_lease {
                     progress.answered_stamp = newest;
                 }
-                self.note_pulse_answered();
+                self.note_fast_heartbeat_reply();
             }
             StateData::Follower(follower) => {
                 if follower.leader.as_ref().is_some_and(|leader| leader.id == id) {
@@ -291,12 +293,12 @@ impl Raft {
     /// Runs the leader's timers: the quorum check, heartbeats, and the timeouts of promotions and snapshots.
     pub(super) fn leader_tick(&mut self, out: &mut Outputs) {
         self.check_quorum(out);
-        self.pulse_tick(out);
+        self.fast_heartbeat_tick(out);
         self.promotion_tick(out);
         self.confirm_reads(out);
         if let StateData::Leader(leader) = &mut self.state {
             for progress in leader.progress.values_mut() {
-                let Mode::Snapshot { since, .. } = progress.mode else { continue };
+                let ReplicationMode::Snapshot { since, .. } = progress.mode else { continue };
                 if self.now.0 >= since.0 + INSTALL_SNAPSHOT_TIMEOUT_MS {
                     progress.messages_lost();
                 }
@@ -340,13 +342,13 @@ impl Raft {
     }
 
     /// Returns the time at which the next of the leader's timers expires.
-    pub(super) fn leader_deadline(&self, leader: &Leader) -> Option<Time> {
+    pub(super) fn leader_deadline(&self, leader: &LeaderState) -> Option<Time> {
         let configuration = self.configurations.current();
         let own_id = self.options.id;
         let is_silent = self.has_fallen_silent();
         let heartbeats = configuration.servers.iter().filter_map(|server| {
             let promoted = leader.promotion.as_ref().is_some_and(|promotion| promotion.id == server.id);
-            if is_silent || server.id == own_id || (server.role == Role::Spare && !promoted) {
+            if is_silent || server.id == own_id || (server.role == RaftRole::Spare && !promoted) {
                 return None;
             }
             let progress = leader.progress.get(&server.id)?;
@@ -355,7 +357,7 @@ impl Raft {
         });
         let quorum_check = (!configuration.is_sole_voter(own_id))
             .then_some(Time(leader.quorum_checked.0 + self.options.election_timeout_ms));
-        let others = [quorum_check, self.promotion_deadline(leader), self.pulse_deadline(leader)];
+        let others = [quorum_check, self.promotion_deadline(leader), self.fast_heartbeat_deadline(leader)];
         heartbeats.chain(others.into_iter().flatten()).min()
     }
 }
@@ -376,7 +378,7 @@ enum ToSend {
 
 /// The parts of the leader's state that are needed to decide what one follower gets next.
 struct Sender<'a> {
-    log: &'a Log,
+    log: &'a RaftLog,
     now: Time,
     term: Term,
     commit_index: Index,
@@ -396,8 +398,8 @@ struct Sender<'a> {
 impl Sender<'_> {
     fn run(
         &self,
-        progress: &mut Progress,
-        leases: &mut Leases,
+        progress: &mut FollowerProgress,
+        leases: &mut LeaderLease,
         heartbeat: bool,
         mut send: impl FnMut(ToSend),
     ) {
@@ -424,13 +426,13 @@ impl Sender<'_> {
         }
         loop {
             let may_send = progress.may_send();
-            let probe = may_send && matches!(progress.mode, Mode::Probe { .. });
+            let probe = may_send && matches!(progress.mode, ReplicationMode::Probe { .. });
             let news = may_send && progress.next_index <= self.log.last_index();
             // A probe is useful even without entries, because the reply shows where the logs match.
             if !(heartbeat || probe || news) {
                 return;
             }
-            let in_snapshot = matches!(progress.mode, Mode::Snapshot { .. });
+            let in_snapshot = matches!(progress.mode, ReplicationMode::Snapshot { .. });
             let prev = if in_snapshot { None } else { progress.prev_in(self.log) };
             // A follower that accepts differences gets no snapshot file here. Its reply to the heartbeat
             // below starts the difference.
@@ -441,7 +443,7 @@ impl Sender<'_> {
                 continue;
             }
             // The entries of a probe are sent again only when the reply is overdue, not with every heartbeat.
-            let pipeline = progress.mode == Mode::Pipeline;
+            let pipeline = progress.mode == ReplicationMode::Pipeline;
             let with_entries = may_send || (again && !pipeline);
             let send_from = if with_entries || pipeline { prev } else { None };
             let Some((prev_index, prev_term)) = send_from else {
@@ -482,8 +484,8 @@ impl Sender<'_> {
     fn send_snapshot(
         &self,
         difference: Option<Index>,
-        progress: &mut Progress,
-        leases: &mut Leases,
+        progress: &mut FollowerProgress,
+        leases: &mut LeaderLease,
         send: &mut impl FnMut(ToSend),
     ) {
         let index = difference.unwrap_or(self.log.snapshot_index());
@@ -499,8 +501,8 @@ impl Sender<'_> {
     fn send_term_starts(
         &self,
         last: Index,
-        progress: &mut Progress,
-        leases: &mut Leases,
+        progress: &mut FollowerProgress,
+        leases: &mut LeaderLease,
         send: &mut impl FnMut(ToSend),
     ) {
         if progress.has_amnesia || progress.lacks_stamps {
@@ -516,17 +518,17 @@ impl Sender<'_> {
 
     /// Whether the follower must skip a staged commit that the current snapshot does not contain yet, and so
     /// has to wait for a newer snapshot.
-    fn awaits_snapshot(&self, progress: &Progress) -> bool {
+    fn awaits_snapshot(&self, progress: &FollowerProgress) -> bool {
         let staged_commit = self.log.last_staged_commit();
         progress.must_skip(staged_commit) && self.log.snapshot_index() < staged_commit
     }
 
-    fn has_in_memory(&self, progress: &Progress) -> bool {
+    fn has_in_memory(&self, progress: &FollowerProgress) -> bool {
         !self.log.is_evicted(progress.next_index) || !progress.fetched().is_empty()
     }
 
     /// Returns the entries for the next AppendEntries, and their size in bytes.
-    fn batch(&self, progress: &Progress) -> (Vec<Entry>, usize) {
+    fn batch(&self, progress: &FollowerProgress) -> (Vec<Entry>, usize) {
         // Stop before a staged commit until the follower has shown whether it can apply one. This shortens
         // only probes, because a follower in any other mode has already replied.
         let may_get = |entry: &&Entry| progress.has_staging.is_some() || !entry.is_staged_commit();
@@ -541,7 +543,7 @@ impl Sender<'_> {
         prev_index: Index,
         prev_term: Term,
         entries: Vec<Entry>,
-        leases: &mut Leases,
+        leases: &mut LeaderLease,
     ) -> AppendEntries {
         // `leader_commit` is limited to the end of the message. A C dqlite follower commits every entry that
         // it stores up to `leader_commit`, even stale entries of another leader beyond the message.

@@ -8,7 +8,7 @@
 //! a campaign. No decision of the Raft algorithm depends on these results.
 
 use super::message::RequestVote;
-use super::progress::Mode;
+use super::progress::ReplicationMode;
 use super::types::{Index, ServerId, Term};
 use super::{Raft, StateData};
 
@@ -64,9 +64,9 @@ impl Raft {
         let StateData::Leader(leader) = &self.state else { return Vec::new() };
         let replication = leader.progress.iter().map(|(id, progress)| {
             let transfer = match progress.mode {
-                Mode::Snapshot { .. } => Some(CatchUp::Snapshot),
+                ReplicationMode::Snapshot { .. } => Some(CatchUp::Snapshot),
                 _ if self.reading.contains_key(id) => Some(CatchUp::ReadBack),
-                Mode::Probe { .. } | Mode::Pipeline => None,
+                ReplicationMode::Probe { .. } | ReplicationMode::Pipeline => None,
             };
             let match_index = progress.match_index;
             let last = self.log.last_index();
@@ -143,7 +143,7 @@ impl Raft {
     pub fn campaign_obstacle(&self) -> Option<CampaignObstacle> {
         if self.persistence.has_failed() {
             Some(CampaignObstacle::DiskFailed)
-        } else if self.amnesia.is_some() && !self.has_reached_floor() {
+        } else if self.amnesia.is_some() && !self.has_required_position() {
             Some(CampaignObstacle::Amnesia)
         } else if self.election_deadline().is_none() {
             Some(CampaignObstacle::NoVoter)

@@ -54,12 +54,12 @@
 //!    step 4 covers such an entry too.
 //!
 //! So the only entries that can be lost are entries that **no** voter has any more. The node warns the
-//! operator of that possibility (see [`Raft::was_put_back`]).
+//! operator of that possibility (see [`Raft::may_have_lost_commits`]).
 //!
 //! The price of this safety is that a single voter that does not reply blocks the roll call, and the cluster
 //! stays without a leader.
 
-use super::input::Peer;
+use super::input::PeerIdentity;
 use super::message::{Message, Nonce, RequestVote, RollCall};
 use super::output::Outputs;
 use super::types::{Index, ServerId, Term, Time};
@@ -68,15 +68,15 @@ use std::collections::BTreeMap;
 
 /// State of the roll calls that a server with amnesia holds.
 #[derive(Debug, Clone)]
-pub struct Roll {
+pub struct RollCallState {
     /// Time at which the next round starts.
     due: Time,
     /// Nonce of the current round. `answers` holds the replies that repeated this nonce.
     nonce: Nonce,
-    answers: BTreeMap<ServerId, Answer>,
+    answers: BTreeMap<ServerId, RollCallReply>,
     /// Required position: the term and index at which the most complete log ends. `None` until a round has
     /// succeeded.
-    floor: Option<(Term, Index)>,
+    required_position: Option<(Term, Index)>,
     /// Leader from which this server has last heard during its amnesia.
     pub leader: Option<ServerId>,
     /// Term and index of the last commit that this server had recorded on disk, if the log has lost that
@@ -84,21 +84,21 @@ pub struct Roll {
     pub lost_commit: Option<(Term, Index)>,
     /// Server that last treated this server as a voter, by requesting a vote or a roll call reply. That
     /// server is polled in the next round, because it may have the configuration that this server has lost.
-    asker: Option<Peer>,
+    asker: Option<PeerIdentity>,
     /// Configuration that was borrowed from another server's log, with the term and index at which that log
     /// ends.
     borrowed: Option<((Term, Index), Configuration)>,
 }
 
-impl Roll {
+impl RollCallState {
     /// Creates the state of a server whose first round starts at `due`.
-    pub fn new(due: Time, nonce: Nonce) -> Roll {
+    pub fn new(due: Time, nonce: Nonce) -> RollCallState {
         let answers = BTreeMap::new();
-        Roll {
+        RollCallState {
             due,
             nonce,
             answers,
-            floor: None,
+            required_position: None,
             leader: None,
             lost_commit: None,
             asker: None,
@@ -108,7 +108,7 @@ impl Roll {
 
     /// Borrows the configuration of a reply, if the sender is a voter in that configuration and has a more
     /// complete log than any earlier lender.
-    fn borrow_from(&mut self, answer: &Answer) {
+    fn borrow_from(&mut self, answer: &RollCallReply) {
         let is_best = self.borrowed.as_ref().is_none_or(|(best, _)| answer.end > *best);
         if is_best && answer.configuration.is_voter(answer.id) {
             self.borrowed = Some((answer.end, answer.configuration.clone()));
@@ -118,7 +118,7 @@ impl Roll {
 
 /// Reply of one server to a roll call.
 #[derive(Debug, Clone)]
-struct Answer {
+struct RollCallReply {
     id: ServerId,
     term: Term,
     /// Term and index of the last entry in the sender's log.
@@ -128,15 +128,15 @@ struct Answer {
     is_committed: bool,
 }
 
-impl Answer {
+impl RollCallReply {
     /// Extracts the reply from a roll call message. Returns `None` if the message is not a reply.
-    fn of(message: RequestVote) -> Option<Answer> {
+    fn of(message: RequestVote) -> Option<RollCallReply> {
         let RollCall::Answer { has_amnesia, configuration, is_committed } = message.roll_call? else {
             return None;
         };
         let RequestVote { candidate: id, term, .. } = message;
         let end = (message.last_term, message.last_index);
-        Some(Answer { id, term, end, has_amnesia, configuration, is_committed })
+        Some(RollCallReply { id, term, end, has_amnesia, configuration, is_committed })
     }
 }
 
@@ -148,27 +148,27 @@ fn keeps_voters(earlier: &Configuration, later: &Configuration) -> bool {
 impl Raft {
     /// Whether a roll call succeeded during the latest amnesia while no leader had been heard. Committed
     /// entries may have been lost in that case, so the caller warns the operator when the amnesia ends.
-    pub fn was_put_back(&self) -> bool {
-        self.was_put_back
+    pub fn may_have_lost_commits(&self) -> bool {
+        self.may_have_lost_commits
     }
 
     /// Whether a log that ends at `end` (term and index) reaches the position that a roll call requires, so
     /// that no voter has a more complete log. Always false before a round has succeeded.
-    pub(super) fn reaches_floor(&self, end: (Term, Index)) -> bool {
-        let floor = self.amnesia.as_ref().and_then(|amnesia| amnesia.roll.floor);
+    pub(super) fn reaches_required_position(&self, end: (Term, Index)) -> bool {
+        let floor = self.amnesia.as_ref().and_then(|amnesia| amnesia.roll.required_position);
         floor.is_some_and(|floor| end >= floor)
     }
 
     /// Whether this server has amnesia, and its durable log reaches the position that a roll call requires.
-    pub(super) fn has_reached_floor(&self) -> bool {
+    pub(super) fn has_required_position(&self) -> bool {
         let index = self.persistence.persisted_index();
         self.amnesia.is_some()
-            && self.log.term_at(index).is_some_and(|term| self.reaches_floor((term, index)))
+            && self.log.term_at(index).is_some_and(|term| self.reaches_required_position((term, index)))
     }
 
     /// Returns the configuration whose voters a roll call polls: the borrowed configuration as long as the
     /// lender's log is more complete than the own log, and otherwise the own configuration.
-    fn roster(&self) -> &Configuration {
+    fn polled_configuration(&self) -> &Configuration {
         match self.amnesia.as_ref().and_then(|amnesia| amnesia.roll.borrowed.as_ref()) {
             Some((end, borrowed)) if *end > (self.log.last_term(), self.log.last_index()) => borrowed,
             _ => self.configurations.current(),
@@ -178,20 +178,20 @@ impl Raft {
     /// Whether this server knows a configuration with several voters, and has no sign that the configuration
     /// is outdated. A leader that is not one of these voters would be such a sign.
     fn knows_voters(&self) -> bool {
-        let roster = self.roster();
+        let roster = self.polled_configuration();
         let (_, current_leader) = self.role();
         let leader = self.amnesia.as_ref().map_or(current_leader, |amnesia| amnesia.roll.leader);
         roster.voters().count() > 1 && leader.is_none_or(|leader| roster.is_voter(leader))
     }
 
     /// Whether `knows_voters` holds and this server is itself one of the voters.
-    fn is_on_roll(&self) -> bool {
-        self.knows_voters() && self.roster().is_voter(self.options.id)
+    fn is_polled_voter(&self) -> bool {
+        self.knows_voters() && self.polled_configuration().is_voter(self.options.id)
     }
 
     /// Records a server that treats this server as a voter, because that server may have the configuration
     /// that this server has lost. Only a server that knows the position of its lost commit does this.
-    pub(super) fn note_asker(&mut self, asker: &Peer) {
+    pub(super) fn note_asker(&mut self, asker: &PeerIdentity) {
         if let Some(amnesia) = self.amnesia.as_mut().filter(|it| it.roll.lost_commit.is_some()) {
             amnesia.roll.asker = Some(asker.clone());
         }
@@ -200,8 +200,8 @@ impl Raft {
     /// Returns the time of the next round, or `None` if this server needs no roll call or has nobody to poll.
     pub(super) fn roll_call_deadline(&self) -> Option<Time> {
         let roll = &self.amnesia.as_ref()?.roll;
-        let can_ask = self.is_on_roll() || roll.asker.is_some();
-        (can_ask && !self.has_reached_floor() && !self.persistence.has_failed()).then_some(roll.due)
+        let can_ask = self.is_polled_voter() || roll.asker.is_some();
+        (can_ask && !self.has_required_position() && !self.persistence.has_failed()).then_some(roll.due)
     }
 
     /// Starts a round of the roll call if one is due. Replies to earlier rounds no longer count.
@@ -218,7 +218,7 @@ impl Raft {
         let nonce = roll.nonce;
         let asker = roll.asker.take();
         let question = RequestVote { term: Term(0), ..self.roll_call_message(RollCall::Question, nonce) };
-        let voters = self.roster().voters().map(|voter| (voter.id, &voter.address));
+        let voters = self.polled_configuration().voters().map(|voter| (voter.id, &voter.address));
         let mut asked: BTreeMap<_, _> = voters.collect();
         if let Some(asker) = &asker {
             asked.insert(asker.id, &asker.address);
@@ -244,7 +244,7 @@ impl Raft {
     }
 
     fn roll_call_answer(&self, nonce: Nonce) -> RequestVote {
-        let configuration = self.roster().clone();
+        let configuration = self.polled_configuration().clone();
         let is_own = configuration == *self.configurations.current();
         let is_committed = is_own && self.configurations.current_index() <= self.known_commit();
         let answer = RollCall::Answer { has_amnesia: self.has_amnesia(), configuration, is_committed };
@@ -288,23 +288,24 @@ impl Raft {
     ///   configurations or never had them, and also hears nothing from the real leader.
     /// * The voter runs C dqlite (Canonical's original C implementation), or a release without roll calls.
     ///   The request looks like a pre-vote with term 0, which these servers refuse without any effect.
-    pub(super) fn receive_roll_call(&mut self, from: &Peer, message: RequestVote, out: &mut Outputs) {
+    pub(super) fn receive_roll_call(&mut self, from: &PeerIdentity, message: RequestVote, out: &mut Outputs) {
         // While a snapshot is being installed, the log does not show which entries this server has.
         let Some(nonce) = message.asks_log_end.filter(|_| self.installation.is_none()) else { return };
-        let Some(answer) = Answer::of(message) else {
+        let Some(answer) = RollCallReply::of(message) else {
             self.note_asker(from);
-            if self.knows_voters() && self.roster().contains(from.id) {
+            if self.knows_voters() && self.polled_configuration().contains(from.id) {
                 let answer = Message::RequestVote(self.roll_call_answer(nonce));
                 self.send(from.id, &from.address, answer, None, out);
             }
             return;
         };
-        let misses_nobody = answer.is_committed || keeps_voters(self.roster(), &answer.configuration);
+        let misses_nobody =
+            answer.is_committed || keeps_voters(self.polled_configuration(), &answer.configuration);
         let Some(amnesia) = self.amnesia.as_mut().filter(|it| it.roll.nonce == nonce) else { return };
         if misses_nobody && amnesia.roll.lost_commit.is_some_and(|lost| answer.end >= lost) {
             amnesia.roll.borrow_from(&answer);
         }
-        if self.knows_voters() && self.roster().is_voter(from.id) {
+        if self.knows_voters() && self.polled_configuration().is_voter(from.id) {
             self.count_answer(answer, out);
         }
     }
@@ -312,9 +313,9 @@ impl Raft {
     /// Records the reply of a voter. When all voters have replied, either borrows the configuration of the
     /// most complete log, if that configuration is a different one, or else sets the required position if the
     /// round succeeds.
-    fn count_answer(&mut self, answer: Answer, out: &mut Outputs) {
-        let own = Answer::of(self.roll_call_answer(Nonce(0)));
-        let roster = self.roster().clone();
+    fn count_answer(&mut self, answer: RollCallReply, out: &mut Outputs) {
+        let own = RollCallReply::of(self.roll_call_answer(Nonce(0)));
+        let roster = self.polled_configuration().clone();
         let Some(roll) = self.amnesia.as_mut().map(|amnesia| &mut amnesia.roll) else { return };
         if let Some(own) = own {
             roll.answers.insert(own.id, own);
@@ -329,9 +330,10 @@ impl Raft {
             }
             return;
         }
-        let lags = |it: &Answer| !it.has_amnesia && it.end < best.end;
-        let agrees =
-            |it: &Answer| it.configuration == roster || lags(it) && keeps_voters(&it.configuration, &roster);
+        let lags = |it: &RollCallReply| !it.has_amnesia && it.end < best.end;
+        let agrees = |it: &RollCallReply| {
+            it.configuration == roster || lags(it) && keeps_voters(&it.configuration, &roster)
+        };
         let amnesiacs = answers.iter().filter(|answer| answer.has_amnesia).count();
         let is_needed = amnesiacs >= 2 && answers.len() - amnesiacs < roster.quorum();
         if !is_needed || !answers.iter().all(agrees) || !roster.is_voter(self.options.id) {
@@ -340,8 +342,9 @@ impl Raft {
         let term = answers.iter().map(|answer| answer.term).fold(self.term, Term::max);
         // The position from any successful round is sufficient, so keep the lowest. A crash may have removed
         // the end of the log that an earlier round saw, and then no server could reach the earlier position.
-        roll.floor = Some(roll.floor.map_or(best.end, |earlier| earlier.min(best.end)));
-        self.was_put_back |= roll.leader.is_none();
+        roll.required_position =
+            Some(roll.required_position.map_or(best.end, |earlier| earlier.min(best.end)));
+        self.may_have_lost_commits |= roll.leader.is_none();
         if term > self.term {
             self.set_term_and_vote(term, Some(self.options.id), out);
             self.become_follower(None, out);

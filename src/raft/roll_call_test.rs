@@ -16,7 +16,7 @@ type Change = [Configuration; 2];
 
 fn with_spare(voter_ids: &[u64], spare_id: u64) -> Configuration {
     let mut configuration = voters(&[voter_ids, &[spare_id]].concat());
-    configuration.servers[voter_ids.len()].role = Role::Spare;
+    configuration.servers[voter_ids.len()].role = RaftRole::Spare;
     configuration
 }
 
@@ -31,7 +31,7 @@ fn all_lengths(servers: u32) -> impl Iterator<Item = Vec<usize>> {
 fn first_leader(change: &Change, lengths: &[usize], whole: &[u64]) -> Option<u64> {
     first_leader_with(change, lengths, |id, start| {
         start.has_amnesia = !whole.contains(&id);
-        start.recollection.lost_commit = start.has_amnesia.then_some((Index(9), Term(1)));
+        start.recorded_commits.lost_commit = start.has_amnesia.then_some((Index(9), Term(1)));
     })
 }
 
@@ -47,7 +47,7 @@ fn first_leader_with(
     for (id, length) in (1..).zip(lengths) {
         let mut start = start_of(1, log[..*length].to_vec());
         adjust(id, &mut start);
-        let options = Options { id: ServerId(id), address: format!("s{id}"), ..options() };
+        let options = RaftOptions { id: ServerId(id), address: format!("s{id}"), ..options() };
         servers.insert(id, Raft::new(options, id));
         inputs.push_back((id, Input::Start(start)));
     }
@@ -115,7 +115,7 @@ fn the_longest_log_leads_around_each_change_of_a_fourth_server() {
 fn a_server_without_amnesia_does_not_answer_while_it_follows_a_later_voter() {
     for (leader_id, is_answered) in [(3, true), (4, false)] {
         let mut raft = started(start_of(1, vec![change(1, &voters(&[1, 2, 3]))]));
-        let leader = Peer { id: ServerId(leader_id), address: format!("s{leader_id}") };
+        let leader = PeerIdentity { id: ServerId(leader_id), address: format!("s{leader_id}") };
         raft.become_follower(Some(leader), &mut Outputs::new());
         let question = raft.roll_call_message(RollCall::Question, Nonce(7));
         let question = RequestVote { term: Term(0), candidate: ServerId(2), ..question };
@@ -153,8 +153,8 @@ fn the_removal_of_a_silent_voter_is_borrowed_only_if_it_is_committed() {
         let leader = first_leader_with(&removal, &[WITH, BEFORE - 1], |id, start| {
             start.has_amnesia = true;
             match id {
-                1 => start.recollection.committed = position(committed),
-                _ => start.recollection.lost_commit = position(BEFORE),
+                1 => start.recorded_commits.committed = position(committed),
+                _ => start.recorded_commits.lost_commit = position(BEFORE),
             }
         });
         assert_eq!(leader, expected, "committed up to {committed}");

@@ -22,7 +22,7 @@
 //! rejects the outdated message in the usual way, with its own term 7. Without the 5 in the index, S1 would
 //! take that reply for a confirmation of round 9 of term 7.
 //!
-//! [`answer_counter`](super::answer_counter) also provokes rejections, in order to match ordinary replies
+//! [`reply_counter`](super::reply_counter) also provokes rejections, in order to match ordinary replies
 //! with their requests. It uses a different range of indexes, so the two kinds of rejection cannot be
 //! confused.
 
@@ -31,7 +31,7 @@ use super::types::{Index, Stamp, Term, Time};
 const STAMP_BITS: u32 = 44;
 const TERM_BITS: u32 = 16;
 /// Highest four bits of a round marker's index. The value puts round markers above the markers of
-/// `answer_counter`, and still within the range of indexes that servers accept.
+/// `reply_counter`, and still within the range of indexes that servers accept.
 const TAG: u64 = 3;
 
 /// Returns the bits of a marker's index above the stamp: the tag and the term.
@@ -85,14 +85,14 @@ impl RoundMarkers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::answer_counter::AnswerCounter;
     use crate::raft::log::INDEX_MAX;
+    use crate::raft::reply_counter::ReplyCounter;
 
     #[test]
     fn every_marker_has_an_index_that_servers_accept_and_that_no_log_reaches() {
         for (term, round) in [(0, 1), (u64::MAX, u64::MAX)] {
             let index = RoundMarkers::default().next(Term(term), Stamp(round), Time(0), 1).unwrap();
-            assert!(AnswerCounter::is_marker(index) && index.0 <= INDEX_MAX.0 / 2);
+            assert!(ReplyCounter::is_marker(index) && index.0 <= INDEX_MAX.0 / 2);
         }
     }
 
@@ -101,7 +101,7 @@ mod tests {
         let marker =
             |term, round| RoundMarkers::default().next(Term(term), Stamp(round), Time(0), 1).unwrap();
         let mut markers = RoundMarkers::default();
-        for other in [marker(3, 5), marker(4, 8), AnswerCounter::new().marker_sent(), Index(5)] {
+        for other in [marker(3, 5), marker(4, 8), ReplyCounter::new().marker_sent(), Index(5)] {
             markers.refused(Term(4), Stamp(7), other);
             assert_eq!(markers.answered(), Stamp(0));
         }

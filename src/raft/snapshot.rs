@@ -8,8 +8,8 @@
 //!
 //! # When a snapshot is due
 //!
-//! By default, [`proportion`](super::proportion) decides from the size of the databases when a snapshot is
-//! due and how much log stays.
+//! By default, [`snapshot_sizing`](super::snapshot_sizing) decides from the size of the databases when a
+//! snapshot is due and how much log stays.
 //!
 //! An application that embeds the library can instead set two parameters, both counted in entries:
 //! `snapshot_threshold`, the minimum distance between snapshots, and `snapshot_trailing`, the number of
@@ -17,7 +17,7 @@
 //! threshold is reached, a snapshot is taken only when one of these conditions holds too:
 //!
 //! * The log since the last snapshot is as large as that snapshot's file. For this comparison, the file
-//!   counts as at least one log file (8 MiB) and at most 256 MiB (`Options::snapshot_log_bytes`).
+//!   counts as at least one log file (8 MiB) and at most 256 MiB (`RaftOptions::snapshot_log_bytes`).
 //! * The log since the last snapshot has four times `snapshot_trailing` entries.
 //!
 //! For example, with a threshold of 1024 entries, 8192 trailing entries, a last snapshot of 100 MiB and
@@ -33,10 +33,10 @@
 //! new snapshot is then cheaper for the follower.
 
 use super::error::StepError;
-use super::options::{Options, TrailingStrategy};
+use super::options::{RaftOptions, TrailingStrategy};
 use super::output::{Output, Outputs};
 use super::planted::RaftDefect;
-use super::proportion::{ClientPositions, Sizes};
+use super::snapshot_sizing::{ClientPositions, SnapshotSizes};
 use super::types::{Index, Term};
 use super::{Raft, StateData};
 
@@ -61,10 +61,10 @@ pub struct SnapshotSchedule {
     needed_through: Option<Index>,
     /// Whether the disk is short of space for the log.
     space_is_low: bool,
-    sizes: Sizes,
+    sizes: SnapshotSizes,
     clients: ClientPositions,
     /// Number of entries up to `last_attempt` that must stay on disk, if that number differs from
-    /// `Options::snapshot_trailing`.
+    /// `RaftOptions::snapshot_trailing`.
     trailing_on_disk: Option<u64>,
 }
 
@@ -142,7 +142,7 @@ impl Raft {
     /// Whether the schedule calls for a snapshot, either because one was requested or because enough log has
     /// been applied since the last snapshot.
     fn is_snapshot_due(&self) -> bool {
-        let Options { snapshot_threshold, snapshot_log_bytes, .. } = &self.options;
+        let RaftOptions { snapshot_threshold, snapshot_log_bytes, .. } = &self.options;
         let SnapshotSchedule { last_attempt, log_bytes, log_bytes_due, is_urgent, .. } = self.snapshots;
         let entries = self.settled_index().0 - last_attempt.0;
         if self.snapshots.needed_through.is_some_and(|through| self.settled_index() >= through) {
@@ -294,7 +294,7 @@ impl Raft {
 
     /// Returns the number of trailing entries: entries up to the snapshot's index that stay in the log.
     fn trailing(&self, snapshot_size_bytes: u64) -> u64 {
-        let Options { snapshot_threshold, snapshot_trailing, trailing_strategy, .. } = self.options;
+        let RaftOptions { snapshot_threshold, snapshot_trailing, trailing_strategy, .. } = self.options;
         match trailing_strategy {
             _ if self.snapshots.trailing_on_disk.is_some() => self.trailing_on_disk(),
             TrailingStrategy::Static | TrailingStrategy::Proportional => snapshot_trailing,
@@ -329,7 +329,7 @@ impl Raft {
     }
 
     /// Returns the number of trailing entries for a snapshot at `index`, by the rules of
-    /// [`proportion`](super::proportion).
+    /// [`snapshot_sizing`](super::snapshot_sizing).
     fn proportional_trailing(&self, index: Index) -> u64 {
         let sizes = &self.snapshots.sizes;
         // A continuous backup reads the pieces of a staged transaction only after its commit, and the pieces

@@ -33,7 +33,7 @@
 //! already, sends that snapshot to S3, and continues with the entries after the snapshot.
 
 use super::output::Outputs;
-use super::types::{Entry, EntryKind, Index, Role, ServerId};
+use super::types::{Entry, EntryKind, Index, RaftRole, ServerId};
 use super::{Raft, SnapshotPoint, StateData};
 
 /// First eight bytes of the payload of a staged commit. C dqlite and releases before 0.1.2 read these bytes
@@ -101,7 +101,8 @@ impl Raft {
             leader.progress.iter().filter(|(_, one)| one.has_staging != Some(true) || one.avoids_staging);
         for (id, progress) in doubtful {
             let is_promoted = leader.promotion.as_ref().is_some_and(|promotion| promotion.id == *id);
-            let is_spare = self.configurations.current().get(*id).is_none_or(|one| one.role == Role::Spare);
+            let is_spare =
+                self.configurations.current().get(*id).is_none_or(|one| one.role == RaftRole::Spare);
             if is_spare && !is_promoted {
                 continue;
             }

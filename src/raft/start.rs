@@ -20,13 +20,13 @@
 
 use super::Raft;
 use super::amnesia::has_no_log;
-use super::companions::Companions;
 use super::configuration::Configuration;
+use super::configuration_history::ConfigurationHistory;
 use super::error::StepError;
-use super::history::ConfigurationHistory;
 use super::input::Start;
-use super::log::{INDEX_MAX, Log};
+use super::log::{INDEX_MAX, RaftLog};
 use super::output::{Output, Outputs};
+use super::past_members::PastMembers;
 use super::persistence::Persistence;
 use super::planted::RaftDefect;
 use super::snapshot::SnapshotSchedule;
@@ -41,7 +41,7 @@ impl Raft {
         }
         check(&start)?;
         self.configurations = configurations(&start)?;
-        self.companions = Companions::of(&start, self.options.id);
+        self.past_members = PastMembers::of(&start, self.options.id);
         let was_always_alone = was_always_alone(&start, &self.configurations, self.options.id);
 
         let had_amnesia = start.has_amnesia;
@@ -55,9 +55,9 @@ impl Raft {
         self.snapshots = SnapshotSchedule::new(snapshot_index, start.snapshot_bytes);
         self.term = start.term;
         self.voted_for = start.voted_for;
-        self.log = Log::new(snapshot_index, snapshot_term, start.log);
-        let lost_commit = start.recollection.lost_commit;
-        self.recall(start.recollection);
+        self.log = RaftLog::new(snapshot_index, snapshot_term, start.log);
+        let lost_commit = start.recorded_commits.lost_commit;
+        self.recall(start.recorded_commits);
         self.persistence = Persistence::new(self.log.last_index());
         self.started = true;
         self.inherit_promises();

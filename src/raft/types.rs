@@ -3,7 +3,8 @@
 //!
 //! Most of these values are 64-bit numbers, and many functions take several of them. Each kind of number
 //! therefore has its own newtype, so that the compiler rejects a term where an index is expected. The numeric
-//! values of [`Role`] and [`EntryKind`] appear on disk and in messages between servers, and must not change.
+//! values of [`RaftRole`] and [`EntryKind`] appear on disk and in messages between servers, and must not
+//! change.
 
 use bytes::Bytes;
 use std::fmt;
@@ -68,7 +69,7 @@ number! {
 /// Role of a server in the configuration. The numeric values are used in the log and in Raft messages; the
 /// client protocol numbers the roles differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Role {
+pub enum RaftRole {
     /// Replicates the log, but does not vote.
     Standby = 0,
     /// Replicates the log, votes, and may become leader.
@@ -77,22 +78,22 @@ pub enum Role {
     Spare = 2,
 }
 
-impl Role {
+impl RaftRole {
     /// Returns the name of the role as it appears in the error texts of C dqlite.
     pub fn name(self) -> &'static str {
         match self {
-            Role::Standby => "stand-by",
-            Role::Voter => "voter",
-            Role::Spare => "spare",
+            RaftRole::Standby => "stand-by",
+            RaftRole::Voter => "voter",
+            RaftRole::Spare => "spare",
         }
     }
 
     /// Returns how far this role ranks below a voter: 0 for a voter, 1 for a stand-by and 2 for a spare.
     pub(crate) fn steps_below_voter(self) -> u8 {
         match self {
-            Role::Voter => 0,
-            Role::Standby => 1,
-            Role::Spare => 2,
+            RaftRole::Voter => 0,
+            RaftRole::Standby => 1,
+            RaftRole::Spare => 2,
         }
     }
 }

@@ -8,8 +8,8 @@
 //! a constructor that runs before `main`. Doing so does not initialise SQLite, so the program can still
 //! configure SQLite as it likes.
 
-use super::counting::{UNSET, methods, set_methods};
 use super::ffi;
+use super::memory_accounting::{UNSET, methods, set_methods};
 use mimalloc::{MiMalloc, sys};
 use std::ffi::{c_int, c_void};
 use std::ptr::null_mut;

@@ -1,11 +1,11 @@
 //! Opens SQLite connections, and configures them to run the SQL of untrusted clients on a replicated
 //! database.
 //!
-//! [`Connection`] is a safe wrapper around a `sqlite3` handle, and locks the handle for every call. The node
-//! runs inside another program's process, and SQLite's defaults assume that its SQL can be trusted. So
-//! [`Connection::open`] turns off dangerous features such as loading extensions, limits SQLite's recursion,
-//! and installs the checks of the `guard` module. It also turns off SQLite's `fsync` calls and the WAL
-//! checkpoint that SQLite runs when a connection closes, because durability comes from the Raft log.
+//! [`SqliteConnection`] is a safe wrapper around a `sqlite3` handle, and locks the handle for every call. The
+//! node runs inside another program's process, and SQLite's defaults assume that its SQL can be trusted. So
+//! [`SqliteConnection::open`] turns off dangerous features such as loading extensions, limits SQLite's
+//! recursion, and installs the checks of the `guard` module. It also turns off SQLite's `fsync` calls and the
+//! WAL checkpoint that SQLite runs when a connection closes, because durability comes from the Raft log.
 //!
 //! Replication adds one more problem. The leader executes transactions before Raft has committed them, and
 //! has to drop them if it loses the leadership. If a dropped transaction has created a table, for example, a
@@ -21,11 +21,11 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::{Mutex, ReentrantMutex};
 
-use super::guard::authorizer::{self, Noticed};
+use super::guard::authorizer::{self, AuthorizerState};
 use super::guard::json_paths;
 use super::guard::schema_check::Checked;
 use super::guard::schema_load::{self, LoadGuard};
-use super::{Error, Guard, Prepared, Statement, Step, ffi};
+use super::{CompiledText, ConnectionGuard, Error, SqliteStatement, SqliteStep, ffi};
 use super::{connection_guard, copy_text, initialize, version_number};
 use crate::config::{COMPOUND_TERMS_MAX, EXPRESSION_DEPTH_MAX, LIKE_PATTERN_MAX, TRIGGER_DEPTH_MAX};
 use crate::lock_order::{CONNECTION, Ordered};
@@ -47,8 +47,8 @@ const OLD_ATTACHED_MAX: c_int = 9;
 /// As in C dqlite, a connection does not checkpoint when it is closed, and it enforces foreign keys. The
 /// other options protect the process against clients. Clients cannot load extensions, or install FTS3
 /// tokenizers at addresses of their choice. `DEFENSIVE` forbids writes to the schema table and to the shadow
-/// tables of virtual tables, whose content SQLite trusts. [`Connection::set_may_write_schema`] lifts that
-/// last restriction.
+/// tables of virtual tables, whose content SQLite trusts. [`SqliteConnection::set_may_write_schema`] lifts
+/// that last restriction.
 const OPTIONS: [(c_int, c_int); 5] = [
     (ffi::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1),
     (ffi::SQLITE_DBCONFIG_ENABLE_FKEY, 1),
@@ -68,7 +68,7 @@ const LIMITS: [(c_int, c_int); 4] = [
 /// A connection to a SQLite database. Its statements may outlive it: the SQLite handle is closed only when
 /// the connection and all its statements are dropped.
 #[derive(Debug)]
-pub struct Connection {
+pub struct SqliteConnection {
     pub(super) inner: Arc<Inner>,
     pub(super) checked: Mutex<Checked>,
 }
@@ -76,9 +76,9 @@ pub struct Connection {
 /// A handle with which another thread can interrupt a connection's running statement. It does not keep the
 /// connection open.
 #[derive(Debug)]
-pub struct Interrupter(Weak<Inner>);
+pub struct StatementInterrupter(Weak<Inner>);
 
-impl Interrupter {
+impl StatementInterrupter {
     /// Makes the running statement fail with `SQLITE_INTERRUPT` soon.
     pub fn interrupt(&self) {
         let Some(inner) = self.0.upgrade() else { return };
@@ -89,7 +89,7 @@ impl Interrupter {
 
 /// The kind of transaction that is open on the main database, as `sqlite3_txn_state` reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TransactionState {
+pub enum SqliteTransactionState {
     /// No transaction holds a lock. This is also the state after a deferred BEGIN, until the first read.
     None,
     /// A transaction has read the database, and has not written.
@@ -127,20 +127,20 @@ impl SchemaEpoch {
 
 /// The kind of work that SQLite is doing when the progress hook is called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Activity {
+pub enum HookActivity {
     /// SQLite is compiling a statement. The authorizer calls the hook.
     Compiling,
     /// SQLite is executing a statement. Its progress handler calls the hook.
     Executing,
 }
 
-type ProgressHook = Box<dyn FnMut(Activity) -> bool + Send>;
+type ProgressHook = Box<dyn FnMut(HookActivity) -> bool + Send>;
 
 /// The SQLite handle and the related state, which a connection shares with its statements.
 pub(super) struct Inner {
     handle: *mut ffi::sqlite3,
     lock: Ordered<ReentrantMutex<()>, CONNECTION>,
-    noticed: Noticed,
+    noticed: AuthorizerState,
     load_guard: LoadGuard,
     progress: Mutex<Option<ProgressHook>>,
     panic: Mutex<Option<Box<dyn Any + Send>>>,
@@ -149,8 +149,8 @@ pub(super) struct Inner {
     _keep_alive: Option<Arc<dyn Any + Send + Sync>>,
 }
 
-// SAFETY: the handle is used only under the lock of `Inner::enter`. The exception is `Interrupter`, and
-// SQLite allows `sqlite3_interrupt` from any thread.
+// SAFETY: the handle is used only under the lock of `Inner::enter`. The exception is `StatementInterrupter`,
+// and SQLite allows `sqlite3_interrupt` from any thread.
 unsafe impl Send for Inner {}
 // SAFETY: as for `Send`.
 unsafe impl Sync for Inner {}
@@ -163,7 +163,7 @@ impl std::fmt::Debug for Inner {
 
 impl Inner {
     /// Takes the lock of the connection.
-    pub(super) fn enter(&self) -> Guard<'_> {
+    pub(super) fn enter(&self) -> ConnectionGuard<'_> {
         connection_guard(&self.lock)
     }
 
@@ -172,7 +172,7 @@ impl Inner {
         self.handle
     }
 
-    pub(super) fn noticed(&self) -> &Noticed {
+    pub(super) fn noticed(&self) -> &AuthorizerState {
         &self.noticed
     }
 
@@ -194,8 +194,8 @@ impl Inner {
         Error::new(code, unsafe { copy_text(text) })
     }
 
-    /// Resets the authorizer's state. Must be called before a statement is compiled. [`Statement::prepare`]
-    /// explains `is_dry_run`.
+    /// Resets the authorizer's state. Must be called before a statement is compiled.
+    /// [`SqliteStatement::prepare`] explains `is_dry_run`.
     pub(super) fn begin_compilation(&self, is_dry_run: bool) {
         // SAFETY: the handle is open, and the caller holds the lock.
         if self.noticed.savepoint_used() && unsafe { ffi::sqlite3_get_autocommit(self.handle) } != 0 {
@@ -296,7 +296,7 @@ impl Inner {
     }
 
     /// Calls the progress hook. Returns whether the statement must be interrupted.
-    pub(super) fn run_progress_hook(&self, activity: Activity) -> bool {
+    pub(super) fn run_progress_hook(&self, activity: HookActivity) -> bool {
         // Take the hook out of its mutex for the call, so that the hook can install another hook.
         let Some(mut hook) = self.progress.lock().take() else { return false };
         let answer = catch_unwind(AssertUnwindSafe(|| hook(activity)));
@@ -324,14 +324,14 @@ impl Drop for Inner {
     }
 }
 
-impl Connection {
+impl SqliteConnection {
     /// Opens the existing database `file` in the VFS named `vfs`, and configures the connection. `keep_alive`
     /// is dropped only after the SQLite handle was closed.
     pub fn open(
         file: &CStr,
         vfs: &CStr,
         keep_alive: Option<Arc<dyn Any + Send + Sync>>,
-    ) -> Result<Connection, Error> {
+    ) -> Result<SqliteConnection, Error> {
         initialize()?;
         let process = super::process_guard();
         let mut handle = ptr::null_mut();
@@ -345,11 +345,11 @@ impl Connection {
             return Err(Error::from_code(code));
         }
         drop(process);
-        let connection = Connection {
+        let connection = SqliteConnection {
             inner: Arc::new(Inner {
                 handle,
                 lock: Ordered::default(),
-                noticed: Noticed::default(),
+                noticed: AuthorizerState::default(),
                 load_guard: LoadGuard::default(),
                 progress: Mutex::new(None),
                 panic: Mutex::new(None),
@@ -450,25 +450,25 @@ impl Connection {
 
     /// Compiles the first statement of `sql`, which need not be UTF-8. The result has no statement if the
     /// text contains only blanks and comments. A NUL ends the text.
-    pub fn prepare(&self, sql: &[u8]) -> Result<Prepared, Error> {
-        Statement::prepare(&self.inner, sql, false)
+    pub fn prepare(&self, sql: &[u8]) -> Result<CompiledText, Error> {
+        SqliteStatement::prepare(&self.inner, sql, false)
     }
 
-    /// Like [`Connection::prepare`], but without side effects. Some pragmas take effect while SQLite compiles
-    /// them. This function suppresses that, so [`Statement::acting`] must compile such a pragma again before
-    /// it runs.
-    pub fn prepare_dry_run(&self, sql: &[u8]) -> Result<Prepared, Error> {
-        Statement::prepare(&self.inner, sql, true)
+    /// Like [`SqliteConnection::prepare`], but without side effects. Some pragmas take effect while SQLite
+    /// compiles them. This function suppresses that, so [`SqliteStatement::compile_with_effects`] must
+    /// compile such a pragma again before it runs.
+    pub fn prepare_dry_run(&self, sql: &[u8]) -> Result<CompiledText, Error> {
+        SqliteStatement::prepare(&self.inner, sql, true)
     }
 
     /// Executes all statements of `sql` and discards their rows.
     pub fn execute(&self, sql: &[u8]) -> Result<(), Error> {
         let mut rest = sql;
         while !rest.is_empty() {
-            let Prepared { statement, tail_offset } = self.prepare(rest)?;
+            let CompiledText { statement, tail_offset } = self.prepare(rest)?;
             rest = &rest[tail_offset..];
             match statement {
-                Some(mut statement) => while statement.step()? == Step::Row {},
+                Some(mut statement) => while statement.step()? == SqliteStep::Row {},
                 None if tail_offset == 0 => break,
                 None => {}
             }
@@ -484,13 +484,13 @@ impl Connection {
     }
 
     /// Returns the kind of transaction that is open on the main database.
-    pub fn transaction_state(&self) -> TransactionState {
+    pub fn transaction_state(&self) -> SqliteTransactionState {
         let _guard = self.inner.enter();
         // SAFETY: the handle is open and locked, and the name ends with a NUL.
         match unsafe { ffi::sqlite3_txn_state(self.inner.handle, c"main".as_ptr()) } {
-            ffi::SQLITE_TXN_WRITE => TransactionState::Write,
-            ffi::SQLITE_TXN_READ => TransactionState::Read,
-            _ => TransactionState::None,
+            ffi::SQLITE_TXN_WRITE => SqliteTransactionState::Write,
+            ffi::SQLITE_TXN_READ => SqliteTransactionState::Read,
+            _ => SqliteTransactionState::None,
         }
     }
 
@@ -515,7 +515,7 @@ impl Connection {
         unsafe { ffi::sqlite3_last_insert_rowid(self.inner.handle) }
     }
 
-    /// Sets the result of [`Connection::last_insert_rowid`].
+    /// Sets the result of [`SqliteConnection::last_insert_rowid`].
     pub fn set_last_insert_rowid(&self, id: i64) {
         let _guard = self.inner.enter();
         // SAFETY: the handle is open and locked.
@@ -548,7 +548,7 @@ impl Connection {
     /// Installs `hook`, which is called about every `opcodes` bytecode instructions, and periodically while a
     /// statement is compiled. If the hook returns true, the statement fails with `SQLITE_INTERRUPT`. If the
     /// hook panics, the statement is interrupted too, and the panic resumes when SQLite has returned.
-    pub fn set_progress_hook(&self, opcodes: c_int, hook: impl FnMut(Activity) -> bool + Send + 'static) {
+    pub fn set_progress_hook(&self, opcodes: c_int, hook: impl FnMut(HookActivity) -> bool + Send + 'static) {
         let _guard = self.inner.enter();
         *self.inner.progress.lock() = Some(Box::new(hook));
         let inner: *const Inner = Arc::as_ptr(&self.inner);
@@ -560,8 +560,8 @@ impl Connection {
     }
 
     /// Returns a handle with which another thread can interrupt this connection's running statement.
-    pub fn interrupter(&self) -> Interrupter {
-        Interrupter(Arc::downgrade(&self.inner))
+    pub fn interrupter(&self) -> StatementInterrupter {
+        StatementInterrupter(Arc::downgrade(&self.inner))
     }
 
     /// Removes the progress hook.
@@ -581,7 +581,7 @@ impl Connection {
 
     /// Takes the connection's lock, so that the caller can do several steps without a statement running in
     /// between.
-    pub(crate) fn enter(&self) -> Guard<'_> {
+    pub(crate) fn enter(&self) -> ConnectionGuard<'_> {
         self.inner.enter()
     }
 
@@ -607,9 +607,9 @@ impl Connection {
 /// The callback for `sqlite3_progress_handler`.
 ///
 /// # Safety
-/// `inner` must be the pointer that [`Connection::set_progress_hook`] has registered.
+/// `inner` must be the pointer that [`SqliteConnection::set_progress_hook`] has registered.
 unsafe extern "C" fn progress(inner: *mut c_void) -> c_int {
     // SAFETY: the connection that is executing the statement owns the `Inner`.
     let inner = unsafe { &*inner.cast::<Inner>() };
-    c_int::from(inner.run_progress_hook(Activity::Executing))
+    c_int::from(inner.run_progress_hook(HookActivity::Executing))
 }

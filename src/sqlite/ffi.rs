@@ -27,11 +27,12 @@ pub const SQLITE_VTAB_DIRECTONLY: c_int = 3;
 
 /// The entry point of a SQLite extension. It is declared here because older versions of `libsqlite3-sys` give
 /// the pointer to the error message a `const` type.
-type EntryPoint = unsafe extern "C" fn(*mut sqlite3, *mut *mut c_char, *const sqlite3_api_routines) -> c_int;
+type AutoExtensionFn =
+    unsafe extern "C" fn(*mut sqlite3, *mut *mut c_char, *const sqlite3_api_routines) -> c_int;
 
 // SAFETY: the signatures are those of sqlite3.h, and `libsqlite3-sys` links the library.
 unsafe extern "C" {
-    pub fn sqlite3_auto_extension(entry: Option<EntryPoint>) -> c_int;
+    pub fn sqlite3_auto_extension(entry: Option<AutoExtensionFn>) -> c_int;
     pub fn sqlite3_database_file_object(name: *const c_char) -> *mut sqlite3_file;
     pub fn sqlite3_hard_heap_limit64(limit: i64) -> i64;
     pub fn sqlite3_prepare_v3(

@@ -21,11 +21,11 @@ use super::{Error, copy_text, ffi, initialize, process_guard};
 /// The size of the buffer for an error message of the dynamic linker. The message may contain two paths.
 const LINKER_ERROR_SIZE: usize = 2048;
 
-type EntryPoint =
+type ExtensionEntryPoint =
     unsafe extern "C" fn(*mut ffi::sqlite3, *mut *mut c_char, *const ffi::sqlite3_api_routines) -> c_int;
 
 /// The names and entry points of the loaded extensions, in the order of loading.
-static LOADED: Mutex<Vec<(String, EntryPoint)>> = Mutex::new(Vec::new());
+static LOADED: Mutex<Vec<(String, ExtensionEntryPoint)>> = Mutex::new(Vec::new());
 
 thread_local! {
     /// Whether this thread is inside an extension's entry point. If an entry point opens a connection itself,
@@ -77,7 +77,7 @@ fn usual_entries(name: &str) -> Vec<String> {
 
 /// Opens a shared library through SQLite's default VFS, and returns the first of the functions `entries` that
 /// the library exports.
-fn find(file: &Path, entries: &[String]) -> Result<EntryPoint, String> {
+fn find(file: &Path, entries: &[String]) -> Result<ExtensionEntryPoint, String> {
     // SAFETY: SQLite is initialised, and NULL means the default VFS.
     let vfs = unsafe { ffi::sqlite3_vfs_find(ptr::null()) };
     // SAFETY: the result is NULL or a registered VFS.
@@ -104,7 +104,7 @@ fn find(file: &Path, entries: &[String]) -> Result<EntryPoint, String> {
     let found = found.ok_or_else(|| format!("it has no function {}", entries.join(" or ")))?;
     // SAFETY: the operator who names a function as an entry point vouches for its signature, as with
     // `sqlite3_load_extension`.
-    Ok(unsafe { mem::transmute::<*const (), EntryPoint>(found as *const ()) })
+    Ok(unsafe { mem::transmute::<*const (), ExtensionEntryPoint>(found as *const ()) })
 }
 
 /// Registers [`initialize_all`] as an automatic extension, and opens a test connection to see whether all
@@ -140,7 +140,8 @@ unsafe extern "C" fn initialize_all(
     if IS_INITIALIZING.replace(true) {
         return ffi::SQLITE_OK;
     }
-    let entry_points: Vec<EntryPoint> = LOADED.lock().iter().map(|(_, entry_point)| *entry_point).collect();
+    let entry_points: Vec<ExtensionEntryPoint> =
+        LOADED.lock().iter().map(|(_, entry_point)| *entry_point).collect();
     // SAFETY: an entry point takes the arguments of this function.
     let mut codes = entry_points.into_iter().map(|entry_point| unsafe { entry_point(handle, error, api) });
     // An entry point may report success as `SQLITE_OK_LOAD_PERMANENTLY`. That code must not be passed on,

@@ -28,7 +28,7 @@
 //! | `guard` | refuses SQL that would crash the process or break replication |
 //! | `tokens` | classifies SQL tokens for those checks |
 //! | `table` | read-only virtual tables, through which a node reports its state |
-//! | `counting`, `allocator` | counts SQLite's memory for each client; a faster allocator for musl |
+//! | `memory_accounting`, `allocator` | counts SQLite's memory for each client; a faster allocator for musl |
 //! | `loadable` | loads SQLite extensions that the operator has configured |
 //! | `complete` | tells whether a text ends with a complete statement |
 //! | `ffi` | the raw declarations |
@@ -37,25 +37,25 @@
 mod allocator;
 mod complete;
 mod conn;
-mod counting;
 pub(crate) mod ffi;
 mod guard;
 mod loadable;
+mod memory_accounting;
 mod stmt;
 mod table;
 mod tokens;
 
 pub use complete::is_complete;
-pub use conn::{Activity, Connection, Interrupter, SchemaEpoch, TransactionState};
+pub use conn::{HookActivity, SchemaEpoch, SqliteConnection, SqliteTransactionState, StatementInterrupter};
 pub(crate) use guard::authorizer::DELETE_MUST_BE_ALONE;
-pub use guard::expansion::Definitions;
+pub use guard::expansion::DefinitionSizes;
 pub use guard::heap::{available_memory, heap_limit, limit_heap};
 pub use guard::schema_check::check_definitions;
 pub use guard::schema_load::is_loadable;
 pub use guard::stack::thread_begins;
 pub use loadable::{extension_names, load_extension};
-pub use stmt::{Prepared, Run, Statement, Step, Value};
-pub use table::{Cell, Rows, Table};
+pub use stmt::{CompiledText, LockedStatement, SqliteStatement, SqliteStep, SqliteValue};
+pub use table::{TableCell, TableRows, VirtualTable};
 pub use tokens::has_statement;
 
 use std::ffi::{CStr, c_char, c_int};
@@ -115,7 +115,7 @@ static THREADING: OnceLock<Result<Threading, Error>> = OnceLock::new();
 static PROCESS_LOCK: Ordered<ReentrantMutex<()>, CONNECTION> = Ordered::new(ReentrantMutex::new(()));
 
 /// The guard for a connection's lock, or for the process-wide lock in single-thread mode.
-pub(crate) type Guard<'a> = lock_order::Guard<ReentrantMutexGuard<'a, ()>, CONNECTION>;
+pub(crate) type ConnectionGuard<'a> = lock_order::OrderedGuard<ReentrantMutexGuard<'a, ()>, CONNECTION>;
 
 /// Initialises SQLite and detects its threading mode. Later calls return the result of the first call.
 ///
@@ -149,12 +149,12 @@ pub fn version_number() -> u32 {
 }
 
 /// Takes the process-wide lock if SQLite is in single-thread mode. Otherwise returns `None`.
-pub(crate) fn process_guard() -> Option<Guard<'static>> {
+pub(crate) fn process_guard() -> Option<ConnectionGuard<'static>> {
     (threading() == Threading::OneAtATime).then(|| PROCESS_LOCK.lock())
 }
 
 /// Takes a connection's `own` lock, or the process-wide lock in single-thread mode.
-fn connection_guard(own: &Ordered<ReentrantMutex<()>, CONNECTION>) -> Guard<'_> {
+fn connection_guard(own: &Ordered<ReentrantMutex<()>, CONNECTION>) -> ConnectionGuard<'_> {
     match threading() {
         Threading::PerConnection => own.lock(),
         Threading::OneAtATime => PROCESS_LOCK.lock(),
@@ -177,7 +177,7 @@ fn detect_threading() -> Result<Threading, Error> {
     if !has_allocated() {
         // SAFETY: this option has no further argument.
         unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_SERIALIZED) };
-        counting::install();
+        memory_accounting::install();
     }
     // SAFETY: `sqlite3_initialize` may be called any number of times.
     let code = unsafe { ffi::sqlite3_initialize() };

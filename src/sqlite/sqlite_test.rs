@@ -3,24 +3,24 @@ use std::ffi::CString;
 use super::*;
 
 /// A connection to an ordinary database file, through SQLite's own VFS.
-pub(super) fn connection() -> (tempfile::TempDir, Connection) {
+pub(super) fn connection() -> (tempfile::TempDir, SqliteConnection) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("test.db");
     std::fs::write(&path, b"").unwrap();
     let file = CString::new(path.to_str().unwrap()).unwrap();
-    let connection = Connection::open(&file, c"unix", None).unwrap();
+    let connection = SqliteConnection::open(&file, c"unix", None).unwrap();
     (directory, connection)
 }
 
-fn prepare(connection: &Connection, sql: &str) -> Statement {
+fn prepare(connection: &SqliteConnection, sql: &str) -> SqliteStatement {
     connection.prepare(sql.as_bytes()).unwrap().statement.unwrap()
 }
 
-fn first(connection: &Connection, sql: &str) -> i64 {
+fn first(connection: &SqliteConnection, sql: &str) -> i64 {
     let mut statement = prepare(connection, sql);
-    assert_eq!(statement.step().unwrap(), Step::Row);
+    assert_eq!(statement.step().unwrap(), SqliteStep::Row);
     match statement.value(0).unwrap() {
-        Value::Integer(value) => value,
+        SqliteValue::Integer(value) => value,
         other => panic!("{other:?}"),
     }
 }
@@ -34,10 +34,10 @@ fn this_process_has_a_sqlite_that_is_new_enough_and_has_mutexes() {
 
 #[test]
 fn a_file_that_does_not_exist_gives_sqlites_own_error() {
-    let error = Connection::open(c"/nonexistent/x.db", c"unix", None).unwrap_err();
+    let error = SqliteConnection::open(c"/nonexistent/x.db", c"unix", None).unwrap_err();
     assert_eq!(error.primary_code(), ffi::SQLITE_CANTOPEN);
     assert_eq!(error.message, "unable to open database file");
-    let error = Connection::open(c"x.db", c"no such vfs", None).unwrap_err();
+    let error = SqliteConnection::open(c"x.db", c"no such vfs", None).unwrap_err();
     assert_eq!((error.code, error.message.as_str()), (ffi::SQLITE_ERROR, "no such vfs: no such vfs"));
 }
 
@@ -61,33 +61,33 @@ fn every_kind_of_value_goes_in_and_comes_out() {
     let (_directory, connection) = connection();
     let mut statement = prepare(&connection, "SELECT ?, ?, ?, ?, ?, ?, ?");
     let values = [
-        Value::Null,
-        Value::Integer(i64::MIN),
-        Value::Real(-0.5),
-        Value::Text(b"t\xffx"),
-        Value::Blob(b"\0b"),
-        Value::Text(b""),
-        Value::Blob(b""),
+        SqliteValue::Null,
+        SqliteValue::Integer(i64::MIN),
+        SqliteValue::Real(-0.5),
+        SqliteValue::Text(b"t\xffx"),
+        SqliteValue::Blob(b"\0b"),
+        SqliteValue::Text(b""),
+        SqliteValue::Blob(b""),
     ];
     assert_eq!(statement.parameter_count(), values.len());
     for _ in 0..2 {
         for (i, value) in values.iter().enumerate() {
             statement.bind(i + 1, *value).unwrap();
         }
-        assert_eq!(statement.step().unwrap(), Step::Row);
+        assert_eq!(statement.step().unwrap(), SqliteStep::Row);
         assert_eq!(statement.column_count(), values.len());
         for (i, value) in values.iter().enumerate() {
             assert_eq!(statement.value(i).unwrap(), *value);
         }
-        assert_eq!(statement.value(99).unwrap(), Value::Null);
-        assert_eq!(statement.step().unwrap(), Step::Done);
+        assert_eq!(statement.value(99).unwrap(), SqliteValue::Null);
+        assert_eq!(statement.step().unwrap(), SqliteStep::Done);
         statement.reset();
     }
-    assert_eq!(statement.bind(8, Value::Null).unwrap_err().code, ffi::SQLITE_RANGE);
-    assert_eq!(statement.bind(0, Value::Null).unwrap_err().code, ffi::SQLITE_RANGE);
+    assert_eq!(statement.bind(8, SqliteValue::Null).unwrap_err().code, ffi::SQLITE_RANGE);
+    assert_eq!(statement.bind(0, SqliteValue::Null).unwrap_err().code, ffi::SQLITE_RANGE);
     statement.clear_bindings();
     statement.step().unwrap();
-    assert_eq!(statement.value(1).unwrap(), Value::Null);
+    assert_eq!(statement.value(1).unwrap(), SqliteValue::Null);
 }
 
 #[test]
@@ -120,15 +120,15 @@ fn transactions_changes_and_row_ids_are_reported() {
     let (_directory, connection) = connection();
     connection.execute(b"CREATE TABLE t(a INTEGER PRIMARY KEY)").unwrap();
     assert!(connection.autocommit());
-    assert_eq!(connection.transaction_state(), TransactionState::None);
+    assert_eq!(connection.transaction_state(), SqliteTransactionState::None);
     connection.execute(b"BEGIN; SELECT * FROM t").unwrap();
     assert!(!connection.autocommit());
-    assert_eq!(connection.transaction_state(), TransactionState::Read);
+    assert_eq!(connection.transaction_state(), SqliteTransactionState::Read);
     connection.execute(b"INSERT INTO t VALUES(5), (9)").unwrap();
-    assert_eq!(connection.transaction_state(), TransactionState::Write);
+    assert_eq!(connection.transaction_state(), SqliteTransactionState::Write);
     assert_eq!((connection.changes(), connection.last_insert_rowid()), (2, 9));
     connection.execute(b"COMMIT").unwrap();
-    assert_eq!(connection.transaction_state(), TransactionState::None);
+    assert_eq!(connection.transaction_state(), SqliteTransactionState::None);
 }
 
 #[test]
@@ -239,11 +239,11 @@ fn a_statement_keeps_its_connection_open_and_moves_between_threads() {
     let (_directory, connection) = connection();
     connection.execute(b"CREATE TABLE t(a); INSERT INTO t VALUES(1), (2)").unwrap();
     let mut statement = prepare(&connection, "SELECT a FROM t");
-    assert_eq!(statement.step().unwrap(), Step::Row);
+    assert_eq!(statement.step().unwrap(), SqliteStep::Row);
     drop(connection);
     let second = std::thread::spawn(move || {
-        assert_eq!(statement.step().unwrap(), Step::Row);
-        matches!(statement.value(0).unwrap(), Value::Integer(2))
+        assert_eq!(statement.step().unwrap(), SqliteStep::Row);
+        matches!(statement.value(0).unwrap(), SqliteValue::Integer(2))
     });
     assert!(second.join().unwrap());
 }
@@ -297,8 +297,8 @@ fn json_functions_create_what_sqlite_creates_up_to_a_bound() {
     ];
     for (sql, expected) in texts {
         let mut statement = prepare(&connection, &format!("SELECT {sql}"));
-        assert_eq!(statement.step().unwrap(), Step::Row, "{sql}");
-        assert_eq!(statement.value(0).unwrap(), Value::Text(expected.as_bytes()), "{sql}");
+        assert_eq!(statement.step().unwrap(), SqliteStep::Row, "{sql}");
+        assert_eq!(statement.value(0).unwrap(), SqliteValue::Text(expected.as_bytes()), "{sql}");
     }
     let fails = |sql: &str| prepare(&connection, sql).step().unwrap_err().message;
     let path = |steps: usize, step: &str| format!("'$' || replace(hex(zeroblob({steps})), '00', '{step}')");

@@ -2,13 +2,13 @@
 //! columns.
 //!
 //! A node keeps a client's statements from one request to the next, and the requests may run on different
-//! threads. So a [`Statement`] does not borrow its connection. It shares ownership of the SQLite handle, and
-//! takes the connection's lock for each call.
+//! threads. So a [`SqliteStatement`] does not borrow its connection. It shares ownership of the SQLite
+//! handle, and takes the connection's lock for each call.
 //!
 //! Compilation also does two things that plain SQLite does not. It first refuses SQL that is nested deeply
-//! enough to overflow the stack. And it determines whether the statement may write ([`Statement::writes`]),
-//! correcting the cases in which `sqlite3_stmt_readonly` is wrong. The node needs that answer in advance,
-//! because a write must wait for other writers and be replicated.
+//! enough to overflow the stack. And it determines whether the statement may write
+//! ([`SqliteStatement::writes`]), correcting the cases in which `sqlite3_stmt_readonly` is wrong. The node
+//! needs that answer in advance, because a write must wait for other writers and be replicated.
 
 use std::ffi::{CStr, c_char, c_int, c_uchar};
 use std::ptr;
@@ -18,8 +18,8 @@ use std::sync::Arc;
 use super::conn::Inner;
 use super::guard::authorizer::Properties;
 use super::guard::nesting;
-use super::guard::pragma::Pragma;
-use super::{Error, Guard, ffi, tokens};
+use super::guard::pragma::PragmaKind;
+use super::{ConnectionGuard, Error, ffi, tokens};
 
 const TOO_NESTED: &str = "statement is nested too deeply: use fewer common table expressions, generated \
                           columns or subqueries in each other";
@@ -30,32 +30,32 @@ const MAY_NOT_BE_DROPPED: &str = "may not be dropped";
 
 /// A compiled statement. It keeps the handle of its connection open, and can be moved to another thread.
 #[derive(Debug)]
-pub struct Statement {
+pub struct SqliteStatement {
     raw: *mut ffi::sqlite3_stmt,
     inner: Arc<Inner>,
     writes: bool,
     deepens_schema: bool,
     /// Whether the statement parses the stored definitions of the schema, as ALTER TABLE and VACUUM do.
     parses_schema: bool,
-    pragma: Option<Pragma>,
+    pragma: Option<PragmaKind>,
     begins_savepoint: bool,
 }
 
 // SAFETY: the statement is used only under the lock of its connection, which any thread may take.
-unsafe impl Send for Statement {}
+unsafe impl Send for SqliteStatement {}
 
 /// The result of compiling the first statement of a text.
 #[derive(Debug)]
-pub struct Prepared {
+pub struct CompiledText {
     /// The statement, or `None` if the text contains only blanks and comments.
-    pub statement: Option<Statement>,
+    pub statement: Option<SqliteStatement>,
     /// The offset of the first byte after the statement.
     pub tail_offset: usize,
 }
 
-/// The result of [`Statement::step`].
+/// The result of [`SqliteStatement::step`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
+pub enum SqliteStep {
     /// The statement has produced a row, whose columns can be read.
     Row,
     /// The statement has ended.
@@ -64,7 +64,7 @@ pub enum Step {
 
 /// The value of a column or a parameter. Texts are byte slices, because SQLite does not guarantee UTF-8.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Value<'a> {
+pub enum SqliteValue<'a> {
     /// `NULL`.
     Null,
     /// `INTEGER`.
@@ -77,10 +77,10 @@ pub enum Value<'a> {
     Blob(&'a [u8]),
 }
 
-impl Statement {
+impl SqliteStatement {
     /// Compiles the first statement of `sql`. If `is_dry_run` is true, a pragma that would take effect during
-    /// compilation does not. [`Statement::acting`] compiles such a pragma for real.
-    pub(super) fn prepare(inner: &Arc<Inner>, sql: &[u8], is_dry_run: bool) -> Result<Prepared, Error> {
+    /// compilation does not. [`SqliteStatement::compile_with_effects`] compiles such a pragma for real.
+    pub(super) fn prepare(inner: &Arc<Inner>, sql: &[u8], is_dry_run: bool) -> Result<CompiledText, Error> {
         let Ok(len) = c_int::try_from(sql.len()) else { return Err(Error::from_code(ffi::SQLITE_TOOBIG)) };
         if !nesting::fits(sql) {
             return Err(Error::new(ffi::SQLITE_ERROR, TOO_NESTED));
@@ -119,20 +119,25 @@ impl Statement {
         }
         let tail_offset = if tail.is_null() { sql.len() } else { tail.addr() - start.addr() };
         if raw.is_null() {
-            return Ok(Prepared { statement: None, tail_offset });
+            return Ok(CompiledText { statement: None, tail_offset });
         }
-        let statement = Statement::new(inner, raw, sql, found);
-        if statement.pragma == Some(Pragma::ResetSchema) && !is_dry_run {
+        let statement = SqliteStatement::new(inner, raw, sql, found);
+        if statement.pragma == Some(PragmaKind::ResetSchema) && !is_dry_run {
             // SQLite before 3.37 has only turned `writable_schema` off, without an error. So discard the
             // schema here.
             inner.forget_schema()?;
         }
-        Ok(Prepared { statement: Some(statement), tail_offset })
+        Ok(CompiledText { statement: Some(statement), tail_offset })
     }
 
     /// Takes ownership of `raw`, which was just compiled from `sql`, and classifies the statement. `found` is
     /// what the authorizer has observed. The caller must hold the lock.
-    fn new(inner: &Arc<Inner>, raw: *mut ffi::sqlite3_stmt, sql: &[u8], found: Properties) -> Statement {
+    fn new(
+        inner: &Arc<Inner>,
+        raw: *mut ffi::sqlite3_stmt,
+        sql: &[u8],
+        found: Properties,
+    ) -> SqliteStatement {
         if found.creates_temporary_table && nesting::has_definitions(sql) {
             inner.noticed().add_temporary_definition();
         }
@@ -143,8 +148,8 @@ impl Statement {
         // EXPLAIN does not execute its statement, so the properties of that statement do not apply.
         let found = if is_explained { Properties::default() } else { found };
         let writes = match found.pragma {
-            Some(Pragma::Optimize) => true,
-            Some(Pragma::JournalMode | Pragma::JournalModeWal) => false,
+            Some(PragmaKind::Optimize) => true,
+            Some(PragmaKind::JournalMode | PragmaKind::JournalModeWal) => false,
             _ if is_explained => false,
             // CREATE, DROP and REINDEX always count as writes. They may have nothing to do at present, but
             // have work when SQLite compiles them again in their first step. Old versions of SQLite also
@@ -157,7 +162,7 @@ impl Statement {
         let parses_schema = writes && begins_with(sql, &["ALTER", "VACUUM"]);
         let inner = Arc::clone(inner);
         let Properties { pragma, begins_savepoint, .. } = found;
-        Statement { raw, inner, writes, deepens_schema, parses_schema, pragma, begins_savepoint }
+        SqliteStatement { raw, inner, writes, deepens_schema, parses_schema, pragma, begins_savepoint }
     }
 
     /// Whether this statement may write to a database. This corrects `sqlite3_stmt_readonly`, which for
@@ -166,35 +171,36 @@ impl Statement {
         self.writes
     }
 
-    /// Whether a read-only client may execute this statement. Unlike [`Statement::writes`], this is also
-    /// correct for a pragma that was compiled as a dry run and has not taken effect yet.
+    /// Whether a read-only client may execute this statement. Unlike [`SqliteStatement::writes`], this is
+    /// also correct for a pragma that was compiled as a dry run and has not taken effect yet.
     pub fn only_reads(&self) -> bool {
-        !self.writes && !self.pragma.is_some_and(Pragma::may_change_database)
+        !self.writes && !self.pragma.is_some_and(PragmaKind::may_change_database)
     }
 
     /// Whether this statement can lengthen a chain of views or other definitions that use each other. If so,
-    /// [`Connection::check_schemas`](super::Connection::check_schemas) must be called after it has run.
+    /// [`SqliteConnection::check_schemas`](super::SqliteConnection::check_schemas) must be called after it
+    /// has run.
     pub fn deepens_schema(&self) -> bool {
         self.deepens_schema
     }
 
     /// Whether this is `PRAGMA journal_mode = WAL`, which has no effect and always returns the same row.
     pub fn asks_for_wal(&self) -> bool {
-        self.pragma == Some(Pragma::JournalModeWal)
+        self.pragma == Some(PragmaKind::JournalModeWal)
     }
 
     /// Whether this is a pragma that takes effect during compilation.
-    pub fn acts(&self) -> bool {
-        self.pragma.is_some_and(Pragma::acts)
+    pub fn acts_when_compiled(&self) -> bool {
+        self.pragma.is_some_and(PragmaKind::acts_when_compiled)
     }
 
     /// If this is a pragma that takes effect during compilation, compiles it again so that it takes effect.
     /// The returned statement must be executed instead of `self`. Returns `None` for other statements.
-    pub fn acting(&self) -> Result<Option<Statement>, Error> {
-        if !self.acts() {
+    pub fn compile_with_effects(&self) -> Result<Option<SqliteStatement>, Error> {
+        if !self.acts_when_compiled() {
             return Ok(None);
         }
-        Ok(Statement::prepare(&self.inner, &self.sql()?, false)?.statement)
+        Ok(SqliteStatement::prepare(&self.inner, &self.sql()?, false)?.statement)
     }
 
     /// Returns the text of the statement. Fails if there is not enough memory.
@@ -215,18 +221,18 @@ impl Statement {
     }
 
     /// Binds a value to a parameter. Parameters are numbered from 1. Texts and blobs are copied.
-    pub fn bind(&mut self, number: usize, value: Value<'_>) -> Result<(), Error> {
+    pub fn bind(&mut self, number: usize, value: SqliteValue<'_>) -> Result<(), Error> {
         let Ok(number) = c_int::try_from(number) else { return Err(Error::from_code(ffi::SQLITE_RANGE)) };
         let _guard = self.inner.enter();
         let raw = self.raw;
         let code = match value {
             // SAFETY: the statement exists as long as `self`, and SQLite checks the number.
-            Value::Null => unsafe { ffi::sqlite3_bind_null(raw, number) },
+            SqliteValue::Null => unsafe { ffi::sqlite3_bind_null(raw, number) },
             // SAFETY: as for `Null`.
-            Value::Integer(value) => unsafe { ffi::sqlite3_bind_int64(raw, number, value) },
+            SqliteValue::Integer(value) => unsafe { ffi::sqlite3_bind_int64(raw, number, value) },
             // SAFETY: as for `Null`.
-            Value::Real(value) => unsafe { ffi::sqlite3_bind_double(raw, number, value) },
-            Value::Text(text) => {
+            SqliteValue::Real(value) => unsafe { ffi::sqlite3_bind_double(raw, number, value) },
+            SqliteValue::Text(text) => {
                 let encoding = ffi::SQLITE_UTF8 as c_uchar;
                 let copy = ffi::SQLITE_TRANSIENT();
                 let start = text.as_ptr().cast();
@@ -234,7 +240,7 @@ impl Statement {
                 // SAFETY: as for `Null`. SQLite copies the `len` readable bytes during the call.
                 unsafe { ffi::sqlite3_bind_text64(raw, number, start, len, copy, encoding) }
             }
-            Value::Blob(blob) => {
+            SqliteValue::Blob(blob) => {
                 let start = blob.as_ptr().cast();
                 let len = blob.len() as u64;
                 // SAFETY: as for `Null`. SQLite copies the `len` readable bytes during the call.
@@ -252,7 +258,7 @@ impl Statement {
     }
 
     /// Executes the statement up to its next row or its end.
-    pub fn step(&mut self) -> Result<Step, Error> {
+    pub fn step(&mut self) -> Result<SqliteStep, Error> {
         self.run().step()
     }
 
@@ -300,21 +306,22 @@ impl Statement {
         unsafe { copy_bytes(name) }
     }
 
-    /// Returns the value of a column in the current row. See [`Run::value`], which is faster for many values.
-    pub fn value(&self, column: usize) -> Result<Value<'_>, Error> {
+    /// Returns the value of a column in the current row. See [`LockedStatement::value`], which is faster for
+    /// many values.
+    pub fn value(&self, column: usize) -> Result<SqliteValue<'_>, Error> {
         let _guard = self.inner.enter();
         self.read_column(column)
     }
 
     /// Takes the connection's lock once for many steps and column reads. Taking the lock for each value would
     /// cost as much as reading the value.
-    pub fn run(&mut self) -> Run<'_> {
+    pub fn run(&mut self) -> LockedStatement<'_> {
         let guard = self.inner.enter();
-        Run { statement: self, _guard: guard }
+        LockedStatement { statement: self, _guard: guard }
     }
 
     /// Executes one step. The caller must hold the lock of the connection.
-    fn make_step(&self) -> Result<Step, Error> {
+    fn make_step(&self) -> Result<SqliteStep, Error> {
         self.inner.refresh_schema()?;
         if self.parses_schema {
             self.inner.check_stored_schema()?;
@@ -323,12 +330,12 @@ impl Statement {
         let code = unsafe { ffi::sqlite3_step(self.raw) };
         self.inner.resume_hook_panic();
         match code {
-            ffi::SQLITE_ROW => Ok(Step::Row),
+            ffi::SQLITE_ROW => Ok(SqliteStep::Row),
             ffi::SQLITE_DONE => {
                 if self.begins_savepoint {
                     self.inner.noticed().use_savepoint();
                 }
-                Ok(Step::Done)
+                Ok(SqliteStep::Done)
             }
             _ => Err(self.inner.last_error()),
         }
@@ -336,26 +343,26 @@ impl Statement {
 
     /// Reads a column. The caller must hold the lock of the connection, which the functions for
     /// `sqlite3_value` require.
-    fn read_column(&self, column: usize) -> Result<Value<'_>, Error> {
+    fn read_column(&self, column: usize) -> Result<SqliteValue<'_>, Error> {
         // SAFETY: the statement exists as long as `self`. A missing row or column gives a NULL value.
         let raw = unsafe { ffi::sqlite3_column_value(self.raw, column_number(column)) };
         // SAFETY: the value belongs to the current row, and the lock keeps other threads from using it.
         let value = match unsafe { ffi::sqlite3_value_type(raw) } {
             // SAFETY: as for `sqlite3_value_type`.
-            ffi::SQLITE_INTEGER => Value::Integer(unsafe { ffi::sqlite3_value_int64(raw) }),
+            ffi::SQLITE_INTEGER => SqliteValue::Integer(unsafe { ffi::sqlite3_value_int64(raw) }),
             // SAFETY: as for `sqlite3_value_type`.
-            ffi::SQLITE_FLOAT => Value::Real(unsafe { ffi::sqlite3_value_double(raw) }),
+            ffi::SQLITE_FLOAT => SqliteValue::Real(unsafe { ffi::sqlite3_value_double(raw) }),
             ffi::SQLITE_TEXT => {
                 // SAFETY: as for `sqlite3_value_type`.
                 let start = unsafe { ffi::sqlite3_value_text(raw) };
-                Value::Text(self.value_bytes(raw, start.cast())?)
+                SqliteValue::Text(self.value_bytes(raw, start.cast())?)
             }
             ffi::SQLITE_BLOB => {
                 // SAFETY: as for `sqlite3_value_type`.
                 let start = unsafe { ffi::sqlite3_value_blob(raw) };
-                Value::Blob(self.value_bytes(raw, start.cast())?)
+                SqliteValue::Blob(self.value_bytes(raw, start.cast())?)
             }
-            _ => Value::Null,
+            _ => SqliteValue::Null,
         };
         Ok(value)
     }
@@ -381,25 +388,25 @@ impl Statement {
 
 /// A statement whose connection is locked by the current thread, so that steps and column reads need no
 /// further locking.
-pub struct Run<'a> {
-    statement: &'a Statement,
-    _guard: Guard<'a>,
+pub struct LockedStatement<'a> {
+    statement: &'a SqliteStatement,
+    _guard: ConnectionGuard<'a>,
 }
 
-impl Run<'_> {
+impl LockedStatement<'_> {
     /// Executes the statement up to its next row or its end.
-    pub fn step(&mut self) -> Result<Step, Error> {
+    pub fn step(&mut self) -> Result<SqliteStep, Error> {
         self.statement.make_step()
     }
 
     /// Returns the value of a column in the current row. The first column has number 0. Returns NULL if there
     /// is no row or no such column. Fails only if there is not enough memory to convert a text.
-    pub fn value(&self, column: usize) -> Result<Value<'_>, Error> {
+    pub fn value(&self, column: usize) -> Result<SqliteValue<'_>, Error> {
         self.statement.read_column(column)
     }
 }
 
-impl Drop for Statement {
+impl Drop for SqliteStatement {
     fn drop(&mut self) {
         let _guard = self.inner.enter();
         // SAFETY: no other code uses the statement.

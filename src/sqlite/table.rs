@@ -4,21 +4,21 @@
 //! client can then monitor the cluster with a plain SELECT, and needs no special protocol.
 //!
 //! The tables must not become part of a replicated database. So they are *eponymous* in SQLite's terms: a
-//! table exists on a connection as soon as [`Connection::add_table`] has added it, without CREATE VIRTUAL
-//! TABLE. It appears in no schema, dump or backup, and a real table with the same name hides it. Views and
-//! triggers may not read it, because they are stored in the database, and would fail on a server that does
-//! not have the table.
+//! table exists on a connection as soon as [`SqliteConnection::add_table`] has added it, without CREATE
+//! VIRTUAL TABLE. It appears in no schema, dump or backup, and a real table with the same name hides it.
+//! Views and triggers may not read it, because they are stored in the database, and would fail on a server
+//! that does not have the table.
 
 use std::ffi::{CString, c_char, c_int, c_void};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::ptr;
 use std::sync::Arc;
 
-use super::{Connection, Error, ffi};
+use super::{Error, SqliteConnection, ffi};
 
-/// One value in a row of a [`Table`].
+/// One value in a row of a [`VirtualTable`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Cell {
+pub enum TableCell {
     /// `NULL`.
     Null,
     /// `INTEGER`.
@@ -27,59 +27,59 @@ pub enum Cell {
     Text(Vec<u8>),
 }
 
-impl<T: Into<Cell>> From<Option<T>> for Cell {
-    fn from(value: Option<T>) -> Cell {
-        value.map_or(Cell::Null, Into::into)
+impl<T: Into<TableCell>> From<Option<T>> for TableCell {
+    fn from(value: Option<T>) -> TableCell {
+        value.map_or(TableCell::Null, Into::into)
     }
 }
 
-impl From<u64> for Cell {
-    fn from(number: u64) -> Cell {
+impl From<u64> for TableCell {
+    fn from(number: u64) -> TableCell {
         // Server ids use all 64 bits, so large values wrap to negative numbers. Clients and SQLite convert
         // them in the same way.
-        Cell::Integer(number as i64)
+        TableCell::Integer(number as i64)
     }
 }
 
-impl From<bool> for Cell {
-    fn from(value: bool) -> Cell {
-        Cell::Integer(value.into())
+impl From<bool> for TableCell {
+    fn from(value: bool) -> TableCell {
+        TableCell::Integer(value.into())
     }
 }
 
-impl From<&str> for Cell {
-    fn from(text: &str) -> Cell {
-        Cell::Text(text.into())
+impl From<&str> for TableCell {
+    fn from(text: &str) -> TableCell {
+        TableCell::Text(text.into())
     }
 }
 
-impl From<String> for Cell {
-    fn from(text: String) -> Cell {
-        Cell::Text(text.into())
+impl From<String> for TableCell {
+    fn from(text: String) -> TableCell {
+        TableCell::Text(text.into())
     }
 }
 
-/// All rows of a [`Table`], each with one cell for every column.
-pub type Rows = Vec<Vec<Cell>>;
+/// All rows of a [`VirtualTable`], each with one cell for every column.
+pub type TableRows = Vec<Vec<TableCell>>;
 
-/// The definition of a virtual table. One `Table` can be added to many connections.
-pub struct Table {
+/// The definition of a virtual table. One `VirtualTable` can be added to many connections.
+pub struct VirtualTable {
     name: CString,
     columns: &'static [(&'static str, &'static str)],
     /// The `CREATE TABLE` statement that declares the columns to SQLite.
     declaration: CString,
-    compute: Box<dyn Fn() -> Rows + Send + Sync>,
+    compute: Box<dyn Fn() -> TableRows + Send + Sync>,
     /// If set, every statement that reads the table fails with this message.
     refusal: Option<CString>,
 }
 
-impl std::fmt::Debug for Table {
+impl std::fmt::Debug for VirtualTable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Table").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
-impl Table {
+impl VirtualTable {
     /// Creates a table. `columns` has the name and the SQL type of each column. `compute` returns all rows,
     /// each with a value for every column.
     ///
@@ -88,19 +88,28 @@ impl Table {
     pub fn new(
         name: &str,
         columns: &'static [(&'static str, &'static str)],
-        compute: impl Fn() -> Rows + Send + Sync + 'static,
-    ) -> Table {
+        compute: impl Fn() -> TableRows + Send + Sync + 'static,
+    ) -> VirtualTable {
         let list = columns.iter().map(|(name, kind)| format!("{name} {kind}")).collect::<Vec<_>>().join(", ");
         let text = |text: String| CString::new(text).expect("names in the source have no NUL");
         let declaration = text(format!("CREATE TABLE x({list})"));
-        Table { name: text(name.to_owned()), columns, declaration, compute: Box::new(compute), refusal: None }
+        VirtualTable {
+            name: text(name.to_owned()),
+            columns,
+            declaration,
+            compute: Box::new(compute),
+            refusal: None,
+        }
     }
 
     /// Returns a table with the same name and columns, whose rows are this table's rows after `filter` has
     /// modified them. Used to hide what a client has no right to see.
-    pub fn filtered(self: &Arc<Table>, filter: impl Fn(&mut Rows) + Send + Sync + 'static) -> Table {
+    pub fn filtered(
+        self: &Arc<VirtualTable>,
+        filter: impl Fn(&mut TableRows) + Send + Sync + 'static,
+    ) -> VirtualTable {
         let whole = self.clone();
-        Table::new(self.name(), self.columns, move || {
+        VirtualTable::new(self.name(), self.columns, move || {
             let mut rows = whole.rows();
             filter(&mut rows);
             rows
@@ -109,9 +118,9 @@ impl Table {
 
     /// Returns a table with the same name and columns, which fails every read with `SQLITE_AUTH` and
     /// `message`.
-    pub fn refusing(&self, message: &str) -> Table {
+    pub fn refusing(&self, message: &str) -> VirtualTable {
         let refusal = Some(CString::new(message).unwrap_or_default());
-        Table { refusal, ..Table::new(self.name(), self.columns, Rows::new) }
+        VirtualTable { refusal, ..VirtualTable::new(self.name(), self.columns, TableRows::new) }
     }
 
     /// Returns the name by which SQL refers to the table.
@@ -129,17 +138,17 @@ impl Table {
     }
 
     /// Computes the table's current rows.
-    pub fn rows(&self) -> Rows {
+    pub fn rows(&self) -> TableRows {
         (self.compute)()
     }
 }
 
-/// A [`Table`] as one connection has opened it. SQLite refers to this struct through a pointer to its first
-/// field.
+/// A [`VirtualTable`] as one connection has opened it. SQLite refers to this struct through a pointer to its
+/// first field.
 #[repr(C)]
 struct OpenTable {
     base: ffi::sqlite3_vtab,
-    table: Arc<Table>,
+    table: Arc<VirtualTable>,
 }
 
 /// A cursor over the rows that were computed for one scan. SQLite refers to this struct through a pointer to
@@ -147,7 +156,7 @@ struct OpenTable {
 #[repr(C)]
 struct Cursor {
     base: ffi::sqlite3_vtab_cursor,
-    rows: Rows,
+    rows: TableRows,
     position: usize,
 }
 
@@ -170,9 +179,9 @@ static MODULE: ffi::sqlite3_module = ffi::sqlite3_module {
     ..unsafe { std::mem::zeroed() }
 };
 
-impl Connection {
+impl SqliteConnection {
     /// Adds a table to this connection. It replaces any table of the same name that was added earlier.
-    pub fn add_table(&self, table: &Arc<Table>) -> Result<(), Error> {
+    pub fn add_table(&self, table: &Arc<VirtualTable>) -> Result<(), Error> {
         let _guard = self.inner.enter();
         let handle = self.inner.handle();
         let name = table.name.as_ptr();
@@ -196,7 +205,7 @@ fn guarded(body: impl FnOnce() -> c_int) -> c_int {
 
 unsafe extern "C" fn release(data: *mut c_void) {
     // SAFETY: `add_table` made the pointer with `Arc::into_raw`, and SQLite calls this once.
-    drop(unsafe { Arc::from_raw(data.cast::<Table>()) });
+    drop(unsafe { Arc::from_raw(data.cast::<VirtualTable>()) });
 }
 
 unsafe extern "C" fn connect(
@@ -207,7 +216,7 @@ unsafe extern "C" fn connect(
     out: *mut *mut ffi::sqlite3_vtab,
     _: *mut *mut c_char,
 ) -> c_int {
-    let data = data.cast::<Table>();
+    let data = data.cast::<VirtualTable>();
     // SAFETY: the module owns a reference as long as it is registered, and this call adds one.
     unsafe { Arc::increment_strong_count(data) };
     // SAFETY: the reference was added above.
@@ -302,8 +311,8 @@ unsafe extern "C" fn column(
     let row = cursor.rows.get(cursor.position);
     match row.and_then(|row| row.get(usize::try_from(column).ok()?)) {
         // SAFETY: `result` is the context that SQLite has passed for this call.
-        Some(Cell::Integer(number)) => unsafe { ffi::sqlite3_result_int64(result, *number) },
-        Some(Cell::Text(text)) => {
+        Some(TableCell::Integer(number)) => unsafe { ffi::sqlite3_result_int64(result, *number) },
+        Some(TableCell::Text(text)) => {
             let start = text.as_ptr().cast();
             let len = text.len() as u64;
             let copy = ffi::SQLITE_TRANSIENT();
@@ -312,7 +321,7 @@ unsafe extern "C" fn column(
             unsafe { ffi::sqlite3_result_text64(result, start, len, copy, encoding) }
         }
         // SAFETY: as for `Integer`.
-        Some(Cell::Null) | None => unsafe { ffi::sqlite3_result_null(result) },
+        Some(TableCell::Null) | None => unsafe { ffi::sqlite3_result_null(result) },
     }
     ffi::SQLITE_OK
 }
@@ -328,30 +337,30 @@ unsafe extern "C" fn rowid(cursor: *mut ffi::sqlite3_vtab_cursor, out: *mut ffi:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sqlite::{Step, Value};
+    use crate::sqlite::{SqliteStep, SqliteValue};
 
     const COLUMNS: &[(&str, &str)] = &[("n", "INTEGER"), ("name", "TEXT")];
 
     /// Returns a connection to a new database in memory, with the table `info`.
-    fn connection(compute: impl Fn() -> Rows + Send + Sync + 'static) -> Connection {
-        let connection = Connection::open(c":memory:", c"unix", None).unwrap();
-        connection.add_table(&Arc::new(Table::new("info", COLUMNS, compute))).unwrap();
+    fn connection(compute: impl Fn() -> TableRows + Send + Sync + 'static) -> SqliteConnection {
+        let connection = SqliteConnection::open(c":memory:", c"unix", None).unwrap();
+        connection.add_table(&Arc::new(VirtualTable::new("info", COLUMNS, compute))).unwrap();
         connection
     }
 
-    fn two_rows() -> Rows {
+    fn two_rows() -> TableRows {
         vec![vec![7u64.into(), "seven".into()], vec![None::<u64>.into(), "".into()]]
     }
 
     /// Returns the first value of the first row as a text, or the error.
-    fn first(connection: &Connection, sql: &str) -> Result<String, String> {
+    fn first(connection: &SqliteConnection, sql: &str) -> Result<String, String> {
         let prepared = connection.prepare(sql.as_bytes()).map_err(|error| error.message)?;
         let mut statement = prepared.statement.unwrap();
         match statement.step().map_err(|error| error.message)? {
-            Step::Done => Ok("no row".into()),
-            Step::Row => match statement.run().value(0).unwrap() {
-                Value::Text(text) => Ok(String::from_utf8_lossy(text).into_owned()),
-                Value::Integer(number) => Ok(number.to_string()),
+            SqliteStep::Done => Ok("no row".into()),
+            SqliteStep::Row => match statement.run().value(0).unwrap() {
+                SqliteValue::Text(text) => Ok(String::from_utf8_lossy(text).into_owned()),
+                SqliteValue::Integer(number) => Ok(number.to_string()),
                 other => Ok(format!("{other:?}")),
             },
         }
@@ -390,11 +399,11 @@ mod tests {
     fn a_table_of_the_database_with_this_name_wins() {
         let connection = connection(two_rows);
         let mut old = connection.prepare(b"SELECT count(*) FROM info").unwrap().statement.unwrap();
-        assert_eq!((old.step(), old.run().value(0)), (Ok(Step::Row), Ok(Value::Integer(2))));
+        assert_eq!((old.step(), old.run().value(0)), (Ok(SqliteStep::Row), Ok(SqliteValue::Integer(2))));
         old.reset();
         connection.execute(b"CREATE TABLE info (own); INSERT INTO info VALUES ('mine')").unwrap();
         assert_eq!(first(&connection, "SELECT own FROM info").unwrap(), "mine");
-        assert_eq!((old.step(), old.run().value(0)), (Ok(Step::Row), Ok(Value::Integer(1))));
+        assert_eq!((old.step(), old.run().value(0)), (Ok(SqliteStep::Row), Ok(SqliteValue::Integer(1))));
         old.reset();
         connection.execute(b"DROP TABLE info").unwrap();
         assert_eq!(first(&connection, "SELECT name FROM info").unwrap(), "seven");

@@ -12,7 +12,7 @@ use crate::sql_tokens::{self, next_token};
 /// The kind of a token. Most variants stand for the symbol or keyword of the same name; `Open` and `Close`
 /// are parentheses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Token {
+pub(super) enum TokenKind {
     Open,
     Close,
     Comma,
@@ -37,15 +37,15 @@ pub(super) enum Token {
 }
 
 /// A scanner that yields the kind of each token of a text, and remembers the text of the last token.
-pub(super) struct Tokens<'a> {
+pub(super) struct TokenScanner<'a> {
     rest: &'a [u8],
-    last: sql_tokens::Token<'a>,
+    last: sql_tokens::SqlToken<'a>,
 }
 
-impl<'a> Tokens<'a> {
+impl<'a> TokenScanner<'a> {
     /// Starts to scan `sql`.
-    pub(super) fn of(sql: &'a [u8]) -> Tokens<'a> {
-        Tokens { rest: sql, last: sql_tokens::Token::Other(&[]) }
+    pub(super) fn of(sql: &'a [u8]) -> TokenScanner<'a> {
+        TokenScanner { rest: sql, last: sql_tokens::SqlToken::Other(&[]) }
     }
 
     /// Returns the text of the last token.
@@ -57,24 +57,24 @@ impl<'a> Tokens<'a> {
     /// quoted string, as names.
     pub(super) fn last_name(&self) -> Option<&'a [u8]> {
         match self.last {
-            sql_tokens::Token::Word(text) if !text[0].is_ascii_digit() => Some(text),
-            sql_tokens::Token::Other(text @ [first, ..]) if is_quote(*first) => Some(text),
+            sql_tokens::SqlToken::Word(text) if !text[0].is_ascii_digit() => Some(text),
+            sql_tokens::SqlToken::Other(text @ [first, ..]) if is_quote(*first) => Some(text),
             _ => None,
         }
     }
 
-    pub(super) fn next(&mut self) -> Option<Token> {
+    pub(super) fn next(&mut self) -> Option<TokenKind> {
         self.last = next_token(&mut self.rest)?;
         Some(match self.last {
-            sql_tokens::Token::Word(text) => word(text),
-            sql_tokens::Token::Semicolon => Token::Semicolon,
-            sql_tokens::Token::Other(text) => match text[0] {
-                b'(' => Token::Open,
-                b')' => Token::Close,
-                b',' => Token::Comma,
-                b'.' => Token::Link,
-                b'[' | b'\'' | b'"' | b'`' | b'?' | b'$' | b'@' | b':' | b'#' => Token::Other,
-                _ => Token::Operator,
+            sql_tokens::SqlToken::Word(text) => word(text),
+            sql_tokens::SqlToken::Semicolon => TokenKind::Semicolon,
+            sql_tokens::SqlToken::Other(text) => match text[0] {
+                b'(' => TokenKind::Open,
+                b')' => TokenKind::Close,
+                b',' => TokenKind::Comma,
+                b'.' => TokenKind::Link,
+                b'[' | b'\'' | b'"' | b'`' | b'?' | b'$' | b'@' | b':' | b'#' => TokenKind::Other,
+                _ => TokenKind::Operator,
             },
         })
     }
@@ -87,8 +87,8 @@ pub fn has_statement(sql: &[u8]) -> bool {
 
 /// Returns the first token of the first statement, or an empty slice if the text has no statement.
 pub(super) fn first_word(sql: &[u8]) -> &[u8] {
-    let mut tokens = Tokens::of(sql);
-    let found = std::iter::from_fn(|| tokens.next()).any(|token| token != Token::Semicolon);
+    let mut tokens = TokenScanner::of(sql);
+    let found = std::iter::from_fn(|| tokens.next()).any(|token| token != TokenKind::Semicolon);
     if found { tokens.last() } else { &[] }
 }
 
@@ -103,30 +103,30 @@ fn is_quote(byte: u8) -> bool {
     matches!(byte, b'\'' | b'"' | b'`' | b'[' | b']')
 }
 
-fn word(text: &[u8]) -> Token {
+fn word(text: &[u8]) -> TokenKind {
     let mut room = [0; "MATERIALIZED".len()];
     if text.len() > room.len() || !text[0].is_ascii_alphabetic() {
-        return Token::Other;
+        return TokenKind::Other;
     }
     let upper = &mut room[..text.len()];
     upper.copy_from_slice(text);
     upper.make_ascii_uppercase();
     match &*upper {
         b"AND" | b"OR" | b"IS" | b"IN" | b"ON" | b"LIKE" | b"GLOB" | b"MATCH" | b"REGEXP" | b"BETWEEN"
-        | b"ISNULL" | b"NOTNULL" => Token::Operator,
-        b"FROM" | b"ESCAPE" => Token::Link,
-        b"AS" => Token::As,
-        b"CASE" => Token::Case,
-        b"WHEN" | b"THEN" | b"ELSE" => Token::Branch,
-        b"COLLATE" => Token::Collate,
-        b"END" => Token::End,
-        b"MATERIALIZED" => Token::Materialized,
-        b"NATURAL" => Token::Natural,
-        b"NOT" => Token::Not,
-        b"SELECT" => Token::Select,
-        b"TABLE" => Token::Table,
-        b"USING" => Token::Using,
-        _ => Token::Other,
+        | b"ISNULL" | b"NOTNULL" => TokenKind::Operator,
+        b"FROM" | b"ESCAPE" => TokenKind::Link,
+        b"AS" => TokenKind::As,
+        b"CASE" => TokenKind::Case,
+        b"WHEN" | b"THEN" | b"ELSE" => TokenKind::Branch,
+        b"COLLATE" => TokenKind::Collate,
+        b"END" => TokenKind::End,
+        b"MATERIALIZED" => TokenKind::Materialized,
+        b"NATURAL" => TokenKind::Natural,
+        b"NOT" => TokenKind::Not,
+        b"SELECT" => TokenKind::Select,
+        b"TABLE" => TokenKind::Table,
+        b"USING" => TokenKind::Using,
+        _ => TokenKind::Other,
     }
 }
 

@@ -1,8 +1,8 @@
 //! Opens, locks and bootstraps a node's data directory before the node runs.
 //!
 //! Two nodes that used the same directory would corrupt each other's log. The types here enforce the order of
-//! the steps. Creating a node yields a [`Directory`], whose path has been checked. Starting the node turns
-//! that into a [`LockedDirectory`], and only a locked directory can be bootstrapped (given the first
+//! the steps. Creating a node yields a [`DataDirectory`], whose path has been checked. Starting the node
+//! turns that into a [`LockedDirectory`], and only a locked directory can be bootstrapped (given the first
 //! configuration of a new cluster) or loaded. All steps run on the caller's thread.
 //!
 //! The lock is an `flock` on the empty file `dqlite-lock`. C dqlite (Canonical's original C implementation)
@@ -13,12 +13,12 @@
 //! This module also names the *marker files*, whose mere existence records a fact about the server, for
 //! example that the server must not vote.
 
-use super::committed;
 use super::error::{Error, describe, synced};
-use super::fs::{Disk, Existing, Fs, open_existing, remove_if_present, temporary_path, write_file};
-use super::list::{ClosedName, Listing};
-use super::load::{self, Loaded};
-use super::metadata::Metadata;
+use super::file_names::{ClosedName, DataDirectoryListing};
+use super::fs::{Disk, Fs, IfFileExists, open_existing, remove_if_present, temporary_path, write_file};
+use super::load::{self, LoadedState};
+use super::metadata::RaftMetadata;
+use super::position_files;
 use super::segment;
 use crate::config::DATA_DIR_PATH_MAX;
 use crate::raft::{Configuration, Entry, EntryKind, Index, Term};
@@ -39,20 +39,20 @@ pub(super) const REMOVED_PREFIX: &str = "removed-";
 pub(super) const AMNESIA_MARK: &str = "past-unknown";
 /// Name of the file that keeps a bootstrap node from starting, because another cluster counts this server as
 /// a member. The file contains the explanation. C dqlite ignores the file.
-pub const CLAIM_MARK: &str = "other-cluster";
+pub const OTHER_CLUSTER_MARK: &str = "other-cluster";
 /// Name of the file that keeps a clone from starting, because the same server is running with another
 /// directory. The file contains the explanation. C dqlite ignores the file.
-pub const COPY_MARK: &str = "copied";
+pub const CLONE_MARK: &str = "copied";
 
-/// Writes [`CLAIM_MARK`] or [`COPY_MARK`] with the explanation `text`, atomically and durably. A failure is
-/// only logged, because the node is about to stop anyway.
+/// Writes [`OTHER_CLUSTER_MARK`] or [`CLONE_MARK`] with the explanation `text`, atomically and durably. A
+/// failure is only logged, because the node is about to stop anyway.
 pub fn write_mark(directory: &Path, name: &str, text: &str) {
     if let Err(error) = write_file(&Disk, directory, name, format!("{text}\n").as_bytes()) {
         tracing::error!(%error, "cannot write {}", directory.join(name).display());
     }
 }
 
-/// Returns the text of [`CLAIM_MARK`] or [`COPY_MARK`], or `None` if the directory has no such file.
+/// Returns the text of [`OTHER_CLUSTER_MARK`] or [`CLONE_MARK`], or `None` if the directory has no such file.
 ///
 /// The existence of the file is what keeps a node from starting. So a file that cannot be read counts too,
 /// and the returned text then describes the failure, in one line.
@@ -76,12 +76,12 @@ const BOOTSTRAP_TERM: Term = Term(1);
 
 /// A data directory that exists and is writable, but is not locked yet.
 #[derive(Clone)]
-pub struct Directory {
+pub struct DataDirectory {
     pub(super) fs: Arc<dyn Fs>,
     pub(super) path: PathBuf,
 }
 
-impl Directory {
+impl DataDirectory {
     /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
@@ -93,18 +93,18 @@ impl Directory {
     /// Damaged metadata (the term and the vote) is an error here only if the directory has neither a log nor
     /// a snapshot. Otherwise the decision is left to the start of the node, which may be able to repair the
     /// directory.
-    pub fn open(path: &Path) -> Result<Directory, Error> {
-        Directory::open_on(Arc::new(Disk), path)
+    pub fn open(path: &Path) -> Result<DataDirectory, Error> {
+        DataDirectory::open_on(Arc::new(Disk), path)
     }
 
-    /// Like [`open`](Directory::open), but performs the file operations through `fs`, so that tests can
+    /// Like [`open`](DataDirectory::open), but performs the file operations through `fs`, so that tests can
     /// inject faults.
-    pub fn open_on(fs: Arc<dyn Fs>, path: &Path) -> Result<Directory, Error> {
+    pub fn open_on(fs: Arc<dyn Fs>, path: &Path) -> Result<DataDirectory, Error> {
         check(path)?;
         // Make the path absolute, because the host application may change its working directory later.
         let path = &std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-        let directory = Directory { fs, path: path.clone() };
-        let listing = Listing::scan(&*directory.fs, path).unwrap_or_default();
+        let directory = DataDirectory { fs, path: path.clone() };
+        let listing = DataDirectoryListing::scan(&*directory.fs, path).unwrap_or_default();
         // Locking creates the lock file, so take the lock only if there is something to remove.
         if !listing.leftovers.is_empty() {
             if let Ok(_lock) = lock(path) {
@@ -112,7 +112,7 @@ impl Directory {
             }
         }
         if !listing.has_history() {
-            Metadata::read(&*directory.fs, path)?.check_size()?;
+            RaftMetadata::read(&*directory.fs, path)?.check_size()?;
         }
         Ok(directory)
     }
@@ -122,7 +122,7 @@ impl Directory {
     pub fn lock(&self) -> Result<LockedDirectory, Error> {
         let lock = lock(&self.path)?;
         tidy(&*self.fs, &self.path);
-        let metadata = Metadata::read(&*self.fs, &self.path)?;
+        let metadata = RaftMetadata::read(&*self.fs, &self.path)?;
         let held = self.fs.with_open_dir(&self.path);
         let held = held.map_err(|e| Error::Lock(describe("open", &self.path, &e)))?;
         let fs = held.unwrap_or_else(|| Arc::clone(&self.fs));
@@ -134,8 +134,8 @@ impl Directory {
 pub struct LockedDirectory {
     pub(super) fs: Arc<dyn Fs>,
     pub(super) path: PathBuf,
-    pub(super) metadata: Metadata,
-    pub(super) lock: Arc<Lock>,
+    pub(super) metadata: RaftMetadata,
+    pub(super) lock: Arc<DataDirectoryLock>,
 }
 
 impl LockedDirectory {
@@ -145,7 +145,7 @@ impl LockedDirectory {
     }
 
     /// Returns the term and the vote on disk.
-    pub fn metadata(&self) -> Metadata {
+    pub fn metadata(&self) -> RaftMetadata {
         self.metadata
     }
 
@@ -156,7 +156,7 @@ impl LockedDirectory {
     /// [`load`](LockedDirectory::load) adds the missing term. In the opposite order, a crash would leave a
     /// directory that counts as used but has no configuration.
     pub fn bootstrap(&mut self, configuration: &Configuration) -> Result<(), Error> {
-        let listing = Listing::scan(&*self.fs, &self.path)
+        let listing = DataDirectoryListing::scan(&*self.fs, &self.path)
             .map_err(|e| Error::Bootstrap(describe("list", &self.path, &e)))?;
         // Healing (the automatic repair at startup) may have moved all files away. Such a directory looks
         // new, but belongs to an existing cluster and must not be bootstrapped again.
@@ -166,7 +166,7 @@ impl LockedDirectory {
             return Ok(());
         }
         self.id_file().remove().map_err(Error::Bootstrap)?;
-        committed::forget(&*self.fs, &self.path)
+        position_files::forget(&*self.fs, &self.path)
             .map_err(|e| Error::Bootstrap(describe("remove old files in", &self.path, &e)))?;
         let entry = Entry { term: BOOTSTRAP_TERM, kind: EntryKind::Change, payload: configuration.encode() };
         write_closed(&*self.fs, &self.path, Index(1), &[entry])
@@ -185,7 +185,7 @@ impl LockedDirectory {
     /// Creates the file `tls-in-use`. The file only triggers a warning, so it is not synced.
     pub fn set_encryption_mark(&self) -> Result<(), Error> {
         let path = self.path.join(ENCRYPTION_MARK);
-        self.fs.create(&path, Existing::Replace).map(drop).map_err(|e| Error::disk("create", &path, &e))
+        self.fs.create(&path, IfFileExists::Replace).map(drop).map_err(|e| Error::disk("create", &path, &e))
     }
 
     /// Creates the scratch file of disk mode, which holds the database pages that are not kept in memory. The
@@ -200,8 +200,8 @@ impl LockedDirectory {
     }
 
     /// Reads the snapshot and the log, and cleans up after a crash. The uncompressed content of the snapshot
-    /// is returned as bytes in [`Loaded`].
-    pub fn load(&mut self, recovery: load::AutoRecovery) -> Result<Loaded, Error> {
+    /// is returned as bytes in [`LoadedState`].
+    pub fn load(&mut self, recovery: load::AutoRecovery) -> Result<LoadedState, Error> {
         self.load_with(recovery, |content| {
             let mut bytes = Vec::new();
             content.read_to_end(&mut bytes).map_err(|e| e.to_string())?;
@@ -215,14 +215,14 @@ impl LockedDirectory {
         &mut self,
         recovery: load::AutoRecovery,
         restore: impl FnOnce(&mut dyn Read) -> Result<T, String>,
-    ) -> Result<Loaded<T>, Error> {
+    ) -> Result<LoadedState<T>, Error> {
         load::load(self, recovery, restore)
     }
 }
 
 /// Returns whether `dir` contains segments or snapshots, and so records the servers of its cluster.
 pub fn has_log(dir: &Path) -> bool {
-    Listing::scan(&Disk, dir).is_ok_and(|listing| listing.has_history())
+    DataDirectoryListing::scan(&Disk, dir).is_ok_and(|listing| listing.has_history())
 }
 
 /// Writes `entries` durably as one closed segment whose first entry has the index `first`.
@@ -234,7 +234,7 @@ pub(super) fn write_closed(fs: &dyn Fs, dir: &Path, first: Index, entries: &[Ent
 /// Creates the subdirectory `removed-N` with the lowest unused N, for files that are to be moved away. The
 /// creation is made durable first, because otherwise a crash could lose the subdirectory together with the
 /// moved files.
-pub(super) fn create_removed_folder(fs: &dyn Fs, dir: &Path) -> io::Result<PathBuf> {
+pub(super) fn create_removed_directory(fs: &dyn Fs, dir: &Path) -> io::Result<PathBuf> {
     for number in 1_u64.. {
         let folder = dir.join(format!("{REMOVED_PREFIX}{number}"));
         match fs.create_dir(&folder).and_then(|()| fs.sync_dir(dir)) {
@@ -261,7 +261,7 @@ pub(super) fn set_amnesia_mark(fs: &dyn Fs, dir: &Path, unknown: bool) -> Result
     let change = || match unknown {
         // Do not truncate an existing file, which may hold the position of a lost commit.
         true if fs.size(&path).is_ok() => Ok(()),
-        true => fs.create(&path, Existing::Replace).map(drop),
+        true => fs.create(&path, IfFileExists::Replace).map(drop),
         false => remove_if_present(fs, &path),
     };
     change().and_then(|()| synced(fs.sync_dir(dir))).map_err(|e| Error::disk("mark", &path, &e))
@@ -309,9 +309,9 @@ fn reason(error: &io::Error) -> String {
 /// has just forked, the child process shares the open file, and with it the lock, until the child calls
 /// `exec`.
 #[derive(Debug)]
-pub(super) struct Lock(fs::File);
+pub(super) struct DataDirectoryLock(fs::File);
 
-impl Lock {
+impl DataDirectoryLock {
     /// Returns whether the lock file in `dir` is a different file from the locked file. In that case the
     /// directory was replaced, and may belong to another node.
     pub(super) fn is_replaced(&self, dir: &Path) -> bool {
@@ -320,17 +320,17 @@ impl Lock {
     }
 
     /// Locks `file` without waiting. Fails with [`Error::Locked`] if the lock is held elsewhere.
-    pub(super) fn take(file: fs::File, path: &Path) -> Result<Lock, Error> {
+    pub(super) fn take(file: fs::File, path: &Path) -> Result<DataDirectoryLock, Error> {
         use rustix::io::Errno;
         match rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(Lock(file)),
+            Ok(()) => Ok(DataDirectoryLock(file)),
             Err(Errno::WOULDBLOCK) => Err(Error::Locked),
             Err(e) => Err(Error::Lock(describe("lock", path, &e.into()))),
         }
     }
 }
 
-impl Drop for Lock {
+impl Drop for DataDirectoryLock {
     fn drop(&mut self) {
         // Unlocking a locked file cannot fail, and the file is closed next in any case.
         let _ = rustix::fs::flock(&self.0, rustix::fs::FlockOperation::Unlock);
@@ -338,18 +338,18 @@ impl Drop for Lock {
 }
 
 /// Locks the directory `dir`, and creates its lock file if necessary.
-pub(super) fn lock(dir: &Path) -> Result<Lock, Error> {
+pub(super) fn lock(dir: &Path) -> Result<DataDirectoryLock, Error> {
     let mut options = fs::OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false).mode(0o600);
     let path = dir.join(LOCK_NAME);
     let file = open_existing(&mut options, &path).map_err(|e| Error::Lock(describe("open", &path, &e)))?;
-    Lock::take(file, &path)
+    DataDirectoryLock::take(file, &path)
 }
 
 /// Removes the temporary files of an interrupted run. A file that cannot be removed is logged and left in
 /// place.
 fn tidy(fs: &dyn Fs, dir: &Path) {
-    let Ok(listing) = Listing::scan(fs, dir) else { return };
+    let Ok(listing) = DataDirectoryListing::scan(fs, dir) else { return };
     for name in listing.leftovers {
         match fs.remove(&dir.join(&name)) {
             Ok(()) => tracing::info!(name, "removed an unfinished file"),

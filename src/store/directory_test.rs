@@ -1,21 +1,22 @@
 use super::*;
-use crate::raft::{Role, Server, ServerId};
+use crate::raft::{ConfiguredServer, RaftRole, ServerId};
 use crate::store::testing::test_fs::TestFs;
-use crate::store::{AutoRecovery, Loaded};
+use crate::store::{AutoRecovery, LoadedState};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::symlink;
 
 fn configuration() -> Configuration {
-    let server = Server { id: ServerId(1), address: "127.0.0.1:21001".into(), role: Role::Voter };
+    let server =
+        ConfiguredServer { id: ServerId(1), address: "127.0.0.1:21001".into(), role: RaftRole::Voter };
     Configuration { servers: vec![server] }
 }
 
 fn error(path: &Path) -> String {
-    Directory::open(path).err().expect("a refusal").to_string()
+    DataDirectory::open(path).err().expect("a refusal").to_string()
 }
 
-fn load(path: &Path) -> Result<Loaded, Error> {
-    Directory::open(path)?.lock()?.load(AutoRecovery::On)
+fn load(path: &Path) -> Result<LoadedState, Error> {
+    DataDirectory::open(path)?.lock()?.load(AutoRecovery::On)
 }
 
 fn names(dir: &Path) -> Vec<String> {
@@ -27,7 +28,7 @@ fn names(dir: &Path) -> Vec<String> {
 
 fn bootstrapped() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let mut locked = Directory::open(dir.path()).unwrap().lock().unwrap();
+    let mut locked = DataDirectory::open(dir.path()).unwrap().lock().unwrap();
     locked.bootstrap(&configuration()).unwrap();
     assert_eq!(locked.metadata().term, Term(1));
     dir
@@ -70,7 +71,7 @@ fn a_directory_below_one_without_search_permission_is_not_accessible() {
         if rustix::process::geteuid().is_root() {
             rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(65534)).unwrap();
         }
-        Directory::open(&below).err()
+        DataDirectory::open(&below).err()
     };
     let refusal = std::thread::scope(|scope| scope.spawn(open).join().unwrap());
     assert_eq!(refusal, Some(Error::DirectoryNotAccessible(below)));
@@ -87,7 +88,7 @@ fn a_path_of_894_bytes_is_the_longest() {
 #[test]
 fn checking_a_directory_that_needs_no_tidying_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    Directory::open(dir.path()).unwrap();
+    DataDirectory::open(dir.path()).unwrap();
     assert_eq!(names(dir.path()), [] as [&str; 0]);
 }
 
@@ -100,7 +101,7 @@ fn temporary_files_are_removed_and_all_others_kept() {
     }
     // This directory belongs to the disk mode of the C library.
     fs::create_dir(dir.path().join("database")).unwrap();
-    Directory::open(dir.path()).unwrap();
+    DataDirectory::open(dir.path()).unwrap();
     let mut expected = ["database", "dqlite-lock", "info.yaml", "open-", "snapshot-1-5-3", &foreign];
     expected.sort();
     assert_eq!(names(dir.path()), expected);
@@ -109,10 +110,10 @@ fn temporary_files_are_removed_and_all_others_kept() {
 #[test]
 fn a_directory_in_use_is_not_tidied_and_cannot_be_locked() {
     let dir = tempfile::tempdir().unwrap();
-    let directory = Directory::open(dir.path()).unwrap();
+    let directory = DataDirectory::open(dir.path()).unwrap();
     let held = directory.lock().unwrap();
     fs::write(dir.path().join("tmp-1"), "x").unwrap();
-    let other = Directory::open(dir.path()).unwrap();
+    let other = DataDirectory::open(dir.path()).unwrap();
     assert_eq!(other.lock().err().unwrap().to_string(), "couldn't lock the raft directory");
     assert_eq!(names(dir.path()), ["dqlite-lock", "tmp-1"]);
     drop(held);
@@ -135,8 +136,8 @@ fn a_directory_is_free_once_it_is_dropped_whoever_inherited_the_lock() {
 #[test]
 fn metadata_written_between_check_and_lock_is_seen() {
     let dir = tempfile::tempdir().unwrap();
-    let directory = Directory::open(dir.path()).unwrap();
-    Metadata::default().write(&Disk, dir.path(), Term(4), Some(ServerId(2))).unwrap();
+    let directory = DataDirectory::open(dir.path()).unwrap();
+    RaftMetadata::default().write(&Disk, dir.path(), Term(4), Some(ServerId(2))).unwrap();
     let metadata = directory.lock().unwrap().metadata();
     assert_eq!((metadata.term, metadata.voted_for), (Term(4), Some(ServerId(2))));
 }
@@ -165,7 +166,7 @@ fn a_directory_is_bootstrapped_once() {
     let before = fs::read(dir.path().join("0000000000000001-0000000000000001")).unwrap();
     let mut other = configuration();
     other.servers[0].address = "10.0.0.1:1".into();
-    let mut locked = Directory::open(dir.path()).unwrap().lock().unwrap();
+    let mut locked = DataDirectory::open(dir.path()).unwrap().lock().unwrap();
     locked.bootstrap(&other).unwrap();
     assert_eq!(fs::read(dir.path().join("0000000000000001-0000000000000001")).unwrap(), before);
     assert_eq!(locked.load(AutoRecovery::On).unwrap().entries.len(), 1);
@@ -175,8 +176,8 @@ fn a_directory_is_bootstrapped_once() {
 fn a_directory_with_a_term_and_no_log_is_not_bootstrapped() {
     // This is the state of a joining node without a log, or of one whose log was set aside.
     let dir = tempfile::tempdir().unwrap();
-    Metadata::default().write(&Disk, dir.path(), Term(1), None).unwrap();
-    let mut locked = Directory::open(dir.path()).unwrap().lock().unwrap();
+    RaftMetadata::default().write(&Disk, dir.path(), Term(1), None).unwrap();
+    let mut locked = DataDirectory::open(dir.path()).unwrap().lock().unwrap();
     locked.bootstrap(&configuration()).unwrap();
     assert_eq!(names(dir.path()), ["dqlite-lock", "metadata1"]);
 }
@@ -188,7 +189,7 @@ fn a_directory_with_any_part_of_a_log_and_no_term_is_not_bootstrapped() {
     {
         let dir = tempfile::tempdir().unwrap();
         files.iter().for_each(|name| fs::write(dir.path().join(name), "x").unwrap());
-        let mut locked = Directory::open(dir.path()).unwrap().lock().unwrap();
+        let mut locked = DataDirectory::open(dir.path()).unwrap().lock().unwrap();
         let before = names(dir.path());
         locked.bootstrap(&configuration()).unwrap();
         assert_eq!(names(dir.path()), before);
@@ -200,7 +201,7 @@ fn a_failed_bootstrap_says_why() {
     let dir = tempfile::tempdir().unwrap();
     let test_fs = TestFs::new();
     test_fs.fail("sync");
-    let directory = Directory::open_on(Arc::new(test_fs), dir.path()).unwrap();
+    let directory = DataDirectory::open_on(Arc::new(test_fs), dir.path()).unwrap();
     let error = directory.lock().unwrap().bootstrap(&configuration()).unwrap_err().to_string();
     assert!(error.starts_with("raft_bootstrap(): write the first segment in /"), "{error}");
 }
@@ -212,14 +213,14 @@ fn a_recovered_empty_directory_starts_with_any_id() {
     for bootstrap in [false, true] {
         let dir = bootstrapped();
         fs::remove_file(dir.path().join("metadata1")).unwrap();
-        let mut locked = Directory::open(dir.path()).unwrap().lock().unwrap();
+        let mut locked = DataDirectory::open(dir.path()).unwrap().lock().unwrap();
         if bootstrap {
             locked.bootstrap(&configuration()).unwrap();
         }
         let loaded = locked.load(AutoRecovery::On).unwrap();
         assert_eq!((loaded.term, loaded.voted_for, loaded.entries.len()), (Term(1), None, 1));
         drop(locked);
-        let term = Metadata::read(&Disk, dir.path()).unwrap().term;
+        let term = RaftMetadata::read(&Disk, dir.path()).unwrap().term;
         assert_eq!(term, Term(1), "the term is durable before the node uses it");
     }
 }
@@ -248,7 +249,7 @@ fn a_server_whose_term_and_vote_were_lost_knows_it() {
         let dir = tempfile::tempdir().unwrap();
         write_log(dir.path(), terms);
         if let Some(term) = metadata {
-            Metadata::default().write(&Disk, dir.path(), Term(term), None).unwrap();
+            RaftMetadata::default().write(&Disk, dir.path(), Term(term), None).unwrap();
         }
         let loaded = load(dir.path()).unwrap();
         let seen = (loaded.has_losses, loaded.term.0, loaded.voted_for);
@@ -262,7 +263,8 @@ fn a_server_whose_term_and_vote_were_lost_knows_it() {
 fn a_loss_stays_known_if_the_start_that_found_it_fails_later() {
     for voters in [1, 2] {
         let dir = tempfile::tempdir().unwrap();
-        let server = |id| Server { id: ServerId(id), address: format!("s{id}"), role: Role::Voter };
+        let server =
+            |id| ConfiguredServer { id: ServerId(id), address: format!("s{id}"), role: RaftRole::Voter };
         let payload = Configuration { servers: (1..=voters).map(server).collect() }.encode();
         let change = Entry { term: Term(2), kind: EntryKind::Change, payload };
         write_closed(&Disk, dir.path(), Index(1), &[change]).unwrap();
@@ -277,7 +279,7 @@ fn one_lost_file_of_metadata_may_have_had_the_last_vote() {
     for name in ["metadata1", "metadata2"] {
         let dir = tempfile::tempdir().unwrap();
         write_log(dir.path(), &[1, 1]);
-        let mut metadata = Metadata::default();
+        let mut metadata = RaftMetadata::default();
         (1..5).for_each(|term| metadata.write(&Disk, dir.path(), Term(term), Some(ServerId(2))).unwrap());
         assert!(!load(dir.path()).unwrap().has_losses);
         fs::remove_file(dir.path().join(name)).unwrap();
@@ -292,7 +294,7 @@ fn a_lock_that_cannot_be_opened_is_not_taken_for_a_running_node() {
     let dir = tempfile::tempdir().unwrap();
     let lock = dir.path().join("dqlite-lock");
     fs::create_dir(&lock).unwrap();
-    let error = Directory::open(dir.path()).unwrap().lock().err().unwrap().to_string();
+    let error = DataDirectory::open(dir.path()).unwrap().lock().err().unwrap().to_string();
     let reason = "Is a directory (os error 21)";
     assert_eq!(error, format!("couldn't lock the raft directory: open {}: {reason}", lock.display()));
 }
@@ -325,7 +327,7 @@ fn a_file_that_cannot_be_read_is_refused_by_name_and_not_set_aside() {
 fn the_mark_of_an_unknown_past_is_set_and_removed_and_outlives_a_start() {
     let dir = tempfile::tempdir().unwrap();
     let mark = |unknown| {
-        let directory = Directory::open(dir.path()).unwrap().lock().unwrap();
+        let directory = DataDirectory::open(dir.path()).unwrap().lock().unwrap();
         set_amnesia_mark(&*directory.fs, &directory.path, unknown).unwrap();
         set_amnesia_mark(&*directory.fs, &directory.path, unknown).unwrap();
     };

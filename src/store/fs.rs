@@ -9,9 +9,9 @@
 //! sandbox refuses direct I/O, `pwritev2` or hard links. The module also has helpers for common sequences,
 //! such as the atomic replacement of a file in `write_file`.
 
-use super::blocks::BLOCK_SIZE;
+use super::aligned_buffer::BLOCK_SIZE;
 use super::error::synced;
-use super::list::TEMPORARY_PREFIX;
+use super::file_names::TEMPORARY_PREFIX;
 use crate::raft::Index;
 use rustix::fs::{Advice, FlockOperation, OFlags, fadvise, fcntl_getfl, fcntl_setfl, flock};
 use rustix::io::{Errno, ReadWriteFlags, pwrite, pwritev2};
@@ -35,7 +35,7 @@ const COPY_PIECE_SIZE: usize = 1 << 20;
 
 /// Tells [`Fs::create`] what to do if the file already exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Existing {
+pub enum IfFileExists {
     /// Fail with [`io::ErrorKind::AlreadyExists`].
     Refuse,
     /// Truncate the existing file to zero bytes.
@@ -65,9 +65,9 @@ pub trait Fs: Send + Sync {
         None
     }
     /// Creates a file that only its owner can read.
-    fn create(&self, path: &Path, existing: Existing) -> io::Result<Box<dyn File>>;
+    fn create(&self, path: &Path, existing: IfFileExists) -> io::Result<Box<dyn WritableFile>>;
     /// Opens an existing file for writing.
-    fn open(&self, path: &Path) -> io::Result<Box<dyn File>>;
+    fn open(&self, path: &Path) -> io::Result<Box<dyn WritableFile>>;
     /// Renames a file atomically. An existing file at `to` is replaced.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Makes the immutable file `from` also available as `to`, by a hard link or a copy. `to` must not exist.
@@ -98,7 +98,7 @@ pub trait ReadAt: Send + Sync {
 }
 
 /// A file that is open for writing.
-pub trait File: Send {
+pub trait WritableFile: Send {
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
     /// Switches to direct I/O if the file system supports it. From then on, the caller may write only whole,
@@ -137,7 +137,7 @@ pub trait File: Send {
 pub(super) fn write_file(fs: &dyn Fs, dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let temporary = temporary_path(dir, name);
     let write = || {
-        let file = fs.create(&temporary, Existing::Replace)?;
+        let file = fs.create(&temporary, IfFileExists::Replace)?;
         file.write_at(bytes, 0)?;
         synced(file.sync())?;
         fs.rename(&temporary, &dir.join(name))
@@ -161,7 +161,7 @@ fn copy_file(fs: &(impl Fs + ?Sized), from: &Path, to: &Path) -> io::Result<()> 
     }
     let temporary = to.with_file_name(format!("{TEMPORARY_PREFIX}copy"));
     let source = fs.open_read(from)?;
-    let target = fs.create(&temporary, Existing::Replace)?;
+    let target = fs.create(&temporary, IfFileExists::Replace)?;
     let mut piece = vec![0; COPY_PIECE_SIZE];
     let mut offset = 0;
     while let size @ 1.. = source.read_at(&mut piece, offset)? {
@@ -235,17 +235,17 @@ impl Fs for Disk {
         (size == noted.len()).then_some(Index(u64::from_le_bytes(noted)))
     }
 
-    fn create(&self, path: &Path, existing: Existing) -> io::Result<Box<dyn File>> {
+    fn create(&self, path: &Path, existing: IfFileExists) -> io::Result<Box<dyn WritableFile>> {
         let mut options = fs::OpenOptions::new();
         options.write(true).mode(FILE_MODE);
         match existing {
-            Existing::Refuse => options.create_new(true),
-            Existing::Replace => options.create(true).truncate(true),
+            IfFileExists::Refuse => options.create_new(true),
+            IfFileExists::Replace => options.create(true).truncate(true),
         };
         Ok(Box::new(DiskFile::new(open_existing(&mut options, path)?)))
     }
 
-    fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
+    fn open(&self, path: &Path) -> io::Result<Box<dyn WritableFile>> {
         Ok(Box::new(DiskFile::new(open_existing(fs::OpenOptions::new().write(true), path)?)))
     }
 
@@ -319,11 +319,11 @@ impl Fs for DiskWithOpenDir {
         Disk.first_index(path)
     }
 
-    fn create(&self, path: &Path, existing: Existing) -> io::Result<Box<dyn File>> {
+    fn create(&self, path: &Path, existing: IfFileExists) -> io::Result<Box<dyn WritableFile>> {
         Disk.create(path, existing)
     }
 
-    fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
+    fn open(&self, path: &Path) -> io::Result<Box<dyn WritableFile>> {
         Disk.open(path)
     }
 
@@ -413,7 +413,7 @@ fn is_refusal(error: Errno) -> bool {
     matches!(error, Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS | Errno::PERM)
 }
 
-impl File for DiskFile {
+impl WritableFile for DiskFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         if self.is_direct.get() {
             match self.write_direct(bytes, offset, ReadWriteFlags::empty()) {
@@ -482,7 +482,7 @@ impl File for DiskFile {
 
 #[cfg(test)]
 mod tests {
-    use super::super::blocks::Blocks;
+    use super::super::aligned_buffer::AlignedBuffer;
     use super::*;
     use crate::store::testing::crash_fs::CrashFs;
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -500,7 +500,7 @@ mod tests {
             assert!(Disk.read(&path(name)).is_err(), "{name}");
             assert!(Disk.open_read(&path(name)).is_err(), "{name}");
             assert!(Disk.open(&path(name)).is_err(), "{name}");
-            assert!(Disk.create(&path(name), Existing::Replace).is_err(), "{name}");
+            assert!(Disk.create(&path(name), IfFileExists::Replace).is_err(), "{name}");
         }
         assert_eq!(Disk.read(&path("device")).unwrap_err().to_string(), "not a regular file");
         drop(socket);
@@ -522,11 +522,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         for is_direct in [false, true] {
             let path = dir.path().join(is_direct.to_string());
-            let file = Disk.create(&path, Existing::Refuse).unwrap();
+            let file = Disk.create(&path, IfFileExists::Refuse).unwrap();
             if is_direct {
                 file.set_direct();
             }
-            let mut blocks = Blocks::default();
+            let mut blocks = AlignedBuffer::default();
             blocks.extend(5000).unwrap().fill(7);
             blocks.pad();
             file.write_durably(blocks.as_slice(), 4096).unwrap();
@@ -540,7 +540,7 @@ mod tests {
 
     #[test]
     fn whole_blocks_bypass_the_page_cache_where_the_file_system_allows_it() {
-        let blocks = Blocks::zeros(2 * BLOCK_SIZE).unwrap();
+        let blocks = AlignedBuffer::zeros(2 * BLOCK_SIZE).unwrap();
         let probe = tempfile::tempfile().unwrap();
         let is_allowed =
             fcntl_setfl(&probe, OFlags::DIRECT).is_ok() && probe.write_all_at(blocks.as_slice(), 0).is_ok();
@@ -608,6 +608,6 @@ mod tests {
         let plain = CrashFs::default();
         let path = Path::new("/data/file");
         assert_eq!(plain.free_space(Path::new("/data")), None);
-        assert_eq!(plain.create(path, Existing::Refuse).unwrap().size_if_unused(), None);
+        assert_eq!(plain.create(path, IfFileExists::Refuse).unwrap().size_if_unused(), None);
     }
 }

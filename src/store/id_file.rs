@@ -12,7 +12,7 @@
 //! is accepted.
 
 use super::crc::crc;
-use super::directory::{Lock, LockedDirectory};
+use super::directory::{DataDirectoryLock, LockedDirectory};
 use super::error::{Error, describe};
 use super::fs::{Disk, Fs, write_file};
 use crate::cluster_id::ClusterId;
@@ -34,7 +34,7 @@ pub struct IdFile {
     directory: PathBuf,
     /// The lock of the directory. `write` fails once the node has released the lock, so that a stopped node
     /// cannot overwrite the id that a later recovery has written.
-    lock: Weak<Lock>,
+    lock: Weak<DataDirectoryLock>,
 }
 
 impl LockedDirectory {

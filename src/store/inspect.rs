@@ -1,20 +1,20 @@
 //! Examines the data directory of a stopped node without changing it, for commands such as `dqlite check`.
 //!
 //! An operator needs to know what a directory contains, and whether a node would start from it or lose data,
-//! before anything is modified. An [`Inspection`] classifies every file and then performs a dry run of the
-//! code that loads the directory at startup. The dry run reports the resulting log, snapshot and
+//! before anything is modified. An [`DirectoryInspection`] classifies every file and then performs a dry run
+//! of the code that loads the directory at startup. The dry run reports the resulting log, snapshot and
 //! configuration, and the repairs that a real start would make. Everything runs on the caller's thread.
 //!
 //! If the lock file `dqlite-lock` exists, the inspection holds the lock, and fails if a node is using the
 //! directory. A missing lock file is not created. In that case it is unknown whether a node is running,
 //! because C dqlite (Canonical's original C implementation) takes no lock before release 1.16.5.
 
-use super::directory::{AMNESIA_MARK, ENCRYPTION_MARK, LOCK_NAME, Lock, REMOVED_PREFIX, exists};
+use super::directory::{AMNESIA_MARK, DataDirectoryLock, ENCRYPTION_MARK, LOCK_NAME, REMOVED_PREFIX, exists};
 use super::error::{Error, describe};
+use super::file_names::StoreFileName;
 use super::fs::{Disk, Fs, open_existing};
-use super::list::Name;
-use super::load::{self, Attempt, AutoRecovery, StartupRepair};
-use super::metadata::Metadata;
+use super::load::{self, AutoRecovery, LoadAttempt, StartupRepair};
+use super::metadata::RaftMetadata;
 use super::segment::{FORMAT, Segment, Tail, is_zeroed};
 use super::snapshot::CheckContent;
 use crate::codec::Reader;
@@ -29,15 +29,15 @@ const SET_ASIDE_PREFIX: &str = "corrupt-";
 
 /// The files of a data directory, and the outcome that starting a node on the directory would have.
 #[derive(Debug)]
-pub struct Inspection {
+pub struct DirectoryInspection {
     /// Whether the lock file exists. If so, the lock was held during the inspection, so no node was running.
     pub has_lock_file: bool,
     /// The current term and vote, or the reason why they cannot be read.
-    pub metadata: Result<Metadata, Error>,
+    pub metadata: Result<RaftMetadata, Error>,
     /// All files, sorted by name.
     pub files: Vec<FoundFile>,
     /// The state that a start would load, or the error with which the start would fail.
-    pub contents: Result<Contents, Error>,
+    pub contents: Result<DirectoryContents, Error>,
 }
 
 /// One file or subdirectory of a data directory.
@@ -93,7 +93,7 @@ pub enum FileKind {
 
 /// The state that a start would load from a directory, and the repairs that the start would make.
 #[derive(Debug, Clone)]
-pub struct Contents {
+pub struct DirectoryContents {
     /// The position of the newest snapshot, and the uncompressed size of its content in bytes.
     pub snapshot: Option<(SnapshotPoint, u64)>,
     /// Index of the first log entry. If the log is empty, the index that the next entry would get.
@@ -124,38 +124,42 @@ pub struct Contents {
     pub staged_commit: Option<Index>,
 }
 
-impl Contents {
+impl DirectoryContents {
     /// Returns whether the server may have lost something that it had acknowledged: entries or a vote.
     pub fn is_lossy(&self) -> bool {
         self.has_lost_entries || !self.torn.is_empty() || self.has_lost_vote
     }
 }
 
-impl Inspection {
+impl DirectoryInspection {
     /// Inspects the directory `path`, and verifies the content of the newest snapshot with `check_content`.
     /// Fails if the directory cannot be read or a node is using it.
-    pub fn with(path: &Path, check_content: CheckContent) -> Result<Inspection, Error> {
-        Inspection::of_on(&Disk, path, check_content)
+    pub fn with(path: &Path, check_content: CheckContent) -> Result<DirectoryInspection, Error> {
+        DirectoryInspection::of_on(&Disk, path, check_content)
     }
 
-    /// Like [`with`](Inspection::with), but accepts a snapshot with any content. For tests.
+    /// Like [`with`](DirectoryInspection::with), but accepts a snapshot with any content. For tests.
     #[cfg(feature = "internals")]
-    pub fn of(path: &Path) -> Result<Inspection, Error> {
-        Inspection::with(path, super::snapshot::any_content)
+    pub fn of(path: &Path) -> Result<DirectoryInspection, Error> {
+        DirectoryInspection::with(path, super::snapshot::any_content)
     }
 
-    /// Like [`with`](Inspection::with), but performs the file operations through `fs`.
-    pub(super) fn of_on(fs: &dyn Fs, path: &Path, check_content: CheckContent) -> Result<Inspection, Error> {
+    /// Like [`with`](DirectoryInspection::with), but performs the file operations through `fs`.
+    pub(super) fn of_on(
+        fs: &dyn Fs,
+        path: &Path,
+        check_content: CheckContent,
+    ) -> Result<DirectoryInspection, Error> {
         exists(path)?;
         let lock = lock_if_present(path)?;
-        let metadata = Metadata::read(fs, path);
+        let metadata = RaftMetadata::read(fs, path);
         let files = files(fs, path).map_err(|e| Error::Load(describe("list", path, &e)))?;
         let contents = match &metadata {
             Ok(metadata) => load::preview(fs, path, *metadata, AutoRecovery::On, check_content)
                 .and_then(|attempt| contents(attempt, &files)),
             Err(error) => Err(error.clone()),
         };
-        Ok(Inspection { has_lock_file: lock.is_some(), metadata, files, contents })
+        Ok(DirectoryInspection { has_lock_file: lock.is_some(), metadata, files, contents })
     }
 
     /// Returns the configuration with which a node would start, or `None` if there is none or the start would
@@ -172,38 +176,38 @@ impl Inspection {
 }
 
 /// Locks the directory `path` if its lock file exists. Returns `None` otherwise, and creates no file.
-pub(super) fn lock_if_present(path: &Path) -> Result<Option<Lock>, Error> {
+pub(super) fn lock_if_present(path: &Path) -> Result<Option<DataDirectoryLock>, Error> {
     let path = path.join(LOCK_NAME);
     match open_existing(fs::OpenOptions::new().read(true), &path) {
-        Ok(file) => Lock::take(file, &path).map(Some),
+        Ok(file) => DataDirectoryLock::take(file, &path).map(Some),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(Error::Lock(describe("open", &path, &e))),
     }
 }
 
 fn files(fs: &dyn Fs, path: &Path) -> io::Result<Vec<FoundFile>> {
-    let listing = super::list::Listing::scan(fs, path)?;
+    let listing = super::file_names::DataDirectoryListing::scan(fs, path)?;
     let mut files = Vec::new();
     for name in fs.list(path)? {
         let file = path.join(&name);
         let size = fs.size(&file)?;
         let name = name.to_string_lossy().into_owned();
-        let kind = match Name::parse(&name) {
+        let kind = match StoreFileName::parse(&name) {
             _ if listing.orphans.contains(&name) || listing.leftovers.contains(&name) => FileKind::Unfinished,
-            Name::Closed(_) => FileKind::ClosedSegment,
-            Name::Open(_) => open_segment(fs, &file),
-            Name::SnapshotData(_) => FileKind::Snapshot,
-            Name::SnapshotMeta(_) => FileKind::SnapshotMeta,
-            Name::Temporary => FileKind::Unfinished,
-            Name::Foreign if name == "metadata1" || name == "metadata2" => FileKind::Metadata,
-            Name::Foreign if name == AMNESIA_MARK => FileKind::AmnesiaMark,
-            Name::Foreign if name == ENCRYPTION_MARK => FileKind::EncryptionMark,
-            Name::Foreign if name == super::lease_mark::LEASE_MARK => FileKind::LeaseMark,
-            Name::Foreign if name == LOCK_NAME => FileKind::Lock,
-            Name::Foreign if name.starts_with(SET_ASIDE_PREFIX) => FileKind::SetAside,
-            Name::Foreign if name.starts_with(REMOVED_PREFIX) => FileKind::Removed,
-            Name::Foreign if super::dropped::is_dropped(&name) => FileKind::Dropped,
-            Name::Foreign => FileKind::Foreign,
+            StoreFileName::Closed(_) => FileKind::ClosedSegment,
+            StoreFileName::Open(_) => open_segment(fs, &file),
+            StoreFileName::SnapshotData(_) => FileKind::Snapshot,
+            StoreFileName::SnapshotMeta(_) => FileKind::SnapshotMeta,
+            StoreFileName::Temporary => FileKind::Unfinished,
+            StoreFileName::Foreign if name == "metadata1" || name == "metadata2" => FileKind::Metadata,
+            StoreFileName::Foreign if name == AMNESIA_MARK => FileKind::AmnesiaMark,
+            StoreFileName::Foreign if name == ENCRYPTION_MARK => FileKind::EncryptionMark,
+            StoreFileName::Foreign if name == super::lease_mark::LEASE_MARK => FileKind::LeaseMark,
+            StoreFileName::Foreign if name == LOCK_NAME => FileKind::Lock,
+            StoreFileName::Foreign if name.starts_with(SET_ASIDE_PREFIX) => FileKind::SetAside,
+            StoreFileName::Foreign if name.starts_with(REMOVED_PREFIX) => FileKind::Removed,
+            StoreFileName::Foreign if super::dropped_log::is_dropped(&name) => FileKind::Dropped,
+            StoreFileName::Foreign => FileKind::Foreign,
         };
         files.push(FoundFile { name, size, kind });
     }
@@ -230,10 +234,10 @@ fn open_segment(fs: &dyn Fs, file: &Path) -> FileKind {
     }
 }
 
-fn contents(attempt: Attempt, files: &[FoundFile]) -> Result<Contents, Error> {
+fn contents(attempt: LoadAttempt, files: &[FoundFile]) -> Result<DirectoryContents, Error> {
     let aside: Vec<&String> = attempt.repairs.iter().filter_map(StartupRepair::set_aside).collect();
-    let entries_of = |file: &FoundFile| match (Name::parse(&file.name), file.kind) {
-        (Name::Closed(name), _) => Some(name.last.0 - name.first.0 + 1),
+    let entries_of = |file: &FoundFile| match (StoreFileName::parse(&file.name), file.kind) {
+        (StoreFileName::Closed(name), _) => Some(name.last.0 - name.first.0 + 1),
         (_, FileKind::OpenSegment { entries, .. }) => entries,
         _ => None,
     };
@@ -254,7 +258,7 @@ fn contents(attempt: Attempt, files: &[FoundFile]) -> Result<Contents, Error> {
     };
     let is_marked = files.iter().any(|file| file.kind == FileKind::AmnesiaMark);
     let has_losses = attempt.losses.has_lost_entries || attempt.losses.has_lost_vote;
-    Ok(Contents {
+    Ok(DirectoryContents {
         has_amnesia: is_marked && !attempt.losses.is_recovered_copy
             || has_losses && attempt.has_several_voters(),
         first_index: attempt.log.first_index,
@@ -274,7 +278,7 @@ fn contents(attempt: Attempt, files: &[FoundFile]) -> Result<Contents, Error> {
 
 /// Returns the index of the newest entry that commits a staged transaction. Entries in segments named
 /// `hidden-*` are skipped, because C dqlite does not see those files.
-fn staged_commit(attempt: &Attempt) -> Option<Index> {
+fn staged_commit(attempt: &LoadAttempt) -> Option<Index> {
     let is_hidden = |index: Index| {
         attempt.repairs.iter().any(|repair| {
             matches!(repair, StartupRepair::Reveal(name) if (name.first..=name.last).contains(&index))
@@ -286,7 +290,7 @@ fn staged_commit(attempt: &Attempt) -> Option<Index> {
 
 /// Returns the newest configuration and its index, chosen as the Raft core would choose it at startup. Like
 /// the Raft core, this function fails if a configuration cannot be decoded.
-fn configuration(attempt: &Attempt) -> Result<Option<(Index, Configuration)>, Error> {
+fn configuration(attempt: &LoadAttempt) -> Result<Option<(Index, Configuration)>, Error> {
     let mut newest = attempt.snapshot.as_ref().map(|(name, snapshot)| {
         let point = &snapshot.point;
         (point.configuration_index.min(name.index), point.configuration.clone())

@@ -1,6 +1,6 @@
 use super::*;
-use crate::raft::{Role, Server, ServerId};
-use crate::store::Directory;
+use crate::raft::{ConfiguredServer, RaftRole, ServerId};
+use crate::store::DataDirectory;
 use crate::store::load::tests::{Built, TORN, ZEROS};
 
 fn names(path: &Path) -> Vec<String> {
@@ -19,7 +19,7 @@ fn an_inspection_changes_nothing_and_creates_no_lock() {
         fs::write(dir.path().join(name), content).unwrap();
     }
     let before = names(dir.path());
-    let found = Inspection::of(dir.path()).unwrap();
+    let found = DirectoryInspection::of(dir.path()).unwrap();
     assert_eq!(names(dir.path()), before);
     assert!(!found.has_lock_file && found.is_new());
     let kinds: Vec<FileKind> = found.files.iter().map(|file| file.kind).collect();
@@ -30,22 +30,23 @@ fn an_inspection_changes_nothing_and_creates_no_lock() {
 #[test]
 fn a_directory_in_use_is_not_inspected() {
     let dir = tempfile::tempdir().unwrap();
-    let lock = Directory::open(dir.path()).unwrap().lock().unwrap();
-    assert_eq!(Inspection::of(dir.path()).unwrap_err(), Error::Locked);
+    let lock = DataDirectory::open(dir.path()).unwrap().lock().unwrap();
+    assert_eq!(DirectoryInspection::of(dir.path()).unwrap_err(), Error::Locked);
     drop(lock);
-    assert!(Inspection::of(dir.path()).unwrap().has_lock_file);
+    assert!(DirectoryInspection::of(dir.path()).unwrap().has_lock_file);
 }
 
 #[test]
 fn the_configuration_in_force_is_told() {
     let dir = tempfile::tempdir().unwrap();
-    let server = |id| Server { id: ServerId(id), address: format!("a:{id}"), role: Role::Voter };
+    let server =
+        |id| ConfiguredServer { id: ServerId(id), address: format!("a:{id}"), role: RaftRole::Voter };
     let configuration = |id| Configuration { servers: vec![server(id)] };
-    let mut directory = Directory::open(dir.path()).unwrap().lock().unwrap();
+    let mut directory = DataDirectory::open(dir.path()).unwrap().lock().unwrap();
     directory.bootstrap(&configuration(1)).unwrap();
     directory.recover(&configuration(2), AutoRecovery::On).unwrap();
     drop(directory);
-    let contents = Inspection::of(dir.path()).unwrap().contents.unwrap();
+    let contents = DirectoryInspection::of(dir.path()).unwrap().contents.unwrap();
     assert_eq!(contents.configuration, Some((Index(2), configuration(2))));
     assert!(!contents.is_lossy());
 }
@@ -54,7 +55,7 @@ fn the_configuration_in_force_is_told() {
 fn a_lock_file_that_cannot_be_opened_is_not_taken_for_a_missing_one() {
     let dir = tempfile::tempdir().unwrap();
     fs::create_dir(dir.path().join(LOCK_NAME)).unwrap();
-    assert!(matches!(Inspection::of(dir.path()), Err(Error::Lock(_))));
+    assert!(matches!(DirectoryInspection::of(dir.path()), Err(Error::Lock(_))));
 }
 
 #[test]
@@ -63,7 +64,7 @@ fn a_directory_with_a_term_or_a_log_is_not_new() {
     let only_log = Built::founded();
     fs::remove_file(only_log.path().join("metadata1")).unwrap();
     for dir in [only_term, only_log] {
-        assert!(!Inspection::of(dir.path()).unwrap().is_new());
+        assert!(!DirectoryInspection::of(dir.path()).unwrap().is_new());
     }
 }
 
@@ -72,7 +73,8 @@ fn the_kind_of_each_file_is_told() {
     let dir = Built::new().open(1, 1..=2, TORN).file("open-2", TORN);
     let empty = ["corrupt-1-open-1", LOCK_NAME, AMNESIA_MARK, "snapshot-1-5-3"];
     let dir = empty.into_iter().fold(dir, |dir, name| dir.file(name, b""));
-    let kinds: Vec<_> = Inspection::of(dir.path()).unwrap().files.iter().map(|file| file.kind).collect();
+    let kinds: Vec<_> =
+        DirectoryInspection::of(dir.path()).unwrap().files.iter().map(|file| file.kind).collect();
     let expected = [
         FileKind::SetAside,
         FileKind::Lock,
@@ -89,7 +91,7 @@ fn the_kind_of_each_file_is_told() {
 fn files_that_a_start_would_set_aside_are_told_with_their_entries() {
     let name = "0000000000000004-0000000000000006";
     let dir = Built::founded().closed(4, 6).damage(name, 30).open(1, 7..=8, TORN);
-    let contents = Inspection::of(dir.path()).unwrap().contents.unwrap();
+    let contents = DirectoryInspection::of(dir.path()).unwrap().contents.unwrap();
     assert_eq!(contents.set_aside, [(name.to_owned(), Some(3)), ("open-1".to_owned(), Some(2))]);
     assert!(contents.is_lossy() && contents.torn.is_empty());
 }
@@ -102,7 +104,7 @@ fn a_torn_write_is_a_loss_unless_a_snapshot_has_replaced_the_log() {
         (Built::founded().torn(1), &["open-1"]),
         (Built::founded().closed(4, 9).open(1, 10..=11, TORN).snapshot(2, 6, 1), &[]),
     ] {
-        let contents = Inspection::of(dir.path()).unwrap().contents.unwrap();
+        let contents = DirectoryInspection::of(dir.path()).unwrap().contents.unwrap();
         assert_eq!(contents.torn, torn);
         assert_eq!(contents.is_lossy(), !torn.is_empty());
     }
@@ -112,6 +114,6 @@ fn a_torn_write_is_a_loss_unless_a_snapshot_has_replaced_the_log() {
 fn a_change_that_the_snapshot_contains_is_not_decoded_again() {
     // The payload of the first entry is no configuration.
     let dir = Built::new().closed(1, 3).snapshot(1, 3, 1);
-    let contents = Inspection::of(dir.path()).unwrap().contents.unwrap();
+    let contents = DirectoryInspection::of(dir.path()).unwrap().contents.unwrap();
     assert_eq!(contents.configuration.unwrap().1, contents.snapshot.unwrap().0.configuration);
 }

@@ -30,10 +30,10 @@
 //! commit point, the log on disk no longer matches the log in memory, so a failure to remove the segments
 //! halts the node, like any failed write. A restart then finds the new snapshot.
 
-use super::Event;
+use super::StoreEvent;
 use super::error::Error;
-use super::list::SnapshotName;
-use super::queue::Returned;
+use super::file_names::SnapshotName;
+use super::queue::ReturnedLog;
 use super::snapshot_writer::SnapshotWriter;
 use super::spool::Spooled;
 use crate::config::SNAPSHOTS_KEPT;
@@ -59,7 +59,7 @@ pub(super) struct Install {
     /// Receives a message when the disk thread has paused. Disconnected if the disk thread has failed.
     pub(super) granted: Receiver<()>,
     /// Tells the disk thread the new state of the log, and lets that thread continue.
-    pub(super) returned: Sender<Result<Returned, Error>>,
+    pub(super) returned: Sender<Result<ReturnedLog, Error>>,
 }
 
 /// The two ways in which an installation can fail.
@@ -80,14 +80,14 @@ impl SnapshotWriter {
             .unwrap_or_else(|_| Err(panicked()));
         let (log, event) = match outcome {
             Ok(()) => {
-                let emptied = Returned::Emptied { next_index: index.next() };
-                (Ok(emptied), Some(Event::SnapshotInstalled { index }))
+                let emptied = ReturnedLog::Emptied { next_index: index.next() };
+                (Ok(emptied), Some(StoreEvent::SnapshotInstalled { index }))
             }
             Err(InstallFailure::Untouched(error)) => {
                 tracing::warn!(%index, %error, "installing a snapshot failed");
-                (Ok(Returned::Unchanged), Some(Event::SnapshotInstallFailed { index, error }))
+                (Ok(ReturnedLog::Unchanged), Some(StoreEvent::SnapshotInstallFailed { index, error }))
             }
-            // Send no event here. The disk thread receives the error and reports `Event::Failed`.
+            // Send no event here. The disk thread receives the error and reports `StoreEvent::Failed`.
             Err(InstallFailure::Broken(error)) => {
                 // Keep this thread from removing the first segments of the old log later, as it would do on a
                 // full disk. The module's header explains why those segments must be the last to go.

@@ -1,10 +1,11 @@
 use super::*;
-use crate::raft::{Configuration, Entry, EntryKind, Index, Role, Seq, Server, ServerId, Term};
+use crate::raft::{Configuration, ConfiguredServer, Entry, EntryKind, Index, RaftRole, Seq, ServerId, Term};
 use crate::store::fs::{Disk, Fs};
-use crate::store::metadata::Metadata;
+use crate::store::metadata::RaftMetadata;
 use crate::store::testing::test_fs::{TestFs, receive};
 use crate::store::{
-    AutoRecovery, Compression, Directory, Loaded, OnEvent, Options, SnapshotContent, SnapshotRequest, Store,
+    AutoRecovery, Compression, DataDirectory, LoadedState, OnEvent, SnapshotContent, SnapshotRequest, Store,
+    StoreOptions,
 };
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -30,7 +31,7 @@ fn entries(term: u64, range: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
 }
 
 fn point(term: u64, index: u64) -> SnapshotPoint {
-    let server = Server { id: ServerId(1), address: "1".into(), role: Role::Voter };
+    let server = ConfiguredServer { id: ServerId(1), address: "1".into(), role: RaftRole::Voter };
     SnapshotPoint {
         index: Index(index),
         term: Term(term),
@@ -53,21 +54,21 @@ impl SnapshotContent for Filled {
 
 struct Running {
     store: Store,
-    events: Receiver<Event>,
+    events: Receiver<StoreEvent>,
 }
 
 fn start(fs: Arc<dyn Fs>, dir: &Path) -> Running {
-    let mut directory = Directory::open_on(fs, dir).unwrap().lock().unwrap();
+    let mut directory = DataDirectory::open_on(fs, dir).unwrap().lock().unwrap();
     let loaded = directory.load(AutoRecovery::Off).unwrap();
     let (sender, events) = channel();
     let sender = Mutex::new(sender);
     let on_event: OnEvent = Box::new(move |event| drop(sender.lock().send(event)));
-    let options = Options { segment_size: SEGMENT_SIZE };
+    let options = StoreOptions { segment_size: SEGMENT_SIZE };
     Running { store: Store::start(directory, &loaded, options, on_event).unwrap(), events }
 }
 
 impl Running {
-    fn wait(&self) -> Event {
+    fn wait(&self) -> StoreEvent {
         self.events.recv_timeout(TIMEOUT).expect("an event")
     }
 
@@ -80,18 +81,18 @@ impl Running {
     fn wait_for(&self, seq: u64) {
         loop {
             match self.wait() {
-                Event::Persisted { seq: Seq(persisted) } if persisted >= seq => return,
-                Event::Persisted { .. } => {}
+                StoreEvent::Persisted { seq: Seq(persisted) } if persisted >= seq => return,
+                StoreEvent::Persisted { .. } => {}
                 other => panic!("{other:?} while waiting for request {seq}"),
             }
         }
     }
 
     /// Waits for the next event that concerns a snapshot.
-    fn wait_for_snapshot(&self) -> Event {
+    fn wait_for_snapshot(&self) -> StoreEvent {
         loop {
             match self.wait() {
-                Event::Persisted { .. } => {}
+                StoreEvent::Persisted { .. } => {}
                 other => return other,
             }
         }
@@ -134,12 +135,12 @@ impl Running {
 /// Creates a directory at term 9 without a log.
 fn directory() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    Metadata::default().write(&Disk, dir.path(), Term(9), None).unwrap();
+    RaftMetadata::default().write(&Disk, dir.path(), Term(9), None).unwrap();
     dir
 }
 
-fn load(dir: &Path) -> Loaded {
-    Directory::open(dir).unwrap().lock().unwrap().load(AutoRecovery::Off).unwrap()
+fn load(dir: &Path) -> LoadedState {
+    DataDirectory::open(dir).unwrap().lock().unwrap().load(AutoRecovery::Off).unwrap()
 }
 
 fn names(dir: &Path) -> BTreeSet<String> {
@@ -147,7 +148,7 @@ fn names(dir: &Path) -> BTreeSet<String> {
 }
 
 /// Returns the snapshot's index, the first index and the entries.
-fn state(loaded: &Loaded) -> (u64, u64, Vec<Entry>) {
+fn state(loaded: &LoadedState) -> (u64, u64, Vec<Entry>) {
     let snapshot = loaded.snapshot.as_ref().map_or(0, |snapshot| snapshot.point.index.0);
     (snapshot, loaded.first_index.0, loaded.entries.clone())
 }
@@ -162,7 +163,7 @@ fn an_installed_snapshot_takes_the_place_of_the_log_and_the_log_goes_on_after_it
         running.install(2, 20);
         // This append is requested at once, but becomes durable only after the installation.
         running.append(3, 21..=25);
-        assert_eq!(running.wait_for_snapshot(), Event::SnapshotInstalled { index: Index(20) });
+        assert_eq!(running.wait_for_snapshot(), StoreEvent::SnapshotInstalled { index: Index(20) });
         running.wait_for(25);
         running.store.stop().unwrap();
         let loaded = load(dir.path());
@@ -188,7 +189,7 @@ fn what_was_asked_for_before_is_durable_first_and_what_is_asked_for_after_waits(
     running.store.persist_vote(Term(12), Some(ServerId(2)), Seq(22));
     fs.release();
     running.wait_for(5);
-    assert_eq!(running.wait(), Event::SnapshotInstalled { index: Index(20) });
+    assert_eq!(running.wait(), StoreEvent::SnapshotInstalled { index: Index(20) });
     running.wait_for(22);
     let mut done = fs.operations().into_iter();
     let mut steps = Vec::new();
@@ -219,7 +220,9 @@ fn an_installation_that_fails_before_it_exists_leaves_log_and_snapshots_as_they_
         fs.fail(failing);
         running.install(2, 20);
         let failed = running.wait_for_snapshot();
-        let Event::SnapshotInstallFailed { index: Index(20), error } = failed else { panic!("{failed:?}") };
+        let StoreEvent::SnapshotInstallFailed { index: Index(20), error } = failed else {
+            panic!("{failed:?}")
+        };
         assert!(error.to_string().contains("Input/output error"), "{error}");
         fs.fail("nothing");
         running.append(1, 6..=9);
@@ -227,7 +230,7 @@ fn an_installation_that_fails_before_it_exists_leaves_log_and_snapshots_as_they_
         // The leader sends the snapshot again.
         running.install(2, 20);
         running.append(3, 21..=21);
-        assert_eq!(running.wait_for_snapshot(), Event::SnapshotInstalled { index: Index(20) });
+        assert_eq!(running.wait_for_snapshot(), StoreEvent::SnapshotInstalled { index: Index(20) });
         running.store.stop().unwrap();
         assert_eq!(state(&load(dir.path())), (20, 21, entries(3, 21..=21)), "{failing}");
     }
@@ -243,10 +246,10 @@ fn a_snapshot_that_cannot_count_is_not_installed() {
     running.wait_for_snapshot();
     running.install(1, 4);
     let failed = running.wait_for_snapshot();
-    assert!(matches!(failed, Event::SnapshotInstallFailed { index: Index(4), .. }), "{failed:?}");
+    assert!(matches!(failed, StoreEvent::SnapshotInstallFailed { index: Index(4), .. }), "{failed:?}");
     running.install_content(point(2, 20), &[]);
     let failed = running.wait_for_snapshot();
-    assert!(matches!(failed, Event::SnapshotInstallFailed { index: Index(20), .. }), "{failed:?}");
+    assert!(matches!(failed, StoreEvent::SnapshotInstallFailed { index: Index(20), .. }), "{failed:?}");
     running.append(1, 6..=6);
     running.wait_for(6);
     running.store.stop().unwrap();
@@ -268,7 +271,7 @@ fn a_log_that_cannot_be_removed_ends_the_store_and_the_next_start_finds_the_new_
         running.install(2, 20);
         running.append(3, 21..=21);
         let failed = running.wait_for_snapshot();
-        assert!(matches!(failed, Event::Failed { seq: Seq(6), .. }), "{failing}: {failed:?}");
+        assert!(matches!(failed, StoreEvent::Failed { seq: Seq(6), .. }), "{failing}: {failed:?}");
         running.store.stop().unwrap_err();
         assert_eq!(state(&load(dir.path())), (20, 21, Vec::new()), "{failing}");
     }
@@ -285,7 +288,7 @@ fn a_snapshot_that_may_have_stayed_ends_the_store() {
     fs.fail_after("rename tmp-received", "sync_dir");
     running.install(2, 20);
     let failed = running.wait_for_snapshot();
-    assert!(matches!(failed, Event::Failed { .. }), "{failed:?}");
+    assert!(matches!(failed, StoreEvent::Failed { .. }), "{failed:?}");
     running.store.stop().unwrap_err();
 }
 
@@ -309,7 +312,7 @@ fn an_installation_is_given_up_when_the_node_stops_or_fails() {
     running.append(1, 1..=1);
     running.install(2, 20);
     let events = [running.wait(), running.wait()];
-    let failed = Event::SnapshotInstallFailed { index: Index(20), error: Error::Closed };
+    let failed = StoreEvent::SnapshotInstallFailed { index: Index(20), error: Error::Closed };
     assert!(events.contains(&failed), "{events:?}");
     running.store.stop().unwrap_err();
     assert!(load(dir.path()).snapshot.is_none());
@@ -327,10 +330,10 @@ fn snapshots_stored_installed_and_read_take_their_turn() {
     let read = running.read(22).unwrap();
     assert_eq!(read, (point(2, 22), vec![22; 1000]));
     let stored = running.wait_for_snapshot();
-    assert!(matches!(stored, Event::SnapshotStored { index: Index(5), size_bytes: 1000, .. }));
-    assert_eq!(running.wait_for_snapshot(), Event::SnapshotInstalled { index: Index(20) });
+    assert!(matches!(stored, StoreEvent::SnapshotStored { index: Index(5), size_bytes: 1000, .. }));
+    assert_eq!(running.wait_for_snapshot(), StoreEvent::SnapshotInstalled { index: Index(20) });
     let stored = running.wait_for_snapshot();
-    assert!(matches!(stored, Event::SnapshotStored { index: Index(22), size_bytes: 1000, .. }));
+    assert!(matches!(stored, StoreEvent::SnapshotStored { index: Index(22), size_bytes: 1000, .. }));
     // The previous snapshot is still there, and can be decompressed.
     let read = running.read(20).unwrap();
     assert_eq!(read, (point(2, 20), CONTENT.to_vec()));
@@ -365,7 +368,10 @@ fn without_descriptors_an_installation_waits_where_there_is_no_way_back_and_fail
     fs.short(Errno::MFILE, &["create", "list"]);
     running.store.install_snapshot(InstallRequest { point: point(2, 9), content });
     let failed = running.wait_for_snapshot();
-    assert!(matches!(failed, Event::SnapshotInstallFailed { error: Error::Shortage(_), .. }), "{failed:?}");
+    assert!(
+        matches!(failed, StoreEvent::SnapshotInstallFailed { error: Error::Shortage(_), .. }),
+        "{failed:?}"
+    );
     fs.free();
     running.append(1, 6..=6);
     running.wait_for(6);
@@ -379,7 +385,7 @@ fn without_descriptors_an_installation_waits_where_there_is_no_way_back_and_fail
     let early = running.events.recv_timeout(Duration::from_millis(600));
     assert!(early.is_err(), "{early:?} without descriptors");
     fs.free();
-    assert_eq!(running.wait_for_snapshot(), Event::SnapshotInstalled { index: Index(9) });
+    assert_eq!(running.wait_for_snapshot(), StoreEvent::SnapshotInstalled { index: Index(9) });
     running.append(2, 10..=10);
     running.wait_for(10);
     running.store.stop().unwrap();

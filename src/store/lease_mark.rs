@@ -13,7 +13,7 @@
 
 use super::directory::LockedDirectory;
 use super::error::Error;
-use super::fs::{Existing, Fs};
+use super::fs::{Fs, IfFileExists};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ impl LeaseMark {
 
     /// Creates the file durably. This must succeed before a read lease is granted.
     pub fn set(&self) -> Result<(), Error> {
-        let created = self.fs.create(&self.path(), Existing::Replace).map(drop);
+        let created = self.fs.create(&self.path(), IfFileExists::Replace).map(drop);
         let synced = created.and_then(|()| self.fs.sync_dir(&self.directory));
         synced.map_err(|error| Error::disk("create", &self.path(), &error))
     }

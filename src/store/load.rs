@@ -52,15 +52,15 @@
 //! does so only while the other servers have a leader that can resend the entries (see
 //! `src/node/healing.rs`).
 
-use super::committed;
-use super::directory::{LockedDirectory, create_removed_folder, has_amnesia_mark, set_amnesia_mark};
+use super::directory::{LockedDirectory, create_removed_directory, has_amnesia_mark, set_amnesia_mark};
 use super::error::{Error, describe, is_no_space};
-use super::fs::{File, Fs, write_file};
+use super::file_names::{ClosedName, DataDirectoryListing, OpenName, SnapshotName};
+use super::fs::{Fs, WritableFile, write_file};
 use super::id_file::{self, ID_FILE};
-use super::list::{ClosedName, Listing, OpenName, SnapshotName};
 use super::load_closed::{ClosedSegments, Unloadable};
-use super::load_losses::{Losses, Past};
-use super::metadata::{self, Metadata};
+use super::load_losses::{LossDetector, Losses};
+use super::metadata::{self, RaftMetadata};
+use super::position_files;
 use super::segment::{
     FORMAT, HEADER_SIZE, LatestChange, Segment, Tail, fault_text, is_zeroed, latest_change,
 };
@@ -92,7 +92,7 @@ pub enum AutoRecovery {
 /// The persistent state of a node, as loaded from its directory. `T` is the result of reading the snapshot's
 /// content.
 #[derive(Debug, Clone)]
-pub struct Loaded<T = Bytes> {
+pub struct LoadedState<T = Bytes> {
     /// The current term.
     pub term: Term,
     /// The server for which this server has voted in `term`.
@@ -117,8 +117,8 @@ pub struct Loaded<T = Bytes> {
     pub(super) snapshot_sizes: BTreeMap<SnapshotName, u64>,
 }
 
-/// Lets callers use the methods of the log directly on a `Loaded`.
-impl<T> Deref for Loaded<T> {
+/// Lets callers use the methods of the log directly on a `LoadedState`.
+impl<T> Deref for LoadedState<T> {
     type Target = StoredLog;
 
     fn deref(&self) -> &StoredLog {
@@ -126,7 +126,7 @@ impl<T> Deref for Loaded<T> {
     }
 }
 
-impl<T> Loaded<T> {
+impl<T> LoadedState<T> {
     /// Returns the highest term in the log and the snapshot.
     pub(super) fn highest_term(&self) -> Term {
         let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.point.term);
@@ -147,7 +147,7 @@ pub struct LoadedSnapshot<T = Bytes> {
 
 /// The reason why an attempt to load the log has failed.
 #[derive(Debug)]
-struct Damage {
+struct LoadDamage {
     text: String,
     /// Advice for the operator, including the punctuation that joins it to `text`.
     advice: String,
@@ -164,18 +164,18 @@ enum SegmentName {
     Missing,
 }
 
-impl Damage {
-    fn fatal(text: impl Into<String>) -> Damage {
-        Damage { text: text.into(), advice: String::new(), segment: None }
+impl LoadDamage {
+    fn fatal(text: impl Into<String>) -> LoadDamage {
+        LoadDamage { text: text.into(), advice: String::new(), segment: None }
     }
 
-    fn of(segment: SegmentName, text: impl Into<String>) -> Damage {
-        Damage { segment: Some(segment), ..Damage::fatal(text) }
+    fn of(segment: SegmentName, text: impl Into<String>) -> LoadDamage {
+        LoadDamage { segment: Some(segment), ..LoadDamage::fatal(text) }
     }
 
     /// Adds `remedy` as advice, followed by [`REJOIN`] in case the operator cannot apply `remedy`.
-    fn advise(self, remedy: &str) -> Damage {
-        Damage { advice: format!("{remedy}. Otherwise: {REJOIN}"), ..self }
+    fn advise(self, remedy: &str) -> LoadDamage {
+        LoadDamage { advice: format!("{remedy}. Otherwise: {REJOIN}"), ..self }
     }
 }
 
@@ -220,7 +220,7 @@ impl StartupRepair {
 }
 
 /// The result of reading a directory in memory, together with the changes that the files still need.
-pub(super) struct Attempt {
+pub(super) struct LoadAttempt {
     pub(super) snapshot: Option<(SnapshotName, StoredSnapshot)>,
     pub(super) log: StoredLog,
     pub(super) repairs: Vec<StartupRepair>,
@@ -235,7 +235,7 @@ pub(super) struct Attempt {
     pub(super) losses: Losses,
 }
 
-impl Attempt {
+impl LoadAttempt {
     /// Returns the term of the last entry, or of the snapshot if the log is empty. Returns 0 if there is
     /// neither.
     pub(super) fn last_term(&self) -> Term {
@@ -275,7 +275,7 @@ impl Attempt {
 
     /// Plans the removal of the files that belong neither to the log nor to a usable snapshot, and the
     /// renaming of `hidden-*` segments.
-    fn tidy(&mut self, listing: &Listing) {
+    fn tidy(&mut self, listing: &DataDirectoryListing) {
         // An incomplete snapshot is a sign of damage only if it is newer than the newest usable snapshot. An
         // older one is a normal trace of a crash, because old snapshots are removed `.meta` file first.
         let newer = listing.broken_snapshots.iter().filter(|name| Some(*name) > listing.snapshots.last());
@@ -308,7 +308,7 @@ impl Attempt {
     /// Discards the whole log, so that an empty log starts after the snapshot. The segments are removed from
     /// the last to the first, so that after a crash the next start recognises the remaining segments as
     /// obsolete too.
-    fn drop_log(&mut self, listing: &Listing, reason: &str) {
+    fn drop_log(&mut self, listing: &DataDirectoryListing, reason: &str) {
         let Some((name, _)) = &self.snapshot else { return };
         self.log = StoredLog::new(name.index.next(), Vec::new());
         let open = listing.open.iter().rev().map(OpenName::to_string);
@@ -353,14 +353,15 @@ pub(super) fn load<T>(
     dir: &mut LockedDirectory,
     recovery: AutoRecovery,
     restore: impl FnOnce(&mut dyn Read) -> Result<T, String>,
-) -> Result<Loaded<T>, Error> {
+) -> Result<LoadedState<T>, Error> {
     let fs = &*dir.fs;
     let path = dir.path.as_path();
-    let listing = Listing::scan(fs, path).map_err(|e| Error::Load(describe("list", path, &e)))?;
+    let listing =
+        DataDirectoryListing::scan(fs, path).map_err(|e| Error::Load(describe("list", path, &e)))?;
     // Keep the whole log in memory if the server has amnesia, because the Raft core may then have to compare
     // every entry with the leader's log.
     let log_memory_bytes = if has_amnesia_mark(fs, path)? { usize::MAX } else { LOG_MEMORY_BYTES };
-    let mut source = Source { fs, path, log_memory_bytes, snapshot: None };
+    let mut source = DirectoryLoader { fs, path, log_memory_bytes, snapshot: None };
     source.make_durable(dir.metadata).map_err(|e| Error::Load(describe("sync", path, &e)))?;
     let (content, attempt) = source.read(&listing, dir.metadata, recovery, restore)?;
     let Losses { has_lost_entries, has_lost_vote, new_metadata, forced, is_recovered_copy, .. } =
@@ -370,7 +371,7 @@ pub(super) fn load<T>(
         // Record the amnesia first. The repairs remove all evidence of the loss, and this start may still
         // fail or crash afterwards.
         set_amnesia_mark(fs, path, true)?;
-        committed::note_lost_commit(fs, path, attempt.log.next_index());
+        position_files::note_lost_commit(fs, path, attempt.log.next_index());
     } else if is_recovered_copy {
         set_amnesia_mark(fs, path, false)?;
     }
@@ -381,11 +382,11 @@ pub(super) fn load<T>(
         written.map_err(|e| Error::Load(e.to_string()))?;
     }
     if let Some(forced) = forced {
-        let noted = committed::note_start_after(&*dir.fs, &dir.path, forced);
+        let noted = position_files::note_start_after(&*dir.fs, &dir.path, forced);
         noted.map_err(|e| Error::Load(describe("note the recovery in", &dir.path, &e)))?;
     }
     let size = |name: &SnapshotName| (*name, dir.fs.size(&dir.path.join(name.to_string())).unwrap_or(0));
-    Ok(Loaded {
+    Ok(LoadedState {
         snapshot_sizes: listing.snapshots.iter().map(size).collect(),
         term: dir.metadata.term,
         voted_for: dir.metadata.voted_for,
@@ -407,17 +408,18 @@ pub(super) fn load<T>(
 pub(super) fn preview(
     fs: &dyn Fs,
     path: &Path,
-    metadata: Metadata,
+    metadata: RaftMetadata,
     recovery: AutoRecovery,
     check_content: CheckContent,
-) -> Result<Attempt, Error> {
-    let listing = Listing::scan(fs, path).map_err(|e| Error::Load(describe("list", path, &e)))?;
-    let mut source = Source { fs, path, log_memory_bytes: 0, snapshot: None };
+) -> Result<LoadAttempt, Error> {
+    let listing =
+        DataDirectoryListing::scan(fs, path).map_err(|e| Error::Load(describe("list", path, &e)))?;
+    let mut source = DirectoryLoader { fs, path, log_memory_bytes: 0, snapshot: None };
     Ok(source.read(&listing, metadata, recovery, check_content)?.1)
 }
 
 /// The directory that is being loaded.
-struct Source<'a> {
+struct DirectoryLoader<'a> {
     fs: &'a dyn Fs,
     path: &'a Path,
     /// Limit for the log entries that are kept in memory, in bytes.
@@ -427,17 +429,21 @@ struct Source<'a> {
 }
 
 /// An open segment that was read. `segment` is `None` if nothing was ever written to the file.
-struct Open {
+struct ParsedOpenSegment {
     name: OpenName,
     segment: Option<Segment>,
 }
 
-impl Source<'_> {
+impl DirectoryLoader<'_> {
     fn file(&self, name: impl std::fmt::Display) -> PathBuf {
         self.path.join(name.to_string())
     }
 
-    fn attempt_with(&self, listing: &Listing, recovery: AutoRecovery) -> Result<Attempt, Error> {
+    fn attempt_with(
+        &self,
+        listing: &DataDirectoryListing,
+        recovery: AutoRecovery,
+    ) -> Result<LoadAttempt, Error> {
         let attempt = match (self.attempt(listing), recovery) {
             (Err(damage), AutoRecovery::On) => self.attempt_without(listing, damage),
             (attempt, _) => attempt,
@@ -445,7 +451,7 @@ impl Source<'_> {
         attempt.map_err(|damage| Error::Damaged { cause: damage.text, advice: damage.advice })
     }
 
-    fn attempt(&self, listing: &Listing) -> Result<Attempt, Damage> {
+    fn attempt(&self, listing: &DataDirectoryListing) -> Result<LoadAttempt, LoadDamage> {
         let snapshot = self.snapshot.clone();
         let mut repairs = Vec::new();
         let mut notes = Vec::new();
@@ -471,9 +477,9 @@ impl Source<'_> {
         let segments = ClosedSegments { fs: self.fs, dir: self.path, memory_bytes: self.log_memory_bytes };
         let log = segments.load(first_index, &closed).map_err(|Unloadable { text, corrupt }| {
             let last = corrupt.filter(|name| closed.last() == Some(name));
-            Damage { segment: last.map(SegmentName::Closed), ..Damage::fatal(text) }
+            LoadDamage { segment: last.map(SegmentName::Closed), ..LoadDamage::fatal(text) }
         })?;
-        let mut attempt = Attempt {
+        let mut attempt = LoadAttempt {
             snapshot,
             log,
             repairs,
@@ -497,7 +503,11 @@ impl Source<'_> {
     ///
     /// If the snapshot covers the damaged or missing closed segment, no entry is lost, and
     /// `attempt_without_closed` is used instead.
-    fn attempt_without(&self, listing: &Listing, damage: Damage) -> Result<Attempt, Damage> {
+    fn attempt_without(
+        &self,
+        listing: &DataDirectoryListing,
+        damage: LoadDamage,
+    ) -> Result<LoadAttempt, LoadDamage> {
         let mut rest = listing.clone();
         let mut aside: Vec<String> = Vec::new();
         match damage.segment {
@@ -534,21 +544,25 @@ impl Source<'_> {
 
     /// Returns whether the snapshot makes the last closed segment unnecessary: the snapshot contains all
     /// entries of `closed`, and the open segments are known to start right after the snapshot.
-    fn snapshot_replaces(&self, closed: ClosedName, listing: &Listing) -> bool {
+    fn snapshot_replaces(&self, closed: ClosedName, listing: &DataDirectoryListing) -> bool {
         let Some((snapshot, _)) = &self.snapshot else { return false };
         if closed.last >= snapshot.index {
             return closed.last == snapshot.index;
         }
         let first =
             listing.open.iter().map(|name| self.read_open(*name, &mut Vec::new())).find(holds_entries);
-        let Some(Ok(Open { name, segment: Some(segment) })) = first else { return false };
+        let Some(Ok(ParsedOpenSegment { name, segment: Some(segment) })) = first else { return false };
         segment.begins_at(snapshot.index.next(), self.fs.first_index(&self.file(name))) == Some(true)
     }
 
     /// Makes a second attempt without any closed segment. The snapshot contains their entries, and the open
     /// segments continue the snapshot.
-    fn attempt_without_closed(&self, listing: &Listing, damage: Damage) -> Result<Attempt, Damage> {
-        let rest = Listing { closed: Vec::new(), ..listing.clone() };
+    fn attempt_without_closed(
+        &self,
+        listing: &DataDirectoryListing,
+        damage: LoadDamage,
+    ) -> Result<LoadAttempt, LoadDamage> {
+        let rest = DataDirectoryListing { closed: Vec::new(), ..listing.clone() };
         let Ok(mut attempt) = self.attempt(&rest) else { return Err(damage) };
         attempt.note_damage(format!("moved the log before the snapshot away: {}", damage.text));
         // Move the last closed segment last, because as long as any closed segment remains, the last one
@@ -577,10 +591,10 @@ impl Source<'_> {
     ///   either case.
     fn voters_set_aside(
         &self,
-        listing: &Listing,
-        rest: &Listing,
-        damage: &Damage,
-    ) -> Result<Option<Vec<ServerId>>, Damage> {
+        listing: &DataDirectoryListing,
+        rest: &DataDirectoryListing,
+        damage: &LoadDamage,
+    ) -> Result<Option<Vec<ServerId>>, LoadDamage> {
         let closed = listing.closed.iter().filter(|name| !rest.closed.contains(name));
         let closed = closed.map(|name| (name.to_string(), name.count()));
         let open = listing.open.iter().filter(|name| !rest.open.contains(name));
@@ -598,7 +612,7 @@ impl Source<'_> {
             LatestChange::Unknown => None,
         };
         let Some(configuration) = configuration else {
-            return Err(Damage::fatal(&damage.text).advise(&format!(
+            return Err(LoadDamage::fatal(&damage.text).advise(&format!(
                 ". The damaged part may have added other servers, so this one must not lead alone. If it \
                  has always been the only server, run 'dqlite repair {}'",
                 self.path.display()
@@ -610,7 +624,7 @@ impl Source<'_> {
     /// Syncs the changes that a killed process may have left in the page cache: new file names, and a vote
     /// that C dqlite wrote in place. Otherwise a power failure could take away state that this start has
     /// loaded, or this start could remove files before their replacements are durable.
-    fn make_durable(&self, metadata: Metadata) -> io::Result<()> {
+    fn make_durable(&self, metadata: RaftMetadata) -> io::Result<()> {
         let current = metadata.encode();
         for path in metadata::NAMES.map(|name| self.file(name)) {
             match self.fs.open(&path) {
@@ -632,11 +646,11 @@ impl Source<'_> {
     /// Reads the newest snapshot through `restore`, then reads the log and looks for losses. Changes no file.
     fn read<T>(
         &mut self,
-        listing: &Listing,
-        metadata: Metadata,
+        listing: &DataDirectoryListing,
+        metadata: RaftMetadata,
         recovery: AutoRecovery,
         restore: impl FnOnce(&mut dyn Read) -> Result<T, String>,
-    ) -> Result<(Option<T>, Attempt), Error> {
+    ) -> Result<(Option<T>, LoadAttempt), Error> {
         let mut restored = None;
         if let Some(name) = listing.snapshots.last().copied() {
             let (snapshot, content) =
@@ -645,7 +659,8 @@ impl Source<'_> {
             self.snapshot = Some((name, snapshot));
         }
         let mut attempt = self.attempt_with(listing, recovery)?;
-        Past { fs: self.fs, path: self.path, listing, metadata, recovery }.find_losses(&mut attempt)?;
+        LossDetector { fs: self.fs, path: self.path, listing, metadata, recovery }
+            .find_losses(&mut attempt)?;
         attempt.tidy(listing);
         if recovery == AutoRecovery::On && id_file::is_damaged(self.fs, self.path) {
             attempt.note_damage(format!(
@@ -662,41 +677,45 @@ impl Source<'_> {
 
     /// Reads and parses an open segment. A torn write at its end is tolerated and recorded in `notes`, but
     /// damage before a valid batch is an error.
-    fn read_open(&self, name: OpenName, notes: &mut Vec<String>) -> Result<Open, Damage> {
+    fn read_open(&self, name: OpenName, notes: &mut Vec<String>) -> Result<ParsedOpenSegment, LoadDamage> {
         let context = |reason: &dyn std::fmt::Display| format!("load open segment {name}: {reason}");
-        let bytes = self.read_segment(name).map_err(|e| Damage::fatal(context(&e)))?;
+        let bytes = self.read_segment(name).map_err(|e| LoadDamage::fatal(context(&e)))?;
         if is_zeroed(&bytes) {
-            return Ok(Open { name, segment: None });
+            return Ok(ParsedOpenSegment { name, segment: None });
         }
         let Ok(format) = Reader::new(bytes.clone()).u64() else {
             // The file is shorter than the format number, because a crash interrupted its creation.
             notes.push(format!("removed open segment {name}: file has only {} bytes", bytes.len()));
-            return Ok(Open { name, segment: None });
+            return Ok(ParsedOpenSegment { name, segment: None });
         };
         if format != FORMAT && !is_zeroed(&bytes[HEADER_SIZE..]) {
             let text = context(&format_args!("unexpected format version {format}"));
-            return Err(Damage::of(SegmentName::Open(name), text));
+            return Err(LoadDamage::of(SegmentName::Open(name), text));
         }
         let segment = Segment::parse(bytes);
         if let Tail::Fault { batch, fault } = &segment.tail {
             let text = fault_text(*batch, segment.used, fault);
             if fault.is_unknown_kind() {
-                return Err(Damage::fatal(context(&text)));
+                return Err(LoadDamage::fatal(context(&text)));
             }
             if let Some(offset) = segment.batch_after_fault() {
                 let text =
                     format!("{text}, but a valid batch follows at byte {offset}: these entries were durable");
-                return Err(Damage::fatal(context(&text)).advise(". Restore the file"));
+                return Err(LoadDamage::fatal(context(&text)).advise(". Restore the file"));
             }
             notes.push(format!("dropped a torn write at the end of open segment {name}: {text}"));
         }
-        Ok(Open { name, segment: Some(segment) })
+        Ok(ParsedOpenSegment { name, segment: Some(segment) })
     }
 
     /// Appends the entries of the open segments to the log, and plans to close or remove each segment.
-    fn load_open(&self, open: Vec<Result<Open, Damage>>, attempt: &mut Attempt) -> Result<(), Damage> {
+    fn load_open(
+        &self,
+        open: Vec<Result<ParsedOpenSegment, LoadDamage>>,
+        attempt: &mut LoadAttempt,
+    ) -> Result<(), LoadDamage> {
         for open in open {
-            let Open { name, segment } = open?;
+            let ParsedOpenSegment { name, segment } = open?;
             let Some(segment) = segment else {
                 attempt.repairs.push(StartupRepair::Remove(name.to_string()));
                 continue;
@@ -705,7 +724,7 @@ impl Source<'_> {
                 let text = format!(
                     "load open segment {torn}: its last batch is damaged, but {name} continues the log"
                 );
-                return Err(Damage::fatal(text).advise(": restore the file"));
+                return Err(LoadDamage::fatal(text).advise(": restore the file"));
             }
             if matches!(segment.tail, Tail::Fault { .. }) {
                 attempt.torn = Some(name);
@@ -733,7 +752,7 @@ impl Source<'_> {
     ///
     /// Our writer records the first index in an extended attribute of the file, and also in [each
     /// batch](super::segment) in case a copy of the file loses the attribute.
-    fn check_place(&self, name: OpenName, segment: &Segment, next: Index) -> Result<bool, Damage> {
+    fn check_place(&self, name: OpenName, segment: &Segment, next: Index) -> Result<bool, LoadDamage> {
         let noted = self.fs.first_index(&self.file(name));
         let place = segment.begins_at(next, noted);
         let after_snapshot = self.snapshot.as_ref().map(|(name, _)| name.index.next());
@@ -747,7 +766,7 @@ impl Source<'_> {
             "load open segment {name}: it begins at {first}, but the log before it ends before {next}: a \
              file is missing"
         );
-        Err(Damage { segment: follows.then_some(SegmentName::Missing), ..Damage::fatal(text) }
+        Err(LoadDamage { segment: follows.then_some(SegmentName::Missing), ..LoadDamage::fatal(text) }
             .advise(". Restore it"))
     }
 
@@ -781,7 +800,7 @@ impl Source<'_> {
     fn move_away(&self, name: &str, folder: &mut Option<PathBuf>) -> io::Result<()> {
         let folder = match folder {
             Some(folder) => folder,
-            None => folder.insert(create_removed_folder(self.fs, self.path)?),
+            None => folder.insert(create_removed_directory(self.fs, self.path)?),
         };
         self.fs.rename(&self.file(name), &folder.join(name))?;
         self.fs.sync_dir(folder)
@@ -802,7 +821,7 @@ impl Source<'_> {
 ///
 /// On a copy-on-write file system, this needs free space. If there is none, the function only logs a warning,
 /// and the sync alone has to suffice.
-fn write_again(file: &dyn File, content: &[u8], path: &Path) -> io::Result<()> {
+fn write_again(file: &dyn WritableFile, content: &[u8], path: &Path) -> io::Result<()> {
     match file.write_at(content, 0) {
         Err(e) if is_no_space(&e) => {
             let path = path.display();
@@ -814,7 +833,7 @@ fn write_again(file: &dyn File, content: &[u8], path: &Path) -> io::Result<()> {
 }
 
 /// Returns whether an open segment may hold entries. A segment that failed to load might hold some.
-fn holds_entries(open: &Result<Open, Damage>) -> bool {
+fn holds_entries(open: &Result<ParsedOpenSegment, LoadDamage>) -> bool {
     match open {
         Ok(open) => open.segment.as_ref().is_some_and(|segment| segment.count() > 0),
         Err(_) => true,
@@ -831,7 +850,7 @@ fn drop_overlaps(
     closed: &[ClosedName],
     repairs: &mut Vec<StartupRepair>,
     notes: &mut Vec<String>,
-) -> Result<Vec<ClosedName>, Damage> {
+) -> Result<Vec<ClosedName>, LoadDamage> {
     let mut kept: Vec<ClosedName> = Vec::with_capacity(closed.len());
     for (position, name) in closed.iter().enumerate() {
         // The names are sorted by first and then by last index, so the shorter segment comes first.
@@ -840,7 +859,7 @@ fn drop_overlaps(
             continue;
         };
         if let Some(later) = closed[position..].iter().find(|later| later.first != name.first) {
-            return Err(Damage::fatal(format!(
+            return Err(LoadDamage::fatal(format!(
                 "closed segments {shorter} and {name} both start at index {}, and {later} follows: it is not \
                  known which of them are valid",
                 name.first
@@ -864,7 +883,7 @@ fn select_closed(
     closed: &mut Vec<ClosedName>,
     snapshot: SnapshotName,
     has_open: bool,
-) -> Result<Vec<ClosedName>, Damage> {
+) -> Result<Vec<ClosedName>, LoadDamage> {
     let Some(last) = closed.last() else { return Ok(Vec::new()) };
     if last.last < snapshot.index && !has_open {
         closed.clear();
@@ -876,7 +895,10 @@ fn select_closed(
     }
     let useless = closed.drain(..first).collect();
     if closed[0].first > snapshot.index.next() {
-        return Err(Damage::fatal(format!("closed segment {} is past last snapshot {snapshot}", closed[0])));
+        return Err(LoadDamage::fatal(format!(
+            "closed segment {} is past last snapshot {snapshot}",
+            closed[0]
+        )));
     }
     Ok(useless)
 }
@@ -891,7 +913,7 @@ fn select_closed(
 ///
 /// Only closed segments can prove that the log lacks or contradicts the snapshot's last entry, because the
 /// indexes of an open segment are not certain.
-fn supersession(attempt: &Attempt, found: &[ClosedName], selected: &[ClosedName]) -> Option<String> {
+fn supersession(attempt: &LoadAttempt, found: &[ClosedName], selected: &[ClosedName]) -> Option<String> {
     let (name, _) = attempt.snapshot.as_ref()?;
     if let (Some(last), true) = (found.last(), selected.is_empty()) {
         return Some(format!("it ends at index {}", last.last));
@@ -917,11 +939,11 @@ fn supersession(attempt: &Attempt, found: &[ClosedName], selected: &[ClosedName]
 
 /// Checks that the log fits the snapshot: the log must reach the snapshot's last entry, and must not
 /// contradict that entry. Without a snapshot, the log must start with a configuration.
-fn check_log(attempt: &Attempt) -> Result<(), Damage> {
+fn check_log(attempt: &LoadAttempt) -> Result<(), LoadDamage> {
     let Some((name, _)) = &attempt.snapshot else {
         return match attempt.log.header(attempt.log.first_index) {
             Some(entry) if entry.kind != EntryKind::Change => {
-                Err(Damage::fatal("the first entry of the log is not a configuration"))
+                Err(LoadDamage::fatal("the first entry of the log is not a configuration"))
             }
             _ => Ok(()),
         };
@@ -930,12 +952,12 @@ fn check_log(attempt: &Attempt) -> Result<(), Damage> {
     if next <= name.index {
         let last = next.0 - 1;
         let snapshot = name.index;
-        return Err(Damage::fatal(format!(
+        return Err(LoadDamage::fatal(format!(
             "last entry on disk has index {last}, which is behind last snapshot's index {snapshot}"
         )));
     }
     match attempt.log.header(name.index) {
-        Some(entry) if entry.term != name.term => Err(Damage::fatal(format!(
+        Some(entry) if entry.term != name.term => Err(LoadDamage::fatal(format!(
             "entry {} has term {}, but snapshot {name} was taken at another: the log is not its own",
             name.index, entry.term
         ))),

@@ -9,8 +9,8 @@
 //! To speed up the start, a long log is split in two: the temporary thread `dqlite/load` reads the older half
 //! while the calling thread reads the newer half.
 
+use super::file_names::ClosedName;
 use super::fs::Fs;
-use super::list::ClosedName;
 use super::segment::{FORMAT, Segment, Tail, fault_text};
 use super::segment_buffers::SegmentBuffers;
 use crate::codec::Reader;

@@ -23,12 +23,12 @@
 //! that.) For example, `committed` on the voter S1 names entry 250, but the last log file, with the entries
 //! 201 to 300, is gone. S1 starts with the entries up to 200, and votes again only after it has caught up.
 
-use super::committed::{COMMITTED, Committed, has_started_after};
 use super::error::Error;
+use super::file_names::{ClosedName, DataDirectoryListing};
 use super::fs::Fs;
-use super::list::{ClosedName, Listing};
-use super::load::{Attempt, AutoRecovery, REJOIN, StartupRepair};
-use super::metadata::Metadata;
+use super::load::{AutoRecovery, LoadAttempt, REJOIN, StartupRepair};
+use super::metadata::RaftMetadata;
+use super::position_files::{COMMITTED, CommitPosition, has_started_after};
 use crate::config::FORCED_TERM_STEP;
 use crate::raft::{EntryHeader, EntryKind, Index, ServerId, Term};
 use std::path::Path;
@@ -54,21 +54,21 @@ pub(super) struct Losses {
 }
 
 /// The evidence, besides the log and the snapshot, about what a directory has contained in the past.
-pub(super) struct Past<'a> {
+pub(super) struct LossDetector<'a> {
     pub(super) fs: &'a dyn Fs,
     pub(super) path: &'a Path,
-    pub(super) listing: &'a Listing,
-    pub(super) metadata: Metadata,
+    pub(super) listing: &'a DataDirectoryListing,
+    pub(super) metadata: RaftMetadata,
     pub(super) recovery: AutoRecovery,
 }
 
-impl Past<'_> {
+impl LossDetector<'_> {
     /// Records the losses in `attempt.losses`, and plans the repairs for them. Fails if a loss forbids the
     /// start.
     ///
     /// A crash during the removal of an old snapshot also leaves a content file without its `.meta` file.
     /// That does not forbid the start, because a newer snapshot exists in that case.
-    pub(super) fn find_losses(&self, attempt: &mut Attempt) -> Result<(), Error> {
+    pub(super) fn find_losses(&self, attempt: &mut LoadAttempt) -> Result<(), Error> {
         let next = attempt.log.next_index();
         if let Some(name) = self.listing.broken_snapshots.iter().find(|name| name.index >= next) {
             let cause = format!(
@@ -76,7 +76,7 @@ impl Past<'_> {
             );
             return Err(Error::Damaged { cause, advice: format!(": restore the file. Otherwise: {REJOIN}") });
         }
-        let committed = Committed::read(self.fs, self.path);
+        let committed = CommitPosition::read(self.fs, self.path);
         attempt.losses.forced = forced_end(attempt, self.listing.closed.last());
         attempt.losses.is_recovered_copy = attempt.losses.forced.is_some_and(|forced| {
             let has_committed_it = committed.is_some_and(|known| (known.index, known.term) == forced);
@@ -102,7 +102,7 @@ impl Past<'_> {
     /// ends with an intact open segment that does not record its first index, the missing entries may lie
     /// before that segment. The entries of that segment would then get wrong indexes, so the start is
     /// refused.
-    fn find_lost_end(&self, attempt: &mut Attempt, committed: Committed) -> Result<(), Error> {
+    fn find_lost_end(&self, attempt: &mut LoadAttempt, committed: CommitPosition) -> Result<(), Error> {
         let is_emptied = self.metadata.is_absent() && !self.listing.has_history();
         let is_other_history = committed.term < attempt.last_term() || attempt.losses.is_recovered_copy;
         if is_emptied || is_other_history {
@@ -149,11 +149,11 @@ impl Past<'_> {
     ///   bindings) copies such a log to the other surviving servers without the term files. No vote that was
     ///   cast before the recovery can count in the recovered cluster. The first start creates the file
     ///   `recovery-started`, so that missing term files count as a loss from then on.
-    fn find_lost_vote(&self, attempt: &mut Attempt) {
-        let Metadata { term, voted_for, .. } = self.metadata;
+    fn find_lost_vote(&self, attempt: &mut LoadAttempt) {
+        let RaftMetadata { term, voted_for, .. } = self.metadata;
         let highest = attempt.highest_term();
         let reason = if highest <= term {
-            let Some(doubt) = self.metadata.doubt(self.fs, self.path) else { return };
+            let Some(doubt) = self.metadata.evidence_of_loss(self.fs, self.path) else { return };
             attempt.losses.new_metadata = Some((term, voted_for));
             doubt
         } else {
@@ -171,7 +171,7 @@ impl Past<'_> {
     }
 }
 
-fn is_only_a_configuration(attempt: &Attempt) -> bool {
+fn is_only_a_configuration(attempt: &LoadAttempt) -> bool {
     let is_bootstrap = |entry: EntryHeader| entry.term == Term(1) && entry.kind == EntryKind::Change;
     attempt.snapshot.is_none()
         && attempt.log.next_index() == Index(2)
@@ -181,7 +181,7 @@ fn is_only_a_configuration(attempt: &Attempt) -> bool {
 /// Returns the position of the last entry if a recovery has forced that entry onto the log. Such an entry is
 /// a configuration in a closed segment of its own. Its term is either at least `FORCED_TERM_STEP` above the
 /// term of the previous entry, or 1 if C dqlite wrote the entry.
-fn forced_end(attempt: &Attempt, last_closed: Option<&ClosedName>) -> Option<(Index, Term)> {
+fn forced_end(attempt: &LoadAttempt, last_closed: Option<&ClosedName>) -> Option<(Index, Term)> {
     let index = last_closed.filter(|name| name.first == name.last && name.first > Index(1))?.last;
     let entry = attempt.log.last().filter(|_| attempt.log.next_index() == index.next())?;
     let snapshot_term = attempt.snapshot.as_ref().map(|(name, _)| name.term);

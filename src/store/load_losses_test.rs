@@ -2,7 +2,7 @@ use super::*;
 use crate::store::directory::AMNESIA_MARK;
 use crate::store::fs::Disk;
 use crate::store::load::tests::{Built, ZEROS};
-use crate::store::{Directory, Inspection, RepairPlan};
+use crate::store::{DataDirectory, DirectoryInspection, RepairPlan};
 use std::fs;
 
 const SNAPSHOT: &str = "snapshot-1-6-1";
@@ -30,7 +30,7 @@ fn hidden_segments_are_part_of_the_log_whatever_becomes_of_their_snapshot() {
     assert_eq!((plan.last_index, plan.is_lossy), (Index(9), false));
     plan.run().unwrap();
     for dir in [hidden(), without_snapshot, repaired] {
-        let predicted = Inspection::of(dir.path()).unwrap().contents.unwrap();
+        let predicted = DirectoryInspection::of(dir.path()).unwrap().contents.unwrap();
         assert_eq!((predicted.first_index, predicted.last_index), (Index(1), Index(9)));
         let loaded = dir.load().unwrap();
         assert_eq!((loaded.first_index, loaded.next_index()), (Index(1), Index(10)));
@@ -64,8 +64,8 @@ fn damage_before_a_missing_segment_costs_no_entry_after_the_snapshot() {
 #[test]
 fn a_log_that_ends_before_a_known_commit_is_a_loss() {
     let dir = Built::founded().placed(1, 4..=5);
-    Committed { index: Index(6), term: Term(1), is_sole_voter: false }.write(&Disk, dir.path());
-    let strict = Directory::open(dir.path()).unwrap().lock().unwrap().load(AutoRecovery::Off);
+    CommitPosition { index: Index(6), term: Term(1), is_sole_voter: false }.write(&Disk, dir.path());
+    let strict = DataDirectory::open(dir.path()).unwrap().lock().unwrap().load(AutoRecovery::Off);
     assert!(strict.unwrap_err().to_string().contains("committed entries up to 6"));
     let loaded = dir.load().unwrap();
     assert!(loaded.is_lossy && loaded.has_amnesia);
@@ -80,7 +80,7 @@ fn an_open_segment_without_its_attribute_never_gets_wrong_indexes() {
     let of_one_batch = Built::founded().placed(1, 7..=7);
     let of_c = Built::founded().open(1, 7..=8, ZEROS);
     for dir in [&of_one_batch, &of_c] {
-        Committed { index: Index(7), term: Term(1), is_sole_voter: false }.write(&Disk, dir.path());
+        CommitPosition { index: Index(7), term: Term(1), is_sole_voter: false }.write(&Disk, dir.path());
     }
     for dir in [after_gap, of_one_batch, of_c] {
         assert!(dir.load().unwrap_err().to_string().contains("a file is missing"));
@@ -104,8 +104,8 @@ fn the_rest_of_a_snapshot_is_kept_and_reported() {
 #[test]
 fn a_copy_of_a_recovered_log_votes_until_it_loses_the_metadata_of_its_first_start() {
     let dir = Built::founded();
-    let found = Inspection::of(dir.path()).unwrap();
-    let mut directory = Directory::open(dir.path()).unwrap().lock().unwrap();
+    let found = DirectoryInspection::of(dir.path()).unwrap();
+    let mut directory = DataDirectory::open(dir.path()).unwrap().lock().unwrap();
     directory.recover(found.configuration().unwrap(), AutoRecovery::Off).unwrap();
     drop(directory);
     for has_started in [false, true] {
@@ -126,7 +126,7 @@ fn an_open_segment_that_follows_the_snapshot_needs_no_segment_before_it() {
 #[test]
 fn a_version_that_is_too_high_is_a_lost_vote() {
     let dir = Built::founded();
-    Metadata::read(&Disk, dir.path()).unwrap().complete(&Disk, dir.path()).unwrap();
+    RaftMetadata::read(&Disk, dir.path()).unwrap().complete(&Disk, dir.path()).unwrap();
     let dir = dir.damage("metadata2", 15);
     assert!(dir.load().unwrap().has_amnesia);
     assert_eq!(dir.load().unwrap().damage, [] as [&str; 0]);

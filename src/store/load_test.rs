@@ -1,10 +1,10 @@
 use super::*;
-use crate::raft::{Configuration, Entry, Role, Server};
-use crate::store::directory::{AMNESIA_MARK, Directory, write_closed};
+use crate::raft::{Configuration, ConfiguredServer, Entry, RaftRole};
+use crate::store::directory::{AMNESIA_MARK, DataDirectory, write_closed};
 use crate::store::fs::Disk;
-use crate::store::metadata::Metadata;
+use crate::store::metadata::RaftMetadata;
 use crate::store::segment::{batch_size, encode_batch, fill_batch};
-use crate::store::snapshot::{Compression, SnapshotContent, Target};
+use crate::store::snapshot::{Compression, SnapshotContent, SnapshotTarget};
 use crate::store::testing::crash_fs::{CrashFs, Files, Model, Random, files};
 use crate::store::testing::test_fs::TestFs;
 use std::fs;
@@ -40,7 +40,7 @@ fn entry_of(term: u64, index: u64) -> Entry {
 
 /// Returns a change to this number of voters.
 fn change(voters: u64) -> Entry {
-    let server = |id| Server { id: ServerId(id), address: format!("s{id}"), role: Role::Voter };
+    let server = |id| ConfiguredServer { id: ServerId(id), address: format!("s{id}"), role: RaftRole::Voter };
     let payload = Configuration { servers: (1..=voters).map(server).collect() }.encode();
     Entry { term: Term(1), kind: EntryKind::Change, payload }
 }
@@ -48,7 +48,7 @@ fn change(voters: u64) -> Entry {
 impl Built {
     pub(in crate::store) fn new() -> Built {
         let dir = tempfile::tempdir().unwrap();
-        Metadata::default().write(&Disk, dir.path(), Term(9), None).unwrap();
+        RaftMetadata::default().write(&Disk, dir.path(), Term(9), None).unwrap();
         Built(dir)
     }
 
@@ -116,7 +116,7 @@ impl Built {
     }
 
     pub(in crate::store) fn snapshot(self, term: u64, index: u64, timestamp_ms: u64) -> Built {
-        let server = Server { id: ServerId(1), address: "1".into(), role: Role::Voter };
+        let server = ConfiguredServer { id: ServerId(1), address: "1".into(), role: RaftRole::Voter };
         let name = SnapshotName { term: Term(term), index: Index(index), timestamp_ms };
         let point = SnapshotPoint {
             index: name.index,
@@ -126,13 +126,13 @@ impl Built {
         };
         let (names, cancelled) = Default::default();
         let fs: Arc<dyn Fs> = Arc::new(Disk);
-        let target = Target { fs: &fs, dir: self.path(), name, names: &names, cancelled: &cancelled };
+        let target = SnapshotTarget { fs: &fs, dir: self.path(), name, names: &names, cancelled: &cancelled };
         target.write(&point, &Content(b"databases"), Compression::Lz4).unwrap();
         self
     }
 
-    pub(in crate::store) fn load(&self) -> Result<Loaded, Error> {
-        Directory::open(self.path()).unwrap().lock().unwrap().load(AutoRecovery::On)
+    pub(in crate::store) fn load(&self) -> Result<LoadedState, Error> {
+        DataDirectory::open(self.path()).unwrap().lock().unwrap().load(AutoRecovery::On)
     }
 
     fn of(files: &Files) -> Built {
@@ -143,7 +143,7 @@ impl Built {
 
     /// Loads a copy of the directory. Returns the result, and the files after a crash at any moment of
     /// loading.
-    fn load_with_crashes(&self, recovery: AutoRecovery) -> (Loaded, Vec<(String, Files)>) {
+    fn load_with_crashes(&self, recovery: AutoRecovery) -> (LoadedState, Vec<(String, Files)>) {
         let crash_fs = CrashFs::new(Model::new(&files(self.path())));
         let crashed = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let taken = Arc::clone(&crashed);
@@ -154,14 +154,14 @@ impl Built {
                 .lock()
                 .extend(crashes.into_iter().map(|fates| (operation.to_owned(), model.after_crash(&fates))));
         });
-        let directory = Directory::open_on(Arc::new(crash_fs.clone()), self.path()).unwrap();
+        let directory = DataDirectory::open_on(Arc::new(crash_fs.clone()), self.path()).unwrap();
         let loaded = directory.lock().unwrap().load(recovery).unwrap();
         (loaded, std::mem::take(&mut *crashed.lock()))
     }
 
     /// Loads the directory twice, which must give the same result. Returns the first and the last index.
     fn range(&self) -> (u64, u64) {
-        let range = |loaded: Loaded| (loaded.first_index.0, loaded.next_index().0 - 1);
+        let range = |loaded: LoadedState| (loaded.first_index.0, loaded.next_index().0 - 1);
         let first = range(self.load().unwrap());
         assert_eq!(range(self.load().unwrap()), first, "second start");
         first
@@ -202,8 +202,8 @@ fn an_empty_directory_is_an_empty_log() {
     assert_eq!(Built::new().range(), (1, 0));
 }
 
-fn load_on(fs: Arc<dyn Fs>, dir: &Path) -> Result<Loaded, Error> {
-    Directory::open_on(fs, dir)?.lock()?.load(AutoRecovery::Off)
+fn load_on(fs: Arc<dyn Fs>, dir: &Path) -> Result<LoadedState, Error> {
+    DataDirectory::open_on(fs, dir)?.lock()?.load(AutoRecovery::Off)
 }
 
 #[test]

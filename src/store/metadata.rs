@@ -42,7 +42,7 @@ const TOO_HIGH: &str = "is too high to count on";
 /// The term and the vote on disk, together with any signs of damage that reading them revealed. The default
 /// value describes a new directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Metadata {
+pub struct RaftMetadata {
     version: u64,
     /// Whether the current version was found in the wrong file: an odd version in `metadata2`, or an even
     /// version in `metadata1`.
@@ -66,10 +66,10 @@ fn wrong_size(name: &str, size: usize) -> String {
     format!("{name} has size {size} instead of {SIZE}")
 }
 
-impl Metadata {
+impl RaftMetadata {
     /// Returns version 1, which belongs in `metadata1`, with the given term and no vote.
-    pub(super) fn first(term: Term) -> Metadata {
-        Metadata { version: 1, term, ..Metadata::default() }
+    pub(super) fn first(term: Term) -> RaftMetadata {
+        RaftMetadata { version: 1, term, ..RaftMetadata::default() }
     }
 
     /// Returns whether no term and vote were found in the directory.
@@ -79,7 +79,7 @@ impl Metadata {
 
     /// Returns a description of the evidence that a later term or vote may have been lost, or `None` if the
     /// files show no such evidence.
-    pub(super) fn doubt(&self, fs: &dyn Fs, dir: &Path) -> Option<String> {
+    pub(super) fn evidence_of_loss(&self, fs: &dyn Fs, dir: &Path) -> Option<String> {
         if let Some((name, size)) = self.cut {
             return Some(wrong_size(name, size));
         }
@@ -105,10 +105,12 @@ impl Metadata {
     /// shortage of memory or file descriptors prevents the check.
     pub(super) fn find_damage(&self, fs: &dyn Fs, dir: &Path) -> Option<String> {
         let cannot_tell = |name: &&str| fs.read(&dir.join(name)).is_err_and(|e| is_shortage(&e));
-        let damage = match Metadata::read(fs, dir) {
+        let damage = match RaftMetadata::read(fs, dir) {
             Err(Error::Metadata(reason)) => Some(reason),
-            Ok(found) if found == *self => found.doubt(fs, dir),
-            Ok(found) => found.doubt(fs, dir).or(Some(format!("{} has changed", self.file_name()))),
+            Ok(found) if found == *self => found.evidence_of_loss(fs, dir),
+            Ok(found) => {
+                found.evidence_of_loss(fs, dir).or(Some(format!("{} has changed", self.file_name())))
+            }
             Err(_) => None,
         };
         damage.filter(|_| !self.is_absent() && !NAMES.iter().any(cannot_tell))
@@ -130,7 +132,7 @@ impl Metadata {
 
     /// Decodes the `content` of the metadata file `name`. Returns `None` if the content is too short. The
     /// error messages match those of C dqlite.
-    pub(super) fn decode(name: &str, content: Vec<u8>) -> Result<Option<Metadata>, Error> {
+    pub(super) fn decode(name: &str, content: Vec<u8>) -> Result<Option<RaftMetadata>, Error> {
         let size = content.len();
         if size > SIZE {
             return Err(Error::Metadata(wrong_size(name, size)));
@@ -154,24 +156,28 @@ impl Metadata {
             return Err(refuse(format!("term {term} {TOO_HIGH}")));
         }
         let voted_for = (voted_for != 0).then_some(ServerId(voted_for));
-        Ok(Some(Metadata { version, term: Term(term), voted_for, ..Metadata::default() }))
+        Ok(Some(RaftMetadata { version, term: Term(term), voted_for, ..RaftMetadata::default() }))
     }
 
     /// Reads both files, and returns the current term and vote.
-    pub(super) fn read(fs: &dyn Fs, dir: &Path) -> Result<Metadata, Error> {
-        Metadata::read_both(fs, dir).or_else(|error| Metadata::read_beside_overflow(fs, dir).ok_or(error))
+    pub(super) fn read(fs: &dyn Fs, dir: &Path) -> Result<RaftMetadata, Error> {
+        RaftMetadata::read_both(fs, dir)
+            .or_else(|error| RaftMetadata::read_beside_overflow(fs, dir).ok_or(error))
     }
 
     /// Returns the content of the intact file if the other file is rejected only because its version or term
     /// is too high. C dqlite starts with such a directory, so this is not a fatal error. The result is marked
     /// with `is_contradicted`, so the vote counts as lost.
-    fn read_beside_overflow(fs: &dyn Fs, dir: &Path) -> Option<Metadata> {
+    fn read_beside_overflow(fs: &dyn Fs, dir: &Path) -> Option<RaftMetadata> {
         let [first, second] =
-            NAMES.map(|name| Some((name, Metadata::decode(name, fs.read(&dir.join(name)).ok()?))));
+            NAMES.map(|name| Some((name, RaftMetadata::decode(name, fs.read(&dir.join(name)).ok()?))));
         match (first?, second?) {
             ((name, Ok(Some(intact))), (_, Err(error))) | ((_, Err(error)), (name, Ok(Some(intact)))) => {
-                let found =
-                    Metadata { is_misplaced: intact.file_name() != name, is_contradicted: true, ..intact };
+                let found = RaftMetadata {
+                    is_misplaced: intact.file_name() != name,
+                    is_contradicted: true,
+                    ..intact
+                };
                 error.to_string().ends_with(TOO_HIGH).then_some(found)
             }
             _ => None,
@@ -184,10 +190,10 @@ impl Metadata {
     /// file too short. Such a file is ignored. But the other file's version may show that the short file had
     /// been written completely before. The short file is then damaged and may have held the current vote, so
     /// the vote counts as lost.
-    fn read_both(fs: &dyn Fs, dir: &Path) -> Result<Metadata, Error> {
+    fn read_both(fs: &dyn Fs, dir: &Path) -> Result<RaftMetadata, Error> {
         let read = |name: &'static str| match fs.read(&dir.join(name)) {
-            Ok(content) => Ok((content.len(), Metadata::decode(name, content)?)),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok((0, Some(Metadata::default()))),
+            Ok(content) => Ok((content.len(), RaftMetadata::decode(name, content)?)),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok((0, Some(RaftMetadata::default()))),
             Err(e) => Err(Error::Metadata(format!("read {name}: {e}"))),
         };
         let (first_size, first) = read("metadata1")?;
@@ -211,7 +217,7 @@ impl Metadata {
         };
         let has_other_vote = older.voted_for.is_some() && older.voted_for != current.voted_for;
         let is_contradicted = older.term > current.term || older.term == current.term && has_other_vote;
-        Ok(Metadata { is_misplaced: current.file_name() != name, cut, is_contradicted, ..current })
+        Ok(RaftMetadata { is_misplaced: current.file_name() != name, cut, is_contradicted, ..current })
     }
 
     /// Writes the metadata a second time if only version 1 exists, so that both files exist. On a full disk,
@@ -232,12 +238,12 @@ impl Metadata {
         voted_for: Option<ServerId>,
     ) -> Result<(), Error> {
         let version = self.version + if self.is_misplaced { 2 } else { 1 };
-        let next = Metadata { version, term, voted_for, ..Metadata::default() };
+        let next = RaftMetadata { version, term, voted_for, ..RaftMetadata::default() };
         let name = next.file_name();
         let bytes = next.encode();
         // Validate the new content first, so that a valid file is never replaced by one that the next start
         // would reject.
-        Metadata::decode(name, bytes.clone())?;
+        RaftMetadata::decode(name, bytes.clone())?;
         let written = write_file(fs, dir, name, &bytes).or_else(|e| match is_no_space(&e) {
             // The disk has no room for a temporary file. Reuse the blocks of the older file, whose content is
             // not needed any more.

@@ -10,8 +10,8 @@ const GOLDEN: [u8; 32] = [
     1, 0, 0, 0, 0, 0, 0, 0, // voted for
 ];
 
-fn read(dir: &Path) -> Result<Metadata, Error> {
-    Metadata::read(&Disk, dir)
+fn read(dir: &Path) -> Result<RaftMetadata, Error> {
+    RaftMetadata::read(&Disk, dir)
 }
 
 fn dir_with(files: &[(&str, &[u8])]) -> tempfile::TempDir {
@@ -31,22 +31,22 @@ fn patched(offset: usize, value: u8) -> Vec<u8> {
 #[test]
 fn the_bytes_are_those_of_the_c_library() {
     let metadata =
-        Metadata { version: 2, term: Term(7), voted_for: Some(ServerId(1)), ..Metadata::default() };
+        RaftMetadata { version: 2, term: Term(7), voted_for: Some(ServerId(1)), ..RaftMetadata::default() };
     assert_eq!(metadata.encode(), GOLDEN);
-    assert_eq!(Metadata::decode("metadata2", GOLDEN.to_vec()), Ok(Some(metadata)));
+    assert_eq!(RaftMetadata::decode("metadata2", GOLDEN.to_vec()), Ok(Some(metadata)));
 }
 
 #[test]
 fn every_prefix_counts_as_absent() {
     for len in 0..SIZE {
-        assert_eq!(Metadata::decode("metadata1", GOLDEN[..len].to_vec()), Ok(None), "{len} bytes");
+        assert_eq!(RaftMetadata::decode("metadata1", GOLDEN[..len].to_vec()), Ok(None), "{len} bytes");
     }
 }
 
 #[test]
 fn a_new_directory_is_at_term_zero() {
     let dir = dir_with(&[]);
-    assert_eq!(read(dir.path()), Ok(Metadata::default()));
+    assert_eq!(read(dir.path()), Ok(RaftMetadata::default()));
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn a_version_that_no_server_reaches_is_refused() {
 #[test]
 fn no_version_is_written_that_would_be_refused() {
     let dir = dir_with(&[]);
-    let mut metadata = Metadata { version: VERSION_MAX - 1, ..Metadata::default() };
+    let mut metadata = RaftMetadata { version: VERSION_MAX - 1, ..RaftMetadata::default() };
     metadata.write(&Disk, dir.path(), Term(1), None).unwrap();
     assert!(metadata.write(&Disk, dir.path(), Term(2), None).is_err());
     assert_eq!(read(dir.path()), Ok(metadata));
@@ -116,7 +116,7 @@ fn a_short_file_counts_as_absent_if_a_crash_can_have_left_it() {
 #[test]
 fn writes_alternate_and_leave_the_file_in_force_alone() {
     let dir = dir_with(&[]);
-    let mut metadata = Metadata::default();
+    let mut metadata = RaftMetadata::default();
     let mut previous: Option<(String, Vec<u8>)> = None;
     for version in 1..=5u64 {
         let voted_for = (version % 2 == 0).then_some(ServerId(version));

@@ -12,33 +12,34 @@
 //!
 //! # Life cycle
 //!
-//! 1. Before the node runs, on the caller's thread: [`Directory::open`] checks the directory,
-//!    [`Directory::lock`] locks it, [`LockedDirectory::bootstrap`] writes the first configuration of a new
-//!    cluster, and [`LockedDirectory::load`] reads the snapshot and the log.
-//! 2. While the node runs, [`Store`] accepts requests from any thread and reports the results as [`Event`]s.
-//!    Four threads do the work: `dqlite/disk` writes the log, the term and the vote; `dqlite/segments`
-//!    prepares and closes segments; `dqlite/snap` writes snapshots and checks files for damage; and
-//!    `dqlite/read` reads old entries.
+//! 1. Before the node runs, on the caller's thread: [`DataDirectory::open`] checks the directory,
+//!    [`DataDirectory::lock`] locks it, [`LockedDirectory::bootstrap`] writes the first configuration of a
+//!    new cluster, and [`LockedDirectory::load`] reads the snapshot and the log.
+//! 2. While the node runs, [`Store`] accepts requests from any thread and reports the results as
+//!    [`StoreEvent`]s. Four threads do the work: `dqlite/disk` writes the log, the term and the vote;
+//!    `dqlite/segments` prepares and closes segments; `dqlite/snap` writes snapshots and checks files for
+//!    damage; and `dqlite/read` reads old entries.
 //!
 //! # Guarantees
 //!
 //! * Requests become durable in the order in which they were made. Votes, appends and truncations carry a
 //!   sequence number. `Persisted { seq }` covers all requests up to `seq`, and is sent only when those
 //!   requests would survive a power failure.
-//! * After [`Event::Failed`], nothing more is written, and the node must halt.
+//! * After [`StoreEvent::Failed`], nothing more is written, and the node must halt.
 //! * A full disk is not such a failure, because the content of the disk is still known. Appends are dropped
-//!   and reported: see [`Event::Full`] and [`Event::SpaceLow`]. Votes and truncations must not be dropped, so
-//!   they are retried until they succeed.
+//!   and reported: see [`StoreEvent::Full`] and [`StoreEvent::SpaceLow`]. Votes and truncations must not be
+//!   dropped, so they are retried until they succeed.
 //!
 //! # Submodules
 //!
 //! | purpose | modules |
 //! |---|---|
-//! | opening and locking the directory | `directory`, `sandbox` |
-//! | file names and formats | `list`, `segment`, `snapshot`, `metadata`, `crc` |
-//! | small auxiliary files | `committed`, `id_file`, `lease_mark` |
-//! | loading at startup | `load`, `load_closed`, `load_losses`, `foreign` |
-//! | writing the log | `queue`, `writer`, `segment_pool`, `pace`, `blocks`, `truncate`, `dropped` |
+//! | opening and locking the directory | `directory`, `syscall_check` |
+//! | file names and formats | `file_names`, `segment`, `snapshot`, `metadata`, `crc` |
+//! | small auxiliary files | `position_files`, `id_file`, `lease_mark` |
+//! | loading at startup | `load`, `load_closed`, `load_losses`, `foreign_log` |
+//! | writing the log | `queue`, `writer`, `segment_pool`, `write_rate`, `aligned_buffer` |
+//! | removing entries | `truncate`, `dropped_log` |
 //! | reading old entries | `read_back`, `segment_buffers` |
 //! | writing and receiving snapshots | `snapshot_writer`, `spool`, `install` |
 //! | finding and replacing damaged files at run time | `scrub`, `replacement` |
@@ -69,31 +70,29 @@
 //! * *Damage.* Checksums detect damaged segments and snapshots. The files with the term and the vote have no
 //!   checksum, and rely on atomic renaming.
 
-mod blocks;
-mod committed;
+mod aligned_buffer;
 mod crc;
 mod directory;
-mod dropped;
+mod dropped_log;
 mod error;
-mod foreign;
+mod file_names;
+mod foreign_log;
 pub mod fs;
 mod id_file;
 mod inspect;
 mod install;
 mod lease_mark;
-mod list;
 mod load;
 mod load_closed;
 mod load_losses;
 mod metadata;
-mod pace;
+mod position_files;
 mod queue;
 mod read_back;
 mod recover;
 mod repair;
 mod repair_log;
 mod replacement;
-mod sandbox;
 mod scrub;
 mod segment;
 mod segment_buffers;
@@ -101,39 +100,41 @@ mod segment_pool;
 mod snapshot;
 mod snapshot_writer;
 mod spool;
+mod syscall_check;
 #[cfg(test)]
 mod testing;
 mod truncate;
+mod write_rate;
 mod writer;
 
-pub use committed::Committed;
 pub use directory::{
-    CLAIM_MARK, COPY_MARK, Directory, LOCK_NAME, LockedDirectory, has_log, read_mark, write_mark,
+    CLONE_MARK, DataDirectory, LOCK_NAME, LockedDirectory, OTHER_CLUSTER_MARK, has_log, read_mark, write_mark,
 };
-pub use dropped::{dropped_path, find_dropped};
+pub use dropped_log::{dropped_path, find_dropped};
 pub use error::Error;
-pub use foreign::ForeignLog;
+pub use foreign_log::ForeignLog;
 pub use id_file::{ID_FILE, IdFile, draw_cluster_id};
-pub use inspect::{Contents, FileKind, FoundFile, Inspection};
+pub use inspect::{DirectoryContents, DirectoryInspection, FileKind, FoundFile};
 pub use install::InstallRequest;
 pub use lease_mark::LeaseMark;
 #[cfg(feature = "internals")]
 pub use load::LoadedSnapshot;
-pub use load::{AutoRecovery, Loaded};
+pub use load::{AutoRecovery, LoadedState};
+pub use position_files::CommitPosition;
 pub use read_back::OnEntries;
-pub use recover::Recovered;
+pub use recover::ForcedEntry;
 pub use repair::{RepairPlan, RepairStep, give_to_owner};
 pub use snapshot::{Compression, SnapshotContent, StoredSnapshot};
 pub use snapshot_writer::{OnOpen, SnapshotRequest};
-pub use spool::{Spool, Spooled, Spools};
+pub use spool::{Spooled, Spools, UnfinishedSpool};
 
 use crate::config::SEGMENT_SIZE;
 use crate::histogram::Histogram;
 use crate::raft::{Entry, Index, Seq, ServerId, Term};
-use blocks::BLOCK_SIZE;
+use aligned_buffer::BLOCK_SIZE;
 use install::Install;
-use queue::{DiskRequest, Queue};
-use read_back::{Portion, ReadBack, Reader};
+use queue::{DiskQueue, DiskRequest};
+use read_back::{Portion, ReadThreadRequest, SegmentReader};
 use snapshot_writer::{FirstIndex, SnapshotJob, SnapshotJobs, SnapshotWriter};
 use std::io;
 use std::sync::Arc;
@@ -141,11 +142,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use writer::{Writer, WriterContext};
+use writer::{LogWriter, WriterContext};
 
 /// A result or a warning that the store passes to the [`OnEvent`] callback.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
+pub enum StoreEvent {
     /// All requests up to `seq` are durable.
     Persisted {
         /// Sequence number of the latest durable request.
@@ -210,7 +211,7 @@ pub enum Event {
         index: Index,
     },
     /// A snapshot from the leader could not be installed, and the log and the snapshots on disk are
-    /// unchanged. If a failed installation has changed them, [`Failed`](Event::Failed) is sent instead.
+    /// unchanged. If a failed installation has changed them, [`Failed`](StoreEvent::Failed) is sent instead.
     SnapshotInstallFailed {
         /// Index of the last entry that the snapshot would have contained.
         index: Index,
@@ -221,8 +222,8 @@ pub enum Event {
     Damaged {
         /// The name of the file and a description of the damage.
         reason: String,
-        /// Whether the file has already been rewritten. If not, [`Replaced`](Event::Replaced) follows once a
-        /// snapshot has replaced the file.
+        /// Whether the file has already been rewritten. If not, [`Replaced`](StoreEvent::Replaced) follows
+        /// once a snapshot has replaced the file.
         is_replaced: bool,
     },
     /// The store needs a new snapshot in order to replace files, even if the databases have not changed. This
@@ -243,19 +244,19 @@ pub enum Event {
 
 /// Callback that receives the store's events. The callback runs on one of the store's threads, so it must not
 /// wait for the store.
-pub type OnEvent = Box<dyn Fn(Event) + Send + Sync>;
+pub type OnEvent = Box<dyn Fn(StoreEvent) + Send + Sync>;
 
 /// Settings for [`Store::start`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Options {
+pub struct StoreOptions {
     /// Size of an open segment in bytes, which is rounded up to a multiple of 4096. The default is 8 MiB, as
     /// in C dqlite. Tests use smaller segments.
     pub segment_size: usize,
 }
 
-impl Default for Options {
-    fn default() -> Options {
-        Options { segment_size: SEGMENT_SIZE }
+impl Default for StoreOptions {
+    fn default() -> StoreOptions {
+        StoreOptions { segment_size: SEGMENT_SIZE }
     }
 }
 
@@ -263,16 +264,16 @@ impl Default for Options {
 ///
 /// Dropping a `Store` without calling [`stop`](Store::stop) discards the queued requests, as a crash would.
 pub struct Store {
-    queue: Arc<Queue>,
+    queue: Arc<DiskQueue>,
     snapshots: SnapshotJobs,
     first_index: FirstIndex,
     /// Channel to the read thread. Dropping the sender makes that thread exit.
-    reads: Option<Sender<ReadBack>>,
+    reads: Option<Sender<ReadThreadRequest>>,
     cancelled: Arc<AtomicBool>,
     /// The index after which a follower still needs the log, or `u64::MAX` if no follower does.
     needed_after: Arc<AtomicU64>,
     spools: Spools,
-    committed: Arc<committed::Unwritten>,
+    committed: Arc<position_files::PendingCommitPosition>,
     disk: Option<JoinHandle<Result<(), Error>>>,
     snap: Option<JoinHandle<()>>,
     read: Option<JoinHandle<()>>,
@@ -284,11 +285,11 @@ impl Store {
     /// Starts the store's threads. `loaded` must be the result of [`LockedDirectory::load`] for `directory`.
     pub fn start<T>(
         directory: LockedDirectory,
-        loaded: &Loaded<T>,
-        options: Options,
+        loaded: &LoadedState<T>,
+        options: StoreOptions,
         on_event: OnEvent,
     ) -> Result<Store, Error> {
-        let queue = Arc::new(Queue::default());
+        let queue = Arc::new(DiskQueue::default());
         let (snapshots, jobs) = SnapshotJobs::new();
         let first_index = FirstIndex::new(loaded.log.first_index);
         let is_full = Arc::new(AtomicBool::new(false));
@@ -306,7 +307,7 @@ impl Store {
             cancelled: Arc::clone(&cancelled),
             jobs: snapshots.clone(),
         };
-        let writer = Writer::new(context, Arc::clone(&queue), Arc::clone(&on_event))?;
+        let writer = LogWriter::new(context, Arc::clone(&queue), Arc::clone(&on_event))?;
         let snapshot_writer = SnapshotWriter {
             fs: Arc::clone(&directory.fs),
             dir: directory.path.clone(),
@@ -324,7 +325,7 @@ impl Store {
             scrub: Default::default(),
             replacement: None,
         };
-        let reader = Reader::new(
+        let reader = SegmentReader::new(
             Arc::clone(&directory.fs),
             directory.path.clone(),
             Arc::clone(&queue),
@@ -358,7 +359,7 @@ impl Store {
         Ok(store)
     }
 
-    /// Queues a write of the current term and vote. [`Event::Persisted`] reports when they are durable.
+    /// Queues a write of the current term and vote. [`StoreEvent::Persisted`] reports when they are durable.
     pub fn persist_vote(&self, term: Term, voted_for: Option<ServerId>, seq: Seq) {
         self.request(DiskRequest::Vote { term, voted_for, seq });
     }
@@ -378,7 +379,7 @@ impl Store {
     /// Queues the removal of the entry `from` and of all later entries.
     pub fn truncate(&self, from: Index, seq: Seq) {
         self.request(DiskRequest::Truncate { from, seq });
-        self.read(ReadBack::Forget);
+        self.read(ReadThreadRequest::Forget);
     }
 
     /// Queues a request to preserve the snapshot and the log, as they are after all earlier requests, in the
@@ -387,7 +388,7 @@ impl Store {
         self.request(DiskRequest::KeepAside { path: dropped_path(&self.directory.path, index, term) });
     }
 
-    /// Makes the store accept appends again after [`Event::Full`].
+    /// Makes the store accept appends again after [`StoreEvent::Full`].
     pub fn resume(&self) {
         self.request(DiskRequest::Resume);
     }
@@ -399,14 +400,15 @@ impl Store {
     }
 
     /// Queues the writing of a snapshot, after all snapshots that were requested earlier. The result is
-    /// [`Event::SnapshotStored`] or [`Event::SnapshotFailed`].
+    /// [`StoreEvent::SnapshotStored`] or [`StoreEvent::SnapshotFailed`].
     pub fn store_snapshot(&self, request: SnapshotRequest) {
         let (done, closed) = channel();
         self.snapshot_job(Some(DiskRequest::CloseSegment { done }), SnapshotJob::Store { request, closed });
     }
 
     /// Queues the replacement of the whole log by a snapshot from the leader. The replacement happens after
-    /// all earlier requests and before all later requests. [`Event::SnapshotInstalled`] reports its success.
+    /// all earlier requests and before all later requests. [`StoreEvent::SnapshotInstalled`] reports its
+    /// success.
     pub fn install_snapshot(&self, request: InstallRequest) {
         let (grant, granted) = channel();
         let (give_back, returned) = channel();
@@ -444,7 +446,7 @@ impl Store {
     }
 
     /// Queues the replacement of the log up to the entry `index` by a snapshot. That entry must be committed.
-    /// [`Event::Replaced`] reports when the entries are gone.
+    /// [`StoreEvent::Replaced`] reports when the entries are gone.
     pub fn remove_log_through(&self, index: Index) {
         let (done, closed) = channel();
         self.snapshot_job(Some(DiskRequest::CloseSegment { done }), SnapshotJob::RemoveLog { index, closed });
@@ -464,7 +466,7 @@ impl Store {
     /// Reads entries from the disk, from `first` up to at most `last`, but only as many as fit in one message
     /// to a follower. All entries up to `last` must be durable.
     pub fn read_entries(&self, first: Index, last: Index, reply: OnEntries) {
-        self.read(ReadBack::Entries { first, last, portion: Portion::Message, reply });
+        self.read(ReadThreadRequest::Entries { first, last, portion: Portion::Message, reply });
     }
 
     /// Reads entries from the disk, from `first` up to at most `last`, but only to the end of the segment
@@ -472,10 +474,10 @@ impl Store {
     ///
     /// The returned entries keep the whole segment in memory, so the caller should drop them soon.
     pub fn read_segment(&self, first: Index, last: Index, reply: OnEntries) {
-        self.read(ReadBack::Entries { first, last, portion: Portion::Segment, reply });
+        self.read(ReadThreadRequest::Entries { first, last, portion: Portion::Segment, reply });
     }
 
-    fn read(&self, request: ReadBack) {
+    fn read(&self, request: ReadThreadRequest) {
         if let Some(reads) = &self.reads {
             // The read thread runs as long as this sender exists, so sending cannot fail.
             let _ = reads.send(request);
@@ -510,7 +512,8 @@ impl Store {
     }
 
     fn request(&self, request: DiskRequest) {
-        // The queue refuses a request only after a failure. `Event::Failed` covers the refused request too.
+        // The queue refuses a request only after a failure. `StoreEvent::Failed` covers the refused request
+        // too.
         let _ = self.queue.push(request);
     }
 
@@ -554,16 +557,17 @@ impl Store {
     }
 }
 
-/// Wraps `on_event` so that the snapshot thread learns about a full disk. [`Event::SpaceLow`] sets `is_full`
-/// and makes that thread remove the files that are not essential. [`Event::SpaceBack`] clears `is_full`.
+/// Wraps `on_event` so that the snapshot thread learns about a full disk. [`StoreEvent::SpaceLow`] sets
+/// `is_full` and makes that thread remove the files that are not essential. [`StoreEvent::SpaceBack`] clears
+/// `is_full`.
 fn freeing_space(on_event: OnEvent, is_full: Arc<AtomicBool>, snapshots: SnapshotJobs) -> OnEvent {
     Box::new(move |event| {
         match &event {
-            Event::SpaceLow { .. } => {
+            StoreEvent::SpaceLow { .. } => {
                 is_full.store(true, Ordering::Relaxed);
                 snapshots.send(SnapshotJob::FreeSpace);
             }
-            Event::SpaceBack => is_full.store(false, Ordering::Relaxed),
+            StoreEvent::SpaceBack => is_full.store(false, Ordering::Relaxed),
             _ => {}
         }
         on_event(event);

@@ -9,7 +9,7 @@
 //! the disk thread's writes back to the rest of the node, for metrics and for warnings about a slow disk.
 
 use super::error::Error;
-use super::scrub::Survey;
+use super::scrub::LogSurvey;
 use super::segment::entry_size;
 use crate::config::SLOW_DISK_MS;
 use crate::histogram::Histogram;
@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
 
-/// A request to the disk thread. A request with a `seq` is acknowledged by `Event::Persisted`.
+/// A request to the disk thread. A request with a `seq` is acknowledged by `StoreEvent::Persisted`.
 pub(super) enum DiskRequest {
     Vote {
         term: Term,
@@ -42,11 +42,11 @@ pub(super) enum DiskRequest {
         from: Index,
         seq: Seq,
     },
-    /// Preserves the snapshot and the log in the subdirectory `path` (see `dropped`).
+    /// Preserves the snapshot and the log in the subdirectory `path` (see `dropped_log`).
     KeepAside {
         path: PathBuf,
     },
-    /// Accepts appends again after `Event::Full`.
+    /// Accepts appends again after `StoreEvent::Full`.
     Resume,
     /// Closes the current segment. `done` receives a message when that segment and all earlier segments are
     /// closed.
@@ -56,19 +56,19 @@ pub(super) enum DiskRequest {
     /// Prepares a pass of the scrub: rewrites the metadata files if they are damaged, closes all segments,
     /// and passes the state of the log to `reply`.
     Survey {
-        reply: Box<dyn FnOnce(Survey) + Send>,
+        reply: Box<dyn FnOnce(LogSurvey) + Send>,
     },
     /// Lends the log to the snapshot thread for the installation of a snapshot. The disk thread closes all
     /// segments, signals `granted`, and then waits for a message on `returned`.
     Lend {
         granted: Sender<()>,
-        returned: Receiver<Result<Returned, Error>>,
+        returned: Receiver<Result<ReturnedLog, Error>>,
     },
 }
 
 /// The state in which the snapshot thread hands the log back after [`DiskRequest::Lend`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Returned {
+pub(super) enum ReturnedLog {
     /// The installation failed, and the log is unchanged.
     Unchanged,
     /// The snapshot was installed, and all entries were removed.
@@ -80,7 +80,7 @@ pub(super) enum Returned {
 
 /// Whether the queue accepts requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-enum Access {
+enum QueueStatus {
     #[default]
     Open,
     /// The queue accepts no further requests, but the queued requests are still carried out.
@@ -92,15 +92,15 @@ enum Access {
 #[derive(Default)]
 struct QueueState {
     requests: Vec<DiskRequest>,
-    access: Access,
-    /// Whether [`Queue::wake`] was called since the disk thread last woke up.
+    access: QueueStatus,
+    /// Whether [`DiskQueue::wake`] was called since the disk thread last woke up.
     is_woken: bool,
 }
 
-/// The result of [`Queue::take`].
+/// The result of [`DiskQueue::take`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Taken {
-    /// Requests were taken. The list may be empty after [`Queue::wake`].
+    /// Requests were taken. The list may be empty after [`DiskQueue::wake`].
     Requests,
     /// The node is stopping and no requests are left, so the disk thread should close the log.
     End,
@@ -110,22 +110,22 @@ pub(super) enum Taken {
 
 /// The request queue of the disk thread, with any number of producers.
 #[derive(Default)]
-pub(super) struct Queue {
+pub(super) struct DiskQueue {
     state: Mutex<QueueState>,
     filled: Condvar,
     bytes: AtomicUsize,
-    /// Duration in milliseconds of the slowest write since the last [`Queue::take_slow_write_ms`], or 0 if no
-    /// write reached `SLOW_DISK_MS`.
+    /// Duration in milliseconds of the slowest write since the last [`DiskQueue::take_slow_write_ms`], or 0
+    /// if no write reached `SLOW_DISK_MS`.
     slow_write_ms: AtomicU64,
     write_times: Arc<Histogram>,
 }
 
-/// Returns the number of bytes that an append of `entries` adds to [`Queue::bytes`].
+/// Returns the number of bytes that an append of `entries` adds to [`DiskQueue::bytes`].
 pub(super) fn queued_size(entries: &[Entry]) -> usize {
     entries.iter().map(entry_size).sum()
 }
 
-impl Queue {
+impl DiskQueue {
     /// Records how long a durable write of entries has taken.
     pub(super) fn note_write(&self, took: Duration) {
         self.write_times.add(took);
@@ -151,7 +151,7 @@ impl Queue {
     /// Adds a request. Fails if the queue is closed or abandoned.
     pub(super) fn push(&self, request: DiskRequest) -> Result<(), Error> {
         let mut state = self.state.lock();
-        if state.access != Access::Open {
+        if state.access != QueueStatus::Open {
             return Err(Error::Closed);
         }
         if let DiskRequest::Append { entries, .. } = &request {
@@ -178,21 +178,21 @@ impl Queue {
         loop {
             let access = state.access;
             match access {
-                Access::Abandoned => return Taken::Abandoned,
+                QueueStatus::Abandoned => return Taken::Abandoned,
                 _ if std::mem::take(&mut state.is_woken) || !state.requests.is_empty() => break,
-                Access::Closed => return Taken::End,
-                Access::Open => self.filled.wait(&mut state),
+                QueueStatus::Closed => return Taken::End,
+                QueueStatus::Open => self.filled.wait(&mut state),
             }
         }
         std::mem::swap(&mut state.requests, out);
         Taken::Requests
     }
 
-    /// Waits for at most `timeout` until [`Queue::take`] has something to return. Returns true if the time
-    /// ran out first.
+    /// Waits for at most `timeout` until [`DiskQueue::take`] has something to return. Returns true if the
+    /// time ran out first.
     pub(super) fn stays_empty(&self, timeout: Duration) -> bool {
         let is_empty = |state: &mut QueueState| {
-            state.access == Access::Open && !state.is_woken && state.requests.is_empty()
+            state.access == QueueStatus::Open && !state.is_woken && state.requests.is_empty()
         };
         self.filled.wait_while_for(&mut self.state.lock(), is_empty, timeout).timed_out()
     }
@@ -202,15 +202,15 @@ impl Queue {
     pub(super) fn wait_to_retry(&self, delay: Duration) -> bool {
         let deadline = Instant::now() + delay;
         let mut state = self.state.lock();
-        while state.access == Access::Open && Instant::now() < deadline {
+        while state.access == QueueStatus::Open && Instant::now() < deadline {
             self.filled.wait_until(&mut state, deadline);
         }
-        state.access == Access::Open
+        state.access == QueueStatus::Open
     }
 
-    /// Returns whether [`Queue::abandon`] was called.
+    /// Returns whether [`DiskQueue::abandon`] was called.
     pub(super) fn is_abandoned(&self) -> bool {
-        self.state.lock().access == Access::Abandoned
+        self.state.lock().access == QueueStatus::Abandoned
     }
 
     /// Returns the size in bytes of the entries that are not durable yet.
@@ -218,21 +218,21 @@ impl Queue {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Subtracts `bytes` from [`Queue::bytes`], for entries that have become durable or were dropped.
+    /// Subtracts `bytes` from [`DiskQueue::bytes`], for entries that have become durable or were dropped.
     pub(super) fn release(&self, bytes: usize) {
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
     /// Stops accepting requests. The queued requests are still carried out.
     pub(super) fn close(&self) {
-        self.state.lock().access = Access::Closed;
+        self.state.lock().access = QueueStatus::Closed;
         self.filled.notify_one();
     }
 
     /// Stops accepting requests, and discards the queued requests.
     pub(super) fn abandon(&self) {
         let mut state = self.state.lock();
-        state.access = Access::Abandoned;
+        state.access = QueueStatus::Abandoned;
         state.requests.clear();
         drop(state);
         self.filled.notify_one();
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
     use crate::raft::EntryKind;
 
-    fn append(queue: &Queue, count: usize) {
+    fn append(queue: &DiskQueue, count: usize) {
         let entry = Entry { term: Term(1), kind: EntryKind::Barrier, payload: Default::default() };
         let entries = vec![entry; count];
         queue.push(DiskRequest::Append { first_index: Index(1), entries, seq: Seq(1) }).unwrap();
@@ -252,9 +252,10 @@ mod tests {
 
     #[test]
     fn a_queue_stays_empty_only_without_a_request_a_wake_up_and_an_end() {
-        let changes: [fn(&Queue); 4] = [|queue| append(queue, 1), Queue::wake, Queue::close, Queue::abandon];
+        let changes: [fn(&DiskQueue); 4] =
+            [|queue| append(queue, 1), DiskQueue::wake, DiskQueue::close, DiskQueue::abandon];
         for change in changes {
-            let queue = Queue::default();
+            let queue = DiskQueue::default();
             assert!(queue.stays_empty(Duration::ZERO));
             change(&queue);
             assert!(!queue.stays_empty(Duration::ZERO));
@@ -263,7 +264,7 @@ mod tests {
 
     #[test]
     fn an_operation_is_retried_only_after_its_delay_and_never_after_the_end() {
-        let queue = Queue::default();
+        let queue = DiskQueue::default();
         let delay = Duration::from_millis(20);
         let begin = Instant::now();
         assert!(queue.wait_to_retry(delay));
@@ -274,9 +275,9 @@ mod tests {
 
     #[test]
     fn a_closed_queue_keeps_its_requests_and_an_abandoned_one_does_not() {
-        let ends: [fn(&Queue); 2] = [Queue::close, Queue::abandon];
+        let ends: [fn(&DiskQueue); 2] = [DiskQueue::close, DiskQueue::abandon];
         for (end, expected) in ends.into_iter().zip([(false, Taken::Requests), (true, Taken::Abandoned)]) {
-            let queue = Queue::default();
+            let queue = DiskQueue::default();
             append(&queue, 1);
             end(&queue);
             assert_eq!((queue.is_abandoned(), queue.take(&mut Vec::new())), expected);

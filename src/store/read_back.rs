@@ -4,7 +4,7 @@
 //! behind, when a client asks for the past changes of a database, and when a restarted node applies its log.
 //! These reads have their own thread, `dqlite/read`, because they must not delay the thread that writes the
 //! log, and the thread that writes snapshots may be busy for a long time. The same thread also writes the
-//! small hint files of [`committed`](super::committed).
+//! small hint files of [`position_files`](super::position_files).
 //!
 //! # Finding an entry
 //!
@@ -27,11 +27,11 @@
 //! memory. When a node reads entries in order to apply them to its own databases, it needs neither the cache
 //! nor the copies.
 
-use super::committed::{Unwritten, write_term_starts};
 use super::error::Error;
+use super::file_names::{ClosedName, DataDirectoryListing};
 use super::fs::Fs;
-use super::list::{ClosedName, Listing};
-use super::queue::{DiskRequest, Queue};
+use super::position_files::{PendingCommitPosition, write_term_starts};
+use super::queue::{DiskQueue, DiskRequest};
 use super::segment::{FORMAT, Segment, entry_size};
 use super::segment_buffers::SegmentBuffers;
 use super::snapshot_writer::{FirstIndex, SnapshotJob, SnapshotJobs};
@@ -72,14 +72,14 @@ pub(super) enum Portion {
 }
 
 /// A request to the read thread.
-pub(super) enum ReadBack {
+pub(super) enum ReadThreadRequest {
     /// Reads entries from `first` on, but none after `last`. All entries up to `last` must be durable.
     Entries { first: Index, last: Index, portion: Portion, reply: OnEntries },
     /// Drops the cache, because a truncation of the log was requested. This is early enough: new entries can
     /// replace the cached entries only after the truncation, and can be requested only after that.
     Forget,
     /// Writes the file `committed`. The read thread does this so that the disk thread is not delayed.
-    Committed(Arc<Unwritten>),
+    Committed(Arc<PendingCommitPosition>),
     /// Writes the file `term-starts`, with the positions at which the terms in a snapshot started.
     TermStarts(Vec<(Index, Term)>),
 }
@@ -91,10 +91,10 @@ struct CachedSegment {
 }
 
 /// The state of the read thread.
-pub(super) struct Reader {
+pub(super) struct SegmentReader {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
-    queue: Arc<Queue>,
+    queue: Arc<DiskQueue>,
     cancelled: Arc<AtomicBool>,
     first_index: FirstIndex,
     jobs: SnapshotJobs,
@@ -106,16 +106,16 @@ pub(super) struct Reader {
     buffers: SegmentBuffers,
 }
 
-impl Reader {
+impl SegmentReader {
     pub(super) fn new(
         fs: Arc<dyn Fs>,
         dir: PathBuf,
-        queue: Arc<Queue>,
+        queue: Arc<DiskQueue>,
         cancelled: Arc<AtomicBool>,
         first_index: FirstIndex,
         jobs: SnapshotJobs,
-    ) -> Reader {
-        Reader {
+    ) -> SegmentReader {
+        SegmentReader {
             fs,
             dir,
             queue,
@@ -129,7 +129,7 @@ impl Reader {
     }
 
     /// Serves requests until all senders are dropped.
-    pub(super) fn run(mut self, requests: &Receiver<ReadBack>) {
+    pub(super) fn run(mut self, requests: &Receiver<ReadThreadRequest>) {
         let keep_time = Duration::from_millis(READ_BACK_KEEP_MS);
         let mut read_at = Instant::now();
         loop {
@@ -138,7 +138,7 @@ impl Reader {
                 false => requests.recv_timeout(keep_time.saturating_sub(read_at.elapsed())),
             };
             match request {
-                Ok(ReadBack::Entries { first, last, portion, reply }) => {
+                Ok(ReadThreadRequest::Entries { first, last, portion, reply }) => {
                     let read = self.read_guarded(first, last, portion);
                     if matches!(read, Err(Error::Disk(_))) && first >= self.first_index.get() {
                         self.jobs.send(SnapshotJob::ScrubSoon);
@@ -146,9 +146,9 @@ impl Reader {
                     reply(read);
                     read_at = Instant::now();
                 }
-                Ok(ReadBack::TermStarts(starts)) => write_term_starts(&*self.fs, &self.dir, &starts),
-                Ok(ReadBack::Committed(position)) => position.write(&*self.fs, &self.dir),
-                Ok(ReadBack::Forget) | Err(RecvTimeoutError::Timeout) => {
+                Ok(ReadThreadRequest::TermStarts(starts)) => write_term_starts(&*self.fs, &self.dir, &starts),
+                Ok(ReadThreadRequest::Committed(position)) => position.write(&*self.fs, &self.dir),
+                Ok(ReadThreadRequest::Forget) | Err(RecvTimeoutError::Timeout) => {
                     self.cached = Vec::new();
                     self.listed = Vec::new();
                     self.buffers = SegmentBuffers::default();
@@ -212,7 +212,7 @@ impl Reader {
                 self.close_segment()?;
             }
             if attempt > 0 {
-                let listing = Listing::scan(&*self.fs, &self.dir);
+                let listing = DataDirectoryListing::scan(&*self.fs, &self.dir);
                 let closed = listing.map_err(|e| Error::disk("list", &self.dir, &e))?.closed;
                 if closed.first().is_some_and(|oldest| first < oldest.first) {
                     break;

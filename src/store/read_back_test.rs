@@ -1,12 +1,12 @@
 use super::*;
 use crate::node::testing::wait_until;
-use crate::raft::{Configuration, EntryKind, Role, Seq, Server, ServerId, SnapshotPoint, Term};
+use crate::raft::{Configuration, ConfiguredServer, EntryKind, RaftRole, Seq, ServerId, SnapshotPoint, Term};
 use crate::store::fs::Disk;
-use crate::store::metadata::Metadata;
+use crate::store::metadata::RaftMetadata;
 use crate::store::testing::test_fs::{TestFs, receive};
 use crate::store::{
-    AutoRecovery, Compression, Directory, Event, InstallRequest, OnEvent, Options, SnapshotContent,
-    SnapshotRequest, Store,
+    AutoRecovery, Compression, DataDirectory, InstallRequest, OnEvent, SnapshotContent, SnapshotRequest,
+    Store, StoreEvent, StoreOptions,
 };
 use parking_lot::Mutex;
 use std::io::Write;
@@ -30,19 +30,19 @@ impl SnapshotContent for Databases {
 
 struct Running {
     store: Store,
-    events: Receiver<Event>,
+    events: Receiver<StoreEvent>,
     seq: u64,
     next: u64,
 }
 
 fn directory() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    Metadata::default().write(&Disk, dir.path(), Term(9), None).unwrap();
+    RaftMetadata::default().write(&Disk, dir.path(), Term(9), None).unwrap();
     dir
 }
 
 fn start(fs: Arc<dyn Fs>, dir: &Path, segment_size: usize) -> Running {
-    let mut directory = Directory::open_on(fs, dir).unwrap().lock().unwrap();
+    let mut directory = DataDirectory::open_on(fs, dir).unwrap().lock().unwrap();
     let loaded = directory.load(AutoRecovery::Off).unwrap();
     let (sender, events) = channel();
     let sender = Mutex::new(sender);
@@ -52,7 +52,7 @@ fn start(fs: Arc<dyn Fs>, dir: &Path, segment_size: usize) -> Running {
     // alone.
     std::fs::remove_file(dir.join("dqlite-lock")).unwrap();
     std::fs::write(dir.join("dqlite-lock"), "").unwrap();
-    let store = Store::start(directory, &loaded, Options { segment_size }, on_event).unwrap();
+    let store = Store::start(directory, &loaded, StoreOptions { segment_size }, on_event).unwrap();
     Running { store, events, seq: 0, next }
 }
 
@@ -70,7 +70,7 @@ fn entries(range: std::ops::RangeInclusive<u64>, term: u64) -> Vec<Entry> {
 }
 
 fn point(index: u64, term: u64) -> SnapshotPoint {
-    let server = Server { id: ServerId(1), address: "1".into(), role: Role::Voter };
+    let server = ConfiguredServer { id: ServerId(1), address: "1".into(), role: RaftRole::Voter };
     SnapshotPoint {
         index: Index(index),
         term: Term(term),
@@ -80,7 +80,7 @@ fn point(index: u64, term: u64) -> SnapshotPoint {
 }
 
 impl Running {
-    fn wait(&self) -> Event {
+    fn wait(&self) -> StoreEvent {
         self.events.recv_timeout(TIMEOUT).expect("an event")
     }
 
@@ -90,7 +90,7 @@ impl Running {
             self.seq += 1;
             self.store.append(Index(self.next), vec![entry], Seq(self.seq));
             self.next += 1;
-            assert_eq!(self.wait(), Event::Persisted { seq: Seq(self.seq) });
+            assert_eq!(self.wait(), StoreEvent::Persisted { seq: Seq(self.seq) });
         }
     }
 
@@ -98,13 +98,13 @@ impl Running {
         self.seq += 1;
         self.next = from;
         self.store.truncate(Index(from), Seq(self.seq));
-        assert_eq!(self.wait(), Event::Persisted { seq: Seq(self.seq) });
+        assert_eq!(self.wait(), StoreEvent::Persisted { seq: Seq(self.seq) });
     }
 
     fn install(&mut self, index: u64, term: u64) {
         let content = Arc::new(receive(&self.store, b"databases", Compression::Off).unwrap());
         self.store.install_snapshot(InstallRequest { point: point(index, term), content });
-        assert_eq!(self.wait(), Event::SnapshotInstalled { index: Index(index) });
+        assert_eq!(self.wait(), StoreEvent::SnapshotInstalled { index: Index(index) });
         self.next = index + 1;
     }
 
@@ -229,7 +229,7 @@ fn what_a_snapshot_has_removed_is_not_there_and_the_rest_is() {
             trailing: 4,
             compression: Compression::Off,
         });
-        assert!(matches!(running.wait(), Event::SnapshotStored { index: Index(9), size_bytes: 9, .. }));
+        assert!(matches!(running.wait(), StoreEvent::SnapshotStored { index: Index(9), size_bytes: 9, .. }));
     }
     fs.release();
     let error = answer.recv_timeout(TIMEOUT).unwrap().unwrap_err().to_string();
@@ -250,7 +250,7 @@ fn a_segment_that_is_truncated_meanwhile_still_gives_what_stays() {
     let answer = running.ask(4, 5);
     std::thread::sleep(Duration::from_millis(50));
     fs.release();
-    assert_eq!(running.wait(), Event::Persisted { seq: Seq(8) });
+    assert_eq!(running.wait(), StoreEvent::Persisted { seq: Seq(8) });
     running.seq = 8;
     running.next = 6;
     running.append(entries(6..=8, 2));
@@ -326,7 +326,7 @@ fn followers_that_are_far_from_each_other_make_the_thread_read_each_segment_once
 }
 
 /// Returns a reader of the closed segments 1-3 and 4-6. It has no disk thread that could close another one.
-fn reader_of_two_segments(dir: &Path) -> Reader {
+fn reader_of_two_segments(dir: &Path) -> SegmentReader {
     let mut running = start(Arc::new(TestFs::new()), dir, SEGMENT_SIZE);
     running.append(entries(1..=6, 1));
     let queue = Arc::clone(&running.store.queue);
@@ -334,8 +334,15 @@ fn reader_of_two_segments(dir: &Path) -> Reader {
     reader(Arc::new(Disk), dir, queue)
 }
 
-fn reader(fs: Arc<dyn Fs>, dir: &Path, queue: Arc<Queue>) -> Reader {
-    Reader::new(fs, dir.into(), queue, Arc::default(), FirstIndex::new(Index(1)), SnapshotJobs::new().0)
+fn reader(fs: Arc<dyn Fs>, dir: &Path, queue: Arc<DiskQueue>) -> SegmentReader {
+    SegmentReader::new(
+        fs,
+        dir.into(),
+        queue,
+        Arc::default(),
+        FirstIndex::new(Index(1)),
+        SnapshotJobs::new().0,
+    )
 }
 
 #[test]

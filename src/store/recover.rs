@@ -3,8 +3,8 @@
 //!
 //! Raft can change the membership only by committing an entry, which needs a quorum. If two of three voters
 //! are gone for good, the survivor can never remove them. The operator then picks the survivor with the most
-//! complete log (see [`Directory::last_entry`]) and runs `dqlite recover` or the equivalent function of the C
-//! API. This module does the work, on the caller's thread.
+//! complete log (see [`DataDirectory::last_entry`]) and runs `dqlite recover` or the equivalent function of
+//! the C API. This module does the work, on the caller's thread.
 //!
 //! The new configuration (the list of servers and their roles) is appended directly to the log on disk. In
 //! Raft, a server always uses the last configuration in its log, even before that entry is committed. So at
@@ -33,18 +33,20 @@
 //!   Because the step is a constant, the log of S1 is still the more up-to-date one, and S1 wins the election
 //!   between the two.
 
-use super::directory::{CLAIM_MARK, COPY_MARK, Directory, LockedDirectory, set_amnesia_mark, write_closed};
+use super::directory::{
+    CLONE_MARK, DataDirectory, LockedDirectory, OTHER_CLUSTER_MARK, set_amnesia_mark, write_closed,
+};
 use super::error::{Error, describe};
 use super::inspect;
 use super::load::{self, AutoRecovery};
-use super::metadata::Metadata;
+use super::metadata::RaftMetadata;
 use super::snapshot::any_content;
 use crate::config::FORCED_TERM_STEP;
 use crate::raft::{Configuration, Entry, EntryKind, Index, Term};
 
 /// The position of the configuration entry that a recovery has appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Recovered {
+pub struct ForcedEntry {
     /// Index of the entry, which is the last entry of the log.
     pub index: Index,
     /// Term of the entry. This is also the server's current term, unless the current term was already higher.
@@ -69,7 +71,7 @@ impl LockedDirectory {
         &mut self,
         configuration: &Configuration,
         recovery: AutoRecovery,
-    ) -> Result<Recovered, Error> {
+    ) -> Result<ForcedEntry, Error> {
         self.force(configuration, recovery, false)
     }
 
@@ -80,7 +82,7 @@ impl LockedDirectory {
         &mut self,
         configuration: &Configuration,
         recovery: AutoRecovery,
-    ) -> Result<Recovered, Error> {
+    ) -> Result<ForcedEntry, Error> {
         self.force(configuration, recovery, true)
     }
 
@@ -91,7 +93,7 @@ impl LockedDirectory {
         configuration: &Configuration,
         recovery: AutoRecovery,
         is_copy: bool,
-    ) -> Result<Recovered, Error> {
+    ) -> Result<ForcedEntry, Error> {
         let loaded = self.load_with(recovery, any_content).map_err(|error| match error {
             Error::Load(reason) => Error::Recover(format!("io: {reason}")),
             Error::Damaged { cause, advice } => Error::Recover(format!("io: {cause}{advice}")),
@@ -116,7 +118,7 @@ impl LockedDirectory {
         set_amnesia_mark(&*self.fs, &self.path, false).map_err(|e| Error::Recover(format!("io: {e}")))?;
         // Remove the files that block a start. The operator has decided which cluster this directory belongs
         // to.
-        for mark in [CLAIM_MARK, COPY_MARK].map(|name| self.path.join(name)) {
+        for mark in [OTHER_CLUSTER_MARK, CLONE_MARK].map(|name| self.path.join(name)) {
             if self.fs.size(&mark).is_ok() {
                 let removed = self.fs.remove(&mark).and_then(|()| self.fs.sync_dir(&self.path));
                 removed.map_err(|e| Error::Recover(describe("io: remove", &mark, &e)))?;
@@ -125,7 +127,7 @@ impl LockedDirectory {
         if former.is_some() || index > Index(1) {
             self.id_file().renew(former.as_ref(), term, configuration)?;
         }
-        Ok(Recovered { index, term })
+        Ok(ForcedEntry { index, term })
     }
 }
 
@@ -135,7 +137,7 @@ pub(super) fn forced_term(highest: Term) -> Result<Term, Error> {
     term.map(Term).ok_or_else(|| Error::Recover(format!("io: there is no term far enough above {highest}")))
 }
 
-impl Directory {
+impl DataDirectory {
     /// Returns the index and the term of the last entry, or of the snapshot if the log is empty. Both are 0
     /// if there is neither. An operator compares these values to choose the directory for a recovery.
     ///
@@ -143,7 +145,7 @@ impl Directory {
     /// setting would keep them.
     pub fn last_entry(&self, recovery: AutoRecovery) -> Result<(Index, Term), Error> {
         let _lock = inspect::lock_if_present(&self.path)?;
-        let metadata = Metadata::read(&*self.fs, &self.path)?;
+        let metadata = RaftMetadata::read(&*self.fs, &self.path)?;
         let found = load::preview(&*self.fs, &self.path, metadata, recovery, any_content)?;
         Ok((Index(found.log.next_index().0 - 1), found.last_term()))
     }

@@ -1,28 +1,30 @@
 use super::*;
 use crate::config::FORCED_TERM_STEP;
-use crate::raft::{Role, Server, ServerId};
+use crate::raft::{ConfiguredServer, RaftRole, ServerId};
 use crate::store::testing::crash_fs::{CrashFs, Model, Random, files};
 use parking_lot::Mutex;
 use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
-fn server(id: u64, role: Role) -> Server {
-    Server { id: ServerId(id), address: format!("10.0.0.{id}:9000"), role }
+fn server(id: u64, role: RaftRole) -> ConfiguredServer {
+    ConfiguredServer { id: ServerId(id), address: format!("10.0.0.{id}:9000"), role }
 }
 
 fn forced() -> Configuration {
-    Configuration { servers: vec![server(7, Role::Voter), server(8, Role::Standby), server(9, Role::Spare)] }
+    Configuration {
+        servers: vec![server(7, RaftRole::Voter), server(8, RaftRole::Standby), server(9, RaftRole::Spare)],
+    }
 }
 
 fn entry(term: u64, kind: EntryKind) -> Entry {
-    let first = Configuration { servers: vec![server(1, Role::Voter)] };
+    let first = Configuration { servers: vec![server(1, RaftRole::Voter)] };
     let payload = if kind == EntryKind::Change { first.encode() } else { vec![0; 16].into() };
     Entry { term: Term(term), kind, payload }
 }
 
 fn locked(path: &Path) -> LockedDirectory {
-    Directory::open(path).unwrap().lock().unwrap()
+    DataDirectory::open(path).unwrap().lock().unwrap()
 }
 
 /// Creates a log with entries of these terms, and metadata with this term and a vote.
@@ -38,11 +40,11 @@ fn written(terms: &[u64], metadata_term: u64) -> tempfile::TempDir {
 }
 
 fn last_entry(path: &Path) -> (u64, u64) {
-    let (index, term) = Directory::open(path).unwrap().last_entry(AutoRecovery::On).unwrap();
+    let (index, term) = DataDirectory::open(path).unwrap().last_entry(AutoRecovery::On).unwrap();
     (index.0, term.0)
 }
 
-fn recover(path: &Path) -> Recovered {
+fn recover(path: &Path) -> ForcedEntry {
     locked(path).recover(&forced(), AutoRecovery::On).unwrap()
 }
 
@@ -50,7 +52,7 @@ fn recover(path: &Path) -> Recovered {
 fn a_forced_configuration_is_the_last_entry_in_a_term_far_above_the_log() {
     let dir = written(&[1, 2, 4], 6);
     let term = Term(4 + FORCED_TERM_STEP);
-    assert_eq!(recover(dir.path()), Recovered { index: Index(4), term });
+    assert_eq!(recover(dir.path()), ForcedEntry { index: Index(4), term });
 
     let loaded = locked(dir.path()).load(AutoRecovery::Off).unwrap();
     assert_eq!((loaded.term, loaded.voted_for), (term, None), "nobody was voted for in that term");
@@ -60,7 +62,7 @@ fn a_forced_configuration_is_the_last_entry_in_a_term_far_above_the_log() {
     assert_eq!(loaded.entries.len(), 4);
 
     let again = recover(dir.path());
-    assert_eq!(again, Recovered { index: Index(5), term: Term(term.0 + FORCED_TERM_STEP) });
+    assert_eq!(again, ForcedEntry { index: Index(5), term: Term(term.0 + FORCED_TERM_STEP) });
 }
 
 #[test]
@@ -69,7 +71,10 @@ fn a_recovery_continues_the_id_of_the_cluster_unless_the_directory_is_a_copy() {
     let record = || crate::store::IdFile::read_in(dir.path()).unwrap().unwrap();
     recover(dir.path());
     let first = record();
-    assert!(first.is_settled && first.lineage.former.is_empty() && first.unheard.len() == 3, "{first}");
+    assert!(
+        first.is_settled && first.lineage.former.is_empty() && first.unconfirmed_servers.len() == 3,
+        "{first}"
+    );
     recover(dir.path());
     let second = record().lineage;
     assert_eq!(second.former, [first.lineage.id]);
@@ -113,10 +118,10 @@ fn a_term_one_in_the_middle_of_the_log_does_not_lower_the_new_term() {
 fn an_empty_directory_is_given_term_one_and_is_not_bootstrapped_again() {
     let dir = tempfile::tempdir().unwrap();
     assert_eq!(last_entry(dir.path()), (0, 0));
-    assert_eq!(recover(dir.path()), Recovered { index: Index(1), term: Term(1) });
+    assert_eq!(recover(dir.path()), ForcedEntry { index: Index(1), term: Term(1) });
     assert_eq!(last_entry(dir.path()), (1, 1));
     let mut directory = locked(dir.path());
-    directory.bootstrap(&Configuration { servers: vec![server(1, Role::Voter)] }).unwrap();
+    directory.bootstrap(&Configuration { servers: vec![server(1, RaftRole::Voter)] }).unwrap();
     assert_eq!(directory.load(AutoRecovery::Off).unwrap().entries.len(), 1);
 }
 
@@ -139,7 +144,7 @@ fn a_directory_that_cannot_be_loaded_is_not_recovered() {
 #[test]
 fn the_last_entry_of_a_directory_in_use_is_not_told() {
     let dir = written(&[1], 1);
-    let open = Directory::open(dir.path()).unwrap();
+    let open = DataDirectory::open(dir.path()).unwrap();
     let lock = open.lock().unwrap();
     assert_eq!(open.last_entry(AutoRecovery::On), Err(Error::Locked));
     drop(lock);
@@ -153,7 +158,7 @@ fn a_crash_at_any_point_leaves_the_old_log_or_the_forced_configuration() {
     let models = Arc::new(Mutex::new(Vec::new()));
     let taken = Arc::clone(&models);
     fs.before_each(move |_, model| taken.lock().push(model.clone()));
-    let mut directory = Directory::open_on(Arc::new(fs.clone()), dir.path()).unwrap().lock().unwrap();
+    let mut directory = DataDirectory::open_on(Arc::new(fs.clone()), dir.path()).unwrap().lock().unwrap();
     directory.recover(&forced(), AutoRecovery::On).unwrap();
     drop(directory);
     models.lock().push(fs.model());
@@ -162,7 +167,7 @@ fn a_crash_at_any_point_leaves_the_old_log_or_the_forced_configuration() {
     for model in models.lock().iter() {
         for fates in model.crashes(&mut random, false) {
             let after = CrashFs::new(Model::new(&model.after_crash(&fates)));
-            let mut directory = Directory::open_on(Arc::new(after), dir.path()).unwrap().lock().unwrap();
+            let mut directory = DataDirectory::open_on(Arc::new(after), dir.path()).unwrap().lock().unwrap();
             let loaded = directory.load(AutoRecovery::Off).unwrap();
             assert!(loaded.highest_term() <= loaded.term, "{}", model.describe(&fates));
             found.push(loaded.entries.len());

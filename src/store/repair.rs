@@ -39,15 +39,15 @@
 //! or its vote gets [`amnesia`](crate::raft::amnesia): it does not vote until the leader has brought it up to
 //! date.
 
-use super::committed::{COMMITTED, Committed, note_lost_commit};
 use super::directory::{
-    self, Directory, REMOVED_PREFIX, create_removed_folder, has_amnesia_mark, set_amnesia_mark,
+    self, DataDirectory, REMOVED_PREFIX, create_removed_directory, has_amnesia_mark, set_amnesia_mark,
 };
 use super::error::{Error, describe, read_error};
+use super::file_names::{ClosedName, DataDirectoryListing, OpenName, SnapshotName};
 use super::fs::{Disk, Fs, write_file};
-use super::inspect::{Inspection, lock_if_present};
-use super::list::{ClosedName, Listing, OpenName, SnapshotName};
-use super::metadata::{self, Metadata};
+use super::inspect::{DirectoryInspection, lock_if_present};
+use super::metadata::{self, RaftMetadata};
+use super::position_files::{COMMITTED, CommitPosition, note_lost_commit};
 use super::recover::forced_term;
 use super::repair_log::LogSelection;
 use super::segment::{FORMAT, LatestChange, latest_change};
@@ -110,7 +110,7 @@ pub struct RepairPlan {
     path: PathBuf,
     /// The lock of the directory. It is held from the planning to the end of the repair, so that the plan
     /// stays valid.
-    lock: Option<directory::Lock>,
+    lock: Option<directory::DataDirectoryLock>,
 }
 
 impl RepairPlan {
@@ -131,7 +131,7 @@ impl RepairPlan {
 
     /// Like [`with`](RepairPlan::with), but performs the file operations through `fs`.
     pub(super) fn plan_on(fs: Arc<dyn Fs>, path: &Path, check: CheckContent) -> Result<RepairPlan, Error> {
-        let found = Inspection::of_on(&*fs, path, check)?;
+        let found = DirectoryInspection::of_on(&*fs, path, check)?;
         let mut plan = RepairPlan::empty(fs, path)?;
         if let Some(contents) = found.contents.as_ref().ok().filter(|contents| !contents.is_lossy()) {
             plan.last_index = contents.last_index;
@@ -162,13 +162,18 @@ impl RepairPlan {
         })
     }
 
-    fn listing(&self) -> Result<Listing, Error> {
-        Listing::scan(&*self.fs, &self.path).map_err(|e| Error::Load(describe("list", &self.path, &e)))
+    fn listing(&self) -> Result<DataDirectoryListing, Error> {
+        DataDirectoryListing::scan(&*self.fs, &self.path)
+            .map_err(|e| Error::Load(describe("list", &self.path, &e)))
     }
 
     /// Plans the steps for the snapshots and the log, and returns the highest term among what is kept. Fails
     /// with [`Error::Load`] if nothing can be kept, and with another error if a file cannot be read.
-    fn keep_intact(&mut self, listing: &Listing, check_content: CheckContent) -> Result<Term, Error> {
+    fn keep_intact(
+        &mut self,
+        listing: &DataDirectoryListing,
+        check_content: CheckContent,
+    ) -> Result<Term, Error> {
         let snapshot = self.snapshot(listing, check_content)?;
         let fs = Arc::clone(&self.fs);
         let path = self.path.clone();
@@ -193,7 +198,11 @@ impl RepairPlan {
     }
 
     /// Returns the newest intact snapshot, and plans to move all newer snapshots away.
-    fn snapshot(&mut self, listing: &Listing, check: CheckContent) -> Result<Option<SnapshotName>, Error> {
+    fn snapshot(
+        &mut self,
+        listing: &DataDirectoryListing,
+        check: CheckContent,
+    ) -> Result<Option<SnapshotName>, Error> {
         for name in listing.snapshots.iter().rev() {
             let read = || snapshot::read(&*self.fs, &self.path, *name, check);
             match read() {
@@ -240,13 +249,15 @@ impl RepairPlan {
     /// Plans to move away the files from which a start would conclude that entries are missing after the kept
     /// log: incomplete snapshots with a later index, and the file `committed`. Returns whether there are any
     /// such files.
-    fn move_signs_of_later_commits(&mut self, listing: &Listing) -> bool {
+    fn move_signs_of_later_commits(&mut self, listing: &DataDirectoryListing) -> bool {
         let count = self.steps.len();
         let last_index = self.last_index;
         for name in listing.broken_snapshots.iter().filter(|name| name.index > last_index) {
             self.move_away([name.to_string()], "it is empty or lacks its .meta file");
         }
-        if let Some(known) = Committed::read(&*self.fs, &self.path).filter(|known| known.index > last_index) {
+        if let Some(known) =
+            CommitPosition::read(&*self.fs, &self.path).filter(|known| known.index > last_index)
+        {
             let reason = format!("the log had committed entries up to index {}", known.index);
             self.move_away([COMMITTED.into()], &reason);
         }
@@ -259,17 +270,19 @@ impl RepairPlan {
 
     /// Plans a new term if the stored term and vote (`found`) are unreadable, in doubt, or older than the
     /// term `highest` of the kept log.
-    fn metadata(&mut self, found: &Result<Metadata, Error>, highest: Term) -> Result<(), Error> {
+    fn metadata(&mut self, found: &Result<RaftMetadata, Error>, highest: Term) -> Result<(), Error> {
         let reason = match found {
-            Ok(metadata) if metadata.term >= highest => match metadata.doubt(&*self.fs, &self.path) {
-                Some(doubt) => doubt,
-                None => return Ok(()),
-            },
+            Ok(metadata) if metadata.term >= highest => {
+                match metadata.evidence_of_loss(&*self.fs, &self.path) {
+                    Some(doubt) => doubt,
+                    None => return Ok(()),
+                }
+            }
             Ok(metadata) if metadata.is_absent() => "metadata1 and metadata2 are missing".into(),
             Ok(metadata) => format!("the log is at term {highest}, the metadata at {}", metadata.term),
             Err(error) => {
                 self.confirm_damage(&self.metadata_files(), error, || {
-                    Metadata::read(&*self.fs, &self.path).err()
+                    RaftMetadata::read(&*self.fs, &self.path).err()
                 })?;
                 error.to_string()
             }
@@ -282,12 +295,12 @@ impl RepairPlan {
             // already moved away.
             for folder in folders.iter().filter(|name| name.to_string_lossy().starts_with(REMOVED_PREFIX)) {
                 let moved = self.fs.read(&self.path.join(folder).join(name)).ok();
-                if let Some(Ok(Some(readable))) = moved.map(|content| Metadata::decode(name, content)) {
+                if let Some(Ok(Some(readable))) = moved.map(|content| RaftMetadata::decode(name, content)) {
                     term = term.max(readable.term);
                 }
             }
             let Ok(content) = self.fs.read(&self.path.join(name)) else { continue };
-            if let Ok(Some(readable)) = Metadata::decode(name, content) {
+            if let Ok(Some(readable)) = RaftMetadata::decode(name, content) {
                 term = term.max(readable.term);
             }
             // Move an intact file away as well, because the new metadata may overwrite that file.
@@ -308,7 +321,7 @@ impl RepairPlan {
             note_lost_commit(&*self.fs, &self.path, self.last_index.next());
         }
         let aside = if self.steps.iter().any(moves) {
-            let created = create_removed_folder(&*self.fs, &self.path);
+            let created = create_removed_directory(&*self.fs, &self.path);
             Some(created.map_err(|e| Error::Disk(describe("create a folder in", &self.path, &e)))?)
         } else {
             None
@@ -355,7 +368,7 @@ impl RepairPlan {
     }
 
     fn write_term(&self, term: Term) -> Result<(), Error> {
-        let mut metadata = Metadata::read(&*self.fs, &self.path)?;
+        let mut metadata = RaftMetadata::read(&*self.fs, &self.path)?;
         metadata.write(&*self.fs, &self.path, term, None)
     }
 }
@@ -364,7 +377,7 @@ impl RepairPlan {
 /// leader among the other servers.
 pub struct HealingPlan {
     log: RepairPlan,
-    listing: Listing,
+    listing: DataDirectoryListing,
     /// The steps for the term and the vote. They run before the steps for the log, so that a shortened log
     /// never lacks a term. Such a log could be mistaken for the copy of a recovered log. And C dqlite would
     /// bootstrap a new cluster in a directory with neither a log nor a term.
@@ -374,7 +387,7 @@ pub struct HealingPlan {
 impl HealingPlan {
     /// Returns whether healing would take away the server's right to vote: the plan gives the server amnesia,
     /// and the server does not have amnesia yet.
-    pub fn takes_vote(&self) -> bool {
+    pub fn suspends_voting(&self) -> bool {
         self.log.gives_amnesia && has_amnesia_mark(&*self.log.fs, &self.log.path) != Ok(true)
     }
 
@@ -406,7 +419,7 @@ impl HealingPlan {
 
 impl RepairPlan {
     /// Replaces the plan by one that moves the whole log and all snapshots away.
-    fn keep_nothing(&mut self, listing: &Listing) {
+    fn keep_nothing(&mut self, listing: &DataDirectoryListing) {
         self.steps.clear();
         self.last_index = Index(0);
         self.is_lossy = true;
@@ -419,14 +432,14 @@ impl RepairPlan {
 /// Returns the names of all segments and snapshots, in a crash-safe order for moving them. The log is listed
 /// from its end backwards, so that an open segment is never left behind as the apparent continuation of an
 /// earlier segment.
-fn log_files(listing: &Listing) -> Vec<String> {
+fn log_files(listing: &DataDirectoryListing) -> Vec<String> {
     let open = listing.open.iter().rev().map(OpenName::to_string);
     let closed = listing.closed.iter().rev().map(ClosedName::to_string);
     let snapshots = listing.snapshots.iter().flat_map(|name| [name.to_string(), name.meta()]);
     open.chain(closed).chain(snapshots).collect()
 }
 
-impl Directory {
+impl DataDirectory {
     /// Plans the healing of a directory that a start has refused. Returns `None` if healing finds no damage,
     /// or if a file cannot be read, because a read error says nothing about the file's content.
     pub fn plan_healing(&self, check_content: CheckContent) -> Option<HealingPlan> {
@@ -444,7 +457,7 @@ impl Directory {
             Err(_) => return None,
         }
         let read =
-            || Metadata::read(&*self.fs, &self.path).and_then(|found| found.check_size().map(|()| found));
+            || RaftMetadata::read(&*self.fs, &self.path).and_then(|found| found.check_size().map(|()| found));
         let mut metadata = Vec::new();
         let is_term_lost = match read() {
             Ok(found) => found.is_absent() && log.is_lossy,
@@ -466,14 +479,14 @@ impl Directory {
     /// Returns whether the file `committed` shows that the cluster had other voters at the last recorded
     /// commit.
     pub fn had_other_voters(&self) -> bool {
-        Committed::read(&*self.fs, &self.path).is_some_and(|committed| !committed.is_sole_voter)
+        CommitPosition::read(&*self.fs, &self.path).is_some_and(|committed| !committed.is_sole_voter)
     }
 
     /// Returns the configurations that can still be read in a damaged directory: those of the snapshots, and
     /// then the last one of each segment, each from oldest to newest. Healing uses them to find the other
     /// servers.
     pub fn readable_configurations(&self) -> Vec<Configuration> {
-        let listing = Listing::scan(&*self.fs, &self.path).unwrap_or_default();
+        let listing = DataDirectoryListing::scan(&*self.fs, &self.path).unwrap_or_default();
         let snapshots = listing.snapshots.iter().chain(&listing.broken_snapshots);
         let points = snapshots.filter_map(|name| snapshot::read_meta(&*self.fs, &self.path, *name).ok());
         let closed = listing.closed.iter().map(ClosedName::to_string);

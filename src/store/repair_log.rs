@@ -15,10 +15,10 @@
 //! the run 81-200 connects to the snapshot. So 161-240 is shortened to 161-200, and 241-300 and the open
 //! segments with entries are moved away.
 
-use super::committed::Committed;
 use super::error::{Error, read_error};
+use super::file_names::{ClosedName, DataDirectoryListing, OpenName, SnapshotName};
 use super::fs::Fs;
-use super::list::{ClosedName, Listing, OpenName, SnapshotName};
+use super::position_files::CommitPosition;
 use super::repair::RepairStep;
 use super::segment::{FORMAT, HEADER_SIZE, Segment, Tail, fault_text, is_zeroed};
 use crate::codec::Reader;
@@ -91,7 +91,7 @@ pub(super) struct LogSelection<'a> {
 
 /// The intact parts of consecutive closed segments, which have the entries from `first` to just before
 /// `next`.
-struct Run {
+struct SegmentRun {
     segments: Vec<ClosedName>,
     first: Index,
     next: Index,
@@ -127,7 +127,7 @@ impl LogSelection<'_> {
     }
 
     /// Chooses the run of closed segments to keep, and plans the steps for all closed segments.
-    pub(super) fn closed(&mut self, listing: &Listing) {
+    pub(super) fn closed(&mut self, listing: &DataDirectoryListing) {
         if self.has_gap_before_open(listing) {
             self.steps_before = moves_of_unconnected(&listing.closed);
             return;
@@ -159,7 +159,7 @@ impl LogSelection<'_> {
 
     /// Returns whether the closed segments end before the snapshot, while the open segments record that they
     /// start right after the snapshot.
-    fn has_gap_before_open(&self, listing: &Listing) -> bool {
+    fn has_gap_before_open(&self, listing: &DataDirectoryListing) -> bool {
         let mut open = listing.open.iter().map(|name| self.intact_part(&name.to_string()));
         listing.closed.iter().all(|name| name.last.next() < self.next)
             && open.find(|part| !part.entries.is_empty()).is_some_and(|part| part.continues == Some(true))
@@ -167,7 +167,7 @@ impl LogSelection<'_> {
 
     /// Returns whether `run` fits the snapshot, or starts a log if there is no snapshot. `is_continued` says
     /// that the open segments, if any, continue the run, so the run need not reach the snapshot by itself.
-    fn is_usable(&self, run: &Run, is_continued: bool) -> bool {
+    fn is_usable(&self, run: &SegmentRun, is_continued: bool) -> bool {
         match self.snapshot {
             None => run.first == Index(1) && run.starts_with_change,
             Some(name) => {
@@ -178,8 +178,8 @@ impl LogSelection<'_> {
         }
     }
 
-    fn runs(&mut self, closed: &[ClosedName]) -> Vec<Run> {
-        let mut runs: Vec<Run> = Vec::new();
+    fn runs(&mut self, closed: &[ClosedName]) -> Vec<SegmentRun> {
+        let mut runs: Vec<SegmentRun> = Vec::new();
         for (position, name) in closed.iter().enumerate() {
             // The names are sorted by first and then by last index. Of two segments with the same first
             // index, the shorter is the result of an interrupted truncation, and the longer is its obsolete
@@ -199,7 +199,7 @@ impl LogSelection<'_> {
                 }
             }
             if !runs.last().is_some_and(|run| run.next == first && !run.is_cut) {
-                runs.push(Run::new(first));
+                runs.push(SegmentRun::new(first));
             }
             let run = runs.last_mut().expect("one was just added");
             run.extend(*name, intact, self.snapshot);
@@ -291,7 +291,7 @@ impl LogSelection<'_> {
 
     /// Extends the kept log with the open segments, and plans the steps for them. Fails if nothing at all can
     /// be kept.
-    pub(super) fn open(&mut self, listing: &Listing) -> Result<(), Error> {
+    pub(super) fn open(&mut self, listing: &DataDirectoryListing) -> Result<(), Error> {
         let closed_steps = self.steps.len();
         let closed_end = (self.next, self.last_change.clone());
         let mut is_unplaced = false;
@@ -316,7 +316,8 @@ impl LogSelection<'_> {
             }
             self.take_open(*name, intact);
         }
-        let lacks_commits = Committed::read(self.fs, self.path).is_some_and(|known| known.index >= self.next);
+        let lacks_commits =
+            CommitPosition::read(self.fs, self.path).is_some_and(|known| known.index >= self.next);
         if is_unplaced && lacks_commits && !self.is_cut {
             // Committed entries are missing, and an open segment does not record its first index. The missing
             // entries may lie before that segment, so start over and keep no open segment.
@@ -358,9 +359,9 @@ fn moves_of_unconnected(segments: &[ClosedName]) -> Vec<RepairStep> {
     segments.iter().map(|name| RepairStep::Move { file: name.to_string(), reason: reason.into() }).collect()
 }
 
-impl Run {
-    fn new(first: Index) -> Run {
-        Run {
+impl SegmentRun {
+    fn new(first: Index) -> SegmentRun {
+        SegmentRun {
             segments: Vec::new(),
             first,
             next: first,

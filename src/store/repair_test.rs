@@ -1,7 +1,7 @@
 use super::*;
 use crate::config::FORCED_TERM_STEP;
-use crate::raft::{Role, Server};
-use crate::store::list::Name;
+use crate::raft::{ConfiguredServer, RaftRole};
+use crate::store::file_names::StoreFileName;
 use crate::store::load::tests::{Built, TORN, ZEROS};
 use crate::store::testing::test_fs::TestFs;
 use std::os::unix::fs::{MetadataExt, chown};
@@ -18,8 +18,8 @@ fn with_second(last: u64, tail: &[u8]) -> Built {
 
 /// Describes a plan, with short names for closed segments.
 fn summary(plan: &RepairPlan) -> String {
-    let short = |file: &str| match Name::parse(file) {
-        Name::Closed(name) => format!("{}-{}", name.first, name.last),
+    let short = |file: &str| match StoreFileName::parse(file) {
+        StoreFileName::Closed(name) => format!("{}-{}", name.first, name.last),
         _ => file.to_owned(),
     };
     let step = |step: &RepairStep| match step {
@@ -37,7 +37,7 @@ fn assert_repair(dir: Built, expected: &str) {
     assert_eq!(summary(&plan), expected);
     let last = plan.last_index;
     plan.run().unwrap();
-    let contents = Inspection::of(dir.path()).unwrap().contents.unwrap();
+    let contents = DirectoryInspection::of(dir.path()).unwrap().contents.unwrap();
     assert_eq!((contents.last_index, contents.is_lossy()), (last, false), "{:?}", contents.notes);
 }
 
@@ -178,7 +178,7 @@ fn metadata_that_is_missing_or_older_than_the_log_is_replaced() {
 fn metadata_is_replaced_if_one_of_its_files_was_lost() {
     for (lost, left, term) in [("metadata1", "metadata2", 10), ("metadata2", "metadata1", 11)] {
         let dir = Built::founded();
-        let mut metadata = Metadata::read(&Disk, dir.path()).unwrap();
+        let mut metadata = RaftMetadata::read(&Disk, dir.path()).unwrap();
         (10..=11).for_each(|term| metadata.write(&Disk, dir.path(), Term(term), None).unwrap());
         fs::remove_file(dir.path().join(lost)).unwrap();
         let term = term + FORCED_TERM_STEP;
@@ -211,7 +211,7 @@ fn a_file_that_cannot_be_read_is_neither_healed_nor_repaired() {
     ] {
         let dir = Built::founded().closed(4, 6).closed(7, 9).snapshot(1, 6, 1).damage(FIRST, 30);
         let fs = TestFs::new();
-        let directory = Directory::open_on(Arc::new(fs.clone()), dir.path()).unwrap();
+        let directory = DataDirectory::open_on(Arc::new(fs.clone()), dir.path()).unwrap();
         assert!(directory.plan_healing(snapshot::any_content).is_some());
         match is_lasting {
             true => fs.short(rustix::io::Errno::IO, operations),
@@ -227,9 +227,9 @@ fn a_file_that_cannot_be_read_is_neither_healed_nor_repaired() {
 fn heal(dir: &Built, voters: u64, free: u64) {
     let fs = TestFs::new();
     fs.set_space(free);
-    let voter = |id| Server { id: ServerId(id), address: format!("s{id}"), role: Role::Voter };
+    let voter = |id| ConfiguredServer { id: ServerId(id), address: format!("s{id}"), role: RaftRole::Voter };
     let servers = Configuration { servers: (1..=voters).map(voter).collect() };
-    let plan = Directory::open_on(Arc::new(fs), dir.path()).unwrap().plan_healing(snapshot::any_content);
+    let plan = DataDirectory::open_on(Arc::new(fs), dir.path()).unwrap().plan_healing(snapshot::any_content);
     plan.unwrap().run(ServerId(1), &servers).unwrap();
 }
 
@@ -238,8 +238,8 @@ fn a_healed_directory_has_a_term_and_no_outdated_voters() {
     for (voters, next) in [(2, 4), (3, 1)] {
         let dir = Built::founded().closed(4, 6).closed(7, 9).damage(SECOND, 30).damage("metadata1", 0);
         heal(&dir, voters, u64::MAX);
-        assert_eq!(Metadata::read(&Disk, dir.path()).unwrap().term, Term(1));
-        assert!(Inspection::of(dir.path()).unwrap().contents.unwrap().has_amnesia);
+        assert_eq!(RaftMetadata::read(&Disk, dir.path()).unwrap().term, Term(1));
+        assert!(DirectoryInspection::of(dir.path()).unwrap().contents.unwrap().has_amnesia);
         assert_eq!(dir.load().unwrap().next_index(), Index(next), "{voters} voters");
     }
 }
@@ -247,7 +247,7 @@ fn a_healed_directory_has_a_term_and_no_outdated_voters() {
 #[test]
 fn a_healed_directory_remembers_the_commit_that_it_has_lost() {
     let dir = Built::founded().closed(4, 6).closed(7, 9).damage(SECOND, 30);
-    Committed { index: Index(9), term: Term(1), is_sole_voter: false }.write(&Disk, dir.path());
+    CommitPosition { index: Index(9), term: Term(1), is_sole_voter: false }.write(&Disk, dir.path());
     heal(&dir, 3, u64::MAX);
     assert_eq!(fs::read(dir.path().join(directory::AMNESIA_MARK)).unwrap()[..8], 9u64.to_le_bytes());
 }

@@ -7,17 +7,17 @@
 //! operator can switch back to C dqlite. In both cases the databases in memory are still intact.
 //!
 //! The background thread that writes snapshots asks the node for a snapshot that contains all entries that
-//! must go ([`Event::SnapshotNeeded`]), and repeats the request with a backoff. Only when such a snapshot is
-//! durable are all other snapshots and the log files with those entries removed. A directory normally has two
-//! snapshots, in case one gets damaged. So if there is room, a second copy of the new snapshot is written
-//! afterwards.
+//! must go ([`StoreEvent::SnapshotNeeded`]), and repeats the request with a backoff. Only when such a
+//! snapshot is durable are all other snapshots and the log files with those entries removed. A directory
+//! normally has two snapshots, in case one gets damaged. So if there is room, a second copy of the new
+//! snapshot is written afterwards.
 //!
 //! For example, the scrub finds that the log file with the entries 101 to 200 is damaged. The node takes a
 //! snapshot at its current index 350. The older snapshots and the log up to entry 200 are then removed.
 
-use super::Event;
+use super::StoreEvent;
 use super::error::Error;
-use super::list::Listing;
+use super::file_names::DataDirectoryListing;
 use super::snapshot_writer::{SnapshotRequest, SnapshotWriter};
 use crate::raft::Index;
 use std::collections::BTreeSet;
@@ -37,7 +37,7 @@ const BACKOFF_PER_ATTEMPT: u32 = 10;
 const REPORTS_MAX: usize = 64;
 
 /// A replacement that is waiting for its snapshot.
-pub(super) struct Replacement {
+pub(super) struct PendingReplacement {
     /// The last entry that must be removed from the log, or 0 if only the snapshots must be replaced.
     through: Index,
     /// The damage that was already reported, so that it is not reported twice.
@@ -48,8 +48,8 @@ pub(super) struct Replacement {
 }
 
 impl SnapshotWriter {
-    fn replacement(&mut self, through: Index) -> &mut Replacement {
-        let replacement = self.replacement.get_or_insert_with(|| Replacement {
+    fn replacement(&mut self, through: Index) -> &mut PendingReplacement {
+        let replacement = self.replacement.get_or_insert_with(|| PendingReplacement {
             through,
             reported: BTreeSet::new(),
             due_at: Instant::now(),
@@ -64,7 +64,7 @@ impl SnapshotWriter {
     pub(super) fn note_damage(&mut self, reason: String, through: Index) {
         let reported = &mut self.replacement(through).reported;
         if reported.len() < REPORTS_MAX && reported.insert(reason.clone()) {
-            (self.on_event)(Event::Damaged { reason, is_replaced: false });
+            (self.on_event)(StoreEvent::Damaged { reason, is_replaced: false });
         }
     }
 
@@ -78,16 +78,16 @@ impl SnapshotWriter {
     }
 
     fn end_of_segment(&self, index: Index) -> io::Result<Index> {
-        let closed = Listing::scan(&*self.fs, &self.dir)?.closed;
+        let closed = DataDirectoryListing::scan(&*self.fs, &self.dir)?.closed;
         Ok(closed.iter().rfind(|name| name.first <= index).map_or(index, |name| name.last.max(index)))
     }
 
-    /// Sends [`Event::SnapshotNeeded`], and schedules the next request.
+    /// Sends [`StoreEvent::SnapshotNeeded`], and schedules the next request.
     pub(super) fn request_replacement(&mut self) {
         let Some(replacement) = &mut self.replacement else { return };
         replacement.due_at = Instant::now() + replacement.backoff;
         replacement.backoff = (replacement.backoff * 2).min(BACKOFF_MAX);
-        (self.on_event)(Event::SnapshotNeeded { through: replacement.through });
+        (self.on_event)(StoreEvent::SnapshotNeeded { through: replacement.through });
     }
 
     /// Postpones the next request after a snapshot that took the time `took`, if a replacement is still

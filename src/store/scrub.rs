@@ -22,9 +22,9 @@
 //! twice in a period. If any other code fails to read a log file or a snapshot, a *hurried* pass runs at once
 //! and without pauses.
 
-use super::Event;
+use super::StoreEvent;
 use super::error::is_shortage;
-use super::list::{ClosedName, Listing, SnapshotName};
+use super::file_names::{ClosedName, DataDirectoryListing, SnapshotName};
 use super::load_closed::parse_closed;
 use super::queue::DiskRequest;
 use super::segment_buffers::SegmentBuffers;
@@ -47,7 +47,7 @@ const HURRY_BACKOFF_MIN: Duration = Duration::from_secs(2);
 const HURRY_BACKOFF_FACTOR: u32 = 10;
 
 /// The state of the log at a moment when all its entries were in closed segments.
-pub(super) struct Survey {
+pub(super) struct LogSurvey {
     /// The closed segments, or `None` if the directory could not be listed.
     pub(super) closed: Option<Vec<ClosedName>>,
     /// The index after the last entry.
@@ -61,7 +61,7 @@ enum Unread {
 }
 
 #[derive(Default)]
-enum Phase {
+enum ScrubPhase {
     #[default]
     Resting,
     Surveying,
@@ -76,7 +76,7 @@ enum Phase {
 pub(super) struct Scrub {
     /// The time within which damage should be found. Zero means that only failed reads start a pass.
     period: Duration,
-    phase: Phase,
+    phase: ScrubPhase,
     /// The time of the next step, if one is scheduled.
     pub(super) due_at: Option<Instant>,
     /// The start of the current or scheduled pass, if that pass is hurried.
@@ -100,14 +100,14 @@ impl Scrub {
     /// progress is abandoned.
     pub(super) fn hurry(&mut self) {
         if self.hurried_since.is_some() {
-            self.must_hurry_again |= !matches!(self.phase, Phase::Resting);
+            self.must_hurry_again |= !matches!(self.phase, ScrubPhase::Resting);
             return;
         }
         let now = Instant::now();
         let begin = self.next_hurry_at.map_or(now, |at| at.max(now));
         self.hurried_since = Some(begin);
-        if !matches!(self.phase, Phase::Surveying) {
-            self.phase = Phase::Resting;
+        if !matches!(self.phase, ScrubPhase::Surveying) {
+            self.phase = ScrubPhase::Resting;
             self.due_at = Some(begin);
         }
     }
@@ -118,7 +118,7 @@ impl Scrub {
             let backoff = now.saturating_duration_since(begin) * HURRY_BACKOFF_FACTOR;
             self.next_hurry_at = Some(now + backoff.max(HURRY_BACKOFF_MIN));
         }
-        self.phase = Phase::Resting;
+        self.phase = ScrubPhase::Resting;
         self.due_at = now.checked_add((self.period / 4).max(REST_MIN)).filter(|_| !self.period.is_zero());
         if std::mem::take(&mut self.must_hurry_again) {
             self.hurry();
@@ -132,11 +132,11 @@ impl SnapshotWriter {
         match std::mem::take(&mut self.scrub.phase) {
             // Skip this pass if the disk is full, because closing a segment could then stall the disk thread.
             // Also skip it if the directory was replaced, because the files may belong to another node.
-            Phase::Resting if self.is_full.load(Relaxed) || self.lock.is_replaced(&self.dir) => {
+            ScrubPhase::Resting if self.is_full.load(Relaxed) || self.lock.is_replaced(&self.dir) => {
                 self.scrub.rest()
             }
-            Phase::Resting | Phase::Surveying => {
-                self.scrub.phase = Phase::Surveying;
+            ScrubPhase::Resting | ScrubPhase::Surveying => {
+                self.scrub.phase = ScrubPhase::Surveying;
                 self.scrub.due_at = None;
                 // The reply comes back as a job. Waiting for the reply here could deadlock, because the disk
                 // thread may be waiting for this thread to install a snapshot.
@@ -144,23 +144,25 @@ impl SnapshotWriter {
                 let reply = Box::new(move |survey| jobs.send(SnapshotJob::Surveyed(survey)));
                 let _ = self.queue.push(DiskRequest::Survey { reply });
             }
-            Phase::Reading { mut files, pause } => {
+            ScrubPhase::Reading { mut files, pause } => {
                 let Some(file) = files.pop_front() else {
                     self.scrub.rest();
-                    return (self.on_event)(Event::Scrubbed);
+                    return (self.on_event)(StoreEvent::Scrubbed);
                 };
                 if let Some(rest) = self.read_some(file) {
                     files.push_front(rest);
                 }
-                self.scrub.phase = Phase::Reading { files, pause };
+                self.scrub.phase = ScrubPhase::Reading { files, pause };
                 self.scrub.due_at = Some(Instant::now() + pause);
             }
         }
     }
 
     /// Reports the files that `survey` shows to be missing, and plans the reading of all other files.
-    pub(super) fn begin_reading(&mut self, survey: Survey) {
-        let (Some(mut closed), Ok(listing)) = (survey.closed, Listing::scan(&*self.fs, &self.dir)) else {
+    pub(super) fn begin_reading(&mut self, survey: LogSurvey) {
+        let (Some(mut closed), Ok(listing)) =
+            (survey.closed, DataDirectoryListing::scan(&*self.fs, &self.dir))
+        else {
             return self.scrub.rest();
         };
         let first_index = self.first_index.get();
@@ -190,14 +192,14 @@ impl SnapshotWriter {
             Some(_) => Duration::ZERO,
             None => self.scrub.period / 4 / u32::try_from(steps).unwrap_or(u32::MAX),
         };
-        self.scrub.phase = Phase::Reading { files, pause };
+        self.scrub.phase = ScrubPhase::Reading { files, pause };
         self.scrub.due_at = Some(Instant::now());
     }
 
     /// Closes the current pass's handles to snapshots that have been removed, so that their disk space is
     /// freed.
     pub(super) fn close_removed_snapshots(&mut self) {
-        let Phase::Reading { files, .. } = &mut self.scrub.phase else { return };
+        let ScrubPhase::Reading { files, .. } = &mut self.scrub.phase else { return };
         files.retain(|file| match file {
             Unread::Snapshot(name, _) => self.snapshots.contains_key(name),
             Unread::Segment(_) => true,
@@ -206,7 +208,7 @@ impl SnapshotWriter {
 
     /// Reads the whole snapshot `name` from the disk without pauses, and reports any damage. Returns whether
     /// the snapshot is intact.
-    pub(super) fn is_intact(&mut self, name: SnapshotName, listing: &Listing) -> bool {
+    pub(super) fn is_intact(&mut self, name: SnapshotName, listing: &DataDirectoryListing) -> bool {
         let Some(size) = self.snapshots.get(&name) else { return false };
         let read = self.open_to_scrub(name, *size, listing).and_then(|(_, mut content)| {
             while !self.cancelled.load(Relaxed) {
@@ -225,7 +227,7 @@ impl SnapshotWriter {
         &self,
         name: SnapshotName,
         size: u64,
-        listing: &Listing,
+        listing: &DataDirectoryListing,
     ) -> io::Result<(u64, Box<dyn Read + Send>)> {
         if !listing.snapshots.contains(&name) {
             return Err(io::Error::other(format!("{name} or its .meta file is missing or empty")));

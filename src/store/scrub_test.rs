@@ -19,17 +19,17 @@ fn filled(dir: &Path) -> Running {
 }
 
 /// Returns the damage that the next pass reports.
-fn scrub(running: &Running) -> Vec<Event> {
+fn scrub(running: &Running) -> Vec<StoreEvent> {
     running.store.scrub_soon();
-    let events = std::iter::repeat_with(|| running.wait()).take_while(|event| *event != Event::Scrubbed);
-    events.filter(|event| matches!(event, Event::Damaged { .. })).collect()
+    let events = std::iter::repeat_with(|| running.wait()).take_while(|event| *event != StoreEvent::Scrubbed);
+    events.filter(|event| matches!(event, StoreEvent::Damaged { .. })).collect()
 }
 
 /// Takes the snapshot that the store asks for. Returns the last entry that has left the log.
 fn replace(running: &Running) -> Index {
-    while !matches!(running.wait(), Event::SnapshotNeeded { .. }) {}
+    while !matches!(running.wait(), StoreEvent::SnapshotNeeded { .. }) {}
     running.snapshot(13, 100);
-    let Event::Replaced { through } = running.wait() else { panic!("nothing was replaced") };
+    let StoreEvent::Replaced { through } = running.wait() else { panic!("nothing was replaced") };
     through
 }
 
@@ -74,7 +74,7 @@ fn a_lack_of_descriptors_or_memory_is_no_damage() {
 
 #[test]
 fn each_damage_of_each_file_is_found_and_replaced() {
-    type Choice = fn(&Listing) -> (String, u64);
+    type Choice = fn(&DataDirectoryListing) -> (String, u64);
     let files: [Choice; 6] = [
         |found| (found.snapshots[0].to_string(), 0),
         |found| (found.snapshots[1].to_string(), 0),
@@ -89,7 +89,10 @@ fn each_damage_of_each_file_is_found_and_replaced() {
             let running = filled(dir.path());
             let (name, last) = choose(&listing(dir.path()));
             damage(&dir.path().join(&name));
-            assert!(matches!(scrub(&running)[..], [Event::Damaged { is_replaced: false, .. }]), "{name}");
+            assert!(
+                matches!(scrub(&running)[..], [StoreEvent::Damaged { is_replaced: false, .. }]),
+                "{name}"
+            );
             assert_eq!(replace(&running), Index(last), "{name}");
             running.store.stop().unwrap();
             let found = listing(dir.path());
@@ -109,7 +112,7 @@ fn damaged_metadata_is_written_again_at_once() {
         let dir = directory();
         let running = filled(dir.path());
         damage(&dir.path().join(name));
-        assert!(matches!(scrub(&running)[..], [Event::Damaged { is_replaced: true, .. }]), "{name}");
+        assert!(matches!(scrub(&running)[..], [StoreEvent::Damaged { is_replaced: true, .. }]), "{name}");
         running.store.stop().unwrap();
         assert!(!load(dir.path()).has_losses);
     }
@@ -121,7 +124,7 @@ fn a_snapshot_without_the_damaged_entries_removes_none_of_them() {
     let running = filled(dir.path());
     flip(&dir.path().join(listing(dir.path()).open[0].to_string()));
     assert_eq!(scrub(&running).len(), 1);
-    while !matches!(running.wait(), Event::SnapshotNeeded { through: Index(13) }) {}
+    while !matches!(running.wait(), StoreEvent::SnapshotNeeded { through: Index(13) }) {}
     running.snapshot(12, 100);
     assert_eq!(running.store.first_index(), Index(1));
     assert_eq!(replace(&running), Index(13));
@@ -133,7 +136,7 @@ fn a_failed_read_causes_a_pass() {
     let running = filled(dir.path());
     flip(&dir.path().join(listing(dir.path()).closed[1].to_string()));
     running.store.read_entries(Index(4), Index(6), Box::new(|read| assert!(read.is_err())));
-    assert!(matches!(running.wait(), Event::Damaged { .. }));
+    assert!(matches!(running.wait(), StoreEvent::Damaged { .. }));
 }
 
 #[test]

@@ -182,7 +182,7 @@ pub(super) fn fault_text(batch: usize, offset: usize, fault: &BatchFault) -> Str
 
 /// The header of a parsed entry, with the byte range of its payload in the segment.
 #[derive(Debug, Clone)]
-struct Record {
+struct EntryRecord {
     term: Term,
     kind: EntryKind,
     payload: Range<usize>,
@@ -190,7 +190,7 @@ struct Record {
 
 /// The parsed headers of a batch whose payloads have not been checked yet.
 struct BatchHead {
-    records: Vec<Record>,
+    records: Vec<EntryRecord>,
     /// The fault for the first entry of an unknown type, if there is such an entry.
     unknown: Option<BatchFault>,
     /// The byte range of all payloads in the segment.
@@ -200,7 +200,7 @@ struct BatchHead {
 
 /// Verifies the batch at `offset` and appends its entries to `records`. Returns the offset at which the batch
 /// ends.
-fn read_batch(bytes: &Bytes, offset: usize, records: &mut Vec<Record>) -> Result<usize, BatchFault> {
+fn read_batch(bytes: &Bytes, offset: usize, records: &mut Vec<EntryRecord>) -> Result<usize, BatchFault> {
     let BatchHead { records: mut found, unknown, data, data_crc } = read_head(bytes, offset)?;
     let end = data.end;
     let Some(data) = bytes.get(data) else {
@@ -250,7 +250,7 @@ fn read_head(bytes: &Bytes, offset: usize) -> Result<BatchHead, BatchFault> {
         let payload = end..end.saturating_add(size);
         end = payload.end;
         match kind {
-            Ok(kind) => records.push(Record { term, kind, payload }),
+            Ok(kind) => records.push(EntryRecord { term, kind, payload }),
             Err(kind) => unknown = unknown.or(Some(BatchFault::UnknownKind { number, kind })),
         }
     }
@@ -290,7 +290,7 @@ pub(super) enum Tail {
 #[derive(Debug)]
 pub(super) struct Segment {
     bytes: Bytes,
-    records: Vec<Record>,
+    records: Vec<EntryRecord>,
     /// The offset at which the last valid batch ends.
     pub(super) used: usize,
     pub(super) tail: Tail,

@@ -8,7 +8,7 @@
 //! The parsed entries are slices of the buffer, so the buffer must not be overwritten while an entry is
 //! alive. It becomes available for reuse only when the last `Bytes` that refers to it is dropped.
 
-use super::blocks::Blocks;
+use super::aligned_buffer::AlignedBuffer;
 use super::fs::Fs;
 use crate::config::{HUGE_PAGE_SIZE, SEGMENT_SIZE};
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 
 /// The slot for one unused buffer of at most [`SEGMENT_SIZE`] bytes.
-type Spare = Mutex<Option<Blocks>>;
+type Spare = Mutex<Option<AlignedBuffer>>;
 
 /// Reads one segment after another, reusing a buffer. Dropping this value frees the unused buffer; a buffer
 /// that entries still refer to is freed with the last such entry.
@@ -29,7 +29,7 @@ pub(super) struct SegmentBuffers {
 
 /// A buffer with the content of a file. When it is dropped, the buffer returns to the `spare` slot.
 struct Filled {
-    blocks: Blocks,
+    blocks: AlignedBuffer,
     spare: Weak<Spare>,
 }
 
@@ -61,7 +61,7 @@ impl SegmentBuffers {
         };
         let file = fs.open_read(path)?;
         let spare = self.spare.lock().take();
-        let fits = |blocks: &Blocks| (size..=size.saturating_mul(2)).contains(&blocks.capacity());
+        let fits = |blocks: &AlignedBuffer| (size..=size.saturating_mul(2)).contains(&blocks.capacity());
         let mut blocks = spare.filter(fits).unwrap_or_default();
         blocks.keep(0..0);
         let content = blocks.extend(size)?;
@@ -111,7 +111,7 @@ mod tests {
     #[test]
     fn a_huge_buffer_is_not_kept_and_a_large_one_is_not_spent_on_a_small_file() {
         let buffers = SegmentBuffers::default();
-        let spare_size = || buffers.spare.lock().as_ref().map(Blocks::capacity);
+        let spare_size = || buffers.spare.lock().as_ref().map(AlignedBuffer::capacity);
         for (size, spare) in [
             (0, None),
             (SEGMENT_SIZE + 1, None),

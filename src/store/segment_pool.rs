@@ -20,10 +20,10 @@
 //! to 220 us into zeroed blocks, and 280 to 320 us into blocks that are only reserved. But the zeros double
 //! the bytes that reach the disk.
 //!
-//! So zeros are used only while small writes follow each other closely, which [`Pace`] detects. Under such a
-//! load, spare segments are filled with zeros in advance. If the current segment was prepared without zeros,
-//! the disk thread itself writes zeros ahead of its appends, for many appends at a time. Under any other
-//! load, entries are written into blocks that are only reserved.
+//! So zeros are used only while small writes follow each other closely, which [`WriteRate`] detects. Under
+//! such a load, spare segments are filled with zeros in advance. If the current segment was prepared without
+//! zeros, the disk thread itself writes zeros ahead of its appends, for many appends at a time. Under any
+//! other load, entries are written into blocks that are only reserved.
 //!
 //! # The first sync of reserved blocks is not trusted
 //!
@@ -38,16 +38,16 @@
 //! the file already has. This call changes nothing and does not wait for the disk, but it uses the journal
 //! and so fails after an abort.
 
-use super::blocks::{BLOCK_SIZE, Blocks};
+use super::aligned_buffer::{AlignedBuffer, BLOCK_SIZE};
 use super::directory::LOCK_NAME;
 use super::error::{Error, Shortages, is_shortage, synced};
-use super::fs::{Existing, File, Fs};
-use super::list::{ClosedName, Listing, OpenName};
-use super::pace::Pace;
-use super::queue::Queue;
+use super::file_names::{ClosedName, DataDirectoryListing, OpenName};
+use super::fs::{Fs, IfFileExists, WritableFile};
+use super::queue::DiskQueue;
 use super::segment::{FORMAT, HEADER_SIZE};
 use super::snapshot_writer::{SnapshotJob, SnapshotJobs};
-use super::{Event, OnEvent};
+use super::write_rate::WriteRate;
+use super::{OnEvent, StoreEvent};
 use crate::config::{DISK_FULL_RETRY_MS, SNAPSHOT_SPACE_LEFT};
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
@@ -84,7 +84,7 @@ const UNCHECKED_LOG_PART: u64 = 64;
 /// appends to it.
 pub(super) struct SpareSegment {
     pub(super) name: OpenName,
-    pub(super) file: Box<dyn File>,
+    pub(super) file: Box<dyn WritableFile>,
     /// The number of bytes that are reserved for the file.
     pub(super) size: usize,
     /// The number of bytes at the start of the file that have been written, with entries or zeros, and are
@@ -117,7 +117,7 @@ impl SpareSegment {
         let to = end.next_multiple_of(FILL_AHEAD_BYTES as u64).min(self.size as u64).max(end);
         // Write the zeros in pieces, because there may not be enough memory for a large entry and an equally
         // large buffer of zeros.
-        let zeros = Blocks::zeros(((to - self.filled) as usize).min(FILL_PIECE_BYTES))?;
+        let zeros = AlignedBuffer::zeros(((to - self.filled) as usize).min(FILL_PIECE_BYTES))?;
         while self.filled < to {
             let size = ((to - self.filled) as usize).next_multiple_of(BLOCK_SIZE).min(zeros.len());
             self.file.write_durably(&zeros.as_slice()[..size], self.filled)?;
@@ -154,7 +154,7 @@ struct PoolState {
     retry_at: Option<Instant>,
     /// Whether the last attempt to prepare a segment failed.
     has_failed: bool,
-    /// Whether `Event::SpaceLow` was sent, and `Event::SpaceBack` has not followed yet.
+    /// Whether `StoreEvent::SpaceLow` was sent, and `StoreEvent::SpaceBack` has not followed yet.
     space_is_low: bool,
     /// A fatal error of the segment thread, such as a failure to close a segment. The store fails with this
     /// error.
@@ -172,7 +172,7 @@ struct SharedPool {
     done: Condvar,
     /// Whether the disk thread is waiting for a spare segment.
     wanted: AtomicBool,
-    /// Whether the current load benefits from zeros, according to [`Pace`].
+    /// Whether the current load benefits from zeros, according to [`WriteRate`].
     wants_zeros: AtomicBool,
 }
 
@@ -191,7 +191,7 @@ pub(super) struct PoolContext {
     pub(super) dir: PathBuf,
     pub(super) segment_size: usize,
     /// The queue of the disk thread, through which that thread is woken after a fatal error.
-    pub(super) queue: Arc<Queue>,
+    pub(super) queue: Arc<DiskQueue>,
     pub(super) on_event: Arc<OnEvent>,
     /// Set when the node stops, so that the closing of a segment does not keep waiting for disk space.
     pub(super) cancelled: Arc<AtomicBool>,
@@ -201,7 +201,7 @@ pub(super) struct PoolContext {
 /// The disk thread's handle to the segment thread and its spare segments.
 pub(super) struct SegmentPool {
     shared: Arc<SharedPool>,
-    pace: Pace,
+    pace: WriteRate,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -216,12 +216,12 @@ impl SegmentPool {
             wants_zeros: AtomicBool::new(false),
         });
         let shared_too = Arc::clone(&shared);
-        let mut worker = Worker::new(context, shared_too);
+        let mut worker = SegmentWorker::new(context, shared_too);
         let thread = std::thread::Builder::new()
             .name("dqlite/segments".into())
             .spawn(move || worker.run_guarded())
             .map_err(|e| Error::Disk(format!("start the segment thread: {e}")))?;
-        Ok(SegmentPool { shared, pace: Pace::default(), thread: Some(thread) })
+        Ok(SegmentPool { shared, pace: WriteRate::default(), thread: Some(thread) })
     }
 
     /// Durably writes `blocks` at the offset `start` of `segment`, and updates the measurement of the load.
@@ -267,7 +267,7 @@ impl SegmentPool {
         }
         self.write(segment, first_blocks, 0)?;
         let mut start = first_blocks.len() as u64;
-        let mut blocks = Blocks::default();
+        let mut blocks = AlignedBuffer::default();
         for piece in rest.chunks(first_blocks.len()) {
             blocks.keep(0..0);
             blocks.extend(piece.len())?.copy_from_slice(piece);
@@ -358,14 +358,14 @@ impl Drop for SegmentPool {
     }
 }
 
-enum Task {
+enum PoolTask {
     Prepare,
     Run(PoolJob),
     End,
 }
 
 /// The state of the segment thread.
-struct Worker {
+struct SegmentWorker {
     context: PoolContext,
     next_counter: u64,
     /// The number of log bytes that may still be closed before the free space is checked again.
@@ -375,9 +375,9 @@ struct Worker {
     shared: Arc<SharedPool>,
 }
 
-impl Worker {
-    fn new(context: PoolContext, shared: Arc<SharedPool>) -> Worker {
-        Worker { context, next_counter: 1, unchecked_bytes_left: 0, has_had_room: false, shared }
+impl SegmentWorker {
+    fn new(context: PoolContext, shared: Arc<SharedPool>) -> SegmentWorker {
+        SegmentWorker { context, next_counter: 1, unchecked_bytes_left: 0, has_had_room: false, shared }
     }
 
     fn run_guarded(&mut self) {
@@ -399,8 +399,8 @@ impl Worker {
     fn run(&mut self) {
         loop {
             let result = match self.next_task() {
-                Task::End => return,
-                Task::Prepare => {
+                PoolTask::End => return,
+                PoolTask::Prepare => {
                     let prepared = self.prepare();
                     self.note_prepared(prepared);
                     // Loading the directory has closed segments too, without a check of the free space. Make
@@ -410,7 +410,7 @@ impl Worker {
                     }
                     Ok(())
                 }
-                Task::Run(PoolJob::Close(close)) => {
+                PoolTask::Run(PoolJob::Close(close)) => {
                     self.unchecked_bytes_left = self.unchecked_bytes_left.saturating_sub(close.used);
                     let closed = self.close(close);
                     if self.unchecked_bytes_left == 0 {
@@ -418,7 +418,7 @@ impl Worker {
                     }
                     closed
                 }
-                Task::Run(PoolJob::Notify(done)) => {
+                PoolTask::Run(PoolJob::Notify(done)) => {
                     // The waiting thread may have exited.
                     let _ = done.send(());
                     Ok(())
@@ -434,9 +434,9 @@ impl Worker {
 
     /// Adds a prepared segment to the pool, or records the failure to prepare it.
     ///
-    /// A full disk is reported once, with `Event::SpaceLow`. `Event::SpaceBack` follows when all spare
-    /// segments are ready again. Other shortages are not reported, because they matter only when all segments
-    /// are full, and may be over by then.
+    /// A full disk is reported once, with `StoreEvent::SpaceLow`. `StoreEvent::SpaceBack` follows when all
+    /// spare segments are ready again. Other shortages are not reported, because they matter only when all
+    /// segments are full, and may be over by then.
     fn note_prepared(&self, prepared: Result<SpareSegment, Error>) {
         let mut state = self.shared.state.lock();
         let was_low = state.space_is_low;
@@ -446,7 +446,7 @@ impl Worker {
             Ok(spare) => {
                 state.ready.push_back(spare);
                 state.space_is_low &= state.ready.len() < SPARE_SEGMENTS;
-                (was_low && !state.space_is_low).then_some(Event::SpaceBack)
+                (was_low && !state.space_is_low).then_some(StoreEvent::SpaceBack)
             }
             Err(error) => {
                 if error.is_shortage() {
@@ -457,7 +457,7 @@ impl Worker {
                     tracing::warn!(%error, "cannot prepare a spare segment");
                 }
                 state.no_spare = Some(error.clone());
-                (state.space_is_low && !was_low).then_some(Event::SpaceLow { error })
+                (state.space_is_low && !was_low).then_some(StoreEvent::SpaceLow { error })
             }
         };
         drop(state);
@@ -468,23 +468,23 @@ impl Worker {
 
     /// Waits for the next task. A segment for which the disk thread is waiting comes first, then the queued
     /// jobs, and then further spare segments.
-    fn next_task(&self) -> Task {
+    fn next_task(&self) -> PoolTask {
         let mut state = self.shared.state.lock();
         loop {
             if self.shared.wanted.load(Ordering::Relaxed)
                 && state.ready.is_empty()
                 && state.no_spare.is_none()
             {
-                return Task::Prepare;
+                return PoolTask::Prepare;
             }
             if let Some(job) = state.jobs.pop_front() {
-                return Task::Run(job);
+                return PoolTask::Run(job);
             }
             if state.stopping {
-                return Task::End;
+                return PoolTask::End;
             }
             if state.in_use && state.ready.len() < SPARE_SEGMENTS && state.no_spare.is_none() {
-                return Task::Prepare;
+                return PoolTask::Prepare;
             }
             match state.retry_at {
                 None => self.shared.work.wait(&mut state),
@@ -498,15 +498,16 @@ impl Worker {
         }
     }
 
-    /// Sends `Event::SnapshotUrgent` if the next snapshot still fits on the disk, but might not fit after
-    /// another segment. The next snapshot is at most as large as the last snapshot plus the log since then.
+    /// Sends `StoreEvent::SnapshotUrgent` if the next snapshot still fits on the disk, but might not fit
+    /// after another segment. The next snapshot is at most as large as the last snapshot plus the log since
+    /// then.
     ///
     /// This prevents a dead end: old segments can be removed only after a snapshot, so a disk that has no
     /// room for a snapshot stays full.
     fn check_space_for_snapshot(&mut self) {
         let PoolContext { fs, dir, segment_size, on_event, jobs, .. } = &self.context;
         let Some(free) = fs.free_space(dir) else { return };
-        let Ok(listing) = Listing::scan(&**fs, dir) else { return };
+        let Ok(listing) = DataDirectoryListing::scan(&**fs, dir) else { return };
         let size = |name: String| fs.size(&dir.join(name)).unwrap_or(0);
         let last = listing.snapshots.last();
         let is_after = |closed: &&ClosedName| last.is_none_or(|last| closed.last > last.index);
@@ -516,13 +517,13 @@ impl Worker {
         let last = least - SNAPSHOT_SPACE_LEFT;
         if self.next_size() == *segment_size {
             if (least..least + log + 2 * usual).contains(&free) {
-                on_event(Event::SnapshotUrgent);
+                on_event(StoreEvent::SnapshotUrgent);
             }
         } else if free < last {
             jobs.send(SnapshotJob::AwaitSpace { free });
         } else if free < last + log + usual && log >= SMALL_SEGMENT_BYTES as u64 {
             // Small segments hold no reserve of space, so even the largest entry must fit in the free space.
-            on_event(Event::SnapshotUrgent);
+            on_event(StoreEvent::SnapshotUrgent);
         }
         // Each check lists the directory, so a check after every segment of a long log would take quadratic
         // time.
@@ -552,7 +553,7 @@ impl Worker {
         loop {
             let name = OpenName(self.next_counter);
             let path = self.context.dir.join(name.to_string());
-            let prepared = self.context.fs.create(&path, Existing::Refuse).and_then(|file| {
+            let prepared = self.context.fs.create(&path, IfFileExists::Refuse).and_then(|file| {
                 let filled = self.fill(&*file, size).inspect_err(|_| {
                     // If this removal fails, the next start removes the empty segment.
                     let _ = self.context.fs.remove(&path);
@@ -574,14 +575,14 @@ impl Worker {
 
     /// Reserves the space of a new segment, writes its format number and possibly zeros, and makes the file
     /// and its name durable. Returns the number of bytes that were written, as opposed to merely reserved.
-    fn fill(&self, file: &dyn File, segment_size: usize) -> io::Result<usize> {
+    fn fill(&self, file: &dyn WritableFile, segment_size: usize) -> io::Result<usize> {
         let reserved = match file.allocate(segment_size as u64) {
             Ok(()) => true,
             Err(e) if e.kind() == io::ErrorKind::Unsupported => false,
             Err(e) => return Err(e),
         };
         file.set_direct();
-        let mut blocks = Blocks::zeros(SPARE_FILL_BYTES.min(segment_size))?;
+        let mut blocks = AlignedBuffer::zeros(SPARE_FILL_BYTES.min(segment_size))?;
         blocks.as_mut_slice()[..HEADER_SIZE].copy_from_slice(&FORMAT.to_le_bytes());
         let mut filled = 0;
         while filled < segment_size && (!reserved || filled == 0 || self.zeros_pay()) {
@@ -621,7 +622,7 @@ impl Worker {
     /// Tolerates the `error` of closing a segment that somebody has deleted, and asks the scrub to find and
     /// replace the missing file. The error stays fatal if the lock file is gone too, because then the whole
     /// directory was removed or emptied.
-    fn excuse_deletion(&self, error: io::Error) -> io::Result<()> {
+    fn tolerate_deletion(&self, error: io::Error) -> io::Result<()> {
         let PoolContext { fs, dir, jobs, .. } = &self.context;
         if error.kind() != io::ErrorKind::NotFound || fs.size(&dir.join(LOCK_NAME)).is_err() {
             return Err(error);
@@ -643,7 +644,7 @@ impl Worker {
         let mut shortages = Shortages::default();
         loop {
             let result =
-                done().or_else(|e| self.excuse_deletion(e)).map_err(|e| Error::disk("close", &path, &e));
+                done().or_else(|e| self.tolerate_deletion(e)).map_err(|e| Error::disk("close", &path, &e));
             // Even truncating and renaming can need disk space, so retry after a shortage.
             let Some(error) = result.as_ref().err().filter(|error| error.is_shortage()) else {
                 return result;

@@ -39,7 +39,7 @@ impl FirstSegment {
     /// Writes a batch, and returns the operations on the file that this has needed.
     fn write(&mut self, start: usize, size: usize) -> io::Result<String> {
         let before = self.fs.operations().len();
-        self.pool.write_blocks(&mut self.segment, Blocks::zeros(size)?.as_slice(), start as u64)?;
+        self.pool.write_blocks(&mut self.segment, AlignedBuffer::zeros(size)?.as_slice(), start as u64)?;
         let operations = self.fs.operations().split_off(before);
         let own: Vec<_> = operations.iter().filter_map(|it| it.strip_suffix(" open-1")).collect();
         Ok(own.join(" "))
@@ -92,7 +92,7 @@ fn a_light_load_gets_no_zeros() {
 #[test]
 fn an_entry_beyond_the_size_of_a_segment_is_written_once() {
     let FirstSegment { mut pool, mut segment, fs, dir: _dir } = FirstSegment::new();
-    let piece = Blocks::zeros(SEGMENT_SIZE).unwrap();
+    let piece = AlignedBuffer::zeros(SEGMENT_SIZE).unwrap();
     let before = fs.count("write open-1");
     pool.write_in_pieces(&mut segment, piece.as_slice(), piece.as_slice()).unwrap();
     assert_eq!(fs.count("write open-1") - before, 2);
@@ -159,7 +159,7 @@ fn a_dropped_pool_leaves_no_thread() {
 const ODD_SIZE: usize = FILL_AHEAD_BYTES + BLOCK_SIZE;
 
 /// Returns the state of the segment thread without the thread, and its events.
-fn worker(fs: &TestFs, dir: &tempfile::TempDir) -> (Worker, Receiver<Event>) {
+fn worker(fs: &TestFs, dir: &tempfile::TempDir) -> (SegmentWorker, Receiver<StoreEvent>) {
     let (sender, events) = channel();
     let context = || {
         let sender = sender.clone();
@@ -178,7 +178,7 @@ fn worker(fs: &TestFs, dir: &tempfile::TempDir) -> (Worker, Receiver<Event>) {
         }
     };
     let shared = Arc::clone(&SegmentPool::start(context()).unwrap().shared);
-    (Worker::new(context(), shared), events)
+    (SegmentWorker::new(context(), shared), events)
 }
 
 #[test]
@@ -187,16 +187,16 @@ fn a_full_disk_is_tried_again_after_a_delay_and_has_space_when_all_spares_are_re
     let fs = TestFs::new();
     let begin = Instant::now();
     let (mut worker, events) = worker(&fs, &dir);
-    let prepare = |worker: &mut Worker| {
+    let prepare = |worker: &mut SegmentWorker| {
         let prepared = worker.prepare();
         worker.note_prepared(prepared);
         events.try_recv().ok()
     };
     fs.no_space(&["allocate"], 1);
-    assert!(matches!(prepare(&mut worker), Some(Event::SpaceLow { .. })));
+    assert!(matches!(prepare(&mut worker), Some(StoreEvent::SpaceLow { .. })));
     assert!(worker.shared.state.lock().retry_at >= Some(begin + Duration::from_millis(DISK_FULL_RETRY_MS)));
     (1..SPARE_SEGMENTS).for_each(|_| assert_eq!(prepare(&mut worker), None));
-    assert_eq!(prepare(&mut worker), Some(Event::SpaceBack));
+    assert_eq!(prepare(&mut worker), Some(StoreEvent::SpaceBack));
     assert_eq!(worker.shared.state.lock().ready[0].name, OpenName(1), "a failure uses up no name");
 }
 
@@ -225,7 +225,7 @@ fn a_snapshot_is_urgent_if_it_fits_but_not_with_the_log_after_it_and_two_segment
     for (free, is_urgent) in [(least - 1, false), (least, true), (ample - 1, true), (ample, false)] {
         fs.set_space(free);
         worker.check_space_for_snapshot();
-        assert_eq!(events.try_recv().ok(), is_urgent.then_some(Event::SnapshotUrgent), "{free}");
+        assert_eq!(events.try_recv().ok(), is_urgent.then_some(StoreEvent::SnapshotUrgent), "{free}");
     }
 }
 

@@ -35,8 +35,8 @@
 
 use super::crc::crc;
 use super::error::{Error, is_shortage};
-use super::fs::{Existing, File, Fs, ReadAt, temporary_path};
-use super::list::SnapshotName;
+use super::file_names::SnapshotName;
+use super::fs::{Fs, IfFileExists, ReadAt, WritableFile, temporary_path};
 use crate::codec::{Reader, Truncated};
 use crate::config::{
     CONFIGURATION_SIZE_MAX, SNAPSHOT_RESERVE_FROM, SNAPSHOT_SPACE_LEFT, SNAPSHOT_SYNC_BYTES,
@@ -374,7 +374,7 @@ fn announced_size(frame: &[u8]) -> AnnouncedSize {
 }
 
 /// The directory and the name under which a new snapshot is stored.
-pub(super) struct Target<'a> {
+pub(super) struct SnapshotTarget<'a> {
     pub(super) fs: &'a Arc<dyn Fs>,
     pub(super) dir: &'a Path,
     pub(super) name: SnapshotName,
@@ -384,7 +384,7 @@ pub(super) struct Target<'a> {
     pub(super) cancelled: &'a Arc<AtomicBool>,
 }
 
-impl Target<'_> {
+impl SnapshotTarget<'_> {
     /// Writes both files of the snapshot. The content gets its final name last, and only then does the
     /// snapshot exist for a restart. After an error, both files are removed.
     pub(super) fn write(
@@ -447,9 +447,9 @@ impl Target<'_> {
         })
     }
 
-    fn sink(&self, name: &str) -> io::Result<Sink> {
-        let sink = Sink::create(self.fs, &temporary_path(self.dir, name), self.cancelled)?;
-        Ok(Sink { stays_cached: false, ..sink })
+    fn sink(&self, name: &str) -> io::Result<SyncingWriter> {
+        let sink = SyncingWriter::create(self.fs, &temporary_path(self.dir, name), self.cancelled)?;
+        Ok(SyncingWriter { stays_cached: false, ..sink })
     }
 
     /// Durably renames the file `from`, whose content must be durable, to `name`.
@@ -477,12 +477,12 @@ pub(super) struct ContentWriter {
 }
 
 enum Encoder {
-    Off(Sink, Box<XxHash3_64>),
-    Lz4(Box<FrameEncoder<Sink>>),
+    Off(SyncingWriter, Box<XxHash3_64>),
+    Lz4(Box<FrameEncoder<SyncingWriter>>),
 }
 
 impl ContentWriter {
-    pub(super) fn new(sink: Sink, compression: Compression, size: u64) -> ContentWriter {
+    pub(super) fn new(sink: SyncingWriter, compression: Compression, size: u64) -> ContentWriter {
         let frame = FrameInfo::new()
             .block_mode(BlockMode::Linked)
             .block_size(BlockSize::Max64KB)
@@ -526,10 +526,10 @@ impl Write for ContentWriter {
 
 /// A buffered file writer that syncs after every `SNAPSHOT_SYNC_BYTES`. A single sync of the whole file at
 /// the end would delay the syncs of the log.
-pub(super) struct Sink {
+pub(super) struct SyncingWriter {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
-    file: Box<dyn File>,
+    file: Box<dyn WritableFile>,
     buffer: Vec<u8>,
     offset: u64,
     unsynced: usize,
@@ -542,15 +542,19 @@ pub(super) struct Sink {
     cancelled: Arc<AtomicBool>,
 }
 
-impl Sink {
-    pub(super) fn create(fs: &Arc<dyn Fs>, path: &Path, cancelled: &Arc<AtomicBool>) -> io::Result<Sink> {
-        let file = fs.create(path, Existing::Replace)?;
+impl SyncingWriter {
+    pub(super) fn create(
+        fs: &Arc<dyn Fs>,
+        path: &Path,
+        cancelled: &Arc<AtomicBool>,
+    ) -> io::Result<SyncingWriter> {
+        let file = fs.create(path, IfFileExists::Replace)?;
         let fs = Arc::clone(fs);
         let cancelled = Arc::clone(cancelled);
         let dir = path.parent().unwrap_or(path).to_owned();
         let keeps_reserve = fs.free_space(&dir).is_some_and(|free| free >= SNAPSHOT_RESERVE_FROM);
         let buffer = Vec::new();
-        Ok(Sink {
+        Ok(SyncingWriter {
             fs,
             dir,
             file,
@@ -575,7 +579,7 @@ impl Sink {
     }
 }
 
-impl Write for Sink {
+impl Write for SyncingWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.buffer.extend_from_slice(bytes);
         if self.buffer.len() >= WRITE_SIZE {

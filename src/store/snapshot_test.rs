@@ -1,5 +1,5 @@
 use super::*;
-use crate::raft::{Role, Server, ServerId, Term};
+use crate::raft::{ConfiguredServer, RaftRole, ServerId, Term};
 use crate::store::fs::Disk;
 use std::fs;
 
@@ -22,7 +22,8 @@ fn content(len: usize) -> Content {
 const NAME: SnapshotName = SnapshotName { term: Term(1), index: Index(448), timestamp_ms: 2_902_600 };
 
 fn point() -> SnapshotPoint {
-    let server = Server { id: ServerId(1), address: "127.0.0.1:22013".into(), role: Role::Voter };
+    let server =
+        ConfiguredServer { id: ServerId(1), address: "127.0.0.1:22013".into(), role: RaftRole::Voter };
     SnapshotPoint {
         index: NAME.index,
         term: NAME.term,
@@ -42,7 +43,8 @@ fn golden_meta() -> Vec<u8> {
 fn write(dir: &Path, content: &Content, compression: Compression) -> Result<(), String> {
     let fs: Arc<dyn Fs> = Arc::new(Disk);
     let cancelled = Arc::default();
-    let target = Target { fs: &fs, dir, name: NAME, names: &Default::default(), cancelled: &cancelled };
+    let target =
+        SnapshotTarget { fs: &fs, dir, name: NAME, names: &Default::default(), cancelled: &cancelled };
     target.write(&point(), content, compression).map_err(|e| e.to_string())
 }
 
@@ -207,7 +209,7 @@ fn a_read_into_an_empty_buffer_is_not_the_end_of_the_file() {
 /// File that records which bytes were evicted since its last sync.
 struct Evictions(Arc<Mutex<Vec<(u64, u64)>>>);
 
-impl File for Evictions {
+impl WritableFile for Evictions {
     fn write_at(&self, _: &[u8], _: u64) -> io::Result<()> {
         Ok(())
     }
@@ -235,8 +237,9 @@ fn a_durable_file_leaves_the_page_cache_unless_it_is_read_soon() {
     let fs: Arc<dyn Fs> = Arc::new(Disk);
     for (stays_cached, expected) in [(false, vec![(0, 10)]), (true, Vec::new())] {
         let evicted = Arc::new(Mutex::new(Vec::new()));
-        let created = Sink::create(&fs, &dir.path().join("file"), &Arc::default()).unwrap();
-        let mut sink = Sink { file: Box::new(Evictions(Arc::clone(&evicted))), stays_cached, ..created };
+        let created = SyncingWriter::create(&fs, &dir.path().join("file"), &Arc::default()).unwrap();
+        let mut sink =
+            SyncingWriter { file: Box::new(Evictions(Arc::clone(&evicted))), stays_cached, ..created };
         sink.write_all(&[7; 10]).unwrap();
         sink.finish().unwrap();
         assert_eq!(*evicted.lock(), expected);

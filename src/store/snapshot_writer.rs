@@ -32,18 +32,18 @@
 //! the disk full forever: no entry could be written, so no further snapshot would become due, so nothing
 //! would be removed.
 
-use super::directory::Lock;
+use super::directory::DataDirectoryLock;
 use super::error::{Error, Shortages, is_shortage};
-use super::fs::{File, Fs, remove_if_present};
+use super::file_names::{DataDirectoryListing, SnapshotName};
+use super::fs::{Fs, WritableFile, remove_if_present};
 use super::install::Install;
-use super::list::{Listing, SnapshotName};
-use super::queue::Queue;
-use super::replacement::Replacement;
-use super::scrub::{Scrub, Survey};
+use super::queue::DiskQueue;
+use super::replacement::PendingReplacement;
+use super::scrub::{LogSurvey, Scrub};
 use super::segment_pool::SMALL_SEGMENT_BYTES;
 use super::snapshot::{self, Compression, SnapshotContent, StoredSnapshot};
 use super::spool::FileToRemove;
-use super::{Event, OnEvent};
+use super::{OnEvent, StoreEvent};
 use crate::config::{DISK_FULL_RETRY_MS, SNAPSHOT_SPACE_LEFT, SNAPSHOT_SYNC_BYTES, SNAPSHOTS_KEPT};
 use crate::raft::{Index, SnapshotPoint};
 use parking_lot::Mutex;
@@ -113,7 +113,7 @@ pub(super) enum SnapshotJob {
     },
     ScrubEvery(Duration),
     ScrubSoon,
-    Surveyed(Survey),
+    Surveyed(LogSurvey),
 }
 
 /// A handle through which any thread can send jobs to the snapshot thread.
@@ -181,18 +181,18 @@ pub(super) struct SnapshotWriter {
     pub(super) space_at_failure: Option<u64>,
     /// The index after which a follower still needs the log, or `u64::MAX` if no follower does.
     pub(super) needed_after: Arc<AtomicU64>,
-    /// Whether the disk is full: true from [`Event::SpaceLow`] until [`Event::SpaceBack`].
+    /// Whether the disk is full: true from [`StoreEvent::SpaceLow`] until [`StoreEvent::SpaceBack`].
     pub(super) is_full: Arc<AtomicBool>,
     /// The request queue of the disk thread.
-    pub(super) queue: Arc<Queue>,
+    pub(super) queue: Arc<DiskQueue>,
     pub(super) jobs: SnapshotJobs,
-    pub(super) lock: Arc<Lock>,
+    pub(super) lock: Arc<DataDirectoryLock>,
     /// The snapshots that should exist in the directory, each with the size of its content file in bytes. The
     /// scrub compares the directory with this map.
     pub(super) snapshots: BTreeMap<SnapshotName, u64>,
     pub(super) first_index: FirstIndex,
     pub(super) scrub: Scrub,
-    pub(super) replacement: Option<Replacement>,
+    pub(super) replacement: Option<PendingReplacement>,
 }
 
 impl SnapshotWriter {
@@ -250,12 +250,12 @@ impl SnapshotWriter {
         }
     }
 
-    /// Sends [`Event::SnapshotSpaceBack`] if enough space has been freed since a snapshot failed. If no
-    /// snapshot has failed but the disk is full, sends [`Event::SnapshotUrgent`] instead, because a snapshot
-    /// allows the log since the last snapshot to be removed.
+    /// Sends [`StoreEvent::SnapshotSpaceBack`] if enough space has been freed since a snapshot failed. If no
+    /// snapshot has failed but the disk is full, sends [`StoreEvent::SnapshotUrgent`] instead, because a
+    /// snapshot allows the log since the last snapshot to be removed.
     fn check_space(&mut self) {
         let Some(space_at_failure) = self.space_at_failure else {
-            return (self.on_event)(Event::SnapshotUrgent);
+            return (self.on_event)(StoreEvent::SnapshotUrgent);
         };
         // Require a gain in proportion to the space that was free. A small disk may never gain as much as a
         // large disk, and new spare segments take a part of any gain.
@@ -263,7 +263,7 @@ impl SnapshotWriter {
         let more = space_at_failure.saturating_add(gain);
         if self.fs.free_space(&self.dir).is_none_or(|free| free >= more) {
             self.space_at_failure = None;
-            (self.on_event)(Event::SnapshotSpaceBack);
+            (self.on_event)(StoreEvent::SnapshotSpaceBack);
         }
     }
 
@@ -283,14 +283,14 @@ impl SnapshotWriter {
         match stored {
             Ok((log_bytes_due, replaced)) => {
                 let size_bytes = request.content.size();
-                (self.on_event)(Event::SnapshotStored { index, size_bytes, log_bytes_due });
+                (self.on_event)(StoreEvent::SnapshotStored { index, size_bytes, log_bytes_due });
                 if let Some(through) = replaced {
-                    (self.on_event)(Event::Replaced { through });
+                    (self.on_event)(StoreEvent::Replaced { through });
                 }
             }
             Err(error) => {
                 tracing::warn!(%index, %error, "writing a snapshot failed");
-                (self.on_event)(Event::SnapshotFailed { index, error });
+                (self.on_event)(StoreEvent::SnapshotFailed { index, error });
             }
         }
     }
@@ -350,7 +350,7 @@ impl SnapshotWriter {
     /// If the disk is still full, removes everything but the newest snapshot and the log after it. That
     /// snapshot is verified first: if it is damaged, the older files are the last good copy and must stay.
     fn free_space(&mut self) {
-        let Ok(listing) = Listing::scan(&*self.fs, &self.dir) else { return };
+        let Ok(listing) = DataDirectoryListing::scan(&*self.fs, &self.dir) else { return };
         let Some(newest) = listing.snapshots.last().copied() else { return };
         let has_older =
             listing.snapshots.len() > 1 || listing.closed.iter().any(|it| it.last <= newest.index);
@@ -385,9 +385,9 @@ impl SnapshotWriter {
     }
 
     /// Returns the destination for writing the snapshot `name` into this directory.
-    pub(super) fn target(&self, name: SnapshotName) -> snapshot::Target<'_> {
+    pub(super) fn target(&self, name: SnapshotName) -> snapshot::SnapshotTarget<'_> {
         let SnapshotWriter { fs, dir, names, cancelled, .. } = self;
-        snapshot::Target { fs, dir, name, names, cancelled }
+        snapshot::SnapshotTarget { fs, dir, name, names, cancelled }
     }
 
     /// Returns the name for a new snapshot at `point`. The name must sort after all existing snapshots,
@@ -398,7 +398,8 @@ impl SnapshotWriter {
     pub(super) fn name(&self, point: &SnapshotPoint) -> Result<SnapshotName, Error> {
         let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
         let now_ms = now.tv_sec as u64 * 1000 + now.tv_nsec as u64 / 1_000_000;
-        let listing = Listing::scan(&*self.fs, &self.dir).map_err(|e| Error::disk("list", &self.dir, &e))?;
+        let listing = DataDirectoryListing::scan(&*self.fs, &self.dir)
+            .map_err(|e| Error::disk("list", &self.dir, &e))?;
         let mut name = SnapshotName { term: point.term, index: point.index, timestamp_ms: now_ms };
         match listing.snapshots.last().max(self.snapshots.keys().next_back()) {
             Some(last) if (last.term, last.index) == (name.term, name.index) => {
@@ -417,10 +418,10 @@ impl SnapshotWriter {
 
     /// Lists the directory, and retries for as long as that fails because of a shortage. For callers that
     /// have passed a point of no return and cannot do without the result.
-    pub(super) fn scan_with_retry(&self) -> io::Result<Listing> {
+    pub(super) fn scan_with_retry(&self) -> io::Result<DataDirectoryListing> {
         let mut shortages = Shortages::default();
         loop {
-            let scanned = Listing::scan(&*self.fs, &self.dir);
+            let scanned = DataDirectoryListing::scan(&*self.fs, &self.dir);
             let error = match scanned {
                 Err(error) if is_shortage(&error) && !self.cancelled.load(Ordering::Relaxed) => error,
                 scanned => return scanned,
@@ -435,10 +436,10 @@ impl SnapshotWriter {
 
     /// Durably removes all snapshots but the newest `kept`. Returns open handles to the removed content
     /// files, whose disk space is freed only when the handles are dropped.
-    pub(super) fn remove_old_snapshots(&mut self, kept: usize) -> io::Result<Vec<Box<dyn File>>> {
+    pub(super) fn remove_old_snapshots(&mut self, kept: usize) -> io::Result<Vec<Box<dyn WritableFile>>> {
         let names = Arc::clone(&self.names);
         let _names = names.lock();
-        let listing = Listing::scan(&*self.fs, &self.dir)?;
+        let listing = DataDirectoryListing::scan(&*self.fs, &self.dir)?;
         let (old, new) = listing.snapshots.split_at(listing.snapshots.len().saturating_sub(kept));
         let lost = self.snapshots.keys().filter(|name| !listing.snapshots.contains(name));
         let removed: Vec<SnapshotName> = old.iter().chain(lost).copied().collect();
@@ -457,7 +458,7 @@ impl SnapshotWriter {
 
     /// Frees the space of a removed file by truncating it step by step. The file is left whole if it is still
     /// being sent to another server, or if it has another hard link, for example from a backup.
-    fn free_in_steps(&self, file: &dyn File) -> io::Result<()> {
+    fn free_in_steps(&self, file: &dyn WritableFile) -> io::Result<()> {
         let mut size = file.size_if_unused().unwrap_or(0);
         let step = (size / FREE_STEPS_MAX).max(SNAPSHOT_SYNC_BYTES as u64);
         while size > step && !self.cancelled.load(Ordering::Relaxed) {
@@ -471,7 +472,7 @@ impl SnapshotWriter {
     /// Durably removes the closed segments that end before the index `first_kept`, oldest first.
     pub(super) fn remove_segments_before(&self, first_kept: Index) -> io::Result<()> {
         let names = self.names.lock();
-        let listing = Listing::scan(&*self.fs, &self.dir)?;
+        let listing = DataDirectoryListing::scan(&*self.fs, &self.dir)?;
         drop(names);
         for name in listing.closed.iter().take_while(|name| name.last < first_kept) {
             let _names = self.names.lock();
@@ -501,7 +502,8 @@ impl SnapshotWriter {
         if self.cancelled.load(Ordering::Relaxed) {
             return Err(Error::Closed);
         }
-        let listing = Listing::scan(&*self.fs, &self.dir).map_err(|e| Error::disk("list", &self.dir, &e))?;
+        let listing = DataDirectoryListing::scan(&*self.fs, &self.dir)
+            .map_err(|e| Error::disk("list", &self.dir, &e))?;
         let name = listing.snapshots.iter().rfind(|name| name.index == index);
         let name = name.ok_or_else(|| Error::Disk(format!("there is no snapshot at {index} any more")))?;
         snapshot::open(&*self.fs, &self.dir, *name).map_err(|error| Error::Disk(error.to_string()))

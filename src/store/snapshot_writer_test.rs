@@ -1,9 +1,9 @@
 use super::*;
-use crate::raft::{Configuration, Entry, EntryKind, Role, Seq, Server, ServerId, Term};
-use crate::store::fs::{Disk, Existing};
-use crate::store::metadata::Metadata;
+use crate::raft::{Configuration, ConfiguredServer, Entry, EntryKind, RaftRole, Seq, ServerId, Term};
+use crate::store::fs::{Disk, IfFileExists};
+use crate::store::metadata::RaftMetadata;
 use crate::store::testing::test_fs::{TestFs, receive};
-use crate::store::{AutoRecovery, Directory, InstallRequest, Loaded, Options, Store};
+use crate::store::{AutoRecovery, DataDirectory, InstallRequest, LoadedState, Store, StoreOptions};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use std::io::Write;
@@ -43,7 +43,7 @@ fn entry(index: u64) -> Entry {
 }
 
 fn point(index: u64) -> SnapshotPoint {
-    let server = Server { id: ServerId(1), address: "1".into(), role: Role::Voter };
+    let server = ConfiguredServer { id: ServerId(1), address: "1".into(), role: RaftRole::Voter };
     SnapshotPoint {
         index: Index(index),
         term: Term(1),
@@ -54,23 +54,23 @@ fn point(index: u64) -> SnapshotPoint {
 
 pub(in crate::store) struct Running {
     pub store: Store,
-    events: Receiver<Event>,
+    events: Receiver<StoreEvent>,
     last: u64,
 }
 
 pub(in crate::store) fn start(fs: Arc<dyn Fs>, dir: &Path) -> Running {
-    let mut directory = Directory::open_on(fs, dir).unwrap().lock().unwrap();
+    let mut directory = DataDirectory::open_on(fs, dir).unwrap().lock().unwrap();
     let loaded = directory.load(AutoRecovery::On).unwrap();
     let (sender, events) = channel();
     let sender = Mutex::new(sender);
     let on_event: OnEvent = Box::new(move |event| drop(sender.lock().send(event)));
-    let options = Options { segment_size: SEGMENT_SIZE };
+    let options = StoreOptions { segment_size: SEGMENT_SIZE };
     let last = loaded.next_index().0 - 1;
     Running { store: Store::start(directory, &loaded, options, on_event).unwrap(), events, last }
 }
 
 impl Running {
-    pub fn wait(&self) -> Event {
+    pub fn wait(&self) -> StoreEvent {
         self.events.recv_timeout(Duration::from_secs(60)).expect("an event")
     }
 
@@ -80,11 +80,16 @@ impl Running {
             self.last += 1;
             let seq = Seq(self.last);
             self.store.append(Index(self.last), vec![entry(self.last)], seq);
-            assert_eq!(self.wait(), Event::Persisted { seq });
+            assert_eq!(self.wait(), StoreEvent::Persisted { seq });
         }
     }
 
-    pub fn snapshot_of(&self, index: u64, trailing: u64, content: impl SnapshotContent + 'static) -> Event {
+    pub fn snapshot_of(
+        &self,
+        index: u64,
+        trailing: u64,
+        content: impl SnapshotContent + 'static,
+    ) -> StoreEvent {
         let point = point(index);
         let content = Box::new(content);
         self.store.store_snapshot(SnapshotRequest {
@@ -98,24 +103,23 @@ impl Running {
 
     pub fn snapshot(&self, index: u64, trailing: u64) {
         let stored = self.snapshot_of(index, trailing, Content(vec![index as u8; 100_000]));
-        assert!(
-            matches!(stored, Event::SnapshotStored { index: Index(i), size_bytes: 100_000, .. } if i == index)
-        );
+        assert!(matches!(stored, StoreEvent::SnapshotStored { index: Index(i), size_bytes: 100_000, .. }
+                if i == index));
     }
 }
 
 pub(in crate::store) fn directory() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    Metadata::default().write(&Disk, dir.path(), Term(1), None).unwrap();
+    RaftMetadata::default().write(&Disk, dir.path(), Term(1), None).unwrap();
     dir
 }
 
-pub(in crate::store) fn load(dir: &Path) -> Loaded {
-    Directory::open(dir).unwrap().lock().unwrap().load(AutoRecovery::On).unwrap()
+pub(in crate::store) fn load(dir: &Path) -> LoadedState {
+    DataDirectory::open(dir).unwrap().lock().unwrap().load(AutoRecovery::On).unwrap()
 }
 
-pub(in crate::store) fn listing(dir: &Path) -> Listing {
-    Listing::scan(&Disk, dir).unwrap()
+pub(in crate::store) fn listing(dir: &Path) -> DataDirectoryListing {
+    DataDirectoryListing::scan(&Disk, dir).unwrap()
 }
 
 #[test]
@@ -151,16 +155,16 @@ fn a_full_disk_keeps_only_the_newest_snapshot_and_the_log_after_it() {
     }
     fs.no_space(&["allocate"], usize::MAX);
     (14..17).for_each(|index| running.store.append(Index(index), vec![entry(index)], Seq(index)));
-    while !matches!(running.wait(), Event::SpaceLow { .. }) {}
+    while !matches!(running.wait(), StoreEvent::SpaceLow { .. }) {}
     // As long as the disk is full, the next snapshot is due as soon as it contains anything new.
-    while running.wait() != Event::SnapshotUrgent {}
+    while running.wait() != StoreEvent::SnapshotUrgent {}
     let found = listing(dir.path());
     assert!(found.closed.iter().all(|closed| closed.first > Index(12)), "{:?}", found.closed);
     assert_eq!(found.snapshots.len(), 1);
     fs.free();
-    while running.wait() != Event::SpaceBack {}
+    while running.wait() != StoreEvent::SpaceBack {}
     let mut event = running.snapshot_of(16, 100, Content(vec![1; 8]));
-    while !matches!(event, Event::SnapshotStored { .. }) {
+    while !matches!(event, StoreEvent::SnapshotStored { .. }) {
         event = running.wait();
     }
     assert_eq!(listing(dir.path()).snapshots.len(), 2, "with space, the older snapshot stays again");
@@ -184,8 +188,8 @@ fn a_full_disk_keeps_the_older_files_if_the_newest_snapshot_is_damaged() {
     std::fs::write(dir.path().join(listing(dir.path()).snapshots[1].to_string()), b"damaged").unwrap();
     fs.no_space(&["allocate"], usize::MAX);
     (14..17).for_each(|index| running.store.append(Index(index), vec![entry(index)], Seq(index)));
-    while !matches!(running.wait(), Event::SpaceLow { .. }) {}
-    while running.wait() != Event::SnapshotUrgent {}
+    while !matches!(running.wait(), StoreEvent::SpaceLow { .. }) {}
+    while running.wait() != StoreEvent::SnapshotUrgent {}
     let found = listing(dir.path());
     assert_eq!((found.closed[0].first, found.snapshots.len()), (Index(1), 2));
     fs.free();
@@ -213,7 +217,7 @@ fn the_next_snapshot_is_worth_a_log_of_the_size_of_this_one() {
     running.append_to(3);
     let content = Content((0..100_000u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect());
     let stored = running.snapshot_of(3, 9, content);
-    let Event::SnapshotStored { log_bytes_due, .. } = stored else { panic!("{stored:?}") };
+    let StoreEvent::SnapshotStored { log_bytes_due, .. } = stored else { panic!("{stored:?}") };
     let name = listing(dir.path()).snapshots[0].to_string();
     assert_eq!(log_bytes_due, std::fs::metadata(dir.path().join(name)).unwrap().len());
 }
@@ -235,7 +239,7 @@ fn a_snapshot_is_urgent_while_it_still_fits_on_a_disk_that_fills_up() {
     }
     fs.set_space(least + SEGMENT_SIZE as u64);
     (24..34).for_each(|index| running.store.append(Index(index), vec![entry(index)], Seq(index)));
-    while running.wait() != Event::SnapshotUrgent {}
+    while running.wait() != StoreEvent::SnapshotUrgent {}
 }
 
 #[test]
@@ -313,13 +317,13 @@ fn a_snapshot_that_fails_leaves_no_files_and_the_log_goes_on() {
     let fs = TestFs::new();
     let mut running = start(Arc::new(fs.clone()), dir.path());
     running.append_to(2);
-    let Event::SnapshotFailed { index: Index(2), error } = running.snapshot_of(2, 0, Broken) else {
+    let StoreEvent::SnapshotFailed { index: Index(2), error } = running.snapshot_of(2, 0, Broken) else {
         panic!("it did not fail")
     };
     assert!(error.to_string().ends_with(": no pages"), "{error}");
     fs.fail("rename tmp-snapshot");
     let failed = running.snapshot_of(2, 0, Content(vec![1; 8]));
-    assert!(matches!(failed, Event::SnapshotFailed { index: Index(2), .. }), "{failed:?}");
+    assert!(matches!(failed, StoreEvent::SnapshotFailed { index: Index(2), .. }), "{failed:?}");
     assert_eq!((listing(dir.path()).snapshots.len(), listing(dir.path()).leftovers.len()), (0, 0));
     fs.fail("nothing");
     running.append_to(3);
@@ -337,13 +341,13 @@ fn the_space_that_a_snapshot_lacked_is_told_when_it_is_there() {
     fs.set_space(1000);
     fs.no_space(&["write tmp-snapshot"], usize::MAX);
     let failed = running.snapshot_of(2, 0, Content(vec![1; 8]));
-    let no_space = matches!(failed, Event::SnapshotFailed { error: Error::NoSpace(_), .. });
+    let no_space = matches!(failed, StoreEvent::SnapshotFailed { error: Error::NoSpace(_), .. });
     assert!(no_space, "{failed:?}");
     assert_eq!(running.events.recv_timeout(Duration::from_millis(1500)).ok(), None, "nothing has changed");
     fs.free();
     fs.set_space(2 << 20);
     let told = running.events.recv_timeout(Duration::from_secs(60));
-    assert_eq!(told, Ok(Event::SnapshotSpaceBack));
+    assert_eq!(told, Ok(StoreEvent::SnapshotSpaceBack));
     running.snapshot(2, 0);
     // The end of any other failure cannot be noticed.
     running.append_to(3);
@@ -362,9 +366,9 @@ fn a_snapshot_that_lacked_a_descriptor_is_tried_again_soon() {
     for operation in ["create tmp-snapshot", "list"] {
         fs.short(Errno::MFILE, &[operation]);
         let failed = running.snapshot_of(2, 0, Content(vec![1; 8]));
-        assert!(matches!(failed, Event::SnapshotFailed { error: Error::Shortage(_), .. }), "{failed:?}");
+        assert!(matches!(failed, StoreEvent::SnapshotFailed { error: Error::Shortage(_), .. }), "{failed:?}");
         let told = running.events.recv_timeout(Duration::from_secs(60));
-        assert_eq!(told, Ok(Event::SnapshotSpaceBack));
+        assert_eq!(told, Ok(StoreEvent::SnapshotSpaceBack));
     }
     fs.free();
     running.snapshot(2, 0);
@@ -384,7 +388,7 @@ fn a_snapshot_of_the_same_index_replaces_the_older_one_even_after_a_reboot() {
         std::fs::rename(dir.path().join(from), dir.path().join(to)).unwrap();
     }
     let stored = running.snapshot_of(2, 100, Content(b"newer".to_vec()));
-    assert!(matches!(stored, Event::SnapshotStored { .. }));
+    assert!(matches!(stored, StoreEvent::SnapshotStored { .. }));
     running.store.stop().unwrap();
     assert_eq!(load(dir.path()).snapshot.unwrap().content, &b"newer"[..]);
 }
@@ -432,7 +436,7 @@ fn an_old_snapshot_is_freed_in_steps_unless_it_has_a_reader_or_a_hard_link() {
     let size = 2 * SNAPSHOT_SYNC_BYTES as u64 + 1;
     let large_snapshot = |index| {
         running.snapshot(index, 0);
-        let name = Listing::scan(&Disk, dir.path()).unwrap().snapshots.pop().unwrap();
+        let name = DataDirectoryListing::scan(&Disk, dir.path()).unwrap().snapshots.pop().unwrap();
         let path = dir.path().join(name.to_string());
         Disk.open(&path).unwrap().set_len(size).unwrap();
         (std::fs::File::open(&path).unwrap(), path)
@@ -474,7 +478,7 @@ fn a_huge_snapshot_is_freed_in_a_limited_number_of_steps() {
     let dir = tempfile::tempdir().unwrap();
     let fs = TestFs::new();
     let path = dir.path().join("old");
-    let file = fs.create(&path, Existing::Refuse).unwrap();
+    let file = fs.create(&path, IfFileExists::Refuse).unwrap();
     file.set_len(2 * FREE_STEPS_MAX * SNAPSHOT_SYNC_BYTES as u64).unwrap();
     fs.remove(&path).unwrap();
     snapshot_writer(&fs, dir.path()).free_in_steps(&*file).unwrap();
@@ -526,7 +530,7 @@ fn the_first_segment_is_truncated_as_an_open_one_only_if_a_start_could_tell_wher
         }
         running.append_to(3);
         running.store.truncate(Index(3), Seq(4));
-        assert_eq!(running.wait(), Event::Persisted { seq: Seq(4) });
+        assert_eq!(running.wait(), StoreEvent::Persisted { seq: Seq(4) });
         let closed: Vec<_> = listing(dir.path()).closed.iter().map(|it| (it.first.0, it.last.0)).collect();
         assert_eq!(closed, [(first, 2)]);
         let operations = fs.operations();
@@ -555,10 +559,13 @@ fn a_snapshot_beside_a_failed_truncation_gives_no_entry_another_index() {
             fs.wait_until_held();
             fs.fail_after("rename 0", failing);
             running.store.truncate(Index(last), Seq(last + 1));
-            while !matches!(running.wait(), Event::Failed { .. }) {}
+            while !matches!(running.wait(), StoreEvent::Failed { .. }) {}
             fs.fail("nothing");
             fs.release();
-            while !matches!(running.wait(), Event::SnapshotStored { .. } | Event::SnapshotFailed { .. }) {}
+            while !matches!(
+                running.wait(),
+                StoreEvent::SnapshotStored { .. } | StoreEvent::SnapshotFailed { .. }
+            ) {}
             drop(running);
             let loaded = load(dir.path());
             let indexes = loaded.first_index.0..loaded.next_index().0;
@@ -571,7 +578,7 @@ fn a_snapshot_beside_a_failed_truncation_gives_no_entry_another_index() {
 #[test]
 fn a_full_disk_after_a_failed_installation_does_not_join_the_old_log_to_the_snapshot() {
     let dir = directory();
-    Metadata::default().write(&Disk, dir.path(), Term(2), None).unwrap();
+    RaftMetadata::default().write(&Disk, dir.path(), Term(2), None).unwrap();
     let running = start(Arc::new(Disk), dir.path());
     for index in 1..=6 {
         running.store.append(Index(index), vec![Entry { term: Term(2), ..entry(index) }], Seq(index));

@@ -1,17 +1,18 @@
 //! Writes a snapshot that is arriving from the leader to a temporary file in the data directory.
 //!
 //! A snapshot may be too large to buffer in memory, and the transfer may break off, so the existing log must
-//! stay untouched until all of the snapshot is durable. [`Spools::begin`] creates a [`Spool`], to which the
-//! receiver appends the content. [`Spool::finish`] syncs the file and yields a [`Spooled`]. The file already
-//! has the encoding of a stored snapshot, so [installing](super::install) it only takes a rename. Only one
-//! snapshot is received or installed at a time.
+//! stay untouched until all of the snapshot is durable. [`Spools::begin`] creates a [`UnfinishedSpool`], to
+//! which the receiver appends the content. [`UnfinishedSpool::finish`] syncs the file and yields a
+//! [`Spooled`]. The file already has the encoding of a stored snapshot, so [installing](super::install) it
+//! only takes a rename. Only one snapshot is received or installed at a time.
 //!
 //! The threads that receive the content may block on the disk. But the last owner of an unwanted file may be
-//! the thread that runs Raft, which must never block. So dropping a `Spool` or a `Spooled` only asks a
-//! background thread to remove the file. If the process crashes first, the next start removes the file.
+//! the thread that runs Raft, which must never block. So dropping a `UnfinishedSpool` or a `Spooled` only
+//! asks a background thread to remove the file. If the process crashes first, the next start removes the
+//! file.
 
 use super::fs::{Fs, temporary_path};
-use super::snapshot::{Compression, ContentWriter, Sink, StoredContent};
+use super::snapshot::{Compression, ContentWriter, StoredContent, SyncingWriter};
 use super::snapshot_writer::{SnapshotJob, SnapshotJobs};
 use crate::raft::SnapshotSource;
 use std::io::{self, Read, Write};
@@ -25,9 +26,9 @@ static COUNT: AtomicU64 = AtomicU64::new(0);
 /// A handle for receiving snapshots into one data directory. All clones share the limit of one snapshot at a
 /// time.
 #[derive(Clone)]
-pub struct Spools(Arc<Shared>);
+pub struct Spools(Arc<SpoolContext>);
 
-struct Shared {
+struct SpoolContext {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     cancelled: Arc<AtomicBool>,
@@ -44,30 +45,31 @@ impl Spools {
         cancelled: Arc<AtomicBool>,
         jobs: SnapshotJobs,
     ) -> Spools {
-        Spools(Arc::new(Shared { fs, dir, cancelled, is_taken: AtomicBool::new(false), jobs }))
+        Spools(Arc::new(SpoolContext { fs, dir, cancelled, is_taken: AtomicBool::new(false), jobs }))
     }
 
     /// Starts to receive a snapshot whose uncompressed content has `size` bytes. Fails with
     /// [`io::ErrorKind::WouldBlock`] while another snapshot is being received or installed.
-    pub fn begin(&self, size: u64, compression: Compression) -> io::Result<Spool> {
+    pub fn begin(&self, size: u64, compression: Compression) -> io::Result<UnfinishedSpool> {
         if self.0.is_taken.swap(true, Ordering::AcqRel) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let path = temporary_path(&self.0.dir, &format!("received-{number}"));
         let file = TemporaryFile { shared: Arc::clone(&self.0), path, is_there: AtomicBool::new(true) };
-        let sink = Sink::create(&self.0.fs, &file.path, &self.0.cancelled).map_err(|e| file.failed(&e))?;
-        Ok(Spool { writer: ContentWriter::new(sink, compression, size), file })
+        let sink =
+            SyncingWriter::create(&self.0.fs, &file.path, &self.0.cancelled).map_err(|e| file.failed(&e))?;
+        Ok(UnfinishedSpool { writer: ContentWriter::new(sink, compression, size), file })
     }
 }
 
 /// The temporary file of a snapshot that is still being received.
-pub struct Spool {
+pub struct UnfinishedSpool {
     writer: ContentWriter,
     file: TemporaryFile,
 }
 
-impl Spool {
+impl UnfinishedSpool {
     /// Appends the next part of the uncompressed content.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.writer.write_all(bytes).map_err(|e| self.file.failed(&e))
@@ -76,7 +78,7 @@ impl Spool {
     /// Completes the file and makes it durable. Fails unless exactly the announced number of bytes was
     /// written.
     pub fn finish(self) -> io::Result<Spooled> {
-        let Spool { writer, file } = self;
+        let UnfinishedSpool { writer, file } = self;
         let checksum = writer.finish().map_err(|e| file.failed(&e))?;
         let content = StoredContent::open(&*file.shared.fs, &file.path)?;
         Ok(Spooled { content, checksum, file })
@@ -114,7 +116,7 @@ impl SnapshotSource for Spooled {
 }
 
 struct TemporaryFile {
-    shared: Arc<Shared>,
+    shared: Arc<SpoolContext>,
     path: PathBuf,
     is_there: AtomicBool,
 }
@@ -138,7 +140,7 @@ impl Drop for TemporaryFile {
 
 /// Removes a temporary file when it is dropped, and then allows the next snapshot to be received.
 pub(super) struct FileToRemove {
-    shared: Arc<Shared>,
+    shared: Arc<SpoolContext>,
     path: PathBuf,
 }
 

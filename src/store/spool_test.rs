@@ -1,16 +1,16 @@
 use super::*;
 use crate::raft::Term;
 use crate::store::fs::Disk;
-use crate::store::metadata::Metadata;
+use crate::store::metadata::RaftMetadata;
 use crate::store::testing::test_fs::{TestFs, begin, receive};
-use crate::store::{AutoRecovery, Directory, Options, Store};
+use crate::store::{AutoRecovery, DataDirectory, Store, StoreOptions};
 
 fn start(fs: Arc<dyn Fs>) -> (tempfile::TempDir, Store) {
     let dir = tempfile::tempdir().unwrap();
-    Metadata::default().write(&Disk, dir.path(), Term(9), None).unwrap();
-    let mut directory = Directory::open_on(fs, dir.path()).unwrap().lock().unwrap();
+    RaftMetadata::default().write(&Disk, dir.path(), Term(9), None).unwrap();
+    let mut directory = DataDirectory::open_on(fs, dir.path()).unwrap().lock().unwrap();
     let loaded = directory.load(AutoRecovery::Off).unwrap();
-    let options = Options { segment_size: 4096 };
+    let options = StoreOptions { segment_size: 4096 };
     let store = Store::start(directory, &loaded, options, Box::new(|_| {})).unwrap();
     (dir, store)
 }

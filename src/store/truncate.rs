@@ -26,8 +26,8 @@
 //! available, the segment stays as it is, and the caller tries again later.
 
 use super::error::{Error, describe, synced};
-use super::fs::{File, Fs, temporary_path};
-use super::list::{ClosedName, Listing};
+use super::file_names::{ClosedName, DataDirectoryListing};
+use super::fs::{Fs, WritableFile, temporary_path};
 use super::segment::{Segment, Tail, encode_closed};
 use super::segment_pool::{SegmentPool, SpareSegment};
 use crate::raft::{Entry, Index};
@@ -38,7 +38,7 @@ use std::path::Path;
 /// entries.
 pub(super) fn truncate(fs: &dyn Fs, dir: &Path, from: Index, segments: &SegmentPool) -> Result<(), Error> {
     let failed = |e: io::Error| Error::disk("truncate the log in", dir, &e);
-    let listing = Listing::scan(fs, dir).map_err(failed)?;
+    let listing = DataDirectoryListing::scan(fs, dir).map_err(failed)?;
     for (position, name) in listing.closed.iter().enumerate().rev() {
         let path = dir.join(name.to_string());
         if name.last < from {
@@ -79,7 +79,7 @@ pub(super) fn truncate(fs: &dyn Fs, dir: &Path, from: Index, segments: &SegmentP
 
 /// Writes `content` as the whole content of a spare segment, and syncs it. The disk space is already
 /// reserved, unless the spare segment is a small one and `content` is larger.
-fn write(file: &dyn File, content: &[u8]) -> io::Result<()> {
+fn write(file: &dyn WritableFile, content: &[u8]) -> io::Result<()> {
     file.write_at(content, 0)?;
     file.set_len(content.len() as u64)?;
     synced(file.sync())
@@ -96,7 +96,7 @@ fn write(file: &dyn File, content: &[u8]) -> io::Result<()> {
 /// If a crash leaves both, [`super::load`] knows that the shorter segment is the valid one. C dqlite
 /// (Canonical's original C implementation) may pick either segment, and the other segment may then cause an
 /// error later.
-fn known_by_its_place(listing: &Listing, position: usize) -> bool {
+fn known_by_its_place(listing: &DataDirectoryListing, position: usize) -> bool {
     let first = listing.closed[position].first;
     match (position.checked_sub(1), listing.snapshots.last()) {
         (Some(before), _) => listing.closed[before].last.next() == first,

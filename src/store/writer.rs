@@ -37,25 +37,25 @@
 //! on, and all later requests are refused.
 //!
 //! A *shortage* of disk space, file descriptors or memory is different, because the durable content is still
-//! known. The partly written blocks are zeroed again, and [`Event::Full`] is sent. Further appends are
+//! known. The partly written blocks are zeroed again, and [`StoreEvent::Full`] is sent. Further appends are
 //! dropped until the caller has handled that event and calls `Store::resume`.
 
-use super::blocks::{BLOCK_SIZE, Blocks};
+use super::aligned_buffer::{AlignedBuffer, BLOCK_SIZE};
 use super::directory::set_amnesia_mark;
-use super::dropped::keep_aside;
+use super::dropped_log::keep_aside;
 use super::error::{Error, Shortages, describe, is_shortage, synced};
+use super::file_names::{ClosedName, DataDirectoryListing};
 use super::fs::{Fs, remove_if_present};
-use super::list::{ClosedName, Listing};
-use super::metadata::Metadata;
-use super::queue::{DiskRequest, Queue, Returned, Taken, queued_size};
-use super::scrub::Survey;
+use super::metadata::RaftMetadata;
+use super::queue::{DiskQueue, DiskRequest, ReturnedLog, Taken, queued_size};
+use super::scrub::LogSurvey;
 use super::segment::{
     BATCH_HEADER_SIZE, FORMAT, HEADER_SIZE, batch_size, entry_size, fill_batch, fill_start_of_batch,
 };
 use super::segment_pool::{ClosingSegment, PoolContext, SPARE_SEGMENTS, SegmentPool, SpareSegment};
 use super::snapshot_writer::SnapshotJobs;
 use super::truncate::truncate;
-use super::{Event, OnEvent};
+use super::{OnEvent, StoreEvent};
 use crate::config::{
     BATCH_ENTRIES_MAX, DISK_FULL_RETRY_MS, HUGE_PAGE_SIZE, LARGE_ALLOCATION, RETURN_MEMORY_PERIOD_MS,
 };
@@ -87,7 +87,7 @@ impl CurrentSegment {
 
 /// The appends that are collected for the next group commit.
 #[derive(Default)]
-struct Group {
+struct AppendGroup {
     entries: Vec<Entry>,
     /// One element for each append request: the number of `entries` up to the end of that request, the
     /// request's sequence number, and its size in bytes.
@@ -95,23 +95,23 @@ struct Group {
 }
 
 /// The state of the disk thread.
-pub(super) struct Writer {
+pub(super) struct LogWriter {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     names: Arc<Mutex<()>>,
     cancelled: Arc<AtomicBool>,
     /// Size of the current segment in bytes.
     segment_size: usize,
-    metadata: Metadata,
+    metadata: RaftMetadata,
     segments: SegmentPool,
     current: Option<CurrentSegment>,
     /// Index of the next entry to be written.
     next_index: Index,
-    group: Group,
+    group: AppendGroup,
     /// The buffer for the next write. Between two writes, it holds the used part of the segment's last block,
     /// which the next write must repeat. That applies only while the segment has room for more entries.
-    blocks: Blocks,
-    queue: Arc<Queue>,
+    blocks: AlignedBuffer,
+    queue: Arc<DiskQueue>,
     on_event: Arc<OnEvent>,
     /// The highest sequence number that was reported as durable.
     acknowledged: Seq,
@@ -129,7 +129,7 @@ pub(super) struct WriterContext {
     /// gets its indexes from the files before it, so two threads must not change those files at the same
     /// time.
     pub(super) names: Arc<Mutex<()>>,
-    pub(super) metadata: Metadata,
+    pub(super) metadata: RaftMetadata,
     pub(super) next_index: Index,
     pub(super) segment_size: usize,
     /// Set when the node stops, or when a change to the log has failed halfway. From then on, no thread waits
@@ -138,12 +138,12 @@ pub(super) struct WriterContext {
     pub(super) jobs: SnapshotJobs,
 }
 
-impl Writer {
+impl LogWriter {
     pub(super) fn new(
         context: WriterContext,
-        queue: Arc<Queue>,
+        queue: Arc<DiskQueue>,
         on_event: Arc<OnEvent>,
-    ) -> Result<Writer, Error> {
+    ) -> Result<LogWriter, Error> {
         let WriterContext { fs, dir, names, metadata, next_index, segment_size, cancelled, jobs } = context;
         let worker = PoolContext {
             fs: Arc::clone(&fs),
@@ -155,7 +155,7 @@ impl Writer {
             jobs,
         };
         let segments = SegmentPool::start(worker)?;
-        let mut writer = Writer {
+        let mut writer = LogWriter {
             fs,
             dir,
             names,
@@ -165,8 +165,8 @@ impl Writer {
             segments,
             current: None,
             next_index,
-            group: Group::default(),
-            blocks: Blocks::default(),
+            group: AppendGroup::default(),
+            blocks: AlignedBuffer::default(),
             queue,
             on_event,
             acknowledged: Seq(0),
@@ -178,14 +178,14 @@ impl Writer {
     }
 
     /// Carries out requests until the queue is closed, and then closes the log. This is the only place that
-    /// sends [`Event::Failed`].
+    /// sends [`StoreEvent::Failed`].
     pub(super) fn run(mut self) -> Result<(), Error> {
         let served = catch_unwind(AssertUnwindSafe(|| self.serve_all()))
             .unwrap_or_else(|_| Err(Error::Disk("the disk thread panicked".into())));
         if let Err(error) = &served {
             self.queue.abandon();
             tracing::error!(%error, "writing to the data directory failed, nothing more is written");
-            let failed = Event::Failed { seq: self.acknowledged.next(), error: error.clone() };
+            let failed = StoreEvent::Failed { seq: self.acknowledged.next(), error: error.clone() };
             // The callback itself may have caused the panic, so guard against a second panic.
             let _ = catch_unwind(AssertUnwindSafe(|| (self.on_event)(failed)));
         }
@@ -231,7 +231,7 @@ impl Writer {
             DiskRequest::Vote { term, voted_for, seq } => {
                 self.flush()?;
                 let write =
-                    |writer: &mut Writer| writer.metadata.write(&*writer.fs, &writer.dir, term, voted_for);
+                    |writer: &mut LogWriter| writer.metadata.write(&*writer.fs, &writer.dir, term, voted_for);
                 self.retry(write)?;
                 self.acknowledge(seq);
                 self.complete_metadata()
@@ -275,18 +275,18 @@ impl Writer {
         }
     }
 
-    fn survey(&mut self) -> Result<Survey, Error> {
+    fn survey(&mut self) -> Result<LogSurvey, Error> {
         if let Some(reason) = self.metadata.find_damage(&*self.fs, &self.dir) {
-            let Metadata { term, voted_for, .. } = self.metadata;
+            let RaftMetadata { term, voted_for, .. } = self.metadata;
             for _ in super::metadata::NAMES {
                 self.retry(|writer| writer.metadata.write(&*writer.fs, &writer.dir, term, voted_for))?;
             }
-            (self.on_event)(Event::Damaged { reason, is_replaced: true });
+            (self.on_event)(StoreEvent::Damaged { reason, is_replaced: true });
         }
         self.close_current();
         self.segments.wait_until_closed()?;
-        let closed = Listing::scan(&*self.fs, &self.dir).ok().map(|listing| listing.closed);
-        Ok(Survey { closed, next_index: self.next_index })
+        let closed = DataDirectoryListing::scan(&*self.fs, &self.dir).ok().map(|listing| listing.closed);
+        Ok(LogSurvey { closed, next_index: self.next_index })
     }
 
     /// Makes sure that both metadata files exist, so that a vote on a full disk can overwrite the older file.
@@ -302,7 +302,7 @@ impl Writer {
 
     /// Runs `action` for a request that must not be dropped, and retries it during a shortage of space, file
     /// descriptors or memory. Returns the shortage as an error only if the node stops.
-    fn retry(&mut self, mut action: impl FnMut(&mut Writer) -> Result<(), Error>) -> Result<(), Error> {
+    fn retry(&mut self, mut action: impl FnMut(&mut LogWriter) -> Result<(), Error>) -> Result<(), Error> {
         let delay = Duration::from_millis(DISK_FULL_RETRY_MS);
         let mut shortages = Shortages::default();
         loop {
@@ -379,7 +379,7 @@ impl Writer {
     }
 
     /// Drops `requests` after a shortage has prevented the first of them from being written, and sends
-    /// [`Event::Full`].
+    /// [`StoreEvent::Full`].
     fn drop_appends(&mut self, requests: &[(usize, Seq, usize)], error: Error) {
         self.dropping = true;
         self.queue.release(requests.iter().map(|(.., size)| size).sum());
@@ -388,7 +388,7 @@ impl Writer {
                 tracing::warn!(%error, "cannot append to the log, dropping entries until there is space");
             }
             let stored = Index(self.next_index.0 - 1);
-            (self.on_event)(Event::Full { seq: *seq, stored, error });
+            (self.on_event)(StoreEvent::Full { seq: *seq, stored, error });
         }
     }
 
@@ -567,7 +567,7 @@ impl Writer {
     fn lend(
         &mut self,
         granted: &Sender<()>,
-        returned: &Receiver<Result<Returned, Error>>,
+        returned: &Receiver<Result<ReturnedLog, Error>>,
     ) -> Result<(), Error> {
         self.close_current();
         self.segments.wait_until_closed()?;
@@ -575,15 +575,15 @@ impl Writer {
         let _ = granted.send(());
         let lost = |_| Error::Disk("the snapshot thread ended while it was changing the log".into());
         match returned.recv().map_err(lost)?? {
-            Returned::Unchanged => {}
-            Returned::Emptied { next_index } => self.next_index = next_index,
+            ReturnedLog::Unchanged => {}
+            ReturnedLog::Emptied { next_index } => self.next_index = next_index,
         }
         Ok(())
     }
 
     fn acknowledge(&mut self, seq: Seq) {
         self.acknowledged = self.acknowledged.max(seq);
-        (self.on_event)(Event::Persisted { seq });
+        (self.on_event)(StoreEvent::Persisted { seq });
     }
 
     /// Closes the log at a clean stop, and removes the spare segments, so that no open segment is left.

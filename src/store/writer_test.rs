@@ -6,7 +6,8 @@ use crate::store::fs::Disk;
 use crate::store::segment::ENTRY_HEADER_SIZE;
 use crate::store::testing::test_fs::TestFs;
 use crate::store::{
-    AutoRecovery, Compression, Directory, Loaded, Options, SnapshotContent, SnapshotRequest, Store,
+    AutoRecovery, Compression, DataDirectory, LoadedState, SnapshotContent, SnapshotRequest, Store,
+    StoreOptions,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -25,11 +26,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Running store with its events.
 struct Running {
     store: Store,
-    events: Receiver<Event>,
+    events: Receiver<StoreEvent>,
 }
 
-fn load(dir: &Path) -> Loaded {
-    Directory::open(dir).unwrap().lock().unwrap().load(AutoRecovery::On).unwrap()
+fn load(dir: &Path) -> LoadedState {
+    DataDirectory::open(dir).unwrap().lock().unwrap().load(AutoRecovery::On).unwrap()
 }
 
 fn start_on(fs: Arc<dyn Fs>, dir: &Path) -> Running {
@@ -37,12 +38,12 @@ fn start_on(fs: Arc<dyn Fs>, dir: &Path) -> Running {
 }
 
 fn start_sized(fs: Arc<dyn Fs>, dir: &Path, segment_size: usize) -> Running {
-    let mut directory = Directory::open_on(fs, dir).unwrap().lock().unwrap();
+    let mut directory = DataDirectory::open_on(fs, dir).unwrap().lock().unwrap();
     let loaded = directory.load(AutoRecovery::On).unwrap();
     let (sender, events) = channel();
     let sender = Mutex::new(sender);
     let on_event: OnEvent = Box::new(move |event| drop(sender.lock().send(event)));
-    let options = Options { segment_size };
+    let options = StoreOptions { segment_size };
     Running { store: Store::start(directory, &loaded, options, on_event).unwrap(), events }
 }
 
@@ -54,17 +55,17 @@ impl Running {
     /// Waits for the next event.
     /// Returns the next event about appends. Requests for a snapshot come from another thread at any time
     /// while the disk is full.
-    fn wait(&self) -> Event {
+    fn wait(&self) -> StoreEvent {
         let mut events = std::iter::from_fn(|| self.events.recv_timeout(TIMEOUT).ok());
-        events.find(|event| *event != Event::SnapshotUrgent).expect("an event")
+        events.find(|event| *event != StoreEvent::SnapshotUrgent).expect("an event")
     }
 
     /// Waits until all requests up to this one are durable. Returns the number of events that reported it.
     fn wait_for(&self, wanted: u64) -> usize {
         for count in 1.. {
             match self.wait() {
-                Event::Persisted { seq } if seq.0 >= wanted => return count,
-                Event::Persisted { .. } => {}
+                StoreEvent::Persisted { seq } if seq.0 >= wanted => return count,
+                StoreEvent::Persisted { .. } => {}
                 other => panic!("{other:?} while waiting for request {wanted}"),
             }
         }
@@ -94,7 +95,7 @@ fn entries(range: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
 /// Creates a directory at term 1 without a log.
 fn directory() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    Metadata::default().write(&Disk, dir.path(), Term(1), None).unwrap();
+    RaftMetadata::default().write(&Disk, dir.path(), Term(1), None).unwrap();
     dir
 }
 
@@ -109,7 +110,7 @@ fn every_segment_in_use_says_where_it_begins() {
     running.append_each(1, &entries(1..=200));
     running.wait_for(200);
     wait_until("the segment in use continues the last one that was closed", || {
-        let found = crate::store::list::Listing::scan(&Disk, dir.path()).unwrap();
+        let found = crate::store::file_names::DataDirectoryListing::scan(&Disk, dir.path()).unwrap();
         let begins = |name| Disk.first_index(&dir.path().join(name));
         let in_use = found.open.iter().filter_map(|name| begins(name.to_string())).max();
         found.closed.len() > 2 && in_use == found.closed.last().map(|last| last.last.next())
@@ -171,7 +172,7 @@ fn nothing_is_reported_before_it_is_synced() {
     fs.wait_until_held();
     assert!(running.events.try_recv().is_err());
     fs.release();
-    assert_eq!(running.wait(), Event::Persisted { seq: Seq(1) });
+    assert_eq!(running.wait(), StoreEvent::Persisted { seq: Seq(1) });
 }
 
 #[test]
@@ -279,7 +280,7 @@ fn a_failure_is_reported_once_and_nothing_is_written_after_it() {
         let running = start_on(Arc::new(fs.clone()), dir.path());
         fs.fail(failing);
         running.append_each(1, &entries(1..=1));
-        let Event::Failed { seq: Seq(1), error } = running.wait() else {
+        let StoreEvent::Failed { seq: Seq(1), error } = running.wait() else {
             panic!("{failing} was not noticed")
         };
         assert!(error.to_string().contains(&dir.path().join("open-1").display().to_string()), "{error}");
@@ -306,7 +307,7 @@ fn a_failure_leaves_what_was_reported() {
     running.wait_for(3);
     fs.fail("write open-1");
     running.append_each(4, &entries(4..=5));
-    assert!(matches!(running.wait(), Event::Failed { seq: Seq(4), .. }));
+    assert!(matches!(running.wait(), StoreEvent::Failed { seq: Seq(4), .. }));
     running.store.stop().unwrap_err();
     assert_eq!(load(dir.path()).entries, entries(1..=3));
 }
@@ -318,7 +319,7 @@ fn an_append_at_the_wrong_index_is_a_failure() {
     running.append_each(1, &entries(1..=2));
     running.wait_for(2);
     running.store.append(Index(4), entries(4..=4), Seq(3));
-    assert!(matches!(running.wait(), Event::Failed { seq: Seq(3), .. }));
+    assert!(matches!(running.wait(), StoreEvent::Failed { seq: Seq(3), .. }));
 }
 
 #[test]
@@ -330,7 +331,7 @@ fn a_segment_that_cannot_be_closed_is_a_failure() {
     running.wait_for(1);
     fs.fail("rename");
     running.store.truncate(Index(1), Seq(2));
-    assert!(matches!(running.wait(), Event::Failed { seq: Seq(2), .. }));
+    assert!(matches!(running.wait(), StoreEvent::Failed { seq: Seq(2), .. }));
     running.store.stop().unwrap_err();
     assert_eq!(load(dir.path()).entries, entries(1..=1));
 }
@@ -347,7 +348,7 @@ fn a_segment_that_cannot_be_closed_is_reported_by_an_idle_node() {
     fs.wait_until_held();
     fs.release();
     match running.wait() {
-        Event::Failed { seq: Seq(3), error } => assert!(error.to_string().contains("open-1"), "{error}"),
+        StoreEvent::Failed { seq: Seq(3), error } => assert!(error.to_string().contains("open-1"), "{error}"),
         other => panic!("{other:?}"),
     }
 }
@@ -407,9 +408,9 @@ fn a_store_dropped_without_stop_is_as_after_a_crash() {
 #[test]
 fn a_receiver_that_panics_fails_the_store_and_not_the_process() {
     let dir = directory();
-    let mut directory = Directory::open(dir.path()).unwrap().lock().unwrap();
+    let mut directory = DataDirectory::open(dir.path()).unwrap().lock().unwrap();
     let loaded = directory.load(AutoRecovery::On).unwrap();
-    let options = Options { segment_size: SEGMENT_SIZE };
+    let options = StoreOptions { segment_size: SEGMENT_SIZE };
     let store = Store::start(directory, &loaded, options, Box::new(|_| panic!("as intended"))).unwrap();
     store.append(Index(1), entries(1..=1), Seq(1));
     assert!(store.stop().unwrap_err().to_string().contains("panicked"));
@@ -436,11 +437,11 @@ impl Running {
     fn wait_until_full(&self) -> (Seq, Index) {
         loop {
             match self.wait() {
-                Event::Full { seq, stored, error } => {
+                StoreEvent::Full { seq, stored, error } => {
                     assert!(matches!(error, Error::NoSpace(_)), "{error}");
                     return (seq, stored);
                 }
-                Event::Persisted { .. } | Event::SpaceLow { .. } => {}
+                StoreEvent::Persisted { .. } | StoreEvent::SpaceLow { .. } => {}
                 other => panic!("{other:?} instead of a full disk"),
             }
         }
@@ -469,8 +470,8 @@ fn spares_that_find_no_space_are_reported_and_prepared_once_there_is_some() {
         let mut durable = false;
         while !(low && durable) {
             match running.wait() {
-                Event::Persisted { .. } => durable = true,
-                Event::SpaceLow { .. } => low = true,
+                StoreEvent::Persisted { .. } => durable = true,
+                StoreEvent::SpaceLow { .. } => low = true,
                 other => panic!("{other:?}"),
             }
         }
@@ -480,7 +481,7 @@ fn spares_that_find_no_space_are_reported_and_prepared_once_there_is_some() {
         running.store.append(Index(6), vec![entry(6, SEGMENT_SIZE - 96)], Seq(6));
         assert_eq!(running.wait_until_full(), (Seq(6), Index(5)));
         fs.free();
-        assert_eq!(running.wait(), Event::SpaceBack);
+        assert_eq!(running.wait(), StoreEvent::SpaceBack);
         running.store.resume();
         running.store.append(Index(6), vec![entry(6, 8)], Seq(7));
         running.wait_for(7);
@@ -504,17 +505,17 @@ fn a_shortage_stops_appends_only_when_all_segments_are_full_and_only_as_long_as_
         }
         let full = loop {
             match running.wait() {
-                Event::Persisted { .. } => {}
+                StoreEvent::Persisted { .. } => {}
                 other => break other,
             }
         };
-        let Event::Full { seq: Seq(6), stored: Index(5), error: Error::Shortage(text) } = full else {
+        let StoreEvent::Full { seq: Seq(6), stored: Index(5), error: Error::Shortage(text) } = full else {
             panic!("{full:?}")
         };
         assert!(text.starts_with("prepare ") && text.contains(&io::Error::from(errno).to_string()), "{text}");
         running.store.resume();
         running.store.append(Index(6), vec![entry(6, SEGMENT_SIZE - 96)], Seq(7));
-        assert!(matches!(running.wait(), Event::Full { seq: Seq(7), .. }), "it lasts");
+        assert!(matches!(running.wait(), StoreEvent::Full { seq: Seq(7), .. }), "it lasts");
         fs.free();
         running.store.resume();
         running.append_each_as(6, &entries(6..=9), 8);
@@ -546,13 +547,13 @@ fn votes_and_truncations_wait_for_descriptors() {
     running.wait_for(8);
     running.store.stop().unwrap();
     assert_eq!(load(dir.path()).entries, entries(1..=2));
-    assert_eq!(Metadata::read(&Disk, dir.path()).unwrap().term, Term(2));
+    assert_eq!(RaftMetadata::read(&Disk, dir.path()).unwrap().term, Term(2));
 }
 
 #[test]
 fn the_directory_is_held_open_for_its_syncs() {
     let dir = directory();
-    let locked = Directory::open(dir.path()).unwrap().lock().unwrap();
+    let locked = DataDirectory::open(dir.path()).unwrap().lock().unwrap();
     // The original directory is hidden behind another name.
     let elsewhere = tempfile::tempdir().unwrap();
     fs::rename(dir.path(), elsewhere.path().join("moved")).unwrap();
@@ -590,7 +591,7 @@ fn drop_and_resume(operation: &'static str, times: usize, entry_4: Entry) {
     drop(running);
     let loaded = load(dir.path());
     assert_eq!(loaded.entries, entries(1..=40));
-    let metadata = Directory::open(dir.path()).unwrap().lock().unwrap().metadata;
+    let metadata = DataDirectory::open(dir.path()).unwrap().lock().unwrap().metadata;
     assert_eq!((metadata.term, metadata.voted_for), (Term(2), Some(ServerId(7))));
 }
 
@@ -643,7 +644,7 @@ fn a_vote_needs_no_space_once_both_metadata_files_exist() {
     for (term, seq) in [(3, 2), (4, 3), (5, 4)] {
         running.store.persist_vote(Term(term), Some(ServerId(term)), Seq(seq));
         running.wait_for(seq);
-        let read = Metadata::read(&Disk, dir.path()).unwrap();
+        let read = RaftMetadata::read(&Disk, dir.path()).unwrap();
         assert_eq!((read.term, read.voted_for), (Term(term), Some(ServerId(term))));
     }
     running.store.stop().unwrap();
@@ -663,7 +664,7 @@ fn a_vote_that_finds_no_space_waits_and_holds_up_no_stop() {
     running.store.persist_vote(Term(3), None, Seq(2));
     std::thread::sleep(Duration::from_millis(50));
     running.store.stop().unwrap();
-    assert_eq!(Metadata::read(&Disk, dir.path()).unwrap().term, Term(2));
+    assert_eq!(RaftMetadata::read(&Disk, dir.path()).unwrap().term, Term(2));
 }
 
 #[test]
@@ -722,7 +723,7 @@ fn a_sync_that_fails_for_lack_of_space_is_final() {
     fs.no_space(&["sync_data open-1"], FOREVER);
     running.store.append(Index(4), vec![entry(4, 8)], Seq(4));
     match running.wait() {
-        Event::Failed { seq, .. } => assert_eq!(seq, Seq(4)),
+        StoreEvent::Failed { seq, .. } => assert_eq!(seq, Seq(4)),
         other => panic!("{other:?}"),
     }
     assert!(running.store.stop().is_err());
@@ -765,7 +766,7 @@ fn a_truncation_needs_no_more_space_than_a_spare() {
 impl Running {
     /// Waits like [`Running::wait_for`], but ignores reports about space.
     fn wait_long_for(&self, wanted: u64) {
-        while self.wait() != (Event::Persisted { seq: Seq(wanted) }) {}
+        while self.wait() != (StoreEvent::Persisted { seq: Seq(wanted) }) {}
     }
 }
 
@@ -799,18 +800,18 @@ fn the_longest_slow_write_is_reported_once() {
 // ---- single steps ----
 
 /// Returns the state of the disk thread without the thread, for an empty log.
-fn stepwise(fs: &TestFs, dir: &Path, segment_size: usize) -> Result<Writer, Error> {
+fn stepwise(fs: &TestFs, dir: &Path, segment_size: usize) -> Result<LogWriter, Error> {
     let context = WriterContext {
         fs: Arc::new(fs.clone()),
         dir: dir.into(),
         names: Arc::default(),
-        metadata: Metadata::read(&Disk, dir).unwrap(),
+        metadata: RaftMetadata::read(&Disk, dir).unwrap(),
         next_index: Index(1),
         segment_size,
         cancelled: Arc::default(),
         jobs: SnapshotJobs::new().0,
     };
-    Writer::new(context, Arc::default(), Arc::new(Box::new(drop)))
+    LogWriter::new(context, Arc::default(), Arc::new(Box::new(drop)))
 }
 
 #[test]

@@ -19,17 +19,17 @@ use crate::config::PAGE_SIZE;
 use super::database::{DatabaseState, VfsDatabase};
 use super::page_table::PageTable;
 use super::pages::{PageNumber, deleted_database, is_wal_page1, note_freed_pages};
-use super::scratch::Page;
+use super::scratch::VfsPage;
 use super::{DatabaseDefect, Error, View};
 
 /// An immutable copy of the committed content of a database.
 #[derive(Debug, Clone)]
-pub struct Image {
+pub struct DatabaseImage {
     /// All pages of the database, starting with page 1. Page 1 is always in memory.
     pub pages: PageTable,
     /// Shared with the database from which the image was captured, so that `write_to` can report a damaged
     /// page to that database.
-    damage: Arc<Damage>,
+    damage: Arc<DamagedPageRecord>,
 }
 
 /// The error for a page whose bytes no longer match its hash, for example because of faulty memory.
@@ -40,12 +40,12 @@ pub struct DamagedPage(PageNumber);
 /// The number of the damaged page that the last written image of a database contained, or 0 if that image was
 /// intact.
 #[derive(Debug, Default)]
-pub(super) struct Damage(AtomicU32);
+pub(super) struct DamagedPageRecord(AtomicU32);
 
-impl Image {
+impl DatabaseImage {
     /// Creates an image from `pages` that come from elsewhere, such as a snapshot file.
-    pub fn new(pages: Vec<Page>) -> Image {
-        Image { pages: pages.into_iter().collect(), damage: Arc::default() }
+    pub fn new(pages: Vec<VfsPage>) -> DatabaseImage {
+        DatabaseImage { pages: pages.into_iter().collect(), damage: Arc::default() }
     }
 
     /// Writes all pages to `out` in order.
@@ -72,7 +72,7 @@ impl Image {
     /// Returns whether this image can be restored. Its first page must describe a database in WAL mode with
     /// pages of [`PAGE_SIZE`] bytes.
     pub fn is_database(&self) -> bool {
-        self.pages.get(0).and_then(Page::in_memory).is_some_and(|page| is_wal_page1(page))
+        self.pages.get(0).and_then(VfsPage::in_memory).is_some_and(|page| is_wal_page1(page))
             && u32::try_from(self.pages.len()).is_ok()
     }
 }
@@ -80,7 +80,7 @@ impl Image {
 impl VfsDatabase {
     /// Returns an image of the committed view. Only references are copied, not pages. Later writes do not
     /// change the image.
-    pub fn capture(&self) -> Image {
+    pub fn capture(&self) -> DatabaseImage {
         let state = self.state.read();
         let speculative = self.has(DatabaseDefect::CaptureIsSpeculative) && state.writer.is_none();
         let view = if speculative { View::Speculative } else { View::Committed };
@@ -92,7 +92,7 @@ impl VfsDatabase {
                 *place = page.clone();
             }
         }
-        Image { pages, damage: Arc::clone(&self.damage) }
+        DatabaseImage { pages, damage: Arc::clone(&self.damage) }
     }
 
     /// Returns the number of the page that failed its hash check when an image of this database was last
@@ -106,7 +106,7 @@ impl VfsDatabase {
     ///
     /// Every page that is overwritten while the image exists stays in memory twice. To bound that memory, the
     /// caller must drop the image once [`VfsDatabase::written_pages`] exceeds the returned limit.
-    pub fn capture_for_client(&self) -> (Image, u64) {
+    pub fn capture_for_client(&self) -> (DatabaseImage, u64) {
         let written = self.written_pages();
         let image = self.capture();
         let written_max = written + u64::from(self.pinned_pages_max).max(image.pages.len() as u64);
@@ -116,23 +116,23 @@ impl VfsDatabase {
     /// From now on, lets [`replace_all`] cancel the open read transactions of this database instead of
     /// failing. Otherwise a long read on a follower could keep that follower from installing its leader's
     /// snapshot.
-    pub fn let_readers_yield(&self) {
-        self.state.write().readers_yield = true;
+    pub fn let_restores_cancel_readers(&self) {
+        self.state.write().restore_cancels_readers = true;
     }
 
     /// Replaces the whole content by `image`, and drops all speculative transactions. Fails if a connection
     /// has a transaction open.
     #[cfg(feature = "internals")]
-    pub fn restore(&self, image: Image) -> Result<(), Error> {
-        replace_all(&[(self, Replacement::Image(image))]).map_err(|(_, error)| error)
+    pub fn restore(&self, image: DatabaseImage) -> Result<(), Error> {
+        replace_all(&[(self, ReplacementContent::Image(image))]).map_err(|(_, error)| error)
     }
 }
 
 /// The new content of a database in [`replace_all`].
 #[derive(Debug, Clone)]
-pub enum Replacement {
+pub enum ReplacementContent {
     /// The database gets the content of the image.
-    Image(Image),
+    Image(DatabaseImage),
     /// The database becomes a deleted database, as after `PRAGMA delete_database`.
     Deleted,
 }
@@ -143,9 +143,10 @@ pub enum Replacement {
 /// statement. Images that were captured earlier do not change.
 ///
 /// Fails without changing any content if an image is invalid, or if a connection has a transaction open on
-/// one of the databases. (Read transactions are cancelled instead after [`VfsDatabase::let_readers_yield`].)
-/// The error contains the position of the offending database in `changes`.
-pub fn replace_all(changes: &[(&VfsDatabase, Replacement)]) -> Result<(), (usize, Error)> {
+/// one of the databases. (Read transactions are cancelled instead after
+/// [`VfsDatabase::let_restores_cancel_readers`].) The error contains the position of the offending database
+/// in `changes`.
+pub fn replace_all(changes: &[(&VfsDatabase, ReplacementContent)]) -> Result<(), (usize, Error)> {
     for (position, (_, replacement)) in changes.iter().enumerate() {
         check(replacement).map_err(|error| (position, error))?;
     }
@@ -154,7 +155,7 @@ pub fn replace_all(changes: &[(&VfsDatabase, Replacement)]) -> Result<(), (usize
     // No other code locks two databases at the same time, so the order of locking cannot cause a deadlock.
     let mut states: Vec<_> =
         changes.iter().map(|(database, _)| database.state.write_beside_others()).collect();
-    for state in states.iter_mut().filter(|state| state.readers_yield) {
+    for state in states.iter_mut().filter(|state| state.restore_cancels_readers) {
         state.locks.evict_all(&mut evicted);
     }
     let is_in_use = |state: &DatabaseState| {
@@ -166,30 +167,30 @@ pub fn replace_all(changes: &[(&VfsDatabase, Replacement)]) -> Result<(), (usize
     let mut unused = Vec::with_capacity(changes.len());
     for (state, (database, replacement)) in states.iter_mut().zip(changes) {
         let pages = match replacement {
-            Replacement::Image(image) => image.pages.clone(),
-            Replacement::Deleted => {
-                PageTable::from_iter([Page::new(deleted_database(state.newest_page1(state.committed)))])
+            ReplacementContent::Image(image) => image.pages.clone(),
+            ReplacementContent::Deleted => {
+                PageTable::from_iter([VfsPage::new(deleted_database(state.newest_page1(state.committed)))])
             }
         };
         unused.push((state.replace(pages), database.histories.interrupt(database.serial)));
         state.restart_digest(database.index.load(Ordering::Relaxed));
         database.note_schema(state, 1, true);
-        database.history.fetch_add(1, Ordering::AcqRel);
+        database.invalidations.fetch_add(1, Ordering::AcqRel);
     }
     drop(states);
     drop(unused);
     Ok(())
 }
 
-fn check(replacement: &Replacement) -> Result<(), Error> {
+fn check(replacement: &ReplacementContent) -> Result<(), Error> {
     match replacement {
-        Replacement::Image(image) if !image.is_database() => Err(Error::BadImage),
-        Replacement::Image(_) | Replacement::Deleted => Ok(()),
+        ReplacementContent::Image(image) if !image.is_database() => Err(Error::BadImage),
+        ReplacementContent::Image(_) | ReplacementContent::Deleted => Ok(()),
     }
 }
 
 impl DatabaseState {
-    fn replace(&mut self, pages: PageTable) -> (Vec<Page>, PageTable) {
+    fn replace(&mut self, pages: PageTable) -> (Vec<VfsPage>, PageTable) {
         let size = u32::try_from(pages.len()).expect("the number of pages was checked before");
         let frames = self.wal.truncate(0);
         let pages = std::mem::replace(&mut self.pages, pages);

@@ -47,7 +47,7 @@ use crate::config::CHECKPOINT_OVERDUE_FACTOR;
 use super::DatabaseDefect;
 use super::database::{DatabaseState, VfsDatabase};
 use super::pages::{PageNumber, free_in_background, note_freed_pages};
-use super::scratch::Page;
+use super::scratch::VfsPage;
 
 /// The work that remains after [`DatabaseState::reclaim_frames`], and that must be done without the lock of
 /// the database.
@@ -55,7 +55,7 @@ use super::scratch::Page;
 #[derive(Default)]
 pub(super) struct Reclaimed {
     /// The pages that a checkpoint has replaced and that must be freed.
-    unused: Vec<Page>,
+    unused: Vec<VfsPage>,
     /// Whether slow readers have lost their view, which must be logged.
     has_evicted: bool,
 }
@@ -130,7 +130,7 @@ impl DatabaseState {
 
     /// Saves, for the open readers, the pages that the imminent checkpoint will replace or cut off. Returns
     /// whether that has exceeded the memory limit, so that the oldest readers have lost their view.
-    fn pass_readers(&mut self, unused: &mut Vec<Page>) -> bool {
+    fn pass_readers(&mut self, unused: &mut Vec<VfsPage>) -> bool {
         let mut last_frame = 0;
         let mut largest_size = self.pages.len() as u32;
         // Walk through the readers' revisions from oldest to newest. The pages that were written between two
@@ -154,7 +154,7 @@ impl DatabaseState {
 
     /// Saves the pages `numbers`, as they were at the frame `last_frame`, in the newest old state. Pages that
     /// this state does not need go to `unused`.
-    fn keep_pages(&mut self, numbers: Vec<PageNumber>, last_frame: u32, unused: &mut Vec<Page>) {
+    fn keep_pages(&mut self, numbers: Vec<PageNumber>, last_frame: u32, unused: &mut Vec<VfsPage>) {
         let image = |number| Some((number, self.page(number, last_frame)?.clone()));
         let pages: Vec<_> = numbers.into_iter().filter_map(image).collect();
         self.locks.passed.note_replaced(pages.into_iter(), unused);
@@ -163,7 +163,7 @@ impl DatabaseState {
     /// Moves the pages of the committed frames into the main file, and resizes that file to `size` pages. New
     /// pages that no transaction has written, such as SQLite's lock-byte page, are zeros. Returns the
     /// replaced pages.
-    fn move_committed_pages(&mut self, size: usize) -> Vec<Page> {
+    fn move_committed_pages(&mut self, size: usize) -> Vec<VfsPage> {
         let old_size = self.pages.len();
         let mut unused = self.pages.resize(size);
         for (number, page) in self.wal.take_first(self.committed) {

@@ -25,18 +25,18 @@ use crate::lock_order::{Ordered, PAGES};
 use crate::memory_budget::{Charge, MemoryBudget};
 use crate::sqlite;
 
-use super::capture::Damage;
-use super::digest::Digest;
+use super::capture::DamagedPageRecord;
+use super::digest::DigestTracker;
 use super::history::Histories;
 use super::locks::Locks;
 use super::page_table::PageTable;
 use super::pages::{PageNumber, PageRef, declared_size, empty_database, schema_cookie};
 use super::planted::Planted;
-use super::registration::Registration;
-use super::scratch::{Movable, Page, ScratchFile};
+use super::registration::VfsRegistration;
+use super::scratch::{Movable, ScratchFile, VfsPage};
 use super::txn::{OpenWrite, Speculative};
-use super::wal::Wal;
-use super::{Fault, TransactionLimits, View};
+use super::wal::MemoryWal;
+use super::{TransactionLimits, VfsFault, View};
 
 /// One database of a [`Vfs`](super::Vfs). All methods may be called from any thread.
 #[derive(Debug)]
@@ -48,18 +48,18 @@ pub struct VfsDatabase {
     pub(super) pinned_pages_max: u32,
     /// The scratch file, which exists only in disk mode.
     pub(super) file: Option<Arc<ScratchFile>>,
-    pub(super) fault: Arc<Fault>,
+    pub(super) fault: Arc<VfsFault>,
     /// Counts the events that invalidate what connections may have cached, such as an abort of speculative
     /// transactions or a restore. A connection reloads its schema when this number changes. Changed only
     /// under the lock of `state`.
-    pub(super) history: Arc<AtomicU64>,
+    pub(super) invalidations: Arc<AtomicU64>,
     /// The index of the log entry or snapshot that the Raft thread is applying. Shared by all databases.
     pub(super) index: Arc<AtomicU64>,
     /// The index of the last entry that deleted any database, or of the last restored snapshot. Shared by all
     /// databases.
     pub(super) last_deletion: Arc<AtomicU64>,
     pub(super) histories: Arc<Histories>,
-    pub(super) damage: Arc<Damage>,
+    pub(super) damage: Arc<DamagedPageRecord>,
     pub(super) budget: Arc<MemoryBudget>,
     pub(super) transaction_limits: Arc<TransactionLimits>,
     /// SQLite's schema cookie in the committed view. Changed only under the lock of `state`.
@@ -70,7 +70,7 @@ pub struct VfsDatabase {
 
 /// The limits for the memory that a database's old page versions may take.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Limits {
+pub(super) struct RetentionLimits {
     /// The number of committed frames at which a checkpoint is due.
     pub(super) checkpoint_threshold: u32,
     /// The number of pages that may be written while a client is still downloading a dump, unless the
@@ -88,8 +88,8 @@ pub(super) struct DatabaseState {
     pub(super) movable: Option<Movable>,
     /// Whether no transaction has ever been committed to this database.
     pub(super) is_new: bool,
-    pub(super) digest: Digest,
-    pub(super) wal: Wal,
+    pub(super) digest: DigestTracker,
+    pub(super) wal: MemoryWal,
     /// The number of committed frames, which are the first frames of `wal`.
     pub(super) committed: u32,
     /// The size of the database in the committed view, in pages.
@@ -117,7 +117,7 @@ pub(super) struct DatabaseState {
     last_revision: RevisionId,
     pub(super) checkpoints: u64,
     /// Whether the installation of a snapshot cancels open read transactions instead of waiting for them.
-    pub(super) readers_yield: bool,
+    pub(super) restore_cancels_readers: bool,
     pub(super) planted: Planted,
 }
 
@@ -151,18 +151,18 @@ impl VfsDatabase {
     pub(super) fn create(
         name: &[u8],
         serial: u64,
-        limits: Limits,
-        registration: &Registration,
+        limits: RetentionLimits,
+        registration: &VfsRegistration,
         file: Option<Arc<ScratchFile>>,
         planted: Planted,
     ) -> VfsDatabase {
         let mut state = DatabaseState {
             locks: Locks::new(Arc::clone(registration.histories.old_pages())),
-            pages: PageTable::from_iter([Page::new(empty_database(sqlite::version_number()))]),
+            pages: PageTable::from_iter([VfsPage::new(empty_database(sqlite::version_number()))]),
             movable: file.clone().map(Movable::new),
             is_new: true,
-            digest: Digest::default(),
-            wal: Wal::default(),
+            digest: DigestTracker::default(),
+            wal: MemoryWal::default(),
             committed: 0,
             size: 1,
             revision: 0,
@@ -176,11 +176,11 @@ impl VfsDatabase {
             next_transaction: 1,
             last_revision: 0,
             checkpoints: 0,
-            readers_yield: false,
+            restore_cancels_readers: false,
             planted,
         };
         state.digest.replace(&state.pages);
-        let Limits { checkpoint_threshold, pinned_pages_max } = limits;
+        let RetentionLimits { checkpoint_threshold, pinned_pages_max } = limits;
         VfsDatabase {
             name: name.to_vec(),
             serial,
@@ -188,7 +188,7 @@ impl VfsDatabase {
             pinned_pages_max,
             file,
             fault: Arc::clone(&registration.fault),
-            history: Arc::default(),
+            invalidations: Arc::default(),
             index: Arc::clone(&registration.index),
             last_deletion: Arc::clone(&registration.last_deletion),
             histories: Arc::clone(&registration.histories),
@@ -247,7 +247,7 @@ impl VfsDatabase {
     /// Returns a number that changes whenever the schema in the committed view may have changed.
     pub fn schema_version(&self) -> u64 {
         let cookie = self.schema_cookie.load(Ordering::Acquire);
-        self.history.load(Ordering::Acquire) << 32 | u64::from(cookie)
+        self.invalidations.load(Ordering::Acquire) << 32 | u64::from(cookie)
     }
 
     /// Updates `schema_cookie`. Must be called after the frames from `first` on were committed, or after all
@@ -269,7 +269,7 @@ impl VfsDatabase {
     pub(super) fn note_next_cookie(&self, cookie: u32, existed: bool) {
         let before = self.schema_cookie.load(Ordering::Acquire);
         if cookie < before || cookie == before && cookie > 0 && !existed {
-            self.history.fetch_add(1, Ordering::AcqRel);
+            self.invalidations.fetch_add(1, Ordering::AcqRel);
         }
     }
 
@@ -324,7 +324,7 @@ impl DatabaseState {
 
     /// Returns the page `number` from the newest frame up to `last_frame` that contains it, or else from the
     /// main file.
-    pub(super) fn page(&self, number: PageNumber, last_frame: u32) -> Option<&Page> {
+    pub(super) fn page(&self, number: PageNumber, last_frame: u32) -> Option<&VfsPage> {
         match self.wal.find(number, last_frame) {
             Some(frame) => Some(self.wal.frame(frame).1),
             None => self.pages.get((number as usize).checked_sub(1)?),
@@ -344,7 +344,7 @@ impl DatabaseState {
 
     /// Returns page 1 from the newest frame up to `last_frame` that contains it, or else from the main file.
     pub(super) fn newest_page1(&self, last_frame: u32) -> &PageRef {
-        self.page(1, last_frame).and_then(Page::in_memory).expect("page 1 never leaves memory")
+        self.page(1, last_frame).and_then(VfsPage::in_memory).expect("page 1 never leaves memory")
     }
 }
 

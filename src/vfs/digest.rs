@@ -25,9 +25,9 @@ use crate::digest::part;
 use super::database::{DatabaseState, VfsDatabase};
 use super::page_table::PageTable;
 use super::pages::{PageNumber, zeros};
-use super::scratch::Page;
+use super::scratch::VfsPage;
 #[cfg(feature = "internals")]
-use super::{capture::Image, pages::PageRef, scratch::Content};
+use super::{capture::DatabaseImage, pages::PageRef, scratch::PageStorage};
 
 /// For the status table `dqlite_digests`, a database keeps one earlier digest for each period of this many
 /// log entries.
@@ -54,7 +54,7 @@ pub struct DigestPeriod {
 
 /// The current digest of a database, the page hashes from which it is computed, and some earlier digests.
 #[derive(Debug, Default)]
-pub(super) struct Digest {
+pub(super) struct DigestTracker {
     /// The hash of each committed page, starting with page 1.
     hashes: Vec<u64>,
     /// For each page, the low 32 bits of the index of the entry that last wrote the page, or 0 if that entry
@@ -74,11 +74,11 @@ pub(super) struct Digest {
 }
 
 /// Returns the digest of a database that consists only of `page`.
-pub(super) fn digest_of_first_page(page: &Page) -> u64 {
+pub(super) fn digest_of_first_page(page: &VfsPage) -> u64 {
     part(0, page.hash)
 }
 
-impl Digest {
+impl DigestTracker {
     /// Returns the index of the last change and the current digest, or `None` if the database is new or
     /// deleted.
     pub(super) fn current(&self) -> Option<(u64, u64)> {
@@ -164,10 +164,10 @@ impl DatabaseState {
 }
 
 #[cfg(feature = "internals")]
-impl Image {
+impl DatabaseImage {
     /// Returns the digest that a database with this content has.
     pub fn digest(&self) -> u64 {
-        let mut digest = Digest::default();
+        let mut digest = DigestTracker::default();
         digest.replace(&self.pages);
         digest.sum
     }
@@ -206,7 +206,7 @@ impl VfsDatabase {
             None => state.pages.get_mut(number as usize - 1),
         };
         match page.map(|page| &mut page.content) {
-            Some(Content::Memory(page)) => PageRef::make_mut(page)[PAGE_SIZE - 1] ^= 1,
+            Some(PageStorage::Memory(page)) => PageRef::make_mut(page)[PAGE_SIZE - 1] ^= 1,
             _ => panic!("page {number} is not in memory"),
         }
     }
@@ -215,7 +215,7 @@ impl VfsDatabase {
     /// not changed since that entry, or if the digest is no longer known.
     pub fn past_digest(&self, index: u64) -> Option<u64> {
         let state = self.state.read();
-        let Digest { since, recent, .. } = &state.digest;
+        let DigestTracker { since, recent, .. } = &state.digest;
         let place = recent.partition_point(|(first_index, _)| *first_index <= index).checked_sub(1)?;
         (index < (*since)?).then(|| recent[place].1)
     }
@@ -224,7 +224,7 @@ impl VfsDatabase {
     /// must have been applied before this call, so that the current digest is valid up to that index.
     pub fn digests(&self, applied: u64) -> Vec<DigestPeriod> {
         let state = self.state.read();
-        let Digest { sum: digest, since, earlier, .. } = &state.digest;
+        let DigestTracker { sum: digest, since, earlier, .. } = &state.digest;
         let current = since.map(|first_index| {
             let last_index = first_index.max(applied);
             DigestPeriod { first_index, last_index, digest: *digest }
@@ -243,8 +243,8 @@ mod tests {
     #[test]
     fn the_digest_is_the_same_number_on_all_processors_and_in_all_releases() {
         let page =
-            |first: u8| Page::new(Arc::new(std::array::from_fn(|i| first.wrapping_add((i / 7) as u8))));
-        let mut digest = Digest::default();
+            |first: u8| VfsPage::new(Arc::new(std::array::from_fn(|i| first.wrapping_add((i / 7) as u8))));
+        let mut digest = DigestTracker::default();
         digest.replace(&PageTable::from_iter([page(1), page(2)]));
         assert_eq!((hash(&[0; PAGE_SIZE]), digest.sum), (10653106456947493306, 17615789686398380276));
     }
@@ -252,8 +252,9 @@ mod tests {
     #[test]
     fn the_same_pages_in_another_order_or_number_have_another_digest() {
         let sum = |fills: &[u8]| {
-            let pages: PageTable = fills.iter().map(|fill| Page::new(Arc::new([*fill; PAGE_SIZE]))).collect();
-            let mut digest = Digest::default();
+            let pages: PageTable =
+                fills.iter().map(|fill| VfsPage::new(Arc::new([*fill; PAGE_SIZE]))).collect();
+            let mut digest = DigestTracker::default();
             digest.replace(&pages);
             digest.sum
         };
@@ -272,7 +273,7 @@ mod tests {
             DigestPeriod { first_index, last_index: 9, digest: parts.fold(0, u64::wrapping_add) }
         };
         vfs.set_index(5);
-        database.restore(Image::new(pages.iter().cloned().map(Page::new).collect())).unwrap();
+        database.restore(DatabaseImage::new(pages.iter().cloned().map(VfsPage::new).collect())).unwrap();
         assert_eq!(database.digests(9), [period(&pages, 5)]);
         vfs.set_index(6);
         pages[1] = Arc::new([4; PAGE_SIZE]);

@@ -29,21 +29,21 @@ use super::database::DatabaseState;
 use super::file_size::fits_in_file;
 use super::handle::MainHandle;
 use super::pages::{PageNumber, PageRef};
-use super::scratch::{Content, FilePage};
+use super::scratch::{FilePage, PageStorage};
 use super::wal::{ReadError, frame_of_page, implied_size};
-use super::{Fault, Limit, View};
+use super::{Limit, VfsFault, View};
 
 /// The memory layout of an open file: the `sqlite3_file` that SQLite sees, followed by a pointer to our own
 /// state.
 #[repr(C)]
-pub(super) struct File {
+pub(super) struct VfsFile {
     methods: *const ffi::sqlite3_io_methods,
     /// An `Arc<MainHandle>` from `Arc::into_raw`. A WAL shares the handle of its main file.
     object: *const c_void,
 }
 
 /// Runs the `body` of a callback. If the body panics, records the panic in `fault` and returns `failure`.
-pub(super) fn guarded<T>(fault: &Fault, failure: T, body: impl FnOnce() -> T) -> T {
+pub(super) fn guarded<T>(fault: &VfsFault, failure: T, body: impl FnOnce() -> T) -> T {
     catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(|payload| {
         fault.record_panic(payload.as_ref());
         failure
@@ -66,7 +66,7 @@ pub(super) unsafe fn leave_closed(file: *mut ffi::sqlite3_file) {
 pub(super) unsafe fn open_main(file: *mut ffi::sqlite3_file, handle: MainHandle) {
     let object = Arc::into_raw(Arc::new(handle)).cast();
     // SAFETY: guaranteed by the caller.
-    unsafe { file.cast::<File>().write(File { methods: &MAIN_METHODS, object }) };
+    unsafe { file.cast::<VfsFile>().write(VfsFile { methods: &MAIN_METHODS, object }) };
 }
 
 /// Initialises the memory that SQLite passed to `xOpen` as a WAL.
@@ -76,7 +76,7 @@ pub(super) unsafe fn open_main(file: *mut ffi::sqlite3_file, handle: MainHandle)
 pub(super) unsafe fn open_wal(file: *mut ffi::sqlite3_file, main: Arc<MainHandle>) {
     let object = Arc::into_raw(main).cast();
     // SAFETY: guaranteed by the caller.
-    unsafe { file.cast::<File>().write(File { methods: &WAL_METHODS, object }) };
+    unsafe { file.cast::<VfsFile>().write(VfsFile { methods: &WAL_METHODS, object }) };
 }
 
 /// Returns the handle of a main file, or `None` if `file` belongs to another VFS.
@@ -90,7 +90,7 @@ pub(super) unsafe fn main_handle(file: *mut ffi::sqlite3_file) -> Option<Arc<Mai
         return None;
     }
     // SAFETY: only `open_main` creates files with these methods.
-    let object = unsafe { (*file.cast::<File>()).object }.cast::<MainHandle>();
+    let object = unsafe { (*file.cast::<VfsFile>()).object }.cast::<MainHandle>();
     // SAFETY: the pointer came from `Arc::into_raw`, and the file still owns that reference.
     unsafe { Arc::increment_strong_count(object) };
     // SAFETY: this function owns the reference that it has just added.
@@ -103,7 +103,7 @@ pub(super) unsafe fn main_handle(file: *mut ffi::sqlite3_file) -> Option<Arc<Mai
 /// `file` must come from [`open_main`] or [`open_wal`], and must stay open while the result is used.
 unsafe fn handle_of<'a>(file: *mut ffi::sqlite3_file) -> &'a MainHandle {
     // SAFETY: `open_main` or `open_wal` stored an `Arc<MainHandle>`, which lives until the file is closed.
-    unsafe { &*(*file.cast::<File>()).object.cast::<MainHandle>() }
+    unsafe { &*(*file.cast::<VfsFile>()).object.cast::<MainHandle>() }
 }
 
 /// Converts the arguments of `xRead` into a slice, which is filled with zeros, and an unsigned offset.
@@ -124,7 +124,7 @@ unsafe fn read_request<'a>(buffer: *mut c_void, amount: c_int, offset: i64) -> O
 
 unsafe extern "C" fn main_close(file: *mut ffi::sqlite3_file) -> c_int {
     // SAFETY: SQLite passes an open file of this VFS and does not use it again.
-    let handle = unsafe { Arc::from_raw((*file.cast::<File>()).object.cast::<MainHandle>()) };
+    let handle = unsafe { Arc::from_raw((*file.cast::<VfsFile>()).object.cast::<MainHandle>()) };
     // SAFETY: SQLite does not use the memory before `xClose` returns.
     unsafe { leave_closed(file) };
     let fault = Arc::clone(&handle.database.fault);
@@ -146,7 +146,7 @@ unsafe extern "C" fn main_read(
     guarded(&handle.database.fault, ffi::SQLITE_IOERR_READ, || {
         let Some((number, part)) = part_of_page(amount, offset) else { return ffi::SQLITE_IOERR_READ };
         let Ok(page) = handle.page(number) else { return ffi::SQLITE_BUSY_SNAPSHOT };
-        if let Some(Content::Memory(page)) = &page {
+        if let Some(PageStorage::Memory(page)) = &page {
             let bytes = &page[part];
             // SAFETY: SQLite passes a buffer of its own with `amount` bytes.
             unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), buffer.cast(), bytes.len()) };
@@ -154,7 +154,7 @@ unsafe extern "C" fn main_read(
         }
         // SAFETY: SQLite passes a buffer of `amount` bytes. It expects zeros after the end of the file.
         match (unsafe { read_request(buffer, amount, offset) }, page) {
-            (Some((out, _)), Some(Content::File(page))) => read_from_disk(&page, out, part.start),
+            (Some((out, _)), Some(PageStorage::File(page))) => read_from_disk(&page, out, part.start),
             _ => ffi::SQLITE_IOERR_SHORT_READ,
         }
     })
@@ -327,7 +327,7 @@ unsafe extern "C" fn main_shm_unmap(file: *mut ffi::sqlite3_file, _delete: c_int
 
 unsafe extern "C" fn wal_close(file: *mut ffi::sqlite3_file) -> c_int {
     // SAFETY: SQLite passes an open file of this VFS and does not use it again.
-    drop(unsafe { Arc::from_raw((*file.cast::<File>()).object.cast::<MainHandle>()) });
+    drop(unsafe { Arc::from_raw((*file.cast::<VfsFile>()).object.cast::<MainHandle>()) });
     // SAFETY: SQLite does not use the memory before `xClose` returns.
     unsafe { leave_closed(file) };
     ffi::SQLITE_OK
@@ -527,7 +527,7 @@ mod tests {
 
     #[test]
     fn a_panic_in_a_callback_becomes_an_error_and_the_first_one_is_remembered() {
-        let fault = Fault::default();
+        let fault = VfsFault::default();
         assert_eq!(guarded(&fault, ffi::SQLITE_IOERR, || ffi::SQLITE_OK), ffi::SQLITE_OK);
         assert_eq!(*fault.0.lock(), None);
         assert_eq!(guarded(&fault, ffi::SQLITE_IOERR, || panic!("page {} is missing", 7)), ffi::SQLITE_IOERR);

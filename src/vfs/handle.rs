@@ -48,12 +48,12 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use parking_lot::Mutex;
 
 use super::database::{DatabaseState, Revision, RevisionId, VfsDatabase};
-use super::locks::{Lock, Place};
+use super::locks::{PageLocation, TransactionLock};
 use super::pages::{PageNumber, PageRef};
-use super::scratch::{Content, Page};
+use super::scratch::{PageStorage, VfsPage};
 use super::txn::Deletion;
 use super::wal::shared_offset;
-use super::{DatabaseDefect, Error, Limit, Registration, View};
+use super::{DatabaseDefect, Error, Limit, VfsRegistration, View};
 use crate::lock_order::{OPEN_FILE, Ordered};
 use crate::sqlite::{DELETE_MUST_BE_ALONE, SchemaEpoch, ffi};
 use crate::wal_index::WalIndex;
@@ -79,7 +79,7 @@ const DELETE_NEEDS_WRITE: &str =
 pub(super) struct MainHandle {
     pub(super) database: Arc<VfsDatabase>,
     /// Keeps the registration of the VFS alive for as long as this file is open.
-    _registration: Arc<Registration>,
+    _registration: Arc<VfsRegistration>,
     /// Tells whether the schema that the connection has cached belongs to a state of the database that has
     /// since been dropped.
     pub(super) schema_epoch: Arc<SchemaEpoch>,
@@ -104,7 +104,7 @@ struct HandleState {
     /// switches back when the transaction ends.
     reverts: bool,
     reading: Option<Reading>,
-    writing: Writing,
+    writing: WriteLockState,
     /// The revision to which the pages in SQLite's cache belong, or `None` if SQLite will drop its cache
     /// before it reads again.
     cached: Option<RevisionId>,
@@ -116,7 +116,7 @@ struct HandleState {
 struct Reading {
     /// The revision that the main file shows to this transaction.
     revision: Revision,
-    lock: Lock,
+    lock: TransactionLock,
     /// Whether the transaction has written frames and has then moved to the committed view. The pages that a
     /// checkpoint saves for `revision` do not include those frames, so the transaction loses its view if a
     /// checkpoint passes it.
@@ -128,14 +128,19 @@ struct Reading {
 impl Reading {
     /// Returns where this transaction finds the pages that differ from the main file, or `None` if it has
     /// lost its view.
-    fn place(&self, state: &DatabaseState) -> Option<Place> {
-        state.locks.place(self.lock).filter(|place| *place == Place::Wal || !self.has_own_frames)
+    fn place(&self, state: &DatabaseState) -> Option<PageLocation> {
+        state.locks.place(self.lock).filter(|place| *place == PageLocation::Wal || !self.has_own_frames)
     }
 
-    fn page<'a>(&self, number: PageNumber, place: Place, state: &'a DatabaseState) -> Option<&'a Page> {
+    fn page<'a>(
+        &self,
+        number: PageNumber,
+        place: PageLocation,
+        state: &'a DatabaseState,
+    ) -> Option<&'a VfsPage> {
         match place {
-            Place::Wal => state.page(number, self.revision.last_frame),
-            Place::OldStates => {
+            PageLocation::Wal => state.page(number, self.revision.last_frame),
+            PageLocation::OldStates => {
                 state.locks.passed.page(self.revision.id, number).or_else(|| state.page(number, 0))
             }
         }
@@ -144,7 +149,7 @@ impl Reading {
 
 /// The state of a connection's write transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-enum Writing {
+enum WriteLockState {
     #[default]
     No,
     /// SQLite holds the WRITE lock.
@@ -155,9 +160,9 @@ enum Writing {
 }
 
 impl MainHandle {
-    pub(super) fn new(database: Arc<VfsDatabase>, registration: Arc<Registration>) -> MainHandle {
+    pub(super) fn new(database: Arc<VfsDatabase>, registration: Arc<VfsRegistration>) -> MainHandle {
         MainHandle {
-            schema_epoch: Arc::new(SchemaEpoch::new(Arc::clone(&database.history))),
+            schema_epoch: Arc::new(SchemaEpoch::new(Arc::clone(&database.invalidations))),
             database,
             _registration: registration,
             lost_view: AtomicBool::new(false),
@@ -170,7 +175,7 @@ impl MainHandle {
     /// Returns where the transaction `reading` finds its pages. Fails if the transaction has lost its view.
     /// Every access must then be refused until the transaction ends, because newer pages have replaced the
     /// pages of that view.
-    fn check_view(&self, reading: &Reading, state: &DatabaseState) -> Result<Place, Error> {
+    fn check_view(&self, reading: &Reading, state: &DatabaseState) -> Result<PageLocation, Error> {
         reading.place(state).ok_or_else(|| {
             self.lost_view.store(true, Ordering::Relaxed);
             Error::LostView
@@ -207,7 +212,7 @@ impl MainHandle {
         if handle.view == View::Committed {
             return Ok(());
         }
-        if handle.writing != Writing::No {
+        if handle.writing != WriteLockState::No {
             return Err(Error::InTransaction);
         }
         handle.view = View::Committed;
@@ -234,7 +239,7 @@ impl MainHandle {
 
     /// Returns the page `number` of the main file as this connection sees it, or `None` if the file has no
     /// such page. Outside a transaction, SQLite reads only the database header in page 1.
-    pub(super) fn page(&self, number: PageNumber) -> Result<Option<Content>, Error> {
+    pub(super) fn page(&self, number: PageNumber) -> Result<Option<PageStorage>, Error> {
         let handle = self.state.lock();
         let state = self.database.state.read();
         let page = match &handle.reading {
@@ -360,7 +365,7 @@ impl MainHandle {
 
     fn unlock_read(&self) {
         let mut handle = self.state.lock();
-        if handle.writing == Writing::Open {
+        if handle.writing == WriteLockState::Open {
             return;
         }
         let Some(reading) = handle.reading.take() else { return };
@@ -385,7 +390,7 @@ impl MainHandle {
 
     fn lock_write(&self) -> Result<(), Error> {
         // Declared first, so that these pages are freed only after the locks are released.
-        let mut unused: Vec<Page>;
+        let mut unused: Vec<VfsPage>;
         let mut handle = self.state.lock();
         let handle = &mut *handle;
         let mut state = self.database.state.write();
@@ -405,7 +410,7 @@ impl MainHandle {
             handle.reverts = true;
             state.speculative_holders += 1;
         }
-        if place == Place::OldStates {
+        if place == PageLocation::OldStates {
             // A checkpoint has passed this reader. Its revision is still the newest one, so the main file now
             // holds exactly that revision.
             reading.revision.last_frame = 0;
@@ -415,21 +420,21 @@ impl MainHandle {
         state.locks.release(reading.lock, &mut unused);
         reading.lock = state.locks.acquire_firm();
         state.begin_write();
-        handle.writing = Writing::Open;
+        handle.writing = WriteLockState::Open;
         Ok(())
     }
 
     fn unlock_write(&self) {
         let mut handle = self.state.lock();
-        let (Some(reading), Writing::Open) = (&handle.reading, handle.writing) else { return };
+        let (Some(reading), WriteLockState::Open) = (&handle.reading, handle.writing) else { return };
         let last = reading.revision.last_frame + (handle.index.frames() - handle.index.checkpointed());
         let mut state = self.database.state.write();
         handle.cached = Some(state.note_outcome(last, handle.index.pages()));
         if state.writer.is_some_and(|writer| writer.deletion == Deletion::Requested) {
-            handle.writing = Writing::Undecided;
+            handle.writing = WriteLockState::Undecided;
             return;
         }
-        handle.writing = Writing::No;
+        handle.writing = WriteLockState::No;
         let unused = state.end_write();
         drop((state, handle, unused));
     }
@@ -438,7 +443,7 @@ impl MainHandle {
     /// released the WRITE lock. If that transaction deletes the database, the deletion is written now.
     pub(super) fn commit_announced(&self) {
         let mut handle = self.state.lock();
-        if handle.writing == Writing::Undecided {
+        if handle.writing == WriteLockState::Undecided {
             let mut state = self.database.state.write();
             let unused = [state.write_deletion(), handle.end_undecided(&mut state)];
             drop((state, handle, unused));
@@ -452,7 +457,7 @@ impl MainHandle {
         let mut state = self.database.state.write();
         let frames = state.wal.frame_count();
         match &mut state.writer {
-            Some(writer) if handle.writing == Writing::Open => {
+            Some(writer) if handle.writing == WriteLockState::Open => {
                 if frames > writer.base {
                     return Err(DELETE_MUST_BE_ALONE);
                 }
@@ -465,13 +470,13 @@ impl MainHandle {
 }
 
 impl HandleState {
-    /// Ends the write transaction if it is in the state `Writing::Undecided`. Returns unused pages, which the
-    /// caller must drop only after it has released all locks.
-    fn end_undecided(&mut self, state: &mut DatabaseState) -> Vec<Page> {
-        if self.writing != Writing::Undecided {
+    /// Ends the write transaction if it is in the state `WriteLockState::Undecided`. Returns unused pages,
+    /// which the caller must drop only after it has released all locks.
+    fn end_undecided(&mut self, state: &mut DatabaseState) -> Vec<VfsPage> {
+        if self.writing != WriteLockState::Undecided {
             return Vec::new();
         }
-        self.writing = Writing::No;
+        self.writing = WriteLockState::No;
         state.end_write()
     }
 }

@@ -125,7 +125,7 @@ fn overlapping_readers_of_both_kinds_keep_their_pages_while_the_database_grows_a
             let fetched = database.pages_at(*index, *digest, 1, 99).unwrap();
             assert!(fetched.iter().map(|page| page.hash).eq(image.pages.iter().map(|page| page.hash)));
             assert!((1..).zip(image.pages.iter()).all(|(number, page)| {
-                let Ok(Some(Content::Memory(found))) = handle.page(number) else { return false };
+                let Ok(Some(PageStorage::Memory(found))) = handle.page(number) else { return false };
                 Some(&found) == page.in_memory()
             }));
         }

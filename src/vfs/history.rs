@@ -43,7 +43,7 @@ use crate::memory_budget::MemoryBudget;
 use super::kept_versions::{KeptVersions, PastVersion, may_be_announced};
 use super::old_states::OldPages;
 use super::pages::PageNumber;
-use super::scratch::Page;
+use super::scratch::VfsPage;
 
 /// The maximum total size of a node's histories, in bytes.
 const HISTORY_SIZE_MAX: usize = 64 << 20;
@@ -69,7 +69,7 @@ pub(super) struct PastTransaction {
     /// belong to the elements of `replaced`, and the remaining numbers are those of new pages.
     pub(super) numbers: Vec<PageNumber>,
     /// The previous contents of those pages in `numbers` that existed before the transaction.
-    pub(super) replaced: Vec<Page>,
+    pub(super) replaced: Vec<VfsPage>,
 }
 
 impl PastTransaction {
@@ -80,7 +80,7 @@ impl PastTransaction {
 
 /// The history of one database.
 #[derive(Debug)]
-struct History {
+struct PageHistory {
     transactions: VecDeque<PastTransaction>,
     /// The total size of `transactions` in bytes.
     memory: usize,
@@ -94,10 +94,10 @@ struct History {
     shown_at: Mutex<Option<Instant>>,
 }
 
-impl History {
+impl PageHistory {
     /// Removes the oldest transaction, and passes its old pages to `kept`, in case slow readers still need
     /// them.
-    fn retire_oldest(&mut self, unclaimed_limit: u64, unused: &mut Vec<Page>) {
+    fn retire_oldest(&mut self, unclaimed_limit: u64, unused: &mut Vec<VfsPage>) {
         let Some(oldest) = self.transactions.pop_front() else { return };
         self.memory -= oldest.memory();
         self.kept.take(
@@ -109,7 +109,7 @@ impl History {
     }
 
     /// Forgets all transactions and all kept versions.
-    fn clear(&mut self, unused: &mut Vec<Page>) {
+    fn clear(&mut self, unused: &mut Vec<VfsPage>) {
         unused.extend(std::mem::take(&mut self.transactions).into_iter().flat_map(|past| past.replaced));
         self.kept.states.clear(unused);
         self.memory = 0;
@@ -127,7 +127,7 @@ impl History {
 #[derive(Debug, Default)]
 struct Recorded {
     /// The histories, keyed by the `serial` of their databases.
-    databases: HashMap<u64, History>,
+    databases: HashMap<u64, PageHistory>,
     /// The size and the database of each history that has transactions, so that the largest history is easy
     /// to find.
     by_size: BTreeSet<(usize, u64)>,
@@ -137,7 +137,7 @@ struct Recorded {
 
 impl Recorded {
     /// Applies `change` to the history of `database`, if it has one, and updates `by_size` and `memory`.
-    fn change<T>(&mut self, database: u64, change: impl FnOnce(&mut History) -> T) -> Option<T> {
+    fn change<T>(&mut self, database: u64, change: impl FnOnce(&mut PageHistory) -> T) -> Option<T> {
         let history = self.databases.get_mut(&database)?;
         self.by_size.remove(&(history.memory, database));
         self.memory -= history.memory;
@@ -150,8 +150,8 @@ impl Recorded {
     }
 
     /// Returns the history of `database`, and starts an empty history if there is none.
-    fn open(&mut self, database: u64, old_pages: &Arc<OldPages>) -> &mut History {
-        self.databases.entry(database).or_insert_with(|| History {
+    fn open(&mut self, database: u64, old_pages: &Arc<OldPages>) -> &mut PageHistory {
+        self.databases.entry(database).or_insert_with(|| PageHistory {
             transactions: VecDeque::new(),
             memory: 0,
             clients: 0,
@@ -341,7 +341,7 @@ impl Histories {
         database: u64,
         mut transaction: PastTransaction,
         limit: usize,
-    ) -> VecDeque<Page> {
+    ) -> VecDeque<VfsPage> {
         let recorded = &mut *self.recorded.write();
         let unclaimed_limit = self.old_pages.limit().min(limit as u64 * UNCLAIMED_FACTOR);
         let mut unused = Vec::new();
@@ -361,7 +361,7 @@ impl Histories {
     /// Empties the history of `database`, because the database has changed in a way that is not recorded, and
     /// a history must have no gaps. The caller must drop the result only after it has released all locks.
     #[must_use]
-    pub(super) fn interrupt(&self, database: u64) -> VecDeque<Page> {
+    pub(super) fn interrupt(&self, database: u64) -> VecDeque<VfsPage> {
         let mut unused = Vec::new();
         if self.records(database) {
             self.recorded.write().change(database, |history| history.clear(&mut unused));
@@ -394,7 +394,7 @@ impl Histories {
         database: u64,
         (index, digest): (u64, u64),
         first: PageNumber,
-        pages: &mut [Option<Page>],
+        pages: &mut [Option<VfsPage>],
     ) -> Option<u32> {
         let recorded = self.recorded.read();
         let history = recorded.databases.get(&database)?;

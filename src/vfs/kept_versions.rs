@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use super::old_states::{OldPages, OldStates};
 use super::pages::PageNumber;
-use super::scratch::Page;
+use super::scratch::VfsPage;
 
 /// How long after a version was reported to a client a KEEP request for that version may still arrive.
 /// Clients send the request within half a second.
@@ -51,13 +51,13 @@ pub(super) struct PastVersion {
 
 /// The claims of all clients on one version.
 #[derive(Debug, Default)]
-struct Claim {
+struct VersionClaimState {
     clients: usize,
     /// The last time at which a client lost its connection while it held this claim.
     lost_at: Option<Instant>,
 }
 
-impl Claim {
+impl VersionClaimState {
     fn lasts(&self, now: Instant) -> bool {
         self.clients > 0 || self.lost_at.is_some_and(|at| now < at + RECONNECTION_WAIT)
     }
@@ -72,7 +72,7 @@ pub(super) struct KeptVersions {
     /// The pages of the kept versions, each keyed by the index of the entry that superseded the version.
     pub(super) states: OldStates<PastVersion>,
     /// The claims, keyed by digest and index.
-    claims: BTreeMap<(u64, u64), Claim>,
+    claims: BTreeMap<(u64, u64), VersionClaimState>,
     /// All states with a key below this value were claimed when they were last checked. This saves each
     /// commit from walking over those states again.
     claimed_before: u64,
@@ -123,9 +123,9 @@ impl KeptVersions {
     pub(super) fn take(
         &mut self,
         version: PastVersion,
-        replaced: impl Iterator<Item = (PageNumber, Page)>,
+        replaced: impl Iterator<Item = (PageNumber, VfsPage)>,
         unclaimed_limit: u64,
-        unused: &mut Vec<Page>,
+        unused: &mut Vec<VfsPage>,
     ) {
         let now = Instant::now();
         if self.is_claimed(&version) || may_be_announced(version.shown_at, now) {
@@ -137,7 +137,7 @@ impl KeptVersions {
     }
 
     /// Drops the claims that have expired, and then the versions that no client can be reading any more.
-    pub(super) fn expire(&mut self, now: Instant, unused: &mut Vec<Page>) {
+    pub(super) fn expire(&mut self, now: Instant, unused: &mut Vec<VfsPage>) {
         self.claims.retain(|_, claim| claim.lasts(now));
         self.claimed_before = 0;
         self.remove_unclaimed(now, u64::MAX, unused);
@@ -145,7 +145,7 @@ impl KeptVersions {
 
     /// Drops unclaimed versions, oldest first. Stops at the first version that may still be claimed, unless
     /// the old pages exceed `limit` bytes.
-    fn remove_unclaimed(&mut self, now: Instant, limit: u64, unused: &mut Vec<Page>) {
+    fn remove_unclaimed(&mut self, now: Instant, limit: u64, unused: &mut Vec<VfsPage>) {
         loop {
             let Some((key, version)) = self.states.since(self.claimed_before).next() else { return };
             if self.is_claimed(version) {

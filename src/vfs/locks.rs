@@ -7,10 +7,10 @@
 //!
 //! There are two kinds of lock:
 //!
-//! * A transaction that writes, or that may see data that Raft has not committed yet, takes a [`Lock::Firm`].
-//!   Such a lock cannot be taken away, and prevents all checkpoints and restores.
-//! * A transaction that reads only committed data takes a [`Lock::Reader`] on one *revision*, the state of
-//!   the database after a particular transaction.
+//! * A transaction that writes, or that may see data that Raft has not committed yet, takes a
+//!   [`TransactionLock::Firm`]. Such a lock cannot be taken away, and prevents all checkpoints and restores.
+//! * A transaction that reads only committed data takes a [`TransactionLock::Reader`] on one *revision*, the
+//!   state of the database after a particular transaction.
 //!
 //! Reader locks normally delay a checkpoint too, but one forgotten reader must not let the write-ahead log
 //! (WAL) grow for ever. So when the WAL is very long, a checkpoint *passes* the readers: it runs anyway, and
@@ -29,14 +29,14 @@ use std::sync::Arc;
 
 use super::database::{Revision, RevisionId};
 use super::old_states::{OldPages, OldStates};
-use super::scratch::Page;
+use super::scratch::VfsPage;
 
 /// Counts how often a checkpoint has passed the readers, or all reader locks were revoked.
 type Generation = u64;
 
 /// The lock that one transaction holds. It must be returned with [`Locks::release`].
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Lock {
+pub(super) enum TransactionLock {
     /// The lock of a transaction in the speculative view. No checkpoint passes such a lock.
     Firm,
     /// A lock on a committed revision, with the generation in which the lock was acquired.
@@ -46,14 +46,14 @@ pub(super) enum Lock {
 /// Where a transaction finds those pages of its revision that differ from the main file: in the WAL, or in
 /// the old states after a checkpoint has passed the transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum PageLocation {
     Wal,
     OldStates,
 }
 
 /// The reader locks on one revision.
 #[derive(Debug)]
-struct Readers {
+struct RevisionReaders {
     revision: Revision,
     count: u32,
     /// The generation in which the first of these locks was acquired. A lock on the same revision from an
@@ -69,7 +69,7 @@ struct Readers {
 pub(super) struct Locks {
     /// The number of firm locks.
     firm: u32,
-    readers: BTreeMap<RevisionId, Readers>,
+    readers: BTreeMap<RevisionId, RevisionReaders>,
     generation: Generation,
     /// The saved pages of the revisions that a checkpoint has passed. These revisions are always the first
     /// ones in `readers`.
@@ -82,22 +82,22 @@ impl Locks {
     }
 
     /// Acquires a firm lock, which prevents all checkpoints until it is released.
-    pub(super) fn acquire_firm(&mut self) -> Lock {
+    pub(super) fn acquire_firm(&mut self) -> TransactionLock {
         self.firm += 1;
-        Lock::Firm
+        TransactionLock::Firm
     }
 
     /// Acquires a reader lock on a committed `revision`.
-    pub(super) fn acquire(&mut self, revision: Revision) -> Lock {
+    pub(super) fn acquire(&mut self, revision: Revision) -> TransactionLock {
         let since = self.generation;
-        self.readers.entry(revision.id).or_insert(Readers { revision, count: 0, since }).count += 1;
-        Lock::Reader(revision.id, since)
+        self.readers.entry(revision.id).or_insert(RevisionReaders { revision, count: 0, since }).count += 1;
+        TransactionLock::Reader(revision.id, since)
     }
 
     /// Releases `lock`. Does nothing if the lock has been revoked. The saved pages of a revision are released
     /// with its last reader.
-    pub(super) fn release(&mut self, lock: Lock, unused: &mut Vec<Page>) {
-        let Lock::Reader(id, generation) = lock else {
+    pub(super) fn release(&mut self, lock: TransactionLock, unused: &mut Vec<VfsPage>) {
+        let TransactionLock::Reader(id, generation) = lock else {
             self.firm = self.firm.checked_sub(1).expect("only the holder of a lock releases it");
             return;
         };
@@ -112,12 +112,12 @@ impl Locks {
     }
 
     /// Returns where the holder of `lock` finds its pages, or `None` if the lock has been revoked.
-    pub(super) fn place(&self, lock: Lock) -> Option<Place> {
+    pub(super) fn place(&self, lock: TransactionLock) -> Option<PageLocation> {
         match lock {
-            Lock::Reader(id, generation) if generation != self.generation => {
-                (self.readers.get(&id)?.since <= generation).then_some(Place::OldStates)
+            TransactionLock::Reader(id, generation) if generation != self.generation => {
+                (self.readers.get(&id)?.since <= generation).then_some(PageLocation::OldStates)
             }
-            _ => Some(Place::Wal),
+            _ => Some(PageLocation::Wal),
         }
     }
 
@@ -144,7 +144,7 @@ impl Locks {
     ///
     /// Must be called under the same hold of the database's lock as [`Locks::pass_readers`], whose new
     /// generation makes the holders notice the revocation.
-    pub(super) fn evict(&mut self, unused: &mut Vec<Page>) -> bool {
+    pub(super) fn evict(&mut self, unused: &mut Vec<VfsPage>) -> bool {
         let before = self.readers.len();
         while let Some(oldest) = self.passed.evict(unused) {
             self.readers.remove(&oldest);
@@ -153,7 +153,7 @@ impl Locks {
     }
 
     /// Revokes all reader locks. Firm locks are not affected.
-    pub(super) fn evict_all(&mut self, unused: &mut Vec<Page>) {
+    pub(super) fn evict_all(&mut self, unused: &mut Vec<VfsPage>) {
         self.generation += 1;
         self.readers.clear();
         self.passed.clear(unused);
@@ -171,7 +171,7 @@ mod tests {
         let lost = locks.acquire(revision);
         locks.evict_all(&mut Vec::new());
         let new = locks.acquire(revision);
-        assert_eq!((locks.place(lost), locks.place(new)), (None, Some(Place::Wal)));
+        assert_eq!((locks.place(lost), locks.place(new)), (None, Some(PageLocation::Wal)));
         locks.release(lost, &mut Vec::new());
         assert!(!locks.are_free());
         locks.release(new, &mut Vec::new());

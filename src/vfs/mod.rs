@@ -78,7 +78,7 @@ mod txn;
 mod versions;
 mod wal;
 
-pub use capture::{DamagedPage, Image, Replacement, replace_all};
+pub use capture::{DamagedPage, DatabaseImage, ReplacementContent, replace_all};
 pub use database::VfsDatabase;
 pub use file_size::{FileSizeSignalBlock, fits_in_file};
 pub use history::{HistoryClient, VersionClaim};
@@ -88,11 +88,11 @@ pub use pages::{
 };
 #[doc(hidden)]
 pub use planted::DatabaseDefect;
-pub use scratch::{Page, PageStore};
+pub use scratch::{PageStore, VfsPage};
 pub use staged::StagedPages;
-pub use transaction_limits::{Followers, Limit, TransactionLimits};
-pub use txn::{Transaction, TransactionId};
-pub use versions::Head;
+pub use transaction_limits::{FollowerSupport, Limit, TransactionLimits};
+pub use txn::{ExecutedTransaction, TransactionId};
+pub use versions::CurrentVersion;
 
 use std::any::Any;
 use std::ffi::CString;
@@ -106,11 +106,11 @@ use crate::config::{DATABASE_NAME_MAX, PINNED_PAGES_MAX};
 use crate::memory_budget::MemoryBudget;
 use crate::sqlite;
 
-use database::Limits;
+use database::RetentionLimits;
 use handle::MainHandle;
 use history::Histories;
 use planted::Planted;
-use registration::Registration;
+use registration::VfsRegistration;
 use scratch::ScratchFile;
 
 /// Selects which transactions a connection sees.
@@ -181,9 +181,9 @@ pub enum Error {
 /// Remembers the first fatal problem in the VFS: a panic or a violated invariant in an SQLite callback, or a
 /// failure to read the scratch file. The node must halt after such a problem (see [`Vfs::fault`]).
 #[derive(Debug, Default)]
-struct Fault(Mutex<Option<String>>);
+struct VfsFault(Mutex<Option<String>>);
 
-impl Fault {
+impl VfsFault {
     fn record(&self, text: &str) {
         tracing::error!(fault = text, "the databases cannot be used any more");
         self.0.lock().get_or_insert_with(|| text.to_owned());
@@ -200,7 +200,7 @@ impl Fault {
 /// unregisters the VFS, but connections that are already open continue to work.
 #[derive(Debug)]
 pub struct Vfs {
-    registration: Arc<Registration>,
+    registration: Arc<VfsRegistration>,
     checkpoint_threshold: u32,
     pinned_pages_max: AtomicU32,
     /// The scratch file, which exists only in disk mode.
@@ -220,11 +220,11 @@ impl Vfs {
         let name = loop {
             let number = REGISTERED.fetch_add(1, Ordering::Relaxed) + 1;
             let name = CString::new(format!("dqlite-{number}")).map_err(|_| Error::BadName)?;
-            if !Registration::is_name_taken(&name)? {
+            if !VfsRegistration::is_name_taken(&name)? {
                 break name;
             }
         };
-        let registration = Registration::register(name)?;
+        let registration = VfsRegistration::register(name)?;
         let pinned_pages_max = AtomicU32::new(PINNED_PAGES_MAX);
         let file = Mutex::default();
         Ok(Vfs {
@@ -269,7 +269,7 @@ impl Vfs {
 
     /// Creates an empty database. Fails if the name is invalid or already in use.
     pub fn create_database(&self, name: impl AsRef<[u8]>) -> Result<Arc<VfsDatabase>, Error> {
-        let limits = Limits {
+        let limits = RetentionLimits {
             checkpoint_threshold: self.checkpoint_threshold,
             pinned_pages_max: self.pinned_pages_max.load(Ordering::Relaxed),
         };
@@ -298,7 +298,7 @@ impl Vfs {
     pub fn connect(&self, name: impl AsRef<[u8]>) -> Result<VfsConnection, Error> {
         let file = registration::file_name(name.as_ref()).ok_or(Error::BadName)?;
         let keep_alive: Arc<dyn Any + Send + Sync> = Arc::clone(&self.registration) as _;
-        let connection = sqlite::Connection::open(&file, self.registration.name(), Some(keep_alive))?;
+        let connection = sqlite::SqliteConnection::open(&file, self.registration.name(), Some(keep_alive))?;
         VfsConnection::new(connection)
     }
 
@@ -344,13 +344,13 @@ impl Drop for Vfs {
 /// sees.
 #[derive(Debug)]
 pub struct VfsConnection {
-    sqlite: sqlite::Connection,
+    sqlite: sqlite::SqliteConnection,
     handle: Arc<MainHandle>,
 }
 
 impl VfsConnection {
     /// Wraps `sqlite`, and looks up the VFS's handle for the connection's main file.
-    fn new(sqlite: sqlite::Connection) -> Result<VfsConnection, Error> {
+    fn new(sqlite: sqlite::SqliteConnection) -> Result<VfsConnection, Error> {
         let guard = sqlite.enter();
         let file = sqlite.main_file()?;
         // SAFETY: the file stays open as long as the connection does, and the guard keeps other threads from
@@ -424,9 +424,9 @@ impl VfsConnection {
 }
 
 impl Deref for VfsConnection {
-    type Target = sqlite::Connection;
+    type Target = sqlite::SqliteConnection;
 
-    fn deref(&self) -> &sqlite::Connection {
+    fn deref(&self) -> &sqlite::SqliteConnection {
         &self.sqlite
     }
 }

@@ -39,7 +39,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use crate::config::PAGE_SIZE;
 
 use super::pages::{PageNumber, note_freed_pages};
-use super::scratch::Page;
+use super::scratch::VfsPage;
 
 /// The old states of a database may always take this many times the size of the database, regardless of the
 /// node-wide limit.
@@ -81,7 +81,7 @@ struct OldState<Label> {
     /// The largest size in pages that the database had in this state or in an older state. No reader asks
     /// this state for a page beyond that size, so such pages are not saved.
     reach: u32,
-    pages: BTreeMap<PageNumber, Page>,
+    pages: BTreeMap<PageNumber, VfsPage>,
 }
 
 /// The old states of one database. Each state has a numeric key, which is higher for newer states, and a
@@ -128,13 +128,13 @@ impl<Label> OldStates<Label> {
 
     /// Returns the page `number` as it was in the state `key`, or `None` if the page must be taken from the
     /// base.
-    pub(super) fn page(&self, key: u64, number: PageNumber) -> Option<&Page> {
+    pub(super) fn page(&self, key: u64, number: PageNumber) -> Option<&VfsPage> {
         self.states.range(key..).find_map(|(_, state)| state.pages.get(&number))
     }
 
     /// Like [`page`](OldStates::page), for the consecutive pages from `first` on. Fills only those slots of
     /// `pages` that are still empty.
-    pub(super) fn find_pages(&self, key: u64, first: PageNumber, pages: &mut [Option<Page>]) {
+    pub(super) fn find_pages(&self, key: u64, first: PageNumber, pages: &mut [Option<VfsPage>]) {
         let numbers = first..first.saturating_add(pages.len() as u32);
         for (number, page) in
             self.states.range(key..).flat_map(|(_, state)| state.pages.range(numbers.clone()))
@@ -154,15 +154,15 @@ impl<Label> OldStates<Label> {
     /// all pages that the base replaces or cuts off.
     pub(super) fn note_replaced(
         &mut self,
-        pages: impl Iterator<Item = (PageNumber, Page)>,
-        unused: &mut Vec<Page>,
+        pages: impl Iterator<Item = (PageNumber, VfsPage)>,
+        unused: &mut Vec<VfsPage>,
     ) {
         self.add_before(u64::MAX, pages, unused);
     }
 
     /// Removes the state `key`. The next older state inherits those pages of the removed state that it does
     /// not have itself.
-    pub(super) fn remove(&mut self, key: u64, unused: &mut Vec<Page>) {
+    pub(super) fn remove(&mut self, key: u64, unused: &mut Vec<VfsPage>) {
         let Some(state) = self.states.remove(&key) else { return };
         let size = state.pages.len() as u64 * PAGE_SIZE as u64;
         self.size -= size;
@@ -172,7 +172,7 @@ impl<Label> OldStates<Label> {
     }
 
     /// Removes all states.
-    pub(super) fn clear(&mut self, unused: &mut Vec<Page>) {
+    pub(super) fn clear(&mut self, unused: &mut Vec<VfsPage>) {
         while let Some((&oldest, _)) = self.states.first_key_value() {
             self.remove(oldest, unused);
         }
@@ -186,7 +186,7 @@ impl<Label> OldStates<Label> {
 
     /// Removes the oldest state if the node-wide limit requires that, and returns the key of the removed
     /// state.
-    pub(super) fn evict(&mut self, unused: &mut Vec<Page>) -> Option<u64> {
+    pub(super) fn evict(&mut self, unused: &mut Vec<VfsPage>) -> Option<u64> {
         let (&oldest, _) = self.states.first_key_value().filter(|_| self.exceed(self.total.limit()))?;
         self.remove(oldest, unused);
         Some(oldest)
@@ -201,8 +201,8 @@ impl<Label> OldStates<Label> {
     fn add_before(
         &mut self,
         key: u64,
-        pages: impl Iterator<Item = (PageNumber, Page)>,
-        unused: &mut Vec<Page>,
+        pages: impl Iterator<Item = (PageNumber, VfsPage)>,
+        unused: &mut Vec<VfsPage>,
     ) {
         let Some((_, state)) = self.states.range_mut(..key).next_back() else {
             return unused.extend(pages.map(|(_, page)| page));

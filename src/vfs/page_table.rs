@@ -13,7 +13,7 @@ use std::sync::Arc;
 use PAGE_TABLE_PART_PAGES as PART;
 
 use super::pages::zeros;
-use super::scratch::Page;
+use super::scratch::VfsPage;
 
 /// The number of pages in one part. With this size, cloning the table of a 1 GB database copies 8192
 /// references, and a later checkpoint copies 32 references for each shared part that it changes.
@@ -23,7 +23,7 @@ const PAGE_TABLE_PART_PAGES: usize = 32;
 #[derive(Debug, Clone, Default)]
 pub struct PageTable {
     /// The parts, with [`PART`] pages each. Only the last part may have fewer pages, and no part is empty.
-    parts: Vec<Arc<Vec<Page>>>,
+    parts: Vec<Arc<Vec<VfsPage>>>,
 }
 
 impl PageTable {
@@ -39,23 +39,23 @@ impl PageTable {
     }
 
     /// Returns the page at `position`, or `None` beyond the end of the table.
-    pub fn get(&self, position: usize) -> Option<&Page> {
+    pub fn get(&self, position: usize) -> Option<&VfsPage> {
         self.parts.get(position / PART)?.get(position % PART)
     }
 
     /// Returns the slot at `position`, so that the caller can replace its page. The part is unshared first,
     /// so clones of the table do not change.
-    pub(super) fn get_mut(&mut self, position: usize) -> Option<&mut Page> {
+    pub(super) fn get_mut(&mut self, position: usize) -> Option<&mut VfsPage> {
         Arc::make_mut(self.parts.get_mut(position / PART)?).get_mut(position % PART)
     }
 
     /// Returns all pages in order.
-    pub fn iter(&self) -> impl Iterator<Item = &Page> {
+    pub fn iter(&self) -> impl Iterator<Item = &VfsPage> {
         self.parts.iter().flat_map(|part| part.iter())
     }
 
     /// Returns all pages in order, and frees each part of the table as the iterator passes it.
-    pub fn into_pages(self) -> impl Iterator<Item = Page> {
+    pub fn into_pages(self) -> impl Iterator<Item = VfsPage> {
         self.parts.into_iter().flat_map(Arc::unwrap_or_clone)
     }
 
@@ -67,9 +67,9 @@ impl PageTable {
 
     /// Changes the number of pages to `size`, by appending pages of zeros or removing pages at the end.
     /// Returns the removed pages in no particular order.
-    pub(super) fn resize(&mut self, size: usize) -> Vec<Page> {
+    pub(super) fn resize(&mut self, size: usize) -> Vec<VfsPage> {
         let parts = self.parts.split_off(size.div_ceil(PART).min(self.parts.len()));
-        let mut removed: Vec<Page> = PageTable { parts }.into_pages().collect();
+        let mut removed: Vec<VfsPage> = PageTable { parts }.into_pages().collect();
         let excess = self.len().saturating_sub(size);
         if let (Some(last), 1..) = (self.parts.last_mut(), excess) {
             let kept = last.len() - excess;
@@ -81,7 +81,7 @@ impl PageTable {
         removed
     }
 
-    fn push(&mut self, page: Page) {
+    fn push(&mut self, page: VfsPage) {
         match self.parts.last_mut() {
             Some(last) if last.len() < PART => Arc::make_mut(last).push(page),
             _ => self.parts.push(Arc::new(vec![page])),
@@ -89,8 +89,8 @@ impl PageTable {
     }
 }
 
-impl FromIterator<Page> for PageTable {
-    fn from_iter<I: IntoIterator<Item = Page>>(pages: I) -> PageTable {
+impl FromIterator<VfsPage> for PageTable {
+    fn from_iter<I: IntoIterator<Item = VfsPage>>(pages: I) -> PageTable {
         let mut table = PageTable::default();
         for page in pages {
             table.push(page);
@@ -100,9 +100,9 @@ impl FromIterator<Page> for PageTable {
 }
 
 impl Index<usize> for PageTable {
-    type Output = Page;
+    type Output = VfsPage;
 
-    fn index(&self, position: usize) -> &Page {
+    fn index(&self, position: usize) -> &VfsPage {
         &self.parts[position / PART][position % PART]
     }
 }
@@ -113,11 +113,11 @@ mod tests {
     use crate::config::PAGE_SIZE;
     use proptest::prelude::*;
 
-    fn page(byte: u8) -> Page {
-        Page::new(Arc::new([byte; PAGE_SIZE]))
+    fn page(byte: u8) -> VfsPage {
+        VfsPage::new(Arc::new([byte; PAGE_SIZE]))
     }
 
-    fn bytes<'a>(pages: impl IntoIterator<Item = &'a Page>) -> Vec<u8> {
+    fn bytes<'a>(pages: impl IntoIterator<Item = &'a VfsPage>) -> Vec<u8> {
         pages.into_iter().map(|page| page.in_memory().unwrap()[0]).collect()
     }
 

@@ -28,7 +28,7 @@ use std::sync::{Arc, LazyLock};
 
 use crate::config::{PAGE_SIZE, RETURNED_BYTES_MIN};
 
-use super::scratch::Page;
+use super::scratch::VfsPage;
 
 /// The free memory, in bytes, that glibc may keep at the end of each of its heaps (`M_TRIM_THRESHOLD`).
 #[cfg(target_env = "gnu")]
@@ -54,11 +54,11 @@ const SIZE_OFFSET: usize = 28;
 const SCHEMA_COOKIE_OFFSET: usize = 40;
 const VALID_FOR_OFFSET: usize = 92;
 
-static ZEROS: LazyLock<Page> = LazyLock::new(|| Page::new(Arc::new([0; PAGE_SIZE])));
+static ZEROS: LazyLock<VfsPage> = LazyLock::new(|| VfsPage::new(Arc::new([0; PAGE_SIZE])));
 
 /// Returns the shared page of zeros. It stands for pages that no transaction has written, such as SQLite's
 /// lock-byte page.
-pub(super) fn zeros() -> Page {
+pub(super) fn zeros() -> VfsPage {
     ZEROS.clone()
 }
 

@@ -9,7 +9,7 @@
 //! The switches work only with the Cargo feature `planted-bugs`. In all other builds each check is the
 //! constant `false`, so the compiler removes the faulty code.
 
-use super::{Page, Vfs, VfsDatabase, View};
+use super::{Vfs, VfsDatabase, VfsPage, View};
 
 defects! {
     DatabaseDefect:
@@ -123,7 +123,7 @@ impl Vfs {
 impl VfsDatabase {
     /// Returns a page from the speculative view. Used only to implement
     /// [`DatabaseDefect::ImagesAreSpeculative`].
-    pub fn speculative_page(&self, number: u32) -> Option<Page> {
+    pub fn speculative_page(&self, number: u32) -> Option<VfsPage> {
         let state = self.state.read();
         state.page(number, state.revision_of(View::Speculative).last_frame).cloned()
     }

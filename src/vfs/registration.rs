@@ -4,7 +4,8 @@
 //! SQLite opens a database by passing a file name to a VFS. This VFS looks the name up in its map of
 //! databases instead of on a disk, and opens only main files and their write-ahead logs. Temporary files, the
 //! clock, sleeping and randomness are delegated to SQLite's own `unix` VFS. SQLite keeps raw pointers to the
-//! VFS object, so every open file and connection holds an `Arc` of the [`Registration`] that owns the object.
+//! VFS object, so every open file and connection holds an `Arc` of the [`VfsRegistration`] that owns the
+//! object.
 //!
 //! Clients choose the names of their databases, and some names have a special meaning for SQLite: `:memory:`,
 //! `file:...` and the empty name. Such a name would open something other than the replicated database. So
@@ -24,13 +25,13 @@ use crate::memory_budget::MemoryBudget;
 use crate::sqlite;
 use crate::sqlite::ffi;
 
-use super::database::{Limits, VfsDatabase};
-use super::file::{self, File, guarded};
+use super::database::{RetentionLimits, VfsDatabase};
+use super::file::{self, VfsFile, guarded};
 use super::handle::MainHandle;
 use super::history::Histories;
 use super::planted::Planted;
 use super::scratch::ScratchFile;
-use super::{Error, Fault, TransactionLimits};
+use super::{Error, TransactionLimits, VfsFault};
 
 const ESCAPE: &[u8] = b"./";
 const WAL_SUFFIX: &[u8] = b"-wal";
@@ -39,13 +40,13 @@ const PATH_MAX: usize = DATABASE_NAME_MAX + ESCAPE.len() + 8 + 1;
 
 /// A VFS object that is registered with SQLite, together with its databases and their shared state. Freed
 /// when the `Vfs` and the last open file and connection are gone.
-pub(super) struct Registration {
+pub(super) struct VfsRegistration {
     /// The object that SQLite knows. `register` allocates it, and `drop` frees it.
     vfs: *mut ffi::sqlite3_vfs,
     name: CString,
     unix: *mut ffi::sqlite3_vfs,
-    databases: RwLock<Databases>,
-    pub(super) fault: Arc<Fault>,
+    databases: RwLock<DatabaseMap>,
+    pub(super) fault: Arc<VfsFault>,
     /// The index of the log entry or snapshot that the Raft thread is applying.
     pub(super) index: Arc<AtomicU64>,
     /// The index of the last entry that deleted a database, or of the last restored snapshot.
@@ -56,24 +57,24 @@ pub(super) struct Registration {
 }
 
 #[derive(Default)]
-struct Databases {
+struct DatabaseMap {
     by_name: HashMap<Vec<u8>, Arc<VfsDatabase>>,
     created: u64,
 }
 
 // SAFETY: the objects behind `vfs` and `unix` do not change after the registration, except for their `pNext`
 // pointer, which SQLite protects with a mutex.
-unsafe impl Send for Registration {}
+unsafe impl Send for VfsRegistration {}
 // SAFETY: see `Send`.
-unsafe impl Sync for Registration {}
+unsafe impl Sync for VfsRegistration {}
 
-impl std::fmt::Debug for Registration {
+impl std::fmt::Debug for VfsRegistration {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Registration").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
-impl Registration {
+impl VfsRegistration {
     /// Returns whether SQLite already has a VFS with this name.
     pub(super) fn is_name_taken(name: &std::ffi::CStr) -> Result<bool, Error> {
         sqlite::initialize()?;
@@ -83,7 +84,7 @@ impl Registration {
     }
 
     /// Registers a new VFS under `name`. It does not become SQLite's default VFS.
-    pub(super) fn register(name: CString) -> Result<Arc<Registration>, Error> {
+    pub(super) fn register(name: CString) -> Result<Arc<VfsRegistration>, Error> {
         sqlite::initialize()?;
         let _process = sqlite::process_guard();
         // SAFETY: SQLite is initialised, and the name ends with a NUL.
@@ -94,7 +95,7 @@ impl Registration {
         // SAFETY: SQLite never frees its own registered VFS objects.
         let unix_file_size = unsafe { (*unix).szOsFile };
         let vfs = Box::into_raw(Box::new(methods(name.as_ptr(), unix_file_size)));
-        let registration = Arc::new(Registration {
+        let registration = Arc::new(VfsRegistration {
             vfs,
             name,
             unix,
@@ -131,7 +132,7 @@ impl Registration {
     pub(super) fn create_database(
         &self,
         name: &[u8],
-        limits: Limits,
+        limits: RetentionLimits,
         file: Option<Arc<ScratchFile>>,
         planted: Planted,
     ) -> Result<Arc<VfsDatabase>, Error> {
@@ -167,7 +168,7 @@ impl Registration {
     }
 }
 
-impl Drop for Registration {
+impl Drop for VfsRegistration {
     fn drop(&mut self) {
         self.unregister();
         // SAFETY: `register` made the pointer with `Box::into_raw`. SQLite and all connections have stopped
@@ -194,7 +195,7 @@ fn database_name(file_name: &CStr) -> &[u8] {
 fn methods(name: *const c_char, unix_file_size: c_int) -> ffi::sqlite3_vfs {
     ffi::sqlite3_vfs {
         iVersion: 2,
-        szOsFile: unix_file_size.max(size_of::<File>() as c_int),
+        szOsFile: unix_file_size.max(size_of::<VfsFile>() as c_int),
         mxPathname: PATH_MAX as c_int,
         pNext: ptr::null_mut(),
         zName: name,
@@ -221,11 +222,11 @@ fn methods(name: *const c_char, unix_file_size: c_int) -> ffi::sqlite3_vfs {
 /// Returns the registration that owns `vfs`.
 ///
 /// # Safety
-/// `vfs` must be an object that [`Registration::register`] has registered.
-unsafe fn registration<'a>(vfs: *mut ffi::sqlite3_vfs) -> &'a Registration {
+/// `vfs` must be an object that [`VfsRegistration::register`] has registered.
+unsafe fn registration<'a>(vfs: *mut ffi::sqlite3_vfs) -> &'a VfsRegistration {
     // SAFETY: `register` has set `pAppData` to the registration. The registration is what frees the VFS
     // object, so it lives at least as long as that object.
-    unsafe { &*(*vfs).pAppData.cast::<Registration>() }
+    unsafe { &*(*vfs).pAppData.cast::<VfsRegistration>() }
 }
 
 unsafe extern "C" fn open(

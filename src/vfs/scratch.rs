@@ -3,7 +3,7 @@
 //!
 //! By default, all pages of all databases are in memory. In *disk mode*, which the application can turn on,
 //! most pages are in one *scratch file* instead, and the kernel's page cache keeps as many of them in memory
-//! as fit. The type [`Page`] hides the difference: it refers either to memory or to a slot of the file.
+//! as fit. The type [`VfsPage`] hides the difference: it refers either to memory or to a slot of the file.
 //!
 //! ```text
 //! memory:        page 1 of each database, the newest pages, small transactions that are not committed
@@ -47,7 +47,7 @@ use crate::config::{
 use super::database::{DatabaseState, VfsDatabase};
 use super::digest::hash;
 use super::pages::{PageNumber, PageRef, page_from, zeros};
-use super::{Fault, Vfs};
+use super::{Vfs, VfsFault};
 
 /// In disk mode, this many pages of all main files together stay in memory after checkpoints: 16 MiB. A page
 /// that is written often can then be replaced several times before it goes to the disk.
@@ -59,15 +59,15 @@ const SCRATCH_PAGES_WAITING_MAX: usize = 16_384;
 /// One page of a main file, a WAL or an image, which may be in memory or in the scratch file. Clones share
 /// the content, which never changes.
 #[derive(Debug, Clone)]
-pub struct Page {
+pub struct VfsPage {
     /// The hash of the content, computed when the page was created.
     pub(super) hash: u64,
-    pub(super) content: Content,
+    pub(super) content: PageStorage,
 }
 
-/// The location of a [`Page`]'s bytes: in memory or in the scratch file.
+/// The location of a [`VfsPage`]'s bytes: in memory or in the scratch file.
 #[derive(Debug, Clone)]
-pub(super) enum Content {
+pub(super) enum PageStorage {
     Memory(PageRef),
     File(Arc<FilePage>),
 }
@@ -83,23 +83,23 @@ pub struct FilePage {
     hash: u64,
 }
 
-impl Page {
+impl VfsPage {
     /// Creates a page in memory, and computes its hash.
-    pub fn new(page: PageRef) -> Page {
-        Page { hash: hash(&page), content: Content::Memory(page) }
+    pub fn new(page: PageRef) -> VfsPage {
+        VfsPage { hash: hash(&page), content: PageStorage::Memory(page) }
     }
 
     /// Creates a page from a copy of `image`, which must have [`PAGE_SIZE`] bytes. All pages of zeros share
     /// one allocation, because `PRAGMA secure_delete` can turn a whole table into such pages.
-    pub fn copy_of(image: &[u8]) -> Page {
-        if image == [0; PAGE_SIZE] { zeros() } else { Page::new(page_from(image).expect("a whole page")) }
+    pub fn copy_of(image: &[u8]) -> VfsPage {
+        if image == [0; PAGE_SIZE] { zeros() } else { VfsPage::new(page_from(image).expect("a whole page")) }
     }
 
     /// Returns the bytes if the page is in memory, which is always true of a database's page 1.
     pub fn in_memory(&self) -> Option<&PageRef> {
         match &self.content {
-            Content::Memory(page) => Some(page),
-            Content::File(_) => None,
+            PageStorage::Memory(page) => Some(page),
+            PageStorage::File(_) => None,
         }
     }
 
@@ -107,11 +107,11 @@ impl Page {
     /// read into `room`, which may block on the disk.
     pub fn read<'a>(&'a self, room: &'a mut [u8; PAGE_SIZE]) -> io::Result<&'a [u8; PAGE_SIZE]> {
         match &self.content {
-            Content::Memory(page) if hash(page) == self.hash => Ok(page),
-            Content::Memory(_) => {
+            PageStorage::Memory(page) if hash(page) == self.hash => Ok(page),
+            PageStorage::Memory(_) => {
                 Err(io::Error::new(io::ErrorKind::InvalidData, "a page has changed in memory"))
             }
-            Content::File(page) => page.read(room).map(|()| &*room),
+            PageStorage::File(page) => page.read(room).map(|()| &*room),
         }
     }
 
@@ -122,7 +122,7 @@ impl Page {
     }
 
     /// Returns whether `self` and `other` refer to the same allocation in memory.
-    fn is(&self, other: &Page) -> bool {
+    fn is(&self, other: &VfsPage) -> bool {
         matches!((self.in_memory(), other.in_memory()), (Some(one), Some(other)) if Arc::ptr_eq(one, other))
     }
 }
@@ -176,8 +176,8 @@ fn offset(slot: u32) -> u64 {
 #[derive(Debug)]
 pub struct ScratchFile {
     file: File,
-    fault: Arc<Fault>,
-    slots: Mutex<Slots>,
+    fault: Arc<VfsFault>,
+    slots: Mutex<ScratchSlots>,
     /// The number of pages in all main files that are in memory and could be moved to this file.
     movable: AtomicUsize,
     /// Whether the last attempt to move pages has failed.
@@ -188,7 +188,7 @@ pub struct ScratchFile {
 }
 
 #[derive(Debug, Default)]
-struct Slots {
+struct ScratchSlots {
     /// The total number of slots in the file, used or free.
     count: u32,
     /// Free slots that still occupy disk space.
@@ -199,7 +199,7 @@ struct Slots {
 
 impl ScratchFile {
     /// Wraps `file`, which must be empty.
-    fn new(file: File, fault: Arc<Fault>) -> ScratchFile {
+    fn new(file: File, fault: Arc<VfsFault>) -> ScratchFile {
         ScratchFile {
             file,
             fault,
@@ -210,20 +210,20 @@ impl ScratchFile {
         }
     }
 
-    /// Writes `pages` to the file, and changes each `Page` to refer to its slot. After an error, some of the
-    /// pages are still in memory.
-    fn take(self: &Arc<ScratchFile>, pages: &mut [Page]) -> io::Result<()> {
+    /// Writes `pages` to the file, and changes each `VfsPage` to refer to its slot. After an error, some of
+    /// the pages are still in memory.
+    fn take(self: &Arc<ScratchFile>, pages: &mut [VfsPage]) -> io::Result<()> {
         self.check_space(pages.len())?;
         self.write(pages.iter_mut())
     }
 
-    fn write<'a>(self: &Arc<ScratchFile>, pages: impl Iterator<Item = &'a mut Page>) -> io::Result<()> {
+    fn write<'a>(self: &Arc<ScratchFile>, pages: impl Iterator<Item = &'a mut VfsPage>) -> io::Result<()> {
         for place in pages {
             let Some(page) = place.in_memory() else { continue };
             let slot = self.slots.lock().take().ok_or(io::ErrorKind::FileTooLarge)?;
             let moved = FilePage { file: Arc::clone(self), slot, hash: place.hash };
             self.file.write_all_at(&page[..], offset(slot))?;
-            place.content = Content::File(Arc::new(moved));
+            place.content = PageStorage::File(Arc::new(moved));
         }
         Ok(())
     }
@@ -265,7 +265,7 @@ impl ScratchFile {
     }
 }
 
-impl Slots {
+impl ScratchSlots {
     /// Allocates a slot. Prefers the most recently freed slot, which is probably still in the page cache.
     fn take(&mut self) -> Option<u32> {
         self.free.pop().or_else(|| self.holes.pop()).or_else(|| {
@@ -283,12 +283,12 @@ pub struct PageStore(pub(super) Option<Arc<ScratchFile>>);
 
 impl PageStore {
     /// In disk mode, moves `pages` to the scratch file, which may block on the disk. Otherwise does nothing.
-    pub fn take(&self, pages: &mut [Page]) -> io::Result<()> {
+    pub fn take(&self, pages: &mut [VfsPage]) -> io::Result<()> {
         self.0.as_ref().map_or(Ok(()), |file| file.take(pages))
     }
 
     /// Like [`take`](PageStore::take), for pages with their numbers. Page 1 stays in memory.
-    pub fn take_numbered(&self, pages: &mut [(PageNumber, Page)]) -> io::Result<()> {
+    pub fn take_numbered(&self, pages: &mut [(PageNumber, VfsPage)]) -> io::Result<()> {
         let Some(file) = &self.0 else { return Ok(()) };
         file.check_space(pages.iter().filter(|(_, page)| page.in_memory().is_some()).count())?;
         file.write(pages.iter_mut().filter(|(number, _)| *number != 1).map(|(_, page)| page))
@@ -444,10 +444,10 @@ impl VfsDatabase {
             }
             let first = movable.frames + 1;
             let last = state.committed.min(movable.frames + MOVED_PAGES_MAX as u32);
-            let in_use = |(number, page): (PageNumber, &Page)| (number != 1).then(|| page.clone());
-            let before: Vec<Option<Page>> = state.wal.range(first, last).map(in_use).collect();
+            let in_use = |(number, page): (PageNumber, &VfsPage)| (number != 1).then(|| page.clone());
+            let before: Vec<Option<VfsPage>> = state.wal.range(first, last).map(in_use).collect();
             drop(state);
-            let mut after: Vec<Page> = before.iter().flatten().cloned().collect();
+            let mut after: Vec<VfsPage> = before.iter().flatten().cloned().collect();
             file.take(&mut after)?;
             let mut state = self.state.write();
             let mut moved = after.iter_mut();

@@ -8,7 +8,7 @@ use std::task::{Context, Waker};
 use super::*;
 use crate::vfs::pages::empty_database;
 use crate::vfs::wal::ReadError;
-use crate::vfs::{Error, Image};
+use crate::vfs::{DatabaseImage, Error};
 
 /// Returns a VFS in disk mode with its file and a database.
 fn on_disk(checkpoint_threshold: u32) -> (Vfs, Arc<ScratchFile>, Arc<VfsDatabase>) {
@@ -38,7 +38,7 @@ fn write_frames(database: &VfsDatabase, count: usize) {
 }
 
 fn pages_in_memory(database: &VfsDatabase) -> usize {
-    database.capture().pages.iter().filter_map(Page::in_memory).count()
+    database.capture().pages.iter().filter_map(VfsPage::in_memory).count()
 }
 
 /// Whether the task that moves pages was woken since the last call.
@@ -107,7 +107,9 @@ fn a_database_waits_while_too_many_of_its_frames_are_in_memory() {
 fn all_pages_of_a_restored_image_but_the_first_can_leave_memory() {
     let (vfs, _, database) = on_disk(1);
     vfs.create_database("empty.db").unwrap();
-    database.restore(Image::new([empty_database(0), filled(2), filled(3)].map(Page::new).into())).unwrap();
+    database
+        .restore(DatabaseImage::new([empty_database(0), filled(2), filled(3)].map(VfsPage::new).into()))
+        .unwrap();
     vfs.move_all_pages().unwrap();
     let is_in_memory: Vec<_> =
         database.capture().pages.iter().map(|page| page.in_memory().is_some()).collect();
@@ -144,9 +146,9 @@ fn a_page_that_is_written_while_it_is_moved_keeps_its_new_content() {
 #[test]
 fn a_part_of_a_page_in_the_file_can_be_read() {
     let (_vfs, file, _) = on_disk(1);
-    let mut pages = [Page::new(Arc::new(std::array::from_fn(|i| i as u8)))];
+    let mut pages = [VfsPage::new(Arc::new(std::array::from_fn(|i| i as u8)))];
     file.take(&mut pages).unwrap();
-    let Content::File(page) = &pages[0].content else { panic!("the page is in memory") };
+    let PageStorage::File(page) = &pages[0].content else { panic!("the page is in memory") };
     let mut part = [0; 3];
     page.read_part(&mut part, 100).unwrap();
     assert_eq!(part, [100, 101, 102]);
@@ -166,7 +168,7 @@ fn pages_that_do_not_fit_on_the_disk_are_refused_unless_the_file_system_reports_
 #[test]
 fn space_returns_when_many_slots_are_free_and_the_pages_between_them_stay() {
     let (vfs, file, _) = on_disk(1);
-    let mut pages: Vec<_> = (1..=8).map(|byte| Page::new(filled(byte))).collect();
+    let mut pages: Vec<_> = (1..=8).map(|byte| VfsPage::new(filled(byte))).collect();
     file.take(&mut pages).unwrap();
     let first_bytes = || {
         std::array::from_fn::<u8, 8, _>(|slot| {

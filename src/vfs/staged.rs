@@ -24,7 +24,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::pages::{PageNumber, free_in_background};
-use super::scratch::{Page, PageStore};
+use super::scratch::{PageStore, VfsPage};
 
 /// When this many staged pages (32 MiB) are waiting to be moved to the scratch file, further pieces must
 /// wait.
@@ -38,7 +38,7 @@ pub struct StagedPages(Mutex<BTreeMap<Bytes, Staged>>);
 struct Staged {
     /// The log index of the transaction's first piece.
     first_index: u64,
-    pages: Vec<(PageNumber, Page)>,
+    pages: Vec<(PageNumber, VfsPage)>,
     /// The number of pages at the start of `pages` that have already been passed to the scratch file.
     moved: usize,
 }
@@ -48,7 +48,7 @@ impl StagedPages {
     ///
     /// If `offset` does not match the number of pages that are staged for the database, those pages are
     /// discarded. The new piece is then kept only if it starts a transaction, which means that `offset` is 0.
-    pub fn add(&self, name: &[u8], index: u64, offset: usize, pages: Vec<(PageNumber, Page)>) {
+    pub fn add(&self, name: &[u8], index: u64, offset: usize, pages: Vec<(PageNumber, VfsPage)>) {
         if let Some(staged) = self.0.lock().get_mut(name).filter(|staged| staged.pages.len() == offset) {
             return staged.pages.extend(pages);
         }
@@ -61,7 +61,7 @@ impl StagedPages {
     }
 
     /// Removes and returns the staged pages of the database `name`, in the order of their pieces.
-    pub fn take(&self, name: &[u8]) -> Vec<(PageNumber, Page)> {
+    pub fn take(&self, name: &[u8]) -> Vec<(PageNumber, VfsPage)> {
         self.0.lock().remove(name).map_or_else(Vec::new, |staged| staged.pages)
     }
 

@@ -46,7 +46,7 @@ pub enum Limit {
 /// Says whether the servers that receive the leader's log support staging, which replicates one large
 /// transaction as several log entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Followers {
+pub enum FollowerSupport {
     /// All followers accept staged transactions.
     Current,
     /// A follower may be about to run C dqlite: it avoids staging so that it can be downgraded, or it does
@@ -70,7 +70,7 @@ impl Default for TransactionLimits {
     fn default() -> TransactionLimits {
         TransactionLimits {
             small_pages_max: AtomicU32::new(TRANSACTION_PAGES_MAX),
-            followers: AtomicU8::new(Followers::Old as u8),
+            followers: AtomicU8::new(FollowerSupport::Old as u8),
             directory: Mutex::default(),
             snapshot_bytes: AtomicU64::new(0),
         }
@@ -101,15 +101,16 @@ impl TransactionLimits {
     }
 
     /// Sets whether the followers support staged transactions.
-    pub fn set_followers(&self, followers: Followers) {
+    pub fn set_followers(&self, followers: FollowerSupport) {
         if self.followers() != followers {
             self.followers.store(followers as u8, Relaxed);
         }
     }
 
     /// Returns whether the followers support staged transactions.
-    pub fn followers(&self) -> Followers {
-        [Followers::Current, Followers::Unknown, Followers::Old][usize::from(self.followers.load(Relaxed))]
+    pub fn followers(&self) -> FollowerSupport {
+        [FollowerSupport::Current, FollowerSupport::Unknown, FollowerSupport::Old]
+            [usize::from(self.followers.load(Relaxed))]
     }
 
     /// Returns the number of bytes that a transaction of `pages` pages is charged against the memory budget.
@@ -120,7 +121,7 @@ impl TransactionLimits {
     /// are in the scratch file.
     pub fn charged_bytes(&self, pages: u32, is_on_disk: bool) -> usize {
         let twice = |pages: u32| (pages as usize).saturating_mul(2 * (PAGE_SIZE + 8));
-        if is_on_disk && self.is_large(pages) && self.followers() == Followers::Current {
+        if is_on_disk && self.is_large(pages) && self.followers() == FollowerSupport::Current {
             let moved = (pages as usize).saturating_mul(MOVED_PAGE_BYTES);
             return moved.saturating_add(twice(self.small_pages_max.load(Relaxed)) / 2);
         }
@@ -130,7 +131,7 @@ impl TransactionLimits {
     /// Checks whether a large transaction may have this number of `pages`, and otherwise returns the exceeded
     /// limit. Makes system calls, so it should not be called for every page.
     pub fn check(&self, pages: u32, is_on_disk: bool) -> Result<(), Limit> {
-        if pages > TRANSACTION_PAGES_MAX && self.followers() == Followers::Old {
+        if pages > TRANSACTION_PAGES_MAX && self.followers() == FollowerSupport::Old {
             return Err(Limit::OldServer);
         }
         let taken_bytes = u64::from(pages) * if is_on_disk { MOVED_PAGE_BYTES } else { PAGE_SIZE } as u64;
@@ -176,7 +177,7 @@ mod tests {
     #[test]
     fn pieces_leave_room_for_the_next_snapshot() {
         let limits = TransactionLimits::default();
-        limits.set_followers(Followers::Current);
+        limits.set_followers(FollowerSupport::Current);
         limits.set_directory(std::env::temp_dir());
         limits.set_snapshot_bytes(1 << 60);
         assert_eq!(limits.check(1, true), Ok(()));
@@ -188,7 +189,7 @@ mod tests {
         let limits = TransactionLimits::default();
         assert_eq!(limits.check(TRANSACTION_PAGES_MAX, true), Ok(()));
         assert_eq!(limits.check(TRANSACTION_PAGES_MAX + 1, true), Err(Limit::OldServer));
-        for followers in [Followers::Unknown, Followers::Current] {
+        for followers in [FollowerSupport::Unknown, FollowerSupport::Current] {
             limits.set_followers(followers);
             assert_eq!(limits.check(TRANSACTION_PAGES_MAX + 1, true), Ok(()));
         }

@@ -39,14 +39,14 @@ use super::database::{DatabaseState, Revision, RevisionId, VfsDatabase};
 use super::pages::{
     PageNumber, PageRef, declared_size, deleted_database, free_in_background, note_freed_pages, schema_cookie,
 };
-use super::scratch::{Page, PageStore};
+use super::scratch::{PageStore, VfsPage};
 use super::{DatabaseDefect, Error, Limit, View};
 
 /// The maximum size in bytes of a log entry's payload without its pages: the name of the database and a few
 /// fields.
 const COMMAND_HEAD_MAX: usize = 1024;
 /// A transaction writes this many pages (1 MiB) between two checks for free memory.
-const MEMORY_LOOK_PAGES: u32 = 256;
+const MEMORY_CHECK_PAGES: u32 = 256;
 /// The memory in bytes that must be available at such a check, in addition to the buffer for the log entry.
 /// This headroom is for the allocations that cannot fail gracefully, in all threads that handle the entry.
 /// `malloc` returns a block of this size to the system at once, so the check itself uses no memory.
@@ -107,13 +107,13 @@ impl TransactionId {
 /// The pages that a write transaction has changed, for replication. The pages must be applied in order: if a
 /// page occurs twice, the later content is valid.
 #[derive(Debug, Clone)]
-pub struct Transaction {
+pub struct ExecutedTransaction {
     /// The id that must be passed to [`VfsDatabase::publish_next`].
     pub id: TransactionId,
     /// The numbers and the contents of the pages. Empty if `large_pages` is used instead.
     pub pages: Vec<(PageNumber, PageRef)>,
     /// The pages of a transaction that is large, or that has pages in the scratch file. Empty otherwise.
-    pub large_pages: Vec<(PageNumber, Page)>,
+    pub large_pages: Vec<(PageNumber, VfsPage)>,
     /// An empty buffer for encoding the log entry. For a transaction with many pages, the buffer's capacity
     /// was allocated while SQLite could still roll the transaction back, so that encoding cannot run out of
     /// memory.
@@ -127,7 +127,7 @@ impl VfsDatabase {
     /// After each step of a statement that may commit, the caller must call this method until it returns
     /// `None`, and must do so before another connection may write. Otherwise the order of the log could
     /// differ from the order of execution.
-    pub fn take_transaction(&self) -> Option<Transaction> {
+    pub fn take_transaction(&self) -> Option<ExecutedTransaction> {
         let mut state = self.state.write();
         let state = &mut *state;
         let taken = state.pipeline.partition_point(|s| s.taken);
@@ -139,21 +139,27 @@ impl VfsDatabase {
         let first = if speculative.deletes { last } else { last + 1 - speculative.frames };
         let id = speculative.id;
         let room = std::mem::take(&mut speculative.room);
-        Some(Transaction { room, ..self.transaction_of(state, id, first, last) })
+        Some(ExecutedTransaction { room, ..self.transaction_of(state, id, first, last) })
     }
 
-    /// Builds a `Transaction` from the frames `first` to `last`. Even a small transaction may have pages in
-    /// the scratch file, if it was large before a `ROLLBACK TO`.
-    fn transaction_of(&self, state: &DatabaseState, id: TransactionId, first: u32, last: u32) -> Transaction {
+    /// Builds a `ExecutedTransaction` from the frames `first` to `last`. Even a small transaction may have
+    /// pages in the scratch file, if it was large before a `ROLLBACK TO`.
+    fn transaction_of(
+        &self,
+        state: &DatabaseState,
+        id: TransactionId,
+        first: u32,
+        last: u32,
+    ) -> ExecutedTransaction {
         let frames = || state.wal.range(first, last);
         let mut transaction =
-            Transaction { id, pages: Vec::new(), large_pages: Vec::new(), room: Vec::new() };
+            ExecutedTransaction { id, pages: Vec::new(), large_pages: Vec::new(), room: Vec::new() };
         if self.transaction_limits.is_large(last + 1 - first)
             || frames().any(|(_, page)| page.in_memory().is_none())
         {
             transaction.large_pages = frames().map(|(number, page)| (number, page.clone())).collect();
         } else {
-            let in_memory = |page: &Page| page.in_memory().cloned().expect("this was checked above");
+            let in_memory = |page: &VfsPage| page.in_memory().cloned().expect("this was checked above");
             transaction.pages = frames().map(|(number, page)| (number, in_memory(page))).collect();
         }
         transaction
@@ -188,10 +194,10 @@ impl VfsDatabase {
     /// open.
     pub fn add_transaction(
         &self,
-        pages: Vec<(PageNumber, Page)>,
+        pages: Vec<(PageNumber, VfsPage)>,
         size: u32,
         charge: Option<Charge>,
-    ) -> Result<Transaction, Error> {
+    ) -> Result<ExecutedTransaction, Error> {
         assert!(!pages.is_empty(), "a transaction has pages");
         let state = &mut *self.state.write();
         if !state.write_is_free() || !state.pipeline.is_empty() || state.wal.frame_count() != state.committed
@@ -245,7 +251,7 @@ impl VfsDatabase {
             return Err(Error::Busy);
         }
         let unused = state.drop_speculation();
-        self.history.fetch_add(1, Ordering::AcqRel);
+        self.invalidations.fetch_add(1, Ordering::AcqRel);
         drop(state);
         free_in_background(unused);
         Ok(())
@@ -257,7 +263,9 @@ impl VfsDatabase {
         if pages.iter().any(|(number, _)| *number == 0) {
             return Err(Error::PageZero);
         }
-        self.append_with(|| pages.iter().map(|(number, page)| (*number, Page::new(page.clone()))).collect())
+        self.append_with(|| {
+            pages.iter().map(|(number, page)| (*number, VfsPage::new(page.clone()))).collect()
+        })
     }
 
     /// Applies a committed transaction that another server has executed, or that is replayed from the log.
@@ -265,7 +273,7 @@ impl VfsDatabase {
     ///
     /// Fails with [`Error::Busy`], without calling `take_pages`, if the database has an open write
     /// transaction or speculative transactions, or while too many pages are waiting for the scratch file.
-    pub fn append_with(&self, take_pages: impl FnOnce() -> Vec<(PageNumber, Page)>) -> Result<(), Error> {
+    pub fn append_with(&self, take_pages: impl FnOnce() -> Vec<(PageNumber, VfsPage)>) -> Result<(), Error> {
         let mut state = self.state.write();
         if !state.write_is_free() || !state.pipeline.is_empty() || !state.has_room() {
             return Err(Error::Busy);
@@ -273,7 +281,7 @@ impl VfsDatabase {
         if state.is_deleted() {
             // The leader may have started over with a new database, whose schema cookies repeat those of the
             // deleted database. So force all connections to reload their schema.
-            self.history.fetch_add(1, Ordering::AcqRel);
+            self.invalidations.fetch_add(1, Ordering::AcqRel);
         }
         let first = state.committed + 1;
         let mut forgotten = VecDeque::new();
@@ -339,17 +347,17 @@ impl DatabaseState {
     /// SQLite's commit.
     ///
     /// Those later steps cannot fail gracefully, so their memory must be secured while SQLite can still roll
-    /// the transaction back. The check runs once every [`MEMORY_LOOK_PAGES`] frames.
+    /// the transaction back. The check runs once every [`MEMORY_CHECK_PAGES`] frames.
     pub(super) fn reserve_memory(&mut self, database: &VfsDatabase) -> Result<(), Limit> {
-        if self.wal.frames_ever() % u64::from(MEMORY_LOOK_PAGES) != 0 {
+        if self.wal.frames_ever() % u64::from(MEMORY_CHECK_PAGES) != 0 {
             return Ok(());
         }
         let limits = &database.transaction_limits;
         let written = self.open_frames();
-        let pages = written.saturating_add(MEMORY_LOOK_PAGES);
+        let pages = written.saturating_add(MEMORY_CHECK_PAGES);
         let charged = limits.charged_bytes(pages, database.file.is_some());
         // Small transactions are not charged to the budget, so that they succeed whatever other clients do.
-        if written >= MEMORY_LOOK_PAGES && !database.budget.charge(&mut self.charge, charged) {
+        if written >= MEMORY_CHECK_PAGES && !database.budget.charge(&mut self.charge, charged) {
             return Err(Limit::Budget);
         }
         if written > 0 && !limits.is_large(written) {
@@ -367,7 +375,7 @@ impl DatabaseState {
     /// Frames after the committed result belong to a savepoint or a transaction that was rolled back. Returns
     /// their pages, which the caller must drop only after it has released all locks.
     #[must_use]
-    pub(super) fn end_write(&mut self) -> Vec<Page> {
+    pub(super) fn end_write(&mut self) -> Vec<VfsPage> {
         let writer = self.writer.take().expect("the WRITE lock is held exactly while `writer` is set");
         let unused = self.wal.truncate(writer.result.last_frame);
         let room = std::mem::take(&mut self.room);
@@ -408,7 +416,7 @@ impl DatabaseState {
     /// If the transaction has written anything after the pragma, it stays an ordinary transaction, because
     /// the client has been told that those writes succeeded. Returns unused pages, which the caller must drop
     /// only after it has released all locks.
-    pub(super) fn write_deletion(&mut self) -> Vec<Page> {
+    pub(super) fn write_deletion(&mut self) -> Vec<VfsPage> {
         let unchanged = self.writer.filter(|writer| writer.result.last_frame == writer.base);
         let Some(OpenWrite { base, .. }) = unchanged else { return Vec::new() };
         let unused = self.wal.truncate(base);
@@ -420,7 +428,7 @@ impl DatabaseState {
 
     /// Empties the pipeline, so that the speculative view equals the committed view. Returns the pages of the
     /// dropped frames.
-    fn drop_speculation(&mut self) -> Vec<Page> {
+    fn drop_speculation(&mut self) -> Vec<VfsPage> {
         let keeps = self.planted.has(DatabaseDefect::AbortKeepsNewestFrames);
         let kept = self.revision_of(if keeps { View::Speculative } else { View::Committed });
         self.pipeline.clear();
@@ -430,7 +438,7 @@ impl DatabaseState {
     /// Appends `pages` as frames after the committed frames, and returns the resulting revision. `declared`
     /// is the size of the database according to the transaction's page 1, if the transaction contains that
     /// page.
-    fn add_frames(&mut self, pages: Vec<(PageNumber, Page)>, declared: Option<u32>) -> Revision {
+    fn add_frames(&mut self, pages: Vec<(PageNumber, VfsPage)>, declared: Option<u32>) -> Revision {
         let count = pages.len();
         for (number, page) in pages {
             self.wal.push_hashed(number, page);
@@ -447,7 +455,7 @@ impl DatabaseState {
 
 /// Returns the last content of page 1 among `pages`, if the transaction has written that page. Page 1
 /// contains the size of the database.
-fn newest_page1_of(pages: &[(PageNumber, Page)]) -> Option<&[u8; PAGE_SIZE]> {
+fn newest_page1_of(pages: &[(PageNumber, VfsPage)]) -> Option<&[u8; PAGE_SIZE]> {
     let (_, page) = pages.iter().rfind(|(number, _)| *number == 1)?;
     Some(page.in_memory().expect("page 1 never leaves memory"))
 }
@@ -457,7 +465,7 @@ mod tests {
     use super::*;
     use crate::vfs::Vfs;
 
-    const LOOK: u32 = MEMORY_LOOK_PAGES;
+    const LOOK: u32 = MEMORY_CHECK_PAGES;
 
     /// Returns the largest size of a command with this number of pages, each with its page number.
     fn command_size(pages: u32) -> usize {

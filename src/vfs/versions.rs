@@ -2,10 +2,10 @@
 //!
 //! A *page client* runs its own SQLite and caches database pages that it fetches from the cluster. It names a
 //! state of the database by a *version*: a Raft log index together with the *digest* (a checksum of the
-//! content) at that index. This module gives such a client the current version ([`Head`]), the pages that
-//! have changed since the version in its cache, and the contents of pages at the version that its transaction
-//! is reading. Only data that Raft has committed is ever shown. To answer for earlier versions, each commit
-//! first saves the pages that it replaces in the database's history (see `history`).
+//! content) at that index. This module gives such a client the current version ([`CurrentVersion`]), the
+//! pages that have changed since the version in its cache, and the contents of pages at the version that its
+//! transaction is reading. Only data that Raft has committed is ever shown. To answer for earlier versions,
+//! each commit first saves the pages that it replaces in the database's history (see `history`).
 //!
 //! A database that is new or deleted needs special care. Such a database has no content, but each server
 //! generates a page 1 (SQLite's header page) for it. That page can differ between servers, for example in the
@@ -23,7 +23,7 @@ use super::digest::digest_of_first_page;
 use super::history::{HistoryClient, PastTransaction, VersionClaim, size_limit};
 use super::kept_versions::PastVersion;
 use super::pages::{PageNumber, empty_database, zeros};
-use super::scratch::Page;
+use super::scratch::VfsPage;
 
 /// The maximum number of changed pages that are listed for a client, counting a page once for each
 /// transaction that wrote it. A client that has missed more changes has little use for its cache.
@@ -31,11 +31,11 @@ const CHANGED_PAGES_MAX: usize = 1 << 17;
 
 /// The page 1 that page clients see for a database that does not exist. It names the oldest supported version
 /// of SQLite as its writer, so it is the same on every server.
-static ABSENT: LazyLock<Page> = LazyLock::new(|| Page::new(empty_database(3_034_000)));
+static ABSENT: LazyLock<VfsPage> = LazyLock::new(|| VfsPage::new(empty_database(3_034_000)));
 
 /// The current version of a database: a summary of its committed state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Head {
+pub struct CurrentVersion {
     /// The index of a log entry after which the database has not changed. For a database that does not exist,
     /// this is the index of the last deletion of any database, or of the last restored snapshot.
     pub last_change: u64,
@@ -73,7 +73,7 @@ impl VfsDatabase {
 
     /// Like [`head`](VfsDatabase::head), for a version that is sent to a page client. The client may start
     /// transactions on that version, so the version is kept for a while.
-    pub fn show_head(&self) -> Head {
+    pub fn show_head(&self) -> CurrentVersion {
         let state = self.state.read();
         self.histories.note_shown(self.serial);
         self.head_of(&state)
@@ -91,16 +91,18 @@ impl VfsDatabase {
 
     /// Returns the current version. Use [`show_head`](VfsDatabase::show_head) if a client may start a
     /// transaction on the result.
-    pub fn head(&self) -> Head {
+    pub fn head(&self) -> CurrentVersion {
         self.head_of(&self.state.read())
     }
 
-    fn head_of(&self, state: &DatabaseState) -> Head {
+    fn head_of(&self, state: &DatabaseState) -> CurrentVersion {
         match state.digest.current() {
-            Some((last_change, digest)) => Head { last_change, digest, size: state.size, exists: true },
+            Some((last_change, digest)) => {
+                CurrentVersion { last_change, digest, size: state.size, exists: true }
+            }
             None => {
                 let last_change = self.last_deletion.load(Ordering::Acquire);
-                Head { last_change, digest: digest_of_first_page(&ABSENT), size: 1, exists: false }
+                CurrentVersion { last_change, digest: digest_of_first_page(&ABSENT), size: 1, exists: false }
             }
         }
     }
@@ -110,7 +112,7 @@ impl VfsDatabase {
     ///
     /// The list is `None` if any page may differ, because the history does not reach back to that version or
     /// too many pages have changed.
-    pub fn changes_since(&self, index: u64, digest: u64) -> (Head, Option<Vec<PageNumber>>) {
+    pub fn changes_since(&self, index: u64, digest: u64) -> (CurrentVersion, Option<Vec<PageNumber>>) {
         let state = self.state.read();
         let head = self.head_of(&state);
         self.histories.note_shown(self.serial);
@@ -132,7 +134,7 @@ impl VfsDatabase {
     /// Returns up to `count` consecutive pages from the page `first` on, as they were at the version
     /// `(index, digest)`. Returns `None` if that version is not the current one, is not in the history, and
     /// is not kept for a slow reader.
-    pub fn pages_at(&self, index: u64, digest: u64, first: PageNumber, count: u32) -> Option<Vec<Page>> {
+    pub fn pages_at(&self, index: u64, digest: u64, first: PageNumber, count: u32) -> Option<Vec<VfsPage>> {
         let numbers: Vec<_> = (first.max(1)..first.saturating_add(count)).collect();
         let mut pages = vec![None; numbers.len()];
         if digest == digest_of_first_page(&ABSENT) {
@@ -161,7 +163,7 @@ impl VfsDatabase {
         last: u32,
         size: u32,
         deletes: bool,
-    ) -> VecDeque<Page> {
+    ) -> VecDeque<VfsPage> {
         if !self.histories.records(self.serial) {
             return VecDeque::new();
         }
@@ -192,8 +194,8 @@ impl VfsDatabase {
 
 impl DatabaseState {
     /// Fills the empty slots of `pages` with the committed contents of the corresponding pages in `numbers`.
-    fn committed_images(&self, numbers: &[PageNumber], pages: Vec<Option<Page>>) -> Vec<Page> {
-        let committed = |number| self.page(number, self.committed).map_or_else(zeros, Page::clone);
+    fn committed_images(&self, numbers: &[PageNumber], pages: Vec<Option<VfsPage>>) -> Vec<VfsPage> {
+        let committed = |number| self.page(number, self.committed).map_or_else(zeros, VfsPage::clone);
         numbers.iter().zip(pages).map(|(number, page)| page.unwrap_or_else(|| committed(*number))).collect()
     }
 }

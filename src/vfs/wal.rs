@@ -1,9 +1,9 @@
 //! Keeps the write-ahead log (WAL) of one database in memory, and presents it to SQLite as if it were a file.
 //!
 //! SQLite writes a transaction as byte ranges of a WAL file, but replication and readers need whole pages. So
-//! [`Wal`] decodes SQLite's writes into a list of frames, each with a page number and a reference-counted
-//! page that can be shared without a copy. An index finds the newest frame of a page up to any given frame,
-//! which lets each reader see the database as of its own transaction.
+//! [`MemoryWal`] decodes SQLite's writes into a list of frames, each with a page number and a
+//! reference-counted page that can be shared without a copy. An index finds the newest frame of a page up to
+//! any given frame, which lets each reader see the database as of its own transaction.
 //!
 //! The frames are ordered as follows: first those that Raft has committed, then those of transactions that
 //! are still being replicated, and last those of the open write transaction. SQLite may change only the last
@@ -26,7 +26,7 @@ use std::sync::Arc;
 use crate::config::PAGE_SIZE;
 
 use super::pages::{PageNumber, PageRef, declared_size};
-use super::scratch::{Content, FilePage, Page};
+use super::scratch::{FilePage, PageStorage, VfsPage};
 
 const FILE_HEADER_SIZE: usize = 32;
 const FRAME_HEADER_SIZE: usize = 24;
@@ -37,9 +37,9 @@ const REBUILT_FRAMES_MIN: usize = 4096;
 
 /// One frame of the WAL. SQLite writes the header before the page, and the page is zeros until then.
 #[derive(Debug, Clone)]
-struct Frame {
+struct WalFrame {
     header: [u8; FRAME_HEADER_SIZE],
-    page: Page,
+    page: VfsPage,
 }
 
 /// A read or a write of the WAL in a pattern that SQLite never uses.
@@ -51,7 +51,7 @@ pub(super) struct BadAccess {
     frames: usize,
 }
 
-/// The reason why [`Wal::read`] has not filled the buffer.
+/// The reason why [`MemoryWal::read`] has not filled the buffer.
 #[derive(Debug)]
 pub(super) enum ReadError {
     /// The frame does not exist yet.
@@ -66,7 +66,7 @@ pub(super) enum ReadError {
 
 /// The part of the WAL file that a byte offset falls into, and the offset within that part. `slot` counts
 /// frames from 0.
-enum Place {
+enum WalPosition {
     FileHeader(usize),
     Frame { slot: usize, offset: usize },
 }
@@ -74,9 +74,9 @@ enum Place {
 /// The WAL of one database: the committed frames, followed by the speculative frames, followed by the frames
 /// of the open write transaction. Frames are numbered from 1.
 #[derive(Debug, Default)]
-pub(super) struct Wal {
+pub(super) struct MemoryWal {
     header: [u8; FILE_HEADER_SIZE],
-    frames: Vec<Frame>,
+    frames: Vec<WalFrame>,
     /// The number of frames that checkpoints have removed from the start of the WAL.
     removed: u64,
     /// The page number and the serial number of each frame, except for the frames of the open write
@@ -97,7 +97,7 @@ pub(super) fn shared_offset(offset: u64, own: u32, shared: u32) -> Option<u64> {
 
 /// If `offset` is the start of a frame's page, returns the number of that frame.
 pub(super) fn frame_of_page(offset: u64) -> Option<u32> {
-    let Place::Frame { slot, offset: FRAME_HEADER_SIZE } = place(offset)? else { return None };
+    let WalPosition::Frame { slot, offset: FRAME_HEADER_SIZE } = place(offset)? else { return None };
     u32::try_from(slot + 1).ok()
 }
 
@@ -114,15 +114,15 @@ fn size_after_commit(header: &[u8; FRAME_HEADER_SIZE]) -> u32 {
     u32::from_be_bytes([header[4], header[5], header[6], header[7]])
 }
 
-fn place(offset: u64) -> Option<Place> {
+fn place(offset: u64) -> Option<WalPosition> {
     let offset = usize::try_from(offset).ok()?;
     match offset.checked_sub(FILE_HEADER_SIZE) {
-        None => Some(Place::FileHeader(offset)),
-        Some(rest) => Some(Place::Frame { slot: rest / FRAME_SIZE, offset: rest % FRAME_SIZE }),
+        None => Some(WalPosition::FileHeader(offset)),
+        Some(rest) => Some(WalPosition::Frame { slot: rest / FRAME_SIZE, offset: rest % FRAME_SIZE }),
     }
 }
 
-impl Wal {
+impl MemoryWal {
     /// Returns the number of frames, which is also the number of the last frame.
     pub(super) fn frame_count(&self) -> u32 {
         u32::try_from(self.frames.len()).expect("frame numbers are u32 and `write` refuses more")
@@ -141,8 +141,8 @@ impl Wal {
         newest.filter(|(found, _)| *found == page).map(|(_, serial)| (serial - self.removed) as u32)
     }
 
-    /// Adds all frames that are not indexed yet to the index that [`Wal::find`] uses. Must be called when a
-    /// transaction is complete.
+    /// Adds all frames that are not indexed yet to the index that [`MemoryWal::find`] uses. Must be called
+    /// when a transaction is complete.
     pub(super) fn index_new_frames(&mut self) {
         let indexed = self.index.len();
         let frames = (self.removed + indexed as u64 + 1..).zip(&self.frames[indexed..]);
@@ -173,13 +173,13 @@ impl Wal {
     }
 
     /// Returns the page number and the page of the frame `number`. The first frame has the number 1.
-    pub(super) fn frame(&self, number: u32) -> (PageNumber, &Page) {
+    pub(super) fn frame(&self, number: u32) -> (PageNumber, &VfsPage) {
         let frame = &self.frames[number as usize - 1];
         (page_number(&frame.header), &frame.page)
     }
 
     /// Returns the page numbers and the pages of the frames from `first` to `last`, inclusive.
-    pub(super) fn range(&self, first: u32, last: u32) -> impl Iterator<Item = (PageNumber, &Page)> {
+    pub(super) fn range(&self, first: u32, last: u32) -> impl Iterator<Item = (PageNumber, &VfsPage)> {
         self.frames[first as usize - 1..last as usize].iter().map(|f| (page_number(&f.header), &f.page))
     }
 
@@ -201,27 +201,27 @@ impl Wal {
 
     /// Returns the page of the frame `number` so that it can be replaced, or `None` if there is no such
     /// frame.
-    pub(super) fn page_mut(&mut self, number: u32) -> Option<&mut Page> {
+    pub(super) fn page_mut(&mut self, number: u32) -> Option<&mut VfsPage> {
         self.frames.get_mut(number as usize - 1).map(|frame| &mut frame.page)
     }
 
     /// Appends a frame that did not come from SQLite. The frame has no salts and no checksums, because SQLite
     /// checks those only during WAL recovery, which never happens here.
     pub(super) fn push(&mut self, page_number: PageNumber, page: PageRef) {
-        self.push_hashed(page_number, Page::new(page));
+        self.push_hashed(page_number, VfsPage::new(page));
     }
 
-    /// Like [`push`](Wal::push), for a `Page`, whose hash is already computed.
-    pub(super) fn push_hashed(&mut self, page_number: PageNumber, page: Page) {
+    /// Like [`push`](MemoryWal::push), for a `VfsPage`, whose hash is already computed.
+    pub(super) fn push_hashed(&mut self, page_number: PageNumber, page: VfsPage) {
         let mut header = [0; FRAME_HEADER_SIZE];
         header[..4].copy_from_slice(&page_number.to_be_bytes());
-        self.frames.push(Frame { header, page });
+        self.frames.push(WalFrame { header, page });
     }
 
     /// Removes all frames after `last`. Returns their pages, which the caller must drop only after it has
     /// released all locks.
     #[must_use]
-    pub(super) fn truncate(&mut self, last: u32) -> Vec<Page> {
+    pub(super) fn truncate(&mut self, last: u32) -> Vec<VfsPage> {
         let keep = (last as usize).min(self.frames.len());
         self.unindex(keep..self.frames.len());
         self.frames.drain(keep..).map(|f| f.page).collect()
@@ -229,7 +229,7 @@ impl Wal {
 
     /// Removes and returns the first `count` frames, for a checkpoint. The remaining frames are renumbered
     /// from 1.
-    pub(super) fn take_first(&mut self, count: u32) -> impl Iterator<Item = (PageNumber, Page)> {
+    pub(super) fn take_first(&mut self, count: u32) -> impl Iterator<Item = (PageNumber, VfsPage)> {
         self.unindex(0..count as usize);
         self.removed += u64::from(count);
         self.frames.drain(..count as usize).map(|f| (page_number(&f.header), f.page))
@@ -245,11 +245,11 @@ impl Wal {
     pub(super) fn read(&self, out: &mut [u8], offset: u64) -> Result<(), ReadError> {
         let bad = || ReadError::Bad(self.bad_access(out.len(), offset));
         match place(offset).ok_or_else(bad)? {
-            Place::FileHeader(start) => {
+            WalPosition::FileHeader(start) => {
                 let bytes = self.header.get(start..start + out.len()).ok_or_else(bad)?;
                 out.copy_from_slice(bytes);
             }
-            Place::Frame { slot, offset: start } => {
+            WalPosition::Frame { slot, offset: start } => {
                 let frame = self.frames.get(slot).ok_or(ReadError::PastEnd)?;
                 if start + out.len() > FRAME_SIZE {
                     return Err(bad());
@@ -262,11 +262,13 @@ impl Wal {
                 if !body.is_empty() {
                     let from = (start + in_header) - FRAME_HEADER_SIZE;
                     match &frame.page.content {
-                        Content::Memory(page) => body.copy_from_slice(&page[from..from + body.len()]),
-                        Content::File(page) if from == 0 => {
+                        PageStorage::Memory(page) => body.copy_from_slice(&page[from..from + body.len()]),
+                        PageStorage::File(page) if from == 0 => {
                             return Err(ReadError::InFile(Arc::clone(page), in_header));
                         }
-                        Content::File(_) => return Err(ReadError::Bad(self.bad_access(body.len(), offset))),
+                        PageStorage::File(_) => {
+                            return Err(ReadError::Bad(self.bad_access(body.len(), offset)));
+                        }
                     }
                 }
             }
@@ -276,7 +278,7 @@ impl Wal {
 
     /// Returns whether a write at `offset` would add a frame.
     pub(super) fn extends(&self, offset: u64) -> bool {
-        matches!(place(offset), Some(Place::Frame { slot, .. }) if slot >= self.frames.len())
+        matches!(place(offset), Some(WalPosition::Frame { slot, .. }) if slot >= self.frames.len())
     }
 
     /// Performs one of SQLite's writes: the whole file header, the header of a frame, or the page of a frame.
@@ -285,11 +287,11 @@ impl Wal {
     /// Refuses to change the frames up to `base`, which do not belong to the open transaction.
     pub(super) fn write(&mut self, bytes: &[u8], offset: u64, base: u32) -> Result<(), BadAccess> {
         match place(offset) {
-            Some(Place::FileHeader(0)) if bytes.len() == FILE_HEADER_SIZE => {
+            Some(WalPosition::FileHeader(0)) if bytes.len() == FILE_HEADER_SIZE => {
                 self.header.copy_from_slice(bytes);
                 Ok(())
             }
-            Some(Place::Frame { slot, offset: 0 })
+            Some(WalPosition::Frame { slot, offset: 0 })
                 if bytes.len() == FRAME_HEADER_SIZE && (base as usize..u32::MAX as usize).contains(&slot) =>
             {
                 let mut header = [0; FRAME_HEADER_SIZE];
@@ -298,16 +300,16 @@ impl Wal {
                 match self.frames.get_mut(slot) {
                     Some(frame) => frame.header = header,
                     None if slot == count => {
-                        self.frames.push(Frame { header, page: super::pages::zeros() });
+                        self.frames.push(WalFrame { header, page: super::pages::zeros() });
                     }
                     None => return Err(self.bad_access(bytes.len(), offset)),
                 }
                 Ok(())
             }
-            Some(Place::Frame { slot, offset: FRAME_HEADER_SIZE }) if slot >= base as usize => {
+            Some(WalPosition::Frame { slot, offset: FRAME_HEADER_SIZE }) if slot >= base as usize => {
                 match (self.frames.get_mut(slot), bytes.len()) {
                     (Some(frame), PAGE_SIZE) => {
-                        frame.page = Page::copy_of(bytes);
+                        frame.page = VfsPage::copy_of(bytes);
                         Ok(())
                     }
                     _ => Err(self.bad_access(bytes.len(), offset)),
@@ -334,7 +336,13 @@ mod tests {
         32 + u64::from(number - 1) * 4120
     }
 
-    fn append(wal: &mut Wal, number: u32, page: PageNumber, fill: u8, base: u32) -> Result<(), BadAccess> {
+    fn append(
+        wal: &mut MemoryWal,
+        number: u32,
+        page: PageNumber,
+        fill: u8,
+        base: u32,
+    ) -> Result<(), BadAccess> {
         let mut header = [fill; 24];
         header[..4].copy_from_slice(&page.to_be_bytes());
         wal.write(&header, frame_offset(number), base)?;
@@ -343,7 +351,7 @@ mod tests {
 
     #[test]
     fn what_sqlite_writes_it_reads_back_in_every_shape_it_uses() {
-        let mut wal = Wal::default();
+        let mut wal = MemoryWal::default();
         wal.write(&[5; 32], 0, 0).unwrap();
         append(&mut wal, 1, 7, 1, 0).unwrap();
         append(&mut wal, 2, 9, 2, 0).unwrap();
@@ -364,7 +372,7 @@ mod tests {
 
     #[test]
     fn frames_below_the_open_transaction_cannot_be_written() {
-        let mut wal = Wal::default();
+        let mut wal = MemoryWal::default();
         append(&mut wal, 1, 7, 1, 0).unwrap();
         assert!(append(&mut wal, 1, 7, 2, 1).is_err());
         assert!(wal.write(&[2; PAGE_SIZE], frame_offset(1) + 24, 1).is_err());
@@ -376,7 +384,7 @@ mod tests {
 
     #[test]
     fn a_rewritten_page_leaves_earlier_holders_their_image() {
-        let mut wal = Wal::default();
+        let mut wal = MemoryWal::default();
         append(&mut wal, 1, 7, 1, 0).unwrap();
         let held = wal.frame(1).1.clone();
         append(&mut wal, 1, 7, 2, 0).unwrap();
@@ -385,7 +393,7 @@ mod tests {
 
     #[test]
     fn accesses_that_no_sqlite_does_are_refused() {
-        let mut wal = Wal::default();
+        let mut wal = MemoryWal::default();
         append(&mut wal, 1, 7, 1, 0).unwrap();
         assert!(append(&mut wal, 3, 7, 1, 0).is_err(), "a hole");
         assert!(wal.write(&[0; 31], 0, 0).is_err());
@@ -398,7 +406,7 @@ mod tests {
 
     #[test]
     fn taking_the_first_frames_renumbers_the_rest() {
-        let mut wal = Wal::default();
+        let mut wal = MemoryWal::default();
         for number in 1..=5 {
             append(&mut wal, number, number + 10, number as u8, 0).unwrap();
         }
@@ -411,7 +419,7 @@ mod tests {
 
     #[test]
     fn the_newest_frame_of_a_page_is_found_after_checkpoints_and_aborts() {
-        let mut wal = Wal::default();
+        let mut wal = MemoryWal::default();
         for page in [7, 8, 7, 9, 7] {
             wal.push(page, Arc::new([0; PAGE_SIZE]));
         }
@@ -429,7 +437,7 @@ mod tests {
 
     #[test]
     fn a_refused_frame_header_changes_nothing() {
-        let mut wal = Wal::default();
+        let mut wal = MemoryWal::default();
         append(&mut wal, 1, 7, 1, 0).unwrap();
         assert!(wal.write(&[9; 24], frame_offset(1), 1).is_err(), "another transaction");
         assert!(wal.write(&[9; 23], frame_offset(2), 1).is_err(), "too short");
@@ -439,7 +447,7 @@ mod tests {
 
     #[test]
     fn a_part_of_a_page_can_be_read() {
-        let mut wal = Wal::default();
+        let mut wal = MemoryWal::default();
         wal.push(7, Arc::new(std::array::from_fn(|i| i as u8)));
         let mut part = [0; 3];
         wal.read(&mut part, frame_offset(1) + 24 + 100).unwrap();
@@ -448,7 +456,7 @@ mod tests {
 
     #[test]
     fn only_a_write_after_the_last_frame_extends_the_wal() {
-        let mut wal = Wal::default();
+        let mut wal = MemoryWal::default();
         append(&mut wal, 1, 7, 1, 0).unwrap();
         let offsets = [0, frame_offset(1), frame_offset(1) + 24, frame_offset(2)];
         assert_eq!(offsets.map(|offset| wal.extends(offset)), [false, false, false, true]);
@@ -456,7 +464,7 @@ mod tests {
 
     #[test]
     fn an_empty_wal_that_was_shrunk_keeps_no_room_for_frames() {
-        let mut wal = Wal::default();
+        let mut wal = MemoryWal::default();
         append(&mut wal, 1, 7, 1, 0).unwrap();
         drop(wal.truncate(0));
         wal.shrink_to_fit();

@@ -14,7 +14,7 @@ pub mod raft_decoder;
 
 pub use dqlite_protocol::wire::*;
 
-use crate::raft::Role as CoreRole;
+use crate::raft::RaftRole as CoreRole;
 
 impl From<CoreRole> for role::Role {
     fn from(role: CoreRole) -> role::Role {

@@ -407,7 +407,7 @@ impl Preamble {
 
 /// Message whose header has been decoded, and whose payload has not been attached yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Head {
+pub struct MessageHead {
     message: Message,
     /// Payload sizes of the entries, in bytes. The entries in `message` still have empty payloads.
     entry_sizes: Vec<u32>,
@@ -415,9 +415,9 @@ pub struct Head {
     is_difference: bool,
 }
 
-impl Head {
+impl MessageHead {
     /// Decodes the header of a message. Fails unless `header` has the size that the preamble announces.
-    pub fn decode(preamble: Preamble, header: Bytes) -> Result<Head, MessageError> {
+    pub fn decode(preamble: Preamble, header: Bytes) -> Result<MessageHead, MessageError> {
         let size = header.len() as u64;
         if header.len() != preamble.header_size || !preamble.kind.allows_header_of(header.len()) {
             return Err(MessageError::HeaderSize { kind: preamble.kind, size });
@@ -432,7 +432,7 @@ impl Head {
             MessageType::RequestVoteResult => decode_request_vote_result(&mut header),
             MessageType::TimeoutNow => decode_timeout_now(&mut header),
         }?;
-        Ok(Head { message, entry_sizes: Vec::new(), payload_size: 0, is_difference: false })
+        Ok(MessageHead { message, entry_sizes: Vec::new(), payload_size: 0, is_difference: false })
     }
 
     /// Returns the size of the payload that follows the header, in bytes.
@@ -451,7 +451,7 @@ impl Head {
     }
 
     /// Whether the message is an InstallSnapshot. Complete such a message with
-    /// [`Head::complete_with_snapshot`].
+    /// [`MessageHead::complete_with_snapshot`].
     pub fn has_snapshot(&self) -> bool {
         matches!(self.message, Message::InstallSnapshot(_))
     }
@@ -498,7 +498,7 @@ fn payload_size(size: u64, limit: u64) -> Result<u64, MessageError> {
     if size > limit { Err(MessageError::PayloadSize { size, limit }) } else { Ok(size) }
 }
 
-fn decode_append_entries(header: &mut Reader) -> Result<Head, MessageError> {
+fn decode_append_entries(header: &mut Reader) -> Result<MessageHead, MessageError> {
     let term = Term(header.u64()?);
     let prev_index = Index(header.u64()?);
     let prev_term = Term(header.u64()?);
@@ -508,7 +508,12 @@ fn decode_append_entries(header: &mut Reader) -> Result<Head, MessageError> {
     let sum = entry_sizes.iter().map(|size| u64::from(*size)).sum();
     let payload_size = payload_size(sum, APPEND_PAYLOAD_SIZE_MAX)?;
     let message = AppendEntries { term, prev_index, prev_term, leader_commit, entries, stamp };
-    Ok(Head { message: Message::AppendEntries(message), entry_sizes, payload_size, is_difference: false })
+    Ok(MessageHead {
+        message: Message::AppendEntries(message),
+        entry_sizes,
+        payload_size,
+        is_difference: false,
+    })
 }
 
 /// Decodes the entry headers of an AppendEntries. Returns the entries with empty payloads, and the size of
@@ -597,7 +602,7 @@ fn decode_request_vote_result(header: &mut Reader) -> Result<Message, MessageErr
     }))
 }
 
-fn decode_install_snapshot(header: &mut Reader, is_difference: bool) -> Result<Head, MessageError> {
+fn decode_install_snapshot(header: &mut Reader, is_difference: bool) -> Result<MessageHead, MessageError> {
     let term = Term(header.u64()?);
     let last_index = Index(header.u64()?);
     let last_term = Term(header.u64()?);
@@ -607,7 +612,7 @@ fn decode_install_snapshot(header: &mut Reader, is_difference: bool) -> Result<H
     let payload_size = payload_size(header.u64()?, SNAPSHOT_PAYLOAD_SIZE_MAX)?;
     let data = SnapshotData::new(Bytes::new());
     let message = InstallSnapshot { term, last_index, last_term, configuration_index, configuration, data };
-    Ok(Head {
+    Ok(MessageHead {
         message: Message::InstallSnapshot(message),
         entry_sizes: Vec::new(),
         payload_size,

@@ -23,7 +23,7 @@
 use bytes::buf::Limit;
 use bytes::{Buf, BufMut, BytesMut};
 
-use super::raft::{Head, MessageError, PREAMBLE_SIZE, Preamble};
+use super::raft::{MessageError, MessageHead, PREAMBLE_SIZE, Preamble};
 use crate::config::APPEND_BYTES_MAX;
 use crate::raft::message::Message;
 
@@ -37,7 +37,7 @@ pub struct MessageDecoder {
     /// Received bytes that have not been decoded yet, and that do not belong to the payload in `partial`.
     bytes: BytesMut,
     /// Message whose header is decoded, but whose payload has not arrived completely.
-    partial: Option<Partial>,
+    partial: Option<PartialMessage>,
 }
 
 /// Item that the decoder has extracted from the stream.
@@ -45,19 +45,19 @@ pub struct MessageDecoder {
 pub enum Decoded {
     /// A complete message.
     Message(Message),
-    /// Header of a snapshot. Unless the snapshot is offered as a difference, the next [`Head::payload_size`]
-    /// bytes of the stream are its content. [`MessageDecoder::take`] returns the bytes that have already
-    /// arrived, and the caller must read the rest without this decoder.
-    Snapshot(Head),
+    /// Header of a snapshot. Unless the snapshot is offered as a difference, the next
+    /// [`MessageHead::payload_size`] bytes of the stream are its content. [`MessageDecoder::take`] returns
+    /// the bytes that have already arrived, and the caller must read the rest without this decoder.
+    Snapshot(MessageHead),
 }
 
 #[derive(Debug)]
-struct Partial {
-    head: Head,
+struct PartialMessage {
+    head: MessageHead,
     payload: BytesMut,
 }
 
-impl Partial {
+impl PartialMessage {
     fn missing(&self) -> usize {
         self.head.payload_size() as usize - self.payload.len()
     }
@@ -84,7 +84,7 @@ impl MessageDecoder {
             Some(partial) => partial,
             None => match self.next_head()? {
                 Some(head) if head.has_snapshot() => return Ok(Some(Decoded::Snapshot(head))),
-                Some(head) => Partial { head, payload: BytesMut::new() },
+                Some(head) => PartialMessage { head, payload: BytesMut::new() },
                 None => return Ok(None),
             },
         };
@@ -103,7 +103,7 @@ impl MessageDecoder {
 
     /// Returns the next header, or `None` if more bytes are needed. An invalid preamble fails at once, before
     /// the header has arrived.
-    fn next_head(&mut self) -> Result<Option<Head>, MessageError> {
+    fn next_head(&mut self) -> Result<Option<MessageHead>, MessageError> {
         let Some(preamble) = self.bytes.first_chunk() else { return Ok(None) };
         let preamble = Preamble::decode(*preamble)?;
         let size = PREAMBLE_SIZE + preamble.header_size;
@@ -117,7 +117,7 @@ impl MessageDecoder {
             // kept until the connection closes.
             self.bytes = BytesMut::from(&self.bytes[..]);
         }
-        Head::decode(preamble, header).map(Some)
+        MessageHead::decode(preamble, header).map(Some)
     }
 
     /// Removes and returns up to `size_max` of the buffered bytes, which are the start of a snapshot.

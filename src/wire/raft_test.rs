@@ -3,8 +3,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::config::APPEND_ENTRIES_MAX;
-use crate::raft::configuration::Server;
-use crate::raft::types::Role;
+use crate::raft::configuration::ConfiguredServer;
+use crate::raft::types::RaftRole;
 
 fn header_of(message: &Message) -> Vec<u8> {
     encode(message.clone()).head[PREAMBLE_SIZE..].to_vec()
@@ -14,8 +14,8 @@ fn preamble_of(message: &Message) -> Preamble {
     Preamble::decode(*encode(message.clone()).head.first_chunk().unwrap()).unwrap()
 }
 
-fn decode_header(kind: MessageType, header: Vec<u8>) -> Result<Head, MessageError> {
-    Head::decode(Preamble { kind, header_size: header.len() }, header.into())
+fn decode_header(kind: MessageType, header: Vec<u8>) -> Result<MessageHead, MessageError> {
+    MessageHead::decode(Preamble { kind, header_size: header.len() }, header.into())
 }
 
 fn words(words: &[u64]) -> Vec<u8> {
@@ -45,7 +45,7 @@ fn the_version_features_and_free_space_of_cowsql_mean_nothing_here() {
     let decode = |kind: u64, header: &[u64]| {
         let preamble = words(&[2 << 16 | kind, header.len() as u64 * 8]);
         let preamble = Preamble::decode(preamble.try_into().unwrap()).unwrap();
-        Head::decode(preamble, words(header).into()).unwrap().message().clone()
+        MessageHead::decode(preamble, words(header).into()).unwrap().message().clone()
     };
     let Message::AppendEntriesResult(result) = decode(2, &[2, 0, 5, 0xffff_ffff]) else { panic!() };
     assert_eq!((result.features.stamp(), result.features.has_amnesia()), (None, false));
@@ -70,13 +70,15 @@ fn append(entries: Vec<Entry>) -> AppendEntries {
 }
 
 fn snapshot(data: &'static [u8]) -> InstallSnapshot {
-    let server = |id, role| Server { id: ServerId(id), address: format!("10.0.0.{id}:9000"), role };
+    let server = |id, role| ConfiguredServer { id: ServerId(id), address: format!("10.0.0.{id}:9000"), role };
     InstallSnapshot {
         term: Term(1),
         last_index: Index(64),
         last_term: Term(1),
         configuration_index: Index(1),
-        configuration: Configuration { servers: vec![server(1, Role::Voter), server(2, Role::Spare)] },
+        configuration: Configuration {
+            servers: vec![server(1, RaftRole::Voter), server(2, RaftRole::Spare)],
+        },
         data: SnapshotData::new(Bytes::from_static(data)),
     }
 }
@@ -124,7 +126,7 @@ fn an_entry_of_a_message_larger_than_ours_does_not_keep_the_others_in_memory() {
 #[test]
 fn fields_that_older_servers_leave_out_are_absent() {
     let kind = MessageType::AppendEntriesResult;
-    let Ok(Head { message: Message::AppendEntriesResult(result), .. }) =
+    let Ok(MessageHead { message: Message::AppendEntriesResult(result), .. }) =
         decode_header(kind, words(&[3, 2, 1]))
     else {
         panic!()
@@ -132,21 +134,23 @@ fn fields_that_older_servers_leave_out_are_absent() {
     assert_eq!(result.features, Features(0));
 
     let kind = MessageType::RequestVote;
-    let Ok(Head { message: Message::RequestVote(vote), .. }) = decode_header(kind, words(&[3, 2, 1, 1]))
+    let Ok(MessageHead { message: Message::RequestVote(vote), .. }) =
+        decode_header(kind, words(&[3, 2, 1, 1]))
     else {
         panic!()
     };
     assert!(!vote.disrupt_leader && !vote.pre_vote && !vote.supports_lease);
 
     let kind = MessageType::RequestVoteResult;
-    let Ok(Head { message: Message::RequestVoteResult(result), .. }) = decode_header(kind, words(&[3, 7]))
+    let Ok(MessageHead { message: Message::RequestVoteResult(result), .. }) =
+        decode_header(kind, words(&[3, 7]))
     else {
         panic!()
     };
     assert_eq!((result.granted, result.pre_vote, result.supports_lease), (true, None, false));
 
     let without_stamp = words(&[1, 0, 0, 0, 0]);
-    let Ok(Head { message: Message::AppendEntries(append), .. }) =
+    let Ok(MessageHead { message: Message::AppendEntries(append), .. }) =
         decode_header(MessageType::AppendEntries, without_stamp)
     else {
         panic!()
@@ -285,9 +289,9 @@ fn append_entries() -> impl Strategy<Value = Message> {
 }
 
 fn install_snapshot() -> impl Strategy<Value = Message> {
-    let role = prop_oneof![Just(Role::Standby), Just(Role::Voter), Just(Role::Spare)];
+    let role = prop_oneof![Just(RaftRole::Standby), Just(RaftRole::Voter), Just(RaftRole::Spare)];
     let configuration = vec(role, 0..9).prop_map(|roles| {
-        let servers = roles.into_iter().zip(1..).map(|(role, id)| Server {
+        let servers = roles.into_iter().zip(1..).map(|(role, id)| ConfiguredServer {
             id: ServerId(id),
             address: format!("{:x>1$}", id, id as usize),
             role,
@@ -323,7 +327,11 @@ fn votes() -> impl Strategy<Value = Message> {
                     0 => None,
                     1 => Some(RollCall::Question),
                     part => {
-                        let server = Server { id: ServerId(7), address: "seven".into(), role: Role::Voter };
+                        let server = ConfiguredServer {
+                            id: ServerId(7),
+                            address: "seven".into(),
+                            role: RaftRole::Voter,
+                        };
                         let configuration = Configuration { servers: vec![server] };
                         let is_committed = words[0] & 4 != 0;
                         Some(RollCall::Answer { has_amnesia: part == 3, configuration, is_committed })
@@ -415,7 +423,7 @@ proptest! {
     ) {
         let encoded = encode(message.clone());
         let preamble = Preamble::decode(*encoded.head.first_chunk().unwrap()).unwrap();
-        let head = Head::decode(preamble, encoded.head.slice(PREAMBLE_SIZE..)).unwrap();
+        let head = MessageHead::decode(preamble, encoded.head.slice(PREAMBLE_SIZE..)).unwrap();
         let payload: Vec<u8> = encoded.payloads.concat();
         prop_assert_eq!(encoded.size(), encoded.head.len() as u64 + head.payload_size());
         prop_assert_eq!(head.has_snapshot(), encoded.snapshot.is_some());
@@ -435,7 +443,7 @@ proptest! {
         preamble[..8].copy_from_slice(&kind.to_le_bytes());
         preamble[8..].copy_from_slice(&(header.len() as u64).to_le_bytes());
         if let Ok(preamble) = Preamble::decode(preamble) {
-            let _ = Head::decode(preamble, header.into());
+            let _ = MessageHead::decode(preamble, header.into());
         }
     }
 }

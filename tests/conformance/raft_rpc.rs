@@ -11,11 +11,11 @@ use std::path::PathBuf;
 use bytes::{Bytes, BytesMut};
 use dqlite::internals::raft::configuration::Configuration;
 use dqlite::internals::raft::message::{Message, SnapshotData};
-use dqlite::internals::raft::types::{EntryKind, Role};
+use dqlite::internals::raft::types::{EntryKind, RaftRole};
 use dqlite::internals::wire::handshake::Protocol;
 use dqlite::internals::wire::raft::{MessageError, encode};
 use dqlite::internals::wire::raft_decoder::{Decoded, MessageDecoder};
-use dqlite::internals::wire::request::{Request, Server};
+use dqlite::internals::wire::request::{Request, ServerIdAndAddress};
 use serde_json::Value;
 
 const CAPTURES: [&str; 5] =
@@ -90,7 +90,8 @@ fn assert_same_configuration(configuration: &Configuration, decoded: &Value) {
     let decoded = decoded.as_array().unwrap();
     assert_eq!(configuration.servers.len(), decoded.len());
     for (server, decoded) in configuration.servers.iter().zip(decoded) {
-        let role = [Role::Standby, Role::Voter, Role::Spare][decoded["role_code"].as_u64().unwrap() as usize];
+        let role = [RaftRole::Standby, RaftRole::Voter, RaftRole::Spare]
+            [decoded["role_code"].as_u64().unwrap() as usize];
         assert_eq!(server.id.0, decoded["id"]);
         assert_eq!(server.address, decoded["address"].as_str().unwrap());
         assert_eq!(server.role, role);
@@ -254,7 +255,10 @@ fn a_connection_is_opened_with_the_recorded_bytes() {
     for name in &CAPTURES[1..] {
         for connection in load(name)["connections"].as_array().unwrap() {
             let address = connection["from_address"].as_str().unwrap().to_owned();
-            let server = Server { id: connection["from"].as_u64().unwrap(), address: Bytes::from(address) };
+            let server = ServerIdAndAddress {
+                id: connection["from"].as_u64().unwrap(),
+                address: Bytes::from(address),
+            };
             let mut out = BytesMut::from(&Protocol::Current.encode()[..]);
             Request::Connect(server).encode(&mut out).unwrap();
             assert_eq!(out, bytes_of(&connection["handshake_hex"]), "{connection}");

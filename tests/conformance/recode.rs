@@ -1,16 +1,16 @@
 //! Every recorded frame, decoded and encoded again: the same bytes must come out.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use dqlite::internals::wire::frame::{HEADER_SIZE, Header};
+use dqlite::internals::wire::frame::{FrameHeader, HEADER_SIZE};
 use dqlite::internals::wire::request::Request;
 use dqlite::internals::wire::response::{self, ClusterFormat, FileEntry, Response};
-use dqlite::internals::wire::rows::{Rows, RowsEnd, RowsFrame, RowsStep};
-use dqlite::internals::wire::tuple::{Schema, Value};
+use dqlite::internals::wire::rows::{ReceivedRows, RowsEnd, RowsFrame, RowsStep};
+use dqlite::internals::wire::tuple::{Schema, WireValue};
 
 use super::replay::{Fixture, Op};
 
 /// Splits what was sent in one piece into frames.
-fn split(mut bytes: Bytes) -> Vec<(Header, Bytes)> {
+fn split(mut bytes: Bytes) -> Vec<(FrameHeader, Bytes)> {
     let mut frames = Vec::new();
     while !bytes.is_empty() {
         let frame = HEADER_SIZE..HEADER_SIZE + size(&bytes);
@@ -21,8 +21,8 @@ fn split(mut bytes: Bytes) -> Vec<(Header, Bytes)> {
     frames
 }
 
-fn header(frame: &[u8]) -> Header {
-    Header::decode(frame[..HEADER_SIZE].try_into().unwrap())
+fn header(frame: &[u8]) -> FrameHeader {
+    FrameHeader::decode(frame[..HEADER_SIZE].try_into().unwrap())
 }
 
 fn size(frame: &[u8]) -> usize {
@@ -30,7 +30,7 @@ fn size(frame: &[u8]) -> usize {
 }
 
 /// The request frames of a transcript, without the version words.
-pub fn requests(fixture: &Fixture) -> Vec<(Header, Bytes)> {
+pub fn requests(fixture: &Fixture) -> Vec<(FrameHeader, Bytes)> {
     let mut greeted = Vec::new();
     let mut frames = Vec::new();
     for step in fixture.steps.iter().filter(|step| step.op == Op::Send) {
@@ -45,7 +45,7 @@ pub fn requests(fixture: &Fixture) -> Vec<(Header, Bytes)> {
 }
 
 /// A request, decoded and encoded again.
-pub fn request(header: Header, body: Bytes) -> Result<Bytes, String> {
+pub fn request(header: FrameHeader, body: Bytes) -> Result<Bytes, String> {
     let request = Request::decode(header, body).map_err(|error| error.to_string())?;
     let mut out = BytesMut::new();
     request.encode(&mut out).map_err(|error| error.to_string())?;
@@ -87,7 +87,7 @@ pub fn response(frame: &[u8], format: ClusterFormat) -> Result<Bytes, String> {
     Ok(out.freeze())
 }
 
-fn rows(mut decoded: Rows) -> Result<BytesMut, String> {
+fn rows(mut decoded: ReceivedRows) -> Result<BytesMut, String> {
     let mut frame = RowsFrame::begin(BytesMut::new(), decoded.columns.iter());
     let mut values = Vec::new();
     loop {
@@ -100,17 +100,17 @@ fn rows(mut decoded: Rows) -> Result<BytesMut, String> {
     }
 }
 
-fn borrow(value: &Value<Bytes>) -> Value<&[u8]> {
+fn borrow(value: &WireValue<Bytes>) -> WireValue<&[u8]> {
     match value {
-        Value::Integer(n) => Value::Integer(*n),
-        Value::Float(x) => Value::Float(*x),
-        Value::Text(text) => Value::Text(text),
-        Value::Blob(blob) => Value::Blob(blob),
-        Value::Null => Value::Null,
-        Value::UnixTime(n) => Value::UnixTime(*n),
-        Value::Iso8601(text) => Value::Iso8601(text),
-        Value::SizedText(text) => Value::SizedText(text),
-        Value::NullBoolean => Value::NullBoolean,
-        Value::Boolean(n) => Value::Boolean(*n),
+        WireValue::Integer(n) => WireValue::Integer(*n),
+        WireValue::Float(x) => WireValue::Float(*x),
+        WireValue::Text(text) => WireValue::Text(text),
+        WireValue::Blob(blob) => WireValue::Blob(blob),
+        WireValue::Null => WireValue::Null,
+        WireValue::UnixTime(n) => WireValue::UnixTime(*n),
+        WireValue::Iso8601(text) => WireValue::Iso8601(text),
+        WireValue::SizedText(text) => WireValue::SizedText(text),
+        WireValue::NullBoolean => WireValue::NullBoolean,
+        WireValue::Boolean(n) => WireValue::Boolean(*n),
     }
 }

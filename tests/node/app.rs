@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use dqlite::internals::config::TLS_FILES_CHECK_MS;
-use dqlite::internals::store::Inspection;
+use dqlite::internals::store::DirectoryInspection;
 use dqlite::{
     Access, Client, Dialer, Event, Events, Node, NodeBuilder, NodeError, Role, Server, blocking, params,
 };
@@ -85,7 +85,7 @@ async fn three_nodes_go_on_without_the_leader_which_comes_back_by_itself() {
     let is_other = |event: &Event| matches!(event, Event::LeaderChanged(Some(to)) if *to != address);
     next_such(&mut events, "another leader", is_other).await;
     db.execute("INSERT INTO t VALUES (?)", params![2]).await.unwrap();
-    wait_until("the directory is free", || Inspection::of(all[0].directory.path()));
+    wait_until("the directory is free", || DirectoryInspection::of(all[0].directory.path()));
     wait_until("the address is free", || std::net::TcpListener::bind(all[0].address));
     // Neither the others nor any setting are named again.
     let first = Node::builder(all[0].directory.path(), all[0].address).start().await.unwrap();

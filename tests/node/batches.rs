@@ -3,8 +3,8 @@
 use crate::proxy::{Cut, Relay, executes};
 use crate::random_sql;
 use crate::support::*;
-use dqlite::internals::wire::batch::{Batch as WireBatch, BatchStatement};
-use dqlite::internals::wire::tuple::Params;
+use dqlite::internals::wire::batch::{BatchRequest as WireBatch, BatchStatement};
+use dqlite::internals::wire::tuple::WireParams;
 use dqlite::{Batch, BatchError, Error, ReadMode, Value, blocking, named_params, params};
 use rusqlite::types::Value as Plain;
 
@@ -190,7 +190,7 @@ fn a_follower_takes_a_batch_that_only_reads() {
 fn a_demand_that_could_not_be_rolled_back_is_refused_before_its_statement() {
     let scene = Scene::new(false, BANK);
     let sql = "DELETE FROM accounts".into();
-    let statement = BatchStatement { sql, params: Params::none(), expected_changes: Some(1) };
+    let statement = BatchStatement { sql, params: WireParams::none(), expected_changes: Some(1) };
     let mut client = scene.node.open("test.db");
     assert!(matches!(client.call(Request::Batch(WireBatch::of(&[statement]))), Ok(Response::FailedAt(0))));
     assert!(client.receive().unwrap_err().message.starts_with("only a statement in a transaction"));

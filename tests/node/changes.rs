@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use dqlite::internals::node::TrailingStrategy;
-use dqlite::internals::wire::changes::Extras;
+use dqlite::internals::wire::changes::ChangesFlags;
 use dqlite::{Change, Changes, Database, DumpPiece, Error, Position, Value, params};
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -259,7 +259,7 @@ fn an_answer_without_changes_tells_whether_older_ones_may_follow() {
     let number = |column| client.integer(&format!("SELECT {column} FROM dqlite_status")) as u64;
     let [index, term] = ["applied_index", "term"].map(number);
     client.exec(&"INSERT INTO t VALUES (zeroblob(1000000));".repeat(6)).unwrap();
-    let extras = Extras { backlog: true, ..Extras::default() };
+    let extras = ChangesFlags { backlog: true, ..ChangesFlags::default() };
     let mut after = Position { index, term };
     let mut answers = 0;
     while after.index < index + 6 {

@@ -3,7 +3,7 @@
 use crate::migrations::{LIBRARY, count};
 use crate::support::*;
 use dqlite::blocking::{Connection, Database};
-use dqlite::internals::wire::options::{ConnectionState, Options};
+use dqlite::internals::wire::options::{ConnectionState, ProtocolOptions};
 use dqlite::internals::wire::response::ExecResult;
 use dqlite::{Error, Value, params};
 
@@ -223,7 +223,7 @@ fn values_are_exact_for_this_client_and_those_of_c_for_others() {
 fn the_state_is_reported_before_the_response_and_only_when_it_has_changed() {
     let (cluster, db) = library(1);
     let mut client = cluster[0].open("app");
-    let options = Options { reports_state: true, ..Options::default() };
+    let options = ProtocolOptions { reports_state: true, ..ProtocolOptions::default() };
     let granted = client.call(Request::Options { options, last_insert_id: -4 }).unwrap();
     assert!(matches!(granted, Response::Options(granted) if granted == options));
     assert_eq!(client.integer("SELECT last_insert_rowid()"), -4);

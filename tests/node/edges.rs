@@ -3,7 +3,7 @@
 
 use crate::support::*;
 use bytes::Bytes;
-use dqlite::internals::wire::request::Server;
+use dqlite::internals::wire::request::ServerIdAndAddress;
 use std::io::Write;
 
 #[test]
@@ -45,7 +45,7 @@ fn an_address_that_is_no_text_is_refused() {
     let node = lone_node();
     let mut client = node.connect();
     let address = Bytes::from_static(b"127.0.0.1:\xff");
-    let refused = client.call(Request::Add(Server { id: 2, address })).unwrap_err();
+    let refused = client.call(Request::Add(ServerIdAndAddress { id: 2, address })).unwrap_err();
     assert_eq!(refused, Failure::new(1, "Invalid parameter"));
 }
 

@@ -4,7 +4,7 @@
 use crate::clock::{expire, has_run};
 use crate::metrics::ask;
 use crate::support::*;
-use dqlite::internals::wire::options::{OPTIONS_FORMAT, Options};
+use dqlite::internals::wire::options::{OPTIONS_FORMAT, ProtocolOptions};
 use dqlite::{Cause, Dialer, Error, Node, Role, params};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -96,8 +96,12 @@ async fn dial_without_wait_limits(address: String) -> std::io::Result<tokio::io:
     tokio::spawn(async move {
         let mut is_flags = false;
         while let Ok(word) = from_client.read_u64_le().await {
-            let without =
-                Options { limits_waits: false, tracks_commits: false, ..Options::from_bits(word) }.bits();
+            let without = ProtocolOptions {
+                limits_waits: false,
+                tracks_commits: false,
+                ..ProtocolOptions::from_bits(word)
+            }
+            .bits();
             to_node.write_u64_le(if is_flags { without } else { word }).await?;
             is_flags = word == OPTIONS_FORMAT;
         }

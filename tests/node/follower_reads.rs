@@ -4,7 +4,7 @@ use crate::support::*;
 use dqlite::internals::wire::failure;
 use dqlite::internals::wire::pages::{Operation, Version};
 use dqlite::internals::wire::reads::{ANY_AGE, Freshness, ReadRequest};
-use dqlite::internals::wire::tuple::Value;
+use dqlite::internals::wire::tuple::WireValue;
 use dqlite::{Access, Dialer, Error, ReadMode, Watch, blocking, params};
 
 const NAME: &str = "test.db";
@@ -59,7 +59,7 @@ fn count(reader: &mut RawClient) -> i64 {
     wait_until("a read succeeds", || match reader.query("SELECT count(*) FROM t") {
         Err(error) if error.code == failure::CODE_NOT_LEADER => None,
         result => match result.unwrap()[0][0] {
-            Value::Integer(count) => Some(count),
+            WireValue::Integer(count) => Some(count),
             ref other => panic!("{other:?}"),
         },
     })
@@ -273,7 +273,7 @@ fn a_reader_follows_changes_of_the_schema_and_a_database_that_is_deleted_and_cre
     let db = cluster[1].blocking(NAME).with_read_mode(ReadMode::Linearizable);
     assert_eq!([count(&mut reader), rows(&db)], [2, 2]);
     let columns = wait_until("a read succeeds", || reader.query("SELECT * FROM t").ok());
-    assert_eq!(columns[1], [Value::Integer(7), Value::Integer(8)]);
+    assert_eq!(columns[1], [WireValue::Integer(7), WireValue::Integer(8)]);
     cluster.exec("ALTER TABLE t ADD COLUMN c DEFAULT 9");
     assert_eq!(integer(&db, "SELECT sum(c) FROM t"), 18);
     cluster.exec("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");

@@ -82,7 +82,8 @@ async fn a_server_without_its_disk_waits_for_the_others_and_takes_its_former_pla
     let servers = nodes[0].servers();
     // Without a handover, which would change the roles.
     drop(nodes);
-    let is_down = |one: &TestNode| dqlite::internals::store::Inspection::of(one.directory.path()).is_ok();
+    let is_down =
+        |one: &TestNode| dqlite::internals::store::DirectoryInspection::of(one.directory.path()).is_ok();
     wait_until("the nodes have ended", || all.iter().all(is_down));
     all[0].lose_disk();
     waits_because(all[0].listing(&all), "does not answer").await;

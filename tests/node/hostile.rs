@@ -1,7 +1,7 @@
 //! Statements of one client that must not end the process, whatever they nest or pass. Each may fail.
 
 use crate::support::*;
-use dqlite::internals::wire::tuple::Value;
+use dqlite::internals::wire::tuple::WireValue;
 use parking_lot::Mutex;
 
 /// Held by each test. They compute for long or fill the memory, and must not slow each other down.
@@ -20,8 +20,8 @@ fn survives(node: &TestNode, what: &str, run: impl FnOnce(&mut RawClient)) {
     assert_eq!(node.open("other").integer("SELECT 7"), 7, "{what}");
 }
 
-fn text(value: String) -> Value<bytes::Bytes> {
-    Value::Text(value.into())
+fn text(value: String) -> WireValue<bytes::Bytes> {
+    WireValue::Text(value.into())
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn statements_that_recurse_end_with_an_error_or_a_result() {
         });
     }
     survives(&node, "a tokenizer at an address", |client| {
-        let params = [text("evil".into()), Value::Blob(vec![0x41; 8].into())];
+        let params = [text("evil".into()), WireValue::Blob(vec![0x41; 8].into())];
         client.exec_with("INSERT INTO p SELECT fts3_tokenizer(?, ?)", &params).unwrap_err();
     });
 }

@@ -4,7 +4,7 @@
 
 use crate::support::*;
 use dqlite::Position;
-use dqlite::internals::wire::request::Server;
+use dqlite::internals::wire::request::ServerIdAndAddress;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -60,7 +60,7 @@ fn client_of(address: SocketAddr, name: &str) -> RawClient {
 /// Every kind of request, its answer by a follower, and its answer by a server that leads again, on a
 /// connection whose database was opened in an earlier leadership.
 fn every_request(leader: u64) -> Vec<(Request, &'static str, &'static str)> {
-    let known = Server { id: leader, address: "127.0.0.1:1".into() };
+    let known = ServerIdAndAddress { id: leader, address: "127.0.0.1:1".into() };
     vec![
         (Request::Client { id: 7 }, "welcome", "welcome"),
         (prepare_request("SELECT 1"), NOT_LEADER, NO_DATABASE),
@@ -220,7 +220,7 @@ type Case = (&'static str, Option<Request>, Request, &'static str);
 fn without_a_quorum() -> [Case; 12] {
     let insert = "INSERT INTO t VALUES (1)";
     let several = "INSERT INTO t VALUES (1); INSERT INTO t VALUES (1)";
-    let added = Server { id: 9, address: "127.0.0.1:9".into() };
+    let added = ServerIdAndAddress { id: 9, address: "127.0.0.1:9".into() };
     [
         ("EXEC_SQL", None, exec_sql(insert), LOST),
         ("several statements", None, exec_sql(several), LOST),

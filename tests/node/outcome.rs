@@ -3,8 +3,8 @@
 use crate::clock::{expire, has_run};
 use crate::proxy::{Cut, Relay, executes, nth};
 use crate::support::*;
-use dqlite::internals::wire::options::Options;
-use dqlite::internals::wire::outcome::{Outcome, Receipt, Ticket, Tracking};
+use dqlite::internals::wire::options::ProtocolOptions;
+use dqlite::internals::wire::outcome::{OutcomeRequest, OutcomeResponse, Receipt, Tracking};
 use dqlite::internals::wire::response::ExecResult;
 use dqlite::{Cause, Database, Error, blocking, params};
 use std::sync::{Arc, Mutex};
@@ -293,7 +293,7 @@ fn temporary_tables_are_reported_as_lost_after_a_commit_without_an_answer() {
 /// Opens a connection whose requests have ids.
 fn tracked(node: &TestNode) -> (RawClient, Tracking) {
     let mut client = node.open("app");
-    let options = Options { tracks_commits: true, ..Options::default() };
+    let options = ProtocolOptions { tracks_commits: true, ..ProtocolOptions::default() };
     let Response::Tracking(tracking) = client.call(Request::Options { options, last_insert_id: 0 }).unwrap()
     else {
         panic!("no ids")
@@ -310,7 +310,7 @@ fn call(client: &mut RawClient, request: Request) -> Result<Response, Failure> {
     }
 }
 
-fn ask(node: &TestNode, ticket: Ticket) -> Outcome {
+fn ask(node: &TestNode, ticket: OutcomeRequest) -> OutcomeResponse {
     match node.connect().call(Request::Outcome(ticket)).unwrap() {
         Response::Outcome(outcome) => outcome,
         other => panic!("{other:?}"),
@@ -325,21 +325,24 @@ fn each_request_has_its_own_outcome_and_only_the_first_id_ends_a_connection() {
         ["CREATE TABLE t (n)", "nonsense", "INSERT INTO t VALUES (1), (2)", "DELETE FROM t; SELECT x"];
     for sql in texts {
         let _ = call(&mut client, exec_sql(sql));
-        let guess = Ticket { first_id: tracking.first_id + 1, id: 1, ..tracking.ticket(0) };
-        assert_eq!(ask(&node, guess), Outcome::NotCommitted);
+        let guess = OutcomeRequest { first_id: tracking.first_id + 1, id: 1, ..tracking.ticket(0) };
+        assert_eq!(ask(&node, guess), OutcomeResponse::NotCommitted);
     }
     assert!(call(&mut client, Request::Leader).is_ok());
     let committed = |last_insert_id, rows_affected, code| {
-        Outcome::Committed(Receipt::new(ExecResult { last_insert_id, rows_affected }, code))
+        OutcomeResponse::Committed(Receipt::new(ExecResult { last_insert_id, rows_affected }, code))
     };
     let done = Receipt::DONE;
     let part = Receipt::PART;
-    let no = Outcome::NotCommitted;
+    let no = OutcomeResponse::NotCommitted;
     let outcomes = [1, 2, 3, 4, 5].map(|number| ask(&node, tracking.ticket(number)));
     assert_eq!(outcomes, [committed(0, 0, done), no, committed(2, 2, done), committed(2, 2, part), no]);
     assert_eq!(client.call(Request::Leader).unwrap_err(), disconnected());
     // An index that the cluster has not reached belongs to another history.
-    assert_eq!(ask(&node, Ticket { index: u64::MAX, ..tracking.ticket(5) }), Outcome::Forgotten);
+    assert_eq!(
+        ask(&node, OutcomeRequest { index: u64::MAX, ..tracking.ticket(5) }),
+        OutcomeResponse::Forgotten
+    );
     assert_ne!(tracked(&node).1.first_id, tracking.first_id);
     node.open("app").exec("INSERT INTO t VALUES (3)").expect("the node goes on");
 }
@@ -348,7 +351,7 @@ fn each_request_has_its_own_outcome_and_only_the_first_id_ends_a_connection() {
 fn a_client_that_does_not_ask_for_ids_gets_no_further_frames() {
     let node = lone_node();
     let mut client = node.open("app");
-    let options = Options { limits_waits: true, ..Options::default() };
+    let options = ProtocolOptions { limits_waits: true, ..ProtocolOptions::default() };
     assert!(matches!(client.call(Request::Options { options, last_insert_id: 0 }), Ok(Response::Options(_))));
     client.exec("CREATE TABLE t (n)").unwrap();
     assert!(matches!(client.call(Request::Leader), Ok(Response::Server { .. })));
@@ -380,7 +383,7 @@ fn the_question_ends_a_statement_that_runs_or_waits_for_the_lane() {
         (client, tracking)
     });
     for (_, tracking) in clients.iter().rev() {
-        assert_eq!(ask(&node, tracking.ticket(1)), Outcome::NotCommitted);
+        assert_eq!(ask(&node, tracking.ticket(1)), OutcomeResponse::NotCommitted);
     }
     observer.exec("INSERT INTO t VALUES (2)").unwrap();
     assert_eq!(observer.integer("SELECT count(*) FROM t"), 1);

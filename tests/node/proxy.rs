@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::{Bytes, BytesMut};
 use dqlite::internals::wire::frame::HEADER_SIZE;
-use dqlite::internals::wire::options::Options;
+use dqlite::internals::wire::options::ProtocolOptions;
 use dqlite::internals::wire::pages::{Operation, PageRequest};
 
 /// Fate of a request. Each one leaves the client without an answer, and all but `Silence` disconnect it.
@@ -282,7 +282,7 @@ fn forward(mut client: &TcpStream, mut node: &TcpStream, relay: &Relay) -> io::R
         }
         if state.hides_batches && matches!(decoded, Ok(Request::Options { .. })) {
             // The flags are the second word of the body.
-            request[16] &= !Options { runs_batches: true, ..Options::default() }.bits() as u8;
+            request[16] &= !ProtocolOptions { runs_batches: true, ..ProtocolOptions::default() }.bits() as u8;
         }
         let mut is_delayed = false;
         let mut lateness = None;

@@ -2,7 +2,7 @@
 //! test depends on a short time, because a busy machine only makes the waits longer.
 
 use crate::support::*;
-use dqlite::internals::wire::pages::{Changed, Commit, Current, Operation, Version};
+use dqlite::internals::wire::pages::{Changed, Operation, PageCommit, Version, VersionResponse};
 
 const NAME: &str = "test.db";
 const MARK: &str = "read-leases";
@@ -10,12 +10,12 @@ const MARK: &str = "read-leases";
 const COMMIT_INDEX: usize = 9;
 const LEASE_MAX: Duration = Duration::from_millis(150);
 
-fn version_of(response: Response) -> Current {
+fn version_of(response: Response) -> VersionResponse {
     let Response::Version(current) = response else { panic!("{response:?}") };
     current
 }
 
-fn watch(client: &mut RawClient) -> Current {
+fn watch(client: &mut RawClient) -> VersionResponse {
     version_of(client.call(page_request(NAME, Operation::Watch { held: Version::NONE })).unwrap())
 }
 
@@ -26,7 +26,7 @@ fn expect_empty(client: &mut RawClient) {
 /// RawClient with a lease.
 struct Holder {
     client: RawClient,
-    current: Current,
+    current: VersionResponse,
     /// End of the lease, without a margin.
     end: Instant,
 }
@@ -103,7 +103,7 @@ fn writers_of_every_kind_wait_for_a_lease_that_is_not_returned() {
         writer
             .call(page_request(
                 NAME,
-                Operation::Commit(Commit { base, id: 7, size: 2, numbers: vec![2], images }),
+                Operation::Commit(PageCommit { base, id: 7, size: 2, numbers: vec![2], images }),
             ))
             .unwrap();
     });

@@ -4,16 +4,16 @@ use crate::support::*;
 use bytes::Bytes;
 use dqlite::internals::cluster_id::ClusterId;
 use dqlite::internals::cluster_id::record::IdRecord;
+use dqlite::internals::wire::address_change::MoveAction;
 use dqlite::internals::wire::changes::Position;
 use dqlite::internals::wire::failure::{NO_DATABASE, NOT_PERMITTED};
 use dqlite::internals::wire::keep;
-use dqlite::internals::wire::moves::MoveAction;
-use dqlite::internals::wire::options::Options;
-use dqlite::internals::wire::outcome::{Outcome, Ticket};
-use dqlite::internals::wire::pages::{Commit, Operation, PageRequest, Version};
+use dqlite::internals::wire::options::ProtocolOptions;
+use dqlite::internals::wire::outcome::{OutcomeRequest, OutcomeResponse};
+use dqlite::internals::wire::pages::{Operation, PageCommit, PageRequest, Version};
 use dqlite::internals::wire::reads::{Freshness, ReadRequest};
 use dqlite::internals::wire::request::{STATUS_FORMAT, STATUS_TABLES};
-use dqlite::internals::wire::tuple::Value;
+use dqlite::internals::wire::tuple::WireValue;
 use dqlite_protocol::net::tls::Tls;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -77,8 +77,8 @@ fn opened(mut client: RawClient, name: &str) -> RawClient {
 }
 
 /// Commits a statement, and returns its ticket.
-fn commit_with_ticket(client: &mut RawClient, sql: &str) -> Ticket {
-    let options = Options { tracks_commits: true, ..Options::default() };
+fn commit_with_ticket(client: &mut RawClient, sql: &str) -> OutcomeRequest {
+    let options = ProtocolOptions { tracks_commits: true, ..ProtocolOptions::default() };
     let answer = client.call(Request::Options { options, last_insert_id: 0 }).unwrap();
     let Response::Tracking(tracking) = answer else { panic!("{answer:?}") };
     client.receive().unwrap();
@@ -115,7 +115,7 @@ macro_rules! every_request {
 }
 
 /// Returns every request of the protocol, about the database [`OTHER`] or about the cluster.
-fn requests_about_others(ticket: Ticket) -> Vec<(Request, Answer)> {
+fn requests_about_others(ticket: OutcomeRequest) -> Vec<(Request, Answer)> {
     use Answer::*;
     use Operation as Op;
     use Request::*;
@@ -125,7 +125,7 @@ fn requests_about_others(ticket: Ticket) -> Vec<(Request, Answer)> {
     let name = || Bytes::from(OTHER);
     let pages = |operation| page_request(OTHER, operation);
     let held = Version::NONE;
-    let commit = Commit { base: held, id: 1, size: 1, numbers: vec![1], images: vec![0; 4096].into() };
+    let commit = PageCommit { base: held, id: 1, size: 1, numbers: vec![1], images: vec![0; 4096].into() };
     let freshness = Freshness { max_age_ms: 0, seen: 0 };
     let server = || server_at(2, free_address());
     let record = Box::new(IdRecord::proposed(ClusterId::new(1).unwrap(), 1));
@@ -147,11 +147,11 @@ fn requests_about_others(ticket: Ticket) -> Vec<(Request, Answer)> {
         Query(_) => Query(prepared(0)), NoDatabase;
         Finalize { .. } => Finalize { db: 0, statement: 0 }, NoDatabase;
         ExecSql(_) => exec_sql("DELETE FROM t"), NoDatabase;
-        Batch(_) => Batch(dqlite::internals::wire::batch::Batch::of(&[])), NoDatabase;
+        Batch(_) => Batch(dqlite::internals::wire::batch::BatchRequest::of(&[])), NoDatabase;
         QuerySql(_) => query_sql("SELECT a FROM t"), NoDatabase;
         Dump { .. } => Dump { name: name() }, needs("dump");
         Digest { .. } => Digest { index: 3, name: name() }, needs("dump");
-        Keep(_) => Keep(keep::Keep { name: name(), versions: vec![held], claims_lock: true, token: None }),
+        Keep(_) => Keep(keep::Keep { name: name(), versions: vec![held], reserves_lock: true, token: None }),
             needs("read-only");
         BackupStored { .. } => BackupStored { age_ms: 0, name: name() }, needs("dump");
         ChangesWith { .. } => ChangesWith { after, wait_ms: 0, name: name(), extras }, needs("dump");
@@ -219,7 +219,7 @@ fn an_outcome_is_told_only_for_a_database_of_the_client() {
     let own = commit_with_ticket(&mut opened(scene.client(), OWN), "CREATE TABLE t (a)");
     let other = commit_with_ticket(&mut opened(scene.admin(), OTHER), "DELETE FROM t");
     let outcome = |mut client: RawClient, ticket| client.call(Request::Outcome(ticket));
-    let is_committed = |answer| matches!(answer, Ok(Response::Outcome(Outcome::Committed(_))));
+    let is_committed = |answer| matches!(answer, Ok(Response::Outcome(OutcomeResponse::Committed(_))));
     assert!(is_committed(outcome(scene.client(), own)));
     // This also ends the session of the ticket, so that only the list of ids knows its database.
     assert!(is_committed(outcome(scene.admin(), other)));
@@ -247,7 +247,7 @@ fn neither_sql_nor_the_tables_about_the_node_show_another_database() {
         assert_eq!(by_sql.as_ref().err(), by_request.as_ref().err(), "{table}");
         refused.extend(by_sql.is_err().then_some(table));
         let cells: Vec<Cell> = by_sql.into_iter().chain(by_request).flatten().flatten().collect();
-        assert!(!cells.contains(&Value::Text(OTHER.into())), "{table}: {cells:?}");
+        assert!(!cells.contains(&WireValue::Text(OTHER.into())), "{table}: {cells:?}");
     }
     assert!(refused.contains(&"dqlite_events"), "{refused:?}");
     assert_eq!(client.text("SELECT group_concat(name) FROM dqlite_databases"), OWN);

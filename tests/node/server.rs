@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use dqlite::internals::config::{HEARTBEAT_TIMEOUT_MS, PEER_RECONNECT_MAX_MS};
-use dqlite::internals::member::server::{Error, Server};
+use dqlite::internals::member::server::{ManagedServer, ManagedServerError};
 use std::fs;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -13,7 +13,7 @@ const BOOTSTRAP_ID: u64 = 3_297_041_220_608_546_238;
 
 /// A `dqlite_server` with its address and directory.
 struct TestServer {
-    server: Server,
+    server: ManagedServer,
     home: TestNode,
 }
 
@@ -210,7 +210,7 @@ fn a_directory_with_the_data_of_another_node_is_refused() {
 fn refused(server: &TestServer) -> String {
     let error = server.server.start().unwrap_err();
     assert!(RawClient::connect(server.address).is_err(), "{error}");
-    assert!(matches!(server.server.stop(), Err(Error::NotRunning)));
+    assert!(matches!(server.server.stop(), Err(ManagedServerError::NotRunning)));
     error.to_string()
 }
 
@@ -243,7 +243,7 @@ fn settings_that_do_not_say_what_to_do_are_refused_before_anything_is_written() 
     server.server.set_auto_bootstrap(true);
     server.server.add_auto_join(vec!["127.0.0.1:1".into()]);
     assert!(refused(&server).starts_with("auto-bootstrap and auto-join"));
-    let nowhere = Server::new(server.directory.path());
+    let nowhere = ManagedServer::new(server.directory.path());
     nowhere.set_auto_bootstrap(true);
     for _ in 0..2 {
         assert!(nowhere.start().unwrap_err().to_string().starts_with("no address set"));
@@ -290,14 +290,14 @@ fn a_cluster_that_refuses_ends_the_start_at_once() {
 #[test]
 fn start_and_stop_in_the_wrong_order_are_refused() {
     let server = TestServer::new();
-    assert!(matches!(server.server.stop(), Err(Error::NotRunning)));
-    assert!(matches!(server.server.handover(), Err(Error::NotRunning)));
+    assert!(matches!(server.server.stop(), Err(ManagedServerError::NotRunning)));
+    assert!(matches!(server.server.handover(), Err(ManagedServerError::NotRunning)));
     server.server.set_auto_bootstrap(true);
     server.server.start().unwrap();
-    assert!(matches!(server.server.start(), Err(Error::Running)));
+    assert!(matches!(server.server.start(), Err(ManagedServerError::Running)));
     server.server.stop().unwrap();
-    assert!(matches!(server.server.stop(), Err(Error::NotRunning)));
-    assert!(matches!(server.server.handover(), Err(Error::NotRunning)));
+    assert!(matches!(server.server.stop(), Err(ManagedServerError::NotRunning)));
+    assert!(matches!(server.server.handover(), Err(ManagedServerError::NotRunning)));
 }
 
 #[test]
@@ -305,7 +305,7 @@ fn one_of_many_threads_starts_it_and_one_stops_it() {
     let server = TestServer::new();
     server.server.set_auto_bootstrap(true);
     for _ in 0..3 {
-        for act in [Server::start, Server::stop] {
+        for act in [ManagedServer::start, ManagedServer::stop] {
             let done = AtomicUsize::new(0);
             std::thread::scope(|scope| {
                 for _ in 0..8 {

@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use bytes::Bytes;
-use dqlite::internals::wire::tuple::Value;
+use dqlite::internals::wire::tuple::WireValue;
 use std::io::{Read, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -61,7 +61,7 @@ fn independent_writers_never_meet_a_locked_database() {
             scope.spawn(move || {
                 for n in 0..100 {
                     let sql = "INSERT INTO t VALUES (?, ?)";
-                    client.exec_with(sql, &[Value::Integer(writer), Value::Integer(n)]).unwrap();
+                    client.exec_with(sql, &[WireValue::Integer(writer), WireValue::Integer(n)]).unwrap();
                     let mine = format!("SELECT count(*) FROM t WHERE writer = {writer}");
                     assert_eq!(client.integer(&mine), n + 1, "a client reads its own writes");
                 }
@@ -201,13 +201,13 @@ fn parameters_of_several_statements_are_taken_from_left_to_right() {
     let node = lone_node();
     let mut client = node.open("test.db");
     client.exec("CREATE TABLE t (a, b)").unwrap();
-    let values = [1, 2, 3].map(Value::Integer);
+    let values = [1, 2, 3].map(WireValue::Integer);
     let result =
         client.exec_with("INSERT INTO t VALUES (?, ?); INSERT INTO t VALUES (?, ?); -- end", &values);
     assert_eq!(result.unwrap().last_insert_id, 2);
     let rows = client.query("SELECT a, b FROM t").unwrap();
-    let int = Value::<Bytes>::Integer;
-    assert_eq!(rows, [vec![int(1), int(2)], vec![int(3), Value::Null]]);
+    let int = WireValue::<Bytes>::Integer;
+    assert_eq!(rows, [vec![int(1), int(2)], vec![int(3), WireValue::Null]]);
 }
 
 #[test]

@@ -13,9 +13,9 @@
 use crate::random_sql;
 use crate::support::*;
 use bytes::BytesMut;
-use dqlite::internals::wire::request::Statement;
+use dqlite::internals::wire::request::PreparedStatementBody;
 use dqlite::internals::wire::rows::{RowsEnd, RowsStep};
-use dqlite::internals::wire::tuple::{Params, Schema, Value};
+use dqlite::internals::wire::tuple::{Schema, WireParams, WireValue};
 use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::types::ValueRef;
 use std::io::Write;
@@ -55,7 +55,7 @@ impl Record<'_> {
         if !self.is_prepared() {
             return vec![if self.is_query { query_sql(self.sql) } else { exec_sql(self.sql) }];
         }
-        let bound = Statement { db, statement, schema, params: Params::none() };
+        let bound = PreparedStatementBody { db, statement, schema, params: WireParams::none() };
         vec![
             Request::Prepare { db: db.into(), sql: self.sql.to_owned().into(), schema },
             if self.is_query { Request::Query(bound) } else { Request::Exec(bound) },
@@ -206,11 +206,11 @@ fn refused(error: rusqlite::Error) -> Outcome {
 
 fn cell(value: ValueRef<'_>) -> Cell {
     match value {
-        ValueRef::Null => Value::Null,
-        ValueRef::Integer(n) => Value::Integer(n),
-        ValueRef::Real(x) => Value::Float(x),
-        ValueRef::Text(text) => Value::Text(text.to_vec().into()),
-        ValueRef::Blob(blob) => Value::Blob(blob.to_vec().into()),
+        ValueRef::Null => WireValue::Null,
+        ValueRef::Integer(n) => WireValue::Integer(n),
+        ValueRef::Real(x) => WireValue::Float(x),
+        ValueRef::Text(text) => WireValue::Text(text.to_vec().into()),
+        ValueRef::Blob(blob) => WireValue::Blob(blob.to_vec().into()),
     }
 }
 

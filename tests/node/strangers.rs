@@ -11,7 +11,7 @@ use dqlite::internals::raft::message::{
     TimeoutNow,
 };
 use dqlite::internals::raft::{
-    Configuration, Entry, EntryKind, Index, Role, Server, ServerId, SnapshotData, Stamp, Term,
+    Configuration, ConfiguredServer, Entry, EntryKind, Index, RaftRole, ServerId, SnapshotData, Stamp, Term,
 };
 use dqlite::internals::wire::handshake::Protocol;
 use dqlite::internals::wire::raft::encode;
@@ -37,7 +37,8 @@ fn bytes_of(message: Message, content: &[u8]) -> Vec<u8> {
 
 /// A snapshot of a cluster of these servers, far ahead of everybody.
 fn snapshot(ids: &[u64], content: &[u8]) -> Vec<u8> {
-    let server = |id: &u64| Server { id: ServerId(*id), address: format!("s{id}"), role: Role::Voter };
+    let server =
+        |id: &u64| ConfiguredServer { id: ServerId(*id), address: format!("s{id}"), role: RaftRole::Voter };
     snapshot_with(Configuration { servers: ids.iter().map(server).collect() }, content)
 }
 
@@ -230,13 +231,13 @@ fn commands_that_cannot_be_applied_are_not_stored() {
 #[test]
 fn configurations_that_no_cluster_can_live_with_are_not_stored() {
     let cluster = one_with_a_row();
-    let server = |id, address: String, role| Server { id: ServerId(id), address, role };
+    let server = |id, address: String, role| ConfiguredServer { id: ServerId(id), address, role };
     let own = cluster[0].address.to_string();
     let long = "n".repeat(CONFIGURATION_SIZE_MAX as usize);
     for servers in [
         vec![],
-        vec![server(1, own.clone(), Role::Spare), server(9, "nine".into(), Role::Standby)],
-        vec![server(1, own.clone(), Role::Voter), server(9, long, Role::Spare)],
+        vec![server(1, own.clone(), RaftRole::Spare), server(9, "nine".into(), RaftRole::Standby)],
+        vec![server(1, own.clone(), RaftRole::Voter), server(9, long, RaftRole::Spare)],
     ] {
         let configuration = Configuration { servers };
         let change = append(100, (1, 1), EntryKind::Change, &configuration.encode());

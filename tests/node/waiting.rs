@@ -1,8 +1,8 @@
 //! Waiting for the next commit: `PRAGMA dqlite_wait`, and `Database::changed`.
 
 use crate::support::*;
-use dqlite::internals::wire::request::Statement;
-use dqlite::internals::wire::tuple::{Params, Schema};
+use dqlite::internals::wire::request::PreparedStatementBody;
+use dqlite::internals::wire::tuple::{Schema, WireParams};
 use dqlite::{ReadMode, Watch, params};
 use tokio::time::timeout;
 
@@ -66,7 +66,12 @@ fn the_pragma_can_be_prepared_and_executed_without_rows() {
         panic!("not prepared")
     };
     assert_eq!((stmt.params, stmt.tail_offset), (0, first.len() as u64));
-    let run = || Statement { db: 0, statement: stmt.id, schema: Schema::V1, params: Params::none() };
+    let run = || PreparedStatementBody {
+        db: 0,
+        statement: stmt.id,
+        schema: Schema::V1,
+        params: WireParams::none(),
+    };
     waiter.send(Request::Query(run())).unwrap();
     assert_eq!(index(&mut waiter), seen);
     writer.exec("DELETE FROM t").unwrap();

@@ -3,9 +3,9 @@
 
 use crate::random::Random;
 use dqlite::internals::raft::{
-    Entry, EntryKind, Index, Raft, Recollection, Seq, ServerId, SnapshotPoint, Start, StoredLog, Term,
+    Entry, EntryKind, Index, Raft, RecordedCommits, Seq, ServerId, SnapshotPoint, Start, StoredLog, Term,
 };
-use dqlite::internals::store::{self, Event};
+use dqlite::internals::store::{self, StoreEvent};
 use std::collections::VecDeque;
 
 /// Disk request.
@@ -39,7 +39,7 @@ pub struct Disk<S = Vec<u64>> {
     /// Whether a process has been asked for read leases. A node syncs this mark before it asks its core.
     pub has_lease_mark: bool,
     /// Positions that the processes have noted.
-    pub recollection: Recollection,
+    pub recollection: RecordedCommits,
     pub snapshot: Option<(SnapshotPoint, S)>,
     /// Size of the last snapshot that this server has taken, in bytes.
     pub snapshot_bytes: u64,
@@ -103,7 +103,7 @@ impl<S: Clone + Default> Disk<S> {
     /// Ends the current sync and returns its events. If the disk is full, appends are dropped, and
     /// installations fail without an effect. If it is only full of its own log, no commands fit, but
     /// everything else does. Terms and votes always fit.
-    pub fn finish_sync(&mut self, full: bool, full_of_log: bool, random: &mut Random) -> Vec<Event> {
+    pub fn finish_sync(&mut self, full: bool, full_of_log: bool, random: &mut Random) -> Vec<StoreEvent> {
         let fits_through = if full_of_log { self.fits_through } else { None };
         let mut events = Vec::new();
         for _ in 0..std::mem::take(&mut self.syncing) {
@@ -115,12 +115,15 @@ impl<S: Clone + Default> Disk<S> {
                     break;
                 }
                 DiskRequest::Install { point, .. } if full => {
-                    Event::SnapshotInstallFailed { index: point.index, error: no_space() }
+                    StoreEvent::SnapshotInstallFailed { index: point.index, error: no_space() }
                 }
                 request => self.write(request),
             };
             // One report covers all requests before it.
-            if matches!((events.last(), &event), (Some(Event::Persisted { .. }), Event::Persisted { .. })) {
+            if matches!(
+                (events.last(), &event),
+                (Some(StoreEvent::Persisted { .. }), StoreEvent::Persisted { .. })
+            ) {
                 events.pop();
             }
             events.push(event);
@@ -136,15 +139,15 @@ impl<S: Clone + Default> Disk<S> {
         mut entries: Vec<Entry>,
         seq: Seq,
         random: &mut Random,
-    ) -> Event {
+    ) -> StoreEvent {
         entries.truncate(random.between(0, entries.len() as u64 - 1) as usize);
         self.write(DiskRequest::Append { first, entries, seq });
         self.queue.retain(|request| !matches!(request, DiskRequest::Append { .. }));
         self.drops_appends = true;
-        Event::Full { seq, stored: Index(self.last()), error: no_space() }
+        StoreEvent::Full { seq, stored: Index(self.last()), error: no_space() }
     }
 
-    fn write(&mut self, request: DiskRequest<S>) -> Event {
+    fn write(&mut self, request: DiskRequest<S>) -> StoreEvent {
         match request {
             DiskRequest::Vote { term, voted_for, seq } => {
                 assert!(
@@ -154,7 +157,7 @@ impl<S: Clone + Default> Disk<S> {
                 );
                 self.term = term;
                 self.voted_for = voted_for;
-                Event::Persisted { seq }
+                StoreEvent::Persisted { seq }
             }
             DiskRequest::Amnesia { has_amnesia, seq } => {
                 assert!(
@@ -162,24 +165,24 @@ impl<S: Clone + Default> Disk<S> {
                     "amnesia ended on a disk with which the server could vote again in its term"
                 );
                 self.has_amnesia = has_amnesia;
-                Event::Persisted { seq }
+                StoreEvent::Persisted { seq }
             }
             DiskRequest::Append { first, entries, seq } => {
                 assert_eq!(first.0, self.last() + 1, "append leaves a gap or overlaps");
                 self.entries.extend(entries);
-                Event::Persisted { seq }
+                StoreEvent::Persisted { seq }
             }
             DiskRequest::Truncate { from, seq } => {
                 let keep = from.0.checked_sub(self.first).expect("truncation below the first entry");
                 self.entries.truncate(keep as usize);
-                Event::Persisted { seq }
+                StoreEvent::Persisted { seq }
             }
             DiskRequest::Install { point, content } => {
                 let index = point.index;
                 self.first = index.0 + 1;
                 self.entries.clear();
                 self.snapshot = Some((point, content));
-                Event::SnapshotInstalled { index }
+                StoreEvent::SnapshotInstalled { index }
             }
         }
     }
@@ -247,7 +250,7 @@ impl<S: Clone + Default> Disk<S> {
             has_amnesia: self.has_amnesia,
             has_losses: false,
             has_lease_mark: self.has_lease_mark,
-            recollection: self.recollection.clone(),
+            recorded_commits: self.recollection.clone(),
         }
     }
 }

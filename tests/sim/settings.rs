@@ -1,7 +1,7 @@
 //! Settings of a simulated world, drawn from its seed.
 
 use crate::random::Random;
-use dqlite::internals::raft::{Options, ServerId, TrailingStrategy};
+use dqlite::internals::raft::{RaftOptions, ServerId, TrailingStrategy};
 
 #[derive(Debug, Clone)]
 pub struct Settings {
@@ -160,7 +160,7 @@ impl Settings {
 
     /// Draws the options for one start of a server. The heartbeats of every leader stay more frequent than
     /// the election timeouts of its followers, or the cluster could not keep a leader.
-    pub fn draw_options(&self, node: usize, random: &mut Random) -> Options {
+    pub fn draw_options(&self, node: usize, random: &mut Random) -> RaftOptions {
         let mut options = self.options(node);
         if self.unequal_latencies && self.coups {
             // A server of 0.1.0 is in danger when it has the longest lease.
@@ -174,8 +174,8 @@ impl Settings {
         options
     }
 
-    pub fn options(&self, node: usize) -> Options {
-        Options {
+    pub fn options(&self, node: usize) -> RaftOptions {
+        RaftOptions {
             id: id_of(node),
             address: address_of(node),
             election_timeout_ms: self.election_ms,

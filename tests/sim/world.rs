@@ -12,7 +12,8 @@ use crate::random::Random;
 use crate::settings::{Settings, address_of, id_of};
 use dqlite::internals::node::replica::{self, HeldMessages, Replica};
 use dqlite::internals::raft::{
-    Configuration, Entry, EntryKind, Index, Message, Role, Server, ServerId, ServerState, SnapshotPoint, Term,
+    Configuration, ConfiguredServer, Entry, EntryKind, Index, Message, RaftRole, ServerId, ServerState,
+    SnapshotPoint, Term,
 };
 use dqlite::internals::store;
 use ports::{Letter, List};
@@ -140,7 +141,7 @@ struct Node {
     /// Number of messages that were returned because their connection was replaced, and not sent again yet.
     returned: Cell<u64>,
     /// Reports of the store that the Raft thread has not handled.
-    reports: VecDeque<store::Event>,
+    reports: VecDeque<store::StoreEvent>,
     /// Messages that wait for the Raft thread, with their senders.
     inbox: VecDeque<(usize, Message)>,
     /// Requests of clients that wait for the Raft thread.
@@ -258,7 +259,7 @@ impl World {
     fn with_settings(settings: Settings, mut random: Random, defect: Option<Defect>, traced: bool) -> World {
         let founders = if settings.together { settings.nodes } else { 1 };
         let servers = (0..founders)
-            .map(|n| Server { id: id_of(n), address: address_of(n), role: Role::Voter })
+            .map(|n| ConfiguredServer { id: id_of(n), address: address_of(n), role: RaftRole::Voter })
             .collect();
         let payload = Configuration { servers }.encode();
         let bootstrap = vec![Entry { term: Term(1), kind: EntryKind::Change, payload }];
@@ -428,25 +429,25 @@ impl World {
                 }
             }
             Event::ConnectionLost { node, leader } => {
-                self.handle(node, replica::Event::ConnectionLost { leader: id_of(leader) });
+                self.handle(node, replica::ReplicaEvent::ConnectionLost { leader: id_of(leader) });
             }
             Event::Contact { node, peer } => {
-                self.handle(node, replica::Event::Contact { id: id_of(peer) });
+                self.handle(node, replica::ReplicaEvent::Contact { id: id_of(peer) });
             }
             Event::Unreachable { node, peer, .. } => {
-                self.handle(node, replica::Event::Unreachable { id: id_of(peer) });
+                self.handle(node, replica::ReplicaEvent::Unreachable { id: id_of(peer) });
             }
             Event::Synced { node, .. } => self.synced(node),
             Event::Reported { node, .. } => self.reported(node),
             Event::Retry { node, .. } => {
                 self.nodes[node].retrying = false;
-                self.handle(node, replica::Event::Retry);
+                self.handle(node, replica::ReplicaEvent::Retry);
             }
             Event::SnapshotOpened { node, to, term, index, .. } => {
                 self.snapshot_opened(node, to, term, index);
             }
             Event::SnapshotSent { node, to, ok, .. } => {
-                self.handle(node, replica::Event::SnapshotSent { to, ok });
+                self.handle(node, replica::ReplicaEvent::SnapshotSent { to, ok });
             }
             Event::SnapshotRead { node, point, list, .. } => self.snapshot_read(node, point, list),
             Event::SnapshotWritten { node, point, list, .. } => self.snapshot_written(node, point, list),

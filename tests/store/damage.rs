@@ -14,8 +14,8 @@
 //! * **Snapshot data of no bytes** does not count, as in C: then an older snapshot and the log have it all.
 
 use crate::random::Random;
-use dqlite::internals::store::fs::{Existing, File, Fs};
-use dqlite::internals::store::{AutoRecovery, Directory, Error, Loaded};
+use dqlite::internals::store::fs::{Fs, IfFileExists, WritableFile};
+use dqlite::internals::store::{AutoRecovery, DataDirectory, Error, LoadedState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io;
@@ -65,11 +65,11 @@ impl Fs for Memory {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         self.get(path).map(|content| content.to_vec())
     }
-    fn create(&self, path: &Path, _: Existing) -> io::Result<Box<dyn File>> {
+    fn create(&self, path: &Path, _: IfFileExists) -> io::Result<Box<dyn WritableFile>> {
         self.0.lock().unwrap().insert(name(path), Arc::default());
         self.open(path)
     }
-    fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
+    fn open(&self, path: &Path) -> io::Result<Box<dyn WritableFile>> {
         self.get(path)?;
         Ok(Box::new(Handle(self.clone(), name(path))))
     }
@@ -90,7 +90,7 @@ impl Fs for Memory {
     }
 }
 
-impl File for Handle {
+impl WritableFile for Handle {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut files = self.0.0.lock().unwrap();
         let content = Arc::make_mut(files.get_mut(&self.1).unwrap());
@@ -148,9 +148,9 @@ fn unpack(fixture: &Path) -> Files {
     files
 }
 
-fn load(files: &Files, dir: &Path) -> Result<Loaded, Error> {
+fn load(files: &Files, dir: &Path) -> Result<LoadedState, Error> {
     let fs = Arc::new(Memory(Arc::new(Mutex::new(files.clone()))));
-    Directory::open_on(fs, dir)?.lock()?.load(AutoRecovery::Off)
+    DataDirectory::open_on(fs, dir)?.lock()?.load(AutoRecovery::Off)
 }
 
 /// Where the batches of a sound segment begin and end, and how many entries each has.
@@ -192,8 +192,9 @@ fn apply(content: &[u8], damage: Damage) -> Vec<u8> {
 }
 
 /// Whether every entry up to the same last one is there, if need be as an older snapshot.
-fn is_complete(loaded: &Loaded, sound: &Loaded) -> bool {
-    let snapshot = |loaded: &Loaded| loaded.snapshot.as_ref().map_or(0, |snapshot| snapshot.point.index.0);
+fn is_complete(loaded: &LoadedState, sound: &LoadedState) -> bool {
+    let snapshot =
+        |loaded: &LoadedState| loaded.snapshot.as_ref().map_or(0, |snapshot| snapshot.point.index.0);
     let common = loaded.entries.len().min(sound.entries.len());
     loaded.next_index() == sound.next_index()
         && loaded.first_index.0 <= snapshot(loaded) + 1
@@ -202,9 +203,9 @@ fn is_complete(loaded: &Loaded, sound: &Loaded) -> bool {
 }
 
 /// Returns the first difference between two loaded directories, if there is any.
-fn difference(loaded: &Loaded, sound: &Loaded) -> Option<&'static str> {
-    let point = |loaded: &Loaded| loaded.snapshot.as_ref().map(|snapshot| snapshot.point.clone());
-    let content = |loaded: &Loaded| loaded.snapshot.as_ref().map(|snapshot| snapshot.content.clone());
+fn difference(loaded: &LoadedState, sound: &LoadedState) -> Option<&'static str> {
+    let point = |loaded: &LoadedState| loaded.snapshot.as_ref().map(|snapshot| snapshot.point.clone());
+    let content = |loaded: &LoadedState| loaded.snapshot.as_ref().map(|snapshot| snapshot.content.clone());
     if (loaded.first_index, &loaded.entries) != (sound.first_index, &sound.entries) {
         Some("entries")
     } else if point(loaded) != point(sound) {
@@ -217,7 +218,7 @@ fn difference(loaded: &Loaded, sound: &Loaded) -> Option<&'static str> {
 }
 
 /// Whether the format cannot tell this damage; see the module.
-fn is_allowed(name: &str, content: &[u8], damage: Damage, loaded: &Loaded, sound: &Loaded) -> bool {
+fn is_allowed(name: &str, content: &[u8], damage: Damage, loaded: &LoadedState, sound: &LoadedState) -> bool {
     let is_data = name.starts_with("snapshot-") && !name.ends_with(".meta");
     match (difference(loaded, sound), damage) {
         (None, _) => true,

@@ -4,8 +4,8 @@
 //! directory (`expected`) and what both C releases did with it (`observed`).
 
 use bytes::Bytes;
-use dqlite::internals::raft::{Configuration, EntryKind, Role};
-use dqlite::internals::store::{AutoRecovery, Directory, Error, Loaded, LoadedSnapshot};
+use dqlite::internals::raft::{Configuration, EntryKind, RaftRole};
+use dqlite::internals::store::{AutoRecovery, DataDirectory, Error, LoadedSnapshot, LoadedState};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use std::fs;
@@ -33,8 +33,8 @@ fn names(prefixes: &[&str]) -> Vec<String> {
     names
 }
 
-fn load(dir: &Path) -> Result<Loaded, Error> {
-    Directory::open(dir)?.lock()?.load(AutoRecovery::On)
+fn load(dir: &Path) -> Result<LoadedState, Error> {
+    DataDirectory::open(dir)?.lock()?.load(AutoRecovery::On)
 }
 
 /// The files of a directory, with the time in the names of those set aside replaced as in the manifests.
@@ -57,9 +57,9 @@ fn hex_sha256(bytes: &[u8]) -> String {
 
 fn configuration_json(configuration: &Configuration) -> Value {
     let role = |role| match role {
-        Role::Standby => 0,
-        Role::Voter => 1,
-        Role::Spare => 2,
+        RaftRole::Standby => 0,
+        RaftRole::Voter => 1,
+        RaftRole::Spare => 2,
     };
     let servers = configuration.servers.iter().map(|server| {
         serde_json::json!({ "id": server.id.0, "address": server.address, "role_code": role(server.role) })
@@ -75,7 +75,7 @@ fn without_role_names(servers: &Value) -> Value {
     servers
 }
 
-fn assert_entries(name: &str, expected: &Value, loaded: &Loaded) {
+fn assert_entries(name: &str, expected: &Value, loaded: &LoadedState) {
     let first = expected["first_index"].as_u64();
     if let Some(first) = first {
         assert_eq!(loaded.first_index.0, first, "{name}: first index");
@@ -102,7 +102,7 @@ fn assert_entries(name: &str, expected: &Value, loaded: &Loaded) {
     }
 }
 
-fn assert_configurations(name: &str, expected: &Value, loaded: &Loaded) {
+fn assert_configurations(name: &str, expected: &Value, loaded: &LoadedState) {
     let expected: Vec<_> = expected["configuration_entries"]
         .as_array()
         .unwrap()
@@ -427,7 +427,8 @@ fn without_auto_recovery_nothing_is_set_aside() {
     {
         let dir = unpack(name);
         let before = files(dir.path());
-        let error = Directory::open(dir.path()).unwrap().lock().unwrap().load(AutoRecovery::Off).unwrap_err();
+        let error =
+            DataDirectory::open(dir.path()).unwrap().lock().unwrap().load(AutoRecovery::Off).unwrap_err();
         assert!(error.to_string().starts_with("raft_start(): io: load "), "{name}: {error}");
         assert_eq!(files(dir.path()), before, "{name}");
     }

@@ -4,10 +4,10 @@
 //! the Raft thread applies it, and the tables are read through the VFS.
 
 use dqlite::internals::config::{CHECKPOINT_THRESHOLD_FRAMES, PAGE_SIZE};
-use dqlite::internals::db::{Fsm, Registry, Snapshot};
+use dqlite::internals::db::{DatabaseRegistry, Fsm, Snapshot};
 use dqlite::internals::raft::{EntryKind, Index};
-use dqlite::internals::sqlite::{self, Step, Value};
-use dqlite::internals::store::{AutoRecovery, Directory};
+use dqlite::internals::sqlite::{self, SqliteStep, SqliteValue};
+use dqlite::internals::store::{AutoRecovery, DataDirectory};
 use dqlite::internals::vfs::{Vfs, VfsConnection};
 use serde_json::Value as Json;
 use sha2::{Digest, Sha256};
@@ -25,13 +25,13 @@ fn fixtures() -> Vec<PathBuf> {
 }
 
 /// Applies snapshot and log, whatever the configuration says about who leads.
-fn replay(directory: &Path) -> Registry {
+fn replay(directory: &Path) -> DatabaseRegistry {
     sqlite::initialize().unwrap();
     // With this mark, a server starts with all entries in memory.
     std::fs::write(directory.join("past-unknown"), "").unwrap();
-    let loaded = Directory::open(directory).unwrap().lock().unwrap().load(AutoRecovery::On).unwrap();
+    let loaded = DataDirectory::open(directory).unwrap().lock().unwrap().load(AutoRecovery::On).unwrap();
     let vfs = Arc::new(Vfs::register(CHECKPOINT_THRESHOLD_FRAMES).unwrap());
-    let registry = Arc::new(Registry::new(vfs));
+    let registry = Arc::new(DatabaseRegistry::new(vfs));
     let fsm = Fsm::new(registry.clone());
     let mut applied = Index(0);
     if let Some(snapshot) = loaded.snapshot {
@@ -47,10 +47,10 @@ fn replay(directory: &Path) -> Registry {
     Arc::into_inner(registry).expect("the state machine was the only other owner")
 }
 
-fn rows(connection: &VfsConnection, sql: &str, mut each: impl FnMut(&[Value<'_>])) {
+fn rows(connection: &VfsConnection, sql: &str, mut each: impl FnMut(&[SqliteValue<'_>])) {
     let mut statement = connection.prepare(sql.as_bytes()).unwrap().statement.unwrap();
-    while statement.step().unwrap() == Step::Row {
-        let row: Vec<Value<'_>> =
+    while statement.step().unwrap() == SqliteStep::Row {
+        let row: Vec<SqliteValue<'_>> =
             (0..statement.column_count()).map(|i| statement.value(i).unwrap()).collect();
         each(&row);
     }
@@ -63,11 +63,11 @@ fn table_hash(connection: &VfsConnection, table: &str) -> (u64, String) {
     rows(connection, &format!("SELECT * FROM \"{table}\" ORDER BY rowid"), |row| {
         for value in row {
             match value {
-                Value::Null => hash.update(b"N"),
-                Value::Integer(n) => hash.update(format!("I{n}")),
-                Value::Real(x) => hash.update([&b"F"[..], &x.to_le_bytes()].concat()),
-                Value::Text(text) => hash.update([b"T", *text].concat()),
-                Value::Blob(blob) => hash.update([b"B", *blob].concat()),
+                SqliteValue::Null => hash.update(b"N"),
+                SqliteValue::Integer(n) => hash.update(format!("I{n}")),
+                SqliteValue::Real(x) => hash.update([&b"F"[..], &x.to_le_bytes()].concat()),
+                SqliteValue::Text(text) => hash.update([b"T", *text].concat()),
+                SqliteValue::Blob(blob) => hash.update([b"B", *blob].concat()),
             }
             hash.update(b";");
         }
@@ -77,7 +77,7 @@ fn table_hash(connection: &VfsConnection, table: &str) -> (u64, String) {
     (count, hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-fn check_database(name: &str, registry: &Registry, database: &str, expected: &Json) {
+fn check_database(name: &str, registry: &DatabaseRegistry, database: &str, expected: &Json) {
     let tables = expected["tables"].as_object().unwrap();
     if tables.is_empty() && registry.get(database.as_bytes()).is_none() {
         return;
@@ -89,7 +89,7 @@ fn check_database(name: &str, registry: &Registry, database: &str, expected: &Js
         assert_eq!(Some(&*hash), expected["sha256"].as_str(), "{name}: content of {database}.{table}");
     }
     rows(&connection, "PRAGMA integrity_check", |row| {
-        assert_eq!(row, [Value::Text(b"ok")], "{name}: {database}");
+        assert_eq!(row, [SqliteValue::Text(b"ok")], "{name}: {database}");
     });
 }
 
@@ -130,7 +130,7 @@ fn what_is_captured_from_a_replayed_directory_restores_to_the_same_rows() {
     assert_eq!(content.len() % 8, 0);
     assert!(content.len() > PAGE_SIZE);
     let vfs = Arc::new(Vfs::register(CHECKPOINT_THRESHOLD_FRAMES).unwrap());
-    let restored = Arc::new(Registry::new(vfs));
+    let restored = Arc::new(DatabaseRegistry::new(vfs));
     Fsm::new(restored.clone()).replace(&Snapshot::read_from(&mut &content[..]).unwrap()).unwrap();
     for (database, expected) in manifest["sql_after_replay"].as_object().unwrap() {
         check_database(name, &restored, database, expected);

@@ -1,8 +1,8 @@
 //! Promises of the VFS to the rest of the node, one test for each, through real SQLite statements.
 
 use dqlite::internals::config::PAGE_SIZE;
-use dqlite::internals::sqlite::Step;
-use dqlite::internals::vfs::{self, Page, PageRef, Vfs, View};
+use dqlite::internals::sqlite::SqliteStep;
+use dqlite::internals::vfs::{self, PageRef, Vfs, VfsPage, View};
 
 use crate::support::{Bench, DELETE, assert_intact, assert_same_content, create_big, int, text, try_int};
 
@@ -227,16 +227,16 @@ fn abort_waits_for_a_statement_that_still_reads_speculative_state() {
     bench.commit(&writer, "CREATE TABLE t(a); INSERT INTO t VALUES(1)");
     bench.write(&writer, "BEGIN IMMEDIATE; INSERT INTO t VALUES(2)").unwrap();
     let mut cursor = writer.prepare(b"SELECT a FROM t").unwrap().statement.unwrap();
-    assert_eq!(cursor.step().unwrap(), Step::Row);
+    assert_eq!(cursor.step().unwrap(), SqliteStep::Row);
     writer.execute(b"COMMIT").unwrap();
     bench.take();
     let mut committed = reader.prepare(b"SELECT a FROM t").unwrap().statement.unwrap();
-    assert_eq!(committed.step().unwrap(), Step::Row);
+    assert_eq!(committed.step().unwrap(), SqliteStep::Row);
     assert_eq!(bench.database.abort(), Err(vfs::Error::Busy));
-    assert_eq!(cursor.step().unwrap(), Step::Row);
+    assert_eq!(cursor.step().unwrap(), SqliteStep::Row);
     cursor.reset();
     bench.abort();
-    assert_eq!(committed.step().unwrap(), Step::Done);
+    assert_eq!(committed.step().unwrap(), SqliteStep::Done);
     assert_eq!(int(&writer, "SELECT count(*) FROM t"), 1);
 }
 
@@ -530,12 +530,12 @@ fn pages_around_the_pending_byte_keep_their_content() {
     // Pretend the database is large: SQLite allocates pages beyond the declared size and never reads the
     // others.
     for size in [PENDING - 2, 5 * (PENDING - 1) - 2] {
-        let mut pages: Vec<Page> = leader.database.capture().pages.into_pages().collect();
+        let mut pages: Vec<VfsPage> = leader.database.capture().pages.into_pages().collect();
         let mut page1 = *pages[0].load();
         page1[28..32].copy_from_slice(&size.to_be_bytes());
-        pages[0] = Page::new(PageRef::new(page1));
-        pages.resize(size as usize, Page::new(PageRef::new([0; PAGE_SIZE])));
-        let image = vfs::Image::new(pages);
+        pages[0] = VfsPage::new(PageRef::new(page1));
+        pages.resize(size as usize, VfsPage::new(PageRef::new([0; PAGE_SIZE])));
+        let image = vfs::DatabaseImage::new(pages);
         follower.database.restore(image.clone()).unwrap();
         leader.database.restore(image).unwrap();
         let base = i64::from(size);
@@ -989,8 +989,8 @@ fn an_image_that_is_no_wal_database_is_refused() {
     let bench = Bench::new();
     let mut page = *bench.database.capture().pages[0].load();
     page[18] = 1;
-    for pages in [vec![Page::new(PageRef::new(page))], Vec::new()] {
-        assert_eq!(bench.database.restore(vfs::Image::new(pages)), Err(vfs::Error::BadImage));
+    for pages in [vec![VfsPage::new(PageRef::new(page))], Vec::new()] {
+        assert_eq!(bench.database.restore(vfs::DatabaseImage::new(pages)), Err(vfs::Error::BadImage));
     }
 }
 
@@ -1071,7 +1071,7 @@ fn a_connection_outlives_its_vfs_and_its_database() {
     drop(bench);
     assert_eq!(int(&connection, "SELECT sum(a) FROM t"), 1);
     drop(connection);
-    assert_eq!(statement.value(0).unwrap(), dqlite::internals::sqlite::Value::Integer(1));
+    assert_eq!(statement.value(0).unwrap(), dqlite::internals::sqlite::SqliteValue::Integer(1));
 }
 
 impl Bench {

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
 use dqlite::internals::config::{PAGE_SIZE, SCRATCH_PAGES_FREE};
-use dqlite::internals::vfs::{self, Page, Vfs};
+use dqlite::internals::vfs::{self, Vfs, VfsPage};
 
 use crate::support::{Bench, assert_intact, assert_same_content, int, try_int};
 
@@ -103,13 +103,13 @@ fn the_space_of_many_free_pages_returns_to_the_file_system() {
     vfs.use_file(file.try_clone().unwrap());
     let page = vfs.create_database("test.db").unwrap().capture().pages[0].clone();
     let allocated = || file.metadata().unwrap().blocks() * 512 / PAGE_SIZE as u64;
-    let mut pages: Vec<Page> = vec![page; SCRATCH_PAGES_FREE + 100];
+    let mut pages: Vec<VfsPage> = vec![page; SCRATCH_PAGES_FREE + 100];
     vfs.page_store().take(&mut pages).unwrap();
     assert!(allocated() >= pages.len() as u64);
     pages.truncate(100);
     vfs.move_pages().unwrap();
     assert!(allocated() < 200, "{} pages", allocated());
-    let mut more = pages[..1].iter().map(|page| Page::new(page.load())).collect::<Vec<_>>();
+    let mut more = pages[..1].iter().map(|page| VfsPage::new(page.load())).collect::<Vec<_>>();
     vfs.page_store().take(&mut more).unwrap();
     assert_eq!(more[0].load(), pages[0].load());
     assert!(pages.iter().all(|page| page.load() == pages[0].load()));

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 
-use dqlite::internals::sqlite::{Step, Value};
+use dqlite::internals::sqlite::{SqliteStep, SqliteValue};
 use dqlite::internals::vfs::{TransactionId, Vfs, VfsConnection, VfsDatabase, View};
 
 use crate::support::sql::{Sql, dump, run_on_plain, run_on_vfs};
@@ -364,7 +364,7 @@ impl Storm {
         while !self.stop.load(Ordering::Relaxed) {
             let lowest = self.published.load(Ordering::SeqCst).max(last);
             match statement.step() {
-                Ok(step) => assert_eq!(step, Step::Row),
+                Ok(step) => assert_eq!(step, SqliteStep::Row),
                 // The one statement that starts in the instant of an abort.
                 Err(error) => {
                     assert_eq!(error.code, SQLITE_IOERR_SHMLOCK, "{error}");
@@ -373,7 +373,7 @@ impl Storm {
                 }
             }
             let values = [0, 1, 2].map(|i| match statement.value(i).unwrap() {
-                Value::Integer(value) => value,
+                SqliteValue::Integer(value) => value,
                 other => panic!("{other:?}"),
             });
             statement.reset();

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use dqlite::internals::sqlite::{Error, Step, Value};
+use dqlite::internals::sqlite::{Error, SqliteStep, SqliteValue};
 use dqlite::internals::vfs::{Vfs, VfsConnection, VfsDatabase, View};
 
 use crate::support::{Bench, Random, assert_intact, int, try_int};
@@ -151,19 +151,21 @@ fn a_query_that_lost_its_view_fails_when_it_goes_on() {
     let (bench, writer) = bench();
     let reader = reader(&bench);
     let mut query = reader.prepare(b"SELECT v FROM t").unwrap().statement.unwrap();
-    assert_eq!(query.step().unwrap(), Step::Row);
+    assert_eq!(query.step().unwrap(), SqliteStep::Row);
     crowd_out(&bench, &writer);
     let lost = loop {
         match query.step() {
-            Ok(Step::Row) => assert_eq!(query.value(0).unwrap(), Value::Integer(0), "a row of the new state"),
-            Ok(Step::Done) => panic!("all pages were in the cache"),
+            Ok(SqliteStep::Row) => {
+                assert_eq!(query.value(0).unwrap(), SqliteValue::Integer(0), "a row of the new state")
+            }
+            Ok(SqliteStep::Done) => panic!("all pages were in the cache"),
             Err(error) => break error,
         }
     };
     assert_eq!(lost.code, SQLITE_BUSY_SNAPSHOT);
     query.reset();
-    assert_eq!(query.step().unwrap(), Step::Row);
-    assert_ne!(query.value(0).unwrap(), Value::Integer(0));
+    assert_eq!(query.step().unwrap(), SqliteStep::Row);
+    assert_ne!(query.value(0).unwrap(), SqliteValue::Integer(0));
 }
 
 #[test]
@@ -230,8 +232,8 @@ fn read_slowly(connection: &VfsConnection, random: &mut Random) -> Result<(), Er
     let mut query = connection.prepare(sql)?.statement.unwrap();
     let mut rows = 0;
     let mut first = None;
-    while query.step()? == Step::Row {
-        let Value::Integer(value) = query.value(0)? else { panic!("not a number") };
+    while query.step()? == SqliteStep::Row {
+        let SqliteValue::Integer(value) = query.value(0)? else { panic!("not a number") };
         assert_eq!(*first.get_or_insert(value), value, "two states in one view");
         rows += 1;
         if random.below(100) < 2 {

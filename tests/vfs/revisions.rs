@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use dqlite::internals::sqlite::{Step, Value};
+use dqlite::internals::sqlite::{SqliteStep, SqliteValue};
 use dqlite::internals::vfs::View;
 
 use crate::support::{Bench, assert_intact, create_big, int};
@@ -22,7 +22,7 @@ fn a_query_borrows_its_pages_and_returns_them() {
         let owners = Arc::strong_count(&page);
         let mut query =
             reader.prepare(format!("SELECT a FROM t{table}").as_bytes()).unwrap().statement.unwrap();
-        assert_eq!(query.step(), Ok(Step::Row));
+        assert_eq!(query.step(), Ok(SqliteStep::Row));
         borrowed += Arc::strong_count(&page) - owners;
         query.reset();
         assert_eq!(Arc::strong_count(&page), owners);
@@ -53,8 +53,8 @@ fn a_query_that_stays_open_sees_the_commits_of_its_connection() {
     connection.set_view(View::Speculative).unwrap();
     let mut query = connection.prepare(b"SELECT a FROM t").unwrap().statement.unwrap();
     for expected in [1, 12, 23] {
-        assert_eq!(query.step(), Ok(Step::Row));
-        assert_eq!(query.value(0), Ok(Value::Integer(expected)));
+        assert_eq!(query.step(), Ok(SqliteStep::Row));
+        assert_eq!(query.value(0), Ok(SqliteValue::Integer(expected)));
         connection.execute(b"UPDATE t SET a = a + 10").unwrap();
         bench.take();
         bench.publish_all();

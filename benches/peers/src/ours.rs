@@ -13,16 +13,17 @@ use crate::load::Cluster;
 use crate::{ELECTION_TIMEOUT_MS, HEARTBEAT_MS};
 use bytes::Bytes;
 use dqlite::internals::config;
-use dqlite::internals::db::Refused;
+use dqlite::internals::db::RequestRefusal;
 use dqlite::internals::node::replica::{
-    self, Fault, HeldMessages, Ports, Replica, ReplicaRequest, StateMachine,
+    self, HeldMessages, Ports, Replica, ReplicaFault, ReplicaRequest, StateMachine,
 };
 use dqlite::internals::raft::message::InstallSnapshot;
 use dqlite::internals::raft::{
-    Configuration, Entry, EntryKind, Index, Message, Options, Output, Peer, Raft, Refusal, Role, Seq, Server,
-    ServerId, ServerState, SnapshotData, SnapshotPoint, Start, Term, Time, TrailingStrategy,
+    Configuration, ConfiguredServer, Entry, EntryKind, Index, Message, Output, PeerIdentity, Raft,
+    RaftOptions, RaftRefusal, RaftRole, Seq, ServerId, ServerState, SnapshotData, SnapshotPoint, Start, Term,
+    Time, TrailingStrategy,
 };
-use dqlite::internals::store::{self, AutoRecovery, Directory, Store};
+use dqlite::internals::store::{self, AutoRecovery, DataDirectory, Store};
 use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -30,14 +31,14 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{oneshot, watch};
 
-type Event = replica::Event<Callers, ()>;
+type Event = replica::ReplicaEvent<Callers, ()>;
 
 /// State machine that ignores commands. A proposer only waits for the commit.
 struct Callers;
 
 struct Proposal {
     command: Bytes,
-    done: oneshot::Sender<Result<(), Refused>>,
+    done: oneshot::Sender<Result<(), RequestRefusal>>,
 }
 
 impl StateMachine for Callers {
@@ -53,32 +54,32 @@ impl StateMachine for Callers {
         false
     }
 
-    fn publish(&mut self, proposal: Proposal) -> Result<(), Fault> {
+    fn publish(&mut self, proposal: Proposal) -> Result<(), ReplicaFault> {
         let _ = proposal.done.send(Ok(()));
         Ok(())
     }
 
     fn void(&mut self, _: &Proposal) {}
 
-    fn refuse(&mut self, proposal: Proposal, why: Refused) {
+    fn refuse(&mut self, proposal: Proposal, why: RequestRefusal) {
         let _ = proposal.done.send(Err(why));
     }
 
-    fn apply(&mut self, _: &Bytes) -> Result<bool, Fault> {
+    fn apply(&mut self, _: &Bytes) -> Result<bool, ReplicaFault> {
         Ok(true)
     }
 
-    fn answer(&mut self, (): (), _: Result<(), Refusal>) {}
+    fn answer(&mut self, (): (), _: Result<(), RaftRefusal>) {}
     fn capture(&self) {}
 
-    fn restore(&mut self, (): &()) -> Result<bool, Fault> {
+    fn restore(&mut self, (): &()) -> Result<bool, ReplicaFault> {
         Ok(true)
     }
 
     fn begin_leading(&mut self) {}
 
     fn end_leading(&mut self, unfinished: impl Iterator<Item = Proposal>) {
-        unfinished.for_each(|own| self.refuse(own, Refused::LeadershipLost));
+        unfinished.for_each(|own| self.refuse(own, RequestRefusal::LeadershipLost));
     }
 
     fn set_ready(&mut self, _: bool, _: Option<Time>) {}
@@ -171,8 +172,8 @@ struct Reports {
 }
 
 impl Reports {
-    fn report(&self, event: store::Event) {
-        if let (store::Event::Persisted { seq }, Some(gauge)) = (&event, &self.gauge) {
+    fn report(&self, event: store::StoreEvent) {
+        if let (store::StoreEvent::Persisted { seq }, Some(gauge)) = (&event, &self.gauge) {
             let mut appends = self.appends.lock().unwrap_or_else(PoisonError::into_inner);
             let durable = appends.iter().take_while(|(append, _)| append <= seq).count();
             gauge.synced(appends.drain(..durable).map(|(_, commands)| commands).sum());
@@ -207,8 +208,8 @@ fn id(position: usize) -> ServerId {
     ServerId(position as u64 + 1)
 }
 
-fn options(position: usize) -> Options {
-    Options {
+fn options(position: usize) -> RaftOptions {
+    RaftOptions {
         id: id(position),
         address: address(position),
         election_timeout_ms: ELECTION_TIMEOUT_MS,
@@ -230,12 +231,17 @@ impl Node {
     fn open(directory: &Path, wiring: Wiring, (kind, gauge): (LogKind, Arc<Gauge>)) -> Result<Node, String> {
         let position = wiring.position;
         let servers = wiring.servers.len();
-        let server = |position| Server { id: id(position), address: address(position), role: Role::Voter };
+        let server = |position| ConfiguredServer {
+            id: id(position),
+            address: address(position),
+            role: RaftRole::Voter,
+        };
         let configuration = Configuration { servers: (0..servers).map(server).collect() };
         let path = directory.join(format!("node-{position}"));
         std::fs::create_dir(&path).map_err(|error| error.to_string())?;
         let describe = |error: store::Error| error.to_string();
-        let mut locked = Directory::open(&path).and_then(|directory| directory.lock()).map_err(describe)?;
+        let mut locked =
+            DataDirectory::open(&path).and_then(|directory| directory.lock()).map_err(describe)?;
         locked.bootstrap(&configuration).map_err(describe)?;
         let loaded = locked.load(AutoRecovery::Off).map_err(describe)?;
         let reports = Arc::new(Reports {
@@ -249,7 +255,8 @@ impl Node {
                 let reports = reports.clone();
                 let on_event = Box::new(move |event| reports.report(event));
                 Log::Store(
-                    Store::start(locked, &loaded, store::Options::default(), on_event).map_err(describe)?,
+                    Store::start(locked, &loaded, store::StoreOptions::default(), on_event)
+                        .map_err(describe)?,
                 )
             }
             LogKind::AppendFile => {
@@ -266,7 +273,7 @@ impl Node {
             has_amnesia: loaded.has_amnesia,
             has_losses: loaded.has_losses,
             has_lease_mark: false,
-            recollection: Default::default(),
+            recorded_commits: Default::default(),
         };
         let mut node = Node {
             replica: Replica::new(Raft::new(options(position), position as u64), Callers),
@@ -274,7 +281,7 @@ impl Node {
             clock: Instant::now(),
         };
         let now = node.now();
-        node.replica.start(&mut node.ports, now, start, None).map_err(|Fault(fault)| fault)?;
+        node.replica.start(&mut node.ports, now, start, None).map_err(|ReplicaFault(fault)| fault)?;
         Ok(node)
     }
 
@@ -301,14 +308,14 @@ impl Node {
                 }
             };
             let now = self.now();
-            self.replica.handle(&mut self.ports, now, event).map_err(|Fault(fault)| fault)?;
+            self.replica.handle(&mut self.ports, now, event).map_err(|ReplicaFault(fault)| fault)?;
         }
     }
 }
 
 impl NodePorts {
     fn letter(&self, to: ServerId, message: Message) -> Letter {
-        let from = Peer { id: id(self.wiring.position), address: address(self.wiring.position) };
+        let from = PeerIdentity { id: id(self.wiring.position), address: address(self.wiring.position) };
         let to = self.wiring.servers[to.0 as usize - 1].clone();
         Letter { to, event: Event::Received { from, message } }
     }
@@ -316,7 +323,7 @@ impl NodePorts {
     fn append_records(&self, records: Vec<Record>, seq: Seq) {
         if let Log::AppendFile(file) = &self.log {
             let reports = self.reports.clone();
-            file.append(records, move || reports.report(store::Event::Persisted { seq }));
+            file.append(records, move || reports.report(store::StoreEvent::Persisted { seq }));
         }
     }
 }
@@ -425,8 +432,8 @@ impl Ports<Callers> for NodePorts {
         unreachable!("{NOT_MEASURED}");
     }
 
-    fn read_snapshot(&mut self, _: SnapshotPoint, _: SnapshotData) -> Result<(), Fault> {
-        Err(Fault(NOT_MEASURED.into()))
+    fn read_snapshot(&mut self, _: SnapshotPoint, _: SnapshotData) -> Result<(), ReplicaFault> {
+        Err(ReplicaFault(NOT_MEASURED.into()))
     }
 
     fn install_snapshot(&mut self, _: SnapshotPoint, (): ()) {

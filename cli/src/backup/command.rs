@@ -13,7 +13,7 @@
 //!
 //! `list` and `verify` are not clap subcommands, because a database may have one of these names. So
 //! `dqlite backup list x` can also mean "copy the database `list` into the file `x`".
-//! [`Arguments::inspection`] decides which meaning applies.
+//! [`BackupArguments::inspection`] decides which meaning applies.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,7 +23,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use dqlite::tooling::units;
 
-use crate::backup::continuous::{self, ANSWER_TIMEOUT, Settings};
+use crate::backup::continuous::{self, ANSWER_TIMEOUT, BackupSettings};
 use crate::backup::copy;
 use crate::backup::encryption::{KeyArgument, warn_of_plain};
 use crate::backup::inspect::{self, Depth};
@@ -32,7 +32,7 @@ use crate::backup::time::refuse_ambiguous_unit;
 use crate::cluster::arguments::{AgeArgument, ClusterArguments};
 use crate::error::{Reword, render};
 use crate::extensions::ExtensionArguments;
-use crate::output::{Outcome, failed, program_name};
+use crate::output::{CommandOutcome, failed, program_name};
 
 const USAGE: &str = "dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE> <FILE>
        dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE|--all> --continuous <PLACE>
@@ -51,7 +51,7 @@ const USAGE: &str = "dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE> <FILE>
 /// With -s and a FILE, "list" and "verify" are names of databases.
 #[derive(clap::Args)]
 #[command(override_usage = USAGE)]
-pub struct Arguments {
+pub struct BackupArguments {
     #[command(flatten)]
     cluster: OptionalCluster,
     #[command(flatten)]
@@ -144,7 +144,7 @@ impl Args for OptionalCluster {
     }
 }
 
-impl Arguments {
+impl BackupArguments {
     /// If the arguments mean `backup list` or `backup verify`, returns the backup's location and which of the
     /// two is meant.
     ///
@@ -163,21 +163,21 @@ impl Arguments {
 }
 
 /// Runs `dqlite backup`, and prints any error in the output format that the arguments ask for.
-pub fn run(arguments: &Arguments) -> Outcome {
-    let Arguments { database, continuous, all, json, .. } = arguments;
+pub fn run(arguments: &BackupArguments) -> CommandOutcome {
+    let BackupArguments { database, continuous, all, json, .. } = arguments;
     let has_events = (continuous.is_some() || *all) && arguments.inspection().is_none();
     execute(arguments).unwrap_or_else(|error| {
         let problem = render(&error);
         if !(*json && has_events) {
             return failed(*json, &problem);
         }
-        continuous::tell_failure(database.as_deref().filter(|_| !all), &problem);
-        Outcome::Bad
+        continuous::print_failure(database.as_deref().filter(|_| !all), &problem);
+        CommandOutcome::Bad
     })
 }
 
-fn execute(arguments: &Arguments) -> Result<Outcome> {
-    let Arguments { database, file, quick, json, .. } = arguments;
+fn execute(arguments: &BackupArguments) -> Result<CommandOutcome> {
+    let BackupArguments { database, file, quick, json, .. } = arguments;
     let cluster = &arguments.cluster.arguments;
     arguments.extensions.load()?;
     let key = arguments.encryption.load()?;
@@ -187,11 +187,11 @@ fn execute(arguments: &Arguments) -> Result<Outcome> {
     if arguments.cluster.source.is_none() {
         let program = program_name();
         eprintln!("{program}: a backup needs the servers of a cluster: -s <ADDRESS,...>\n\nUsage: {USAGE}");
-        return Ok(Outcome::Unusable);
+        return Ok(CommandOutcome::Unusable);
     }
     if arguments.all && database.is_some() == arguments.continuous.is_some() {
         eprintln!("{}: --all takes one PLACE, and no database\n\nUsage: {USAGE}", program_name());
-        return Ok(Outcome::Unusable);
+        return Ok(CommandOutcome::Unusable);
     }
     if let Some(key) = key {
         key.check_encrypts()?;
@@ -206,13 +206,13 @@ fn execute(arguments: &Arguments) -> Result<Outcome> {
         let is_mistyped = ["list", "verify"].contains(&&**database) && !file.exists();
         let hint = format!(". If you mean the backup in {}: nothing is there", file.display());
         copied.reword(|problem| if is_mistyped { format!("{problem}{hint}") } else { problem.into() })?;
-        return Ok(Outcome::Good);
+        return Ok(CommandOutcome::Good);
     }
-    let Arguments { keep, copy_every, store_every, part_size, json, all, .. } = *arguments;
+    let BackupArguments { keep, copy_every, store_every, part_size, json, all, .. } = *arguments;
     let answer_timeout = cluster.timeout().min(ANSWER_TIMEOUT);
     let settings =
-        Settings { keep, copy_every, store_every, answer_timeout, part_size, key, json, is_all: all };
+        BackupSettings { keep, copy_every, store_every, answer_timeout, part_size, key, json, is_all: all };
     let database = database.as_deref().filter(|_| !all);
     let once = arguments.continuous.is_none().then(|| cluster.timeout());
-    continuous::run(&client, database, location, settings, once).map(|()| Outcome::Good)
+    continuous::run(&client, database, location, settings, once).map(|()| CommandOutcome::Good)
 }

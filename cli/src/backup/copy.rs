@@ -22,13 +22,13 @@ use dqlite::{Client, Database, Dump, Error, Position, ReadMode};
 use serde::Serialize;
 use tokio::runtime::Handle;
 
-use crate::backup::encryption::{Key, describe};
-use crate::backup::partial::{JournalMode, Partial};
-use crate::backup::{notice, signals};
+use crate::backup::encryption::{EncryptionKey, describe};
+use crate::backup::partial::{JournalMode, PartialFile};
+use crate::backup::{age_report, signals};
 use crate::cluster::arguments::{explain_read, explained_read, runtime};
 use crate::error::Reword;
 use crate::output::print_json;
-use crate::output::progress::{Progress, megabytes};
+use crate::output::progress::{ProgressLine, megabytes};
 use crate::sqlite_file::CheckedFile;
 
 /// Maximum number of attempts to download a database. Each attempt may wait for a new leader.
@@ -41,7 +41,7 @@ const NICENESS: i32 = 10;
 
 /// The output of `dqlite backup DATABASE FILE --json`.
 #[derive(Serialize)]
-struct Copied<'a> {
+struct CopyOutput<'a> {
     database: &'a str,
     file: String,
     size: u64,
@@ -58,29 +58,29 @@ pub fn run(
     database: &str,
     mode: ReadMode,
     file: &Path,
-    key: Option<&Key>,
+    key: Option<&EncryptionKey>,
     is_quick: bool,
     json: bool,
 ) -> Result<()> {
     let db = client.database(database);
     let begun = Instant::now();
-    let partial = Partial::create(file)?;
-    signals::remove_at_the_end(partial.path.clone())?;
+    let partial = PartialFile::create(file)?;
+    signals::remove_on_signal(partial.path.clone())?;
     let encrypting =
-        key.map(|key| Partial::temporary()?.without_name().map(|plain| (plain, key))).transpose()?;
+        key.map(|key| PartialFile::temporary()?.unlink().map(|plain| (plain, key))).transpose()?;
     let received = encrypting.as_ref().map_or(&partial, |(plain, _)| plain);
     let position = copy(&db.with_read_mode(mode), received, !json)?;
     let (size, verdict) = match encrypting {
         Some((plain, key)) => complete_encrypted(&plain, key, partial, is_quick)?,
         None => partial.complete(is_quick, !json)?,
     };
-    runtime()?.block_on(notice::tell_copy(client, database, mode, begun));
+    runtime()?.block_on(age_report::report_copy(client, database, mode, begun));
     let unchecked = verdict.unchecked;
     let file = file.to_string_lossy().into_owned();
     let index = position.map(|position| position.index);
     let encrypted = key.is_some();
     if json {
-        print_json(&Copied { database, file, size, encrypted, index, unchecked });
+        print_json(&CopyOutput { database, file, size, encrypted, index, unchecked });
         return Ok(());
     }
     println!("{database} was copied to {file}: {} MB, {}", megabytes(size), describe(encrypted));
@@ -99,12 +99,12 @@ pub fn run(
     Ok(())
 }
 
-/// Works like [`Partial::complete`] for an encrypted backup: checks the file `plain`, encrypts it into
+/// Works like [`PartialFile::complete`] for an encrypted backup: checks the file `plain`, encrypts it into
 /// `partial`, and gives `partial` its final name.
 fn complete_encrypted(
-    plain: &Partial,
-    key: &Key,
-    mut partial: Partial,
+    plain: &PartialFile,
+    key: &EncryptionKey,
+    mut partial: PartialFile,
     is_quick: bool,
 ) -> Result<(u64, CheckedFile)> {
     let verdict =
@@ -124,7 +124,7 @@ fn complete_encrypted(
 
 /// Downloads a database into `partial`. Returns the log position of the copied state, or `None` if the server
 /// runs C dqlite, which does not report a position.
-pub fn copy(db: &Database, partial: &Partial, shows_progress: bool) -> Result<Option<Position>> {
+pub fn copy(db: &Database, partial: &PartialFile, shows_progress: bool) -> Result<Option<Position>> {
     copy_on(runtime()?.handle(), db, partial, shows_progress, |_| true)
 }
 
@@ -133,7 +133,7 @@ pub fn copy(db: &Database, partial: &Partial, shows_progress: bool) -> Result<Op
 pub fn copy_on(
     runtime: &Handle,
     db: &Database,
-    partial: &Partial,
+    partial: &PartialFile,
     shows_progress: bool,
     mut begun: impl FnMut(&Dump) -> bool,
 ) -> Result<Option<Position>> {
@@ -141,21 +141,23 @@ pub fn copy_on(
     let _ = rustix::process::nice(NICENESS);
     let mut attempt = 1;
     loop {
-        let progress = Progress::new(&format!("copying {}", db.name()), shows_progress);
+        let progress = ProgressLine::new(&format!("copying {}", db.name()), shows_progress);
         match runtime.block_on(receive(db, partial, progress, &mut begun)) {
             Ok(position) => return Ok(position),
-            Err(Failure::Interrupted(error)) if attempt < ATTEMPTS_MAX => {
+            Err(DownloadError::Interrupted(error)) if attempt < ATTEMPTS_MAX => {
                 eprintln!("The copy begins again: {}", explain_read(&error));
                 attempt += 1;
             }
             // The server has no database of this name.
-            Err(Failure::Refused(error @ Error::Sql(_))) => {
+            Err(DownloadError::Refused(error @ Error::Sql(_))) => {
                 let advice = "`database list` shows the names, unless the leader runs C dqlite";
                 bail!("{}. {advice}", explain_read(&error));
             }
-            Err(Failure::Interrupted(error) | Failure::Refused(error)) => return Err(explained_read(error)),
-            Err(Failure::Unwanted) => bail!("the copy was given up"),
-            Err(Failure::File(error)) => {
+            Err(DownloadError::Interrupted(error) | DownloadError::Refused(error)) => {
+                return Err(explained_read(error));
+            }
+            Err(DownloadError::Unwanted) => bail!("the copy was given up"),
+            Err(DownloadError::File(error)) => {
                 return Err(error).with_context(|| format!("cannot write {}", partial.shown()));
             }
         }
@@ -163,7 +165,7 @@ pub fn copy_on(
 }
 
 /// The reason why one attempt to download a database failed.
-enum Failure {
+enum DownloadError {
     /// The cluster refused to start the dump, or has no leader.
     Refused(Error),
     /// The connection broke during the dump. Another attempt may succeed, possibly with a new leader.
@@ -174,26 +176,26 @@ enum Failure {
     File(io::Error),
 }
 
-impl From<io::Error> for Failure {
-    fn from(error: io::Error) -> Failure {
-        Failure::File(error)
+impl From<io::Error> for DownloadError {
+    fn from(error: io::Error) -> DownloadError {
+        DownloadError::File(error)
     }
 }
 
 async fn receive(
     db: &Database,
-    partial: &Partial,
-    mut progress: Progress,
+    partial: &PartialFile,
+    mut progress: ProgressLine,
     mut begun: impl FnMut(&Dump) -> bool,
-) -> Result<Option<Position>, Failure> {
+) -> Result<Option<Position>, DownloadError> {
     partial.clear()?;
-    let mut dump = db.dump().await.map_err(Failure::Refused)?;
+    let mut dump = db.dump().await.map_err(DownloadError::Refused)?;
     if !begun(&dump) {
-        return Err(Failure::Unwanted);
+        return Err(DownloadError::Unwanted);
     }
     let mut received = 0;
     let mut unsynced = 0;
-    while let Some(piece) = dump.next().await.map_err(Failure::Interrupted)? {
+    while let Some(piece) = dump.next().await.map_err(DownloadError::Interrupted)? {
         let size = partial.append(&piece)?;
         received += size as u64;
         unsynced += size;

@@ -23,7 +23,7 @@
 //! sealed file, because age detects that.
 //!
 //! Two backups that use the same key can have files with the same label. So the seal ends with a random
-//! *backup id* ([`Mark`]), by which a reader recognizes a file from another backup.
+//! *backup id* ([`BackupId`]), by which a reader recognizes a file from another backup.
 //!
 //! # Format
 //!
@@ -77,13 +77,13 @@ pub struct KeyArgument {
 
 impl KeyArgument {
     /// Reads the key file, if the option was given. The key lives until the process exits.
-    pub fn load(&self) -> Result<Option<&'static Key>> {
-        self.encryption_key.as_deref().map(Key::read).transpose()
+    pub fn load(&self) -> Result<Option<&'static EncryptionKey>> {
+        self.encryption_key.as_deref().map(EncryptionKey::read).transpose()
     }
 }
 
 /// The age identities from a key file.
-pub struct Key {
+pub struct EncryptionKey {
     /// Path of the key file, for error messages.
     name: String,
     file: IdentityFile<NoCallbacks>,
@@ -99,12 +99,12 @@ pub type Plaintext = Box<dyn Read + Send>;
 ///
 /// The id is optional, because release 0.1 does not write one. That release can still read a seal with an id:
 /// the id has the same length as a tag, so the release takes it for the tag of some other identity.
-pub type Mark = [u8; TAG_SIZE];
+pub type BackupId = [u8; TAG_SIZE];
 
 /// Generates the id for a new backup.
-pub fn new_mark() -> Result<Mark> {
+pub fn new_backup_id() -> Result<BackupId> {
     let random =
-        generate::<Mark>(&SystemRandom::new()).map_err(|_| anyhow!("there are no random numbers"))?;
+        generate::<BackupId>(&SystemRandom::new()).map_err(|_| anyhow!("there are no random numbers"))?;
     let mut mark = random.expose().map(|byte| b"0123456789abcdef"[usize::from(byte % 16)]);
     mark[0] = b'@';
     Ok(mark)
@@ -148,10 +148,10 @@ fn mistake(line: &str) -> &'static str {
     }
 }
 
-impl Key {
+impl EncryptionKey {
     /// Reads the identities from the key file at `path`, which may be a pipe. The key lives until the process
     /// exits.
-    pub fn read(path: &Path) -> Result<&'static Key> {
+    pub fn read(path: &Path) -> Result<&'static EncryptionKey> {
         let name = path.display().to_string();
         if name.contains(SECRET) {
             bail!("--encryption-key takes the name of a file, not the key itself");
@@ -186,7 +186,7 @@ impl Key {
         let identities = parse()?.into_identities()?;
         let seal_key = |secret: &&str| hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
         let seal_keys = secrets.iter().map(seal_key).collect();
-        Ok(Box::leak(Box::new(Key { name, file: parse()?, identities, seal_keys })))
+        Ok(Box::leak(Box::new(EncryptionKey { name, file: parse()?, identities, seal_keys })))
     }
 
     /// Returns whether the key has more than one identity, as it does during a key rotation.
@@ -236,7 +236,7 @@ impl Key {
         self.seal_keys.iter().map(tag)
     }
 
-    fn seal(&self, label: &str, mark: Option<Mark>) -> String {
+    fn seal(&self, label: &str, mark: Option<BackupId>) -> String {
         let mark = mark.map(|mark| String::from_utf8_lossy(&mark).into_owned());
         // Released readers look for the seal within the size of `IDENTITIES_MAX` tags. So a key with that
         // many identities leaves no room for the backup id, and its files are written without one.
@@ -245,7 +245,7 @@ impl Key {
 
     /// Finds the seal at the end of `bytes`, and checks it against `label`. Returns the offset of the seal,
     /// and the backup id if the seal has one.
-    fn find_seal(&self, label: &str, bytes: &[u8]) -> io::Result<(usize, Option<Mark>)> {
+    fn find_seal(&self, label: &str, bytes: &[u8]) -> io::Result<(usize, Option<BackupId>)> {
         let is_right = |start: &usize| {
             let found = || bytes[start + 1..].chunks(TAG_SIZE);
             self.tags(label).any(|own| found().any(|tag| tag == own.as_bytes()))
@@ -253,28 +253,28 @@ impl Key {
         let problem = "it was written under another name, for another database, or not by this backup";
         let start =
             memchr::memrchr(b'\n', bytes).filter(is_right).ok_or_else(|| io::Error::other(problem))?;
-        Ok((start, bytes.last_chunk().copied().filter(|mark: &Mark| mark[0] == b'@')))
+        Ok((start, bytes.last_chunk().copied().filter(|mark: &BackupId| mark[0] == b'@')))
     }
 
     /// Appends the seal for `label` and `mark` to `text`, and encrypts the result in ASCII armor.
-    pub fn close_text(&self, label: &str, mark: Option<Mark>, text: &str) -> io::Result<String> {
+    pub fn encrypt_text(&self, label: &str, mark: Option<BackupId>, text: &str) -> io::Result<String> {
         let mut out = self.encrypt(ArmoredWriter::wrap_output(Vec::new(), Format::AsciiArmor)?)?;
         write!(out, "{text}{}", self.seal(label, mark))?;
         String::from_utf8(out.finish()?.finish()?).map_err(io::Error::other)
     }
 
-    /// Decrypts what [`Key::close_text`] has produced, and checks its seal against `label`. Returns the text
-    /// and the backup id.
-    pub fn open_text(&self, label: &str, from: impl Read) -> io::Result<(String, Option<Mark>)> {
+    /// Decrypts what [`Key::encrypt_text`] has produced, and checks its seal against `label`. Returns the
+    /// text and the backup id.
+    pub fn decrypt_text(&self, label: &str, from: impl Read) -> io::Result<(String, Option<BackupId>)> {
         let mut text = io::read_to_string(self.decrypt_any(from)?).map_err(changed)?;
         let (size, mark) = self.find_seal(label, text.as_bytes())?;
         text.truncate(size);
         Ok((text, mark))
     }
 
-    /// Opens a file that a [`Sink`] has written, and checks its seal against `label`. Returns a reader for
-    /// the content without the seal, and the backup id.
-    pub fn open_file(&self, label: &str, file: File) -> io::Result<(Plaintext, Option<Mark>)> {
+    /// Opens a file that a [`EncryptingSink`] has written, and checks its seal against `label`. Returns a
+    /// reader for the content without the seal, and the backup id.
+    pub fn open_file(&self, label: &str, file: File) -> io::Result<(Plaintext, Option<BackupId>)> {
         let mut from = self.decrypt(BufReader::new(file))?;
         let size = from.seek(SeekFrom::End(0)).map_err(changed)?;
         let tail_start = size.saturating_sub((1 + IDENTITIES_MAX * TAG_SIZE) as u64);
@@ -294,23 +294,26 @@ pub fn changed(error: io::Error) -> io::Error {
 }
 
 /// A writer for a base backup or a change file, which encrypts the data if the backup has a key.
-pub enum Sink {
+pub enum EncryptingSink {
     Plain(File),
-    Encrypted(Box<StreamWriter<File>>, &'static Key),
+    Encrypted(Box<StreamWriter<File>>, &'static EncryptionKey),
     Finished,
 }
 
-impl Sink {
+impl EncryptingSink {
     /// Starts to write into the empty `file`.
-    pub fn new(file: File, key: Option<&'static Key>) -> io::Result<Sink> {
-        let Some(key) = key else { return Ok(Sink::Plain(file)) };
-        Ok(Sink::Encrypted(Box::new(key.encrypt(file)?), key))
+    pub fn new(file: File, key: Option<&'static EncryptionKey>) -> io::Result<EncryptingSink> {
+        let Some(key) = key else { return Ok(EncryptingSink::Plain(file)) };
+        Ok(EncryptingSink::Encrypted(Box::new(key.encrypt(file)?), key))
     }
 
     /// Completes the file. An encrypted file gets its seal, and can then be opened only with the same
     /// `label`.
-    pub fn finish(&mut self, label: &str, mark: Option<Mark>) -> io::Result<()> {
-        let Sink::Encrypted(mut out, key) = std::mem::replace(self, Sink::Finished) else { return Ok(()) };
+    pub fn finish(&mut self, label: &str, mark: Option<BackupId>) -> io::Result<()> {
+        let EncryptingSink::Encrypted(mut out, key) = std::mem::replace(self, EncryptingSink::Finished)
+        else {
+            return Ok(());
+        };
         let seal = key.seal(label, mark);
         out.write_all([SEAL_FRAME, seal.len() as u32].map(u32::to_le_bytes).as_flattened())?;
         out.write_all(seal.as_bytes())?;
@@ -318,12 +321,12 @@ impl Sink {
     }
 }
 
-impl Write for Sink {
+impl Write for EncryptingSink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
-            Sink::Plain(file) => file.write(bytes),
-            Sink::Encrypted(out, _) => out.write(bytes),
-            Sink::Finished => Err(io::Error::other("the file is complete")),
+            EncryptingSink::Plain(file) => file.write(bytes),
+            EncryptingSink::Encrypted(out, _) => out.write(bytes),
+            EncryptingSink::Finished => Err(io::Error::other("the file is complete")),
         }
     }
 
@@ -342,14 +345,14 @@ mod tests {
     fn a_seal_is_found_wherever_a_chunk_of_age_ends() {
         let identity = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&identity, age::pq::Identity::generate().to_string().expose_secret()).unwrap();
-        let key = Key::read(identity.path()).unwrap();
+        let key = EncryptionKey::read(identity.path()).unwrap();
         let whole_chunk = (64 << 10) - SEAL_FRAME_SIZE as usize - 1 - TAG_SIZE;
         for size in [0, whole_chunk - 1, whole_chunk, whole_chunk + 1, 64 << 10] {
             let file = tempfile::NamedTempFile::new().unwrap();
             let content = "\n".repeat(size);
-            let mut sink = Sink::new(file.reopen().unwrap(), Some(key)).unwrap();
+            let mut sink = EncryptingSink::new(file.reopen().unwrap(), Some(key)).unwrap();
             sink.write_all(content.as_bytes()).unwrap();
-            sink.finish("a", new_mark().ok()).unwrap();
+            sink.finish("a", new_backup_id().ok()).unwrap();
             let read = |label| {
                 key.open_file(label, file.reopen().unwrap())
                     .and_then(|(content, _)| io::read_to_string(content))

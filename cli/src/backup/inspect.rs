@@ -15,14 +15,16 @@ use std::thread;
 use anyhow::{Context, Result, anyhow};
 use serde::Serialize;
 
-use crate::backup::archive::{self, Archive, Contents, Gap, Opener, Point, Stretch, Target, Untimed};
-use crate::backup::encryption::{Key, describe};
-use crate::backup::partial::{JournalMode, Partial};
+use crate::backup::archive::{
+    self, Archive, BackupContents, BackupGap, Opener, Point, RestorableRange, RestoreTarget, Untimed,
+};
+use crate::backup::encryption::{EncryptionKey, describe};
+use crate::backup::partial::{JournalMode, PartialFile};
 use crate::backup::time::utc;
 use crate::error::{Reword, render};
-use crate::output::progress::{Progress, counted, megabytes};
+use crate::output::progress::{ProgressLine, counted, megabytes};
 use crate::output::table::aligned;
-use crate::output::{Outcome, print_json, printable};
+use crate::output::{CommandOutcome, print_json, printable};
 use crate::sqlite_file::{CheckedFile, unchecked_note};
 
 /// Number of databases in a bucket that `list` examines concurrently.
@@ -40,18 +42,18 @@ pub enum Depth {
 
 /// The JSON output of both commands.
 #[derive(Serialize)]
-struct Inspection<'a> {
+struct InspectionOutput<'a> {
     location: &'a str,
     encrypted: bool,
     /// `sound` or `problems`. Only `verify` has this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     result: Option<&'static str>,
-    databases: Vec<Report>,
+    databases: Vec<DatabaseReport>,
 }
 
 /// The findings about the backup of one database.
 #[derive(Serialize, Default)]
-struct Report {
+struct DatabaseReport {
     database: String,
     location: Option<String>,
     format: Option<u32>,
@@ -63,13 +65,13 @@ struct Report {
     /// Whether the last cluster that a writer contacted had a history that contradicts the backup.
     diverged: bool,
     /// The point by which the database was deleted, if the backup ends with a deletion.
-    deleted: Option<Moment>,
+    deleted: Option<PointInfo>,
     /// Ranges in which every state can be restored.
     ranges: Vec<Range>,
-    gaps: Vec<Missing>,
+    gaps: Vec<GapInfo>,
     /// Spans with unknown commit times, whose states can be restored only by index.
     untimed: Vec<Span>,
-    copies: Vec<Copy>,
+    copies: Vec<BaseBackupInfo>,
     /// Number of change files.
     pieces: usize,
     problems: Vec<String>,
@@ -78,45 +80,45 @@ struct Report {
 }
 
 #[derive(Serialize)]
-struct Moment {
+struct PointInfo {
     index: u64,
     time: String,
 }
 
 #[derive(Serialize)]
 struct Range {
-    first: Moment,
-    last: Moment,
+    first: PointInfo,
+    last: PointInfo,
     /// Total size of the files of this range, in bytes.
     size: u64,
 }
 
 #[derive(Serialize)]
-struct Missing {
-    after: Moment,
+struct GapInfo {
+    after: PointInfo,
     /// The first state after the gap that can be restored, if there is one.
-    before: Option<Moment>,
+    before: Option<PointInfo>,
     text: String,
 }
 
 #[derive(Serialize)]
 struct Span {
-    after: Moment,
-    last: Moment,
+    after: PointInfo,
+    last: PointInfo,
     text: String,
 }
 
 #[derive(Serialize)]
-struct Copy {
+struct BaseBackupInfo {
     #[serde(flatten)]
-    moment: Moment,
+    moment: PointInfo,
     size: u64,
     file: String,
 }
 
-impl From<Point> for Moment {
-    fn from(point: Point) -> Moment {
-        Moment { index: point.index(), time: utc(point.time_ms) }
+impl From<Point> for PointInfo {
+    fn from(point: Point) -> PointInfo {
+        PointInfo { index: point.index(), time: utc(point.time_ms) }
     }
 }
 
@@ -128,7 +130,12 @@ impl From<Untimed> for Span {
 
 /// Runs `list` or `verify` on the backup at `location`. The outcome is bad if the backup of a database cannot
 /// be read. For `verify`, it is also bad if a backup is corrupt, has a gap, or has no state at all.
-pub fn run(location: &str, key: Option<&'static Key>, depth: Depth, json: bool) -> Result<Outcome> {
+pub fn run(
+    location: &str,
+    key: Option<&'static EncryptionKey>,
+    depth: Depth,
+    json: bool,
+) -> Result<CommandOutcome> {
     // Listing a bucket mostly waits for the network, so do that concurrently. `verify` takes one database at
     // a time, because each needs space in `TMPDIR`.
     let at_once = if depth == Depth::List && location.starts_with("s3://") { LISTED_AT_ONCE } else { 1 };
@@ -143,11 +150,12 @@ pub fn run(location: &str, key: Option<&'static Key>, depth: Depth, json: bool) 
         }
     }
     let is_verified = depth != Depth::List;
-    let is_sound = |report: &Report| report.problems.is_empty() && (report.gaps.is_empty() || !is_verified);
+    let is_sound =
+        |report: &DatabaseReport| report.problems.is_empty() && (report.gaps.is_empty() || !is_verified);
     let is_sound = databases.iter().all(is_sound) && !(is_verified && databases.is_empty());
     if json {
         let result = is_verified.then_some(if is_sound { "sound" } else { "problems" });
-        print_json(&Inspection { location, encrypted: key.is_some(), result, databases });
+        print_json(&InspectionOutput { location, encrypted: key.is_some(), result, databases });
     } else if databases.is_empty() {
         println!("{location} has no database yet, and is {}", describe(key.is_some()));
     } else if is_verified {
@@ -156,54 +164,56 @@ pub fn run(location: &str, key: Option<&'static Key>, depth: Depth, json: bool) 
             if is_sound { "Sound: every listed state can be restored" } else { "Not sound: see above" };
         println!("{verdict} ({} read)", counted(files, "file"));
     }
-    Ok(if is_sound { Outcome::Good } else { Outcome::Bad })
+    Ok(if is_sound { CommandOutcome::Good } else { CommandOutcome::Bad })
 }
 
 fn examine_together(
     archives: impl Iterator<Item = (String, Opener)>,
     depth: Depth,
     shows_progress: bool,
-) -> Vec<Report> {
+) -> Vec<DatabaseReport> {
     let begin =
         |open: Opener| thread::Builder::new().spawn(move || examine(&*open()?, depth, shows_progress));
     let threads: Vec<_> = archives.map(|(database, open)| (database, begin(open))).collect();
     let reports = threads.into_iter().map(|(database, thread)| {
         let thread = thread.context("cannot start a thread");
         let report = thread.and_then(|thread| thread.join().map_err(|_| anyhow!("its thread has ended"))?);
-        report.unwrap_or_else(|problem| Report {
+        report.unwrap_or_else(|problem| DatabaseReport {
             database,
             problems: vec![render(&problem)],
-            ..Report::default()
+            ..DatabaseReport::default()
         })
     });
     reports.collect()
 }
 
-fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Report> {
+fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<DatabaseReport> {
     let contents = archive.contents()?;
     let sizes: HashMap<&str, u64> = contents.files.iter().map(|file| (&*file.name, file.size)).collect();
     let size_of = |name: &str| sizes.get(name).copied().unwrap_or(0);
-    let range = |Stretch { first, last }| {
+    let range = |RestorableRange { first, last }| {
         let is_inside = |point: Point| (first.index()..=last.index()).contains(&point.index());
-        let copies = contents.copies.iter().filter(|copy| is_inside(**copy)).map(|copy| copy.copy_name());
-        let pieces = contents.pieces.iter().filter(|piece| is_inside(piece.end)).map(|piece| piece.name());
+        let copies =
+            contents.base_backups.iter().filter(|copy| is_inside(**copy)).map(|copy| copy.base_backup_name());
+        let pieces =
+            contents.change_files.iter().filter(|piece| is_inside(piece.end)).map(|piece| piece.name());
         Range {
             first: first.into(),
             last: last.into(),
             size: copies.chain(pieces).map(|name| size_of(&name)).sum(),
         }
     };
-    let missing = |gap: Gap| Missing {
+    let missing = |gap: BackupGap| GapInfo {
         after: gap.after.into(),
         before: (!gap.is_open).then(|| gap.before.into()),
         text: format!("The backup has {gap}"),
     };
-    let copy = |copy: &Point| Copy {
+    let copy = |copy: &Point| BaseBackupInfo {
         moment: (*copy).into(),
-        size: size_of(&copy.copy_name()),
-        file: archive.stored_name(&copy.copy_name()),
+        size: size_of(&copy.base_backup_name()),
+        file: archive.stored_name(&copy.base_backup_name()),
     };
-    let mut report = Report {
+    let mut report = DatabaseReport {
         database: archive.database().into(),
         location: Some(archive.location().into()),
         format: Some(archive.version()),
@@ -211,16 +221,16 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Repo
         cluster_id: archive.cluster().ok().flatten().map(|cluster| cluster.to_string()),
         size: sizes.values().sum(),
         diverged: archive.has_diverged(),
-        deleted: contents.deletion().map(Moment::from),
-        ranges: contents.stretches().into_iter().map(range).collect(),
+        deleted: contents.deletion().map(PointInfo::from),
+        ranges: contents.restorable_ranges().into_iter().map(range).collect(),
         gaps: contents.gaps().into_iter().map(missing).collect(),
         untimed: contents.untimed().into_iter().map(Span::from).collect(),
-        copies: contents.copies.iter().map(copy).collect(),
-        pieces: contents.pieces.len(),
-        ..Report::default()
+        copies: contents.base_backups.iter().map(copy).collect(),
+        pieces: contents.change_files.len(),
+        ..DatabaseReport::default()
     };
     if let Depth::Verify { is_quick } = depth {
-        let mut progress = Progress::new(&format!("reading {}", archive.location()), shows_progress);
+        let mut progress = ProgressLine::new(&format!("reading {}", archive.location()), shows_progress);
         let mut done = 0;
         report.problems = archive.verify(&contents, |name| {
             done += size_of(name);
@@ -237,15 +247,15 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Repo
 }
 
 /// Restores the newest state into a temporary file, and lets SQLite check that file.
-fn check_newest(archive: &Archive, contents: &Contents, is_quick: bool) -> Result<CheckedFile> {
-    let index = contents.stretches().last().map_or(u64::MAX, |stretch| stretch.last.index());
-    let partial = Partial::temporary()?.without_name()?;
-    archive.restore(contents, Target::Index(index), &partial.file)?;
+fn check_newest(archive: &Archive, contents: &BackupContents, is_quick: bool) -> Result<CheckedFile> {
+    let index = contents.restorable_ranges().last().map_or(u64::MAX, |stretch| stretch.last.index());
+    let partial = PartialFile::temporary()?.unlink()?;
+    archive.restore(contents, RestoreTarget::Index(index), &partial.file)?;
     let checked = partial.check(JournalMode::Delete, is_quick);
     checked.reword(|problem| format!("the state of index {index} {problem}"))
 }
 
-impl Report {
+impl DatabaseReport {
     fn print(&self) {
         let database = printable(&self.database);
         match self.location.as_ref().zip(self.format) {
@@ -261,12 +271,12 @@ impl Report {
             }
             None => println!("{database}"),
         }
-        let time = |moment: &Moment| format!("{} UTC", moment.time);
+        let time = |moment: &PointInfo| format!("{} UTC", moment.time);
         let mut rows = vec![["", "FROM", "TO", "INDEX", "MB"].map(str::to_owned).to_vec()];
         for Range { first, last, size } in &self.ranges {
             let indices = format!("{}-{}", first.index, last.index);
             rows.push(vec!["states".into(), time(first), time(last), indices, megabytes(*size)]);
-            for Copy { moment, size, .. } in &self.copies {
+            for BaseBackupInfo { moment, size, .. } in &self.copies {
                 if (first.index..=last.index).contains(&moment.index) {
                     rows.push(vec![
                         "  copy".into(),

@@ -14,24 +14,24 @@
 //! | `archive` | defines the files of a continuous backup, and writes, reads and prunes them |
 //! | `storage` | keeps those files in a directory or an S3 bucket |
 //! | `inspect` | implements `dqlite backup list` and `dqlite backup verify` |
-//! | `state` | restores a state of a continuous backup into an SQLite file |
+//! | `restore_to_file` | restores a state of a continuous backup into an SQLite file |
 //! | `partial` | writes an SQLite file under a temporary name, checks it and renames it |
 //! | `encryption` | encrypts and decrypts backups |
-//! | `nameless` | lets SQLite read an unlinked temporary file, so that a crash leaves no plaintext behind |
-//! | `notice` | reports to the leader how recent a backup is, for monitoring |
+//! | `unlinked_file` | lets SQLite read an unlinked temporary file, so that a crash leaves no plaintext |
+//! | `age_report` | reports to the leader how recent a backup is, for monitoring |
 //! | `signals` | turns SIGTERM and SIGINT into a graceful stop of a continuous backup |
 //! | `time` | parses and formats times |
 
+mod age_report;
 pub mod archive;
 pub mod command;
 mod continuous;
 pub mod copy;
 pub mod encryption;
 mod inspect;
-mod nameless;
-mod notice;
 pub mod partial;
+pub mod restore_to_file;
 pub mod signals;
-pub mod state;
 mod storage;
 pub mod time;
+mod unlinked_file;

@@ -1,13 +1,13 @@
 //! Writes an SQLite file under a temporary name, and gives the file its final name only when it is complete.
 //!
 //! Backups and restores often replace an earlier file, such as last night's backup. Writing to that file
-//! directly would destroy it if the command fails halfway. So [`Partial`] writes to `NAME.partial` in the
+//! directly would destroy it if the command fails halfway. So [`PartialFile`] writes to `NAME.partial` in the
 //! same directory, lets SQLite check the result, syncs it, and then renames it to `NAME`. The earlier file is
 //! thus replaced by a complete file or not at all.
 //!
 //! The temporary file is readable only by its owner, and is locked so that two commands cannot write it at
-//! the same time. Dropping a `Partial` removes an unfinished file. Commands also use this type for temporary
-//! databases in `TMPDIR` that never get a final name.
+//! the same time. Dropping a `PartialFile` removes an unfinished file. Commands also use this type for
+//! temporary databases in `TMPDIR` that never get a final name.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, ErrorKind, Seek, SeekFrom, Write};
@@ -22,12 +22,12 @@ use rusqlite::{Connection, ErrorCode, OpenFlags};
 use rustix::fs::{FlockOperation, OFlags, flock, fstat};
 
 use crate::backup::encryption::is_encrypted;
-pub use crate::backup::nameless::JournalMode;
-use crate::backup::nameless::{Nameless, set_journal_mode};
 use crate::backup::signals;
+pub use crate::backup::unlinked_file::JournalMode;
+use crate::backup::unlinked_file::{UnlinkedDatabase, set_journal_mode};
 use crate::error::Reword;
-use crate::files::{beside, create, is_link_file, remove, remove_companions};
-use crate::output::progress::Progress;
+use crate::files::{beside, create, is_link_file, remove, remove_side_files};
+use crate::output::progress::ProgressLine;
 use crate::sqlite_file::{CheckedFile, check, with_safe_schema};
 
 /// Maximum number of symbolic links that are followed, the same as in Linux.
@@ -35,13 +35,13 @@ const LINKS_MAX: u32 = 40;
 
 /// An SQLite file that is being written under a temporary name. The file is locked, and is removed on drop
 /// unless it has been renamed or kept for diagnosis.
-pub struct Partial {
+pub struct PartialFile {
     pub path: PathBuf,
     pub file: File,
     /// The final name, to which the file is renamed when it is complete.
     target: PathBuf,
     is_kept: bool,
-    nameless: Option<Mutex<Nameless>>,
+    unlinked: Option<Mutex<UnlinkedDatabase>>,
 }
 
 /// Returns the path of the regular file that the output argument `name` refers to. The file need not exist.
@@ -112,30 +112,30 @@ fn is_foreign(path: &Path) -> bool {
     found.mode() & 0o077 != 0 || !File::open(path).is_ok_and(is_database)
 }
 
-impl Partial {
+impl PartialFile {
     /// Creates a temporary file in `TMPDIR` that only its owner can read. The file is removed when the result
     /// is dropped, or when a signal ends the process.
-    pub fn temporary() -> Result<Partial> {
+    pub fn temporary() -> Result<PartialFile> {
         let reserved = tempfile::Builder::new().prefix("dqlite-").suffix(".partial").tempfile();
         let reserved = reserved.context("cannot create a file in TMPDIR")?;
-        let file = Partial::in_place_of(&reserved.path().with_extension(""))?;
+        let file = PartialFile::in_place_of(&reserved.path().with_extension(""))?;
         // From here on, dropping `file` removes the temporary file.
         reserved.keep()?;
-        signals::remove_at_the_end(file.path.clone())?;
+        signals::remove_on_signal(file.path.clone())?;
         Ok(file)
     }
 
     /// Unlinks the file, which must still be empty, so that not even SIGKILL can leave its content on disk.
     ///
-    /// [`Partial::path`] then points into `/proc/self/fd`. SQLite cannot open that path, so use
-    /// [`Partial::take_reader`] to get a connection. Does nothing if `/proc` is not available.
-    pub fn without_name(mut self) -> Result<Partial> {
+    /// [`PartialFile::path`] then points into `/proc/self/fd`. SQLite cannot open that path, so use
+    /// [`PartialFile::take_reader`] to get a connection. Does nothing if `/proc` is not available.
+    pub fn unlink(mut self) -> Result<PartialFile> {
         let path = PathBuf::from(format!("/proc/self/fd/{}", self.file.as_raw_fd()));
         if path.exists() {
             // Open read-only. SQLite refuses to write to an unlinked file anyway, even in a transaction that
             // would be rolled back.
             let reader = self.connect(OpenFlags::SQLITE_OPEN_READ_ONLY)?;
-            self.nameless = Some(Mutex::new(Nameless::new(reader)));
+            self.unlinked = Some(Mutex::new(UnlinkedDatabase::new(reader)));
             remove(&std::mem::replace(&mut self.path, path));
         }
         Ok(self)
@@ -143,7 +143,7 @@ impl Partial {
 
     /// Describes the file for an error message.
     pub fn shown(&self) -> String {
-        match self.nameless {
+        match self.unlinked {
             Some(_) => format!("a file in TMPDIR ({})", std::env::temp_dir().display()),
             None => self.path.display().to_string(),
         }
@@ -152,19 +152,19 @@ impl Partial {
     /// If the file is unlinked, returns the only SQLite connection to it. The file must be complete, and this
     /// method must be called only once. Returns `None` if the file has a name.
     pub fn take_reader(&self) -> Result<Option<Connection>> {
-        let reader = self.nameless.as_ref().map(|nameless| nameless.lock().take_reader(&self.file));
+        let reader = self.unlinked.as_ref().map(|unlinked| unlinked.lock().take_reader(&self.file));
         reader.transpose().context("cannot be checked")
     }
 
     /// Creates an empty temporary file that will replace `target`, a path given by the user. See [`resolve`]
     /// for the targets that are refused.
-    pub fn create(target: &Path) -> Result<Partial> {
-        Partial::in_place_of(&resolve(target)?)
+    pub fn create(target: &Path) -> Result<PartialFile> {
+        PartialFile::in_place_of(&resolve(target)?)
     }
 
-    /// Works like [`Partial::create`] without calling [`resolve`], so `target` may be a link file. Fails if
-    /// `target` has a non-empty WAL or rollback journal, which may hold transactions of the old file.
-    pub fn in_place_of(target: &Path) -> Result<Partial> {
+    /// Works like [`PartialFile::create`] without calling [`resolve`], so `target` may be a link file. Fails
+    /// if `target` has a non-empty WAL or rollback journal, which may hold transactions of the old file.
+    pub fn in_place_of(target: &Path) -> Result<PartialFile> {
         for suffix in ["-wal", "-journal"] {
             let other = beside(target, suffix);
             if fs::metadata(&other).is_ok_and(|found| found.len() > 0) {
@@ -176,11 +176,11 @@ impl Partial {
                 );
             }
         }
-        Partial::beside(target)
+        PartialFile::beside(target)
     }
 
     /// Creates an empty temporary file next to `target`, without any check of `target` itself.
-    pub fn beside(target: &Path) -> Result<Partial> {
+    pub fn beside(target: &Path) -> Result<PartialFile> {
         let target = target.to_owned();
         let is_taken = is_foreign(&beside(&target, ".partial"));
         let path = beside(&target, if is_taken { ".dqlite-partial" } else { ".partial" });
@@ -196,16 +196,16 @@ impl Partial {
         if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
             bail!("another backup is writing {}", path.display());
         }
-        let partial = Partial { path: path.clone(), file, target, is_kept: false, nameless: None };
+        let partial = PartialFile { path: path.clone(), file, target, is_kept: false, unlinked: None };
         partial.clear().map_err(failed)?;
         Ok(partial)
     }
 
     /// Empties the file and removes its WAL, to discard what an earlier attempt has written.
     pub fn clear(&self) -> io::Result<()> {
-        remove_companions(&self.path);
-        if let Some(nameless) = &self.nameless {
-            nameless.lock().wal = None;
+        remove_side_files(&self.path);
+        if let Some(unlinked) = &self.unlinked {
+            unlinked.lock().wal = None;
         }
         self.file.set_len(0)?;
         (&self.file).rewind()
@@ -217,8 +217,8 @@ impl Partial {
         match piece {
             DumpPiece::Database(bytes) => (&self.file).write_all(bytes).map(|()| bytes.len()),
             DumpPiece::Wal(bytes) => {
-                let mut wal = match &self.nameless {
-                    Some(nameless) => nameless.lock().open_wal()?,
+                let mut wal = match &self.unlinked {
+                    Some(unlinked) => unlinked.lock().open_wal()?,
                     None => create(&beside(&self.path, "-wal"))?,
                 };
                 wal.seek(SeekFrom::End(0))?;
@@ -282,7 +282,7 @@ impl Partial {
     /// Checks the finished file, and gives it its final name. Returns the size of the file and the result of
     /// the check. A file that fails the check is kept under its temporary name.
     pub fn complete(mut self, is_quick: bool, shows_progress: bool) -> Result<(u64, CheckedFile)> {
-        let progress = Progress::new(&format!("checking {}", self.path.display()), shows_progress);
+        let progress = ProgressLine::new(&format!("checking {}", self.path.display()), shows_progress);
         let verdict = self.check(JournalMode::Delete, is_quick);
         drop(progress);
         let verdict = verdict.reword(|problem| {
@@ -297,7 +297,7 @@ impl Partial {
     /// and its WAL.
     pub fn rename_with_wal(&mut self) -> io::Result<()> {
         // Remove the WAL of the older file, which SQLite would apply to the new file.
-        remove_companions(&self.target);
+        remove_side_files(&self.target);
         let wal = beside(&self.path, "-wal");
         if wal.exists() {
             // Remove the older file too, so that it is never paired with the new WAL.
@@ -318,9 +318,9 @@ impl Partial {
     }
 }
 
-impl Drop for Partial {
+impl Drop for PartialFile {
     fn drop(&mut self) {
-        if !self.is_kept && self.nameless.is_none() {
+        if !self.is_kept && self.unlinked.is_none() {
             remove(&self.path);
         }
     }

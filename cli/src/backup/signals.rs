@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicI32, Ordering};
 use anyhow::{Context, Result};
 use signal_hook::consts::SIGHUP;
 
-pub use crate::halfway::remove_at_the_end;
-use crate::halfway::{end_by, watch};
+pub use crate::interruption::remove_on_signal;
+use crate::interruption::{end_by, watch};
 
 /// The signal that has requested a graceful stop, or 0 if there was none.
 static RECEIVED: AtomicI32 = AtomicI32::new(0);
@@ -23,7 +23,7 @@ static RECEIVED: AtomicI32 = AtomicI32::new(0);
 ///
 /// SIGHUP is ignored. If SIGHUP terminated the process, systemd would count that as a clean exit, and would
 /// not restart the backup.
-pub fn stop_in_order() -> Result<()> {
+pub fn install_graceful_stop() -> Result<()> {
     // Catch SIGHUP here as well, because `watch` does not handle that signal if `/proc` is unavailable.
     let caught = signal_hook::flag::register(SIGHUP, Arc::default());
     caught.context("cannot catch SIGHUP")?;

@@ -86,7 +86,7 @@ impl Authority {
         let files = read(certificate, key, &ring::default_provider()).map_err(anyhow::Error::msg)?;
         let own = &*files.cert[0];
         let path = certificate.display();
-        let end = facts(own)?.not_after;
+        let end = parse_certificate(own)?.not_after;
         if end.unix_s <= now_s {
             bail!("{path} has expired on {}: replace it first", end.text);
         }
@@ -109,7 +109,7 @@ impl Authority {
         const UNUSUAL: &str = "the subject of the cluster's certificate has repeated or unusual parts: sign \
                                the client with the tool that has made that certificate";
         let own = &*self.files.cert[0];
-        let Certificate { subject, key: public, .. } = facts(own)?;
+        let Certificate { subject, key: public, .. } = parse_certificate(own)?;
         let mut issuer = CertificateParams::default();
         issuer.distinguished_name = distinguished_name(subject).context(UNUSUAL)?;
         // While the cluster certificate is being rotated, the old and the new certificate can have the same
@@ -120,13 +120,13 @@ impl Authority {
         }
         let signing_key = ALGORITHMS.iter().find_map(|(scheme, algorithm)| {
             let public = public.parts().get(1)?.content.get(1..)?;
-            Some(Key { signer: self.files.key.choose_scheme(&[*scheme])?, algorithm, public })
+            Some(RustlsSigningKey { signer: self.files.key.choose_scheme(&[*scheme])?, algorithm, public })
         });
         let signing_key = signing_key.context("the key of the cluster cannot sign certificates")?;
         let signed = params.signed_by(key, &Issuer::new(issuer, signing_key)).map_err(cannot_sign)?;
         // Verifiers compare the issuer with the authority's subject byte for byte. rcgen has encoded the name
         // anew, so check that the bytes are unchanged.
-        if facts(signed.der())?.issuer != subject {
+        if parse_certificate(signed.der())?.issuer != subject {
             bail!(UNUSUAL);
         }
         let chain = [signed.der()].into_iter().chain(&self.files.cert);
@@ -136,13 +136,13 @@ impl Authority {
 }
 
 /// Adapts a signing key of rustls to the traits that rcgen needs for signing.
-struct Key<'a> {
+struct RustlsSigningKey<'a> {
     signer: Box<dyn Signer>,
     algorithm: &'static SignatureAlgorithm,
     public: &'a [u8],
 }
 
-impl PublicKeyData for Key<'_> {
+impl PublicKeyData for RustlsSigningKey<'_> {
     fn der_bytes(&self) -> &[u8] {
         self.public
     }
@@ -152,13 +152,13 @@ impl PublicKeyData for Key<'_> {
     }
 }
 
-impl SigningKey for Key<'_> {
+impl SigningKey for RustlsSigningKey<'_> {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
         self.signer.sign(message).map_err(|_| rcgen::Error::RingUnspecified)
     }
 }
 
-fn facts(certificate: &[u8]) -> Result<Certificate<'_>> {
+fn parse_certificate(certificate: &[u8]) -> Result<Certificate<'_>> {
     Certificate::parse(certificate).context("the certificate is damaged")
 }
 

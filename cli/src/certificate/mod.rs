@@ -21,12 +21,12 @@
 //! # Submodules
 //!
 //! * `authority` reads the cluster certificate and its key, and signs client certificates.
-//! * `listing` looks up a client in `cluster.rights`, or adds the client there.
-//! * `pair` writes a new certificate and its key to the disk.
+//! * `rights_entry` looks up a client in `cluster.rights`, or adds the client there.
+//! * `key_pair_files` writes a new certificate and its key to the disk.
 
 mod authority;
-mod listing;
-mod pair;
+mod key_pair_files;
+mod rights_entry;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -46,11 +46,11 @@ use serde::Serialize;
 use tokio_rustls::rustls::pki_types::DnsName;
 
 use crate::error::render;
-use crate::halfway::uninterrupted;
-use crate::output::{Outcome, failed, print_json, printable};
+use crate::interruption::uninterrupted;
+use crate::output::{CommandOutcome, failed, print_json, printable};
 use authority::Authority;
-use listing::Listing;
-use pair::Pair;
+use key_pair_files::KeyPairFiles;
+use rights_entry::RightsEntry;
 
 /// How far the start of a new certificate's validity lies in the past, in seconds. A machine whose clock is
 /// behind would otherwise reject the certificate as not yet valid.
@@ -63,22 +63,22 @@ const COMMON_NAME_LEN_MAX: usize = 64;
 /// The command writes a certificate and its private key. Only its owner can read the key. No file is ever
 /// replaced.
 #[derive(clap::Args)]
-pub struct Arguments {
+pub struct CertificateArguments {
     #[command(subcommand)]
-    kind: Kind,
+    kind: CertificateKind,
 }
 
 #[derive(clap::Subcommand)]
-enum Kind {
-    Cluster(ClusterArguments),
-    Client(ClientArguments),
+enum CertificateKind {
+    Cluster(ClusterCertificateArguments),
+    Client(ClientCertificateArguments),
 }
 
 /// Makes cluster.crt and cluster.key, which all nodes of a cluster share
 ///
 /// Whoever has both files may do everything. They also work with go-dqlite.
 #[derive(clap::Args)]
-struct ClusterArguments {
+struct ClusterCertificateArguments {
     /// DNS name in the certificate. It need not exist. Further names and IP addresses serve clients that
     /// compare them with the address of the server
     #[arg(long, value_name = "NAME,...", default_value = "dqlite", value_delimiter = ',')]
@@ -100,7 +100,7 @@ struct ClusterArguments {
 /// The certificate has the name, and the nodes have the rights of that name: `serve --allow NAME=RIGHTS`, or
 /// such a line in the file cluster.rights beside cluster.crt, which --database writes.
 #[derive(clap::Args)]
-struct ClientArguments {
+struct ClientCertificateArguments {
     /// Name of the client, in the form of a DNS name, as in reports
     #[arg(value_parser = name)]
     name: String,
@@ -132,7 +132,7 @@ struct ClientArguments {
 
 /// Describes the files that the command has written. With `--json`, this struct is the output.
 #[derive(Serialize)]
-struct Made {
+struct IssuedCertificate {
     certificate: String,
     key: String,
     expires: String,
@@ -182,15 +182,15 @@ fn days(text: &str) -> Result<Duration> {
 }
 
 /// Creates the requested certificate and its key, and prints where to install them.
-pub fn run(arguments: &Arguments) -> Outcome {
+pub fn run(arguments: &CertificateArguments) -> CommandOutcome {
     let now_s = Timestamp::now().as_second();
     let (made, json) = match &arguments.kind {
-        Kind::Cluster(arguments) => (cluster(arguments, now_s), arguments.json),
-        Kind::Client(arguments) => (client(arguments, now_s), arguments.json),
+        CertificateKind::Cluster(arguments) => (cluster(arguments, now_s), arguments.json),
+        CertificateKind::Client(arguments) => (client(arguments, now_s), arguments.json),
     };
     match made {
         Ok(made) if json => print_json(&made),
-        Ok(Made { certificate, key, expires, allow, rights_file }) => {
+        Ok(IssuedCertificate { certificate, key, expires, allow, rights_file }) => {
             let certificate = printable(&certificate);
             let key = printable(&key);
             println!("Wrote {certificate} and {key}, valid until {expires}.");
@@ -211,11 +211,11 @@ pub fn run(arguments: &Arguments) -> Outcome {
         }
         Err(problem) => return failed(json, &printable(&render(&problem))),
     }
-    Outcome::Good
+    CommandOutcome::Good
 }
 
 /// Creates and stores the self-signed certificate that all nodes share.
-fn cluster(arguments: &ClusterArguments, now_s: i64) -> Result<Made> {
+fn cluster(arguments: &ClusterCertificateArguments, now_s: i64) -> Result<IssuedCertificate> {
     let first = arguments.name.iter().find(|name| name.parse::<IpAddr>().is_err());
     let first = first.context("go-dqlite needs a DNS name in the certificate: add --name dqlite")?;
     let end_s = now_s.saturating_add_unsigned(arguments.valid_for.as_secs());
@@ -225,13 +225,13 @@ fn cluster(arguments: &ClusterArguments, now_s: i64) -> Result<Made> {
     params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(cannot_sign)?;
     let certificate = params.self_signed(&key).map_err(cannot_sign)?;
-    uninterrupted(|| store(&Pair::at(&arguments.out)?, &certificate.pem(), &key, end_s))
+    uninterrupted(|| store(&KeyPairFiles::at(&arguments.out)?, &certificate.pem(), &key, end_s))
 }
 
 /// Creates and stores a client certificate. With `--database`, also adds the client to the rights file,
 /// unless the client is listed already. If that addition fails, the new certificate and key are removed
 /// again.
-fn client(arguments: &ClientArguments, now_s: i64) -> Result<Made> {
+fn client(arguments: &ClientCertificateArguments, now_s: i64) -> Result<IssuedCertificate> {
     let name = &arguments.name;
     let rights = arguments.rights()?;
     let authority = Authority::read(&arguments.certificate, &arguments.key, now_s)?;
@@ -241,9 +241,9 @@ fn client(arguments: &ClientArguments, now_s: i64) -> Result<Made> {
         bail!("{name} is a name of the cluster itself: choose another one for the client");
     }
     let names_rights = arguments.rights.is_some() || !arguments.database.is_empty();
-    let mut listing = Listing::find(&arguments.certificate, name, names_rights.then_some(&rights))?;
+    let mut listing = RightsEntry::find(&arguments.certificate, name, names_rights.then_some(&rights))?;
     if listing.is_none() && !arguments.database.is_empty() {
-        listing = Some(Listing::prepare(&arguments.certificate, name, rights.clone())?);
+        listing = Some(RightsEntry::prepare(&arguments.certificate, name, rights.clone())?);
     }
     let names = authority.names.first().into_iter().chain([name]).cloned().collect();
     let end_s = now_s.saturating_add_unsigned(arguments.valid_for.as_secs()).min(authority.end_s);
@@ -254,8 +254,8 @@ fn client(arguments: &ClientArguments, now_s: i64) -> Result<Made> {
     params.is_ca = IsCa::ExplicitNoCa;
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(cannot_sign)?;
     let chain = authority.sign(params, &key)?;
-    let pair = Pair::at(arguments.out.as_deref().unwrap_or(name.as_ref()))?;
-    let made = uninterrupted(|| -> Result<Made> {
+    let pair = KeyPairFiles::at(arguments.out.as_deref().unwrap_or(name.as_ref()))?;
+    let made = uninterrupted(|| -> Result<IssuedCertificate> {
         let made = store(&pair, &chain, &key, end_s)?;
         if let Some(listing) = &listing
             && let Err(error) = listing.append()
@@ -267,10 +267,10 @@ fn client(arguments: &ClientArguments, now_s: i64) -> Result<Made> {
     })?;
     let rights_file = listing.as_ref().map(|listing| listing.path.display().to_string());
     let rights = listing.map_or(rights, |listing| listing.rights);
-    Ok(Made { allow: Some(format!("{name}={rights}")), rights_file, ..made })
+    Ok(IssuedCertificate { allow: Some(format!("{name}={rights}")), rights_file, ..made })
 }
 
-impl ClientArguments {
+impl ClientCertificateArguments {
     fn rights(&self) -> Result<Rights> {
         if self.database.is_empty() {
             return self
@@ -300,11 +300,11 @@ fn parameters(owner: &str, names: Vec<String>, now_s: i64, end_s: i64) -> Result
     Ok(params)
 }
 
-fn store(pair: &Pair, certificates: &str, key: &KeyPair, end_s: i64) -> Result<Made> {
+fn store(pair: &KeyPairFiles, certificates: &str, key: &KeyPair, end_s: i64) -> Result<IssuedCertificate> {
     let expires = Timestamp::from_second(end_s)?.to_string();
     pair.create(certificates, &key.serialize_pem())?;
     let [certificate, key] = [&pair.certificate, &pair.key].map(|path| path.display().to_string());
-    Ok(Made { certificate, key, expires, allow: None, rights_file: None })
+    Ok(IssuedCertificate { certificate, key, expires, allow: None, rights_file: None })
 }
 
 fn cannot_sign(error: rcgen::Error) -> anyhow::Error {

@@ -22,7 +22,7 @@ use dqlite::tooling::units::{duration, positive_duration};
 use dqlite::{Cause, Client, ClientBuilder, Dialer, Error, ReadMode, Role, Server, ServerStore, YamlStore};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::cluster::survey::{self, CERTIFICATE_ADVICE, Survey};
+use crate::cluster::survey::{self, CERTIFICATE_ADVICE, ClusterSurvey};
 use crate::foreign_messages;
 
 /// Timeout for one server's response when all servers are asked. It is short, so that a dead machine does not
@@ -134,13 +134,13 @@ impl ClusterArguments {
     }
 
     /// Returns a copy of `client` whose timeout is at most [`ANSWER_TIMEOUT`].
-    pub fn hasty(&self, client: &Client) -> Client {
+    pub fn with_short_timeout(&self, client: &Client) -> Client {
         client.with_timeout(self.timeout().min(ANSWER_TIMEOUT))
     }
 
     /// Asks every server for its view of the cluster, with a short timeout for each.
-    pub async fn survey(&self, client: &Client) -> Result<Survey> {
-        survey::survey(&self.hasty(client), self.addresses()?).await
+    pub async fn survey(&self, client: &Client) -> Result<ClusterSurvey> {
+        survey::survey(&self.with_short_timeout(client), self.addresses()?).await
     }
 
     /// Returns the addresses of `--servers`, with each `file://` entry replaced by the addresses in that
@@ -303,7 +303,7 @@ fn advice(error: &Error) -> Option<&'static str> {
 
 /// Returns the name of a role as the `dqlite` command and go-dqlite print it, such as "stand-by".
 pub fn role_name(role: Role) -> &'static str {
-    dqlite::tooling::data_directory::Role::from(role).name()
+    dqlite::tooling::data_directory::RaftRole::from(role).name()
 }
 
 /// Returns the server that `wanted` names by its address or its id. The id may be decimal or hexadecimal,

@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use crate::cluster::arguments::{ClusterArguments, explained, explained_read, runtime};
 use crate::error::render;
-use crate::output::{Outcome, failed, print_json, printable};
+use crate::output::{CommandOutcome, failed, print_json, printable};
 
 /// Rolls back a transaction that blocks other writers
 ///
@@ -37,7 +37,7 @@ pub struct EndTransaction {
 
 /// A transaction that blocks other writers, from a row of the leader's table `dqlite_blockers`.
 #[derive(Serialize)]
-pub struct Blocker {
+pub struct BlockingTransaction {
     id: String,
     server: String,
     pub database: String,
@@ -52,9 +52,9 @@ pub struct Blocker {
 
 /// The `--json` output of `dqlite end-transaction`.
 #[derive(Serialize)]
-struct Ended<'a> {
+struct EndedTransactionJson<'a> {
     result: &'static str,
-    transaction: &'a Blocker,
+    transaction: &'a BlockingTransaction,
 }
 
 fn transaction_id(text: &str) -> Result<u64> {
@@ -66,14 +66,14 @@ fn transaction_id(text: &str) -> Result<u64> {
 
 /// Returns the blocking transactions on the leader at the address `leader`. Fails with [`Error::Sql`] if that
 /// server has no table `dqlite_blockers`.
-pub async fn blockers_of(client: &Client, leader: &str) -> Result<Vec<Blocker>, Error> {
+pub async fn blockers_of(client: &Client, leader: &str) -> Result<Vec<BlockingTransaction>, Error> {
     let rows = client.status_of(leader, "dqlite_blockers").await?;
-    rows.iter().map(|row| Blocker::read(leader, row)).collect()
+    rows.iter().map(|row| BlockingTransaction::read(leader, row)).collect()
 }
 
-impl Blocker {
-    fn read(server: &str, row: &Row) -> Result<Blocker, Error> {
-        Ok(Blocker {
+impl BlockingTransaction {
+    fn read(server: &str, row: &Row) -> Result<BlockingTransaction, Error> {
+        Ok(BlockingTransaction {
             id: row.get("transaction_id")?,
             server: server.into(),
             database: row.get("database")?,
@@ -104,7 +104,7 @@ impl Blocker {
     }
 }
 
-impl fmt::Display for Blocker {
+impl fmt::Display for BlockingTransaction {
     /// Names that a client has chosen are quoted, so that they cannot be mistaken for advice from the
     /// `dqlite` command.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -127,16 +127,18 @@ impl fmt::Display for Blocker {
 
 impl EndTransaction {
     /// Asks the leader to roll the transaction back, and prints the result.
-    pub fn run(&self) -> Outcome {
+    pub fn run(&self) -> CommandOutcome {
         match self.cluster.client().and_then(|client| runtime()?.block_on(self.end(&client))) {
-            Ok(blocker) if self.json => print_json(&Ended { result: "ended", transaction: &blocker }),
+            Ok(blocker) if self.json => {
+                print_json(&EndedTransactionJson { result: "ended", transaction: &blocker })
+            }
             Ok(blocker) => println!("{}", printable(&format!("Rolled back {blocker}."))),
             Err(problem) => return failed(self.json, &printable(&render(&problem))),
         }
-        Outcome::Good
+        CommandOutcome::Good
     }
 
-    async fn end(&self, client: &Client) -> Result<Blocker> {
+    async fn end(&self, client: &Client) -> Result<BlockingTransaction> {
         let leader = client.leader().await.map_err(explained_read)?.address;
         let blockers = blockers_of(client, &leader).await.map_err(|error| match error {
             Error::Sql(refusal) => anyhow!(
@@ -168,7 +170,7 @@ mod tests {
 
     #[test]
     fn what_a_client_has_chosen_stays_within_quotes_and_one_line() {
-        let blocker = Blocker {
+        let blocker = BlockingTransaction {
             id: "00000000000000ff".into(),
             server: "s:1".into(),
             database: "a\nb".into(),

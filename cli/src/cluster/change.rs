@@ -3,17 +3,18 @@
 //!
 //! Such a change is risky in two ways. It can leave the cluster without a quorum. And its request can fail
 //! with an unknown outcome, for example when the leader changes. So each of these subcommands passes a
-//! closure to [`run`]. The closure receives a [`Change`], whose methods implement the following steps:
+//! closure to [`run`]. The closure receives a [`ClusterChange`], whose methods implement the following steps:
 //!
-//! 1. Ask every server for its state ([`Change::survey`]), and refuse the change if the running voters would
-//!    no longer be a majority.
+//! 1. Ask every server for its state ([`ClusterChange::survey`]), and refuse the change if the running voters
+//!    would no longer be a majority.
 //! 2. Send the requests. A request that fails may have taken effect anyway. So after a failure, read the
-//!    cluster's list of servers, and report success if the list shows the change ([`Change::settle`]).
-//! 3. Report each completed step ([`Change::tell`]), as a line of text. With `--json`, the steps are
-//!    collected and printed as one JSON object at the end.
+//!    cluster's list of servers, and report success if the list shows the change
+//!    ([`ClusterChange::apply_and_confirm`]).
+//! 3. Report each completed step ([`ClusterChange::report_step`]), as a line of text. With `--json`, the
+//!    steps are collected and printed as one JSON object at the end.
 //!
-//! [`Change`] also implements the two operations that several subcommands need: assigning a role to a server,
-//! and transferring the leadership.
+//! [`ClusterChange`] also implements the two operations that several subcommands need: assigning a role to a
+//! server, and transferring the leadership.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -29,18 +30,18 @@ use tokio::time::sleep;
 use crate::cluster::arguments::{ClusterArguments, explain, find, role_name, runtime};
 use crate::cluster::json::{ServerJson, list_json};
 use crate::cluster::status::voters;
-use crate::cluster::survey::{Member, Survey};
+use crate::cluster::survey::{ClusterSurvey, SurveyedMember};
 use crate::error::{render, reworded};
 use crate::foreign_messages;
-use crate::halfway::Leftover;
-use crate::output::{Outcome, failed, print_json, printable};
+use crate::interruption::Leftover;
+use crate::output::{CommandOutcome, failed, print_json, printable};
 
 /// Time after which a subcommand prints why it is still waiting.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Maximum time to wait for a leader to be elected.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time between two polls of the cluster while a subcommand waits.
-const LOOK_PERIOD: Duration = Duration::from_millis(200);
+const POLL_PERIOD: Duration = Duration::from_millis(200);
 /// After one request has timed out, each further request gets `--timeout` divided by this number. Those
 /// requests only find out what has happened or undo it, and should not multiply the user's wait.
 const LATE_SHARE: u32 = 8;
@@ -56,9 +57,9 @@ pub struct ChangeArguments {
 }
 
 /// The context of a subcommand while it changes a cluster.
-pub struct Change<'a> {
+pub struct ClusterChange<'a> {
     arguments: &'a ChangeArguments,
-    /// Client with the full `--timeout`. See also [`Change::limited_client`].
+    /// Client with the full `--timeout`. See also [`ClusterChange::limited_client`].
     pub client: Client,
     /// One sentence for each step that has been completed.
     done: RefCell<Vec<String>>,
@@ -78,18 +79,21 @@ struct ChangeJson<'a> {
 
 /// Runs the body `work` of a subcommand, and prints its error or its JSON result. An error of `work` must
 /// tell the user what to do next.
-pub fn run(arguments: &ChangeArguments, work: impl AsyncFnOnce(&Change<'_>) -> Result<()>) -> Outcome {
+pub fn run(
+    arguments: &ChangeArguments,
+    work: impl AsyncFnOnce(&ClusterChange<'_>) -> Result<()>,
+) -> CommandOutcome {
     let prepared = arguments.cluster.client().and_then(|client| Ok((client, runtime()?)));
     let (client, runtime) = match prepared {
         Ok(prepared) => prepared,
         Err(problem) => return failed(arguments.json, &render(&problem)),
     };
-    let change = Change { arguments, client, done: RefCell::default(), is_late: Cell::new(false) };
+    let change = ClusterChange { arguments, client, done: RefCell::default(), is_late: Cell::new(false) };
     let begun = Instant::now();
     let result = runtime.block_on(work(&change));
     if !arguments.json {
         return match result {
-            Ok(()) => Outcome::Good,
+            Ok(()) => CommandOutcome::Good,
             Err(problem) => failed(false, &printable(&render(&problem))),
         };
     }
@@ -103,13 +107,13 @@ pub fn run(arguments: &ChangeArguments, work: impl AsyncFnOnce(&Change<'_>) -> R
         done: &change.done.borrow(),
         servers: servers.as_deref().map(list_json),
     });
-    if result.is_ok() { Outcome::Good } else { Outcome::Bad }
+    if result.is_ok() { CommandOutcome::Good } else { CommandOutcome::Bad }
 }
 
-impl Change<'_> {
+impl ClusterChange<'_> {
     /// Reports a completed step. The sentence is printed at once, or with `--json` becomes part of the final
     /// object.
-    pub fn tell(&self, text: String) {
+    pub fn report_step(&self, text: String) {
         if !self.arguments.json {
             println!("{}", printable(&text));
         }
@@ -129,7 +133,7 @@ impl Change<'_> {
     }
 
     /// Passes `result` through, and sets `is_late` if the request has timed out or was not committed.
-    fn noted<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+    fn record_timeout<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         if matches!(result, Err(Error::NotCommitted(_) | Error::Unknown(Cause::Timeout))) {
             self.is_late.set(true);
         }
@@ -137,12 +141,12 @@ impl Change<'_> {
     }
 
     async fn servers(&self) -> Result<Vec<Server>, Error> {
-        self.noted(self.limited_client().servers().await)
+        self.record_timeout(self.limited_client().servers().await)
     }
 
     /// Asks every server for its state, and succeeds even if there is no leader. Fails if the addresses in
     /// `--servers` lead to two clusters, and neither is clearly the intended one.
-    pub async fn survey_without_leader(&self) -> Result<Survey> {
+    pub async fn survey_without_leader(&self) -> Result<ClusterSurvey> {
         let survey = self.arguments.cluster.survey(&self.client).await;
         let survey = survey.inspect_err(|_| self.is_late.set(true))?;
         match survey.split() {
@@ -156,7 +160,7 @@ impl Change<'_> {
     /// Asks every server for its state, and returns the result together with the leader. If there is no
     /// leader but a majority of the voters responds, waits up to [`ELECTION_TIMEOUT`] for an election. Fails
     /// if there is still no leader, because nothing can be changed then.
-    pub async fn survey(&self) -> Result<(Survey, Server)> {
+    pub async fn survey(&self) -> Result<(ClusterSurvey, Server)> {
         let begun = Instant::now();
         let limit = self.arguments.cluster.timeout().min(ELECTION_TIMEOUT);
         loop {
@@ -167,11 +171,11 @@ impl Change<'_> {
             }
             // Give up if another survey would exceed the limit, or if too few voters respond to elect a
             // leader.
-            if begun.elapsed() + LOOK_PERIOD + asked.elapsed() > limit || !has_majority(survey.members.iter())
+            if begun.elapsed() + POLL_PERIOD + asked.elapsed() > limit || !has_majority(survey.members.iter())
             {
                 break;
             }
-            sleep(LOOK_PERIOD).await;
+            sleep(POLL_PERIOD).await;
         }
         self.is_late.set(true);
         Err(anyhow!(
@@ -182,12 +186,12 @@ impl Change<'_> {
 
     /// Awaits the request `change`. If the request fails, it may have taken effect anyway. So this reads the
     /// list of servers, and reports success if `is_done` accepts that list.
-    pub async fn settle(
+    pub async fn apply_and_confirm(
         &self,
         change: impl Future<Output = Result<(), Error>>,
         is_done: impl Fn(&[Server]) -> bool,
     ) -> Result<(), Error> {
-        let Err(error) = self.noted(change.await) else { return Ok(()) };
+        let Err(error) = self.record_timeout(change.await) else { return Ok(()) };
         match self.servers().await {
             Ok(servers) if is_done(&servers) => Ok(()),
             _ => Err(error),
@@ -254,7 +258,7 @@ impl Change<'_> {
         if has_role(&self.servers().await?) {
             return Ok(());
         }
-        self.settle(self.limited_client().assign(server.id, role), has_role).await
+        self.apply_and_confirm(self.limited_client().assign(server.id, role), has_role).await
     }
 
     /// Waits until `server` reports the same list of servers as the leader. That list is the latest
@@ -276,7 +280,7 @@ impl Change<'_> {
                 eprintln!("{} receives the data of the cluster.", printable(&server.address));
                 is_told = true;
             }
-            sleep(LOOK_PERIOD).await;
+            sleep(POLL_PERIOD).await;
         }
         Err(anyhow!(
             "it has not received the data of the cluster in {} s. A higher --timeout gives it more time. But \
@@ -288,7 +292,7 @@ impl Change<'_> {
 
     /// Transfers the leadership from the server `from` to another voter. Tries the responding voters in turn,
     /// and succeeds as soon as any other server leads.
-    pub async fn lead_elsewhere(&self, survey: &Survey, from: &Server) -> Result<()> {
+    pub async fn lead_elsewhere(&self, survey: &ClusterSurvey, from: &Server) -> Result<()> {
         let others = survey.members.iter().filter(|member| member.server.id != from.id && member.is_voter());
         let mut problem = anyhow!("no other voter answers. Start or add one first");
         for other in others.filter(|member| member.view().is_some()) {
@@ -299,7 +303,7 @@ impl Change<'_> {
             if let Ok(leader) = self.limited_client().leader().await
                 && leader.id != from.id
             {
-                self.tell(format!("{} is the leader now.", leader.address));
+                self.report_step(format!("{} is the leader now.", leader.address));
                 return Ok(());
             }
             if self.is_late.get() {
@@ -311,10 +315,10 @@ impl Change<'_> {
 
     /// Transfers the leadership to `server`, which must be a voter, and checks that it has become the leader.
     pub async fn lead(&self, server: &Server) -> Result<()> {
-        let transferred = self.noted(self.client.transfer(Some(server.id)).await);
-        let why = match (self.noted(self.limited_client().leader().await), transferred) {
+        let transferred = self.record_timeout(self.client.transfer(Some(server.id)).await);
+        let why = match (self.record_timeout(self.limited_client().leader().await), transferred) {
             (Ok(leader), _) if leader.id == server.id => {
-                self.tell(format!("{} is the leader now.", server.address));
+                self.report_step(format!("{} is the leader now.", server.address));
                 return Ok(());
             }
             (_, Err(error)) | (Err(error), _) => reason(&error),
@@ -336,7 +340,7 @@ pub fn reason(error: &Error) -> String {
 }
 
 /// Returns whether a majority of the voters among `members` responds, so that they could elect a leader.
-pub fn has_majority<'a>(members: impl Iterator<Item = &'a Member>) -> bool {
+pub fn has_majority<'a>(members: impl Iterator<Item = &'a SurveyedMember>) -> bool {
     let (online, all) = voters(members);
     online > all / 2
 }
@@ -353,7 +357,7 @@ pub fn refuse_wildcard(address: &str) -> Result<()> {
 }
 
 /// Returns the member that `wanted` names by its id or its address.
-pub fn member<'a>(survey: &'a Survey, wanted: &str) -> Result<&'a Member> {
+pub fn member<'a>(survey: &'a ClusterSurvey, wanted: &str) -> Result<&'a SurveyedMember> {
     let servers: Vec<Server> = survey.members.iter().map(|member| member.server.clone()).collect();
     let id = find(&servers, wanted)?.id;
     survey.members.iter().find(|member| member.server.id == id).with_context(|| format!("no server {id}"))
@@ -361,11 +365,11 @@ pub fn member<'a>(survey: &'a Survey, wanted: &str) -> Result<&'a Member> {
 
 /// Converts the members to the input of the library's rules for role management, which decide which servers
 /// should be voters and stand-bys.
-pub fn for_role_management(survey: &Survey) -> Vec<roles::Member> {
-    let member = |member: &Member| roles::Member {
+pub fn for_role_management(survey: &ClusterSurvey) -> Vec<roles::CheckedServer> {
+    let member = |member: &SurveyedMember| roles::CheckedServer {
         id: ServerId(member.server.id),
         role: member.server.role.into(),
-        online: member.view().map(|view| roles::Metadata {
+        online: member.view().map(|view| roles::RoleMetadata {
             failure_domain: view.metadata.failure_domain,
             weight: view.metadata.weight,
         }),

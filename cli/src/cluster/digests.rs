@@ -13,25 +13,25 @@
 //! corrupt page, this module reports that page too.
 
 pub use dqlite::tooling::digests::Comparison;
-use dqlite::tooling::digests::{Period, Periods, compare_all};
+use dqlite::tooling::digests::{ReportedDigest, ReportedDigests, compare_all};
 use dqlite::{Client, Row};
 
-use crate::cluster::reports::{self, Report};
+use crate::cluster::status_tables::{self, FetchedTable};
 
 /// Fetches the digests of the servers at `addresses`, and compares them. The problems in the result include
 /// corrupt pages that the servers have found themselves.
 pub async fn compare(client: &Client, addresses: Vec<String>) -> Comparison {
-    let digests = reports::collect(client, addresses.clone(), "digests").await;
+    let digests = status_tables::collect(client, addresses.clone(), "digests").await;
     let mut comparison = compare_all(&by_database(&digests));
-    let databases = reports::collect(client, addresses, "databases").await;
+    let databases = status_tables::collect(client, addresses, "databases").await;
     comparison.problems.extend(damage(&databases));
     comparison
 }
 
 /// Groups the rows of the servers' `dqlite_digests` tables by database, and then by server address.
-fn by_database(reports: &[Report]) -> Periods<'_> {
-    let mut databases = Periods::new();
-    for Report { address, rows } in reports {
+fn by_database(reports: &[FetchedTable]) -> ReportedDigests<'_> {
+    let mut databases = ReportedDigests::new();
+    for FetchedTable { address, rows } in reports {
         for row in rows.iter().flatten() {
             if let Some((database, period)) = period(row) {
                 databases.entry(database).or_default().entry(address).or_default().push(period);
@@ -41,16 +41,19 @@ fn by_database(reports: &[Report]) -> Periods<'_> {
     databases
 }
 
-fn period(row: &Row) -> Option<(String, Period)> {
+fn period(row: &Row) -> Option<(String, ReportedDigest)> {
     let [first_index, last_index] = ["first_index", "last_index"].map(|name| row.get(name).ok());
-    let period =
-        Period { first_index: first_index?, last_index: last_index?, digest: row.get("digest").ok()? };
+    let period = ReportedDigest {
+        first_index: first_index?,
+        last_index: last_index?,
+        digest: row.get("digest").ok()?,
+    };
     Some((row.get("database").ok()?, period))
 }
 
 /// Returns a problem for each database in which a server has found a corrupt page in memory. `reports` are
 /// the servers' `dqlite_databases` tables.
-fn damage(reports: &[Report]) -> Vec<String> {
+fn damage(reports: &[FetchedTable]) -> Vec<String> {
     let describe = |address: &str, row: &Row| {
         let page: i64 = row.get("damaged_page").ok()?;
         let database: String = row.get("name").ok()?;
@@ -59,7 +62,7 @@ fn damage(reports: &[Report]) -> Vec<String> {
              transaction. Restart its node: it then loads its databases from its disk."
         ))
     };
-    let rows = reports.iter().flat_map(|Report { address, rows }| {
+    let rows = reports.iter().flat_map(|FetchedTable { address, rows }| {
         rows.iter().flatten().filter_map(move |row| describe(address, row))
     });
     rows.collect()

@@ -46,7 +46,7 @@ impl fmt::Display for Instance {
 
 /// The state of the lock for one database.
 #[derive(Serialize)]
-pub struct Lock {
+pub struct RunLockStatus {
     database: String,
     holder: Option<Instance>,
     /// Whether the holder has not renewed the lock within its timeout, so that its application should no
@@ -55,7 +55,7 @@ pub struct Lock {
     waiters: Vec<Instance>,
 }
 
-impl fmt::Display for Lock {
+impl fmt::Display for RunLockStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "The lock of {:?} ", self.database)?;
         match &self.holder {
@@ -82,7 +82,7 @@ pub async fn rows_of(lock: &Database, sql: &str) -> Result<Vec<dqlite::Row>, Err
 
 /// Returns the locks that have a holder or a waiter, sorted by database, and warnings about locks that cannot
 /// be read. `leader` is the address of the leader.
-pub async fn locks_of(client: &Client, leader: &str) -> (Vec<Lock>, Vec<String>) {
+pub async fn locks_of(client: &Client, leader: &str) -> (Vec<RunLockStatus>, Vec<String>) {
     let mut locks = Vec::new();
     let mut warnings = Vec::new();
     // A leader that runs C dqlite has no such table, so no locks are shown then.
@@ -105,14 +105,14 @@ pub async fn locks_of(client: &Client, leader: &str) -> (Vec<Lock>, Vec<String>)
     (locks, warnings)
 }
 
-async fn read(lock: &Database, database: &str) -> Result<Lock, Error> {
+async fn read(lock: &Database, database: &str) -> Result<RunLockStatus, Error> {
     let holder = format!("SELECT host, pid, program, {IS_SILENT} AS is_silent FROM holder");
     let holder = rows_of(lock, &holder).await?.pop();
     let waiters = format!(
         "SELECT host, pid, program FROM waiters WHERE NOT {IS_SILENT} \
          AND token NOT IN (SELECT token FROM holder) ORDER BY host, pid"
     );
-    Ok(Lock {
+    Ok(RunLockStatus {
         database: database.into(),
         holder: holder.as_ref().map(dqlite::Row::to).transpose()?,
         expired: holder.map_or(Ok(false), |row| row.get("is_silent"))?,

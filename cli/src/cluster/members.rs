@@ -24,15 +24,15 @@ use tokio::time::sleep;
 
 use crate::cluster::arguments::{address, positive, role_name};
 use crate::cluster::change::{
-    Change, ChangeArguments, for_role_management, has_majority, member, reason, refuse_wildcard, run,
+    ChangeArguments, ClusterChange, for_role_management, has_majority, member, reason, refuse_wildcard, run,
 };
-use crate::cluster::duties::ROLE_PERIOD;
+use crate::cluster::maintenance::ROLE_PERIOD;
 use crate::cluster::status::{REMOVED, belongs_to, voters};
-use crate::cluster::survey::{Member, Survey, ask};
+use crate::cluster::survey::{ClusterSurvey, SurveyedMember, ask};
 use crate::error::{Reword, reworded};
-use crate::halfway::Leftover;
+use crate::interruption::Leftover;
 use crate::output::consent::{self, Consent};
-use crate::output::{Outcome, printable};
+use crate::output::{CommandOutcome, printable};
 
 /// Adds a server, whose node must run
 ///
@@ -111,15 +111,15 @@ pub fn parse_role(text: &str) -> Result<Role> {
 }
 
 impl Add {
-    pub fn run(&self) -> Outcome {
+    pub fn run(&self) -> CommandOutcome {
         run(&self.common, async |change| self.add(change).await)
     }
 
-    async fn add(&self, change: &Change<'_>) -> Result<()> {
+    async fn add(&self, change: &ClusterChange<'_>) -> Result<()> {
         let Add { id, address, role, .. } = self;
         refuse_wildcard(address)?;
         let (survey, _) = change.survey().await?;
-        for Member { server, .. } in &survey.members {
+        for SurveyedMember { server, .. } in &survey.members {
             let known = format!("{} is in the cluster already, as server {}", server.address, server.id);
             if server.id == *id && server.address == *address {
                 let command = change.command("assign", &format!("{id} ROLE"));
@@ -146,22 +146,22 @@ impl Add {
         let added = |servers: &[Server]| servers.iter().any(|server| server.id == *id);
         let removal = change.command("remove", &id.to_string());
         let _left = Leftover::new(format!("{address} may be in the cluster. To remove it: {removal}"));
-        let done = change.settle(change.client.add(*id, address), added).await;
+        let done = change.apply_and_confirm(change.client.add(*id, address), added).await;
         done.map_err(|error| change.failure(address, "added", &error))?;
         if *role == Role::Spare {
             let command = change.command("assign", &format!("{id} voter"));
-            change.tell(format!(
+            change.report_step(format!(
                 "{address} is in the cluster, as a spare without data. To give it a vote: {command}"
             ));
             return Ok(());
         }
         let assigned = change.assign(&server, *role, true).await;
         let Err(why) = assigned else {
-            change.tell(format!("{address} is in the cluster, as a {}.", role_name(*role)));
+            change.report_step(format!("{address} is in the cluster, as a {}.", role_name(*role)));
             return Ok(());
         };
         let removed = |servers: &[Server]| servers.iter().all(|server| server.id != *id);
-        match change.settle(change.limited_client().remove(*id), removed).await {
+        match change.apply_and_confirm(change.limited_client().remove(*id), removed).await {
             Ok(()) => Err(reworded(why, |why| format!("{why}. It was removed again"))),
             Err(error) => Err(reworded(why, |why| {
                 format!("{why}. It is still in the cluster ({}). To remove it: {removal}", reason(&error))
@@ -171,11 +171,11 @@ impl Add {
 }
 
 impl Remove {
-    pub fn run(&self) -> Outcome {
+    pub fn run(&self) -> CommandOutcome {
         run(&self.common, async |change| self.remove(change).await)
     }
 
-    async fn remove(&self, change: &Change<'_>) -> Result<()> {
+    async fn remove(&self, change: &ClusterChange<'_>) -> Result<()> {
         let (survey, leader) = change.survey().await?;
         let gone = member(&survey, &self.server)?;
         let server = gone.server.clone();
@@ -187,28 +187,28 @@ impl Remove {
             change.lead_elsewhere(&survey, &server).await?;
         }
         let removed = |servers: &[Server]| servers.iter().all(|other| other.id != server.id);
-        let done = change.settle(change.client.remove(server.id), removed).await;
+        let done = change.apply_and_confirm(change.client.remove(server.id), removed).await;
         done.map_err(|error| change.failure(&server.address, "removed", &error))?;
-        change.tell(format!("{} is not in the cluster any more.", server.address));
+        change.report_step(format!("{} is not in the cluster any more.", server.address));
         if gone.view().is_some() {
-            change.tell(format!("It still runs. {REMOVED}"));
+            change.report_step(format!("It still runs. {REMOVED}"));
         }
         Ok(())
     }
 }
 
 impl Assign {
-    pub fn run(&self) -> Outcome {
+    pub fn run(&self) -> CommandOutcome {
         run(&self.common, async |change| self.assign(change).await)
     }
 
-    async fn assign(&self, change: &Change<'_>) -> Result<()> {
+    async fn assign(&self, change: &ClusterChange<'_>) -> Result<()> {
         let (survey, leader) = change.survey().await?;
         let found = member(&survey, &self.server)?;
         let server = &found.server;
         let role = self.role;
         if server.role == role {
-            change.tell(format!("{} is a {} already.", server.address, role_name(role)));
+            change.report_step(format!("{} is a {} already.", server.address, role_name(role)));
             return Ok(());
         }
         if let Err(reason) = &found.answer
@@ -248,14 +248,19 @@ impl Assign {
                 change.command("weight", &format!("{} WEIGHT", server.id))
             );
         }
-        change.tell(format!("{} is a {} now.", server.address, role_name(role)));
+        change.report_step(format!("{} is a {} now.", server.address, role_name(role)));
         Ok(())
     }
 }
 
 /// Fails if the cluster could not elect a leader once `server` has no vote. With `force`, the other voters
 /// need not respond, but at least one other voter must exist.
-pub fn check_without(change: &Change<'_>, survey: &Survey, server: &Server, force: bool) -> Result<()> {
+pub fn check_without(
+    change: &ClusterChange<'_>,
+    survey: &ClusterSurvey,
+    server: &Server,
+    force: bool,
+) -> Result<()> {
     let others = || survey.members.iter().filter(|member| member.server.id != server.id);
     let (online, left) = voters(others());
     if left == 0 {
@@ -275,7 +280,7 @@ pub fn check_without(change: &Change<'_>, survey: &Survey, server: &Server, forc
 }
 
 impl Reconfigure {
-    pub fn run(self) -> Outcome {
+    pub fn run(self) -> CommandOutcome {
         let Reconfigure { cluster, voters, standbys, consent } = self;
         let targets = Targets { voters: voters as usize, standbys: standbys as usize };
         let common = ChangeArguments { cluster, json: consent.json };
@@ -285,7 +290,7 @@ impl Reconfigure {
 
 /// Plans the role changes with the rules of automatic role management, asks for confirmation, and carries the
 /// changes out one at a time.
-async fn reconfigure(change: &Change<'_>, targets: Targets, consent: &Consent) -> Result<()> {
+async fn reconfigure(change: &ClusterChange<'_>, targets: Targets, consent: &Consent) -> Result<()> {
     let (survey, leader) = change.survey().await?;
     let leader = dqlite::tooling::data_directory::ServerId(leader.id);
     let mut members = for_role_management(&survey);
@@ -305,7 +310,7 @@ async fn reconfigure(change: &Change<'_>, targets: Targets, consent: &Consent) -
     let steps: Vec<(&Server, Role)> =
         plan.iter().filter_map(|next| Some((&server(next)?.server, next.role.into()))).collect();
     if steps.is_empty() {
-        change.tell("All servers have the right roles already.".into());
+        change.report_step("All servers have the right roles already.".into());
         return Ok(());
     }
     let plan =
@@ -322,7 +327,7 @@ async fn reconfigure(change: &Change<'_>, targets: Targets, consent: &Consent) -
     let left = Leftover::new("Not all servers have their new roles: run reconfigure again".into());
     for (server, role) in steps {
         change.assign(server, role, true).await.map_err(|problem| left.after(problem))?;
-        change.tell(format!("{} is a {} now.", server.address, role_name(role)));
+        change.report_step(format!("{} is a {} now.", server.address, role_name(role)));
     }
     Ok(())
 }

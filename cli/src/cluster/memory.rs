@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 
 use dqlite::{Client, Row};
 
-use super::reports::Report;
+use super::status_tables::FetchedTable;
 use crate::output::program_name;
 
 /// The memory pools of a server. Each has the prefix of its columns in the status tables, and a description
@@ -35,7 +35,7 @@ const NAMED_MAX: usize = 5;
 
 /// Messages about the memory that clients use on the servers.
 #[derive(Default)]
-pub struct Findings {
+pub struct MemoryFindings {
     /// Pools that are over their limits. Requests of any client may be refused there.
     pub problems: Vec<String>,
     /// Pools that are nearly full, where only the client with the most memory is refused. Also servers that
@@ -49,9 +49,9 @@ fn is_nearly_full(size: u64, limit: u64) -> bool {
 
 /// Checks the memory pools in the servers' `dqlite_status` tables. For a nearly full pool, also fetches that
 /// server's connections. Releases before 0.1.2 lack the columns, and are skipped.
-pub async fn findings(client: &Client, reports: &[Report]) -> Findings {
-    let mut found = Findings::default();
-    for Report { address, rows } in reports {
+pub async fn findings(client: &Client, reports: &[FetchedTable]) -> MemoryFindings {
+    let mut found = MemoryFindings::default();
+    for FetchedTable { address, rows } in reports {
         let Some(status) = rows.iter().flatten().next() else { continue };
         for (pool, content) in POOLS {
             let column = format!("{pool}_size");

@@ -5,7 +5,7 @@
 //!
 //! * `arguments`: the options that name a cluster, such as `--servers`, and the messages for failed requests.
 //! * `survey`: asks every server for its leader and its list of servers. Most subcommands start this way.
-//! * `reports`: fetches the read-only SQL tables in which each server describes its own state.
+//! * `status_tables`: fetches the read-only SQL tables in which each server describes its own state.
 //! * `change`: the steps that the subcommands for membership and roles have in common.
 //! * `json`: the representation of servers in `--json` output.
 //!
@@ -13,9 +13,9 @@
 //!
 //! * `members`: `add`, `remove`, `assign` and `reconfigure`, which add and remove servers, and change their
 //!   roles, for example from voter to non-voter.
-//! * `duties`: `transfer`, which moves the leadership; `drain`, which prepares a server for maintenance;
+//! * `maintenance`: `transfer`, which moves the leadership; `drain`, which prepares a server for maintenance;
 //!   `weight`, which influences which servers become voters; and `describe`, which shows one server.
-//! * `moves`: `move`, which changes the address of a server.
+//! * `address_change`: `move`, which changes the address of a server.
 //! * `blockers`: `end-transaction`, which rolls back a transaction that blocks other writers.
 //! * `status`: `status`, which shows the servers and diagnoses problems.
 //!
@@ -25,22 +25,22 @@
 //! * `digests`: servers whose databases differ.
 //! * `memory`: servers near their memory limits, and databases near their size limits.
 //! * `rights`: servers that give clients different access rights.
-//! * `ids`: the random id by which each server identifies its cluster.
+//! * `cluster_ids`: the random id by which each server identifies its cluster.
 //! * `locks`: who holds each lock of `dqlite run --lock`, which runs an application on one machine at a time.
 
+pub mod address_change;
 pub mod arguments;
 pub mod blockers;
 pub mod change;
+mod cluster_ids;
 pub mod digests;
-pub mod duties;
-mod ids;
 pub mod json;
 pub mod locks;
+pub mod maintenance;
 pub mod members;
 mod memory;
-pub mod moves;
 mod readiness;
-pub mod reports;
 mod rights;
 pub mod status;
+pub mod status_tables;
 pub mod survey;

@@ -20,8 +20,8 @@ use std::time::{Duration, Instant};
 use dqlite::{Client, Row};
 use tokio::time::sleep;
 
-use crate::cluster::reports::{self, Report};
-use crate::cluster::survey::{Member, Survey};
+use crate::cluster::status_tables::{self, FetchedTable};
+use crate::cluster::survey::{ClusterSurvey, SurveyedMember};
 use crate::foreign_messages;
 
 /// A voter is not ready if the oldest committed entry that it lacks is older than this many milliseconds.
@@ -29,7 +29,7 @@ const LAG_MS_MAX: i64 = 2000;
 /// Time for which the check is repeated before a voter is reported. A voter is briefly not ready after an
 /// election or its promotion, and the status tables can be half a second old.
 const MAX_WAIT: Duration = Duration::from_millis(1000);
-const LOOK_PERIOD: Duration = Duration::from_millis(100);
+const POLL_PERIOD: Duration = Duration::from_millis(100);
 
 /// A voter that responds, but is not ready.
 pub struct Unready {
@@ -41,19 +41,19 @@ pub struct Unready {
 
 /// Returns the responding voters that are not ready. Returns nothing if the cluster has no leader, because no
 /// voter can be ready then, and callers report the missing leader instead.
-pub async fn unready_voters(client: &Client, survey: &Survey) -> Vec<Unready> {
+pub async fn unready_voters(client: &Client, survey: &ClusterSurvey) -> Vec<Unready> {
     let Some(leader) = &survey.leader else { return Vec::new() };
     let voters = survey.members.iter().filter(|member| member.is_voter() && member.view().is_some());
     let voters: Vec<String> = voters.map(|member| member.server.address.clone()).collect();
     let begun = Instant::now();
     loop {
-        let own = reports::collect(client, voters.clone(), "status").await;
-        let servers = reports::collect(client, vec![leader.address.clone()], "servers").await;
+        let own = status_tables::collect(client, voters.clone(), "status").await;
+        let servers = status_tables::collect(client, vec![leader.address.clone()], "servers").await;
         let unready: Vec<Unready> = own.iter().filter_map(|report| judge(report, &servers)).collect();
         if unready.is_empty() || begun.elapsed() > MAX_WAIT {
             return unready;
         }
-        sleep(LOOK_PERIOD).await;
+        sleep(POLL_PERIOD).await;
     }
 }
 
@@ -62,11 +62,11 @@ pub async fn unready_voters(client: &Client, survey: &Survey) -> Vec<Unready> {
 ///
 /// The leader's table is needed in two cases. A voter behind a slow network link may not know how far behind
 /// it is. And servers that run C dqlite or release 0.1.0 do not report their own readiness.
-fn judge(status: &Report, servers: &[Report]) -> Option<Unready> {
+fn judge(status: &FetchedTable, servers: &[FetchedTable]) -> Option<Unready> {
     let address = &status.address;
     let is_own = |row: &&Row| row.get::<String>("address").is_ok_and(|listed| listed == *address);
     let listed = servers.iter().filter_map(|report| report.rows.as_ref().ok()).flatten().find(is_own);
-    let reason = reports::text_of(status, "not_ready").or_else(|| lag(listed?))?;
+    let reason = status_tables::text_of(status, "not_ready").or_else(|| lag(listed?))?;
     Some(Unready { address: address.clone(), text: format!("{address} is not ready: {reason}") })
 }
 
@@ -84,14 +84,14 @@ fn lag(row: &Row) -> Option<String> {
 ///
 /// Such a voter normally votes again only after the other voters have committed an entry without it, which
 /// they cannot do here. The message therefore recommends `dqlite recover`.
-pub fn lost_majority(survey: &Survey, tables: &[Report]) -> Option<String> {
-    let says_so = |report: &Report| {
-        let texts = ["not_ready", "asked"].map(|column| reports::text_of(report, column));
+pub fn lost_majority(survey: &ClusterSurvey, tables: &[FetchedTable]) -> Option<String> {
+    let says_so = |report: &FetchedTable| {
+        let texts = ["not_ready", "asked"].map(|column| status_tables::text_of(report, column));
         // Releases without the column `amnesia` mention a new directory only in these two texts.
         let by_text = || texts.iter().flatten().any(|text| foreign_messages::has_new_directory(text));
-        reports::is_set(report, "amnesia").unwrap_or_else(by_text)
+        status_tables::is_set(report, "amnesia").unwrap_or_else(by_text)
     };
-    let is_new = |member: &&Member| match &member.answer {
+    let is_new = |member: &&SurveyedMember| match &member.answer {
         Ok(_) => tables.iter().any(|report| report.address == member.server.address && says_so(report)),
         // A server with a new directory that is still waiting for its cluster serves no tables. It is
         // recognised by its refusal, whose text the protocol fixes.
@@ -104,7 +104,7 @@ pub fn lost_majority(survey: &Survey, tables: &[Report]) -> Option<String> {
     if kept.len() > new.len() || new.is_empty() || is_mending {
         return None;
     }
-    let addresses = |members: &[&Member]| {
+    let addresses = |members: &[&SurveyedMember]| {
         members.iter().map(|member| &*member.server.address).collect::<Vec<_>>().join(", ")
     };
     let program = crate::output::program_name();

@@ -19,11 +19,11 @@ use std::path::Path;
 
 use dqlite::tooling::rights::{read_rights, rights_digest, rights_path};
 
-use crate::cluster::reports::{Report, text_of};
+use crate::cluster::status_tables::{FetchedTable, text_of};
 
 /// Returns the findings that make `dqlite status` fail: rights that differ between servers, and the problems
 /// that each server reports itself. `reports` are the `dqlite_status` tables.
-pub fn problems(reports: &[Report]) -> Vec<String> {
+pub fn problems(reports: &[FetchedTable]) -> Vec<String> {
     let files = differences(reports, "rights_digest").map(|places| {
         format!(
             "The servers have different files of rights, so clients gain or lose rights with another leader. \
@@ -44,14 +44,14 @@ pub fn problems(reports: &[Report]) -> Vec<String> {
 
 /// Returns warnings about likely mistakes. `certificate` is the value of `--cert`, next to which a local
 /// rights file is looked for.
-pub fn warnings(reports: &[Report], certificate: Option<&Path>) -> Vec<String> {
+pub fn warnings(reports: &[FetchedTable], certificate: Option<&Path>) -> Vec<String> {
     let uncopied = certificate.and_then(|certificate| uncopied_file(reports, &rights_path(certificate)));
     findings(reports, "rights_warning").chain(uncopied).collect()
 }
 
 /// Returns a warning if the local rights file at `path` is not empty, and differs from the rights file of
 /// every server.
-fn uncopied_file(reports: &[Report], path: &Path) -> Option<String> {
+fn uncopied_file(reports: &[FetchedTable], path: &Path) -> Option<String> {
     let listed = read_rights(path).ok().filter(|listed| !listed.is_empty())?;
     let is_in_use = servers_by(reports, "rights_digest").contains_key(&rights_digest(listed.iter()));
     (!is_in_use && !reports.is_empty()).then(|| {
@@ -64,7 +64,7 @@ fn uncopied_file(reports: &[Report], path: &Path) -> Option<String> {
 }
 
 /// Groups the addresses of the servers by their text in `column`.
-fn servers_by<'a>(reports: &'a [Report], column: &str) -> BTreeMap<String, Vec<&'a str>> {
+fn servers_by<'a>(reports: &'a [FetchedTable], column: &str) -> BTreeMap<String, Vec<&'a str>> {
     let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for report in reports {
         if let Some(text) = text_of(report, column) {
@@ -76,13 +76,13 @@ fn servers_by<'a>(reports: &'a [Report], column: &str) -> BTreeMap<String, Vec<&
 
 /// Returns `None` if all servers have the same text in `column`. Otherwise lists the groups of servers that
 /// agree, as part of a sentence.
-fn differences(reports: &[Report], column: &str) -> Option<String> {
+fn differences(reports: &[FetchedTable], column: &str) -> Option<String> {
     let groups: Vec<_> = servers_by(reports, column).values().map(|addresses| addresses.join(", ")).collect();
     (groups.len() > 1).then(|| groups.join("; another at "))
 }
 
 /// Returns one message for each distinct text in `column`, with the servers that have reported that text.
-fn findings(reports: &[Report], column: &str) -> impl Iterator<Item = String> {
+fn findings(reports: &[FetchedTable], column: &str) -> impl Iterator<Item = String> {
     let groups = servers_by(reports, column).into_iter();
     groups.map(|(text, addresses)| format!("Rights at {}: {text}.", addresses.join(", ")))
 }

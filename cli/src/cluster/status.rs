@@ -22,19 +22,19 @@ use dqlite::{Client, Role, Server, ServerView};
 use serde::Serialize;
 
 use crate::cluster::arguments::{ClusterArguments, role_name, runtime};
-use crate::cluster::blockers::{Blocker, blockers_of};
+use crate::cluster::blockers::{BlockingTransaction, blockers_of};
+use crate::cluster::cluster_ids::ClusterIds;
 use crate::cluster::digests::{self, Comparison};
-use crate::cluster::ids::ClusterIds;
 use crate::cluster::json::{MemberJson, ServerJson, list_json, member_json};
-use crate::cluster::locks::{Lock, locks_of};
+use crate::cluster::locks::{RunLockStatus, locks_of};
 use crate::cluster::memory;
 use crate::cluster::readiness::{lost_majority, unready_voters};
-use crate::cluster::reports::{self, Explanation, Report};
 use crate::cluster::rights;
-use crate::cluster::survey::{Foreign, Member, Survey};
+use crate::cluster::status_tables::{self, FetchedTable, NoLeaderExplanation};
+use crate::cluster::survey::{ClusterSurvey, Foreign, SurveyedMember};
 use crate::error::render;
 use crate::output::table::aligned;
-use crate::output::{Outcome, failed, print_json, printable};
+use crate::output::{CommandOutcome, failed, print_json, printable};
 
 /// Shows all servers, whom each believes to be the leader, and what is wrong
 ///
@@ -44,11 +44,11 @@ use crate::output::{Outcome, failed, print_json, printable};
 /// clients differ or are missing, a revocation has no effect, or clients hold more memory than they may.
 /// If the servers belong to two clusters, the first line says so.
 #[derive(clap::Args)]
-pub struct Arguments {
+pub struct StatusArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
     /// Print this table of every server instead. docs/status.md describes the columns
-    #[arg(long, value_name = "TABLE", value_parser = reports::TABLES)]
+    #[arg(long, value_name = "TABLE", value_parser = status_tables::TABLES)]
     table: Option<String>,
     /// Print one JSON object
     #[arg(long)]
@@ -58,7 +58,7 @@ pub struct Arguments {
 /// Information from the servers' status tables. Servers that run C dqlite have no such tables, and contribute
 /// nothing.
 #[derive(Default)]
-struct Details {
+struct StatusDetails {
     /// Release of each server, by its address.
     versions: HashMap<String, String>,
     /// Build id of each server, by its address.
@@ -67,44 +67,45 @@ struct Details {
     /// Number of log entries that each server lacks, by its id.
     lags: HashMap<u64, u64>,
     /// The servers' explanations of why there is no leader. Empty if there is a leader.
-    explanations: Vec<Explanation>,
+    explanations: Vec<NoLeaderExplanation>,
     /// Whether the servers have the same data.
     comparison: Comparison,
     /// Transactions that block other writers.
-    blockers: Vec<Blocker>,
+    blockers: Vec<BlockingTransaction>,
     /// Locks of `dqlite run --lock` that have a holder or a waiter.
-    locks: Vec<Lock>,
+    locks: Vec<RunLockStatus>,
     /// Findings that do not change the exit code.
     warnings: Vec<String>,
 }
 
 /// Prints the status of the cluster. The outcome is good only if no problem was found.
-pub fn run(arguments: &Arguments) -> Outcome {
+pub fn run(arguments: &StatusArguments) -> CommandOutcome {
     let done = arguments.cluster.client().and_then(|client| runtime()?.block_on(report(arguments, &client)));
     done.unwrap_or_else(|problem| failed(arguments.json, &printable(&render(&problem))))
 }
 
-async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome> {
+async fn report(arguments: &StatusArguments, client: &Client) -> Result<CommandOutcome> {
     let survey = arguments.cluster.survey(client).await?;
-    let client = &arguments.cluster.hasty(client);
+    let client = &arguments.cluster.with_short_timeout(client);
     // Without a leader, also query responding addresses that the configuration does not list. A server whose
     // address has changed may know why there is no leader.
     let unlisted = if survey.leader.is_none() { &survey.unlisted[..] } else { &[] };
-    let addresses = |members: &mut dyn Iterator<Item = &Member>| {
+    let addresses = |members: &mut dyn Iterator<Item = &SurveyedMember>| {
         members.map(|member| member.server.address.clone()).chain(unlisted.iter().cloned()).collect()
     };
     if let Some(table) = &arguments.table {
         let answering = addresses(&mut survey.members.iter().filter(|member| member.answer.is_ok()));
-        let tables = reports::collect(client, answering, table).await;
+        let tables = status_tables::collect(client, answering, table).await;
         return Ok(print_tables(&survey, tables, arguments.json));
     }
     let unready = unready_voters(client, &survey).await;
     let mut online = survey.members.iter().filter(|member| member.view().is_some());
-    let tables = reports::collect(client, addresses(&mut online), "status").await;
-    let mut details = Details { versions: reports::texts_of(&tables, "version"), ..Details::default() };
-    details.builds = reports::texts_of(&tables, "build");
+    let tables = status_tables::collect(client, addresses(&mut online), "status").await;
+    let mut details =
+        StatusDetails { versions: status_tables::texts_of(&tables, "version"), ..StatusDetails::default() };
+    details.builds = status_tables::texts_of(&tables, "build");
     details.ids = ClusterIds::of(&tables);
-    details.warnings.extend(reports::different_extensions(&tables));
+    details.warnings.extend(status_tables::different_extensions(&tables));
     let certificate = arguments.cluster.tls.files().map(|(certificate, _)| certificate);
     details.warnings.extend(rights::warnings(&tables, certificate));
     let memory = memory::findings(client, &tables).await;
@@ -112,8 +113,8 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome> {
     match &survey.leader {
         Some(leader) => {
             details.warnings.extend(memory::full_databases(client, &leader.address).await);
-            let tables = reports::collect(client, vec![leader.address.clone()], "servers").await;
-            details.lags = reports::lags(&tables);
+            let tables = status_tables::collect(client, vec![leader.address.clone()], "servers").await;
+            details.lags = status_tables::lags(&tables);
             // C dqlite and release 0.1.0 have no table of blocking transactions.
             details.blockers = blockers_of(client, &leader.address).await.unwrap_or_default();
             let (locks, unreadable) = locks_of(client, &leader.address).await;
@@ -123,7 +124,7 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome> {
                 details.lags.remove(&member.server.id);
             }
         }
-        None => details.explanations = reports::explanations(&tables),
+        None => details.explanations = status_tables::explanations(&tables),
     }
     // Compare only the servers that have sent a status table. Servers that run C dqlite have no digests
     // either.
@@ -140,11 +141,11 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome> {
             problems.push(format!("{}.", voter.text));
         }
     }
-    problems.extend(reports::lost_commits(&tables));
-    let (unreplaced, replaced) = reports::damaged_files(&tables);
+    problems.extend(status_tables::lost_commits(&tables));
+    let (unreplaced, replaced) = status_tables::damaged_files(&tables);
     problems.extend(unreplaced);
     details.warnings.extend(replaced);
-    problems.extend(reports::unusable_files(&tables));
+    problems.extend(status_tables::unusable_files(&tables));
     problems.extend(memory.problems);
     problems.extend(rights::problems(&tables));
     problems.append(&mut details.comparison.problems);
@@ -154,28 +155,31 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome> {
     } else {
         print(&survey, &problems, &details);
     }
-    Ok(if problems.is_empty() { Outcome::Good } else { Outcome::Bad })
+    Ok(if problems.is_empty() { CommandOutcome::Good } else { CommandOutcome::Bad })
 }
 
 /// Prints the output of `--table`. `tables` has the tables of the responding servers. The other servers were
 /// not asked again, because they have already timed out in the survey, so the reason from the survey is shown
 /// for them.
-fn print_tables(survey: &Survey, mut tables: Vec<Report>, is_json: bool) -> Outcome {
-    for (position, Member { server, answer, .. }) in survey.members.iter().enumerate() {
+fn print_tables(survey: &ClusterSurvey, mut tables: Vec<FetchedTable>, is_json: bool) -> CommandOutcome {
+    for (position, SurveyedMember { server, answer, .. }) in survey.members.iter().enumerate() {
         if let Err(reason) = answer {
-            tables.insert(position, Report { address: server.address.clone(), rows: Err(reason.clone()) });
+            tables.insert(
+                position,
+                FetchedTable { address: server.address.clone(), rows: Err(reason.clone()) },
+            );
         }
     }
     match survey.split() {
         Some(split) if is_json => eprintln!("{}", printable(&split)),
         Some(split) => println!("{}\n", printable(&split)),
-        None => return reports::print(&tables, is_json),
+        None => return status_tables::print(&tables, is_json),
     }
-    reports::print(&tables, is_json);
-    Outcome::Bad
+    status_tables::print(&tables, is_json);
+    CommandOutcome::Bad
 }
 
-fn print(survey: &Survey, problems: &[String], details: &Details) {
+fn print(survey: &ClusterSurvey, problems: &[String], details: &StatusDetails) {
     if let Some(split) = survey.split() {
         println!("{} The table shows the first one.", printable(&split));
     }
@@ -202,13 +206,13 @@ fn print(survey: &Survey, problems: &[String], details: &Details) {
     }
     if !details.explanations.is_empty() {
         println!("\nWhat the servers say:");
-        for Explanation { address, text } in &details.explanations {
+        for NoLeaderExplanation { address, text } in &details.explanations {
             println!("  {}: {}", printable(address), printable(text));
         }
     }
 }
 
-fn row(member: &Member, details: &Details) -> Vec<String> {
+fn row(member: &SurveyedMember, details: &StatusDetails) -> Vec<String> {
     let Server { id, address, role } = &member.server;
     let mut answer = "none".to_owned();
     let mut leader = "-";
@@ -231,7 +235,7 @@ fn row(member: &Member, details: &Details) -> Vec<String> {
 }
 
 /// Counts the voters among `members`. Returns the number that respond for this cluster, and the total number.
-pub fn voters<'a>(members: impl Iterator<Item = &'a Member>) -> (usize, usize) {
+pub fn voters<'a>(members: impl Iterator<Item = &'a SurveyedMember>) -> (usize, usize) {
     let voters: Vec<_> = members.filter(|member| member.is_voter()).collect();
     (voters.iter().filter(|voter| voter.view().is_some()).count(), voters.len())
 }
@@ -239,7 +243,7 @@ pub fn voters<'a>(members: impl Iterator<Item = &'a Member>) -> (usize, usize) {
 /// Returns the problems that follow from the survey alone: several clusters, a missing leader, servers that
 /// are down or disagree, and addresses that are not in the cluster. `lost_majority` is the message of
 /// [`lost_majority()`]. It replaces the message about a missing leader, because it names the cause.
-fn problems(survey: &Survey, lost_majority: Option<String>) -> Vec<String> {
+fn problems(survey: &ClusterSurvey, lost_majority: Option<String>) -> Vec<String> {
     let mut problems =
         Vec::from_iter(survey.split().map(|split| format!("{split} {}", split_advice(survey))));
     let (online, voters) = voters(survey.members.iter());
@@ -286,7 +290,7 @@ fn problems(survey: &Survey, lost_majority: Option<String>) -> Vec<String> {
 }
 
 /// Returns the consequences and the advice for a survey that has found several clusters.
-fn split_advice(survey: &Survey) -> String {
+fn split_advice(survey: &ClusterSurvey) -> String {
     if survey.clusters[1..].iter().all(|cluster| cluster.is_left_out) {
         return "Clients follow the first one if they reach it, and it lacks what was written to the \
                 servers that it has left out. Stop those, rename their directories, and let them join with \
@@ -304,7 +308,7 @@ fn split_advice(survey: &Survey) -> String {
 
 /// Returns what is wrong with one member, judging by its response to the survey. `list` is the cluster's list
 /// of servers.
-fn problem(member: &Member, leader: Option<&Server>, list: &[Server]) -> Option<String> {
+fn problem(member: &SurveyedMember, leader: Option<&Server>, list: &[Server]) -> Option<String> {
     let Server { id, address, role } = &member.server;
     let view = match &member.answer {
         Ok((view, _)) => view,
@@ -389,18 +393,18 @@ struct StatusJson<'a> {
     result: &'static str,
     cluster_id: Option<&'a str>,
     leader: Option<&'a str>,
-    servers: Vec<RowJson<'a>>,
+    servers: Vec<ServerStatusJson<'a>>,
     problems: &'a [String],
     warnings: &'a [String],
-    blockers: &'a [Blocker],
-    locks: &'a [Lock],
-    explanations: &'a [Explanation],
+    blockers: &'a [BlockingTransaction],
+    locks: &'a [RunLockStatus],
+    explanations: &'a [NoLeaderExplanation],
     two_clusters: bool,
     clusters: Vec<ClusterJson<'a>>,
 }
 
 #[derive(Serialize)]
-struct RowJson<'a> {
+struct ServerStatusJson<'a> {
     #[serde(flatten)]
     member: MemberJson<'a>,
     lag: Option<u64>,
@@ -416,8 +420,12 @@ struct ClusterJson<'a> {
     servers: Vec<ServerJson<'a>>,
 }
 
-fn as_json<'a>(survey: &'a Survey, problems: &'a [String], details: &'a Details) -> StatusJson<'a> {
-    let servers = survey.members.iter().map(|Member { server, answer, foreign }| RowJson {
+fn as_json<'a>(
+    survey: &'a ClusterSurvey,
+    problems: &'a [String],
+    details: &'a StatusDetails,
+) -> StatusJson<'a> {
+    let servers = survey.members.iter().map(|SurveyedMember { server, answer, foreign }| ServerStatusJson {
         member: match foreign {
             Some(_) => member_json(server, Err("it answers for another cluster")),
             None => member_json(server, answer.as_ref().map(|(view, _)| view).map_err(|reason| &*reason.0)),
@@ -462,15 +470,15 @@ mod tests {
     }
 
     /// Returns a member that believes in this leader and these servers.
-    fn member(id: u64, role: Role, leader: Option<u64>, servers: &[Server]) -> Member {
+    fn member(id: u64, role: Role, leader: Option<u64>, servers: &[Server]) -> SurveyedMember {
         let leader = leader.map(|id| server(id, Role::Voter));
         let metadata = Metadata { failure_domain: 0, weight: 0 };
         let view = ServerView { leader, servers: servers.to_vec(), metadata };
-        Member { server: server(id, role), answer: Ok((view, Duration::ZERO)), foreign: None }
+        SurveyedMember { server: server(id, role), answer: Ok((view, Duration::ZERO)), foreign: None }
     }
 
-    fn survey(leader: Option<Server>, members: Vec<Member>) -> Survey {
-        Survey {
+    fn survey(leader: Option<Server>, members: Vec<SurveyedMember>) -> ClusterSurvey {
+        ClusterSurvey {
             leader,
             members,
             strangers: Vec::new(),

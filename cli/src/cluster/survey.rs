@@ -1,4 +1,5 @@
-//! Asks every server of a cluster for its view of the cluster, and combines the responses into a [`Survey`].
+//! Asks every server of a cluster for its view of the cluster, and combines the responses into a
+//! [`ClusterSurvey`].
 //!
 //! An ordinary client talks only to the leader. That is not enough for `dqlite status`, which must work
 //! without a leader, or for subcommands such as `dqlite remove`, which must know which servers are running.
@@ -25,7 +26,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use dqlite::tooling::census::{self, ClusterId, Electorate, ServerClaim, certificate, server_in};
+use dqlite::tooling::clusters::{self, ClusterId, Electorate, ServerClaim, certificate, server_in};
 use dqlite::{Client, Error, Role, Server, ServerView};
 use tokio::task::JoinSet;
 
@@ -41,7 +42,7 @@ const ASKED_MAX: usize = 1000;
 pub const CERTIFICATE_ADVICE: &str = "Check --cert and --key.";
 
 /// A server's view of the cluster and its response time, or the reason why the server has not responded.
-type Answer = Result<(ServerView, Duration), NoAnswer>;
+type SurveyResponse = Result<(ServerView, Duration), NoAnswer>;
 
 /// The reason why one server has not responded. A subcommand usually continues, and shows the reason in its
 /// output.
@@ -50,11 +51,11 @@ type Answer = Result<(ServerView, Duration), NoAnswer>;
 pub struct NoAnswer(pub String);
 
 /// A server in the cluster's configuration, together with its response to the survey.
-pub struct Member {
+pub struct SurveyedMember {
     /// Id, address and role, from the cluster's list of servers.
     pub server: Server,
     /// The server's own view of the cluster, or the reason why it has not responded.
-    pub answer: Answer,
+    pub answer: SurveyResponse,
     /// Set if the node at this address has responded as a member of another cluster. Such a node does not
     /// count as running for the surveyed cluster.
     pub foreign: Option<Foreign>,
@@ -73,7 +74,7 @@ pub struct Foreign {
 }
 
 /// One of the clusters that the responding servers belong to.
-pub struct Cluster {
+pub struct SurveyedCluster {
     /// Address of the cluster's leader.
     pub leader: Option<String>,
     /// The cluster's list of servers.
@@ -81,24 +82,25 @@ pub struct Cluster {
     /// Whether a client with the user's addresses would choose this cluster. In a tie, this is true for all
     /// tied clusters.
     pub is_chosen: bool,
-    /// Whether the first cluster of [`Survey::clusters`] was made from this cluster by a forced recovery.
+    /// Whether the first cluster of [`ClusterSurvey::clusters`] was made from this cluster by a forced
+    /// recovery.
     pub is_left_out: bool,
     /// The leader and the servers, for use inside a sentence.
     pub description: String,
 }
 
 /// The combined responses of all servers.
-pub struct Survey {
+pub struct ClusterSurvey {
     /// The leader, if a server has confirmed that it leads.
     pub leader: Option<Server>,
     /// The servers in the leader's list. Without a leader, those in the list that most servers report.
-    pub members: Vec<Member>,
+    pub members: Vec<SurveyedMember>,
     /// Responding nodes whose addresses are not among the members, and whose list of servers differs from the
     /// cluster's. A removed server is an example. Nodes that are known to belong to another cluster are not
     /// included.
     pub strangers: Vec<(String, ServerView)>,
     /// Responding addresses that are not among the members, except for nodes of other clusters. These are the
-    /// addresses of [`Survey::strangers`], other names of members, and new addresses of members.
+    /// addresses of [`ClusterSurvey::strangers`], other names of members, and new addresses of members.
     pub unlisted: Vec<String>,
     /// Nodes whose addresses the user has given, that belong to another cluster, and that are not listed in
     /// `members` or in any of the `clusters`.
@@ -108,10 +110,10 @@ pub struct Survey {
     /// leader, could elect one, or are tied with the first.
     ///
     /// The list is empty if there is only one cluster, and that cluster can elect no leader.
-    pub clusters: Vec<Cluster>,
+    pub clusters: Vec<SurveyedCluster>,
 }
 
-impl Survey {
+impl ClusterSurvey {
     /// Returns a sentence that describes the clusters if the survey has found several, and `None` otherwise.
     pub fn split(&self) -> Option<String> {
         let count = match self.clusters.len() {
@@ -137,7 +139,7 @@ impl Survey {
     }
 }
 
-impl Member {
+impl SurveyedMember {
     /// Returns the server's view of the cluster, or `None` if the server has not responded or belongs to
     /// another cluster.
     pub fn view(&self) -> Option<&ServerView> {
@@ -153,7 +155,7 @@ impl Member {
 
 /// Asks the servers at `addresses`, and all servers that their responses mention. The timeout of `client`
 /// applies to each request separately. Fails if no server reports a list of servers.
-pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Survey> {
+pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<ClusterSurvey> {
     let (mut answers, claims) = ask_all(client, addresses.clone()).await;
     addresses.sort();
     addresses.dedup();
@@ -179,7 +181,7 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Surve
         let answer =
             answer.unwrap_or_else(|| Err(NoAnswer("too many servers were named to ask all of them".into())));
         let foreign = foreign_at(&server.address).cloned();
-        members.push(Member { server: server.clone(), answer, foreign });
+        members.push(SurveyedMember { server: server.clone(), answer, foreign });
     }
     answers.retain(|(address, _)| foreign_at(address).is_none());
     let unlisted = answers.iter().filter(|(_, answer)| answer.is_ok()).map(|(address, _)| address.clone());
@@ -195,11 +197,11 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Surve
     let listed = || clusters.iter().flat_map(|cluster| &cluster.servers).chain(&list);
     let outside = addresses.iter().filter(|address| listed().all(|server| server.address != **address));
     let outsiders = outside.filter_map(|address| foreign_at(address)).cloned().collect();
-    Ok(Survey { leader, members, strangers, unlisted, outsiders, clusters })
+    Ok(ClusterSurvey { leader, members, strangers, unlisted, outsiders, clusters })
 }
 
 /// Returns the error message for a survey in which no server has reported a list of servers.
-fn why_no_list(answers: &[(String, Answer)]) -> String {
+fn why_no_list(answers: &[(String, SurveyResponse)]) -> String {
     let reasons = |separator: &str| -> Vec<String> {
         let reasons = answers.iter().map(|(address, answer)| match answer {
             Ok(_) => format!("{address} belongs to no cluster yet"),
@@ -217,14 +219,14 @@ fn why_no_list(answers: &[(String, Answer)]) -> String {
     }
 }
 
-/// Groups the responses by cluster. Returns the value of [`Survey::clusters`], and the servers that belong to
-/// another cluster than the first. `named` are the addresses that the user has given.
-fn sort_into_clusters(claims: &[ServerClaim], named: &[String]) -> (Vec<Cluster>, Vec<Foreign>) {
-    let all = census::clusters(claims);
+/// Groups the responses by cluster. Returns the value of [`ClusterSurvey::clusters`], and the servers that
+/// belong to another cluster than the first. `named` are the addresses that the user has given.
+fn sort_into_clusters(claims: &[ServerClaim], named: &[String]) -> (Vec<SurveyedCluster>, Vec<Foreign>) {
+    let all = clusters::clusters(claims);
     let chosen = Electorate { all: named.to_vec(), ..Electorate::default() }.choose(&all);
     let mut shown: Vec<usize> =
         (0..all.len()).filter(|at| chosen.contains(at) || all[*at].is_alive()).collect();
-    let rank = |at: usize| (chosen.contains(&at), census::weight(&all, at, named), all[at].servers().len());
+    let rank = |at: usize| (chosen.contains(&at), clusters::weight(&all, at, named), all[at].servers().len());
     shown.sort_by_key(|at| Reverse(rank(*at)));
     let Some(first) = shown.first().map(|at| &all[*at]) else { return Default::default() };
     let mut foreign = Vec::new();
@@ -239,7 +241,7 @@ fn sort_into_clusters(claims: &[ServerClaim], named: &[String]) -> (Vec<Cluster>
     if shown.len() == 1 && !first.is_alive() {
         return (Vec::new(), foreign);
     }
-    let clusters = shown.into_iter().map(|at| Cluster {
+    let clusters = shown.into_iter().map(|at| SurveyedCluster {
         leader: all[at].leader().map(|leader| leader.address.clone()),
         servers: all[at].servers().to_vec(),
         is_chosen: chosen.contains(&at),
@@ -267,7 +269,10 @@ async fn claim(client: &Client, address: &str, view: &ServerView) -> ServerClaim
 
 /// Asks the servers at `addresses` in parallel, and then every new address that a response mentions. Returns
 /// the response or error for each address, and a claim for each server that has responded.
-async fn ask_all(client: &Client, addresses: Vec<String>) -> (Vec<(String, Answer)>, Vec<ServerClaim>) {
+async fn ask_all(
+    client: &Client,
+    addresses: Vec<String>,
+) -> (Vec<(String, SurveyResponse)>, Vec<ServerClaim>) {
     let mut known = Vec::new();
     let mut waiting: VecDeque<String> = VecDeque::new();
     let mut learn = |addresses: Vec<String>, waiting: &mut VecDeque<String>| {
@@ -309,7 +314,7 @@ async fn ask_all(client: &Client, addresses: Vec<String>) -> (Vec<(String, Answe
 
 /// Asks one server for its view of the cluster, and measures the response time. The time for resolving a host
 /// name is not included.
-pub async fn ask(client: &Client, address: &str) -> Answer {
+pub async fn ask(client: &Client, address: &str) -> SurveyResponse {
     let asking = async {
         client.await_name(address).await?;
         let begun = Instant::now();

@@ -11,12 +11,12 @@ use serde::Serialize;
 
 use super::list::{demand_existing, shown};
 use crate::backup::copy::copy;
-use crate::backup::partial::Partial;
+use crate::backup::partial::PartialFile;
 use crate::cluster::arguments::{ClusterArguments, runtime};
 use crate::extensions::ExtensionArguments;
 use crate::files::refuse_link_as_database;
-use crate::import::Way;
-use crate::import::delivery::{Delivered, Delivery};
+use crate::import::ImportOptions;
+use crate::import::temporary_file::{RestoreSummary, TemporaryFileRestore};
 use crate::output::consent::Consent;
 use crate::output::print_json;
 
@@ -26,7 +26,7 @@ use crate::output::print_json;
 /// command began. Clients read and write SOURCE meanwhile. TARGET changes with one commit, as with `restore`.
 /// The data pass through a file in TMPDIR, which SQLite checks. An interrupted command may be run again.
 #[derive(clap::Args)]
-pub struct Arguments {
+pub struct DatabaseCopyArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
     /// Name of the database that is copied
@@ -34,7 +34,7 @@ pub struct Arguments {
     /// Name of the copy. It is created if it does not exist
     target: String,
     #[command(flatten)]
-    way: Way,
+    way: ImportOptions,
     #[command(flatten)]
     extensions: ExtensionArguments,
     /// Replace the tables and views of TARGET without a question
@@ -47,7 +47,7 @@ pub struct Arguments {
 
 /// The output of `database copy --json`.
 #[derive(Serialize)]
-struct Copied<'a> {
+struct DatabaseCopyOutput<'a> {
     result: &'static str,
     source: &'a str,
     database: &'a str,
@@ -55,12 +55,12 @@ struct Copied<'a> {
     /// does not report the index.
     index: Option<u64>,
     #[serde(flatten)]
-    delivered: Delivered,
+    delivered: RestoreSummary,
 }
 
-impl Arguments {
+impl DatabaseCopyArguments {
     pub(super) fn run(&self) -> Result<()> {
-        let Arguments { cluster, source, target, way, extensions, yes, json } = self;
+        let DatabaseCopyArguments { cluster, source, target, way, extensions, yes, json } = self;
         let origin = shown(source);
         if source == target {
             bail!("{origin} cannot be copied onto itself: give the copy another name");
@@ -71,14 +71,15 @@ impl Arguments {
         if runtime()?.block_on(demand_existing(cluster, &client, source))?.is_none() {
             bail!("{origin} has no tables, so there is nothing to copy");
         }
-        let file = Partial::temporary()?;
+        let file = PartialFile::temporary()?;
         let position = copy(&client.database(source), &file, !json)?;
         let consent = Consent { yes: *yes, json: *json };
-        let delivery = Delivery { cluster, database: target, origin: &origin, way, consent, refusal: None };
+        let delivery =
+            TemporaryFileRestore { cluster, database: target, origin: &origin, way, consent, refusal: None };
         let delivered = delivery.run(&file)?;
         if *json {
             let index = position.map(|position| position.index);
-            print_json(&Copied { result: "done", source, database: target, index, delivered });
+            print_json(&DatabaseCopyOutput { result: "done", source, database: target, index, delivered });
         } else {
             delivered.print(&format!("{} is a copy of {origin}", shown(target)));
         }

@@ -36,7 +36,7 @@ const SIZE_MIN: u64 = 8192;
 /// set before the first write, and stays after a drop or a restore. `database list` shows it. Needs the right
 /// admin.
 #[derive(clap::Args)]
-pub struct Arguments {
+pub struct DatabaseLimitArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
     /// Name of the database, or a pattern such as 'shop-*' for each that has no limit by name
@@ -70,7 +70,7 @@ fn size_limit(text: &str) -> Result<SizeLimit> {
     Ok(SizeLimit(Some(size.context("expected a size of at least 8KiB, as in 500MB or 2GiB, or none")?)))
 }
 
-impl Arguments {
+impl DatabaseLimitArguments {
     pub(super) fn run(&self) -> Result<()> {
         if self.database == LIMITS_DATABASE {
             bail!("{LIMITS_DATABASE} holds the limits, and cannot have one itself");
@@ -139,7 +139,7 @@ impl Arguments {
             }
         };
         let leader = client.leader().await.map_err(explained_read)?;
-        let hasty = self.cluster.hasty(client);
+        let hasty = self.cluster.with_short_timeout(client);
         for server in client.servers().await.map_err(explained_read)? {
             let is_old = match hasty.status_of(&server.address, table).await {
                 Ok(rows) => rows.iter().any(|row| row.columns().all(|name| name != column)),

@@ -41,7 +41,7 @@ const APPLY_CHECK_PERIOD: Duration = Duration::from_millis(20);
 /// A database is listed from its first commit until it is dropped. Its size includes free pages. The list is
 /// that of the leader, which must not run C dqlite.
 #[derive(clap::Args)]
-pub struct Arguments {
+pub struct DatabaseListArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
     /// Print one JSON object
@@ -51,7 +51,7 @@ pub struct Arguments {
 
 /// One database in the leader's list.
 #[derive(Serialize)]
-pub struct Listed {
+pub struct ListedDatabase {
     pub name: String,
     /// Current size in bytes, including free pages.
     pub(super) size: u64,
@@ -62,11 +62,11 @@ pub struct Listed {
 
 /// The output of `database list --json`.
 #[derive(Serialize)]
-struct List {
-    databases: Vec<Listed>,
+struct DatabaseListOutput {
+    databases: Vec<ListedDatabase>,
 }
 
-impl Arguments {
+impl DatabaseListArguments {
     pub(super) fn run(&self) -> Result<()> {
         let client = self.cluster.client()?;
         let databases = runtime()?.block_on(databases(&client)).map_err(|error| match error {
@@ -76,11 +76,11 @@ impl Arguments {
             error => explained_read(error),
         })?;
         if self.json {
-            print_json(&List { databases });
+            print_json(&DatabaseListOutput { databases });
             return Ok(());
         }
         let has_limits = databases.iter().any(|database| database.size_limit.is_some());
-        let row = |database: &Listed| {
+        let row = |database: &ListedDatabase| {
             [
                 shown(&database.name),
                 size_text(database.size),
@@ -97,7 +97,7 @@ impl Arguments {
 /// `dqlite run --lock` are left out.
 ///
 /// Fails with [`Error::Sql`] if the leader has no table `dqlite_databases`, as with C dqlite.
-pub async fn databases(client: &Client) -> Result<Vec<Listed>, Error> {
+pub async fn databases(client: &Client) -> Result<Vec<ListedDatabase>, Error> {
     let mut rows = confirmed_table(client).await;
     for _ in 0..FAILOVER_RETRIES {
         if matches!(rows, Err(Error::NotCommitted(Cause::Connection(_)))) {
@@ -106,7 +106,7 @@ pub async fn databases(client: &Client) -> Result<Vec<Listed>, Error> {
     }
     let mut databases = Vec::new();
     for row in rows? {
-        databases.push(Listed {
+        databases.push(ListedDatabase {
             name: row.get("name")?,
             size: row.get("size")?,
             size_limit: row.get("size_limit").ok(),

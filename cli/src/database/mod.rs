@@ -9,16 +9,17 @@
 //! * [`removal`] empties a database (`reset`) or deletes it (`drop`).
 //!
 //! The command line `dqlite NAME` opens an SQL shell on the database NAME, and a database may be called
-//! "database". The submodule [`naming`] decides whether a command line means that shell or this command.
+//! "database". The submodule [`verb_or_name`] decides whether a command line means that shell or this
+//! command.
 
 mod copy;
 mod limit;
 pub mod list;
-pub mod naming;
 mod removal;
+pub mod verb_or_name;
 
 use crate::error::render;
-use crate::output::{Outcome, failed, printable};
+use crate::output::{CommandOutcome, failed, printable};
 
 pub use removal::{drop_database, drop_unused_lock};
 
@@ -26,22 +27,22 @@ pub use removal::{drop_database, drop_unused_lock};
 ///
 /// Without one of these verbs after it, "database" is the name of a database for the SQL shell.
 #[derive(clap::Args)]
-pub struct Arguments {
+pub struct DatabaseArguments {
     #[command(subcommand)]
     verb: Verb,
 }
 
 #[derive(clap::Subcommand)]
 enum Verb {
-    List(list::Arguments),
-    Copy(copy::Arguments),
-    Limit(limit::Arguments),
+    List(list::DatabaseListArguments),
+    Copy(copy::DatabaseCopyArguments),
+    Limit(limit::DatabaseLimitArguments),
     Reset(removal::ResetArguments),
     Drop(removal::DropArguments),
 }
 
 /// Runs the subcommand, and prints its error if it fails.
-pub fn run(arguments: &Arguments) -> Outcome {
+pub fn run(arguments: &DatabaseArguments) -> CommandOutcome {
     let (done, json) = match &arguments.verb {
         Verb::List(list) => (list.run(), list.json),
         Verb::Copy(copy) => (copy.run(), copy.json),
@@ -50,7 +51,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
         Verb::Drop(drop) => (drop.run(), drop.common.json),
     };
     match done {
-        Ok(()) => Outcome::Good,
+        Ok(()) => CommandOutcome::Good,
         Err(problem) => failed(json, &printable(&render(&problem))),
     }
 }

@@ -22,13 +22,13 @@ use dqlite::{Batch, Client, Database, Error, params};
 use serde::Serialize;
 
 use super::list::{databases, demand_existing, shown};
-use crate::backup::partial::Partial;
+use crate::backup::partial::PartialFile;
 use crate::cluster::arguments::{ClusterArguments, explained, needing, runtime};
 use crate::cluster::locks::{IS_SILENT, rows_of};
 
-use crate::import::restore::{Destination, Existing, content_of};
-use crate::import::source::Source;
-use crate::import::{Way, may_have_c_server};
+use crate::import::restore::{ExistingContent, RestoreDestination, content_of};
+use crate::import::source::SourceFile;
+use crate::import::{ImportOptions, may_have_c_server};
 use crate::output::consent::{self, Consent};
 use crate::output::print_json;
 use crate::quoting;
@@ -120,15 +120,15 @@ impl ResetArguments {
                 Error::Sql(_) => Ok("UTF-8".into()),
                 error => Err(explained(error)),
             })?;
-        let file = Partial::temporary()?;
+        let file = PartialFile::temporary()?;
         let path = &file.path;
         write_empty(path, &encoding).with_context(|| format!("cannot write {}", path.display()))?;
-        let source = Source::open(path, false)?;
-        Destination::new(cluster, database)?.fill(
+        let source = SourceFile::open(path, false)?;
+        RestoreDestination::new(cluster, database)?.fill(
             &source,
             path,
-            &Way::default(),
-            Existing::Replaced,
+            &ImportOptions::default(),
+            ExistingContent::Replaced,
             false,
         )?;
         self.common.print("emptied");

@@ -16,7 +16,7 @@ pub fn print_command(command: &str) {
 }
 
 /// Quotes `text`, if necessary, so that a POSIX shell reads it as one literal word.
-pub fn word(text: &str) -> String {
+pub fn shell_quote(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-:@,".contains(c);
     match !text.is_empty() && text.chars().all(is_plain) {
         true => text.to_owned(),
@@ -25,23 +25,23 @@ pub fn word(text: &str) -> String {
 }
 
 /// Quotes `path`, if necessary, so that a POSIX shell reads it as one literal word.
-pub fn path_word(path: &Path) -> String {
-    word(&path.to_string_lossy())
+pub fn shell_quote_path(path: &Path) -> String {
+    shell_quote(&path.to_string_lossy())
 }
 
 /// Returns the canonical form of `path`, or `path` itself if it cannot be resolved.
 ///
 /// Suggested commands use canonical paths, because `mv` and `cp` would otherwise act on a symbolic link
 /// instead of the directory to which the link points.
-pub fn real(path: &Path) -> PathBuf {
+pub fn canonical_path(path: &Path) -> PathBuf {
     fs::canonicalize(path).unwrap_or_else(|_| path.to_owned())
 }
 
 /// Returns an unused path next to `directory`: `<directory>.<suffix>`, or else `<directory>.<suffix>-2`, and
 /// so on.
-pub fn beside(directory: &Path, suffix: &str) -> PathBuf {
+pub fn unused_sibling(directory: &Path, suffix: &str) -> PathBuf {
     let named = |number: u32| {
-        let mut name = real(directory).into_os_string();
+        let mut name = canonical_path(directory).into_os_string();
         name.push(if number == 1 { format!(".{suffix}") } else { format!(".{suffix}-{number}") });
         PathBuf::from(name)
     };
@@ -50,8 +50,8 @@ pub fn beside(directory: &Path, suffix: &str) -> PathBuf {
 
 /// Returns a shell command that writes `text` to the file `path`.
 pub fn write_command(path: &Path, text: &str) -> String {
-    let lines: Vec<String> = text.lines().map(word).collect();
-    format!("printf '%s\\n' {} > {}", lines.join(" "), path_word(path))
+    let lines: Vec<String> = text.lines().map(shell_quote).collect();
+    format!("printf '%s\\n' {} > {}", lines.join(" "), shell_quote_path(path))
 }
 
 /// Prints step 1 of the advice for a damaged directory: how its server can get the data back from the rest of
@@ -65,7 +65,7 @@ pub fn print_rejoin(directory: &Path, own: Option<&str>, others: &[String]) {
         println!("     go on below. But if there are other servers, start them, and then this one.");
         return;
     }
-    let others = word(&others.join(","));
+    let others = shell_quote(&others.join(","));
     println!(
         "  1. Start the other servers. Once they have a leader, start this one: it catches up by itself."
     );
@@ -74,9 +74,13 @@ pub fn print_rejoin(directory: &Path, own: Option<&str>, others: &[String]) {
     );
     println!("     its directory. With TLS, add -c and -k.");
     if let Some(own) = own {
-        let from = path_word(&real(directory));
-        let to = path_word(&beside(directory, "damaged"));
-        print_command(&format!("{} remove -s {others} {} && mv -T {from} {to}", program_name(), word(own)));
+        let from = shell_quote_path(&canonical_path(directory));
+        let to = shell_quote_path(&unused_sibling(directory, "damaged"));
+        print_command(&format!(
+            "{} remove -s {others} {} && mv -T {from} {to}",
+            program_name(),
+            shell_quote(own)
+        ));
     }
     println!("     Then let it join with a new directory;");
     println!("     dqlite serve needs --join {} (or these in --cluster)", printable(&others));

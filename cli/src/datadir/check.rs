@@ -11,18 +11,20 @@
 
 use std::path::{Path, PathBuf};
 
-use dqlite::tooling::data_directory::{self, Configuration, Contents, FileKind, Inspection};
+use dqlite::tooling::data_directory::{
+    self, Configuration, DirectoryContents, DirectoryInspection, FileKind,
+};
 
-use super::advice::{path_word, print_rejoin};
-use super::check_json::{Report, c_obstacle, kind};
-use super::identity::Identity;
+use super::advice::{print_rejoin, shell_quote_path};
+use super::check_json::{CheckReport, downgrade_obstacle, kind};
+use super::identity::DirectoryIdentity;
 use super::repair::consequence;
 use super::report::{print_servers, reason, step_texts, unreadable, unusable};
-use crate::output::{Outcome, print_json, printable, program_name};
+use crate::output::{CommandOutcome, print_json, printable, program_name};
 
 /// Says what is in a data directory, whether it is sound, and what a start would do. Changes nothing
 #[derive(clap::Args)]
-pub struct Arguments {
+pub struct CheckArguments {
     /// Data directory of a node
     #[arg(value_name = "DIR")]
     directory: PathBuf,
@@ -32,13 +34,13 @@ pub struct Arguments {
 }
 
 /// Runs `dqlite check`.
-pub fn run(arguments: &Arguments) -> Outcome {
+pub fn run(arguments: &CheckArguments) -> CommandOutcome {
     inspect(&arguments.directory, arguments.json)
 }
 
-/// Inspects `directory` and prints the report, as text or as JSON. Returns `Outcome::Bad` if a start would be
-/// refused or could lose data. `dqlite repair` also calls this function to show its result.
-pub fn inspect(directory: &Path, json: bool) -> Outcome {
+/// Inspects `directory` and prints the report, as text or as JSON. Returns `CommandOutcome::Bad` if a start
+/// would be refused or could lose data. `dqlite repair` also calls this function to show its result.
+pub fn inspect(directory: &Path, json: bool) -> CommandOutcome {
     let found = match data_directory::inspect(directory) {
         Ok(found) => found,
         Err(error) => return unreadable(directory, &error, json),
@@ -50,13 +52,13 @@ pub fn inspect(directory: &Path, json: bool) -> Outcome {
         let inner = printable(&inner.to_string_lossy());
         return unusable(directory, format!("it has no data itself: check {inner} instead"), json);
     }
-    let identity = Identity::of(directory);
+    let identity = DirectoryIdentity::of(directory);
     if json {
-        print_json(&Report::of(directory, &found, &identity));
+        print_json(&CheckReport::of(directory, &found, &identity));
     } else {
         print(directory, &found, &identity);
     }
-    if identity.refusal().is_some() { Outcome::Bad } else { outcome(&found) }
+    if identity.refusal().is_some() { CommandOutcome::Bad } else { outcome(&found) }
 }
 
 /// Returns a direct subdirectory of `directory` that is a data directory, if there is one. Many applications
@@ -67,16 +69,16 @@ fn data_directory_in(directory: &Path) -> Option<PathBuf> {
     children.filter(|child| child.join("metadata1").is_file()).min()
 }
 
-/// Returns `Outcome::Bad` if a start could not load the log, or would continue without some log entries or
-/// without the stored vote.
-pub fn outcome(found: &Inspection) -> Outcome {
+/// Returns `CommandOutcome::Bad` if a start could not load the log, or would continue without some log
+/// entries or without the stored vote.
+pub fn outcome(found: &DirectoryInspection) -> CommandOutcome {
     match &found.contents {
-        Ok(contents) if !contents.is_lossy() => Outcome::Good,
-        Ok(_) | Err(_) => Outcome::Bad,
+        Ok(contents) if !contents.is_lossy() => CommandOutcome::Good,
+        Ok(_) | Err(_) => CommandOutcome::Bad,
     }
 }
 
-fn print(directory: &Path, found: &Inspection, identity: &Identity) {
+fn print(directory: &Path, found: &DirectoryInspection, identity: &DirectoryIdentity) {
     println!("{}", directory.display());
     if let Some((form, own)) = &identity.own {
         println!("  server    {}@{}, says {}", own.id, printable(&own.address), form.identity_file());
@@ -113,14 +115,14 @@ fn print(directory: &Path, found: &Inspection, identity: &Identity) {
     if let Some(mismatch) = found.configuration().and_then(|configuration| identity.mismatch(configuration)) {
         println!("Note: {}.", printable(&mismatch));
     }
-    if let Some(obstacle) = found.contents.as_ref().ok().and_then(c_obstacle) {
+    if let Some(obstacle) = found.contents.as_ref().ok().and_then(downgrade_obstacle) {
         println!("Note: {obstacle}.");
     }
     print_verdict(directory, found, identity);
 }
 
 /// Prints the lines of the report that describe the snapshot, the log and the Raft configuration.
-fn print_contents(contents: &Contents) {
+fn print_contents(contents: &DirectoryContents) {
     match &contents.snapshot {
         Some((point, size)) => {
             println!("  snapshot  up to index {}, term {}, {size} bytes of content", point.index, point.term);
@@ -130,7 +132,7 @@ fn print_contents(contents: &Contents) {
     if contents.first_index > contents.last_index {
         println!("  log       empty, continues at index {}", contents.first_index);
     } else {
-        let Contents { first_index, last_index, last_term, .. } = contents;
+        let DirectoryContents { first_index, last_index, last_term, .. } = contents;
         println!("  log       indexes {first_index} to {last_index}, the last in term {last_term}");
     }
     match &contents.configuration {
@@ -142,7 +144,7 @@ fn print_contents(contents: &Contents) {
     }
 }
 
-fn print_verdict(directory: &Path, found: &Inspection, identity: &Identity) {
+fn print_verdict(directory: &Path, found: &DirectoryInspection, identity: &DirectoryIdentity) {
     match &found.contents {
         Ok(contents) if !contents.is_lossy() && (identity.refusal().is_some() || identity.lacks_list()) => {
             println!("The log is intact up to index {}.", contents.last_index);
@@ -172,7 +174,7 @@ fn print_verdict(directory: &Path, found: &Inspection, identity: &Identity) {
 
 /// Prints the verdict for a directory with which a node would start, but without its vote or without a part
 /// of its log.
-fn print_loss(directory: &Path, contents: &Contents, identity: &Identity) {
+fn print_loss(directory: &Path, contents: &DirectoryContents, identity: &DirectoryIdentity) {
     if contents.has_lost_vote && !contents.has_lost_entries && contents.torn.is_empty() {
         for note in &contents.notes {
             println!("DAMAGED: {note}.");
@@ -209,13 +211,13 @@ fn print_loss(directory: &Path, contents: &Contents, identity: &Identity) {
 
 /// Prints the remedies for a damaged directory, with the safest first: catch up from the other servers,
 /// restore the damaged file from a backup, or run `dqlite repair`.
-fn print_repair(directory: &Path, identity: &Identity, configuration: Option<&Configuration>) {
+fn print_repair(directory: &Path, identity: &DirectoryIdentity, configuration: Option<&Configuration>) {
     println!("What to do (use the first of these that is possible):");
     print_rejoin(directory, identity.server().map(|own| &*own.address), &identity.others(configuration));
     println!("  2. If there is a backup of the damaged file: copy the directory, and restore the file.");
     match data_directory::plan_repair(directory) {
         Ok(plan) => {
-            println!("  3. {} repair {}", program_name(), path_word(directory));
+            println!("  3. {} repair {}", program_name(), shell_quote_path(directory));
             println!("     It would keep everything up to index {}:", plan.last_index);
             for step in step_texts(&plan) {
                 println!("     {step}");

@@ -10,17 +10,19 @@
 use std::path::Path;
 
 use dqlite::tooling::data_directory::identity::{CLUSTER, INFO, JOIN, NODE_STORE, RECOVERED, SERVER_INFO};
-use dqlite::tooling::data_directory::{self, Contents, FileKind, FoundFile, ID_FILE, Inspection};
+use dqlite::tooling::data_directory::{
+    self, DirectoryContents, DirectoryInspection, FileKind, FoundFile, ID_FILE,
+};
 use serde::Serialize;
 
-use super::identity::{CLAIM_MARK, COPY_MARK, Identity};
+use super::identity::{CLONE_MARK, DirectoryIdentity, OTHER_CLUSTER_MARK};
 use super::report::{reason, servers_json, step_texts};
 use crate::cluster::json::ServerJson;
 
 /// The JSON object that `dqlite check --json` prints. Server ids appear both as numbers and as text (the
 /// `_text` fields), because many JSON parsers round 64-bit integers.
 #[derive(Serialize)]
-pub struct Report<'a> {
+pub struct CheckReport<'a> {
     directory: String,
     result: &'static str,
     error: Option<String>,
@@ -30,17 +32,17 @@ pub struct Report<'a> {
     voted_for_text: Option<String>,
     cluster_id: Option<String>,
     former_cluster_ids: Vec<String>,
-    identity: Option<Own<'a>>,
+    identity: Option<IdentityJson<'a>>,
     identity_notes: Vec<String>,
     #[serde(flatten)]
-    log: Option<Log<'a>>,
-    files: Vec<File<'a>>,
+    log: Option<LogJson<'a>>,
+    files: Vec<FileJson<'a>>,
     #[serde(flatten)]
     repair: Option<Repair>,
 }
 
 #[derive(Serialize)]
-struct Own<'a> {
+struct IdentityJson<'a> {
     file: &'static str,
     id: u64,
     id_text: String,
@@ -48,34 +50,34 @@ struct Own<'a> {
 }
 
 #[derive(Serialize)]
-struct Log<'a> {
-    snapshot: Option<Snapshot>,
+struct LogJson<'a> {
+    snapshot: Option<SnapshotJson>,
     first_index: u64,
     last_index: u64,
     last_term: u64,
     configuration_index: Option<u64>,
     servers: Option<Vec<ServerJson<'a>>>,
     notes: &'a [String],
-    set_aside: Vec<SetAside<'a>>,
+    set_aside: Vec<SetAsideJson<'a>>,
     torn: &'a [String],
     c_obstacle: Option<String>,
 }
 
 #[derive(Serialize)]
-struct Snapshot {
+struct SnapshotJson {
     index: u64,
     term: u64,
     content_size: u64,
 }
 
 #[derive(Serialize)]
-struct SetAside<'a> {
+struct SetAsideJson<'a> {
     file: &'a str,
     entries: Option<u64>,
 }
 
 #[derive(Serialize)]
-struct File<'a> {
+struct FileJson<'a> {
     name: &'a str,
     size: u64,
     kind: String,
@@ -88,10 +90,14 @@ struct Repair {
     repair_steps: Option<Vec<String>>,
 }
 
-impl<'a> Report<'a> {
+impl<'a> CheckReport<'a> {
     /// Builds the report from the inspection of `directory` and from its identity files. For a damaged
     /// directory, the report also says what `dqlite repair` would do.
-    pub fn of(directory: &Path, found: &'a Inspection, identity: &'a Identity) -> Report<'a> {
+    pub fn of(
+        directory: &Path,
+        found: &'a DirectoryInspection,
+        identity: &'a DirectoryIdentity,
+    ) -> CheckReport<'a> {
         let error = found.contents.as_ref().err().map(reason).or(identity.refusal().map(str::to_owned));
         let result = match &found.contents {
             _ if error.is_some() => "refused",
@@ -104,7 +110,7 @@ impl<'a> Report<'a> {
         let voted_for = metadata.and_then(|metadata| metadata.voted_for).map(|id| id.0);
         let file = |file: &'a FoundFile| {
             let (code, kind) = kind(file);
-            File { name: &file.name, size: file.size, kind, code }
+            FileJson { name: &file.name, size: file.size, kind, code }
         };
         let repair = matches!(result, "refused" | "lossy").then(|| {
             let plan = data_directory::plan_repair(directory).ok();
@@ -113,7 +119,7 @@ impl<'a> Report<'a> {
         });
         let mismatch = found.configuration().and_then(|configuration| identity.mismatch(configuration));
         let lineage = identity.record.as_ref().map(|record| &record.lineage);
-        Report {
+        CheckReport {
             directory: directory.display().to_string(),
             result,
             error,
@@ -123,25 +129,25 @@ impl<'a> Report<'a> {
             voted_for_text: voted_for.map(|id| id.to_string()),
             cluster_id: lineage.map(|lineage| lineage.id.to_string()),
             former_cluster_ids: lineage.iter().flat_map(|it| &it.former).map(ToString::to_string).collect(),
-            identity: identity.own.as_ref().map(|(form, own)| Own {
+            identity: identity.own.as_ref().map(|(form, own)| IdentityJson {
                 file: form.identity_file(),
                 id: own.id,
                 id_text: own.id.to_string(),
                 address: &own.address,
             }),
             identity_notes: identity.faults.iter().map(|fault| fault.text.clone()).chain(mismatch).collect(),
-            log: found.contents.as_ref().ok().map(Log::of),
+            log: found.contents.as_ref().ok().map(LogJson::of),
             files: found.files.iter().map(file).collect(),
             repair,
         }
     }
 }
 
-impl Log<'_> {
-    fn of(contents: &Contents) -> Log<'_> {
+impl LogJson<'_> {
+    fn of(contents: &DirectoryContents) -> LogJson<'_> {
         let configuration = contents.configuration.as_ref();
-        Log {
-            snapshot: contents.snapshot.as_ref().map(|(point, size)| Snapshot {
+        LogJson {
+            snapshot: contents.snapshot.as_ref().map(|(point, size)| SnapshotJson {
                 index: point.index.0,
                 term: point.term.0,
                 content_size: *size,
@@ -155,10 +161,10 @@ impl Log<'_> {
             set_aside: contents
                 .set_aside
                 .iter()
-                .map(|(file, entries)| SetAside { file, entries: *entries })
+                .map(|(file, entries)| SetAsideJson { file, entries: *entries })
                 .collect(),
             torn: &contents.torn,
-            c_obstacle: c_obstacle(contents),
+            c_obstacle: downgrade_obstacle(contents),
         }
     }
 }
@@ -170,7 +176,7 @@ impl Log<'_> {
 ///   as several log entries. C dqlite cannot apply its final entry.
 /// * The server has amnesia: it may have forgotten votes or acknowledged entries, and so must not vote. C
 ///   dqlite would ignore that state.
-pub fn c_obstacle(contents: &Contents) -> Option<String> {
+pub fn downgrade_obstacle(contents: &DirectoryContents) -> Option<String> {
     let Some(index) = contents.staged_commit else {
         let text = "this server may have lost entries or votes. C dqlite does not know that, and could vote \
                     or lead alone. Before going back to it, run the node as a voter or stand-by until it has \
@@ -216,8 +222,10 @@ pub fn kind(file: &FoundFile) -> (&'static str, String) {
             (INFO | SERVER_INFO, 1..) => ("identity", "id and address of this server"),
             (CLUSTER | NODE_STORE, 1..) => ("server_list", "servers that were in the cluster last"),
             (RECOVERED, 1..) => ("recovery_list", "servers of a recovery, for the next start"),
-            (CLAIM_MARK, _) => ("other_cluster_mark", "another cluster has counted this founder as a member"),
-            (COPY_MARK, _) => ("copy_mark", "this server runs with another directory"),
+            (OTHER_CLUSTER_MARK, _) => {
+                ("other_cluster_mark", "another cluster has counted this founder as a member")
+            }
+            (CLONE_MARK, _) => ("copy_mark", "this server runs with another directory"),
             ("founding.yaml", 1..) => ("founding_list", "servers of a cluster that is being founded"),
             (ID_FILE, _) => ("cluster_id", "id of the cluster"),
             (JOIN, _) => ("join_mark", "the server has yet to join its cluster"),

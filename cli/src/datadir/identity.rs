@@ -6,7 +6,7 @@
 //! module to report such damage, and to print shell commands that rewrite the files. `dqlite recover` uses it
 //! to match directories to servers.
 //!
-//! The files come in two formats ([`Form`]):
+//! The files come in two formats ([`IdentityFormat`]):
 //!
 //! | identity file | server list | written by |
 //! |---|---|---|
@@ -19,44 +19,44 @@
 use std::path::Path;
 
 use dqlite::Server;
-use dqlite::tooling::data_directory::identity::{Form, RECOVERED, has_log};
+use dqlite::tooling::data_directory::identity::{IdentityFormat, RECOVERED, has_log};
 use dqlite::tooling::data_directory::{Configuration, FileError, IdFile, IdRecord, ServerId};
 use dqlite::tooling::starting::read_mark;
 
-use super::advice::{print_command, real, write_command};
-use super::servers::listed;
+use super::advice::{canonical_path, print_command, write_command};
+use super::server_list::listed;
 use crate::output::printable;
 
 /// The name of the marker file that records a split brain. A node writes the file if it has bootstrapped a
 /// cluster and accepted writes, and then finds that another cluster counts it as a member. The node refuses
 /// to start while the file exists.
-pub const CLAIM_MARK: &str = "other-cluster";
+pub const OTHER_CLUSTER_MARK: &str = "other-cluster";
 /// The name of the marker file that identifies a directory as a clone: a copy whose original server is still
 /// running. The file explains why a node must not start with this directory.
-pub const COPY_MARK: &str = "copied";
+pub const CLONE_MARK: &str = "copied";
 
 /// The content of the identity files, server lists and marker files of one data directory.
 #[derive(Default)]
-pub struct Identity {
+pub struct DirectoryIdentity {
     /// The formats for which the directory has an identity file or a server list.
-    pub forms: Vec<Form>,
+    pub forms: Vec<IdentityFormat>,
     /// The server to which the directory belongs, and the format of the identity file that names this server.
-    pub own: Option<(Form, Server)>,
+    pub own: Option<(IdentityFormat, Server)>,
     /// The servers in the directory's server lists: the last known members of the cluster.
     pub known: Vec<Server>,
     /// The identity files and server lists that are damaged or missing.
-    pub faults: Vec<Fault>,
-    /// The explanation in the file [`CLAIM_MARK`], if that file exists.
-    pub claim: Option<String>,
-    /// The explanation in the file [`COPY_MARK`], if that file exists.
+    pub faults: Vec<IdentityFault>,
+    /// The explanation in the file [`OTHER_CLUSTER_MARK`], if that file exists.
+    pub split_brain: Option<String>,
+    /// The explanation in the file [`CLONE_MARK`], if that file exists.
     copied: Option<String>,
     /// The stored cluster id (the random number that identifies a cluster), with the cluster's former ids.
     pub record: Option<IdRecord>,
 }
 
 /// An identity file or a server list that is damaged or missing.
-pub struct Fault {
-    form: Form,
+pub struct IdentityFault {
+    form: IdentityFormat,
     is_list: bool,
     /// A description for the operator, which includes the name of the file.
     pub text: String,
@@ -64,21 +64,24 @@ pub struct Fault {
     pub stops_start: bool,
 }
 
-impl Identity {
+impl DirectoryIdentity {
     /// Reads the files in `directory`. This never fails: problems with the identity files and server lists
     /// are recorded in `faults`.
-    pub fn of(directory: &Path) -> Identity {
-        let claim = read_mark(directory, CLAIM_MARK);
-        let mut identity = Identity { claim: claim.map(|text| text.trim().into()), ..Identity::default() };
+    pub fn of(directory: &Path) -> DirectoryIdentity {
+        let claim = read_mark(directory, OTHER_CLUSTER_MARK);
+        let mut identity = DirectoryIdentity {
+            split_brain: claim.map(|text| text.trim().into()),
+            ..DirectoryIdentity::default()
+        };
         // Skip the first line of the file, which holds the address of the original server.
-        let copied = read_mark(directory, COPY_MARK);
+        let copied = read_mark(directory, CLONE_MARK);
         identity.copied =
             copied.map(|text| text.split_once('\n').map_or("a copy", |(_, why)| why).trim().into());
         // Ignore errors here, because `data_directory::inspect` reports a damaged cluster id file.
         identity.record = IdFile::read_in(directory).ok().flatten();
         let has_log = has_log(directory);
         let is_recovered = directory.join(RECOVERED).exists();
-        for form in Form::ALL {
+        for form in IdentityFormat::ALL {
             let own = form.read_identity(directory);
             let list = form.read_list(directory);
             // Empty files usually mean that this format is not in use. C dqlite creates `server-info` and
@@ -87,7 +90,7 @@ impl Identity {
             // content.
             let exists = |name| directory.join(name).exists();
             let has_both = exists(form.identity_file()) && exists(form.list_file());
-            let is_emptied = form == Form::Yaml && has_log && has_both;
+            let is_emptied = form == IdentityFormat::Yaml && has_log && has_both;
             if matches!((&own, &list), (Ok(None), Ok(None))) && !is_emptied {
                 continue;
             }
@@ -95,7 +98,7 @@ impl Identity {
             let own_file = form.identity_file();
             let list_file = form.list_file();
             let mut fault = |is_list, text, stops_start| {
-                identity.faults.push(Fault { form, is_list, text, stops_start });
+                identity.faults.push(IdentityFault { form, is_list, text, stops_start });
             };
             let is_content = |error: &FileError| matches!(error, FileError::Content { .. });
             match &own {
@@ -107,7 +110,7 @@ impl Identity {
                 Ok(Some(_)) => {}
             }
             match &list {
-                Err(error) if form == Form::Yaml && has_log && is_content(error) => {
+                Err(error) if form == IdentityFormat::Yaml && has_log && is_content(error) => {
                     fault(
                         true,
                         format!("{error}. dqlite serve writes the file again, go-dqlite refuses it"),
@@ -115,7 +118,7 @@ impl Identity {
                     );
                 }
                 Err(error) => fault(true, error.to_string(), is_content(error) && !matches!(own, Ok(None))),
-                Ok(None) if form == Form::Yaml => {
+                Ok(None) if form == IdentityFormat::Yaml => {
                     fault(true, format!("there is no {list_file}, which go-dqlite needs"), false);
                 }
                 Ok(_) => {}
@@ -131,9 +134,10 @@ impl Identity {
         self.own.as_ref().map(|(_, own)| own)
     }
 
-    /// Returns the explanation in [`CLAIM_MARK`] or [`COPY_MARK`]. Either file keeps the node from starting.
+    /// Returns the explanation in [`OTHER_CLUSTER_MARK`] or [`CLONE_MARK`]. Either file keeps the node from
+    /// starting.
     fn mark(&self) -> Option<&str> {
-        self.claim.as_deref().or(self.copied.as_deref())
+        self.split_brain.as_deref().or(self.copied.as_deref())
     }
 
     /// Returns the reason why these files would keep a node from starting, if there is one. Damage to the log
@@ -189,19 +193,19 @@ impl Identity {
             println!("A start would refuse: {}.", printable(claim));
         }
         let servers = configuration.map_or_else(|| self.known.clone(), listed);
-        for Fault { form, is_list, text, stops_start } in &self.faults {
+        for IdentityFault { form, is_list, text, stops_start } in &self.faults {
             let heading = if *stops_start { "DAMAGED. A start would refuse" } else { "Note" };
             println!("{heading}: {}", printable(text));
             if *is_list && !servers.is_empty() {
                 println!("  Write the file again:");
                 print_command(&write_command(
-                    &real(directory).join(form.list_file()),
+                    &canonical_path(directory).join(form.list_file()),
                     &form.list_text(&servers),
                 ));
             }
             for Server { id, address, .. } in servers.iter().filter(|server| !is_list && server.id != 0) {
                 println!("  If this is the directory of the server at {}:", printable(address));
-                let file = real(directory).join(form.identity_file());
+                let file = canonical_path(directory).join(form.identity_file());
                 print_command(&write_command(&file, &form.identity_text(*id, address)));
             }
         }

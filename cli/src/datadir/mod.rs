@@ -8,8 +8,8 @@
 //!   `check_json` has its JSON output.
 //! * `repair` implements `dqlite repair`, which keeps the intact part of a damaged directory and moves the
 //!   rest aside.
-//! * `recover` implements `dqlite recover`, which forces a new Raft configuration into the log. `servers`
-//!   validates that configuration, and `steps` prints how to restart the cluster afterwards.
+//! * `recover` implements `dqlite recover`, which forces a new Raft configuration into the log. `server_list`
+//!   validates that configuration, and `restart_steps` prints how to restart the cluster afterwards.
 //! * `identity` reads the files that store a server's id, its address and the list of the cluster's servers.
 //! * `advice` builds shell commands for the operator to run, and `report` has the other output that the
 //!   commands share.
@@ -21,5 +21,5 @@ mod identity;
 pub mod recover;
 pub mod repair;
 mod report;
-mod servers;
-mod steps;
+mod restart_steps;
+mod server_list;

@@ -31,23 +31,24 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
-use dqlite::tooling::census::guess::lists_overlap;
+use dqlite::tooling::clusters::guess::lists_overlap;
 use dqlite::tooling::data_directory::identity::mark_recovered;
 use dqlite::tooling::data_directory::{
-    self, AutoRecovery, Contents, Directory, Inspection, Recovered, read_configuration,
+    self, AutoRecovery, DataDirectory, DirectoryContents, DirectoryInspection, ForcedEntry,
+    read_configuration,
 };
-use dqlite::tooling::data_directory::{Configuration, Index, Role, Server, ServerId, Term};
+use dqlite::tooling::data_directory::{Configuration, ConfiguredServer, Index, RaftRole, ServerId, Term};
 use serde::Serialize;
 
-use super::advice::{path_word, real};
-use super::identity::Identity;
+use super::advice::{canonical_path, shell_quote_path};
+use super::identity::DirectoryIdentity;
 use super::report::{print_servers, reason, return_to_owner, servers_json, unreadable};
-use super::servers;
-use super::steps::{self, Place};
+use super::restart_steps::{self, ServerDirectory};
+use super::server_list;
 use crate::cluster::json::ServerJson;
 use crate::error::{Reword, render};
 use crate::output::consent::{self, Consent};
-use crate::output::{Outcome, Undone, print_json, printable, program_name};
+use crate::output::{CommandOutcome, FailureJson, print_json, printable, program_name};
 
 /// Recovers a cluster that has lost too many servers to elect a leader
 ///
@@ -55,13 +56,14 @@ use crate::output::{Outcome, Undone, print_json, printable, program_name};
 /// list of servers into it, also into info.yaml and cluster.yaml, or server-info and node-store. It then
 /// prints the commands that give each server its copy. The same command moves a cluster to new addresses.
 #[derive(clap::Args)]
-pub struct Arguments {
+pub struct RecoverArguments {
     /// Data directory that is left. Repeat the option for each
     #[arg(long, value_name = "DIR", required = true)]
     from: Vec<PathBuf>,
     /// Server of the new cluster. Repeat the option for each. ROLE is voter (the default), stand-by or spare
-    #[arg(long = "server", value_name = "ID@ADDRESS[:ROLE]", required = true, value_parser = servers::parse)]
-    servers: Vec<Server>,
+    #[arg(long = "server", value_name = "ID@ADDRESS[:ROLE]", required = true)]
+    #[arg(value_parser = server_list::parse)]
+    servers: Vec<ConfiguredServer>,
     /// Demand that this directory is kept. The command fails if another one has a newer log
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
@@ -73,13 +75,13 @@ pub struct Arguments {
 }
 
 /// One of the operator's data directories, from which the cluster could be recovered.
-struct Candidate {
+struct CandidateDirectory {
     directory: PathBuf,
-    contents: Contents,
-    identity: Identity,
+    contents: DirectoryContents,
+    identity: DirectoryIdentity,
 }
 
-impl Candidate {
+impl CandidateDirectory {
     /// Returns whether the log may lack entries that its server has acknowledged to a leader.
     fn may_lack_entries(&self) -> bool {
         self.contents.has_lost_entries || self.contents.has_amnesia
@@ -95,7 +97,7 @@ impl Candidate {
     }
 
     fn shown(&self) -> String {
-        let Contents { highest_term, last_index, .. } = &self.contents;
+        let DirectoryContents { highest_term, last_index, .. } = &self.contents;
         let server = self.identity.server().map_or(String::new(), |own| format!(", server {}", own.id));
         format!("{}: term {highest_term}, last index {last_index}{server}", self.directory.display())
     }
@@ -106,7 +108,7 @@ impl Candidate {
 
     /// Returns the server in the `new` configuration to which this directory has belonged so far. That is the
     /// server with the id in the directory's identity file, or else the server with the address in that file.
-    fn owner<'a>(&self, new: &'a Configuration) -> Option<&'a Server> {
+    fn owner<'a>(&self, new: &'a Configuration) -> Option<&'a ConfiguredServer> {
         let own = self.identity.server()?;
         new.get(ServerId(own.id)).or_else(|| new.by_address(&own.address))
     }
@@ -114,7 +116,7 @@ impl Candidate {
     /// Returns the server in the `new` configuration that will use this directory if the directory is chosen.
     /// If the configuration has only one server, that server gets the directory. Otherwise the directory
     /// stays with its [`owner`](Self::owner).
-    fn heir<'a>(&self, new: &'a Configuration) -> Option<&'a Server> {
+    fn heir<'a>(&self, new: &'a Configuration) -> Option<&'a ConfiguredServer> {
         match &new.servers[..] {
             [only] => Some(only),
             _ => self.owner(new),
@@ -124,9 +126,9 @@ impl Candidate {
 
 /// A recovery that has passed all checks and is ready to be confirmed. `kept` is the chosen directory, and
 /// `configuration` is the new list of servers.
-struct Plan<'a> {
-    candidates: &'a [Candidate],
-    kept: &'a Candidate,
+struct RecoveryPlan<'a> {
+    candidates: &'a [CandidateDirectory],
+    kept: &'a CandidateDirectory,
     configuration: Configuration,
     purpose: Purpose,
 }
@@ -142,13 +144,13 @@ enum Purpose {
 
 /// Runs `dqlite recover`. All checks come before the confirmation prompt, so the plan that the operator
 /// confirms is exactly the plan that is executed.
-pub fn run(arguments: &Arguments) -> Outcome {
+pub fn run(arguments: &RecoverArguments) -> CommandOutcome {
     let options = &arguments.consent;
     let wrong_usage = |problem: anyhow::Error| {
         refuse(options, &render(&problem));
-        Outcome::Unusable
+        CommandOutcome::Unusable
     };
-    let configuration = match servers::configuration(arguments.servers.clone()) {
+    let configuration = match server_list::configuration(arguments.servers.clone()) {
         Ok(configuration) => configuration,
         Err(problem) => return wrong_usage(problem),
     };
@@ -160,22 +162,22 @@ pub fn run(arguments: &Arguments) -> Outcome {
         Ok(kept) => kept,
         Err(problem) => return refuse(options, &render(&problem)),
     };
-    if let Err(problem) = servers::check_addresses(&configuration, kept.configuration()) {
+    if let Err(problem) = server_list::check_addresses(&configuration, kept.configuration()) {
         return wrong_usage(problem);
     }
     let purpose = if arguments.copy { Purpose::Copy } else { Purpose::Successor };
-    let plan = Plan { candidates: &candidates, kept, configuration, purpose };
+    let plan = RecoveryPlan { candidates: &candidates, kept, configuration, purpose };
     if !options.json {
         plan.print();
     }
     if !consent::is_given(options, "Write this list of servers?") {
-        plan.say(options, None);
-        return Outcome::Bad;
+        plan.print_result(options, None);
+        return CommandOutcome::Bad;
     }
     match write(kept, &plan.configuration, purpose) {
         Ok(recovered) => {
-            plan.say(options, Some(recovered));
-            Outcome::Good
+            plan.print_result(options, Some(recovered));
+            CommandOutcome::Good
         }
         Err(problem) => refuse(options, &render(&problem)),
     }
@@ -188,12 +190,12 @@ pub fn run(arguments: &Arguments) -> Outcome {
 /// Fails if the directories appear to come from different clusters, because terms and indexes are comparable
 /// only within one cluster.
 fn choose<'a>(
-    candidates: &'a [Candidate],
+    candidates: &'a [CandidateDirectory],
     wanted: Option<&Path>,
     new: &Configuration,
-) -> Result<&'a Candidate> {
+) -> Result<&'a CandidateDirectory> {
     if let [_, _, ..] = candidates
-        && let Some(second) = candidates.iter().find(|candidate| candidate.identity.claim.is_some())
+        && let Some(second) = candidates.iter().find(|candidate| candidate.identity.split_brain.is_some())
     {
         bail!(
             "{} has a second cluster, whose log cannot be compared with the others. Leave it out, and keep \
@@ -203,7 +205,7 @@ fn choose<'a>(
     }
     let best = candidates.iter().max_by_key(|candidate| (candidate.rank(), candidate.owner(new).is_some()));
     let best = best.context("none of the directories holds any data")?;
-    let is_foreign = |other: &&Candidate| {
+    let is_foreign = |other: &&CandidateDirectory| {
         best.configuration()
             .zip(other.configuration())
             .is_some_and(|(one, other)| !lists_overlap(one.ids_and_addresses(), other.ids_and_addresses()))
@@ -218,7 +220,7 @@ fn choose<'a>(
         );
     }
     let Some(wanted) = wanted else { return Ok(best) };
-    match candidates.iter().find(|candidate| real(&candidate.directory) == real(wanted)) {
+    match candidates.iter().find(|candidate| canonical_path(&candidate.directory) == canonical_path(wanted)) {
         None => Err(anyhow!("the directory of --keep is not one of those after --from")),
         Some(found) if found.rank() < best.rank() => Err(anyhow!(
             "{} is behind {}: what only the latter has would be lost. Leave --keep out",
@@ -239,19 +241,22 @@ pub fn reconfigure(directory: &Path, list: &Path) -> Result<()> {
     if listed.is_empty() {
         bail!("{} has no servers", list.display());
     }
-    let server =
-        |dqlite::Server { id, address, role }| Server { id: ServerId(id), address, role: role.into() };
+    let server = |dqlite::Server { id, address, role }| ConfiguredServer {
+        id: ServerId(id),
+        address,
+        role: role.into(),
+    };
     let configuration =
-        servers::configuration(listed.into_iter().map(server).collect()).with_context(in_list)?;
+        server_list::configuration(listed.into_iter().map(server).collect()).with_context(in_list)?;
     let shown = directory.display();
     let found = data_directory::inspect(directory).map_err(|error| anyhow!("{shown}: {}", reason(&error)))?;
     let contents = intact(directory, found)?;
     if contents.last_index == Index(0) {
         bail!("{shown} holds no data");
     }
-    let identity = Identity::of(directory);
-    let kept = Candidate { directory: directory.to_owned(), contents, identity };
-    servers::check_addresses(&configuration, kept.configuration()).with_context(in_list)?;
+    let identity = DirectoryIdentity::of(directory);
+    let kept = CandidateDirectory { directory: directory.to_owned(), contents, identity };
+    server_list::check_addresses(&configuration, kept.configuration()).with_context(in_list)?;
     write(&kept, &configuration, Purpose::Successor)?;
     if let Some(own) = kept.identity.server() {
         let id = own.id;
@@ -273,16 +278,16 @@ pub fn reconfigure(directory: &Path, list: &Path) -> Result<()> {
 
 /// Appends `configuration` to the log of the directory `kept`. Then stores the new list of servers in
 /// `recovered.yaml` for the next start, and updates the directory's identity files and server lists.
-fn write(kept: &Candidate, configuration: &Configuration, purpose: Purpose) -> Result<Recovered> {
+fn write(kept: &CandidateDirectory, configuration: &Configuration, purpose: Purpose) -> Result<ForcedEntry> {
     let directory = &kept.directory;
     let failed = |error| anyhow!("{}: {}", directory.display(), reason(&error));
-    let mut locked = Directory::open(directory).and_then(|directory| directory.lock()).map_err(failed)?;
+    let mut locked = DataDirectory::open(directory).and_then(|directory| directory.lock()).map_err(failed)?;
     let recovered = match purpose {
         Purpose::Successor => locked.recover(configuration, AutoRecovery::Off),
         Purpose::Copy => locked.recover_copy(configuration, AutoRecovery::Off),
     };
     let written = recovered.map_err(failed).and_then(|recovered| {
-        let listed = servers::listed(configuration);
+        let listed = server_list::listed(configuration);
         let own = kept.heir(configuration).map(|heir| heir.id.0);
         mark_recovered(directory, &listed)
             .and_then(|()| {
@@ -295,29 +300,32 @@ fn write(kept: &Candidate, configuration: &Configuration, purpose: Purpose) -> R
     written
 }
 
-fn refuse(options: &Consent, error: &str) -> Outcome {
+fn refuse(options: &Consent, error: &str) -> CommandOutcome {
     if options.json {
-        print_json(&Undone { result: "refused", error });
+        print_json(&FailureJson { result: "refused", error });
     }
     eprintln!("dqlite: {error}");
-    Outcome::Bad
+    CommandOutcome::Bad
 }
 
 /// Reads all directories given with `--from`, and returns those that hold any data. Fails if [`intact`]
 /// rejects one of them, because the damaged directory may be the one with the newest log.
-fn candidates(arguments: &Arguments) -> Result<Vec<Candidate>, Outcome> {
+fn candidates(arguments: &RecoverArguments) -> Result<Vec<CandidateDirectory>, CommandOutcome> {
     let options = &arguments.consent;
-    let mut candidates: Vec<Candidate> = Vec::new();
+    let mut candidates: Vec<CandidateDirectory> = Vec::new();
     for directory in &arguments.from {
-        if candidates.iter().any(|candidate| real(&candidate.directory) == real(directory)) {
+        if candidates
+            .iter()
+            .any(|candidate| canonical_path(&candidate.directory) == canonical_path(directory))
+        {
             return Err(refuse(options, &format!("{} is given twice", directory.display())));
         }
         let found = data_directory::inspect(directory)
             .map_err(|error| unreadable(directory, &error, options.json))?;
         let contents = intact(directory, found).map_err(|problem| refuse(options, &render(&problem)))?;
         if contents.last_index > Index(0) {
-            let identity = Identity::of(directory);
-            candidates.push(Candidate { directory: directory.clone(), contents, identity });
+            let identity = DirectoryIdentity::of(directory);
+            candidates.push(CandidateDirectory { directory: directory.clone(), contents, identity });
         }
     }
     Ok(candidates)
@@ -325,7 +333,7 @@ fn candidates(arguments: &Arguments) -> Result<Vec<Candidate>, Outcome> {
 
 /// Returns the contents of an inspected directory. Fails if a node could not load the directory, or would
 /// have to set damaged log files aside.
-fn intact(directory: &Path, found: Inspection) -> Result<Contents> {
+fn intact(directory: &Path, found: DirectoryInspection) -> Result<DirectoryContents> {
     let damage = match found.contents {
         Ok(contents) if contents.set_aside.is_empty() => return Ok(contents),
         Ok(contents) => contents.notes.join("; "),
@@ -333,10 +341,10 @@ fn intact(directory: &Path, found: Inspection) -> Result<Contents> {
     };
     let shown = directory.display();
     let program = program_name();
-    Err(anyhow!("{shown} is damaged: {damage}. First: {program} check {}", path_word(directory)))
+    Err(anyhow!("{shown} is damaged: {damage}. First: {program} check {}", shell_quote_path(directory)))
 }
 
-impl Plan<'_> {
+impl RecoveryPlan<'_> {
     fn print(&self) {
         let kept = self.kept;
         println!("The directory with the newest log, which is kept:");
@@ -411,7 +419,7 @@ impl Plan<'_> {
     /// different clusters, and new voters for which no directory was supplied.
     fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        let is_member = |one: &Candidate, other: &Candidate| {
+        let is_member = |one: &CandidateDirectory, other: &CandidateDirectory| {
             let known = one.identity.server().zip(other.configuration());
             known.is_none_or(|(own, configuration)| configuration.contains(ServerId(own.id)))
         };
@@ -424,8 +432,9 @@ impl Plan<'_> {
         }
         if self.candidates.iter().all(|candidate| candidate.identity.own.is_some()) {
             for server in &self.configuration.servers {
-                let is_own = |candidate: &Candidate| candidate.owner(&self.configuration) == Some(server);
-                if server.role == Role::Voter && !self.candidates.iter().any(is_own) {
+                let is_own =
+                    |candidate: &CandidateDirectory| candidate.owner(&self.configuration) == Some(server);
+                if server.role == RaftRole::Voter && !self.candidates.iter().any(is_own) {
                     warnings.push(format!(
                         "no directory of the voter {} at {} was given. If that server is lost, leave it out: \
                          a leader needs more than half of the voters",
@@ -439,7 +448,7 @@ impl Plan<'_> {
 
     /// Returns the supplied directory that belongs to `server`, a member of the new configuration. If there
     /// is none, but `server` will take over the chosen directory, returns the chosen directory.
-    fn old_directory(&self, server: &Server) -> Option<&Path> {
+    fn old_directory(&self, server: &ConfiguredServer) -> Option<&Path> {
         let kept = self.kept;
         let new = &self.configuration;
         let owned = [kept].into_iter().chain(self.candidates).find(|other| other.owner(new) == Some(server));
@@ -447,17 +456,18 @@ impl Plan<'_> {
         owned.or(inherited).map(|candidate| &*candidate.directory)
     }
 
-    fn places(&self) -> Vec<Place> {
-        let Candidate { directory, identity, .. } = self.kept;
-        let place = |server| Place::of(server, directory, &identity.forms, self.old_directory(server));
+    fn places(&self) -> Vec<ServerDirectory> {
+        let CandidateDirectory { directory, identity, .. } = self.kept;
+        let place =
+            |server| ServerDirectory::of(server, directory, &identity.forms, self.old_directory(server));
         self.configuration.servers.iter().map(place).collect()
     }
 
     /// Prints the final result. `recovered` is the position of the new configuration entry, or `None` if the
     /// operator has not confirmed the plan and nothing was written.
-    fn say(&self, options: &Consent, recovered: Option<Recovered>) {
+    fn print_result(&self, options: &Consent, recovered: Option<ForcedEntry>) {
         if options.json {
-            print_json(&Report {
+            print_json(&RecoveryReport {
                 result: if recovered.is_some() { "recovered" } else { "planned" },
                 keep: self.kept.directory.display().to_string(),
                 directories: self.candidates.iter().map(DirectoryJson::of).collect(),
@@ -467,16 +477,16 @@ impl Plan<'_> {
                 warnings: self.warnings(),
                 places: recovered.map(|_| self.places()),
             });
-        } else if let Some(Recovered { index, term }) = recovered {
+        } else if let Some(ForcedEntry { index, term }) = recovered {
             println!("\nDone: the list of servers is entry {index} of term {term}.");
-            steps::print(&self.places(), &self.configuration, !self.kept.identity.forms.is_empty());
+            restart_steps::print(&self.places(), &self.configuration, !self.kept.identity.forms.is_empty());
         }
     }
 }
 
 /// The JSON object that `dqlite recover --json` prints.
 #[derive(Serialize)]
-struct Report<'a> {
+struct RecoveryReport<'a> {
     result: &'static str,
     keep: String,
     directories: Vec<DirectoryJson>,
@@ -484,7 +494,7 @@ struct Report<'a> {
     index: Option<u64>,
     term: Option<u64>,
     warnings: Vec<String>,
-    places: Option<Vec<Place>>,
+    places: Option<Vec<ServerDirectory>>,
 }
 
 #[derive(Serialize)]
@@ -497,7 +507,7 @@ struct DirectoryJson {
 }
 
 impl DirectoryJson {
-    fn of(candidate: &Candidate) -> DirectoryJson {
+    fn of(candidate: &CandidateDirectory) -> DirectoryJson {
         let id = candidate.identity.server().map(|own| own.id);
         DirectoryJson {
             directory: candidate.directory.display().to_string(),

@@ -17,10 +17,10 @@ use serde::Serialize;
 
 use super::advice::print_rejoin;
 use super::check;
-use super::identity::Identity;
+use super::identity::DirectoryIdentity;
 use super::report::{reason, return_to_owner, step_texts, unreadable};
 use crate::output::consent::{self, Consent};
-use crate::output::{Outcome, print_json};
+use crate::output::{CommandOutcome, print_json};
 
 const WARNING: &str = "\
 Repair this directory only if no other server has the data. Start the other servers first, and
@@ -28,7 +28,7 @@ this one catches up by itself. After a repair it could help to elect a leader wi
 
 /// Keeps everything in a damaged directory that is sound. Damaged files move into DIR/removed-N
 #[derive(clap::Args)]
-pub struct Arguments {
+pub struct RepairArguments {
     /// Data directory of a node
     #[arg(value_name = "DIR")]
     directory: PathBuf,
@@ -38,33 +38,33 @@ pub struct Arguments {
 
 /// The JSON object that `dqlite repair --json` prints.
 #[derive(Serialize)]
-struct Report {
+struct RepairReport {
     directory: String,
     result: &'static str,
     #[serde(flatten)]
-    details: Details,
+    details: RepairDetails,
 }
 
 #[derive(Serialize)]
 #[serde(untagged)]
-enum Details {
+enum RepairDetails {
     None {},
     Error { error: String },
     Planned { steps: Vec<String>, last_index: u64 },
     Done { steps: Vec<String>, last_index: u64, removed_to: Option<String> },
 }
 
-impl Arguments {
-    fn say(&self, result: &'static str, details: Details) {
+impl RepairArguments {
+    fn print_json_result(&self, result: &'static str, details: RepairDetails) {
         if self.consent.json {
-            print_json(&Report { directory: self.directory.display().to_string(), result, details });
+            print_json(&RepairReport { directory: self.directory.display().to_string(), result, details });
         }
     }
 
-    fn fail(&self, result: &'static str, error: &Error) -> Outcome {
-        self.say(result, Details::Error { error: reason(error) });
+    fn fail(&self, result: &'static str, error: &Error) -> CommandOutcome {
+        self.print_json_result(result, RepairDetails::Error { error: reason(error) });
         eprintln!("dqlite: {}: {}", self.directory.display(), reason(error));
-        Outcome::Bad
+        CommandOutcome::Bad
     }
 }
 
@@ -75,10 +75,10 @@ pub fn consequence(plan: &RepairPlan) -> &'static str {
 
 /// Runs `dqlite repair`: prints the plan, asks for confirmation, performs the repair, and checks the
 /// directory again.
-pub fn run(arguments: &Arguments) -> Outcome {
+pub fn run(arguments: &RepairArguments) -> CommandOutcome {
     let directory = &arguments.directory;
     let options = &arguments.consent;
-    let identity = Identity::of(directory);
+    let identity = DirectoryIdentity::of(directory);
     let plan = match data_directory::plan_repair(directory) {
         Ok(plan) => plan,
         Err(error @ (Error::Load(_) | Error::Damaged { .. })) => {
@@ -97,18 +97,18 @@ pub fn run(arguments: &Arguments) -> Outcome {
         // automatically, because only the operator knows which server the directory belongs to. The report of
         // `dqlite check` shows how to rewrite them.
         if let Some(error) = identity.refusal() {
-            arguments.say("refused", Details::Error { error: error.into() });
-            return if options.json { Outcome::Bad } else { check::inspect(directory, false) };
+            arguments.print_json_result("refused", RepairDetails::Error { error: error.into() });
+            return if options.json { CommandOutcome::Bad } else { check::inspect(directory, false) };
         }
         if identity.lacks_list() {
-            arguments.say("list_damaged", Details::None {});
-            return if options.json { Outcome::Good } else { check::inspect(directory, false) };
+            arguments.print_json_result("list_damaged", RepairDetails::None {});
+            return if options.json { CommandOutcome::Good } else { check::inspect(directory, false) };
         }
-        arguments.say("sound", Details::None {});
+        arguments.print_json_result("sound", RepairDetails::None {});
         if !options.json {
             println!("{}: sound, nothing to do.", directory.display());
         }
-        return Outcome::Good;
+        return CommandOutcome::Good;
     }
     let steps = step_texts(&plan);
     let last_index = plan.last_index.0;
@@ -121,8 +121,8 @@ pub fn run(arguments: &Arguments) -> Outcome {
         println!("{}", consequence(&plan));
     }
     if !consent::is_given(options, "Do this?") {
-        arguments.say("planned", Details::Planned { steps, last_index });
-        return Outcome::Bad;
+        arguments.print_json_result("planned", RepairDetails::Planned { steps, last_index });
+        return CommandOutcome::Bad;
     }
     let removed_to = match plan.run() {
         Ok(aside) => aside.map(|aside| aside.display().to_string()),
@@ -141,8 +141,9 @@ pub fn run(arguments: &Arguments) -> Outcome {
         return check::inspect(directory, false);
     }
     let is_sound = identity.refusal().is_none()
-        && data_directory::inspect(directory).is_ok_and(|found| check::outcome(&found) == Outcome::Good);
+        && data_directory::inspect(directory)
+            .is_ok_and(|found| check::outcome(&found) == CommandOutcome::Good);
     let result = if is_sound { "repaired" } else { "still damaged" };
-    arguments.say(result, Details::Done { steps, last_index, removed_to });
-    if is_sound { Outcome::Good } else { Outcome::Bad }
+    arguments.print_json_result(result, RepairDetails::Done { steps, last_index, removed_to });
+    if is_sound { CommandOutcome::Good } else { CommandOutcome::Bad }
 }

@@ -11,7 +11,7 @@ use dqlite::tooling::data_directory::{Configuration, Error, RepairPlan, RepairSt
 use serde::Serialize;
 
 use crate::cluster::json::ServerJson;
-use crate::output::{Outcome, print_json, printable};
+use crate::output::{CommandOutcome, print_json, printable};
 
 /// Returns the servers of `configuration` in the form that the JSON reports use.
 pub fn servers_json(configuration: &Configuration) -> Vec<ServerJson<'_>> {
@@ -26,14 +26,14 @@ pub fn print_servers(configuration: &Configuration) {
     }
 }
 
-/// Reports that `directory` cannot be read because of `error`, and returns `Outcome::Unusable`.
-pub fn unreadable(directory: &Path, error: &Error, json: bool) -> Outcome {
+/// Reports that `directory` cannot be read because of `error`, and returns `CommandOutcome::Unusable`.
+pub fn unreadable(directory: &Path, error: &Error, json: bool) -> CommandOutcome {
     unusable(directory, reason(error), json)
 }
 
 /// Reports that a command cannot work on `directory`, either as JSON or on standard error. Returns
-/// `Outcome::Unusable`.
-pub fn unusable(directory: &Path, error: String, json: bool) -> Outcome {
+/// `CommandOutcome::Unusable`.
+pub fn unusable(directory: &Path, error: String, json: bool) -> CommandOutcome {
     #[derive(Serialize)]
     struct Unreadable {
         directory: String,
@@ -46,7 +46,7 @@ pub fn unusable(directory: &Path, error: String, json: bool) -> Outcome {
     } else {
         eprintln!("dqlite: {directory}: {error}");
     }
-    Outcome::Unusable
+    CommandOutcome::Unusable
 }
 
 /// Returns the message of `error` in a form for operators. The library's messages can start with the name of

@@ -23,49 +23,49 @@ use dqlite::tooling::size_limits::LIMITS_DATABASE;
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use super::pages::Way;
-use super::restore::{Destination, Existing};
-use super::source::Source;
-use crate::backup::archive::{self, Archive, Opener, Restored, Target};
-use crate::backup::encryption::Key;
-use crate::backup::partial::Partial;
-use crate::backup::state;
+use super::pages::ImportOptions;
+use super::restore::{ExistingContent, RestoreDestination};
+use super::source::SourceFile;
+use crate::backup::archive::{self, Archive, Opener, RestoreTarget, RestoredState};
+use crate::backup::encryption::EncryptionKey;
+use crate::backup::partial::PartialFile;
+use crate::backup::restore_to_file;
 use crate::backup::time::{NEWEST, utc};
 use crate::cluster::arguments::ClusterArguments;
 use crate::error::render;
 use crate::output::consent::{self, Consent};
-use crate::output::progress::{Progress, counted, megabytes};
-use crate::output::{Outcome, print_json, printable, program_name};
+use crate::output::progress::{ProgressLine, counted, megabytes};
+use crate::output::{CommandOutcome, print_json, printable, program_name};
 use crate::sqlite_file::large_stack_thread;
 
 /// Number of databases that are restored in parallel. The restore of a small database mostly waits for
 /// replies, so parallelism pays off.
 const WORKERS: usize = 8;
 /// A database counts as large if the backup files for its state have more than this number of bytes. See
-/// [`LARGE_TURN`].
+/// [`LARGE_RESTORE_LOCK`].
 const LARGE_SIZE: u64 = 8 << 20;
 /// Maximum number of database names that a message lists.
 const NAMED_MAX: usize = 20;
 
 /// Held while a large database is restored. Each restore needs a temporary file, so several large restores at
 /// once could fill `TMPDIR`.
-static LARGE_TURN: Mutex<()> = Mutex::new(());
+static LARGE_RESTORE_LOCK: Mutex<()> = Mutex::new(());
 
 /// The parameters of one run of `dqlite restore --all`.
 pub struct AllDatabases<'a> {
     pub cluster: &'a ClusterArguments,
     /// Directory or S3 URL of the continuous backup.
     pub location: &'a str,
-    pub key: Option<&'static Key>,
-    pub target: Target,
-    pub way: &'a Way,
+    pub key: Option<&'static EncryptionKey>,
+    pub target: RestoreTarget,
+    pub way: &'a ImportOptions,
     pub consent: Consent,
 }
 
 /// How far the restore of one database has come.
 #[derive(Serialize)]
 #[serde(tag = "result", rename_all = "snake_case")]
-enum Fate {
+enum RestoreStatus {
     /// The database has not been examined yet, or the first pass found no tables in the cluster's database.
     Pending,
     /// The cluster's database has tables, and is not an exact copy of the state in the backup. Replacing it
@@ -101,21 +101,21 @@ struct Done {
 
 /// One database of the backup, and the status of its restore.
 #[derive(Serialize)]
-struct Item {
+struct DatabaseToRestore {
     database: String,
     #[serde(skip)]
     open: Opener,
     #[serde(flatten)]
-    fate: Fate,
+    fate: RestoreStatus,
 }
 
 /// The output of `restore --all --json`.
 #[derive(Serialize)]
-struct Report<'a> {
+struct RestoreAllOutput<'a> {
     result: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<&'a str>,
-    databases: &'a [Item],
+    databases: &'a [DatabaseToRestore],
 }
 
 /// Purpose of a pass over the databases.
@@ -127,12 +127,12 @@ enum Pass {
 }
 
 /// State that the worker threads share.
-struct Shared {
+struct RestoreWorkers {
     /// One client of the cluster for each worker thread.
-    destinations: Vec<Destination>,
+    destinations: Vec<RestoreDestination>,
     total: usize,
     /// Number of databases whose result has been printed.
-    told: AtomicUsize,
+    printed: AtomicUsize,
     /// Set when the cluster or the backup storage has become unavailable. The workers then stop, because
     /// every further database would fail in the same way.
     outage: OnceLock<String>,
@@ -140,7 +140,7 @@ struct Shared {
 
 /// Lists the databases whose status satisfies `has_fate`, as in "2 databases (a, b)". Returns `None` if there
 /// are none.
-fn named(items: &[Item], has_fate: impl Fn(&Fate) -> bool) -> Option<String> {
+fn named(items: &[DatabaseToRestore], has_fate: impl Fn(&RestoreStatus) -> bool) -> Option<String> {
     let names: Vec<_> =
         items.iter().filter(|item| has_fate(&item.fate)).map(|item| &*item.database).collect();
     let shown = names[..names.len().min(NAMED_MAX)].join(", ");
@@ -150,20 +150,21 @@ fn named(items: &[Item], has_fate: impl Fn(&Fate) -> bool) -> Option<String> {
 
 impl AllDatabases<'_> {
     /// Restores all databases, and prints the result.
-    pub fn run(&self) -> Result<Outcome> {
+    pub fn run(&self) -> Result<CommandOutcome> {
         let archives = archive::archives(self.location, self.key, false)?;
-        let item = |(database, open)| Item { database, open, fate: Fate::Pending };
-        let mut items: Vec<Item> = archives.into_iter().map(item).collect();
+        let item = |(database, open)| DatabaseToRestore { database, open, fate: RestoreStatus::Pending };
+        let mut items: Vec<DatabaseToRestore> = archives.into_iter().map(item).collect();
         // Restore the database that holds the size limits last. A database may be larger than its limit, and
         // the leader would then refuse to restore it.
         items.sort_by_key(|item| item.database == LIMITS_DATABASE);
-        let destinations = (0..WORKERS).map(|_| Destination::new(self.cluster, ""));
+        let destinations = (0..WORKERS).map(|_| RestoreDestination::new(self.cluster, ""));
         let destinations = destinations.collect::<Result<Vec<_>>>()?;
         destinations[0].check_cluster()?;
-        let shared = &Shared { destinations, total: items.len(), told: 0.into(), outage: OnceLock::new() };
+        let shared =
+            &RestoreWorkers { destinations, total: items.len(), printed: 0.into(), outage: OnceLock::new() };
         if !self.consent.yes {
             self.pass(Pass::Compare, &mut items, shared)?;
-            let others = named(&items, |fate| matches!(fate, Fate::Differs));
+            let others = named(&items, |fate| matches!(fate, RestoreStatus::Differs));
             if let Some(others) = others.filter(|_| shared.outage.get().is_none()) {
                 let question = format!("The backup will replace other content of {others}.");
                 consent::demand(&self.consent, &question)?;
@@ -176,20 +177,22 @@ impl AllDatabases<'_> {
     }
 
     /// Runs one pass over the unfinished `items` on all worker threads, and waits for the threads.
-    fn pass(&self, pass: Pass, items: &mut [Item], shared: &Shared) -> Result<()> {
-        let is_open = |item: &&mut Item| matches!(item.fate, Fate::Pending | Fate::Differs);
+    fn pass(&self, pass: Pass, items: &mut [DatabaseToRestore], shared: &RestoreWorkers) -> Result<()> {
+        let is_open = |item: &&mut DatabaseToRestore| {
+            matches!(item.fate, RestoreStatus::Pending | RestoreStatus::Differs)
+        };
         let queue = &Mutex::new(items.iter_mut().filter(is_open));
         let next = || queue.lock().next().filter(|_| shared.outage.get().is_none());
-        let work = |cluster: &Destination| {
+        let work = |cluster: &RestoreDestination| {
             while let Some(item) = next() {
                 item.fate =
-                    self.attend(pass, item, &cluster.sibling(&item.database)).unwrap_or_else(|error| {
+                    self.process(pass, item, &cluster.sibling(&item.database)).unwrap_or_else(|error| {
                         if let Err(outage) = cluster.check_cluster().and_then(|()| self.check_storage()) {
                             let _ = shared.outage.set(render(&outage));
                         }
-                        Fate::Failed { error: render(&error) }
+                        RestoreStatus::Failed { error: render(&error) }
                     });
-                self.tell(item, shared);
+                self.print_status(item, shared);
             }
         };
         thread::scope(|scope| {
@@ -210,39 +213,44 @@ impl AllDatabases<'_> {
     ///
     /// With `--sql`, or with a leader that does not accept pages, no checksums are compared. A database that
     /// has tables then always counts as different from the backup.
-    fn attend(&self, pass: Pass, item: &Item, destination: &Destination) -> Result<Fate> {
+    fn process(
+        &self,
+        pass: Pass,
+        item: &DatabaseToRestore,
+        destination: &RestoreDestination,
+    ) -> Result<RestoreStatus> {
         if pass == Pass::Compare && destination.tables()?.is_none() {
-            return Ok(Fate::Pending);
+            return Ok(RestoreStatus::Pending);
         }
         let archive: &Archive = &*(item.open)()?;
         let contents = archive.contents()?;
         if let Some(reason) = archive.absence(&contents, self.target)? {
-            return Ok(Fate::Absent { reason });
+            return Ok(RestoreStatus::Absent { reason });
         }
         let is_large = contents.size_of(&contents.plan(self.target)?) > LARGE_SIZE;
-        let _turn = is_large.then(|| LARGE_TURN.lock());
-        let file = Partial::temporary()?.without_name()?;
+        let _turn = is_large.then(|| LARGE_RESTORE_LOCK.lock());
+        let file = PartialFile::temporary()?.unlink()?;
         let restored = archive.restore(&contents, self.target, &file.file)?;
-        let Restored { index, time_ms, known_ms, is_deleted, .. } = restored;
+        let RestoredState { index, time_ms, known_ms, is_deleted, .. } = restored;
         if is_deleted {
-            return Ok(Fate::Absent { reason: format!("it was deleted by index {index}") });
+            return Ok(RestoreStatus::Absent { reason: format!("it was deleted by index {index}") });
         }
-        let source = Source::of(&file, &format!("the state of index {index}"), false)?;
+        let source = SourceFile::of(&file, &format!("the state of index {index}"), false)?;
         if source.objects.is_empty() {
-            return Ok(Fate::Absent { reason: "it had no tables".into() });
+            return Ok(RestoreStatus::Absent { reason: "it had no tables".into() });
         }
-        let may_replace = self.consent.yes || matches!(item.fate, Fate::Differs);
-        let existing = if may_replace { Existing::Replaced } else { Existing::Kept };
+        let may_replace = self.consent.yes || matches!(item.fate, RestoreStatus::Differs);
+        let existing = if may_replace { ExistingContent::Replaced } else { ExistingContent::Kept };
         let shows_progress = is_large && !self.consent.json;
         let notes = match pass {
-            Pass::Compare => destination.recognise(&source, &file.path, self.way),
+            Pass::Compare => destination.matches_already(&source, &file.path, self.way),
             Pass::Restore => destination.fill(&source, &file.path, self.way, existing, shows_progress),
         };
         match notes? {
             Some(notes) => {
                 let tables = source.user_tables().count() as u64;
                 let size = source.size;
-                Ok(Fate::Done(Done {
+                Ok(RestoreStatus::Done(Done {
                     index,
                     time: utc(time_ms),
                     known: utc(known_ms),
@@ -252,39 +260,44 @@ impl AllDatabases<'_> {
                     notes,
                 }))
             }
-            None if pass == Pass::Compare => Ok(Fate::Differs),
+            None if pass == Pass::Compare => Ok(RestoreStatus::Differs),
             None => Err(anyhow!("another client has created tables in it meanwhile. Stop that")),
         }
     }
 
     /// Prints one line with the result for a database, if that result is final.
-    fn tell(&self, Item { database, fate, .. }: &Item, shared: &Shared) {
+    fn print_status(
+        &self,
+        DatabaseToRestore { database, fate, .. }: &DatabaseToRestore,
+        shared: &RestoreWorkers,
+    ) {
         let text = match fate {
             _ if self.consent.json => return,
-            Fate::Pending | Fate::Differs => return,
-            Fate::Done(Done { index, time, size, notes, .. }) => {
+            RestoreStatus::Pending | RestoreStatus::Differs => return,
+            RestoreStatus::Done(Done { index, time, size, notes, .. }) => {
                 let state = format!("has the state of index {index} ({time} UTC), {} MB", megabytes(*size));
                 [&[state], &notes[..]].concat().join(". ")
             }
-            Fate::Absent { reason } => format!("is left out: {reason}"),
-            Fate::Failed { error } => format!("has failed: {error}"),
+            RestoreStatus::Absent { reason } => format!("is left out: {reason}"),
+            RestoreStatus::Failed { error } => format!("has failed: {error}"),
         };
-        let number = shared.told.fetch_add(1, Ordering::Relaxed) + 1;
+        let number = shared.printed.fetch_add(1, Ordering::Relaxed) + 1;
         let line = printable(&format!("{number}/{} {database} {text}", shared.total));
         // Erase the progress line that the worker of a large database may be showing. That worker's next
         // update draws the line again.
-        drop(Progress::new("", true));
-        if matches!(fate, Fate::Failed { .. }) { eprintln!("{line}") } else { println!("{line}") }
+        drop(ProgressLine::new("", true));
+        if matches!(fate, RestoreStatus::Failed { .. }) { eprintln!("{line}") } else { println!("{line}") }
     }
 
     /// Prints the summary. The command fails if a database could not be restored, or if the backup has no
     /// database at the requested time.
-    fn report(&self, items: &[Item], outage: Option<&String>) -> Result<Outcome> {
+    fn report(&self, items: &[DatabaseToRestore], outage: Option<&String>) -> Result<CommandOutcome> {
         let done = items.iter().filter_map(|item| match &item.fate {
-            Fate::Done(done) => Some(done),
+            RestoreStatus::Done(done) => Some(done),
             _ => None,
         });
-        let missing = named(items, |fate| !matches!(fate, Fate::Done(_) | Fate::Absent { .. }));
+        let missing =
+            named(items, |fate| !matches!(fate, RestoreStatus::Done(_) | RestoreStatus::Absent { .. }));
         let error = match missing {
             Some(missing) => {
                 let cause = outage.map_or("", |outage| outage.trim_end_matches('.'));
@@ -302,21 +315,21 @@ impl AllDatabases<'_> {
         };
         if self.consent.json {
             let result = if error.is_some() { "failed" } else { "done" };
-            print_json(&Report { result, error: error.as_deref(), databases: items });
-            return Ok(if error.is_some() { Outcome::Bad } else { Outcome::Good });
+            print_json(&RestoreAllOutput { result, error: error.as_deref(), databases: items });
+            return Ok(if error.is_some() { CommandOutcome::Bad } else { CommandOutcome::Good });
         }
         if let Some(known_ms) = done.clone().map(|done| done.known_ms).min() {
             let size = megabytes(done.clone().map(|done| done.size).sum());
             println!("Restored {}, {size} MB", counted(done.count() as u64, "database"));
-            if matches!(self.target, Target::Time(NEWEST)) {
+            if matches!(self.target, RestoreTarget::Time(NEWEST)) {
                 println!("They have all commits up to {} UTC", utc(known_ms));
-            } else if let Some(note) = state::unknown_time_note(self.target, known_ms) {
+            } else if let Some(note) = restore_to_file::unknown_time_note(self.target, known_ms) {
                 println!("{note}");
             }
         }
         match error {
             Some(error) => bail!(error),
-            None => Ok(Outcome::Good),
+            None => Ok(CommandOutcome::Good),
         }
     }
 }

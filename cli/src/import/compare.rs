@@ -22,12 +22,12 @@ use dqlite::Transaction;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, params_from_iter};
 
-use super::existing::{self, RowIds};
+use super::exact_reads::{self, each_row, one};
+use super::existing_tables::{self, RowIds};
 use super::fingerprint::{Fingerprint, row_hash};
-use super::reading::{self, each_row, one};
-use super::schema::{COLUMNS_MAX, Column, HEADER, Object, key};
-use super::source::{Source, Table, unreadable};
-use crate::failure::Failure;
+use super::schema::{COLUMNS_MAX, Column, HEADER, SchemaObject, key};
+use super::source::{SourceFile, SourceTable, unreadable};
+use crate::failure::SqlWorkError;
 use crate::output::progress::counted;
 use crate::quoting::identifier;
 
@@ -45,10 +45,11 @@ pub fn listed(differences: &[String]) -> String {
 
 /// Compares two schemas. Returns a message for each `wanted` object that is missing from `found`, or that has
 /// a different CREATE statement there.
-pub fn schema<'a>(wanted: impl IntoIterator<Item = &'a Object>, found: &[Object]) -> Vec<String> {
+pub fn schema<'a>(wanted: impl IntoIterator<Item = &'a SchemaObject>, found: &[SchemaObject]) -> Vec<String> {
     let found: HashMap<_, _> =
         found.iter().map(|object| ((&object.kind, key(&object.name)), object)).collect();
-    let difference = |Object { kind, name, sql, .. }: &Object| match found.get(&(kind, key(name))) {
+    let difference = |SchemaObject { kind, name, sql, .. }: &SchemaObject| match found.get(&(kind, key(name)))
+    {
         None => Some(format!("{kind} {name} is missing")),
         Some(other) if !is_same_statement(sql, &other.sql) => {
             Some(format!("{kind} {name} has another definition"))
@@ -71,7 +72,7 @@ fn is_same_statement(given: &str, stored: &str) -> bool {
 
 /// Returns a message for each of `user_version` and `application_id` that differs between the database and
 /// the file. `load` copies these two values only into a database that was empty.
-pub async fn header(reader: &mut Transaction, source: &Source) -> Result<Vec<String>, Failure> {
+pub async fn header(reader: &mut Transaction, source: &SourceFile) -> Result<Vec<String>, SqlWorkError> {
     let mut differences = Vec::new();
     for (name, wanted) in HEADER.into_iter().zip(source.header) {
         let found: i64 = one(reader, &format!("PRAGMA {name}"), &[]).await?;
@@ -86,9 +87,9 @@ pub async fn header(reader: &mut Transaction, source: &Source) -> Result<Vec<Str
 /// message if it does not. `restore` also checks `sqlite_sequence` and `sqlite_stat1` this way.
 pub async fn rows(
     reader: &mut Transaction,
-    source: &Source,
-    table: &Table,
-) -> Result<Option<String>, Failure> {
+    source: &SourceFile,
+    table: &SourceTable,
+) -> Result<Option<String>, SqlWorkError> {
     let mut found = Fingerprint::default();
     each_row(reader, &table.name, &table.column_names(true), "", |row| {
         found.add(row);
@@ -105,7 +106,7 @@ pub async fn rows(
 }
 
 /// Finds out which rows of the file an existing table contains. The result has one flag for each row of the
-/// file, in the order of [`Source::rows`].
+/// file, in the order of [`SourceFile::rows`].
 ///
 /// Rows match if they have the same values. Row ids count only in a virtual table for which they are the key
 /// ([`RowIds::Key`]). Each row of the table matches at most one row of the file. For example, if the file has
@@ -114,15 +115,16 @@ pub async fn rows(
 /// Needs 25 bytes of memory for each row of the file.
 pub async fn presence(
     reader: &mut Transaction,
-    source: &Source,
-    table: &Table,
-) -> Result<Vec<bool>, Failure> {
+    source: &SourceFile,
+    table: &SourceTable,
+) -> Result<Vec<bool>, SqlWorkError> {
     let sql = format!("SELECT EXISTS (SELECT 1 FROM {})", identifier(&table.name));
     if !one::<bool>(reader, &sql, &[]).await? {
         return Ok(vec![false; source.fingerprint(table)?.rows as usize]);
     }
-    let with_rowid = table.is_virtual() && existing::row_ids(reader, table).await? == RowIds::Key;
-    let mut hashes = stored_hashes(source, table, with_rowid, &reading::columns(reader, &table.name).await?)?;
+    let with_rowid = table.is_virtual() && existing_tables::row_ids(reader, table).await? == RowIds::Key;
+    let mut hashes =
+        stored_hashes(source, table, with_rowid, &exact_reads::columns(reader, &table.name).await?)?;
     hashes.sort_unstable();
     let mut is_present = vec![false; hashes.len()];
     each_row(reader, &table.name, &table.column_names(with_rowid), "", |row| {
@@ -146,11 +148,11 @@ pub async fn presence(
 /// number 1. If an existing column has another type than in the file, each row therefore passes through an
 /// in-memory table with the existing types before it is hashed.
 fn stored_hashes(
-    source: &Source,
-    table: &Table,
+    source: &SourceFile,
+    table: &SourceTable,
     with_rowid: bool,
     existing: &[Column],
-) -> Result<Vec<([u8; 16], usize)>, Failure> {
+) -> Result<Vec<([u8; 16], usize)>, SqlWorkError> {
     let other_type = |column: &Column| {
         let declared =
             &existing.iter().find(|other| other.name.eq_ignore_ascii_case(&column.name))?.declared_type;
@@ -195,7 +197,7 @@ fn stored_hashes(
 /// Returns a note for each property of the file that the database lacks because SQL cannot copy it: the text
 /// encoding, the page size, `auto_vacuum`, internal tables such as `sqlite_stat4`, and the row ids of a table
 /// with the maximum number of columns.
-pub async fn properties(reader: &mut Transaction, source: &Source) -> Result<Vec<String>, Failure> {
+pub async fn properties(reader: &mut Transaction, source: &SourceFile) -> Result<Vec<String>, SqlWorkError> {
     let mut notes = Vec::new();
     for (name, what) in [("encoding", "encoding"), ("page_size", "page size"), ("auto_vacuum", "auto_vacuum")]
     {
@@ -207,15 +209,15 @@ pub async fn properties(reader: &mut Transaction, source: &Source) -> Result<Vec
             notes.push(format!("The {what} is not carried over: {values}"));
         }
     }
-    let is_copied = |object: &Object| source.tables.iter().any(|table| table.name == object.name);
-    for Object { name, .. } in
+    let is_copied = |object: &SchemaObject| source.tables.iter().any(|table| table.name == object.name);
+    for SchemaObject { name, .. } in
         source.objects.iter().filter(|object| object.is_internal() && !is_copied(object))
     {
         notes.push(format!(
             "The table {name} is not carried over: ANALYZE computes it, if the servers use it"
         ));
     }
-    for Table { name, .. } in source.tables.iter().filter(|table| table.columns.len() >= COLUMNS_MAX) {
+    for SourceTable { name, .. } in source.tables.iter().filter(|table| table.columns.len() >= COLUMNS_MAX) {
         notes.push(format!(
             "Only the columns of {name} are carried over: it has too many for a row id beside them"
         ));

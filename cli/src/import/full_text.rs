@@ -18,12 +18,12 @@ use std::collections::HashSet;
 
 use dqlite::{Error, Transaction, params};
 
-use super::schema::{Object, key};
+use super::schema::{SchemaObject, key};
 use super::tokens::tokens;
 use crate::quoting::identifier;
 
 /// The effects of a load on the tables and views of the database. All names are in the form of [`key`].
-pub struct Changes<'a> {
+pub struct LoadEffects<'a> {
     /// Returns whether the load has created the table or view with this name.
     pub is_new: &'a dyn Fn(&str) -> bool,
     /// Tables to which the load has sent rows.
@@ -39,8 +39,8 @@ pub struct Changes<'a> {
 /// the delete triggers.
 pub async fn rebuild(
     transaction: &mut Transaction,
-    objects: &[Object],
-    changes: &Changes<'_>,
+    objects: &[SchemaObject],
+    changes: &LoadEffects<'_>,
 ) -> Result<Vec<String>, Error> {
     let mut failures = Vec::new();
     for index in objects.iter().filter(|index| index.is_virtual && is_stale(index, objects, changes)) {
@@ -56,7 +56,7 @@ pub async fn rebuild(
 }
 
 /// Returns whether `index` is an external-content index that may differ from its content after the load.
-fn is_stale(index: &Object, objects: &[Object], changes: &Changes<'_>) -> bool {
+fn is_stale(index: &SchemaObject, objects: &[SchemaObject], changes: &LoadEffects<'_>) -> bool {
     let Some(name) = content(&index.sql) else { return false };
     let Some(content) = objects.iter().find(|other| other.kind != "trigger" && key(&other.name) == name)
     else {

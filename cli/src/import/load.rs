@@ -47,23 +47,23 @@ use dqlite::{Client, Database, Error, Transaction, params};
 use rusqlite::ffi;
 use serde::Serialize;
 
-use super::existing::{self, RowIds};
-use super::full_text::{self, Changes};
-use super::pages::{Copied, Copy, Way, with_reason};
-use super::plan::{self, Plan, TableProgress};
-use super::rows::{Batch, Inserter};
+use super::ddl::{self, about, begin};
+use super::existing_tables::{self, RowIds};
+use super::full_text::{self, LoadEffects};
+use super::pages::{ImportOptions, PageImport, PageImportOutcome, with_reason};
+use super::plan::{self, LoadPlan, TableProgress};
+use super::rows::{InsertBatch, Inserter};
 use super::schema::{MISSING_PARENTS, VirtualRows, all, key};
-use super::source::{Kind, Source, Table, unreadable};
-use super::target::{self, about, begin};
-use super::{compare, reading};
+use super::source::{SourceFile, SourceTable, SourceTableKind, unreadable};
+use super::{compare, exact_reads};
 use crate::cluster::arguments::{ClusterArguments, explained, runtime};
 use crate::error::{Reword, render};
 use crate::extensions::ExtensionArguments;
-use crate::failure::Failure;
+use crate::failure::SqlWorkError;
 use crate::files::warn_of_link_as_database;
-use crate::halfway::Leftover;
-use crate::output::progress::{Progress, counted};
-use crate::output::{Outcome, failed, print_json};
+use crate::interruption::Leftover;
+use crate::output::progress::{ProgressLine, counted};
+use crate::output::{CommandOutcome, failed, print_json};
 
 /// Maximum number of attempts for one transaction. Each attempt may have to wait for a new leader.
 const ATTEMPTS_MAX: u32 = 5;
@@ -72,7 +72,7 @@ const ATTEMPTS_MAX: u32 = 5;
 ///
 /// The target excludes the fixed cost of network round trips and disk syncs, which a smaller batch would not
 /// reduce. That cost is estimated as the duration of the shortest transaction so far.
-const HOLD: Duration = Duration::from_millis(50);
+const LOCK_HOLD_TARGET: Duration = Duration::from_millis(50);
 /// Minimum and maximum size of a batch of rows, in bytes. The last row of a batch may exceed the size.
 const BATCH_SIZES: (usize, usize) = (32 << 10, 4 << 20);
 
@@ -97,7 +97,7 @@ const BATCH_SIZES: (usize, usize) = (32 << 10, 4 << 20);
 ///
 /// To replace the whole content of a database in a single transaction, use `restore`.
 #[derive(clap::Args)]
-pub struct Arguments {
+pub struct LoadArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
     /// Name of the database. It is created if it does not exist.
@@ -112,7 +112,7 @@ pub struct Arguments {
     #[arg(long)]
     duplicates: bool,
     #[command(flatten)]
-    way: Way,
+    way: ImportOptions,
     #[command(flatten)]
     extensions: ExtensionArguments,
     /// Print the result as JSON.
@@ -133,7 +133,7 @@ enum Conflicts {
 
 /// The result of a load, which is also the output of `load --json`.
 #[derive(Serialize, Default)]
-struct Loaded {
+struct LoadOutput {
     database: String,
     file: String,
     tables: u64,
@@ -147,10 +147,10 @@ struct Loaded {
 }
 
 /// Runs `dqlite load`, and prints its result or its error.
-pub fn run(arguments: Arguments) -> Outcome {
-    let Arguments { cluster, database, file, conflicts, duplicates, way, extensions, json } = arguments;
+pub fn run(arguments: LoadArguments) -> CommandOutcome {
+    let LoadArguments { cluster, database, file, conflicts, duplicates, way, extensions, json } = arguments;
     warn_of_link_as_database(&database);
-    let loaded = extensions.load().and_then(|()| Source::open(&file, !json)).and_then(|source| {
+    let loaded = extensions.load().and_then(|()| SourceFile::open(&file, !json)).and_then(|source| {
         let client = cluster.builder()?.setup("PRAGMA foreign_keys = OFF").build();
         let load =
             Load { db: client.database(&database), source, conflicts, duplicates, shows_progress: !json };
@@ -159,7 +159,7 @@ pub fn run(arguments: Arguments) -> Outcome {
     });
     match loaded {
         Ok(loaded) if json => print_json(&loaded),
-        Ok(Loaded { database, file, tables, rows, skipped, notes }) => {
+        Ok(LoadOutput { database, file, tables, rows, skipped, notes }) => {
             println!(
                 "{file} was loaded into {database}: {} in {}",
                 counted(rows, "row"),
@@ -175,21 +175,21 @@ pub fn run(arguments: Arguments) -> Outcome {
         }
         Err(problem) => return failed(json, &render(&problem)),
     }
-    Outcome::Good
+    CommandOutcome::Good
 }
 
 /// One run of `dqlite load`: the destination, the opened file, and the user's options.
 struct Load {
     db: Database,
-    source: Source,
+    source: SourceFile,
     conflicts: Conflicts,
     duplicates: bool,
     shows_progress: bool,
 }
 
 /// Measurements for the progress line and the batch size, which are kept from one table to the next.
-struct Pace {
-    progress: Progress,
+struct LoadPace {
+    progress: ProgressLine,
     /// Total size in bytes of the rows that were sent so far.
     sent: u64,
     /// Duration of the shortest transaction so far, which estimates the fixed cost of a transaction.
@@ -197,8 +197,8 @@ struct Pace {
 }
 
 /// How the rows of the file are inserted into one table.
-struct Route<'a> {
-    table: &'a Table,
+struct TableLoader<'a> {
+    table: &'a SourceTable,
     inserter: Inserter,
     row_ids: RowIds,
     /// Whether CHECK constraints are turned off. This is so only for a table that the load has created: such
@@ -220,7 +220,12 @@ struct Compared {
 
 impl Load {
     /// Uploads the pages of the file if that is possible, and otherwise adds its content through SQL.
-    async fn run(&self, client: &Client, path: &Path, way: &Way) -> Result<Loaded, Failure> {
+    async fn run(
+        &self,
+        client: &Client,
+        path: &Path,
+        way: &ImportOptions,
+    ) -> Result<LoadOutput, SqlWorkError> {
         let source = &self.source;
         let file = path.display().to_string();
         if plan::names(&source.objects).contains(plan::TABLE) {
@@ -229,30 +234,32 @@ impl Load {
             )
             .into());
         }
-        let loaded = Loaded { database: self.db.name().into(), file, ..Loaded::default() };
-        let copy = Copy { client, db: &self.db, source, path, way, replaces: false };
+        let loaded = LoadOutput { database: self.db.name().into(), file, ..LoadOutput::default() };
+        let copy = PageImport { client, db: &self.db, source, path, way, replaces: false };
         let copied = copy.run(&mut self.progress("loading")).await?;
         let reason = match copied {
-            Copied::Done { was_there: true, .. } if self.duplicates => "--duplicates is given".into(),
-            Copied::Done { was_there, notes } => {
-                return Ok(self.summary(Loaded { notes, ..loaded }, was_there));
+            PageImportOutcome::Done { was_there: true, .. } if self.duplicates => {
+                "--duplicates is given".into()
             }
-            Copied::NeedsSql(reason) => reason,
+            PageImportOutcome::Done { was_there, notes } => {
+                return Ok(self.summary(LoadOutput { notes, ..loaded }, was_there));
+            }
+            PageImportOutcome::NeedsSql(reason) => reason,
         };
         source.check_for_sql(&reason)?;
         self.add_through_sql(path, loaded).await.map_err(|failure| with_reason(failure, &reason))
     }
 
-    fn progress(&self, verb: &str) -> Progress {
-        Progress::new(&format!("{verb} {}", self.db.name()), self.shows_progress)
+    fn progress(&self, verb: &str) -> ProgressLine {
+        ProgressLine::new(&format!("{verb} {}", self.db.name()), self.shows_progress)
     }
 
     /// Fills in the counts and notes of the result, for a database that has the pages of the file.
     /// `was_there` says that the database had these pages before this run, so that all rows count as skipped.
-    fn summary(&self, mut loaded: Loaded, was_there: bool) -> Loaded {
+    fn summary(&self, mut loaded: LoadOutput, was_there: bool) -> LoadOutput {
         for table in self.source.user_tables() {
             loaded.tables += 1;
-            if matches!(table.kind, Kind::Ordinary | Kind::Virtual(VirtualRows::Own)) {
+            if matches!(table.kind, SourceTableKind::Ordinary | SourceTableKind::Virtual(VirtualRows::Own)) {
                 loaded.rows += self.source.count_rows(table);
             }
         }
@@ -264,7 +271,7 @@ impl Load {
     }
 
     /// Checks that the file can be loaded, and then runs the four steps in the module documentation.
-    async fn add_through_sql(&self, path: &Path, mut loaded: Loaded) -> Result<Loaded, Failure> {
+    async fn add_through_sql(&self, path: &Path, mut loaded: LoadOutput) -> Result<LoadOutput, SqlWorkError> {
         let source = &self.source;
         let identity = source.identity()?;
         self.read(async |reader| self.check_nulls(reader).await).await?;
@@ -276,17 +283,22 @@ impl Load {
              continues there. To give up, drop that table. The loaded tables and rows then stay",
             self.db.name()
         ));
-        let halfway = |failure: Failure| Failure::Other(left.after(failure.needing(Right::ReadWrite)));
+        let with_leftover =
+            |failure: SqlWorkError| SqlWorkError::Other(left.after(failure.needing(Right::ReadWrite)));
         let plan = retry(async |_| self.prepare(&identity, path).await).await.map_err(|failure| {
-            if matches!(failure, Failure::Client(Error::Unknown(_))) { halfway(failure) } else { failure }
+            if matches!(failure, SqlWorkError::Client(Error::Unknown(_))) {
+                with_leftover(failure)
+            } else {
+                failure
+            }
         })?;
         let steps = async {
-            let mut pace = Pace { progress: self.progress("loading"), sent: 0, shortest: Duration::MAX };
+            let mut pace = LoadPace { progress: self.progress("loading"), sent: 0, shortest: Duration::MAX };
             for table in &source.tables {
                 if let Some(step) = plan.step(table) {
-                    let route = self.route(table, step).await?;
+                    let route = self.table_loader(table, step).await?;
                     loaded.skipped += self.add_rows(&plan, &route, step, &mut pace).await?;
-                    if route.is_renumbered.get() && source.tables.iter().any(Table::is_virtual) {
+                    if route.is_renumbered.get() && source.tables.iter().any(SourceTable::is_virtual) {
                         let text = "have other row ids than in the file: check what refers to them";
                         loaded.notes.push(format!("Loaded rows of {} {text}", table.name));
                     }
@@ -300,9 +312,9 @@ impl Load {
             let is_copy = self.read(async |reader| self.is_copy(reader, &plan).await).await?;
             let checked = self.check_references(&plan).await;
             let stale = retry(async |may_be_done| self.finish(&plan, may_be_done).await).await?;
-            Ok::<_, Failure>((compared, is_copy, checked, stale))
+            Ok::<_, SqlWorkError>((compared, is_copy, checked, stale))
         };
-        let (compared, is_copy, checked, stale) = steps.await.map_err(halfway)?;
+        let (compared, is_copy, checked, stale) = steps.await.map_err(with_leftover)?;
         drop(left);
         if !compared.differences.is_empty() {
             let differences = compare::listed(&compared.differences);
@@ -318,14 +330,14 @@ impl Load {
         }
         for table in source.user_tables() {
             loaded.tables += 1;
-            if matches!(table.kind, Kind::Ordinary | Kind::Virtual(VirtualRows::Own)) {
+            if matches!(table.kind, SourceTableKind::Ordinary | SourceTableKind::Virtual(VirtualRows::Own)) {
                 loaded.rows += source.fingerprint(table)?.rows;
             }
         }
         loaded.skipped += compared.conflicts;
         loaded.notes.extend(compared.notes);
         match checked {
-            Err(Failure::Other(error)) if is_copy => {
+            Err(SqlWorkError::Other(error)) if is_copy => {
                 loaded.notes.push(format!("As in the file: {}", render(&error)))
             }
             checked => checked.reword(|failure| format!("the rows were loaded, but {failure}"))?,
@@ -338,21 +350,22 @@ impl Load {
     ///
     /// Foreign key violations in such a database come from the file itself, so they are reported as a note
     /// and not as an error.
-    async fn is_copy(&self, reader: &mut Transaction, plan: &Plan) -> Result<bool, Failure> {
+    async fn is_copy(&self, reader: &mut Transaction, plan: &LoadPlan) -> Result<bool, SqlWorkError> {
         let known = plan::names(&self.source.objects);
         let is_known =
             |name: &String| name == plan::TABLE || name.starts_with("sqlite_") || known.contains(name);
         Ok(plan.was_empty
-            || Plan::filled(reader).await?.is_empty()
-                && plan::names(&reading::objects(reader).await?).iter().all(is_known))
+            || LoadPlan::filled(reader).await?.is_empty()
+                && plan::names(&exact_reads::objects(reader).await?).iter().all(is_known))
     }
 
     /// Fails if the file has NULL in a column where an existing table cannot store NULL.
-    async fn check_nulls(&self, reader: &mut Transaction) -> Result<(), Failure> {
-        let names = plan::names(&reading::objects(reader).await?);
-        let tables = self.source.tables.iter().filter(|table| table.kind == Kind::Ordinary);
+    async fn check_nulls(&self, reader: &mut Transaction) -> Result<(), SqlWorkError> {
+        let names = plan::names(&exact_reads::objects(reader).await?);
+        let tables = self.source.tables.iter().filter(|table| table.kind == SourceTableKind::Ordinary);
         for table in tables.filter(|table| names.contains(&key(&table.name))) {
-            existing::check_nulls(reader, &self.source, table, self.conflicts == Conflicts::Skip).await?;
+            existing_tables::check_nulls(reader, &self.source, table, self.conflicts == Conflicts::Skip)
+                .await?;
         }
         Ok(())
     }
@@ -360,8 +373,8 @@ impl Load {
     /// Runs `work` in a read transaction, which blocks no writer, and retries as [`retry`] does.
     async fn read<T>(
         &self,
-        work: impl AsyncFn(&mut Transaction) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
+        work: impl AsyncFn(&mut Transaction) -> Result<T, SqlWorkError>,
+    ) -> Result<T, SqlWorkError> {
         let attempt = async |_| {
             let mut reader = self.db.begin_read().await.map_err(explained)?;
             let result = work(&mut reader).await;
@@ -377,8 +390,8 @@ impl Load {
     /// The equal rows may come from loading an earlier state of the file, and should then be skipped. Or they
     /// may be equal by chance, and should then be added. Only the user knows which, and must say so with
     /// `--conflicts` or `--duplicates`.
-    async fn check_overlap(&self, reader: &mut Transaction) -> Result<(), Failure> {
-        let existing = plan::names(&reading::objects(reader).await?);
+    async fn check_overlap(&self, reader: &mut Transaction) -> Result<(), SqlWorkError> {
+        let existing = plan::names(&exact_reads::objects(reader).await?);
         if existing.contains(plan::TABLE) {
             return Ok(());
         }
@@ -396,7 +409,7 @@ impl Load {
         if is_complete || overlaps.is_empty() {
             return Ok(());
         }
-        Err(Failure::Other(anyhow!(
+        Err(SqlWorkError::Other(anyhow!(
             "nothing was loaded, because rows are there already: {}. To add only the others, run the command \
              again with --conflicts skip or replace. To add all, use --duplicates",
             compare::listed(&overlaps)
@@ -405,23 +418,27 @@ impl Load {
 
     /// Starts or resumes a load, in one transaction. A new load creates the missing tables and `dqlite_load`.
     /// A resumed load reads its plan from `dqlite_load`.
-    async fn prepare(&self, identity: &str, path: &Path) -> Result<Plan, Failure> {
+    async fn prepare(&self, identity: &str, path: &Path) -> Result<LoadPlan, SqlWorkError> {
         let mut transaction = begin(&self.db).await?;
-        let existing = plan::names(&reading::objects(&mut transaction).await?);
+        let existing = plan::names(&exact_reads::objects(&mut transaction).await?);
         if existing.contains(plan::TABLE) {
-            let mut plan = Plan::read(&mut transaction, identity, path).await?;
+            let mut plan = LoadPlan::read(&mut transaction, identity, path).await?;
             plan.replace_dropped(&mut transaction, &self.source, &existing).await?;
             transaction.commit().await?;
             return Ok(plan);
         }
-        let plan = Plan::create(&mut transaction, &self.source, identity, self.duplicates).await?;
+        let plan = LoadPlan::create(&mut transaction, &self.source, identity, self.duplicates).await?;
         transaction.commit().await?;
         Ok(plan)
     }
 
     /// Chooses the INSERT statement and the treatment of row ids and CHECK constraints for one table.
-    async fn route<'a>(&self, table: &'a Table, step: TableProgress) -> Result<Route<'a>, Failure> {
-        let find = async |reader: &mut Transaction| existing::row_ids(reader, table).await;
+    async fn table_loader<'a>(
+        &self,
+        table: &'a SourceTable,
+        step: TableProgress,
+    ) -> Result<TableLoader<'a>, SqlWorkError> {
+        let find = async |reader: &mut Transaction| existing_tables::row_ids(reader, table).await;
         let row_ids = if step.is_new { RowIds::Key } else { self.read(find).await? };
         let inserter = match row_ids {
             RowIds::Kept | RowIds::Key if self.conflicts == Conflicts::Skip && !step.is_new => {
@@ -430,12 +447,13 @@ impl Load {
             _ => Inserter::new(self.verb(table).await?, table, row_ids != RowIds::Omitted),
         };
         let ignores_checks = step.is_new && key(&table.sql).contains("check");
-        Ok(Route { table, inserter, row_ids, ignores_checks, is_renumbered: Cell::new(false) })
+        Ok(TableLoader { table, inserter, row_ids, ignores_checks, is_renumbered: Cell::new(false) })
     }
 
     /// Returns `INSERT` with the conflict clause that implements `--conflicts` for this table.
-    async fn verb(&self, table: &Table) -> Result<&'static str, Failure> {
-        let replaces = async |reader: &mut Transaction| existing::replaces_on_conflict(reader, table).await;
+    async fn verb(&self, table: &SourceTable) -> Result<&'static str, SqlWorkError> {
+        let replaces =
+            async |reader: &mut Transaction| existing_tables::replaces_on_conflict(reader, table).await;
         Ok(match self.conflicts {
             // OR ABORT keeps a table's ON CONFLICT REPLACE from deleting existing rows. But OR ABORT also
             // overrides the conflict clauses inside triggers, so it is used only for such tables.
@@ -450,12 +468,12 @@ impl Load {
     /// Returns the number of rows that were skipped because the table has an equal row.
     async fn add_rows(
         &self,
-        plan: &Plan,
-        route: &Route<'_>,
+        plan: &LoadPlan,
+        route: &TableLoader<'_>,
         step: TableProgress,
-        pace: &mut Pace,
-    ) -> Result<u64, Failure> {
-        let Route { table, inserter, row_ids, .. } = route;
+        pace: &mut LoadPace,
+    ) -> Result<u64, SqlWorkError> {
+        let TableLoader { table, inserter, row_ids, .. } = route;
         let mut presence = Vec::new();
         if !step.is_new && !plan.duplicates && !self.duplicates {
             let find = async |reader: &mut Transaction| compare::presence(reader, &self.source, table).await;
@@ -471,7 +489,8 @@ impl Load {
                 next += 1;
                 presence.get(next as usize - 1) != Some(&true)
             };
-            let batch = Batch::read(&mut rows, inserter.columns, size, is_wanted).map_err(unreadable)?;
+            let batch =
+                InsertBatch::read(&mut rows, inserter.columns, size, is_wanted).map_err(unreadable)?;
             if batch.count == 0 {
                 return Ok(count(presence.get(step.rows as usize..).unwrap_or_default(), true));
             }
@@ -493,12 +512,12 @@ impl Load {
     /// write lock was held, or `None` if the earlier attempt turns out to be committed.
     async fn insert(
         &self,
-        plan: &Plan,
-        route: &Route<'_>,
-        batch: &Batch,
+        plan: &LoadPlan,
+        route: &TableLoader<'_>,
+        batch: &InsertBatch,
         rows: &Range<i64>,
         may_be_done: bool,
-    ) -> Result<Option<Duration>, Failure> {
+    ) -> Result<Option<Duration>, SqlWorkError> {
         let mut transaction = begin(&self.db).await?;
         let begun = Instant::now();
         let name = &route.table.name;
@@ -511,12 +530,14 @@ impl Load {
             if may_be_done && done == [rows.end] {
                 return Ok(None);
             }
-            return Err(Failure::Other(anyhow!("the same file is loaded by another command at this time")));
+            return Err(SqlWorkError::Other(anyhow!(
+                "the same file is loaded by another command at this time"
+            )));
         }
         if let Err(error) = route.insert(&mut transaction, batch).await {
             transaction.rollback().await;
             return Err(match error {
-                Failure::Client(Error::Sql(refusal)) => Failure::Other(anyhow!(
+                SqlWorkError::Client(Error::Sql(refusal)) => SqlWorkError::Other(anyhow!(
                     "{name}, between rows {} and {} of the file: {}. Earlier rows were loaded. {}",
                     rows.start + 1,
                     rows.end,
@@ -532,7 +553,7 @@ impl Load {
 
     /// Compares the loaded rows with the file. Also collects notes about the parts of the file that were not
     /// copied, such as the indexes and triggers of tables that existed before.
-    async fn compare(&self, reader: &mut Transaction, plan: &Plan) -> Result<Compared, Failure> {
+    async fn compare(&self, reader: &mut Transaction, plan: &LoadPlan) -> Result<Compared, SqlWorkError> {
         let source = &self.source;
         let mut compared = Compared::default();
         for table in &source.tables {
@@ -540,7 +561,8 @@ impl Load {
                 None => {}
                 // This full-text index only shows the rows of its content table, which is compared
                 // separately.
-                Some(_) if table.kind == Kind::Virtual(VirtualRows::Indexed) && !plan.was_empty => {}
+                Some(_)
+                    if table.kind == SourceTableKind::Virtual(VirtualRows::Indexed) && !plan.was_empty => {}
                 Some(TableProgress { is_new: true, .. }) => {
                     let difference = compare::rows(reader, source, table).await;
                     compared
@@ -551,7 +573,7 @@ impl Load {
                     0 => {}
                     missing if self.conflicts == Conflicts::Skip => {
                         compared.conflicts += missing;
-                        compared.notes.extend(self.adoption_note(reader, table).await?);
+                        compared.notes.extend(self.wrong_parent_note(reader, table).await?);
                     }
                     missing => {
                         compared.differences.push(format!("{} lacks {}", table.name, counted(missing, "row")))
@@ -559,7 +581,7 @@ impl Load {
                 },
             }
         }
-        let found = reading::objects(reader).await?;
+        let found = exact_reads::objects(reader).await?;
         let method = plan.method(source);
         let existing = plan::names(&found);
         let kept = method.objects(source).filter(|object| !plan.is_new(&object.table, &existing));
@@ -584,17 +606,17 @@ impl Load {
     ///
     /// A row of `parent` may have been skipped because an unrelated row has the same key. The loaded child
     /// rows then refer to that unrelated row, and no foreign key check notices.
-    async fn adoption_note(
+    async fn wrong_parent_note(
         &self,
         reader: &mut Transaction,
-        parent: &Table,
-    ) -> Result<Option<String>, Failure> {
+        parent: &SourceTable,
+    ) -> Result<Option<String>, SqlWorkError> {
         let sql = "SELECT DISTINCT child.name FROM sqlite_master AS child, \
                    pragma_foreign_key_list(child.name) \
                    WHERE child.type = 'table' AND \"table\" = ? COLLATE NOCASE";
         let mut children: Vec<String> =
             all(&self.source.db, sql, [&parent.name], |row| row.get(0)).map_err(unreadable)?;
-        let filled = Plan::filled(reader).await?;
+        let filled = LoadPlan::filled(reader).await?;
         children.retain(|child| filled.contains(&key(child)));
         let parent = &parent.name;
         Ok((!children.is_empty()).then(|| {
@@ -608,9 +630,9 @@ impl Load {
 
     /// Checks the foreign keys of all tables that the load inserts into. This comes after the last batch,
     /// because a row may refer to a row that is loaded later.
-    async fn check_references(&self, plan: &Plan) -> Result<(), Failure> {
+    async fn check_references(&self, plan: &LoadPlan) -> Result<(), SqlWorkError> {
         let mut missing = Vec::new();
-        for Table { name, .. } in self.source.tables.iter().filter(|table| plan.step(table).is_some()) {
+        for SourceTable { name, .. } in self.source.tables.iter().filter(|table| plan.step(table).is_some()) {
             let found: Result<Vec<(String, i64)>, _> = self.db.query_as(MISSING_PARENTS, params![name]).await;
             let found = found
                 .map_err(explained)
@@ -627,27 +649,27 @@ impl Load {
     /// fills SQLite's internal tables. Then it compares the schema with the file, and rebuilds stale
     /// full-text indexes. `may_be_done` says that an earlier attempt has an unknown outcome. If `dqlite_load`
     /// is gone, that attempt was committed.
-    async fn finish(&self, plan: &Plan, may_be_done: bool) -> Result<Vec<String>, Failure> {
+    async fn finish(&self, plan: &LoadPlan, may_be_done: bool) -> Result<Vec<String>, SqlWorkError> {
         let source = &self.source;
         let method = plan.method(&self.source);
         let mut transaction = begin(&self.db).await?;
-        let existing = plan::names(&reading::objects(&mut transaction).await?);
+        let existing = plan::names(&exact_reads::objects(&mut transaction).await?);
         if may_be_done && !existing.contains(plan::TABLE) {
             transaction.rollback().await;
             return Ok(Vec::new());
         }
-        let filled = Plan::filled(&mut transaction).await?;
+        let filled = LoadPlan::filled(&mut transaction).await?;
         transaction.execute("DROP TABLE dqlite_load", params![]).await?;
         let is_new = |name: &str| plan.is_new(name, &existing);
         let remaining =
             source.objects.iter().filter(|object| object.kind != "index" && is_new(&object.table));
-        target::create_objects(&mut transaction, remaining, method).await?;
-        target::fill_internal_tables(&mut transaction, source, is_new).await?;
-        let found = reading::objects(&mut transaction).await?;
+        ddl::create_objects(&mut transaction, remaining, method).await?;
+        ddl::fill_internal_tables(&mut transaction, source, is_new).await?;
+        let found = exact_reads::objects(&mut transaction).await?;
         let mut differences =
             compare::schema(method.objects(source).filter(|object| is_new(&object.table)), &found);
         if plan.was_empty {
-            target::set_header(&mut transaction, source).await?;
+            ddl::set_header(&mut transaction, source).await?;
             differences.extend(compare::header(&mut transaction, source).await?);
         }
         if !differences.is_empty() {
@@ -658,15 +680,15 @@ impl Load {
             .into());
         }
         let shares_tables = source.user_tables().any(|table| !is_new(&table.name));
-        let changes = Changes { is_new: &is_new, filled: &filled, shares_tables };
+        let changes = LoadEffects { is_new: &is_new, filled: &filled, shares_tables };
         let stale = full_text::rebuild(&mut transaction, &found, &changes).await?;
         transaction.commit().await?;
         Ok(stale)
     }
 }
 
-impl Route<'_> {
-    async fn insert(&self, transaction: &mut Transaction, batch: &Batch) -> Result<(), Failure> {
+impl TableLoader<'_> {
+    async fn insert(&self, transaction: &mut Transaction, batch: &InsertBatch) -> Result<(), SqlWorkError> {
         let batch = match self.row_ids {
             RowIds::KeptIfFree => batch.fitted(transaction, self.table).await?,
             _ => Cow::Borrowed(batch),
@@ -680,7 +702,7 @@ impl Route<'_> {
         transaction.execute_batch("PRAGMA ignore_check_constraints = ON").await?;
         let inserted = self.inserter.insert(transaction, &batch).await;
         let restored = transaction.execute_batch("PRAGMA ignore_check_constraints = OFF").await;
-        inserted.and(restored.map_err(Failure::from))
+        inserted.and(restored.map_err(SqlWorkError::from))
     }
 }
 
@@ -715,12 +737,12 @@ fn count(presence: &[bool], wanted: bool) -> u64 {
 /// Runs `work`, and retries it while it fails with `Error::Unknown` or `Error::NotCommitted`, for at most
 /// [`ATTEMPTS_MAX`] attempts in total. The argument of `work` says whether an earlier attempt may have been
 /// committed.
-async fn retry<T>(work: impl AsyncFn(bool) -> Result<T, Failure>) -> Result<T, Failure> {
+async fn retry<T>(work: impl AsyncFn(bool) -> Result<T, SqlWorkError>) -> Result<T, SqlWorkError> {
     let mut may_be_done = false;
     for _ in 1..ATTEMPTS_MAX {
         match work(may_be_done).await {
-            Err(Failure::Client(Error::Unknown(_))) => may_be_done = true,
-            Err(Failure::Client(Error::NotCommitted(_))) => {}
+            Err(SqlWorkError::Client(Error::Unknown(_))) => may_be_done = true,
+            Err(SqlWorkError::Client(Error::NotCommitted(_))) => {}
             outcome => return outcome,
         }
     }
@@ -730,9 +752,9 @@ async fn retry<T>(work: impl AsyncFn(bool) -> Result<T, Failure>) -> Result<T, F
 /// Returns the size of the next batch in bytes, given the `size` of the last batch and the time `taken` for
 /// its rows.
 ///
-/// The size is scaled so that the next batch takes [`HOLD`], but at most doubles or shrinks to a quarter. For
-/// example, if 1 MiB took 100 ms, the next batch has 512 KiB.
+/// The size is scaled so that the next batch takes [`LOCK_HOLD_TARGET`], but at most doubles or shrinks to a
+/// quarter. For example, if 1 MiB took 100 ms, the next batch has 512 KiB.
 fn next_size(size: usize, taken: Duration) -> usize {
-    let factor = HOLD.as_secs_f64() / taken.as_secs_f64().max(0.001);
+    let factor = LOCK_HOLD_TARGET.as_secs_f64() / taken.as_secs_f64().max(0.001);
     ((size as f64 * factor.clamp(0.25, 2.0)) as usize).clamp(BATCH_SIZES.0, BATCH_SIZES.1)
 }

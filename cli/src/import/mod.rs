@@ -16,20 +16,21 @@
 //!
 //! * [`restore`] runs `dqlite restore`, and [`operands`] interprets its source and destination arguments.
 //! * [`point_in_time`] and [`all_databases`] restore one or all databases from a backup instead of a file.
-//! * [`delivery`] restores a temporary file that the command has downloaded or rebuilt from a backup.
+//! * [`temporary_file`] restores a temporary file that the command has downloaded or rebuilt from a backup.
 //! * [`load`] runs `dqlite load`, and [`plan`] records its progress, so that an interrupted load can resume.
-//! * [`existing`] inspects the tables to which a load adds rows, and [`full_text`] rebuilds their full-text
-//!   indexes.
+//! * [`existing_tables`] inspects the tables to which a load adds rows, and [`full_text`] rebuilds their
+//!   full-text indexes.
 //! * [`source`] opens, checks and reads the file. [`schema`] and [`tokens`] analyse its schema.
 //! * [`pages`] uploads the file as pages.
-//! * [`target`] sends the CREATE statements, and [`rows`] sends the INSERT statements.
-//! * [`reading`] reads the database back, [`compare`] compares it with the file, and [`fingerprint`] hashes
-//!   rows for that comparison.
+//! * [`ddl`] sends the CREATE statements, and [`rows`] sends the INSERT statements.
+//! * [`exact_reads`] reads the database back, [`compare`] compares it with the file, and [`fingerprint`]
+//!   hashes rows for that comparison.
 
 mod all_databases;
 mod compare;
-pub mod delivery;
-mod existing;
+mod ddl;
+pub mod exact_reads;
+mod existing_tables;
 mod fingerprint;
 mod full_text;
 pub mod load;
@@ -37,12 +38,11 @@ pub mod operands;
 mod pages;
 mod plan;
 mod point_in_time;
-pub mod reading;
 pub mod restore;
 pub mod rows;
 pub mod schema;
 pub mod source;
-mod target;
+pub mod temporary_file;
 mod tokens;
 
-pub use pages::{Header, Way, may_have_c_server};
+pub use pages::{HeaderPage, ImportOptions, may_have_c_server};

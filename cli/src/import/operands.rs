@@ -22,8 +22,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, anyhow};
 use clap::parser::ValueSource;
 
-use crate::backup::archive::Target;
-use crate::backup::state::Moment;
+use crate::backup::archive::RestoreTarget;
+use crate::backup::restore_to_file::Moment;
 use crate::files::{refuse_link_as_database, warn_of_link_as_database};
 use crate::output::{printable, program_name};
 
@@ -70,9 +70,9 @@ pub struct Operands {
 /// existing tables, with the user's consent.
 pub enum Job<'a> {
     FileToDatabase { file: &'a Path, database: &'a str },
-    BackupToDatabase { location: &'a str, target: Target, database: &'a str, replaces: bool },
-    BackupToCluster { location: &'a str, target: Target },
-    BackupToFile { location: &'a str, target: Target, file: &'a Path },
+    BackupToDatabase { location: &'a str, target: RestoreTarget, database: &'a str, replaces: bool },
+    BackupToCluster { location: &'a str, target: RestoreTarget },
+    BackupToFile { location: &'a str, target: RestoreTarget, file: &'a Path },
 }
 
 impl Operands {
@@ -91,7 +91,7 @@ impl Operands {
     /// Interprets the arguments. Prints a warning if the user may have meant a positional argument
     /// differently.
     pub fn job(&self, servers: Option<ValueSource>) -> Result<Job<'_>> {
-        self.moment.tell_how_to_repeat();
+        self.moment.print_absolute_time();
         if let Some((first, second)) = self.first.as_ref().zip(self.second.as_ref()) {
             return self.positional_job(first, second, servers);
         }

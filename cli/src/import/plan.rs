@@ -28,11 +28,11 @@ use anyhow::{Context, anyhow};
 use crc_fast::{CrcAlgorithm, Digest};
 use dqlite::{Error, Transaction, params};
 
-use super::reading;
-use super::schema::{Object, VirtualRows, key};
-use super::source::{Kind, Source, Table};
-use super::target::{self, Method, NEEDS_WRITABLE_SCHEMA};
-use crate::failure::Failure;
+use super::ddl::{self, NEEDS_WRITABLE_SCHEMA, VirtualTableMethod};
+use super::exact_reads;
+use super::schema::{SchemaObject, VirtualRows, key};
+use super::source::{SourceFile, SourceTable, SourceTableKind};
+use crate::failure::SqlWorkError;
 use crate::files::beside;
 use crate::quoting::identifier;
 
@@ -49,8 +49,8 @@ const OTHER_FILE: &str = "the load of another file has not ended, or this file h
 
 /// The content of `dqlite_load` when this run started: which tables get rows, and how far earlier runs have
 /// come.
-pub struct Plan {
-    /// Hash of the file's content, as stored in the column `file`. See [`Source::identity`].
+pub struct LoadPlan {
+    /// Hash of the file's content, as stored in the column `file`. See [`SourceFile::identity`].
     pub file: String,
     /// Whether the database had no tables or views when the load first started.
     pub was_empty: bool,
@@ -70,7 +70,7 @@ pub struct TableProgress {
 }
 
 /// Returns the [`key`]s of the tables and views among `objects`.
-pub fn names(objects: &[Object]) -> HashSet<String> {
+pub fn names(objects: &[SchemaObject]) -> HashSet<String> {
     objects
         .iter()
         .filter(|object| ["table", "view"].contains(&&*object.kind))
@@ -85,24 +85,24 @@ pub fn names(objects: &[Object]) -> HashSet<String> {
 /// whose rows cannot be read.
 pub async fn extended<'a>(
     reader: &mut Transaction,
-    source: &'a Source,
+    source: &'a SourceFile,
     existing: &HashSet<String>,
-) -> Result<Vec<&'a Table>, Failure> {
+) -> Result<Vec<&'a SourceTable>, SqlWorkError> {
     let mut tables = Vec::new();
     for table in source.user_tables().filter(|table| existing.contains(&key(&table.name))) {
         let name = &table.name;
         match table.kind {
             // These tables have no rows of their own. An external-content full-text index is updated from its
             // content table, and the other kind computes its rows.
-            Kind::Virtual(VirtualRows::Indexed | VirtualRows::Computed) => continue,
-            Kind::Virtual(VirtualRows::Opaque) => {
+            SourceTableKind::Virtual(VirtualRows::Indexed | VirtualRows::Computed) => continue,
+            SourceTableKind::Virtual(VirtualRows::Opaque) => {
                 let text =
                     "exists, and the file has no rows that could be added to it. Load into a new database";
                 return Err(anyhow!("the virtual table {name} {text}").into());
             }
             _ => tables.push(table),
         }
-        let columns = reading::columns(reader, name).await?;
+        let columns = exact_reads::columns(reader, name).await?;
         let has =
             |name: &str| columns.iter().any(|column| column.hidden < 2 && key(&column.name) == key(name));
         if let Some(column) = table.columns.iter().find(|column| !has(&column.name)) {
@@ -112,27 +112,31 @@ pub async fn extended<'a>(
     Ok(tables)
 }
 
-impl Plan {
+impl LoadPlan {
     /// Reads the plan of an interrupted load. `identity` is the hash of the content of the file at `path`.
     /// Fails if the plan belongs to a file with other content.
     ///
     /// Early builds of 0.1.0 wrote a slightly different plan, which is accepted too. Its column `file` has a
     /// [`checksum`] of the file, and the row about the whole load has an empty name.
-    pub async fn read(transaction: &mut Transaction, identity: &str, path: &Path) -> Result<Plan, Failure> {
+    pub async fn read(
+        transaction: &mut Transaction,
+        identity: &str,
+        path: &Path,
+    ) -> Result<LoadPlan, SqlWorkError> {
         let sql = "SELECT file, name, is_new, rows FROM dqlite_load";
         let rows: Vec<(String, String, bool, u64)> = transaction.query_as(sql, params![]).await?;
         let file = rows.first().map(|(file, ..)| file.clone()).unwrap_or_default();
         let database = match &file {
             file if file == identity => DATABASE,
             file if file.len() == 16 && checksum(path).is_some_and(|checksum| checksum == *file) => "",
-            _ => return Err(Failure::Other(anyhow!(OTHER_FILE))),
+            _ => return Err(SqlWorkError::Other(anyhow!(OTHER_FILE))),
         };
         let mut steps: HashMap<_, _> = rows
             .into_iter()
             .map(|(_, name, is_new, rows)| (key(&name), TableProgress { is_new, rows }))
             .collect();
         let database = steps.remove(database).context(OTHER_FILE)?;
-        Ok(Plan { file, was_empty: database.is_new, duplicates: database.rows == 1, steps })
+        Ok(LoadPlan { file, was_empty: database.is_new, duplicates: database.rows == 1, steps })
     }
 
     /// Starts a new load: creates the file's missing tables with their indexes, and writes the plan into
@@ -140,20 +144,28 @@ impl Plan {
     /// is taken.
     pub async fn create(
         transaction: &mut Transaction,
-        source: &Source,
+        source: &SourceFile,
         identity: &str,
         duplicates: bool,
-    ) -> Result<Plan, Failure> {
-        let objects = reading::objects(transaction).await?;
+    ) -> Result<LoadPlan, SqlWorkError> {
+        let objects = exact_reads::objects(transaction).await?;
         let existing = names(&objects);
-        let has_virtual = source.tables.iter().any(Table::is_virtual);
-        let method = if has_virtual { Method::of_leader(transaction).await? } else { Method::Storage };
+        let has_virtual = source.tables.iter().any(SourceTable::is_virtual);
+        let method = if has_virtual {
+            VirtualTableMethod::of_leader(transaction).await?
+        } else {
+            VirtualTableMethod::ShadowTables
+        };
         let mut steps: Vec<_> =
             extended(transaction, source, &existing).await?.into_iter().map(|t| (t, false)).collect();
         for table in source.tables.iter().filter(|table| method.creates(table)) {
-            let owner = if let Kind::Storage(owner) = &table.kind { owner.clone() } else { key(&table.name) };
+            let owner = if let SourceTableKind::Shadow(owner) = &table.kind {
+                owner.clone()
+            } else {
+                key(&table.name)
+            };
             if !existing.contains(&owner) {
-                target::create(transaction, source, table).await?;
+                ddl::create(transaction, source, table).await?;
                 steps.push((table, true));
             }
         }
@@ -163,7 +175,7 @@ impl Plan {
         transaction.execute(sql, params![identity, DATABASE, existing.is_empty(), duplicates]).await?;
         for (table, is_new) in &steps {
             transaction.execute(sql, params![identity, table.name, is_new, 0]).await?;
-            if method == Method::Rows && table.kind == Kind::Ordinary {
+            if method == VirtualTableMethod::Rows && table.kind == SourceTableKind::Ordinary {
                 check_is_writable(transaction, &table.name).await?;
             }
         }
@@ -171,9 +183,9 @@ impl Plan {
             .into_iter()
             .map(|(table, is_new)| (key(&table.name), TableProgress { is_new, rows: 0 }))
             .collect();
-        let plan = Plan { file: identity.into(), was_empty: existing.is_empty(), duplicates, steps };
+        let plan = LoadPlan { file: identity.into(), was_empty: existing.is_empty(), duplicates, steps };
         let new = source.objects.iter().filter(|object| plan.is_new(&object.table, &existing));
-        let is_trigger = |object: &&Object| object.kind == "trigger";
+        let is_trigger = |object: &&SchemaObject| object.kind == "trigger";
         let taken: HashSet<_> = objects.iter().filter(is_trigger).map(|object| key(&object.name)).collect();
         if let Some(trigger) =
             new.clone().filter(is_trigger).find(|trigger| taken.contains(&key(&trigger.name)))
@@ -186,7 +198,7 @@ impl Plan {
         }
         // Create the indexes while the tables are still empty. Later, CREATE INDEX would hold the write lock
         // while it reads all rows.
-        target::create_objects(transaction, new.filter(|object| object.kind == "index"), method).await?;
+        ddl::create_objects(transaction, new.filter(|object| object.kind == "index"), method).await?;
         Ok(plan)
     }
 
@@ -195,9 +207,9 @@ impl Plan {
     pub async fn replace_dropped(
         &mut self,
         transaction: &mut Transaction,
-        source: &Source,
+        source: &SourceFile,
         existing: &HashSet<String>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), SqlWorkError> {
         let method = self.method(source);
         for table in source.tables.iter().filter(|table| !existing.contains(&key(&table.name))) {
             let name = key(&table.name);
@@ -210,10 +222,10 @@ impl Plan {
                 )
                 .into());
             }
-            target::create(transaction, source, table).await?;
+            ddl::create(transaction, source, table).await?;
             let indexes =
                 source.objects.iter().filter(|object| object.kind == "index" && key(&object.table) == name);
-            target::create_objects(transaction, indexes, method).await?;
+            ddl::create_objects(transaction, indexes, method).await?;
             let sql = "UPDATE dqlite_load SET is_new = 1, rows = 0 WHERE name = ?";
             transaction.execute(sql, params![table.name]).await?;
             *step = TableProgress { is_new: true, rows: 0 };
@@ -229,8 +241,8 @@ impl Plan {
     }
 
     /// Returns the progress of a table, or `None` if the load inserts no rows into the table.
-    pub fn step(&self, table: &Table) -> Option<TableProgress> {
-        if table.kind == Kind::Virtual(VirtualRows::Computed) {
+    pub fn step(&self, table: &SourceTable) -> Option<TableProgress> {
+        if table.kind == SourceTableKind::Virtual(VirtualRows::Computed) {
             return None;
         }
         self.steps.get(&key(&table.name)).copied()
@@ -245,21 +257,22 @@ impl Plan {
         self.steps.get(&key(name)).map_or_else(|| !existing.contains(&key(name)), |step| step.is_new)
     }
 
-    /// Returns how this load copies new virtual tables. The method is not stored: only [`Method::Rows`] puts
-    /// a new virtual table itself into the plan.
-    pub fn method(&self, source: &Source) -> Method {
-        let is_created = |table: &Table| self.steps.get(&key(&table.name)).is_some_and(|step| step.is_new);
+    /// Returns how this load copies new virtual tables. The method is not stored: only
+    /// [`VirtualTableMethod::Rows`] puts a new virtual table itself into the plan.
+    pub fn method(&self, source: &SourceFile) -> VirtualTableMethod {
+        let is_created =
+            |table: &SourceTable| self.steps.get(&key(&table.name)).is_some_and(|step| step.is_new);
         if source.tables.iter().any(|table| table.is_virtual() && is_created(table)) {
-            Method::Rows
+            VirtualTableMethod::Rows
         } else {
-            Method::Storage
+            VirtualTableMethod::ShadowTables
         }
     }
 }
 
 /// Fails if the leader refuses writes to an ordinary table. That happens if the table is named like a shadow
 /// table of a virtual table, because SQLite recognises shadow tables by their names and protects them.
-async fn check_is_writable(transaction: &mut Transaction, table: &str) -> Result<(), Failure> {
+async fn check_is_writable(transaction: &mut Transaction, table: &str) -> Result<(), SqlWorkError> {
     match transaction.execute(&format!("DELETE FROM {} WHERE 0", identifier(table)), params![]).await {
         Err(Error::Sql(refusal)) => {
             Err(anyhow!("{}, because {NEEDS_WRITABLE_SCHEMA}", refusal.message).into())

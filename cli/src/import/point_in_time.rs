@@ -5,29 +5,29 @@
 //! that followed them.
 //!
 //! The module replays the backup up to the requested time or Raft log index, into a temporary SQLite file.
-//! Then [`Delivery`] checks that file, asks the user before it replaces existing tables, and uploads the
-//! file. Clients of the database see either its old content or the complete restored state.
+//! Then [`TemporaryFileRestore`] checks that file, asks the user before it replaces existing tables, and
+//! uploads the file. Clients of the database see either its old content or the complete restored state.
 
 use anyhow::Result;
 use serde::Serialize;
 
-use super::delivery::{Delivered, Delivery};
-use super::pages::Way;
-use crate::backup::archive::{Archive, Restored, Target};
-use crate::backup::partial::Partial;
-use crate::backup::state;
+use super::pages::ImportOptions;
+use super::temporary_file::{RestoreSummary, TemporaryFileRestore};
+use crate::backup::archive::{Archive, RestoreTarget, RestoredState};
+use crate::backup::partial::PartialFile;
+use crate::backup::restore_to_file;
 use crate::backup::time::utc;
 use crate::cluster::arguments::ClusterArguments;
 use crate::output::consent::Consent;
 use crate::output::print_json;
 
 /// The parameters of a point-in-time restore of one database.
-pub struct Recovery<'a> {
+pub struct PointInTimeRestore<'a> {
     pub cluster: &'a ClusterArguments,
     pub archive: Archive,
-    pub target: Target,
+    pub target: RestoreTarget,
     pub database: &'a str,
-    pub way: &'a Way,
+    pub way: &'a ImportOptions,
     /// Whether existing tables and views may be replaced, with the user's consent.
     ///
     /// With positional arguments, this needs `--replace`, and `--yes` is not enough. In 0.1.0 the same
@@ -38,7 +38,7 @@ pub struct Recovery<'a> {
 
 /// The output of the command with `--json`.
 #[derive(Serialize)]
-struct Recovered<'a> {
+struct PointInTimeOutput<'a> {
     result: &'static str,
     database: &'a str,
     index: u64,
@@ -48,32 +48,33 @@ struct Recovered<'a> {
     /// commits may be missing.
     known: String,
     #[serde(flatten)]
-    delivered: Delivered,
+    delivered: RestoreSummary,
 }
 
-impl Recovery<'_> {
+impl PointInTimeRestore<'_> {
     /// Rebuilds the requested state, restores it into the database, and prints the result.
     pub fn run(self) -> Result<()> {
-        let Recovery { cluster, archive, target, database, way, replaces, consent } = self;
+        let PointInTimeRestore { cluster, archive, target, database, way, replaces, consent } = self;
         let json = consent.json;
         let contents = archive.contents()?;
-        let file = Partial::temporary()?.without_name()?;
+        let file = PartialFile::temporary()?.unlink()?;
         let restored = archive.restore(&contents, target, &file.file)?;
-        restored.tell_deletion();
-        let Restored { index, time_ms, known_ms, .. } = restored;
+        restored.print_deletion_hint();
+        let RestoredState { index, time_ms, known_ms, .. } = restored;
         let time = utc(time_ms);
         let known = utc(known_ms);
         // Warn of possibly missing commits before asking for confirmation, because the warning may change the
         // user's answer.
-        if !json && let Some(note) = state::unknown_time_note(target, known_ms) {
+        if !json && let Some(note) = restore_to_file::unknown_time_note(target, known_ms) {
             println!("{note}");
         }
         let origin = &format!("the state of {} at index {index} ({time} UTC)", archive.database());
         let advice = "Name a new database. To replace this one, use --from-backup PLACE --to-database NAME";
         let refusal = if replaces { None } else { Some(advice) };
-        let delivered = Delivery { cluster, database, origin, way, consent, refusal }.run(&file)?;
+        let delivered =
+            TemporaryFileRestore { cluster, database, origin, way, consent, refusal }.run(&file)?;
         if json {
-            print_json(&Recovered { result: "done", database, index, time, known, delivered });
+            print_json(&PointInTimeOutput { result: "done", database, index, time, known, delivered });
         } else {
             delivered.print(&format!("The database {database} has {origin}"));
         }

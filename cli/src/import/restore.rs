@@ -4,9 +4,9 @@
 //! Clients keep reading the database meanwhile, and the command may be interrupted at any time. So the
 //! replacement is atomic: clients see the old content until one commit makes all of the new content visible.
 //!
-//! [`Destination::fill`] first tries to upload the file's raw pages with [`super::pages`], which gives an
-//! exact copy. Not every leader accepts pages. For example, a leader that runs C dqlite, Canonical's original
-//! implementation, accepts only SQL. The fallback is a single SQL transaction, which:
+//! [`RestoreDestination::fill`] first tries to upload the file's raw pages with [`super::pages`], which gives
+//! an exact copy. Not every leader accepts pages. For example, a leader that runs C dqlite, Canonical's
+//! original implementation, accepts only SQL. The fallback is a single SQL transaction, which:
 //!
 //! 1. drops all tables and views of the database;
 //! 2. creates the file's tables and inserts their rows;
@@ -16,8 +16,8 @@
 //! The fallback is limited to 480 MB, which is just below the largest transaction that C dqlite accepts.
 //!
 //! The command can also restore an earlier state from a backup instead of a file. [`run`] passes that work to
-//! other modules. [`Recovery`] restores one database of the cluster, [`AllDatabases`] restores all databases,
-//! and the module [`state`] writes the restored state to a local SQLite file.
+//! other modules. [`PointInTimeRestore`] restores one database of the cluster, [`AllDatabases`] restores all
+//! databases, and the module [`restore_to_file`] writes the restored state to a local SQLite file.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -32,24 +32,24 @@ use serde::Serialize;
 use tokio::runtime::Runtime;
 
 use super::all_databases::AllDatabases;
+use super::ddl::{self, VirtualTableMethod, about, begin, edit_schema};
 use super::operands::{Job, Operands};
-use super::pages::{Copied, Copy, Way, with_reason};
-use super::point_in_time::Recovery;
-use super::rows::{Batch, Inserter};
+use super::pages::{ImportOptions, PageImport, PageImportOutcome, with_reason};
+use super::point_in_time::PointInTimeRestore;
+use super::rows::{InsertBatch, Inserter};
 use super::schema::{RELOAD, SEQUENCES, key};
-use super::source::{Kind, Source, Table, unreadable};
-use super::target::{self, Method, about, begin, edit_schema};
-use super::{compare, reading};
-use crate::backup::encryption::{self, Key, KeyArgument};
-use crate::backup::partial::Partial;
-use crate::backup::state;
+use super::source::{SourceFile, SourceTable, SourceTableKind, unreadable};
+use super::{compare, exact_reads};
+use crate::backup::encryption::{self, EncryptionKey, KeyArgument};
+use crate::backup::partial::PartialFile;
+use crate::backup::restore_to_file;
 use crate::cluster::arguments::{ClusterArguments, explain, explained, explained_read, needing, runtime};
 use crate::error::render;
 use crate::extensions::ExtensionArguments;
-use crate::failure::Failure;
+use crate::failure::SqlWorkError;
 use crate::output::consent::{self, Consent};
-use crate::output::progress::{Progress, counted, megabytes};
-use crate::output::{Outcome, failed, print_json, printable, program_name};
+use crate::output::progress::{ProgressLine, counted, megabytes};
+use crate::output::{CommandOutcome, failed, print_json, printable, program_name};
 use crate::quoting::identifier;
 use crate::sqlite_file::is_refused_schema;
 
@@ -81,13 +81,13 @@ const USAGE: &str = "dqlite restore [OPTIONS] -s <ADDRESS,...> --from-file <FILE
 /// To add tables and rows to a database while others write, use `load`.
 #[derive(clap::Args)]
 #[command(override_usage = USAGE)]
-pub struct Arguments {
+pub struct RestoreArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
     #[command(flatten)]
     operands: Operands,
     #[command(flatten)]
-    way: Way,
+    way: ImportOptions,
     #[command(flatten)]
     encryption: KeyArgument,
     #[command(flatten)]
@@ -102,7 +102,7 @@ pub struct Arguments {
 
 /// The result of restoring a file, which is also the output with `--json`.
 #[derive(Serialize)]
-struct Restored<'a> {
+struct RestoreFileOutput<'a> {
     database: &'a str,
     file: String,
     tables: u64,
@@ -114,45 +114,50 @@ struct Restored<'a> {
 
 /// Runs `dqlite restore`, and prints its result or its error. `servers` says whether `--servers` came from
 /// the command line or from the environment, which affects the meaning of positional arguments.
-pub fn run(arguments: Arguments, servers: Option<ValueSource>) -> Outcome {
+pub fn run(arguments: RestoreArguments, servers: Option<ValueSource>) -> CommandOutcome {
     let key = match arguments.extensions.load().and_then(|()| arguments.encryption.load()) {
         Ok(key) => key,
         Err(problem) => return failed(arguments.json, &render(&problem)),
     };
-    let Arguments { cluster, operands, way, .. } = &arguments;
+    let RestoreArguments { cluster, operands, way, .. } = &arguments;
     let json = arguments.json;
     let consent = Consent { yes: arguments.yes, json };
     let done = operands.job(servers).and_then(|job| match job {
         Job::FileToDatabase { file, database } => Ok(restore_file(&arguments, file, key, database)),
         Job::BackupToFile { location, target, file } => {
-            state::run(&state::open(location, key)?, file, target, &consent)
+            restore_to_file::run(&restore_to_file::open(location, key)?, file, target, &consent)
         }
         Job::BackupToCluster { location, target } => {
             AllDatabases { cluster, location, key, target, way, consent }.run()
         }
         Job::BackupToDatabase { location, target, database, replaces } => {
-            let archive = state::open(location, key)?;
-            let recovery = Recovery { cluster, archive, target, database, way, replaces, consent };
-            recovery.run().map(|()| Outcome::Good)
+            let archive = restore_to_file::open(location, key)?;
+            let recovery = PointInTimeRestore { cluster, archive, target, database, way, replaces, consent };
+            recovery.run().map(|()| CommandOutcome::Good)
         }
     });
     done.unwrap_or_else(|problem| failed(json, &printable(&render(&problem))))
 }
 
 /// Restores an SQLite file into a database, and prints the result. With a `key`, the file is decrypted first.
-fn restore_file(arguments: &Arguments, file: &Path, key: Option<&Key>, database: &str) -> Outcome {
+fn restore_file(
+    arguments: &RestoreArguments,
+    file: &Path,
+    key: Option<&EncryptionKey>,
+    database: &str,
+) -> CommandOutcome {
     let name = file.to_string_lossy();
     let restored = match key {
         Some(key) => decrypt(file, key).and_then(|plain| {
-            let source = Source::of(&plain, &name, !arguments.json)?;
+            let source = SourceFile::of(&plain, &name, !arguments.json)?;
             restore(arguments, &source, &plain.path, &name, database)
         }),
-        None => Source::open(file, !arguments.json)
+        None => SourceFile::open(file, !arguments.json)
             .and_then(|source| restore(arguments, &source, file, &name, database)),
     };
     match restored {
         Ok(Some(restored)) if arguments.json => print_json(&restored),
-        Ok(Some(Restored { database, file, tables, size, notes })) => {
+        Ok(Some(RestoreFileOutput { database, file, tables, size, notes })) => {
             println!(
                 "{database} has the content of {file}: {}, {} MB",
                 counted(tables, "table"),
@@ -162,15 +167,15 @@ fn restore_file(arguments: &Arguments, file: &Path, key: Option<&Key>, database:
                 eprintln!("{note}");
             }
         }
-        Ok(None) => return Outcome::Bad,
+        Ok(None) => return CommandOutcome::Bad,
         Err(problem) => return failed(arguments.json, &render(&problem)),
     }
-    Outcome::Good
+    CommandOutcome::Good
 }
 
 /// Decrypts the file at `path` into an unlinked temporary file.
-fn decrypt(path: &Path, key: &Key) -> Result<Partial> {
-    let plain = Partial::temporary()?.without_name()?;
+fn decrypt(path: &Path, key: &EncryptionKey) -> Result<PartialFile> {
+    let plain = PartialFile::temporary()?.unlink()?;
     let copy = || {
         let file = File::open(path)?;
         if path.is_file() && !encryption::is_encrypted(&file) {
@@ -188,14 +193,14 @@ fn decrypt(path: &Path, key: &Key) -> Result<Partial> {
 /// Asks the user before existing tables are replaced, and then restores `source`, which is stored at `file`.
 /// `name` is what messages call the file. Returns `None` if the user declines.
 fn restore<'a>(
-    arguments: &Arguments,
-    source: &Source,
+    arguments: &RestoreArguments,
+    source: &SourceFile,
     file: &Path,
     name: &str,
     database: &'a str,
-) -> Result<Option<Restored<'a>>> {
-    let Arguments { cluster, way, yes, json, .. } = arguments;
-    let destination = Destination::new(cluster, database)?;
+) -> Result<Option<RestoreFileOutput<'a>>> {
+    let RestoreArguments { cluster, way, yes, json, .. } = arguments;
+    let destination = RestoreDestination::new(cluster, database)?;
     let content = destination.content(source)?;
     if let Some(content) = &content {
         let question = format!("All content of {database} will be replaced, {content}.");
@@ -203,43 +208,43 @@ fn restore<'a>(
             return Ok(None);
         }
     }
-    let existing = if *yes || content.is_some() { Existing::Replaced } else { Existing::Kept };
+    let existing = if *yes || content.is_some() { ExistingContent::Replaced } else { ExistingContent::Kept };
     let notes = destination.fill(source, file, way, existing, !json)?.with_context(|| {
         format!("{database} was not restored: another client has created tables in it meanwhile")
     })?;
     let tables = source.user_tables().count() as u64;
-    Ok(Some(Restored { database, file: name.into(), tables, size: source.size, notes }))
+    Ok(Some(RestoreFileOutput { database, file: name.into(), tables, size: source.size, notes }))
 }
 
 /// Whether a restore may replace the tables and views that the database already has. With `Kept`, such a
 /// database is left unchanged.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Existing {
+pub enum ExistingContent {
     Kept,
     Replaced,
 }
 
 /// A database of a cluster into which a file is restored, together with the client that reaches it.
-pub struct Destination {
+pub struct RestoreDestination {
     client: Client,
     db: Database,
     runtime: &'static Runtime,
 }
 
-impl Destination {
+impl RestoreDestination {
     /// Prepares a restore into `database`. The first request opens the connection.
-    pub fn new(cluster: &ClusterArguments, database: &str) -> Result<Destination> {
+    pub fn new(cluster: &ClusterArguments, database: &str) -> Result<RestoreDestination> {
         // Turn constraints off, because the rows must be copied as they are, even if they violate a
         // constraint.
         let setup = "PRAGMA foreign_keys = OFF; PRAGMA ignore_check_constraints = ON";
         let client = cluster.builder()?.setup(setup).build();
-        Ok(Destination { db: client.database(database), client, runtime: runtime()? })
+        Ok(RestoreDestination { db: client.database(database), client, runtime: runtime()? })
     }
 
     /// Returns a destination for another database of the same cluster, which shares this client's
     /// connections.
-    pub fn sibling(&self, database: &str) -> Destination {
-        Destination { db: self.client.database(database), client: self.client.clone(), ..*self }
+    pub fn sibling(&self, database: &str) -> RestoreDestination {
+        RestoreDestination { db: self.client.database(database), client: self.client.clone(), ..*self }
     }
 
     /// Fails if no leader of the cluster can be reached.
@@ -252,9 +257,9 @@ impl Destination {
         self.runtime.block_on(content_of(&self.db)).map_err(|problem| needing(Right::ReadWrite, problem))
     }
 
-    /// Like [`Destination::tables`], but fails if the database has tables or views and the schema of `source`
-    /// is empty. Such a restore would only destroy data.
-    pub fn content(&self, source: &Source) -> Result<Option<String>> {
+    /// Like [`RestoreDestination::tables`], but fails if the database has tables or views and the schema of
+    /// `source` is empty. Such a restore would only destroy data.
+    pub fn content(&self, source: &SourceFile) -> Result<Option<String>> {
         let content = self.tables()?;
         if content.is_some() && source.objects.is_empty() {
             // A file can look empty because it was copied without its WAL.
@@ -265,16 +270,21 @@ impl Destination {
     }
 
     /// Checks whether the database already has the pages of `source`. If so, returns the notes that
-    /// [`Destination::fill`] would return. Returns `None` if the database differs, or if its pages cannot be
-    /// compared.
+    /// [`RestoreDestination::fill`] would return. Returns `None` if the database differs, or if its pages
+    /// cannot be compared.
     ///
     /// Existing tables are never replaced. But the caller must have seen that the database has tables,
     /// because this function would upload the file into an empty database.
-    pub fn recognise(&self, source: &Source, path: &Path, way: &Way) -> Result<Option<Vec<String>>> {
-        let copy = Copy { client: &self.client, db: &self.db, source, path, way, replaces: false };
-        Ok(match self.runtime.block_on(copy.run(&mut Progress::new("", false)))? {
-            Copied::Done { notes, .. } => Some(notes),
-            Copied::NeedsSql(_) => None,
+    pub fn matches_already(
+        &self,
+        source: &SourceFile,
+        path: &Path,
+        way: &ImportOptions,
+    ) -> Result<Option<Vec<String>>> {
+        let copy = PageImport { client: &self.client, db: &self.db, source, path, way, replaces: false };
+        Ok(match self.runtime.block_on(copy.run(&mut ProgressLine::new("", false)))? {
+            PageImportOutcome::Done { notes, .. } => Some(notes),
+            PageImportOutcome::NeedsSql(_) => None,
         })
     }
 
@@ -282,22 +292,22 @@ impl Destination {
     /// possible, and otherwise uses SQL.
     ///
     /// Returns messages for the user about what was not copied or not checked. Returns `None`, and changes
-    /// nothing, if `existing` is [`Existing::Kept`] and the database has other content.
+    /// nothing, if `existing` is [`ExistingContent::Kept`] and the database has other content.
     pub fn fill(
         &self,
-        source: &Source,
+        source: &SourceFile,
         path: &Path,
-        way: &Way,
-        existing: Existing,
+        way: &ImportOptions,
+        existing: ExistingContent,
         shows_progress: bool,
     ) -> Result<Option<Vec<String>>> {
-        let Destination { client, db, runtime } = self;
-        let replaces = existing == Existing::Replaced;
-        let progress = || Progress::new(&format!("restoring {}", db.name()), shows_progress);
-        let copy = Copy { client, db, source, path, way, replaces };
+        let RestoreDestination { client, db, runtime } = self;
+        let replaces = existing == ExistingContent::Replaced;
+        let progress = || ProgressLine::new(&format!("restoring {}", db.name()), shows_progress);
+        let copy = PageImport { client, db, source, path, way, replaces };
         let reason = match runtime.block_on(copy.run(&mut progress()))? {
-            Copied::Done { notes, .. } => return Ok(Some(notes)),
-            Copied::NeedsSql(reason) => reason,
+            PageImportOutcome::Done { notes, .. } => return Ok(Some(notes)),
+            PageImportOutcome::NeedsSql(reason) => reason,
         };
         if source.size > SIZE_MAX {
             return Err(too_large(source, &reason));
@@ -331,7 +341,7 @@ pub async fn content_of(db: &Database) -> Result<Option<String>> {
 
 /// Returns the error for a file that is too large for one SQL transaction. `reason` says why its pages could
 /// not be uploaded instead.
-fn too_large(source: &Source, reason: &str) -> anyhow::Error {
+fn too_large(source: &SourceFile, reason: &str) -> anyhow::Error {
     let size = megabytes(source.size);
     let most = megabytes(SIZE_MAX);
     let program = program_name();
@@ -346,17 +356,17 @@ fn too_large(source: &Source, reason: &str) -> anyhow::Error {
 /// leader.
 async fn replace_through_sql(
     db: &Database,
-    source: &Source,
-    existing: Existing,
-    progress: impl Fn() -> Progress,
-) -> Result<Option<Vec<String>>, Failure> {
+    source: &SourceFile,
+    existing: ExistingContent,
+    progress: impl Fn() -> ProgressLine,
+) -> Result<Option<Vec<String>>, SqlWorkError> {
     let database = db.name();
     let mut attempt = 1;
     loop {
         let mut progress = progress();
         let error = match replace(db, source, existing, &mut progress).await {
             Ok(notes) => return Ok(notes),
-            Err(Failure::Client(error)) => error,
+            Err(SqlWorkError::Client(error)) => error,
             Err(failure) => return Err(failure),
         };
         drop(progress);
@@ -369,22 +379,22 @@ async fn replace_through_sql(
 }
 
 /// Replaces the content of the database in one SQL transaction. Returns messages about what was not copied.
-/// Returns `None`, and changes nothing, if `existing` is [`Existing::Kept`] and the database has tables or
-/// views.
+/// Returns `None`, and changes nothing, if `existing` is [`ExistingContent::Kept`] and the database has
+/// tables or views.
 ///
 /// If the reply to the commit is lost, the schema version decides. The transaction changes that version, so
 /// the old value means that the commit has failed, and the new value means that it has succeeded. With any
 /// other value, another client has changed the schema, and the outcome stays unknown.
 async fn replace(
     db: &Database,
-    source: &Source,
-    existing: Existing,
-    progress: &mut Progress,
-) -> Result<Option<Vec<String>>, Failure> {
+    source: &SourceFile,
+    existing: ExistingContent,
+    progress: &mut ProgressLine,
+) -> Result<Option<Vec<String>>, SqlWorkError> {
     let mut transaction = begin(db).await?;
     // Another client may have created a table since the caller's check. The transaction holds the write lock,
     // so the result of this check stays true.
-    if existing == Existing::Kept {
+    if existing == ExistingContent::Kept {
         let sql = "SELECT name FROM sqlite_master WHERE type IN ('table', 'view') LIMIT 1";
         let found: Vec<(String,)> = transaction.query_as(sql, params![]).await?;
         if !found.is_empty() {
@@ -394,8 +404,10 @@ async fn replace(
     }
     let before = schema_version(&mut transaction).await?;
     let notes = fill(&mut transaction, source, progress).await.map_err(|failure| match failure {
-        Failure::Other(error) => error.context(format!("{} keeps its old content", db.name())).into(),
-        Failure::Inexact(text) => Failure::Inexact(format!("{} keeps its old content: {text}", db.name())),
+        SqlWorkError::Other(error) => error.context(format!("{} keeps its old content", db.name())).into(),
+        SqlWorkError::Inexact(text) => {
+            SqlWorkError::Inexact(format!("{} keeps its old content: {text}", db.name()))
+        }
         failure => failure,
     })?;
     let after = schema_version(&mut transaction).await?;
@@ -404,7 +416,7 @@ async fn replace(
         Err(Error::Unknown(cause)) => match committed_schema_version(db).await {
             Ok(version) if version == before => Err(Error::NotCommitted(cause).into()),
             Ok(version) if version == after => Ok(Some(notes)),
-            unknown => Err(Failure::Other(anyhow!(
+            unknown => Err(SqlWorkError::Other(anyhow!(
                 "{} has either all of the old content or all of the new one. Run it again: {}",
                 db.name(),
                 unknown.map_or_else(|failure| failure.to_string(), |_| cause.to_string())
@@ -417,15 +429,15 @@ async fn replace(
 /// Drops the old content, copies the file, and verifies the copy, all within `transaction`. Does not commit.
 async fn fill(
     transaction: &mut Transaction,
-    source: &Source,
-    progress: &mut Progress,
-) -> Result<Vec<String>, Failure> {
+    source: &SourceFile,
+    progress: &mut ProgressLine,
+) -> Result<Vec<String>, SqlWorkError> {
     keep_pages_readable(transaction).await?;
-    let method = Method::of_leader(transaction).await?;
+    let method = VirtualTableMethod::of_leader(transaction).await?;
     clear(transaction, method).await?;
     let mut written = 0;
     for table in source.tables.iter().filter(|table| method.creates(table)) {
-        target::create(transaction, source, table).await?;
+        ddl::create(transaction, source, table).await?;
         if !method.fills(table) {
             continue;
         }
@@ -433,7 +445,8 @@ async fn fill(
         let mut statement = source.rows(table, true, 0)?;
         let mut rows = statement.query([]).map_err(unreadable)?;
         loop {
-            let batch = Batch::read(&mut rows, inserter.columns, BATCH_SIZE, || true).map_err(unreadable)?;
+            let batch =
+                InsertBatch::read(&mut rows, inserter.columns, BATCH_SIZE, || true).map_err(unreadable)?;
             if batch.count == 0 {
                 break;
             }
@@ -442,9 +455,9 @@ async fn fill(
             progress.update(written, source.size);
         }
     }
-    target::create_objects(transaction, source.objects.iter(), method).await?;
-    target::fill_internal_tables(transaction, source, |_| true).await?;
-    target::set_header(transaction, source).await?;
+    ddl::create_objects(transaction, source.objects.iter(), method).await?;
+    ddl::fill_internal_tables(transaction, source, |_| true).await?;
+    ddl::set_header(transaction, source).await?;
     verify(transaction, source, method).await?;
     let mut notes = compare::properties(transaction, source).await?;
     notes.extend(method.note(source));
@@ -463,10 +476,14 @@ async fn keep_pages_readable(transaction: &mut Transaction) -> Result<(), Error>
     }
 }
 
-/// Checks that the database has the content of the file and nothing else. Fails with [`Failure::Inexact`]
-/// otherwise.
-async fn verify(transaction: &mut Transaction, source: &Source, method: Method) -> Result<(), Failure> {
-    let found = reading::objects(transaction).await?;
+/// Checks that the database has the content of the file and nothing else. Fails with
+/// [`SqlWorkError::Inexact`] otherwise.
+async fn verify(
+    transaction: &mut Transaction,
+    source: &SourceFile,
+    method: VirtualTableMethod,
+) -> Result<(), SqlWorkError> {
+    let found = exact_reads::objects(transaction).await?;
     let mut differences = compare::schema(method.objects(source), &found);
     // Look for extra objects only if no virtual table was rebuilt from its rows. In a rebuild, the leader's
     // SQLite may create other shadow tables than the file has.
@@ -480,7 +497,7 @@ async fn verify(transaction: &mut Transaction, source: &Source, method: Method) 
             .extend(others.map(|object| format!("{} {} is not in the file", object.kind, object.name)));
     }
     if differences.is_empty() {
-        let is_copied = |table: &&Table| method.fills(table) || table.kind == Kind::Internal;
+        let is_copied = |table: &&SourceTable| method.fills(table) || table.kind == SourceTableKind::Internal;
         for table in source.tables.iter().filter(is_copied) {
             differences.extend(compare::rows(transaction, source, table).await?);
         }
@@ -489,11 +506,11 @@ async fn verify(transaction: &mut Transaction, source: &Source, method: Method) 
     if differences.is_empty() {
         return Ok(());
     }
-    Err(Failure::Inexact(format!("the copy differs from the file: {}", compare::listed(&differences))))
+    Err(SqlWorkError::Inexact(format!("the copy differs from the file: {}", compare::listed(&differences))))
 }
 
 /// Returns the committed schema version, after a transaction whose outcome is unknown.
-async fn committed_schema_version(db: &Database) -> Result<i64, Failure> {
+async fn committed_schema_version(db: &Database) -> Result<i64, SqlWorkError> {
     // Begin a write transaction, because that waits until the transaction in doubt has committed or failed.
     let mut transaction = begin(db).await?;
     let version = schema_version(&mut transaction).await?;
@@ -503,14 +520,14 @@ async fn committed_schema_version(db: &Database) -> Result<i64, Failure> {
 
 /// Returns `PRAGMA schema_version`, which SQLite increments at each change of the schema.
 async fn schema_version(transaction: &mut Transaction) -> Result<i64, Error> {
-    reading::one(transaction, "PRAGMA schema_version", &[]).await
+    exact_reads::one(transaction, "PRAGMA schema_version", &[]).await
 }
 
 /// Drops all tables and views of the database, and with them all indexes and triggers.
-async fn clear(transaction: &mut Transaction, method: Method) -> Result<(), Failure> {
+async fn clear(transaction: &mut Transaction, method: VirtualTableMethod) -> Result<(), SqlWorkError> {
     // With `secure_delete` on, SQLite would overwrite every page of the dropped tables with zeros.
     transaction.query("PRAGMA secure_delete = FAST", params![]).await?;
-    if method == Method::Storage {
+    if method == VirtualTableMethod::ShadowTables {
         // DROP TABLE fails for a virtual table that SQLite cannot open, such as a damaged table. So delete
         // the virtual tables from the schema directly. Their shadow tables are dropped as ordinary tables
         // below.
@@ -533,7 +550,7 @@ async fn clear(transaction: &mut Transaction, method: Method) -> Result<(), Fail
         // shadow table of a virtual table that was just dropped.
         transaction.execute_batch(RELOAD).await?;
     }
-    if method == Method::Storage {
+    if method == VirtualTableMethod::ShadowTables {
         // SQLite refuses to drop `sqlite_sequence`, so rename the table first.
         let sql = "UPDATE sqlite_master SET name = 's', tbl_name = 's', sql = 'CREATE TABLE s(name,seq)' \
                    WHERE name = 'sqlite_sequence'";

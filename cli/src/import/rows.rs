@@ -1,8 +1,8 @@
 //! Inserts the rows of an SQLite file into a table of a cluster, with many rows in each statement.
 //!
 //! When `dqlite restore` or `dqlite load` copies a file through SQL, one INSERT for each row would cost one
-//! network round trip for each row. So [`Batch`] collects rows from the file, and [`Inserter`] sends them as
-//! `INSERT ... VALUES (?,?),(?,?),...`, within the leader's limit on the number of parameters.
+//! network round trip for each row. So [`InsertBatch`] collects rows from the file, and [`Inserter`] sends
+//! them as `INSERT ... VALUES (?,?),(?,?),...`, within the leader's limit on the number of parameters.
 //!
 //! The copy must be exact, but dqlite's client protocol cannot carry a text that contains a NUL byte or
 //! invalid UTF-8. Such a text is sent as a blob, and the statement turns the blob back into a text.
@@ -14,9 +14,9 @@ use anyhow::anyhow;
 use dqlite::{Error, Transaction, Value};
 use rusqlite::types::ValueRef;
 
-use crate::failure::Failure;
-use crate::import::reading::{Encoding, one};
-use crate::import::source::Table;
+use crate::failure::SqlWorkError;
+use crate::import::exact_reads::{DatabaseEncoding, one};
+use crate::import::source::SourceTable;
 use crate::quoting::{exact_text, identifier};
 
 /// Number of parameters in a statement that every release of dqlite accepts.
@@ -27,7 +27,7 @@ const MANY_PARAMETERS: usize = 4096;
 
 /// Rows that were read from one table of the file, converted to values of the client protocol.
 #[derive(Default, Clone)]
-pub struct Batch {
+pub struct InsertBatch {
     /// The values of all rows, one row after the other.
     values: Vec<Value>,
     /// Ascending positions in `values` of the blobs that stand for texts. See [`to_value`].
@@ -38,7 +38,7 @@ pub struct Batch {
     pub size: usize,
 }
 
-impl Batch {
+impl InsertBatch {
     /// Reads rows of `columns` values until the batch has at least `size` bytes, or `rows` ends. So an empty
     /// batch means that no rows are left.
     ///
@@ -48,8 +48,8 @@ impl Batch {
         columns: usize,
         size: usize,
         mut is_wanted: impl FnMut() -> bool,
-    ) -> rusqlite::Result<Batch> {
-        let mut batch = Batch::default();
+    ) -> rusqlite::Result<InsertBatch> {
+        let mut batch = InsertBatch::default();
         while batch.size < size
             && let Some(row) = rows.next()?
         {
@@ -71,8 +71,8 @@ impl Batch {
     pub async fn fitted(
         &self,
         transaction: &mut Transaction,
-        table: &Table,
-    ) -> Result<Cow<'_, Batch>, Error> {
+        table: &SourceTable,
+    ) -> Result<Cow<'_, InsertBatch>, Error> {
         let (Some(rowid), Some(first)) = (table.rowid, self.values.get(..1)) else {
             return Ok(Cow::Borrowed(self));
         };
@@ -133,11 +133,11 @@ pub fn text_placeholder(text: &[u8], can_cast: bool) -> String {
 
 /// Returns how many rows of `columns` values fit into one statement. `accepts_many` says whether the leader
 /// accepts more than [`PARAMETERS`] parameters. Fails if not even one row fits.
-pub fn rows_per_statement(table: &str, columns: usize, accepts_many: bool) -> Result<usize, Failure> {
+pub fn rows_per_statement(table: &str, columns: usize, accepts_many: bool) -> Result<usize, SqlWorkError> {
     let parameters = if accepts_many { MANY_PARAMETERS } else { PARAMETERS };
     if columns > parameters {
         let text = "has more columns than the leader accepts: update the servers to dqlite 1.12 or later";
-        return Err(Failure::Other(anyhow!("{table} {text}")));
+        return Err(SqlWorkError::Other(anyhow!("{table} {text}")));
     }
     Ok(parameters / columns)
 }
@@ -156,7 +156,7 @@ pub struct Inserter {
 impl Inserter {
     /// Returns an inserter for `table`. `verb` is `INSERT`, optionally with a conflict clause such as
     /// `OR IGNORE`. With `with_rowid`, each row starts with its row id, if the table has a separate row id.
-    pub fn new(verb: &str, table: &Table, with_rowid: bool) -> Inserter {
+    pub fn new(verb: &str, table: &SourceTable, with_rowid: bool) -> Inserter {
         let names = table.column_names(with_rowid);
         let head = format!("{verb} INTO {}({}) VALUES", identifier(&table.name), names.join(","));
         Inserter { head, tail: String::new(), columns: names.len(), table: table.name.clone() }
@@ -164,7 +164,7 @@ impl Inserter {
 
     /// Returns an inserter that skips each row whose row id the table already has. `INSERT OR IGNORE` alone
     /// is not enough, because FTS5 in SQLite 3.40 still fails for such a row.
-    pub fn of_free_row_ids(table: &Table) -> Inserter {
+    pub fn of_free_row_ids(table: &SourceTable) -> Inserter {
         let names = table.column_names(true);
         let name = identifier(&table.name);
         let head = format!("INSERT OR IGNORE INTO {name}({}) SELECT * FROM (VALUES", names.join(","));
@@ -174,9 +174,14 @@ impl Inserter {
     }
 
     /// Inserts all rows of the batch, with as many statements as needed.
-    pub async fn insert(&self, transaction: &mut Transaction, batch: &Batch) -> Result<(), Failure> {
+    pub async fn insert(
+        &self,
+        transaction: &mut Transaction,
+        batch: &InsertBatch,
+    ) -> Result<(), SqlWorkError> {
         let rows_max = self.rows_max(transaction).await?;
-        let can_cast = batch.texts.is_empty() || Encoding::of(transaction).await? == Encoding::Utf8;
+        let can_cast =
+            batch.texts.is_empty() || DatabaseEncoding::of(transaction).await? == DatabaseEncoding::Utf8;
         let mut next = 0;
         while next < batch.count {
             let rows = self.together(batch, next, rows_max);
@@ -188,7 +193,7 @@ impl Inserter {
 
     /// Asks the leader how many parameters it accepts, and returns the number of rows that fit into a
     /// statement. The result is not cached, because the next leader may run another release.
-    async fn rows_max(&self, transaction: &mut Transaction) -> Result<usize, Failure> {
+    async fn rows_max(&self, transaction: &mut Transaction) -> Result<usize, SqlWorkError> {
         // C dqlite before 1.12 reads a list of 256 parameters as an empty list, so the last column is NULL
         // there.
         let values: Vec<Value> = (1..=256).map(Value::Integer).collect();
@@ -199,7 +204,7 @@ impl Inserter {
 
     /// Returns the range of rows for the next statement, which starts at the row `first`. A row with a text
     /// that is sent as a blob gets a statement of its own.
-    fn together(&self, batch: &Batch, first: usize, rows_max: usize) -> Range<usize> {
+    fn together(&self, batch: &InsertBatch, first: usize, rows_max: usize) -> Range<usize> {
         let begin = first * self.columns;
         let next = batch.texts.partition_point(|text| *text < begin);
         let text = batch.texts.get(next).copied().unwrap_or(batch.values.len());
@@ -212,7 +217,7 @@ impl Inserter {
     async fn insert_together(
         &self,
         transaction: &mut Transaction,
-        batch: &Batch,
+        batch: &InsertBatch,
         rows: Range<usize>,
         can_cast: bool,
     ) -> Result<(), Error> {

@@ -26,8 +26,8 @@ use rusqlite::{Connection, OptionalExtension, Params, Row};
 
 use crate::quoting::{identifier, text};
 
-/// Query for the fields of each [`Object`], in the order of creation. A copy must keep this order, because
-/// the order in which triggers fire depends on it.
+/// Query for the fields of each [`SchemaObject`], in the order of creation. A copy must keep this order,
+/// because the order in which triggers fire depends on it.
 pub const OBJECTS: &str = "SELECT type, name, tbl_name, sql, type = 'table' AND ifnull(rootpage, 0) = 0 \
                            FROM main.sqlite_master WHERE sql IS NOT NULL ORDER BY rowid";
 
@@ -73,7 +73,7 @@ const ROWID_NAMES: [&str; 3] = ["rowid", "_rowid_", "oid"];
 pub const COLUMNS_MAX: usize = 2000;
 
 /// A table, index, view or trigger, as listed in `sqlite_master`.
-pub struct Object {
+pub struct SchemaObject {
     pub kind: String,
     pub name: String,
     /// The table or view to which the object belongs, spelled as in the object's statement. For a table or
@@ -83,13 +83,13 @@ pub struct Object {
     pub is_virtual: bool,
 }
 
-impl From<(String, String, String, String, bool)> for Object {
-    fn from((kind, name, table, sql, is_virtual): (String, String, String, String, bool)) -> Object {
-        Object { kind, name, table, sql, is_virtual }
+impl From<(String, String, String, String, bool)> for SchemaObject {
+    fn from((kind, name, table, sql, is_virtual): (String, String, String, String, bool)) -> SchemaObject {
+        SchemaObject { kind, name, table, sql, is_virtual }
     }
 }
 
-impl Object {
+impl SchemaObject {
     /// Returns whether SQLite has created this object for its own use, such as `sqlite_sequence`.
     pub fn is_internal(&self) -> bool {
         key(&self.name).starts_with("sqlite_")
@@ -134,7 +134,7 @@ pub fn rowid_name(columns: &[Column]) -> Option<&'static str> {
 /// command.
 pub struct Virtual {
     /// The [`key`]s of the shadow tables in which the virtual table keeps its data.
-    pub storage: Vec<String>,
+    pub shadow_tables: Vec<String>,
     pub rows: VirtualRows,
 }
 
@@ -159,22 +159,22 @@ pub enum VirtualRows {
 /// The other tables and views are created in the in-memory database too, because a virtual table may refer to
 /// them. But a table whose name starts with the name of a virtual table and `_` may be a shadow table, so it
 /// is created only after all virtual tables.
-pub fn virtual_tables(objects: &[Object]) -> rusqlite::Result<HashMap<String, Virtual>> {
-    let wanted: Vec<&Object> = objects.iter().filter(|object| object.is_virtual).collect();
+pub fn virtual_tables(objects: &[SchemaObject]) -> rusqlite::Result<HashMap<String, Virtual>> {
+    let wanted: Vec<&SchemaObject> = objects.iter().filter(|object| object.is_virtual).collect();
     if wanted.is_empty() {
         return Ok(HashMap::new());
     }
     let scratch = Connection::open_in_memory()?;
     // Ignore errors. A table that needs the application's collations or functions is not a shadow table, and
     // the experiment can do without it. A shadow table already exists by the time it is created here.
-    let create_all = |objects: &[&Object]| {
+    let create_all = |objects: &[&SchemaObject]| {
         for object in objects {
             let _ = scratch.execute(&object.sql, []);
         }
     };
     let is_named_after =
-        |owner: &Object, other: &Object| key(&other.name).starts_with(&(key(&owner.name) + "_"));
-    let (similar, unrelated): (Vec<&Object>, Vec<&Object>) = objects
+        |owner: &SchemaObject, other: &SchemaObject| key(&other.name).starts_with(&(key(&owner.name) + "_"));
+    let (similar, unrelated): (Vec<&SchemaObject>, Vec<&SchemaObject>) = objects
         .iter()
         .filter(|object| !object.is_virtual && ["table", "view"].contains(&&*object.kind))
         .partition(|object| wanted.iter().any(|owner| is_named_after(owner, object)));
@@ -184,8 +184,10 @@ pub fn virtual_tables(objects: &[Object]) -> rusqlite::Result<HashMap<String, Vi
         // FTS4 may take its columns from its content table, which may be named like a shadow table. So if the
         // virtual table cannot be created alone, try again with each such table.
         let contents = similar.iter().filter(|other| is_named_after(table, other)).map(|other| Some(*other));
-        let mut attempts =
-            [None].into_iter().chain(contents).map(|content| storage(&scratch, table, content));
+        let mut attempts = [None]
+            .into_iter()
+            .chain(contents)
+            .map(|content| create_with_shadow_tables(&scratch, table, content));
         storages.push(attempts.find_map(Result::ok));
     }
     create_all(&similar);
@@ -195,14 +197,18 @@ pub fn virtual_tables(objects: &[Object]) -> rusqlite::Result<HashMap<String, Vi
             Some(_) => try_a_row(&scratch, table).unwrap_or(VirtualRows::Opaque),
             None => VirtualRows::Opaque,
         };
-        (key(&table.name), Virtual { storage: storage.unwrap_or_default(), rows })
+        (key(&table.name), Virtual { shadow_tables: storage.unwrap_or_default(), rows })
     });
     Ok(examined.collect())
 }
 
 /// Creates the table `content`, if given, and then the virtual `table`. Returns the [`key`]s of the tables
 /// that the virtual table has created. On failure, both steps are rolled back.
-fn storage(scratch: &Connection, table: &Object, content: Option<&Object>) -> rusqlite::Result<Vec<String>> {
+fn create_with_shadow_tables(
+    scratch: &Connection,
+    table: &SchemaObject,
+    content: Option<&SchemaObject>,
+) -> rusqlite::Result<Vec<String>> {
     let sql = "SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage > 0";
     let names = || all(scratch, sql, [], |row| Ok(key(&row.get::<_, String>(0)?)));
     let transaction = scratch.unchecked_transaction()?;
@@ -218,7 +224,7 @@ fn storage(scratch: &Connection, table: &Object, content: Option<&Object>) -> ru
 }
 
 /// Classifies an empty virtual table by inserting one row and reading the table back.
-fn try_a_row(scratch: &Connection, table: &Object) -> rusqlite::Result<VirtualRows> {
+fn try_a_row(scratch: &Connection, table: &SchemaObject) -> rusqlite::Result<VirtualRows> {
     let column = identifier(&scratch.query_row(COLUMNS, [&table.name], |row| row.get::<_, String>(0))?);
     let name = identifier(&table.name);
     scratch.execute(&format!("INSERT INTO {name}(_rowid_, {column}) VALUES (1, 1)"), [])?;
@@ -256,7 +262,7 @@ mod tests {
         )
         .unwrap();
         let objects =
-            all(&db, OBJECTS, [], |row| <(_, _, _, _, _)>::try_from(row).map(Object::from)).unwrap();
+            all(&db, OBJECTS, [], |row| <(_, _, _, _, _)>::try_from(row).map(SchemaObject::from)).unwrap();
         let found = virtual_tables(&objects).unwrap();
         for (name, rows, suffixes) in [
             ("pages", VirtualRows::Indexed, &["segments", "segdir", "docsize", "stat"][..]),
@@ -266,7 +272,7 @@ mod tests {
             ("area", VirtualRows::Own, &["rowid", "node", "parent"]),
         ] {
             let storage: Vec<_> = suffixes.iter().map(|suffix| format!("{name}_{suffix}")).collect();
-            assert_eq!(found[name].storage, storage);
+            assert_eq!(found[name].shadow_tables, storage);
             assert!(found[name].rows == rows, "{name}");
         }
     }

@@ -1,11 +1,11 @@
 //! Opens, checks and reads the SQLite file that `dqlite restore` or `dqlite load` imports into a cluster.
 //!
 //! An application may still be writing to the file, and an import reads the file several times: to check it,
-//! to copy it, and to verify the copy. So [`Source`] opens the file read-only, and keeps one read transaction
-//! open. All reads then see the same committed state.
+//! to copy it, and to verify the copy. So [`SourceFile`] opens the file read-only, and keeps one read
+//! transaction open. All reads then see the same committed state.
 //!
 //! Opening also runs an integrity check of the whole file, so that a damaged file is refused before anything
-//! changes in the cluster. After that, [`Source`] provides the file's CREATE statements, its tables with
+//! changes in the cluster. After that, [`SourceFile`] provides the file's CREATE statements, its tables with
 //! their columns, and their rows.
 
 use std::borrow::Cow;
@@ -20,32 +20,32 @@ use rusqlite::{Connection, ErrorCode, OpenFlags, Statement, ffi};
 
 use super::fingerprint::{Fingerprint, row_hash};
 use super::schema::{
-    self, COLUMNS, Column, HAS_SEPARATE_ROWID, HEADER, MISSING_PARENTS, OBJECTS, Object, SEQUENCES,
-    STATISTICS,
+    self, COLUMNS, Column, HAS_SEPARATE_ROWID, HEADER, MISSING_PARENTS, OBJECTS, SEQUENCES, STATISTICS,
+    SchemaObject,
 };
 use super::schema::{VirtualRows, all, key};
 use crate::backup::encryption::is_encrypted;
-use crate::backup::partial::Partial;
+use crate::backup::partial::PartialFile;
 use crate::error::Reword;
-use crate::failure::Failure;
+use crate::failure::SqlWorkError;
 use crate::files::is_link_file;
-use crate::output::progress::Progress;
+use crate::output::progress::ProgressLine;
 use crate::quoting::identifier;
 use crate::sqlite_file::{CheckedFile, check};
 
 /// An open SQLite file that has passed the integrity check. All reads see the same committed state, whatever
 /// other processes write.
-pub struct Source {
+pub struct SourceFile {
     /// Name of the file in messages. For a temporary file, this describes where the content comes from,
     /// because the path would mean nothing to the user.
     pub name: String,
     /// Read-only connection to the file, with an open transaction.
     pub db: Connection,
     /// All objects of the schema that have a CREATE statement, in the order of their creation.
-    pub objects: Vec<Object>,
+    pub objects: Vec<SchemaObject>,
     /// The tables that can be copied. Ordinary tables and shadow tables come first, then virtual tables, and
     /// then SQLite's internal tables. A table may depend on the tables before it.
-    pub tables: Vec<Table>,
+    pub tables: Vec<SourceTable>,
     /// Values of the pragmas in [`HEADER`]: `user_version` and `application_id`.
     pub header: [i64; 2],
     /// Size of the content in bytes, without free pages.
@@ -59,10 +59,10 @@ pub struct Source {
 }
 
 /// A table of the file, with all that is needed to copy its rows.
-pub struct Table {
+pub struct SourceTable {
     pub name: String,
     pub sql: String,
-    pub kind: Kind,
+    pub kind: SourceTableKind,
     /// The columns whose values are copied. Generated columns are left out, because they cannot be written.
     pub columns: Vec<Column>,
     /// The name by which SQL refers to the row id. `None` if the table has no row id besides its columns, or
@@ -73,34 +73,34 @@ pub struct Table {
 
 /// The role of a table in the file, which decides how the table is copied.
 #[derive(PartialEq, Eq)]
-pub enum Kind {
+pub enum SourceTableKind {
     Ordinary,
     /// A shadow table, which holds data of the virtual table with this [`key`].
-    Storage(String),
+    Shadow(String),
     Virtual(VirtualRows),
     /// SQLite's own table [`SEQUENCES`] or [`STATISTICS`].
     Internal,
 }
 
-impl Source {
+impl SourceFile {
     /// Opens the file at `path`, and checks its integrity.
     ///
     /// Fails with advice for the user if the file is damaged, empty or encrypted, or is a pipe or a link file
     /// (a text file that names a database in a cluster). Also fails if the file stays locked for five
     /// seconds, or has a hot journal, which a read-only connection cannot roll back.
-    pub fn open(path: &Path, shows_progress: bool) -> Result<Source> {
-        Source::open_as(path, &path.to_string_lossy(), shows_progress)
+    pub fn open(path: &Path, shows_progress: bool) -> Result<SourceFile> {
+        SourceFile::open_as(path, &path.to_string_lossy(), shows_progress)
     }
 
-    /// Like [`Source::open`], but messages call the file `name`.
-    pub fn open_as(path: &Path, name: &str, shows_progress: bool) -> Result<Source> {
-        Source::open_with(path, name, None, shows_progress)
+    /// Like [`SourceFile::open`], but messages call the file `name`.
+    pub fn open_as(path: &Path, name: &str, shows_progress: bool) -> Result<SourceFile> {
+        SourceFile::open_with(path, name, None, shows_progress)
     }
 
-    /// Like [`Source::open_as`], for a temporary file, which may already be unlinked.
-    pub fn of(file: &Partial, name: &str, shows_progress: bool) -> Result<Source> {
+    /// Like [`SourceFile::open_as`], for a temporary file, which may already be unlinked.
+    pub fn of(file: &PartialFile, name: &str, shows_progress: bool) -> Result<SourceFile> {
         let reader = file.take_reader().reword(|problem| format!("{name} {problem}"))?;
-        Source::open_with(&file.path, name, reader, shows_progress)
+        SourceFile::open_with(&file.path, name, reader, shows_progress)
     }
 
     fn open_with(
@@ -108,7 +108,7 @@ impl Source {
         name: &str,
         reader: Option<Connection>,
         shows_progress: bool,
-    ) -> Result<Source> {
+    ) -> Result<SourceFile> {
         if is_link_file(path) {
             let problem = "is a link to a database of a cluster, and has no data: `backup` copies that";
             bail!("{name} {problem}");
@@ -117,12 +117,12 @@ impl Source {
             let remedy = "`restore` takes its key with --encryption-key, and `age --decrypt` opens it";
             bail!("{name} is encrypted: {remedy}");
         }
-        let _progress = Progress::new(&format!("checking {}", path.display()), shows_progress);
+        let _progress = ProgressLine::new(&format!("checking {}", path.display()), shows_progress);
         let (db, verdict) = connect(path, reader).with_context(|| name.to_owned())?;
-        Source::read(db, name, verdict).map_err(unreadable).with_context(|| name.to_owned())
+        SourceFile::read(db, name, verdict).map_err(unreadable).with_context(|| name.to_owned())
     }
 
-    fn read(db: Connection, name: &str, mut verdict: CheckedFile) -> rusqlite::Result<Source> {
+    fn read(db: Connection, name: &str, mut verdict: CheckedFile) -> rusqlite::Result<SourceFile> {
         let objects = all(&db, OBJECTS, [], |row| {
             let mut text = |column| -> rusqlite::Result<String> {
                 let text = String::from_utf8_lossy(row.get_ref(column)?.as_bytes()?);
@@ -131,38 +131,49 @@ impl Source {
                 }
                 Ok(text.into_owned())
             };
-            Ok(Object::from((text(0)?, text(1)?, text(2)?, text(3)?, row.get(4)?)))
+            Ok(SchemaObject::from((text(0)?, text(1)?, text(2)?, text(3)?, row.get(4)?)))
         })?;
         let virtuals = schema::virtual_tables(&objects)?;
         let owners: HashMap<&String, &String> = virtuals
             .iter()
-            .flat_map(|(owner, table)| table.storage.iter().map(move |name| (name, owner)))
+            .flat_map(|(owner, table)| table.shadow_tables.iter().map(move |name| (name, owner)))
             .collect();
         let mut tables = Vec::new();
         for object in objects.iter().filter(|object| object.kind == "table") {
             let name = key(&object.name);
             let kind = match (virtuals.get(&name), owners.get(&name)) {
-                (Some(table), _) => Kind::Virtual(table.rows),
-                (_, Some(owner)) => Kind::Storage((*owner).clone()),
-                _ if [SEQUENCES, STATISTICS].contains(&&*name) => Kind::Internal,
+                (Some(table), _) => SourceTableKind::Virtual(table.rows),
+                (_, Some(owner)) => SourceTableKind::Shadow((*owner).clone()),
+                _ if [SEQUENCES, STATISTICS].contains(&&*name) => SourceTableKind::Internal,
                 _ if object.is_internal() => continue,
-                _ => Kind::Ordinary,
+                _ => SourceTableKind::Ordinary,
             };
             // An R*Tree, recognised by its shadow table `_node`, has the row id as its first column.
-            let is_tree = virtuals.get(&name).is_some_and(|table| table.storage.contains(&(name + "_node")));
-            tables.push(match Table::read(&db, object, kind, is_tree) {
+            let is_tree =
+                virtuals.get(&name).is_some_and(|table| table.shadow_tables.contains(&(name + "_node")));
+            tables.push(match SourceTable::read(&db, object, kind, is_tree) {
                 // The file cannot be copied through SQL anyway, and an upload of its pages needs no columns.
-                Err(_) if verdict.unreadable.is_some() => Table::without_columns(object),
+                Err(_) if verdict.unreadable.is_some() => SourceTable::without_columns(object),
                 table => table?,
             });
         }
-        tables.sort_by_key(|table| (table.kind == Kind::Internal, table.is_virtual()));
+        tables.sort_by_key(|table| (table.kind == SourceTableKind::Internal, table.is_virtual()));
         let pragma = |name: &str| db.query_row(&format!("PRAGMA {name}"), [], |row| row.get::<_, i64>(0));
         let header = [pragma(HEADER[0])?, pragma(HEADER[1])?];
         let page_size = pragma("page_size")? as u32;
         let page_count = pragma("page_count")? as u32;
         let size = (u64::from(page_count) - pragma("freelist_count")? as u64) * u64::from(page_size);
-        Ok(Source { name: name.into(), db, objects, tables, header, size, page_size, page_count, verdict })
+        Ok(SourceFile {
+            name: name.into(),
+            db,
+            objects,
+            tables,
+            header,
+            size,
+            page_size,
+            page_count,
+            verdict,
+        })
     }
 
     /// Fails if the file cannot be copied through SQL, because this SQLite cannot read all of it, or because
@@ -178,12 +189,14 @@ impl Source {
     }
 
     /// Returns the ordinary and virtual tables, without shadow tables and SQLite's internal tables.
-    pub fn user_tables(&self) -> impl Iterator<Item = &Table> {
-        self.tables.iter().filter(|table| matches!(table.kind, Kind::Ordinary | Kind::Virtual(_)))
+    pub fn user_tables(&self) -> impl Iterator<Item = &SourceTable> {
+        self.tables
+            .iter()
+            .filter(|table| matches!(table.kind, SourceTableKind::Ordinary | SourceTableKind::Virtual(_)))
     }
 
     /// Returns the number of rows of a table, or 0 if this SQLite cannot read the table.
-    pub fn count_rows(&self, table: &Table) -> u64 {
+    pub fn count_rows(&self, table: &SourceTable) -> u64 {
         let sql = format!("SELECT count(*) FROM {} NOT INDEXED", identifier(&table.name));
         self.db.query_row(&sql, [], |row| row.get(0)).map_or(0, i64::unsigned_abs)
     }
@@ -200,7 +213,9 @@ impl Source {
             return Vec::new();
         }
         let mut missing = Vec::new();
-        for Table { name, .. } in self.tables.iter().filter(|table| table.kind == Kind::Ordinary) {
+        for SourceTable { name, .. } in
+            self.tables.iter().filter(|table| table.kind == SourceTableKind::Ordinary)
+        {
             let found = all(&self.db, MISSING_PARENTS, [name], |row| Ok((&**name, row.get(0)?, row.get(1)?)));
             missing.extend(found.unwrap_or_default());
         }
@@ -209,7 +224,12 @@ impl Source {
 
     /// Prepares a query for the rows of a table, without the first `skipped` rows. With `with_rowid`, the
     /// first column is the row id, if the table has a separate row id.
-    pub fn rows(&self, table: &Table, with_rowid: bool, skipped: u64) -> Result<Statement<'_>, Failure> {
+    pub fn rows(
+        &self,
+        table: &SourceTable,
+        with_rowid: bool,
+        skipped: u64,
+    ) -> Result<Statement<'_>, SqlWorkError> {
         let columns = table.column_names(with_rowid).join(",");
         let name = identifier(&table.name);
         // NOT INDEXED keeps the order of the rows the same in every query. A covering index could have
@@ -218,13 +238,13 @@ impl Source {
         self.db.prepare(&sql).map_err(unreadable)
     }
 
-    /// Calls `visit` for each row of a table, in the order of [`Source::rows`].
+    /// Calls `visit` for each row of a table, in the order of [`SourceFile::rows`].
     pub fn each_row(
         &self,
-        table: &Table,
+        table: &SourceTable,
         with_rowid: bool,
         mut visit: impl FnMut(&[ValueRef<'_>]) -> rusqlite::Result<()>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), SqlWorkError> {
         let mut statement = self.rows(table, with_rowid, 0)?;
         let columns = statement.column_count();
         let mut rows = statement.query([]).map_err(unreadable)?;
@@ -237,7 +257,7 @@ impl Source {
 
     /// Returns the fingerprint of a table's rows, including their row ids. The table is read only at the
     /// first call.
-    pub fn fingerprint(&self, table: &Table) -> Result<Fingerprint, Failure> {
+    pub fn fingerprint(&self, table: &SourceTable) -> Result<Fingerprint, SqlWorkError> {
         if let Some(known) = table.fingerprint.get() {
             return Ok(*known);
         }
@@ -252,7 +272,7 @@ impl Source {
     /// Returns a hash of the schema and of all rows in their order, by which a resumed `load` recognises its
     /// file. Unlike a checksum of the file's bytes, this hash covers the content of the WAL, and stays the
     /// same after a checkpoint.
-    pub fn identity(&self) -> Result<String, Failure> {
+    pub fn identity(&self) -> Result<String, SqlWorkError> {
         let mut hashes = Vec::new();
         for table in self.tables.iter().filter(|table| !table.is_virtual()) {
             hashes.extend(self.fingerprint(table)?.ordered.to_le_bytes());
@@ -263,23 +283,28 @@ impl Source {
     }
 }
 
-impl Table {
-    fn read(db: &Connection, object: &Object, mut kind: Kind, is_tree: bool) -> rusqlite::Result<Table> {
-        let Object { name, sql, .. } = object;
+impl SourceTable {
+    fn read(
+        db: &Connection,
+        object: &SchemaObject,
+        mut kind: SourceTableKind,
+        is_tree: bool,
+    ) -> rusqlite::Result<SourceTable> {
+        let SchemaObject { name, sql, .. } = object;
         let listed = all(db, COLUMNS, [name], |row| {
             Ok(Column { name: row.get(0)?, declared_type: row.get(1)?, hidden: row.get(2)? })
         });
         let mut columns = match listed {
             // SQLite cannot open this virtual table, but its shadow tables can still be copied.
             Err(_) if object.is_virtual => {
-                kind = Kind::Virtual(VirtualRows::Opaque);
+                kind = SourceTableKind::Virtual(VirtualRows::Opaque);
                 Vec::new()
             }
             columns => columns?,
         };
         let has_rowid = match kind {
-            Kind::Internal => false,
-            Kind::Virtual(_) => !is_tree,
+            SourceTableKind::Internal => false,
+            SourceTableKind::Virtual(_) => !is_tree,
             _ => db.query_row(HAS_SEPARATE_ROWID, [name], |row| row.get(0))?,
         };
         let rowid = if has_rowid { schema::rowid_name(&columns) } else { None };
@@ -287,15 +312,26 @@ impl Table {
         let has_data =
             |column: &Column| ![name.as_str(), "rank", "docid", "__langid"].contains(&&*column.name);
         columns.retain(|column| column.hidden == 0 || column.hidden == 1 && has_data(column));
-        Ok(Table { name: name.clone(), sql: sql.clone(), kind, columns, rowid, fingerprint: OnceCell::new() })
-    }
-
-    fn without_columns(object: &Object) -> Table {
-        let Object { name, sql, is_virtual, .. } = object;
-        Table {
+        Ok(SourceTable {
             name: name.clone(),
             sql: sql.clone(),
-            kind: if *is_virtual { Kind::Virtual(VirtualRows::Opaque) } else { Kind::Ordinary },
+            kind,
+            columns,
+            rowid,
+            fingerprint: OnceCell::new(),
+        })
+    }
+
+    fn without_columns(object: &SchemaObject) -> SourceTable {
+        let SchemaObject { name, sql, is_virtual, .. } = object;
+        SourceTable {
+            name: name.clone(),
+            sql: sql.clone(),
+            kind: if *is_virtual {
+                SourceTableKind::Virtual(VirtualRows::Opaque)
+            } else {
+                SourceTableKind::Ordinary
+            },
             columns: Vec::new(),
             rowid: None,
             fingerprint: OnceCell::new(),
@@ -304,7 +340,7 @@ impl Table {
 
     /// Returns whether the table was created by CREATE VIRTUAL TABLE.
     pub fn is_virtual(&self) -> bool {
-        matches!(self.kind, Kind::Virtual(_))
+        matches!(self.kind, SourceTableKind::Virtual(_))
     }
 
     /// Returns the names of the copied columns, quoted for SQL. With `with_rowid`, the row id comes first, if
@@ -336,15 +372,15 @@ fn connect(path: &Path, reader: Option<Connection>) -> Result<(Connection, Check
         Some(reader) => reader,
         None => Connection::open_with_flags(path, flags)?,
     };
-    db.execute_batch("BEGIN").map_err(obstacle)?;
+    db.execute_batch("BEGIN").map_err(explain_first_read)?;
     // BEGIN takes no lock. This first read takes the shared lock, and waits up to five seconds for it.
-    db.query_row("PRAGMA schema_version", [], |_| Ok(())).map_err(obstacle)?;
+    db.query_row("PRAGMA schema_version", [], |_| Ok(())).map_err(explain_first_read)?;
     let verdict = check(&db, false).reword(|problem| format!("the file {problem}"))?;
     Ok((db, verdict))
 }
 
 /// Turns an error from the first read of the file into a message that tells the user what to do.
-fn obstacle(error: rusqlite::Error) -> anyhow::Error {
+fn explain_first_read(error: rusqlite::Error) -> anyhow::Error {
     let Some(&ffi::Error { code, extended_code }) = error.sqlite_error() else { return error.into() };
     match code {
         ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked => {
@@ -367,6 +403,6 @@ fn obstacle(error: rusqlite::Error) -> anyhow::Error {
 }
 
 /// Wraps an SQLite error in the failure "the file cannot be read".
-pub fn unreadable(error: rusqlite::Error) -> Failure {
+pub fn unreadable(error: rusqlite::Error) -> SqlWorkError {
     anyhow!(error).context("the file cannot be read").into()
 }

@@ -4,7 +4,7 @@
 //! cluster, and can also reverse that. It writes a new file and renames it over the old file. The new file
 //! would belong to the user who runs the command, often root, and have default permissions. The application
 //! could then lose access to its database, or other users could gain access. So the command reads the old
-//! file's metadata into an [`Access`], and applies that metadata to the new file before the rename.
+//! file's metadata into an [`FileAccess`], and applies that metadata to the new file before the rename.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -20,15 +20,15 @@ use crate::error::Reword;
 const ATTRIBUTE_SIZE_MAX: usize = 64 << 10;
 
 /// The owner, group, mode and extended attributes of a file.
-pub struct Access {
+pub struct FileAccess {
     metadata: Metadata,
     /// Names and values of the extended attributes, which include POSIX ACLs and SELinux labels.
     attributes: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-impl Access {
+impl FileAccess {
     /// Reads the metadata of the file at `path`. Extended attributes that cannot be read are left out.
-    pub fn of(path: &Path) -> Result<Access> {
+    pub fn of(path: &Path) -> Result<FileAccess> {
         let metadata = path.metadata().with_context(|| path.display().to_string())?;
         let mut names = vec![0; ATTRIBUTE_SIZE_MAX];
         // Some file systems do not support extended attributes.
@@ -39,7 +39,7 @@ impl Access {
             Some((name.to_vec(), value[..length].to_vec()))
         };
         let attributes = names[..length].split(|&byte| byte == 0).filter_map(attribute).collect();
-        Ok(Access { metadata, attributes })
+        Ok(FileAccess { metadata, attributes })
     }
 
     /// Sets the owner and the group of `file`.
@@ -47,8 +47,8 @@ impl Access {
         fchown(file, Some(self.metadata.uid()), Some(self.metadata.gid()))
     }
 
-    /// Like [`Access::give_owner`], but the error tells the user that the file at `path` cannot be replaced
-    /// without losing its owner.
+    /// Like [`FileAccess::give_owner`], but the error tells the user that the file at `path` cannot be
+    /// replaced without losing its owner.
     pub fn demand_owner(&self, file: &File, path: &Path) -> Result<()> {
         self.give_owner(file).reword(|error| {
             let shown = path.display();

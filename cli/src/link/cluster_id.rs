@@ -13,7 +13,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use dqlite::tooling::census::ClusterId;
+use dqlite::tooling::clusters::ClusterId;
 use dqlite::tooling::link_files::{CLUSTER_PARAMETER, Uri};
 use dqlite::{Client, Error};
 

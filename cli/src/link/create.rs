@@ -11,7 +11,7 @@
 //! 3. It checks the path again, because the application may have created a file meanwhile, and writes the
 //!    link file.
 //!
-//! Two options also transfer the data. With `--move`, the path may hold an SQLite database, and [`Move`]
+//! Two options also transfer the data. With `--move`, the path may hold an SQLite database, and [`MoveIn`]
 //! copies that database into the cluster before it writes the link file. `--move-back` is the reverse, and is
 //! implemented by [`MoveBack`].
 
@@ -19,23 +19,23 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
-use dqlite::tooling::link_files::{CLUSTER_PARAMETER, COPIES, Options, Session, Uri, is_link};
+use dqlite::tooling::link_files::{CLUSTER_PARAMETER, COPIES, PageSession, Uri, UriOptions, is_link};
 use dqlite::tooling::rights::Right;
 use serde::Serialize;
 
-use super::access::Access;
+use super::access::FileAccess;
 use super::cluster_id;
 use super::move_back::MoveBack;
-use super::move_in::{Move, Moved};
+use super::move_in::{MoveIn, Moved};
 use super::parameters::Parameters;
-use super::writing::{DATABASE_START, Prepared, read_start};
+use super::writing::{DATABASE_START, PreparedLink, read_start};
 use crate::cluster::arguments::ClusterArguments;
 
 use crate::error::render;
 use crate::files::{beside, link_uri};
 use crate::foreign_messages;
 use crate::output::consent::{self, Consent};
-use crate::output::{Outcome, failed, print_json, print_warning, printable, program_name};
+use crate::output::{CommandOutcome, failed, print_json, print_warning, printable, program_name};
 
 const USAGE: &str = "dqlite link [OPTIONS] -s <ADDRESS,...> [--move] <DATABASE> <FILE>
        dqlite link [OPTIONS] --move-back <FILE>";
@@ -52,7 +52,7 @@ const USAGE: &str = "dqlite link [OPTIONS] -s <ADDRESS,...> [--move] <DATABASE> 
 /// original before one rename replaces FILE, keep its owner and mode, and may be interrupted and repeated.
 #[derive(clap::Args)]
 #[command(override_usage = USAGE)]
-pub struct Arguments {
+pub struct LinkArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
     #[command(flatten)]
@@ -92,12 +92,12 @@ struct Linked<'a> {
     /// Whether the database exists in the cluster. If not, the application's first write creates it.
     database_exists: bool,
     #[serde(flatten)]
-    of_move: Option<OfMove>,
+    of_move: Option<MoveOutput>,
 }
 
 /// The additional fields of the JSON output with `--move`.
 #[derive(Serialize, Default)]
-struct OfMove {
+struct MoveOutput {
     /// Whether a file was moved. False if the path held an empty file or already the link file.
     moved: bool,
     /// Path of the local copy of the moved file, which is kept for safety.
@@ -106,9 +106,9 @@ struct OfMove {
     notes: Vec<String>,
 }
 
-impl Arguments {
+impl LinkArguments {
     /// Runs `dqlite link`, and prints its result or its error.
-    pub fn run(&self) -> Outcome {
+    pub fn run(&self) -> CommandOutcome {
         let done = match (&self.move_back, &self.database, &self.file) {
             (Some(file), ..) => {
                 let timeout = self.cluster.timeout();
@@ -118,7 +118,7 @@ impl Arguments {
             _ => unreachable!("clap demands a database and a file"),
         };
         match done {
-            Ok(()) => Outcome::Good,
+            Ok(()) => CommandOutcome::Good,
             Err(problem) => failed(self.json, &printable(&render(&problem))),
         }
     }
@@ -127,7 +127,7 @@ impl Arguments {
     /// the cluster.
     fn link(&self, database: &str, file: &Path) -> Result<()> {
         let mut uri = self.uri(database)?;
-        let options = Options::parse(&uri.name, uri.pairs()).map_err(|error| anyhow!(error.message))?;
+        let options = UriOptions::parse(&uri.name, uri.pairs()).map_err(|error| anyhow!(error.message))?;
         // SQLite follows symbolic links. So keep a symbolic link as it is, and replace the file that it
         // points to.
         let path = file.canonicalize().unwrap_or_else(|_| file.into());
@@ -136,8 +136,8 @@ impl Arguments {
             check_place(&path)?;
             self.confirm_other_database(&path, database)?;
         }
-        let met =
-            Session::open(&options).and_then(|mut session| Ok((session.begin_read()?, session.cluster())));
+        let met = PageSession::open(&options)
+            .and_then(|mut session| Ok((session.begin_read()?, session.cluster())));
         let right = if has_data { Right::WritePages } else { Right::ReadOnly };
         let (view, cluster) = met.map_err(|error| {
             let problem = foreign_messages::with_needed_right(&error.message, right);
@@ -149,9 +149,9 @@ impl Arguments {
             uri.set(CLUSTER_PARAMETER, &cluster.to_string());
         }
         let awaits_id = cluster.is_none() && !self.parameters.names_cluster();
-        let mut of_move = self.moves.then(OfMove::default);
+        let mut of_move = self.moves.then(MoveOutput::default);
         if has_data {
-            let job = Move {
+            let job = MoveIn {
                 cluster: &self.cluster,
                 path: &path,
                 replaces: self.yes,
@@ -159,7 +159,7 @@ impl Arguments {
                 shows_progress: !self.json,
             };
             let Moved { kept, notes } = job.run(&mut uri)?;
-            of_move = Some(OfMove { moved: true, kept: Some(kept.to_string_lossy().into()), notes });
+            of_move = Some(MoveOutput { moved: true, kept: Some(kept.to_string_lossy().into()), notes });
         } else {
             if awaits_id {
                 cluster_id::add_when_settled(&self.cluster, &mut uri)?;
@@ -168,7 +168,8 @@ impl Arguments {
             // for the cluster.
             let replaced = check_place(&path)?;
             warn_of_dropped_parameters(&path, &uri);
-            let written = Prepared::new(&path, &mut uri, replaced.as_ref()).and_then(Prepared::publish);
+            let written =
+                PreparedLink::new(&path, &mut uri, replaced.as_ref()).and_then(PreparedLink::publish);
             written.with_context(|| format!("cannot write {}", path.display()))?;
         }
         let file = &file.to_string_lossy();
@@ -207,7 +208,7 @@ impl Arguments {
         let new = if linked.database_exists { "" } else { ", which the first write will create" };
         println!("{} is a link to the database {}{new}.", printable(linked.file), printable(database));
         match &linked.of_move {
-            Some(OfMove { kept: Some(kept), notes, .. }) => {
+            Some(MoveOutput { kept: Some(kept), notes, .. }) => {
                 println!("That has all of the file. A copy of the file stays in {}.", printable(kept));
                 for note in notes {
                     eprintln!("{note}");
@@ -265,7 +266,7 @@ fn has_data_to_move(path: &Path, uri: &Uri) -> Result<bool> {
 
 /// Checks that a link file may be written at `path` without destroying data. If an empty file or a link file
 /// will be replaced, returns the owner and permissions of that file.
-fn check_place(path: &Path) -> Result<Option<Access>> {
+fn check_place(path: &Path) -> Result<Option<FileAccess>> {
     let shown = path.display();
     let start = read_start(path)?;
     if start.as_ref().is_some_and(|start| start.starts_with(DATABASE_START)) {
@@ -277,18 +278,18 @@ fn check_place(path: &Path) -> Result<Option<Access>> {
     }
     // An SQLite without the dqlite extension would recover a leftover WAL or journal, and so write the pages
     // of an old database over the link file.
-    for companion in ["-wal", "-journal"].map(|suffix| beside(path, suffix)) {
-        if companion.metadata().is_ok_and(|metadata| metadata.len() > 0) {
+    for side_file in ["-wal", "-journal"].map(|suffix| beside(path, suffix)) {
+        if side_file.metadata().is_ok_and(|metadata| metadata.len() > 0) {
             bail!(
                 "{} may have transactions of a local database. Stop its program, and move it to another \
                  directory together with that database",
-                companion.display()
+                side_file.display()
             );
         }
     }
     match start {
         None => Ok(None),
-        Some(start) if start.is_empty() || is_link(&start) => Access::of(path).map(Some),
+        Some(start) if start.is_empty() || is_link(&start) => FileAccess::of(path).map(Some),
         Some(_) => {
             Err(anyhow!("{shown} exists and is no link file. It stays as it is: give it another name"))
         }

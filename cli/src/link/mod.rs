@@ -6,7 +6,7 @@
 //!
 //! * [`create`] has the command's arguments, and the basic form that only writes a link file.
 //! * [`move_in`] implements `--move`, which first copies an existing SQLite file into the cluster.
-//!   [`original`] locks that file meanwhile.
+//!   [`locked_file`] locks that file meanwhile.
 //! * [`move_back`] implements `--move-back`, which replaces a link file with an SQLite file that has the
 //!   database's content.
 //! * [`parameters`] builds the URI that a link file contains, and [`cluster_id`] adds the cluster's id to it.
@@ -16,8 +16,8 @@
 mod access;
 mod cluster_id;
 pub mod create;
+mod locked_file;
 mod move_back;
 mod move_in;
-mod original;
 pub mod parameters;
 mod writing;

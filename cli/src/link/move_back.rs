@@ -31,21 +31,21 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
-use dqlite::tooling::link_files::{LINGER, Options, Uri, is_link, record_path};
-use dqlite::tooling::page_copy::{Current, PAGE_SIZE, PageCopy};
+use dqlite::tooling::link_files::{LINGER, Uri, UriOptions, is_link, record_path};
+use dqlite::tooling::page_copy::{PAGE_SIZE, PageCopy, VersionResponse};
 use dqlite::{Client, Error};
 use serde::Serialize;
 
-use super::access::Access;
+use super::access::FileAccess;
 use super::writing::{DATABASE_START, read_start, remove_record};
-use crate::backup::archive::Digest;
+use crate::backup::archive::RunningDigest;
 use crate::backup::copy::copy;
-use crate::backup::partial::{JournalMode, Partial};
+use crate::backup::partial::{JournalMode, PartialFile};
 use crate::backup::signals;
 use crate::cluster::arguments::{ClusterArguments, explained_read, runtime};
 use crate::error::{Reword, followed_by};
-use crate::files::remove_companions;
-use crate::import::Header;
+use crate::files::remove_side_files;
+use crate::import::HeaderPage;
 use crate::output::progress::{counted, megabytes};
 use crate::output::{print_json, printable, program_name};
 use crate::sqlite_file::unchecked_note;
@@ -116,9 +116,9 @@ impl MoveBack<'_> {
         if !self.ignores_clients {
             runtime.block_on(check_unused(&client, &uri.name)).map_err(stays)?;
         }
-        let access = Access::of(path)?;
-        let mut partial = Partial::in_place_of(path).map_err(stays)?;
-        signals::remove_at_the_end(partial.path.clone())?;
+        let access = FileAccess::of(path)?;
+        let mut partial = PartialFile::in_place_of(path).map_err(stays)?;
+        signals::remove_on_signal(partial.path.clone())?;
         access.demand_owner(&partial.file, path)?;
         // Take the lock only to read the digest, and release it before the download. If the lock were held
         // throughout, an active writer would just wait and go unnoticed, and would get the lock after the
@@ -157,7 +157,7 @@ impl MoveBack<'_> {
         // But if the copy is found beside an SQLite database, the extension concludes that the link file was
         // lost by accident.
         remove_record(path).map_err(unwritable)?;
-        remove_companions(path);
+        remove_side_files(path);
         let size = partial.rename().reword(|error| format!("cannot write {shown}: {error}. Run it again"))?;
         result.moved = true;
         result.database = Some(uri.name.clone());
@@ -168,7 +168,7 @@ impl MoveBack<'_> {
     /// Returns a client for the cluster that the link file at `path` names. Relative paths in the URI are
     /// resolved against the directory of the link file.
     fn client(&self, path: &Path, uri: &Uri) -> Result<Client> {
-        let options = Options::parse(&uri.name, uri.pairs()).map_err(|error| anyhow!(error.message))?;
+        let options = UriOptions::parse(&uri.name, uri.pairs()).map_err(|error| anyhow!(error.message))?;
         let whole = |file: &str| path.with_file_name("").join(file);
         let server = |server: &str| match server.trim().strip_prefix("file://") {
             Some(file) => format!("file://{}", whole(file).display()),
@@ -234,18 +234,18 @@ async fn check_unused(client: &Client, database: &str) -> Result<()> {
 
 /// Takes the write lock of the database, which is held until `holder` is dropped. Returns the database's
 /// current version and its page 1.
-async fn lock(holder: &mut PageCopy) -> Result<(Current, Header)> {
+async fn lock(holder: &mut PageCopy) -> Result<(VersionResponse, HeaderPage)> {
     let locked = holder.lock().await.map_err(explained_read)?;
     let (current, page) = locked.context(
         "the database cannot be locked: the leader is C dqlite or an older release, or the certificate of \
          the link lacks the right admin or write-pages. `backup` copies it without a lock",
     )?;
-    Ok((current, Header(page)))
+    Ok((current, HeaderPage(page)))
 }
 
 /// Computes the digest that the leader would report for a database with the pages of this file.
 fn digest(file: &File) -> io::Result<u64> {
-    let mut digest = Digest::default();
+    let mut digest = RunningDigest::default();
     let mut page = [0; PAGE_SIZE];
     for offset in (0..file.metadata()?.len()).step_by(PAGE_SIZE) {
         file.read_exact_at(&mut page, offset)?;

@@ -21,25 +21,25 @@ use anyhow::{Context, Result, anyhow};
 use dqlite::tooling::link_files::Uri;
 use dqlite::tooling::page_copy::PageCopy;
 
-use super::access::Access;
+use super::access::FileAccess;
 use super::cluster_id;
-use super::original::Original;
-use super::writing::Prepared;
-use crate::backup::partial::Partial;
+use super::locked_file::LockedOriginal;
+use super::writing::PreparedLink;
+use crate::backup::partial::PartialFile;
 use crate::backup::signals;
 use crate::cluster::arguments::{ClusterArguments, explained_read, runtime};
 use crate::error::{Reword, followed_by};
-use crate::files::{beside, remove_companions};
-use crate::halfway::{Leftover, uninterrupted};
-use crate::import::Way;
-use crate::import::restore::{Destination, Existing};
-use crate::import::source::Source;
+use crate::files::{beside, remove_side_files};
+use crate::import::ImportOptions;
+use crate::import::restore::{ExistingContent, RestoreDestination};
+use crate::import::source::SourceFile;
+use crate::interruption::{Leftover, uninterrupted};
 
 /// Suffix of the name of the local copy that is kept beside the link file.
 const KEPT: &str = ".before-dqlite";
 
 /// The parameters of `dqlite link --move`.
-pub struct Move<'a> {
+pub struct MoveIn<'a> {
     pub cluster: &'a ClusterArguments,
     /// Canonical path of the SQLite file.
     pub path: &'a Path,
@@ -59,13 +59,13 @@ pub struct Moved {
     pub notes: Vec<String>,
 }
 
-impl Move<'_> {
+impl MoveIn<'_> {
     /// Moves the file into the database that `uri` names, and replaces the file with a link file. Adds to
     /// `uri` the path of the link file, and the cluster id if `awaits_id` is set.
     pub fn run(&self, uri: &mut Uri) -> Result<Moved> {
         let shown = self.path.display();
         let stays = |problem: anyhow::Error| followed_by(problem, &format!("{shown} was not moved"));
-        let original = Original::lock(self.path).map_err(stays)?;
+        let original = LockedOriginal::lock(self.path).map_err(stays)?;
         let mut left = None;
         let prepared = self.prepare(&original, uri, &mut left).map_err(stays);
         let (moved, link) = prepared.map_err(|problem| match &left {
@@ -74,12 +74,13 @@ impl Move<'_> {
         })?;
         // Remove the `-wal`, `-shm` and `-journal` files. They hold no transactions any more, and SQLite must
         // not apply them to the link file.
-        remove_companions(self.path);
+        remove_side_files(self.path);
         drop(left);
         let replaced = uninterrupted(|| {
             let published = link.publish();
-            // Call `retire` even after an error, because `publish` can fail after it has replaced the file.
-            let retired = original.retire();
+            // Call `invalidate_if_unlinked` even after an error, because `publish` can fail after it has
+            // replaced the file.
+            let retired = original.invalidate_if_unlinked();
             published.and(retired)
         });
         replaced.reword(|error| {
@@ -98,15 +99,15 @@ impl Move<'_> {
     /// the command then fails or receives a signal.
     fn prepare(
         &self,
-        original: &Original,
+        original: &LockedOriginal,
         uri: &mut Uri,
         left: &mut Option<Leftover>,
-    ) -> Result<(Moved, Prepared)> {
-        let access = Access::of(self.path)?;
+    ) -> Result<(Moved, PreparedLink)> {
+        let access = FileAccess::of(self.path)?;
         let kept = self.name_of_copy();
         let unwritable = || format!("cannot write {}", kept.display());
-        let mut copy = Partial::create(&kept)?;
-        signals::remove_at_the_end(copy.path.clone())?;
+        let mut copy = PartialFile::create(&kept)?;
+        signals::remove_on_signal(copy.path.clone())?;
         access.demand_owner(&copy.file, self.path)?;
         original.copy_to(&copy.file).with_context(unwritable)?;
         self.check_writable(&uri.name)?;
@@ -115,11 +116,11 @@ impl Move<'_> {
             "The database {} keeps a copy of the file, which is no link yet. Run the command again to go on",
             uri.name
         )));
-        remove_companions(&copy.path);
+        remove_side_files(&copy.path);
         if self.awaits_id {
             cluster_id::add_when_settled(self.cluster, uri)?;
         }
-        let link = Prepared::new(self.path, uri, Some(&access));
+        let link = PreparedLink::new(self.path, uri, Some(&access));
         let link = link.context("cannot write the link")?;
         original.check_alone()?;
         access.give_rights(&copy.file).and_then(|()| copy.rename()).with_context(unwritable)?;
@@ -154,13 +155,13 @@ impl Move<'_> {
     /// Uploads `copy`, the local copy that no other process uses, into the database. Returns messages about
     /// what was not copied or not checked.
     fn restore(&self, database: &str, copy: &Path) -> Result<Vec<String>> {
-        let source = Source::open_as(copy, &self.path.to_string_lossy(), self.shows_progress)?;
-        let destination = Destination::new(self.cluster, database)?;
+        let source = SourceFile::open_as(copy, &self.path.to_string_lossy(), self.shows_progress)?;
+        let destination = RestoreDestination::new(self.cluster, database)?;
         let existing = match destination.content(&source)? {
-            Some(_) if self.replaces => Existing::Replaced,
-            _ => Existing::Kept,
+            Some(_) if self.replaces => ExistingContent::Replaced,
+            _ => ExistingContent::Kept,
         };
-        let way = Way::repeatable();
+        let way = ImportOptions::repeatable();
         let notes = destination.fill(&source, copy, &way, existing, self.shows_progress)?;
         notes.with_context(|| {
             format!(

@@ -4,8 +4,8 @@
 //! database in a cluster. An SQLite extension in the application reads the link file and connects to the
 //! cluster. The application may open the path at any moment. If it found the link file still empty, SQLite
 //! would take the file for a new local database, and the application's writes would not be replicated. So
-//! [`Prepared::new`] writes and syncs the file under a temporary name, and [`Prepared::publish`] renames it
-//! into place.
+//! [`PreparedLink::new`] writes and syncs the file under a temporary name, and [`PreparedLink::publish`]
+//! renames it into place.
 //!
 //! Applications sometimes delete or truncate what they believe to be their database, which destroys the link
 //! file. So the two functions also write a hidden copy of the link file, called its *record*. For `app.db`,
@@ -21,9 +21,9 @@ use anyhow::{Context, Result, bail};
 use dqlite::tooling::link_files::{DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Uri, record_path};
 use tempfile::NamedTempFile;
 
-use super::access::Access;
+use super::access::FileAccess;
 use crate::error::into_io;
-use crate::halfway::remove_at_the_end;
+use crate::interruption::remove_on_signal;
 
 /// The magic string at the start of every SQLite database file.
 pub const DATABASE_START: &[u8] = b"SQLite format 3\0";
@@ -48,19 +48,19 @@ pub fn read_start(path: &Path) -> Result<Option<Vec<u8>>> {
 
 /// A link file and its record, completely written and synced under temporary names. Dropping this value
 /// removes both files.
-pub struct Prepared {
+pub struct PreparedLink {
     path: PathBuf,
     link: NamedTempFile,
     record: NamedTempFile,
     replaces: bool,
 }
 
-impl Prepared {
+impl PreparedLink {
     /// Writes both files under temporary names in the directory of `path`.
     ///
     /// The path is added to `uri`, so that the extension can tell the link file from a copy of it. If the
     /// link file will replace a file, `replaced` has the owner and permissions that both new files get.
-    pub fn new(path: &Path, uri: &mut Uri, replaced: Option<&Access>) -> io::Result<Prepared> {
+    pub fn new(path: &Path, uri: &mut Uri, replaced: Option<&FileAccess>) -> io::Result<PreparedLink> {
         let path = absolute(path)?;
         let directory = path.parent().unwrap_or(&path).canonicalize()?;
         let path = directory.join(path.file_name().ok_or(io::ErrorKind::InvalidInput)?);
@@ -69,13 +69,13 @@ impl Prepared {
         let mut recorded = uri.clone();
         recorded.set(DIRECTORY, &directory.metadata()?.ino().to_string());
         let record = write(&directory, &recorded, replaced)?;
-        Ok(Prepared { path, link, record, replaces: replaced.is_some() })
+        Ok(PreparedLink { path, link, record, replaces: replaced.is_some() })
     }
 
     /// Renames the link file and then the record into place, and syncs the directory. If no file was to be
     /// replaced, this fails instead of overwriting a file that has appeared meanwhile.
     pub fn publish(self) -> io::Result<()> {
-        let Prepared { path, link, record, replaces } = self;
+        let PreparedLink { path, link, record, replaces } = self;
         if replaces { link.persist(&path) } else { link.persist_noclobber(&path) }?;
         match record.persist(record_path(&path)) {
             // The record's name is longer than the link file's, and may exceed the file system's limit. The
@@ -91,10 +91,10 @@ impl Prepared {
     }
 }
 
-fn write(directory: &Path, uri: &Uri, replaced: Option<&Access>) -> io::Result<NamedTempFile> {
+fn write(directory: &Path, uri: &Uri, replaced: Option<&FileAccess>) -> io::Result<NamedTempFile> {
     let mut file =
         tempfile::Builder::new().permissions(Permissions::from_mode(0o644)).tempfile_in(directory)?;
-    remove_at_the_end(file.path().into()).map_err(into_io)?;
+    remove_on_signal(file.path().into()).map_err(into_io)?;
     file.write_all(format!("{uri}\n").as_bytes())?;
     if let Some(replaced) = replaced {
         // Write permission on a link file decides who may write to the database, so keep the owner and the

@@ -24,7 +24,7 @@ use serde::Serialize;
 
 /// The result of a command. The discriminants are the exit codes of the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum CommandOutcome {
     /// The command has done its work. For `dqlite check`, the data directory is intact.
     Good = 0,
     /// The command has failed or has refused to act. For `dqlite check`, the data directory is damaged.
@@ -61,20 +61,20 @@ pub fn json_text(value: &impl Serialize) -> String {
 /// The JSON output of a command that has not done its work. `result` is a word such as `failed` or `refused`,
 /// and `error` is the message.
 #[derive(Serialize)]
-pub struct Undone<'a> {
+pub struct FailureJson<'a> {
     pub result: &'a str,
     pub error: &'a str,
 }
 
 /// Reports that a command has failed or was refused, either as JSON or on standard error, and returns
-/// `Outcome::Bad`. `problem` must tell the user what to do next.
-pub fn failed(json: bool, problem: &str) -> Outcome {
+/// `CommandOutcome::Bad`. `problem` must tell the user what to do next.
+pub fn failed(json: bool, problem: &str) -> CommandOutcome {
     if json {
-        print_json(&Undone { result: "failed", error: problem });
+        print_json(&FailureJson { result: "failed", error: problem });
     } else {
         eprintln!("{}: {problem}", program_name());
     }
-    Outcome::Bad
+    CommandOutcome::Bad
 }
 
 /// Prints a warning on standard error, with control characters escaped.

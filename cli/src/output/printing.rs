@@ -3,15 +3,15 @@
 //!
 //! The standard macros panic if a write fails, for example because the reader of a pipe has exited or the
 //! disk is full. A node that runs in `dqlite serve` must not crash for such a reason. The macros here record
-//! the first error on standard output and continue. When a short-lived subcommand has finished, [`judge`]
-//! turns a recorded error into a failing exit code, so that a script does not mistake truncated output for a
-//! complete result.
+//! the first error on standard output and continue. When a short-lived subcommand has finished,
+//! [`final_outcome`] turns a recorded error into a failing exit code, so that a script does not mistake
+//! truncated output for a complete result.
 
 use std::fmt::Arguments;
 use std::io::{Error, ErrorKind, Write, stderr, stdout};
 use std::sync::OnceLock;
 
-use crate::output::{Outcome, program_name};
+use crate::output::{CommandOutcome, program_name};
 
 /// The first error that occurred while writing to standard output.
 static LOST: OnceLock<Error> = OnceLock::new();
@@ -46,13 +46,13 @@ pub fn print_error(text: Arguments<'_>) {
     let _ = stderr().write_fmt(text);
 }
 
-/// Returns the final outcome of a command. If a write to standard output has failed, `Outcome::Good` becomes
-/// `Outcome::Bad`.
-pub fn judge(outcome: Outcome) -> Outcome {
+/// Returns the final outcome of a command. If a write to standard output has failed, `CommandOutcome::Good`
+/// becomes `CommandOutcome::Bad`.
+pub fn final_outcome(outcome: CommandOutcome) -> CommandOutcome {
     let Some(error) = LOST.get() else { return outcome };
     // A broken pipe needs no message, because the reader, such as `head`, has chosen to stop reading.
     if error.kind() != ErrorKind::BrokenPipe {
         eprintln!("{}: cannot write the result: {error}", program_name());
     }
-    if outcome == Outcome::Good { Outcome::Bad } else { outcome }
+    if outcome == CommandOutcome::Good { CommandOutcome::Bad } else { outcome }
 }

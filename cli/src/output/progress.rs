@@ -11,23 +11,23 @@ use std::time::{Duration, Instant};
 const PERIOD: Duration = Duration::from_millis(200);
 
 /// A progress line on standard error. Dropping the value erases the line.
-pub struct Progress {
+pub struct ProgressLine {
     what: String,
     begun: Instant,
     shown: Option<Instant>,
     is_visible: bool,
 }
 
-impl Progress {
+impl ProgressLine {
     /// Shows a progress line if `is_wanted` is true and standard error is a terminal. `what` names the
     /// operation, for example "copying app". The line shows only `what` until the first call of
-    /// [`Progress::update`].
-    pub fn new(what: &str, is_wanted: bool) -> Progress {
+    /// [`ProgressLine::update`].
+    pub fn new(what: &str, is_wanted: bool) -> ProgressLine {
         let is_visible = is_wanted && stderr().is_terminal();
         if is_visible {
             eprint!("\r{what} ...\x1b[K");
         }
-        Progress { what: what.into(), begun: Instant::now(), shown: None, is_visible }
+        ProgressLine { what: what.into(), begun: Instant::now(), shown: None, is_visible }
     }
 
     /// Shows that `done` of `total` bytes are processed, and the average speed. The line is redrawn at most
@@ -45,7 +45,7 @@ impl Progress {
     }
 }
 
-impl Drop for Progress {
+impl Drop for ProgressLine {
     /// Erases the line, so that the command's result or error message takes its place.
     fn drop(&mut self) {
         if self.is_visible {

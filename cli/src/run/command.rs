@@ -17,12 +17,12 @@ use anyhow::{Result, anyhow, bail};
 use clap::builder::NonEmptyStringValueParser as NonEmpty;
 use dqlite::tooling::units::duration;
 
-use super::lock::supervisor::{self, Wanted};
+use super::lock::supervisor::{self, LockSettings};
 use super::preload::{libraries, preloading};
 use super::{inherited, launch};
 use crate::cluster::arguments::{ClusterArguments, TlsArguments, address_or_file};
 use crate::error::render;
-use crate::output::{Outcome, failed, print_warning};
+use crate::output::{CommandOutcome, failed, print_warning};
 
 const LOCK_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const LOCK_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
@@ -40,7 +40,7 @@ const LOCK_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// is 75. It preloads nothing if the libraries are not installed.
 #[derive(clap::Args)]
 #[command(mut_arg("certificate", |certificate| certificate.requires("lock")))]
-pub struct Arguments {
+pub struct RunArguments {
     /// Directory with preload.so and vfs.so. By default lib/dqlite in the prefix of this program
     #[arg(long, value_name = "DIRECTORY")]
     libraries: Option<PathBuf>,
@@ -75,12 +75,12 @@ fn timeout(text: &str) -> Result<Duration> {
     Ok(timeout)
 }
 
-impl Arguments {
+impl RunArguments {
     /// Runs the application, and ends the process with the application's exit status. If the application
     /// cannot be started, the process exits with 126 or 127.
     ///
     /// Returns only if the libraries are missing or unusable, or if the setup for `--lock` fails.
-    pub fn run(&self) -> Outcome {
+    pub fn run(&self) -> CommandOutcome {
         let (program, arguments) = self.command.split_first().expect("clap demands a program");
         let found = libraries(self.libraries.as_deref());
         let found = found.and_then(|directory| Ok((preloading(&directory)?, directory)));
@@ -124,7 +124,7 @@ impl Arguments {
         // The application must not inherit `DQLITE_LOCK`, which stands for `--lock`. Otherwise a `dqlite run`
         // that the application starts would wait for the lock that this process holds.
         inherited::remove_variable("DQLITE_LOCK");
-        let wanted = Wanted { client, database, timeout: self.lock_timeout };
+        let wanted = LockSettings { client, database, timeout: self.lock_timeout };
         let Err(error) = supervisor::run(&wanted, libraries, &self.command);
         anyhow!(error).context("cannot supervise the program")
     }

@@ -1,7 +1,7 @@
 //! Defines the command-line options of `dqlite serve`, and converts them to the settings of a node.
 //!
 //! `dqlite serve` runs a dqlite node as a standalone server. Each setting of [`NodeBuilder`], the library's
-//! builder for nodes, has a corresponding option here. The doc comments on [`Arguments`] are the text of
+//! builder for nodes, has a corresponding option here. The doc comments on [`ServeArguments`] are the text of
 //! `--help`.
 
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ use crate::extensions::ExtensionArguments;
 /// systemd when it is ready (Type=notify): when it has the data of its cluster and gives votes, or when too
 /// few other servers run to elect a leader.
 #[derive(clap::Args)]
-pub struct Arguments {
+pub struct ServeArguments {
     /// Directory of this node, which is created if it does not exist
     #[arg(long, value_name = "DIR")]
     pub(super) dir: PathBuf,
@@ -212,7 +212,7 @@ trait IfGiven: Sized {
 
 impl IfGiven for NodeBuilder {}
 
-impl Arguments {
+impl ServeArguments {
     /// Returns the value of `--address`, or else the entry of `--cluster` that belongs to this machine.
     pub(super) fn own_address(&self) -> Result<String> {
         match &self.address {

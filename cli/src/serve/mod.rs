@@ -24,7 +24,7 @@ use std::process::exit;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
-use dqlite::tooling::starting::{self, Obstacle};
+use dqlite::tooling::starting::{self, StartObstacle};
 use dqlite::{Event, Node, NodeError, Role, Server};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
@@ -37,10 +37,10 @@ use crate::cluster::arguments::{role_name, runtime};
 use crate::cluster::status::REMOVED;
 use crate::error::render;
 use crate::foreign_messages;
-use crate::output::{Outcome, announce, failed};
+use crate::output::{CommandOutcome, announce, failed};
 use crate::serve::notify::notify;
 
-pub use arguments::Arguments;
+pub use arguments::ServeArguments;
 
 /// Time between two checks whether this server was removed from its cluster. The other servers are asked only
 /// while this node knows no leader.
@@ -57,7 +57,7 @@ struct Ready<'a> {
 
 /// JSON fields of the event "status".
 #[derive(Serialize)]
-struct Status<'a> {
+struct StatusEventJson<'a> {
     leader: Option<&'a str>,
     role: &'a str,
 }
@@ -65,34 +65,38 @@ struct Status<'a> {
 #[derive(Serialize)]
 struct NoDetails {}
 
-impl Arguments {
+impl ServeArguments {
     /// Prints an event that has no further JSON fields. `event` is its name in JSON, and `text` is the
     /// message for people.
-    fn tell(&self, event: &str, text: &str) {
+    fn print_event(&self, event: &str, text: &str) {
         announce(self.json, event, text, &NoDetails {});
     }
 
     /// Returns the message for a node that has failed to start, with advice in terms of this command's
     /// options.
-    fn explain(&self, address: &str, error: &NodeError, obstacle: Option<Obstacle>) -> String {
+    fn explain(&self, address: &str, error: &NodeError, obstacle: Option<StartObstacle>) -> String {
         let text = error.to_string();
         let listen = self.listen.as_deref().unwrap_or(address);
         let dir = self.dir.display();
         match (error, obstacle) {
-            (_, Some(Obstacle::BindMetrics)) => {
+            (_, Some(StartObstacle::BindMetrics)) => {
                 format!("{text}. Give --metrics an address of this machine with a port of its own")
             }
-            (_, Some(Obstacle::Bind(ErrorKind::AddrInUse))) => format!(
+            (_, Some(StartObstacle::Bind(ErrorKind::AddrInUse))) => format!(
                 "{listen} is in use. Either this node runs already, or another program uses the address"
             ),
-            (_, Some(Obstacle::Bind(ErrorKind::AddrNotAvailable))) => format!(
+            (_, Some(StartObstacle::Bind(ErrorKind::AddrNotAvailable))) => format!(
                 "this machine does not have the address {listen}. If a router leads from there to this one, \
                  name its own address with --listen"
             ),
-            (_, Some(Obstacle::Locked)) => {
+            (_, Some(StartObstacle::Locked)) => {
                 format!("a running node uses {dir}. Each node needs a directory of its own")
             }
-            (NodeError::Join(_), _) if self.join.is_empty() || obstacle == Some(Obstacle::FormerSelf) => text,
+            (NodeError::Join(_), _)
+                if self.join.is_empty() || obstacle == Some(StartObstacle::AddressInCluster) =>
+            {
+                text
+            }
             (NodeError::Join(_), _) => format!(
                 "{text}. Check the addresses after --join, and whether that cluster has a leader: {} status \
                  -s {}. The next start tries again",
@@ -105,7 +109,7 @@ impl Arguments {
 }
 
 /// Runs a node until a signal stops it or the node fails.
-pub fn run(arguments: &Arguments) -> Outcome {
+pub fn run(arguments: &ServeArguments) -> CommandOutcome {
     dqlite::tooling::log_lines::install_for_program(arguments.json);
     raise_descriptor_limit();
     let prepared = stop_signals().and_then(|stops| Ok((stops, runtime()?)));
@@ -114,7 +118,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
         Err(problem) => return failed(arguments.json, &render(&problem)),
     };
     match runtime.block_on(serve(arguments, &mut stops)) {
-        Ok(()) => Outcome::Good,
+        Ok(()) => CommandOutcome::Good,
         Err(error) => {
             let problem = render(&error);
             notify(&format!("STATUS=Failed: {}", problem.replace('\n', " ")));
@@ -145,7 +149,7 @@ fn stop_signals() -> Result<watch::Receiver<()>> {
         for (number, _) in signals.forever().filter(|signal| *signal != SIGHUP).enumerate() {
             if number > 0 {
                 eprintln!("dqlite: ended by a second signal, without handing anything over");
-                exit(Outcome::Bad as i32);
+                exit(CommandOutcome::Bad as i32);
             }
             sender.send_replace(());
         }
@@ -154,7 +158,7 @@ fn stop_signals() -> Result<watch::Receiver<()>> {
 }
 
 /// Starts the node, reports its events until `stops` changes or the node fails, and then stops the node.
-async fn serve(arguments: &Arguments, stops: &mut watch::Receiver<()>) -> Result<()> {
+async fn serve(arguments: &ServeArguments, stops: &mut watch::Receiver<()>) -> Result<()> {
     arguments.extensions.load()?;
     let address = arguments.own_address()?;
     if !arguments.join.is_empty() {
@@ -168,7 +172,7 @@ async fn serve(arguments: &Arguments, stops: &mut watch::Receiver<()>) -> Result
             started.map_err(|(error, obstacle)| anyhow!(arguments.explain(&address, &error, obstacle)))?
         }
         _ = stops.changed() => {
-            arguments.tell("stopped", "Stopped before the node was ready.");
+            arguments.print_event("stopped", "Stopped before the node was ready.");
             return Ok(());
         }
     };
@@ -179,12 +183,12 @@ async fn serve(arguments: &Arguments, stops: &mut watch::Receiver<()>) -> Result
         _ = stops.changed() => None,
     };
     notify("STOPPING=1\nSTATUS=Handing leadership and vote over");
-    arguments.tell("stopping", "Stopping: leadership and vote go to another server, if there is one.");
+    arguments.print_event("stopping", "Stopping: leadership and vote go to another server, if there is one.");
     let stopped = node.stop().await.map_err(anyhow::Error::from);
     match fault {
         // The node has stopped because another cluster counts it as a member. A restart would not help, and
         // the message already says what to do.
-        Some(fault) if arguments.dir.join(starting::CLAIM_MARK).exists() => Err(anyhow!(fault)),
+        Some(fault) if arguments.dir.join(starting::OTHER_CLUSTER_MARK).exists() => Err(anyhow!(fault)),
         Some(fault) => Err(anyhow!("{fault}. Start the node again when this is mended")),
         None => stopped,
     }
@@ -192,7 +196,7 @@ async fn serve(arguments: &Arguments, stops: &mut watch::Receiver<()>) -> Result
 
 /// Prints the events of the node, and keeps the status line for systemd up to date. Returns the reason once
 /// the node has stopped working.
-async fn watch_events(node: &Node, arguments: &Arguments) -> Option<String> {
+async fn watch_events(node: &Node, arguments: &ServeArguments) -> Option<String> {
     let mut events = node.events();
     let mut leader = None;
     let mut role = "no member yet";
@@ -201,17 +205,16 @@ async fn watch_events(node: &Node, arguments: &Arguments) -> Option<String> {
         match event {
             Event::LeaderChanged(address) => leader = address,
             Event::ServersChanged(servers) => role = own_role(node, &servers),
-            Event::DiskSpaceLow => {
-                arguments.tell("disk_full", "The disk is full: writes fail until there is space again.")
-            }
-            Event::DiskSpaceBack => arguments.tell("disk_space", "The disk has space again."),
+            Event::DiskSpaceLow => arguments
+                .print_event("disk_full", "The disk is full: writes fail until there is space again."),
+            Event::DiskSpaceBack => arguments.print_event("disk_space", "The disk has space again."),
             Event::Fault(reason) => return Some(reason),
             _ => continue,
         }
         let named = leader.as_ref().map_or("no leader".into(), |address| format!("leader {address}"));
         let status = format!("{named}, this server: {role}");
         if status != told {
-            announce(arguments.json, "status", &status, &Status { leader: leader.as_deref(), role });
+            announce(arguments.json, "status", &status, &StatusEventJson { leader: leader.as_deref(), role });
             notify(&format!("STATUS={status}"));
             told = status;
         }
@@ -221,7 +224,7 @@ async fn watch_events(node: &Node, arguments: &Arguments) -> Option<String> {
 
 /// Announces when the node is ready. After that, announces if this server is removed from its cluster. A
 /// removed server only notices that it has no leader, so it has to ask the other servers.
-async fn watch_membership(node: &Node, arguments: &Arguments) -> ! {
+async fn watch_membership(node: &Node, arguments: &ServeArguments) -> ! {
     let remark = readiness::wait(node, arguments).await.map_or(String::new(), |text| format!(" {text}"));
     let id = node.id();
     let address = node.address();
@@ -232,7 +235,7 @@ async fn watch_membership(node: &Node, arguments: &Arguments) -> ! {
     loop {
         sleep(MEMBERSHIP_PERIOD).await;
         if node.leader().is_none() && is_removed(node, arguments).await == Some(true) {
-            arguments.tell("removed", &format!("This server was removed from its cluster. {REMOVED}"));
+            arguments.print_event("removed", &format!("This server was removed from its cluster. {REMOVED}"));
             notify("STATUS=Removed from its cluster");
             std::future::pending::<()>().await;
         }
@@ -241,7 +244,7 @@ async fn watch_membership(node: &Node, arguments: &Arguments) -> ! {
 
 /// Asks the other servers whether this server has been removed from the cluster. Returns `None` if no leader
 /// can be found.
-async fn is_removed(node: &Node, arguments: &Arguments) -> Option<bool> {
+async fn is_removed(node: &Node, arguments: &ServeArguments) -> Option<bool> {
     let found = readiness::ask_others(node, arguments).await?;
     found.leader?;
     Some(found.members.iter().all(|member| member.server.id != node.id()))

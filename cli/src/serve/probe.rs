@@ -14,7 +14,7 @@ use dqlite::tooling::units::positive_duration;
 use ureq::Agent;
 
 use crate::cluster::arguments::address;
-use crate::output::{Outcome, failed, printable};
+use crate::output::{CommandOutcome, failed, printable};
 
 /// Maximum number of bytes that are read from the response body. A node responds with one line.
 const ANSWER_SIZE_MAX: u64 = 4096;
@@ -24,7 +24,7 @@ const ANSWER_SIZE_MAX: u64 = 4096;
 /// This requests /readyz at the address for metrics. The exit code is 0 if the node has a leader, its data
 /// and its vote, and 1 otherwise. To check a whole cluster, use `status`.
 #[derive(clap::Args)]
-pub struct Arguments {
+pub struct ProbeArguments {
     /// Address that `serve` has in its option of this name. 0.0.0.0 means this machine
     #[arg(long, value_name = "ADDRESS", value_parser = address)]
     metrics: String,
@@ -37,13 +37,13 @@ pub struct Arguments {
 }
 
 /// Probes the node. Prints "ready" or "alive" on success, and otherwise the reason for the failure.
-pub fn run(arguments: &Arguments) -> Outcome {
-    let Arguments { metrics, alive, .. } = arguments;
+pub fn run(arguments: &ProbeArguments) -> CommandOutcome {
+    let ProbeArguments { metrics, alive, .. } = arguments;
     let (path, state) = if *alive { ("healthz", "alive") } else { ("readyz", "ready") };
     let problem = match ask(arguments, path) {
         Ok((200, _)) => {
             println!("{state}");
-            return Outcome::Good;
+            return CommandOutcome::Good;
         }
         Ok((503, reason)) => format!("the node is not {state}: {}", reason.trim()),
         Ok((status, _)) => format!("{metrics} is no node: it answers with the HTTP status {status}"),
@@ -57,7 +57,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
 
 /// Requests `path` from the node, and returns the HTTP status and the body. A wildcard address is replaced
 /// with the loopback address. Uses no proxy and follows no redirects.
-fn ask(arguments: &Arguments, path: &str) -> Result<(u16, String), ureq::Error> {
+fn ask(arguments: &ProbeArguments, path: &str) -> Result<(u16, String), ureq::Error> {
     let host = match arguments.metrics.parse() {
         Ok(SocketAddr::V4(all)) if all.ip().is_unspecified() => {
             format!("{}:{}", Ipv4Addr::LOCALHOST, all.port())

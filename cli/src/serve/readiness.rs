@@ -23,14 +23,14 @@ use dqlite::tooling::readiness::why_not_ready;
 use dqlite::{Client, Node, Role};
 use tokio::time::sleep;
 
-use super::Arguments;
+use super::ServeArguments;
 use super::notify::notify;
 use crate::cluster::arguments::ANSWER_TIMEOUT;
 use crate::cluster::status::voters;
-use crate::cluster::survey::{Survey, survey};
+use crate::cluster::survey::{ClusterSurvey, survey};
 
 /// Time between two checks of the local node.
-const LOOK_PERIOD: Duration = Duration::from_millis(10);
+const POLL_PERIOD: Duration = Duration::from_millis(10);
 /// Pause before each poll of the other servers. A newly bootstrapped cluster has a leader within this time,
 /// so its nodes are ready before the first poll.
 const SURVEY_PERIOD: Duration = Duration::from_millis(500);
@@ -42,7 +42,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// Waits until the node is ready, and returns `None`. If waiting would not make the node ready, returns early
 /// with a sentence that explains the situation to the user.
-pub async fn wait(node: &Node, arguments: &Arguments) -> Option<&'static str> {
+pub async fn wait(node: &Node, arguments: &ServeArguments) -> Option<&'static str> {
     tokio::select! {
         biased;
         () = until_ready(node, arguments) => None,
@@ -51,17 +51,17 @@ pub async fn wait(node: &Node, arguments: &Arguments) -> Option<&'static str> {
 }
 
 /// Waits until the node itself says that it is ready, and meanwhile prints why it is not.
-async fn until_ready(node: &Node, arguments: &Arguments) {
+async fn until_ready(node: &Node, arguments: &ServeArguments) {
     let mut told = String::new();
     let mut told_at = Instant::now();
     while let Some(reason) = why_not_ready(node) {
         if reason != told && told_at.elapsed() > SILENCE_MAX {
-            arguments.tell("waiting", &format!("Not ready yet: {reason}."));
+            arguments.print_event("waiting", &format!("Not ready yet: {reason}."));
             notify(&format!("STATUS=Not ready yet: {reason}"));
             told = reason;
             told_at = Instant::now();
         }
-        sleep(LOOK_PERIOD).await;
+        sleep(POLL_PERIOD).await;
     }
 }
 
@@ -75,7 +75,7 @@ async fn until_ready(node: &Node, arguments: &Arguments) {
 /// * The leader still lists this server at another address after [`UNDECIDED_MAX`].
 ///
 /// Returns `None` if the leader lists this server as a spare.
-async fn until_pointless(node: &Node, arguments: &Arguments) -> Option<&'static str> {
+async fn until_pointless(node: &Node, arguments: &ServeArguments) -> Option<&'static str> {
     const NO_LEADER: &str = "It has no leader yet: stop no other node.";
     let mut undecided_since = Instant::now();
     loop {
@@ -106,7 +106,7 @@ async fn until_pointless(node: &Node, arguments: &Arguments) -> Option<&'static 
 /// Asks all servers that the node knows for their view of the cluster. If the node knows none yet, asks those
 /// of `--cluster` and `--join`. Returns `None` if no server reports a cluster, or if the TLS files cannot be
 /// used.
-pub async fn ask_others(node: &Node, arguments: &Arguments) -> Option<Survey> {
+pub async fn ask_others(node: &Node, arguments: &ServeArguments) -> Option<ClusterSurvey> {
     let mut addresses: Vec<_> = node.servers().into_iter().map(|server| server.address).collect();
     if addresses.is_empty() {
         addresses.extend(arguments.cluster.iter().chain(&arguments.join).cloned());

@@ -16,7 +16,7 @@ use dqlite::{Error, params};
 
 use super::dump::dump;
 use super::statements::Shell;
-use crate::failure::Failure;
+use crate::failure::SqlWorkError;
 use crate::quoting::terminated;
 
 /// A subquery for all schema objects of the database, and the temporary objects of the connection. For
@@ -35,16 +35,16 @@ fn of_table() -> String {
 
 impl Shell {
     /// Implements `.tables`: prints the names of the tables and views, except SQLite's internal tables.
-    pub async fn tables(&mut self, pattern: Option<&str>) -> Result<(), Failure> {
+    pub async fn tables(&mut self, pattern: Option<&str>) -> Result<(), SqlWorkError> {
         self.list(&format!("type IN ('table', 'view') AND {IS_NOT_INTERNAL}"), pattern).await
     }
 
     /// Implements `.indexes`: prints the names of the indexes of `table`, or of all tables.
-    pub async fn indexes(&mut self, table: Option<&str>) -> Result<(), Failure> {
+    pub async fn indexes(&mut self, table: Option<&str>) -> Result<(), SqlWorkError> {
         self.list("type = 'index'", table).await
     }
 
-    async fn list(&mut self, kind: &str, table: Option<&str>) -> Result<(), Failure> {
+    async fn list(&mut self, kind: &str, table: Option<&str>) -> Result<(), SqlWorkError> {
         let sql = format!("SELECT prefix || name FROM {OBJECTS} WHERE {kind} AND {} ORDER BY 1", of_table());
         let names = self.texts(&sql, &params![table]).await?;
         for name in &names {
@@ -55,7 +55,7 @@ impl Shell {
 
     /// Implements `.schema`: prints the `CREATE` statements for `table` with its indexes and triggers, or for
     /// the whole database.
-    pub async fn schema(&mut self, table: Option<&str>) -> Result<(), Failure> {
+    pub async fn schema(&mut self, table: Option<&str>) -> Result<(), SqlWorkError> {
         // SQLite stores the definition of a temporary object without the keyword `TEMP`, so insert the
         // keyword again.
         let sql = format!(
@@ -79,9 +79,9 @@ impl Shell {
     /// Implements `.databases`: prints the names of the cluster's databases, except the internal databases
     /// that hold the locks of `dqlite run`. The open database is always listed, even before its first write
     /// has created it.
-    pub async fn databases(&mut self) -> Result<(), Failure> {
+    pub async fn databases(&mut self) -> Result<(), SqlWorkError> {
         let mut names = match self.texts("SELECT name FROM dqlite_databases", &[]).await {
-            Err(Failure::Client(Error::Sql(refusal))) => {
+            Err(SqlWorkError::Client(Error::Sql(refusal))) => {
                 super::screen::warn(&format!("The leader does not list its databases: {}", refusal.message));
                 Vec::new()
             }
@@ -99,7 +99,7 @@ impl Shell {
 
     /// Implements `.open`: switches to `database` on a new connection, and rolls back any open transaction.
     /// If the new database cannot be opened, the shell keeps its current connection.
-    pub async fn open(&mut self, database: &str) -> Result<(), Failure> {
+    pub async fn open(&mut self, database: &str) -> Result<(), SqlWorkError> {
         let mut connection = self.client.database(database).with_read_mode(self.read_mode).connection();
         connection.query("SELECT 1", params![]).await?;
         self.close().await;
@@ -112,7 +112,7 @@ impl Shell {
     ///
     /// The first word is taken for an address if it contains `:` or starts with `@`, and matches no name in
     /// the schema.
-    pub async fn dump(&mut self, words: &[String]) -> Result<(), Failure> {
+    pub async fn dump(&mut self, words: &[String]) -> Result<(), SqlWorkError> {
         if let [address] | [address, _] = words
             && (address.contains(':') || address.starts_with('@'))
             && self

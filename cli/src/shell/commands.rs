@@ -13,12 +13,12 @@ use std::path::PathBuf;
 
 use anyhow::{Context, anyhow};
 
-use super::output::{MODES, Mode};
-use super::screen::Destination;
+use super::output::{MODES, OutputMode};
+use super::screen::ShellOutput;
 use super::statements::Shell;
-use super::text::Encoding;
+use super::text::FileEncoding;
 use super::words::{unescaped, words};
-use crate::failure::Failure;
+use crate::failure::SqlWorkError;
 
 /// The output of `.help`. Abbreviations and Tab completion take the command names from the first column of
 /// this text. Only the commands above the empty line can be abbreviated.
@@ -60,11 +60,11 @@ Statements end with a semicolon. Commands:
 /// The caller's next step after a dot command: continue with the input, stop reading the input, or first
 /// execute the file that `.read` has named.
 #[derive(Default)]
-pub enum Next {
+pub enum AfterCommand {
     #[default]
     Continue,
     Quit,
-    Read(PathBuf, Encoding),
+    Read(PathBuf, FileEncoding),
 }
 
 fn names_in(help: &str) -> impl Iterator<Item = &str> {
@@ -89,7 +89,7 @@ fn full_name(word: &str) -> &str {
 
 impl Shell {
     /// Executes the dot command in `line`.
-    pub async fn command(&mut self, line: &str) -> Result<Next, Failure> {
+    pub async fn command(&mut self, line: &str) -> Result<AfterCommand, SqlWorkError> {
         let (name, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
         let name = full_name(name.trim_end_matches(';'));
         // Users often end a dot command with a semicolon, as they would end a statement, so ignore that
@@ -99,18 +99,18 @@ impl Shell {
         let rest = if takes_text { rest } else { rest.trim_end_matches(';') }.trim();
         if name == ".watch" {
             self.may_commit = false;
-            return self.watch(rest).await.map(|()| Next::Continue);
+            return self.watch(rest).await.map(|()| AfterCommand::Continue);
         }
         let arguments = words(rest)?;
         let words: Vec<&str> = [name].into_iter().chain(arguments.iter().map(String::as_str)).collect();
         self.may_commit = name == ".import" && !self.connection.is_in_transaction();
         match words[..] {
-            [".quit" | ".exit"] => return Ok(Next::Quit),
+            [".quit" | ".exit"] => return Ok(AfterCommand::Quit),
             [".read", "--encoding" | "-encoding", encoding, path] => {
-                return Ok(Next::Read(path.into(), Encoding::parse(encoding)?));
+                return Ok(AfterCommand::Read(path.into(), FileEncoding::parse(encoding)?));
             }
-            [".read", path] => return Ok(Next::Read(path.into(), self.encoding)),
-            [".read", _, _, ..] => return Ok(Next::Read(rest.into(), self.encoding)),
+            [".read", path] => return Ok(AfterCommand::Read(path.into(), self.encoding)),
+            [".read", _, _, ..] => return Ok(AfterCommand::Read(rest.into(), self.encoding)),
             [".help", ..] => self.out.write_all(HELP.as_bytes())?,
             [".tables"] | [".tables", _] => self.tables(words.get(1).copied()).await?,
             [".indexes" | ".indices"] | [".indexes" | ".indices", _] => {
@@ -127,16 +127,16 @@ impl Shell {
                 return Err(error.into());
             }
         }
-        Ok(Next::Continue)
+        Ok(AfterCommand::Continue)
     }
 
     /// Executes `words` if they are a dot command that only affects the shell's output, or `.bail`. Returns
     /// false for any other command, and for wrong numbers of arguments.
-    fn set(&mut self, words: &[&str]) -> Result<bool, Failure> {
+    fn set(&mut self, words: &[&str]) -> Result<bool, SqlWorkError> {
         match *words {
             [".mode"] => writeln!(self.out, "{MODES}")?,
             [".mode", name] | [".mode", name @ "insert", _] => {
-                let mode = Mode::parse(name, words.get(2).copied());
+                let mode = OutputMode::parse(name, words.get(2).copied());
                 self.format.mode = mode.with_context(|| format!("there is no mode {name}: use {MODES}"))?;
                 self.format.separator = None;
                 self.format.row_separator = None;
@@ -151,13 +151,17 @@ impl Shell {
             [".timer", setting] => self.shows_time = on_or_off(setting)?,
             [".print", ref text @ ..] => writeln!(self.out, "{}", unescaped(&text.join(" ")))?,
             [".bail", setting] if on_or_off(setting)? => {}
-            [".bail", _] => return Err(Failure::Other(anyhow!("a script always stops at its first error"))),
-            [".output"] | [".output", "stdout"] => self.out = Destination::stdout(),
+            [".bail", _] => {
+                return Err(SqlWorkError::Other(anyhow!("a script always stops at its first error")));
+            }
+            [".output"] | [".output", "stdout"] => self.out = ShellOutput::stdout(),
             [".output" | ".once", path] if path.starts_with('|') => {
-                return Err(Failure::Other(anyhow!("the shell starts no programs: pipe its own output")));
+                return Err(SqlWorkError::Other(anyhow!(
+                    "the shell starts no programs: pipe its own output"
+                )));
             }
             [name @ (".output" | ".once"), path] if !path.starts_with('-') => {
-                self.out = Destination::file(path)?;
+                self.out = ShellOutput::file(path)?;
                 self.is_output_once = name == ".once";
             }
             _ => return Ok(false),
@@ -166,11 +170,11 @@ impl Shell {
     }
 }
 
-fn on_or_off(setting: &str) -> Result<bool, Failure> {
+fn on_or_off(setting: &str) -> Result<bool, SqlWorkError> {
     match &*setting.to_ascii_lowercase() {
         "on" | "yes" | "true" | "1" => Ok(true),
         "off" | "no" | "false" | "0" => Ok(false),
-        _ => Err(Failure::Other(anyhow!("{setting} is neither on nor off"))),
+        _ => Err(SqlWorkError::Other(anyhow!("{setting} is neither on nor off"))),
     }
 }
 

@@ -26,12 +26,12 @@ const KEYWORDS: &str = "\
     VALUES VIEW VIRTUAL WHEN WHERE WINDOW WITH WITHOUT";
 
 /// Finds the completions for one database.
-pub struct Words {
+pub struct WordCompleter {
     pub runtime: Handle,
     pub database: Database,
 }
 
-impl Words {
+impl WordCompleter {
     /// Completes the word that ends at the byte offset `cursor` in `line`. Returns the offset at which that
     /// word starts, and the possible replacements.
     pub fn complete(&self, line: &str, cursor: usize) -> (usize, Vec<String>) {

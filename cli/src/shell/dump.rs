@@ -15,13 +15,15 @@ use anyhow::anyhow;
 use dqlite::{Connection, Error, RowStream, Value, params};
 use rusqlite::types::ValueRef;
 
-use crate::failure::Failure;
-use crate::import::reading::{self, Reader, each_row, one, query};
-use crate::import::schema::{self, CREATE_SEQUENCES, CREATE_STATISTICS, HAS_SEPARATE_ROWID, HEADER, Object};
+use crate::failure::SqlWorkError;
+use crate::import::exact_reads::{self, SqlReader, each_row, one, query};
+use crate::import::schema::{
+    self, CREATE_SEQUENCES, CREATE_STATISTICS, HAS_SEPARATE_ROWID, HEADER, SchemaObject,
+};
 use crate::import::schema::{RELOAD, SEQUENCES, STATISTICS, key};
 use crate::quoting::{blob, exact_text, identifier, real_literal, terminated, text};
 
-impl Reader for Connection {
+impl SqlReader for Connection {
     async fn rows(&mut self, sql: &str, params: &[Value]) -> Result<RowStream<'_>, Error> {
         self.stream(sql, params).await
     }
@@ -36,12 +38,17 @@ impl Reader for Connection {
 /// * If `sqlite3` runs the script, it converts CR LF within a `CREATE` statement to LF.
 /// * If the script is loaded into a database whose encoding is UTF-16, text bytes that are not valid UTF-8
 ///   become U+FFFD.
-pub async fn dump(reader: &mut impl Reader, out: &mut impl Write, tables: &[String]) -> Result<(), Failure> {
-    let all = reading::objects(reader).await?;
+pub async fn dump(
+    reader: &mut impl SqlReader,
+    out: &mut impl Write,
+    tables: &[String],
+) -> Result<(), SqlWorkError> {
+    let all = exact_reads::objects(reader).await?;
     let chosen = if tables.is_empty() { None } else { Some(choose(reader, &all, tables).await?) };
     let is_chosen =
-        |object: &&Object| chosen.as_ref().is_none_or(|names| names.contains(&key(&object.table)));
-    let objects: Vec<&Object> = all.iter().filter(|object| !object.is_internal()).filter(is_chosen).collect();
+        |object: &&SchemaObject| chosen.as_ref().is_none_or(|names| names.contains(&key(&object.table)));
+    let objects: Vec<&SchemaObject> =
+        all.iter().filter(|object| !object.is_internal()).filter(is_chosen).collect();
     out.write_all(b"PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n")?;
     for table in objects.iter().filter(|object| object.kind == "table" && !object.is_virtual) {
         writeln!(out, "{}", terminated(&table.sql))?;
@@ -79,10 +86,10 @@ pub async fn dump(reader: &mut impl Reader, out: &mut impl Write, tables: &[Stri
 /// Resolves the arguments of `.dump`. Returns the normalised names ([`key`]) of the tables and views that
 /// match `words`, plus the shadow tables of the matching virtual tables. Fails if a word matches nothing.
 async fn choose(
-    reader: &mut impl Reader,
-    all: &[Object],
+    reader: &mut impl SqlReader,
+    all: &[SchemaObject],
     words: &[String],
-) -> Result<HashSet<String>, Failure> {
+) -> Result<HashSet<String>, SqlWorkError> {
     let mut chosen = HashSet::new();
     for word in words {
         let sql = "SELECT name FROM main.sqlite_master WHERE type IN ('table', 'view') \
@@ -97,7 +104,7 @@ async fn choose(
     }
     for (name, table) in schema::virtual_tables(all).map_err(anyhow::Error::from)? {
         if chosen.contains(&name) {
-            chosen.extend(table.storage);
+            chosen.extend(table.shadow_tables);
         }
     }
     Ok(chosen)
@@ -106,12 +113,12 @@ async fn choose(
 /// Writes the statements that restore one of SQLite's internal tables, [`SEQUENCES`] or [`STATISTICS`].
 /// Restores all rows if `is_whole` is true, and otherwise only the rows about `objects`.
 async fn write_internal_table(
-    reader: &mut impl Reader,
+    reader: &mut impl SqlReader,
     out: &mut impl Write,
     table: &str,
-    objects: &[&Object],
+    objects: &[&SchemaObject],
     is_whole: bool,
-) -> Result<(), Failure> {
+) -> Result<(), SqlWorkError> {
     let mut condition = String::new();
     if !is_whole {
         let names: Vec<_> =
@@ -136,7 +143,7 @@ async fn write_internal_table(
 /// Returns whether creating the tables in `objects` is certain to make SQLite create [`SEQUENCES`], as it
 /// does for a table with `AUTOINCREMENT`. The function finds out by creating the tables in an in-memory
 /// database.
-fn has_autoincrement(objects: &[&Object]) -> bool {
+fn has_autoincrement(objects: &[&SchemaObject]) -> bool {
     rusqlite::Connection::open_in_memory().is_ok_and(|scratch| {
         let mut tables = objects.iter().filter(|object| object.kind == "table" && !object.is_virtual);
         tables.any(|table| {
@@ -151,12 +158,12 @@ fn has_autoincrement(objects: &[&Object]) -> bool {
 /// statement then names the row id only if SQLite would assign a different one. For example, with the row ids
 /// 1, 2 and 5, only the third statement names its row id.
 async fn write_rows(
-    reader: &mut impl Reader,
+    reader: &mut impl SqlReader,
     out: &mut impl Write,
     table: &str,
     condition: &str,
-) -> Result<(), Failure> {
-    let columns = reading::columns(reader, table).await?;
+) -> Result<(), SqlWorkError> {
+    let columns = exact_reads::columns(reader, table).await?;
     let has_rowid =
         ![SEQUENCES, STATISTICS].contains(&table) && one(reader, HAS_SEPARATE_ROWID, &params![table]).await?;
     let rowid = if has_rowid { schema::rowid_name(&columns) } else { None };

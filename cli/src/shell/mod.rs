@@ -14,19 +14,20 @@
 //! * Input: `terminal` is the interactive prompt, and `completion` is its Tab completion. `text` decodes
 //!   files, `script` separates dot commands from SQL, `splitter` finds the end of each statement, and `words`
 //!   splits the arguments of a dot command.
-//! * SQL: `statements` owns the connection, and `waiting` reports which other client blocks a write.
+//! * SQL: `statements` owns the connection, and `blocker_notice` reports which other client blocks a write.
 //! * Dot commands: `commands` dispatches them. `catalog` lists tables and databases, `servers` manages the
-//!   cluster's membership, `dump` exports SQL text, `copy` exports an SQLite file, `import` loads CSV files,
-//!   and `watching` repeats a query after each commit.
-//! * Results: `output` formats rows, with `grid` for aligned tables and `as_in_go` for go-dqlite's format.
+//!   cluster's membership, `dump` exports SQL text, `dump_file` exports an SQLite file, `import` loads CSV
+//!   files, and `watching` repeats a query after each commit.
+//! * Results: `output` formats rows, with `grid` for aligned tables and `go_format` for go-dqlite's format.
 //!   `screen` writes the text to a terminal or a file.
 
-mod as_in_go;
+mod blocker_notice;
 mod catalog;
 mod commands;
 mod completion;
-mod copy;
 mod dump;
+mod dump_file;
+mod go_format;
 mod grid;
 mod import;
 mod output;
@@ -37,7 +38,6 @@ mod splitter;
 mod statements;
 mod terminal;
 mod text;
-mod waiting;
 mod watching;
 mod words;
 
@@ -54,16 +54,16 @@ use tokio::sync::watch;
 
 use crate::cluster::arguments::{AgeArgument, ClusterArguments, explained_read, runtime};
 use crate::error::render;
-use crate::failure::Failure;
+use crate::failure::SqlWorkError;
 use crate::foreign_messages;
-use crate::halfway::Leftover;
-use crate::output::Outcome;
-use crate::output::progress::Progress;
-use output::{Format, MODES, Mode};
-use screen::{Destination, warn};
-use script::Input;
+use crate::interruption::Leftover;
+use crate::output::CommandOutcome;
+use crate::output::progress::ProgressLine;
+use output::{MODES, OutputFormat, OutputMode};
+use screen::{ShellOutput, warn};
+use script::ScriptInput;
 use statements::{Shell, is_statement};
-use text::Encoding;
+use text::FileEncoding;
 
 /// The time limit for the first contact with the cluster. The limit is short, so that a wrong address fails
 /// early, but is longer than a leader election takes.
@@ -72,7 +72,7 @@ const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Opens a database of a running cluster. Reads statements from a terminal or from standard input, or
 /// executes those in the last argument.
 #[derive(clap::Args)]
-pub struct Arguments {
+pub struct ShellArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
     #[command(flatten)]
@@ -83,17 +83,17 @@ pub struct Arguments {
     format: Option<String>,
     /// Encoding of scripts and CSV files, such as windows-1252; bytes converts nothing. The default is UTF-8,
     /// or UTF-16 for a file with a byte order mark.
-    #[arg(long, value_name = "NAME", value_parser = Encoding::parse)]
-    encoding: Option<Encoding>,
+    #[arg(long, value_name = "NAME", value_parser = FileEncoding::parse)]
+    encoding: Option<FileEncoding>,
     /// Name of the database. It is created by the first write.
     database: String,
     /// SQL statements, or one command of the shell. Without them, the shell reads its input.
     sql: Option<String>,
 }
 
-/// The state of one run of the shell. `Session` drives the input and handles Ctrl-C, while its [`Shell`]
+/// The state of one run of the shell. `ShellSession` drives the input and handles Ctrl-C, while its [`Shell`]
 /// executes the individual statements and dot commands.
-struct Session<'a> {
+struct ShellSession<'a> {
     cluster: &'a ClusterArguments,
     runtime: &'static Runtime,
     shell: Shell,
@@ -109,17 +109,17 @@ struct Session<'a> {
 
 /// Runs the shell until its input ends, and returns the exit code. `takes_servers` returns whether the
 /// subcommand with a given name has the option `-s`, or `None` if there is no such subcommand.
-pub fn run(arguments: Arguments, takes_servers: fn(&str) -> Option<bool>) -> Outcome {
+pub fn run(arguments: ShellArguments, takes_servers: fn(&str) -> Option<bool>) -> CommandOutcome {
     let is_terminal = arguments.sql.is_none() && io::stdin().is_terminal();
     let mut session = match start(&arguments, is_terminal) {
         Ok(session) => session,
         Err(problem) => {
             eprintln!("Error: {}", render(&problem));
-            return Outcome::Unusable;
+            return CommandOutcome::Unusable;
         }
     };
     if arguments.sql.is_none() {
-        tell_command(&arguments, takes_servers);
+        print_subcommand_hint(&arguments, takes_servers);
     }
     let result = match &arguments.sql {
         // `.reconfigure` is used while the nodes are stopped, so do not try to contact the cluster.
@@ -130,13 +130,13 @@ pub fn run(arguments: Arguments, takes_servers: fn(&str) -> Option<bool>) -> Out
             None => session.read_standard_input(),
         }),
     };
-    let outcome = result.map_or_else(|failure| report(&failure), |()| Outcome::Good);
+    let outcome = result.map_or_else(|failure| report(&failure), |()| CommandOutcome::Good);
     session.runtime.block_on(session.shell.close());
-    if outcome != Outcome::Good {
-        session.tell_committed();
+    if outcome != CommandOutcome::Good {
+        session.report_committed();
     }
-    if arguments.sql.is_some() && outcome != Outcome::Good {
-        tell_command(&arguments, takes_servers);
+    if arguments.sql.is_some() && outcome != CommandOutcome::Good {
+        print_subcommand_hint(&arguments, takes_servers);
     }
     outcome
 }
@@ -144,7 +144,7 @@ pub fn run(arguments: Arguments, takes_servers: fn(&str) -> Option<bool>) -> Out
 /// Prints a hint if the database has the name of a subcommand. For example, `dqlite -s ADDRESS status` opens
 /// a database named `status`, because `-s` comes first, although the user probably meant
 /// `dqlite status -s ADDRESS`.
-fn tell_command(arguments: &Arguments, takes_servers: fn(&str) -> Option<bool>) {
+fn print_subcommand_hint(arguments: &ShellArguments, takes_servers: fn(&str) -> Option<bool>) {
     let name = &arguments.database;
     let advice = match takes_servers(name) {
         Some(true) => format!("is: {}", arguments.cluster.command(name, "...")),
@@ -154,23 +154,23 @@ fn tell_command(arguments: &Arguments, takes_servers: fn(&str) -> Option<bool>) 
     eprintln!("This opens the database {name}. The command with this name {advice}");
 }
 
-fn start(arguments: &Arguments, is_terminal: bool) -> Result<Session<'_>> {
+fn start(arguments: &ShellArguments, is_terminal: bool) -> Result<ShellSession<'_>> {
     if arguments.sql.is_none() && is_statement(&arguments.database) {
         let text = "the name of the database is missing. It stands before the statement";
         bail!("{text}: {} -s ADDRESS DATABASE SQL", crate::output::program_name());
     }
     let default = if is_terminal && io::stdout().is_terminal() { "table" } else { "tabular" };
     let format = arguments.format.as_deref().unwrap_or(default);
-    let mode = Mode::parse(format, None);
+    let mode = OutputMode::parse(format, None);
     let mode = mode.with_context(|| format!("there is no format {format}: use {MODES}"))?;
-    Ok(Session {
+    Ok(ShellSession {
         cluster: &arguments.cluster,
         runtime: runtime()?,
         shell: Shell::new(
             arguments.cluster.client()?,
             &arguments.database,
             arguments.age.mode(),
-            Format::new(mode),
+            OutputFormat::new(mode),
             arguments.encoding.unwrap_or_default(),
         ),
         interrupts: None,
@@ -180,52 +180,52 @@ fn start(arguments: &Arguments, is_terminal: bool) -> Result<Session<'_>> {
 }
 
 /// Prints `failure`, and returns the exit code for a shell that stops because of it.
-fn report(failure: &Failure) -> Outcome {
+fn report(failure: &SqlWorkError) -> CommandOutcome {
     match failure {
         // The reader of the output, such as `head`, has exited, which needs no message. The rest of the input
         // is still not executed.
-        Failure::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
+        SqlWorkError::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
         _ => warn(&format!("Error: {failure}")),
     }
-    Outcome::Bad
+    CommandOutcome::Bad
 }
 
-impl Session<'_> {
+impl ShellSession<'_> {
     /// Checks that the cluster responds, and returns the text for the prompt. That text is the leader's
     /// address, or `copy` if `--max-age` allows reads from any node's copy of the database.
-    fn make_contact(&mut self) -> Result<String, Failure> {
+    fn make_contact(&mut self) -> Result<String, SqlWorkError> {
         let timeout = CONTACT_TIMEOUT.min(self.cluster.timeout());
         if self.shell.read_mode != ReadMode::Leader {
             let database = self.shell.connection.database().with_timeout(timeout);
-            let _searching = Progress::new("looking for a node with a copy", true);
+            let _searching = ProgressLine::new("looking for a node with a copy", true);
             self.runtime.block_on(database.query("SELECT 1", params![])).map_err(explained_read)?;
             return Ok("copy".into());
         }
         let client = self.shell.client.with_timeout(timeout);
-        let _searching = Progress::new("looking for the leader", true);
+        let _searching = ProgressLine::new("looking for the leader", true);
         Ok(self.runtime.block_on(client.connect_ahead()).map_err(explained_read)?)
     }
 
     /// After a failure, prints which part of the input was committed, and what the failed statement or dot
     /// command may have committed.
-    fn tell_committed(&mut self) {
+    fn report_committed(&mut self) {
         for left in self.committed.take().into_iter().chain(self.shell.left.take()) {
             warn(&format!("{}.", left.text()));
         }
     }
 
-    fn read_argument(&mut self, sql: &str) -> Result<(), Failure> {
-        let mut input = Input::typed();
+    fn read_argument(&mut self, sql: &str) -> Result<(), SqlWorkError> {
+        let mut input = ScriptInput::typed();
         if self.feed_lines(&mut input, sql)? { self.finish(&mut input) } else { Ok(()) }
     }
 
-    fn read_standard_input(&mut self) -> Result<(), Failure> {
+    fn read_standard_input(&mut self) -> Result<(), SqlWorkError> {
         let input = io::stdin().as_fd().try_clone_to_owned();
         let input = input.context("cannot read the input")?;
         self.read(&File::from(input), self.shell.encoding, "line ")
     }
 
-    fn execute(&mut self, statement: &str) -> Result<(), Failure> {
+    fn execute(&mut self, statement: &str) -> Result<(), SqlWorkError> {
         let writes = || !outline(statement).only_reads;
         let executed = self.until_interrupt(writes, async |shell| shell.execute(statement).await);
         executed.map_err(|failure| self.with_advice(failure))
@@ -233,9 +233,9 @@ impl Session<'_> {
 
     /// Adds a hint to a "no such table" error if the database is empty. The shell opens a database of any
     /// name, so an empty database suggests that the user has mistyped the name.
-    fn with_advice(&self, failure: Failure) -> Failure {
+    fn with_advice(&self, failure: SqlWorkError) -> SqlWorkError {
         let connection = &self.shell.connection;
-        let is_missing = matches!(&failure, Failure::Client(dqlite::Error::Sql(refusal))
+        let is_missing = matches!(&failure, SqlWorkError::Client(dqlite::Error::Sql(refusal))
             if foreign_messages::is_missing_table(&refusal.message));
         if !is_missing || connection.is_in_transaction() {
             return failure;
@@ -246,7 +246,7 @@ impl Session<'_> {
             Ok([0]) => {
                 let name = database.name();
                 let command = self.cluster.command("status", "--table databases");
-                Failure::Other(anyhow!(
+                SqlWorkError::Other(anyhow!(
                     "{failure}. The database {name} is empty. To list all databases: {command}"
                 ))
             }
@@ -262,9 +262,9 @@ impl Session<'_> {
     fn until_interrupt<T: Default>(
         &mut self,
         writes: impl Fn() -> bool,
-        work: impl AsyncFnOnce(&mut Shell) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
-        let Session { cluster, runtime, shell, interrupts, depth, .. } = self;
+        work: impl AsyncFnOnce(&mut Shell) -> Result<T, SqlWorkError>,
+    ) -> Result<T, SqlWorkError> {
+        let ShellSession { cluster, runtime, shell, interrupts, depth, .. } = self;
         let client = shell.client.clone();
         let database = shell.connection.database().clone();
         let interrupted = async {
@@ -286,7 +286,9 @@ impl Session<'_> {
                 biased;
                 () = interrupted => None,
                 result = work(shell) => Some(result),
-                never = waiting::tell_blocker(cluster, &client, database.name(), writes) => match never {},
+                never = blocker_notice::report_blocker(cluster, &client, database.name(), writes) => {
+                    match never {}
+                }
             };
             let was_watching = std::mem::take(&mut shell.is_watching);
             match result {
@@ -300,13 +302,13 @@ impl Session<'_> {
         });
         // An error message already says what was committed, so `left` would only repeat that. The exception
         // is an error while writing the output, which says nothing about the database.
-        if result.as_ref().is_err_and(|failure| !matches!(failure, Failure::Output(_))) {
+        if result.as_ref().is_err_and(|failure| !matches!(failure, SqlWorkError::Output(_))) {
             shell.left = None;
         }
         // Flush after an error too, so that the user sees the rows that came before the error.
         let flushed = shell.out.flush();
         if ends_output && !shell.is_output_once {
-            shell.out = Destination::stdout();
+            shell.out = ShellOutput::stdout();
         }
         flushed?;
         result

@@ -18,7 +18,7 @@ use std::io::{self, Write};
 
 use dqlite::{Row, Value};
 
-use super::as_in_go::{Declared, as_in_go};
+use super::go_format::{GoColumnType, format_like_go};
 use super::grid::{Grid, Style};
 use super::screen::{one_line, printable};
 use crate::output::json_text;
@@ -27,7 +27,7 @@ use crate::quoting::{self, identifier, real_literal};
 
 /// An output mode, which the user selects with `--format` or `.mode`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Mode {
+pub enum OutputMode {
     /// Values separated by `|` and formatted as go-dqlite's shell formats them. This is the default in
     /// scripts.
     Tabular,
@@ -51,22 +51,22 @@ pub enum Mode {
 pub const MODES: &str =
     "table, box, column, markdown, csv, tabs, quote, json, line, insert [TABLE] or tabular";
 
-impl Mode {
+impl OutputMode {
     /// Returns the mode called `name`, or `None` if there is no such mode. `table` is the table name for the
     /// mode `insert`.
-    pub fn parse(name: &str, table: Option<&str>) -> Option<Mode> {
+    pub fn parse(name: &str, table: Option<&str>) -> Option<OutputMode> {
         Some(match name {
-            "tabular" | "list" => Mode::Tabular,
-            "tabs" => Mode::Tabs,
-            "csv" => Mode::Csv,
-            "quote" => Mode::Quote,
-            "table" => Mode::Grid(Style::Table),
-            "box" => Mode::Grid(Style::Box),
-            "column" | "columns" | "col" => Mode::Grid(Style::Column),
-            "markdown" => Mode::Grid(Style::Markdown),
-            "json" => Mode::Json,
-            "line" | "lines" => Mode::Line,
-            "insert" => Mode::Insert(table.unwrap_or("table").to_owned()),
+            "tabular" | "list" => OutputMode::Tabular,
+            "tabs" => OutputMode::Tabs,
+            "csv" => OutputMode::Csv,
+            "quote" => OutputMode::Quote,
+            "table" => OutputMode::Grid(Style::Table),
+            "box" => OutputMode::Grid(Style::Box),
+            "column" | "columns" | "col" => OutputMode::Grid(Style::Column),
+            "markdown" => OutputMode::Grid(Style::Markdown),
+            "json" => OutputMode::Json,
+            "line" | "lines" => OutputMode::Line,
+            "insert" => OutputMode::Insert(table.unwrap_or("table").to_owned()),
             _ => return None,
         })
     }
@@ -74,41 +74,45 @@ impl Mode {
 
 /// The output mode, and the settings from `.headers`, `.separator` and `.nullvalue`. A setting that is `None`
 /// has the default of the mode.
-pub struct Format {
-    pub mode: Mode,
+pub struct OutputFormat {
+    pub mode: OutputMode,
     pub has_header: Option<bool>,
     pub separator: Option<String>,
     pub row_separator: Option<String>,
     pub null: Option<String>,
 }
 
-impl Format {
-    pub fn new(mode: Mode) -> Format {
-        Format { mode, has_header: None, separator: None, row_separator: None, null: None }
+impl OutputFormat {
+    pub fn new(mode: OutputMode) -> OutputFormat {
+        OutputFormat { mode, has_header: None, separator: None, row_separator: None, null: None }
     }
 
     fn separator(&self) -> &str {
         self.separator.as_deref().unwrap_or(match self.mode {
-            Mode::Tabular => "|",
-            Mode::Tabs => "\t",
+            OutputMode::Tabular => "|",
+            OutputMode::Tabs => "\t",
             _ => ",",
         })
     }
 
     fn null(&self) -> &str {
-        self.null.as_deref().unwrap_or(if self.mode == Mode::Tabular { "<nil>" } else { "" })
+        self.null.as_deref().unwrap_or(if self.mode == OutputMode::Tabular { "<nil>" } else { "" })
     }
 
     /// Returns the bytes that represent `field` in the current mode.
-    fn show<'a>(&'a self, field: &'a Field) -> Cow<'a, [u8]> {
+    fn show<'a>(&'a self, field: &'a ResultField) -> Cow<'a, [u8]> {
         let owned = |text: String| Cow::Owned(text.into_bytes());
         match (&self.mode, field) {
-            (Mode::Json, _) => owned(json(field)),
-            (Mode::Quote | Mode::Insert(_), Field::Raw(text)) => owned(text_literal(text)),
-            (Mode::Quote | Mode::Insert(_), Field::Value(value, _)) => owned(literal(value)),
-            (_, Field::Value(Value::Null, _)) => self.null().as_bytes().into(),
-            (Mode::Tabular, Field::Value(value, declared)) => owned(as_in_go(value, *declared)),
-            (Mode::Csv, _) => self.quoted_for_csv(plain(field)),
+            (OutputMode::Json, _) => owned(json(field)),
+            (OutputMode::Quote | OutputMode::Insert(_), ResultField::Raw(text)) => owned(text_literal(text)),
+            (OutputMode::Quote | OutputMode::Insert(_), ResultField::Value(value, _)) => {
+                owned(literal(value))
+            }
+            (_, ResultField::Value(Value::Null, _)) => self.null().as_bytes().into(),
+            (OutputMode::Tabular, ResultField::Value(value, declared)) => {
+                owned(format_like_go(value, *declared))
+            }
+            (OutputMode::Csv, _) => self.quoted_for_csv(plain(field)),
             _ => plain(field),
         }
     }
@@ -128,32 +132,32 @@ impl Format {
 }
 
 /// One value of a result row.
-enum Field {
-    Value(Value, Declared),
+enum ResultField {
+    Value(Value, GoColumnType),
     /// The bytes of a text value that is not valid UTF-8, which `Value::Text` cannot hold.
     Raw(Vec<u8>),
 }
 
-impl Field {
-    fn of(row: &Row, column: usize) -> Field {
+impl ResultField {
+    fn of(row: &Row, column: usize) -> ResultField {
         let declared = if row.is_boolean(column) {
-            Declared::Boolean
+            GoColumnType::Boolean
         } else if row.is_date(column) {
-            Declared::Date
+            GoColumnType::Date
         } else {
-            Declared::Other
+            GoColumnType::Other
         };
         match row.get(column) {
-            Ok(value) => Field::Value(value, declared),
-            Err(_) => Field::Raw(row.text_bytes(column).unwrap_or_default().into()),
+            Ok(value) => ResultField::Value(value, declared),
+            Err(_) => ResultField::Raw(row.text_bytes(column).unwrap_or_default().into()),
         }
     }
 }
 
-/// Writes the rows of one query result in a given [`Format`].
+/// Writes the rows of one query result in a given [`OutputFormat`].
 pub struct Printer<'a, W: Write> {
     out: &'a mut W,
-    format: &'a Format,
+    format: &'a OutputFormat,
     /// Whether the output goes to a terminal, where control characters are shown as escapes. The printer must
     /// know this to align columns, because an escape is wider than its character.
     is_terminal: bool,
@@ -164,7 +168,7 @@ pub struct Printer<'a, W: Write> {
 
 impl<'a, W: Write> Printer<'a, W> {
     /// Starts a result. Nothing is written until the first row arrives.
-    pub fn new(out: &'a mut W, format: &'a Format, is_terminal: bool) -> Printer<'a, W> {
+    pub fn new(out: &'a mut W, format: &'a OutputFormat, is_terminal: bool) -> Printer<'a, W> {
         Printer { out, format, is_terminal, names: Vec::new(), printed: 0, grid: None }
     }
 
@@ -178,7 +182,7 @@ impl<'a, W: Write> Printer<'a, W> {
         if self.is_empty() {
             self.begin(row.columns().map(Cow::into_owned).collect())?;
         }
-        self.fields(&(0..row.len()).map(|column| Field::of(row, column)).collect::<Vec<_>>())
+        self.fields(&(0..row.len()).map(|column| ResultField::of(row, column)).collect::<Vec<_>>())
     }
 
     /// Finishes the result, for example with the bottom line of a table or the closing bracket of a JSON
@@ -186,29 +190,32 @@ impl<'a, W: Write> Printer<'a, W> {
     pub fn end(self) -> io::Result<()> {
         match (self.grid, &self.format.mode) {
             (Some(grid), _) => grid.end(self.out),
-            (_, Mode::Json) => writeln!(self.out, "{}]", if self.printed == 0 { "[" } else { "" }),
+            (_, OutputMode::Json) => writeln!(self.out, "{}]", if self.printed == 0 { "[" } else { "" }),
             _ => Ok(()),
         }
     }
 
     fn begin(&mut self, mut names: Vec<String>) -> io::Result<()> {
-        let Format { mode, has_header, .. } = self.format;
+        let OutputFormat { mode, has_header, .. } = self.format;
         match mode {
-            Mode::Grid(style) => {
+            OutputMode::Grid(style) => {
                 let names = names.iter().map(|name| self.cell(name.as_bytes())).collect();
                 self.grid =
                     Some(Grid::new(*style, names, *style != Style::Column || *has_header != Some(false)));
             }
-            Mode::Tabular | Mode::Tabs | Mode::Csv | Mode::Quote if *has_header == Some(true) => {
-                let field = |name: &String| Field::Value(Value::Text(name.clone()), Declared::Other);
+            OutputMode::Tabular | OutputMode::Tabs | OutputMode::Csv | OutputMode::Quote
+                if *has_header == Some(true) =>
+            {
+                let field =
+                    |name: &String| ResultField::Value(Value::Text(name.clone()), GoColumnType::Other);
                 self.separated(&names.iter().map(field).collect::<Vec<_>>())?;
             }
-            Mode::Json => {
+            OutputMode::Json => {
                 for name in &mut names {
                     *name = json_text(name);
                 }
             }
-            Mode::Line if self.is_terminal => {
+            OutputMode::Line if self.is_terminal => {
                 for name in &mut names {
                     *name = one_line(name);
                 }
@@ -219,27 +226,29 @@ impl<'a, W: Write> Printer<'a, W> {
         Ok(())
     }
 
-    fn fields(&mut self, fields: &[Field]) -> io::Result<()> {
+    fn fields(&mut self, fields: &[ResultField]) -> io::Result<()> {
         let format = self.format;
         let is_first = self.is_empty();
         self.printed += 1;
         match &format.mode {
-            Mode::Tabular | Mode::Tabs | Mode::Csv | Mode::Quote => self.separated(fields),
-            Mode::Grid(_) => {
+            OutputMode::Tabular | OutputMode::Tabs | OutputMode::Csv | OutputMode::Quote => {
+                self.separated(fields)
+            }
+            OutputMode::Grid(_) => {
                 let cells = fields.iter().map(|field| self.cell(&format.show(field))).collect();
                 match &mut self.grid {
                     Some(grid) => grid.row(self.out, cells),
                     None => Ok(()),
                 }
             }
-            Mode::Json => {
+            OutputMode::Json => {
                 self.out.write_all(if is_first { b"[{" } else { b",\n{" })?;
                 for (position, (name, field)) in self.names.iter().zip(fields).enumerate() {
                     write!(self.out, "{}{name}:{}", if position > 0 { "," } else { "" }, json(field))?;
                 }
                 self.out.write_all(b"}")
             }
-            Mode::Line => {
+            OutputMode::Line => {
                 if !is_first {
                     writeln!(self.out)?;
                 }
@@ -251,18 +260,18 @@ impl<'a, W: Write> Printer<'a, W> {
                 }
                 Ok(())
             }
-            Mode::Insert(table) => {
+            OutputMode::Insert(table) => {
                 write!(self.out, "INSERT INTO {} VALUES(", identifier(table))?;
                 self.joined(fields, ",", ");\n")
             }
         }
     }
 
-    fn separated(&mut self, fields: &[Field]) -> io::Result<()> {
+    fn separated(&mut self, fields: &[ResultField]) -> io::Result<()> {
         self.joined(fields, self.format.separator(), self.format.row_separator.as_deref().unwrap_or("\n"))
     }
 
-    fn joined(&mut self, fields: &[Field], separator: &str, end: &str) -> io::Result<()> {
+    fn joined(&mut self, fields: &[ResultField], separator: &str, end: &str) -> io::Result<()> {
         for (position, field) in fields.iter().enumerate() {
             self.out.write_all(if position > 0 { separator.as_bytes() } else { b"" })?;
             self.out.write_all(&self.format.show(field))?;
@@ -274,7 +283,7 @@ impl<'a, W: Write> Printer<'a, W> {
     /// escaped. In a terminal, tabs and other control characters except LF are escaped.
     fn cell(&self, text: &[u8]) -> Vec<u8> {
         let mut cell = text.to_vec();
-        if self.format.mode == Mode::Grid(Style::Markdown) {
+        if self.format.mode == OutputMode::Grid(Style::Markdown) {
             cell = replaced(&replaced(&cell, b'|', "\\|"), b'\n', "<br>");
         }
         if self.is_terminal { printable(&cell).replace('\t', "\\t").into_bytes() } else { cell }
@@ -295,25 +304,25 @@ fn float(number: f64) -> String {
     }
 }
 
-fn plain(field: &Field) -> Cow<'_, [u8]> {
+fn plain(field: &ResultField) -> Cow<'_, [u8]> {
     match field {
-        Field::Raw(text) => text.into(),
-        Field::Value(Value::Text(text), _) => text.as_bytes().into(),
-        Field::Value(Value::Float(number), _) => float(*number).into_bytes().into(),
-        Field::Value(value, _) => literal(value).into_bytes().into(),
+        ResultField::Raw(text) => text.into(),
+        ResultField::Value(Value::Text(text), _) => text.as_bytes().into(),
+        ResultField::Value(Value::Float(number), _) => float(*number).into_bytes().into(),
+        ResultField::Value(value, _) => literal(value).into_bytes().into(),
     }
 }
 
-fn json(field: &Field) -> String {
+fn json(field: &ResultField) -> String {
     match field {
-        Field::Value(Value::Null, _) => "null".into(),
-        Field::Value(Value::Integer(number), _) => number.to_string(),
-        Field::Value(Value::Float(number), _) => float(*number),
-        Field::Value(Value::Text(text), _) => json_text(text),
-        Field::Value(Value::Blob(bytes), _) => format!("\"{}\"", hex::encode(bytes)),
+        ResultField::Value(Value::Null, _) => "null".into(),
+        ResultField::Value(Value::Integer(number), _) => number.to_string(),
+        ResultField::Value(Value::Float(number), _) => float(*number),
+        ResultField::Value(Value::Text(text), _) => json_text(text),
+        ResultField::Value(Value::Blob(bytes), _) => format!("\"{}\"", hex::encode(bytes)),
         // A JSON string cannot contain raw bytes. Write each invalid byte as a lone surrogate, as Python's
         // `surrogateescape` does.
-        Field::Raw(text) => {
+        ResultField::Raw(text) => {
             let mut escaped = String::new();
             for chunk in text.utf8_chunks() {
                 let valid = json_text(&chunk.valid());
@@ -351,7 +360,7 @@ fn text_literal(text: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    fn print(format: &Format, rows: Vec<[Field; 2]>) -> Vec<u8> {
+    fn print(format: &OutputFormat, rows: Vec<[ResultField; 2]>) -> Vec<u8> {
         let mut out = Vec::new();
         let mut printer = Printer::new(&mut out, format, false);
         if !rows.is_empty() {
@@ -364,12 +373,12 @@ mod tests {
         out
     }
 
-    fn format(mode: &str) -> Format {
-        Format::new(Mode::parse(mode, Some("a b")).unwrap())
+    fn format(mode: &str) -> OutputFormat {
+        OutputFormat::new(OutputMode::parse(mode, Some("a b")).unwrap())
     }
 
-    fn field(value: Value) -> Field {
-        Field::Value(value, Declared::Other)
+    fn field(value: Value) -> ResultField {
+        ResultField::Value(value, GoColumnType::Other)
     }
 
     #[test]
@@ -412,7 +421,7 @@ mod tests {
 
     #[test]
     fn every_mode_keeps_the_bytes_of_a_text() {
-        let row = || vec![[field(Value::Integer(1)), Field::Raw(b"a\xff\0b".to_vec())]];
+        let row = || vec![[field(Value::Integer(1)), ResultField::Raw(b"a\xff\0b".to_vec())]];
         let has = |mode, part: &[u8]| memchr::memmem::find(&print(&format(mode), row()), part).is_some();
         for mode in ["tabular", "tabs", "csv", "table", "box", "column", "markdown", "line"] {
             assert!(has(mode, b"a\xff\0b"), "{mode}");
@@ -423,7 +432,7 @@ mod tests {
 
     #[test]
     fn csv_tells_null_from_a_text_that_looks_like_it() {
-        let format = Format { null: Some("NULL".into()), separator: Some(";".into()), ..format("csv") };
+        let format = OutputFormat { null: Some("NULL".into()), separator: Some(";".into()), ..format("csv") };
         let text = |text: &str| field(Value::Text(text.into()));
         let rows =
             vec![[field(Value::Null), text("NULL")], [text(""), text("a;b")], [text("a,b"), text("c")]];

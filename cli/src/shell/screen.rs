@@ -15,23 +15,23 @@ use anyhow::{Context, Result};
 
 /// The buffered destination of the shell's results: standard output, or a file from `.output` or `.once`. If
 /// the destination is a terminal, everything written to it passes through [`printable`].
-pub struct Destination {
+pub struct ShellOutput {
     out: BufWriter<Box<dyn Write>>,
     pub is_terminal: bool,
 }
 
-impl Destination {
-    pub fn stdout() -> Destination {
-        Destination::new(stdout())
+impl ShellOutput {
+    pub fn stdout() -> ShellOutput {
+        ShellOutput::new(stdout())
     }
 
     /// Opens the file `path` as a destination. The file is created, or truncated if it exists.
-    pub fn file(path: &str) -> Result<Destination> {
-        File::create(path).map(Destination::new).with_context(|| path.to_owned())
+    pub fn file(path: &str) -> Result<ShellOutput> {
+        File::create(path).map(ShellOutput::new).with_context(|| path.to_owned())
     }
 
-    fn new(out: impl Write + IsTerminal + 'static) -> Destination {
-        Destination { is_terminal: out.is_terminal(), out: BufWriter::new(Box::new(out)) }
+    fn new(out: impl Write + IsTerminal + 'static) -> ShellOutput {
+        ShellOutput { is_terminal: out.is_terminal(), out: BufWriter::new(Box::new(out)) }
     }
 
     /// Writes `name` on a line of its own. In a terminal, line breaks and tabs in the name are escaped, so
@@ -42,7 +42,7 @@ impl Destination {
     }
 }
 
-impl Write for Destination {
+impl Write for ShellOutput {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.is_terminal {
             self.out.write_all(printable(bytes).as_bytes())?;

@@ -19,23 +19,23 @@ use std::path::Path;
 use anyhow::{Context, anyhow};
 use dqlite::tooling::sql_text::first_words;
 
-use super::Session;
-use super::commands::Next;
+use super::ShellSession;
+use super::commands::AfterCommand;
 use super::screen::warn;
-use super::splitter::{STATEMENT_SIZE_MAX, Splitter, Statement};
-use super::text::{BYTE_ORDER_MARK, Encoding, Piece, Problem, Text};
-use crate::failure::Failure;
-use crate::halfway::Leftover;
+use super::splitter::{CompleteStatement, STATEMENT_SIZE_MAX, Splitter};
+use super::text::{BYTE_ORDER_MARK, FileEncoding, LinePiece, LineProblem, TextReader};
+use crate::failure::SqlWorkError;
+use crate::interruption::Leftover;
 
 /// The maximum nesting depth of `.read`. The limit stops a file that reads itself.
 const READ_DEPTH_MAX: usize = 10;
 
 /// The parsing state of one input, such as a script file, which is carried from one line to the next.
 #[derive(Default)]
-pub struct Input {
+pub struct ScriptInput {
     /// The text that precedes a line number in messages, such as `schema.sql:` or `line `. `None` for typed
     /// input, whose messages have no line numbers.
-    place: Option<String>,
+    line_prefix: Option<String>,
     splitter: Splitter,
     line: u64,
     /// The number of bytes read so far from the current line.
@@ -45,14 +45,18 @@ pub struct Input {
     executed: u64,
 }
 
-impl Input {
+impl ScriptInput {
     /// Returns the initial state for input that is typed in a terminal or passed as an argument.
-    pub fn typed() -> Input {
-        Input::new(None, true)
+    pub fn typed() -> ScriptInput {
+        ScriptInput::new(None, true)
     }
 
-    fn new(place: Option<&str>, is_verbatim: bool) -> Input {
-        Input { place: place.map(str::to_owned), splitter: Splitter::new(is_verbatim), ..Input::default() }
+    fn new(place: Option<&str>, is_verbatim: bool) -> ScriptInput {
+        ScriptInput {
+            line_prefix: place.map(str::to_owned),
+            splitter: Splitter::new(is_verbatim),
+            ..ScriptInput::default()
+        }
     }
 
     /// Returns whether the input is between statements, with no unfinished statement or comment.
@@ -60,20 +64,20 @@ impl Input {
         self.splitter.is_empty()
     }
 
-    fn at(&self, line: u64, failure: Failure) -> Failure {
-        match &self.place {
+    fn at(&self, line: u64, failure: SqlWorkError) -> SqlWorkError {
+        match &self.line_prefix {
             Some(place) => failure.at(place, line),
             None => failure,
         }
     }
 
-    fn refuse(&self, problem: Problem) -> Failure {
+    fn refuse(&self, problem: LineProblem) -> SqlWorkError {
         self.at(problem.line, anyhow!(problem.text).into())
     }
 
     /// Updates the line number and line size for `piece`. Fails if the piece contains NUL, or makes its line
     /// longer than a statement may be.
-    fn admit(&mut self, piece: &Piece) -> Result<(), Problem> {
+    fn admit(&mut self, piece: &LinePiece) -> Result<(), LineProblem> {
         self.line_size = piece.bytes.len() + if piece.line == self.line { self.line_size } else { 0 };
         self.line = piece.line;
         let text = if piece.bytes.contains(&0) {
@@ -84,7 +88,7 @@ impl Input {
         } else {
             return Ok(());
         };
-        Err(Problem { line: piece.line, text })
+        Err(LineProblem { line: piece.line, text })
     }
 }
 
@@ -93,11 +97,11 @@ impl Input {
 ///
 /// A file that is read byte for byte, such as the output of `.dump`, has no encoding to violate and is not
 /// scanned.
-fn check(mut file: &File, encoding: Encoding) -> Result<(), Problem> {
-    let unreadable = |error: std::io::Error| Problem { line: 1, text: error.to_string() };
+fn check(mut file: &File, encoding: FileEncoding) -> Result<(), LineProblem> {
+    let unreadable = |error: std::io::Error| LineProblem { line: 1, text: error.to_string() };
     let start = file.stream_position().map_err(unreadable)?;
-    let mut text = Text::new(file, encoding)?;
-    let mut input = Input::typed();
+    let mut text = TextReader::new(file, encoding)?;
+    let mut input = ScriptInput::typed();
     while !text.is_verbatim()
         && let Some(piece) = text.next()?
     {
@@ -107,19 +111,19 @@ fn check(mut file: &File, encoding: Encoding) -> Result<(), Problem> {
     Ok(())
 }
 
-impl Session<'_> {
+impl ShellSession<'_> {
     /// Executes the script in `file` until its end, a `.quit`, or the first failure. An error message starts
     /// with `place` and a line number. For a failed statement, that is the statement's last line.
-    pub fn read(&mut self, file: &File, encoding: Encoding, place: &str) -> Result<(), Failure> {
-        let refuse = |problem: Problem, state: &str| {
-            Failure::Other(anyhow!("{}. {state}", problem.text)).at(place, problem.line)
+    pub fn read(&mut self, file: &File, encoding: FileEncoding, place: &str) -> Result<(), SqlWorkError> {
+        let refuse = |problem: LineProblem, state: &str| {
+            SqlWorkError::Other(anyhow!("{}. {state}", problem.text)).at(place, problem.line)
         };
         let untouched = |problem| refuse(problem, "Nothing of this input was executed");
         if file.metadata().is_ok_and(|found| found.is_file()) {
             check(file, encoding).map_err(untouched)?;
         }
-        let mut text = Text::new(file, encoding).map_err(untouched)?;
-        let mut input = Input::new(Some(place), text.is_verbatim());
+        let mut text = TextReader::new(file, encoding).map_err(untouched)?;
+        let mut input = ScriptInput::new(Some(place), text.is_verbatim());
         let stopped = |problem| refuse(problem, "The statements before this line were executed");
         while let Some(piece) = text.next().map_err(stopped)? {
             let is_first = piece.line != input.line;
@@ -133,9 +137,9 @@ impl Session<'_> {
 
     /// Adds whole `lines` to `input`, and executes each statement and dot command that is complete. Returns
     /// false if the user has asked to quit.
-    pub fn feed_lines(&mut self, input: &mut Input, lines: &str) -> Result<bool, Failure> {
+    pub fn feed_lines(&mut self, input: &mut ScriptInput, lines: &str) -> Result<bool, SqlWorkError> {
         for bytes in lines.split_inclusive('\n').map(str::as_bytes) {
-            let piece = Piece { bytes, line: input.line + 1, ends_line: true };
+            let piece = LinePiece { bytes, line: input.line + 1, ends_line: true };
             input.admit(&piece).map_err(|problem| input.refuse(problem))?;
             if !self.feed(input, &piece, true)? {
                 return Ok(false);
@@ -146,8 +150,8 @@ impl Session<'_> {
 
     /// Handles the end of `input`: executes a last statement that has no semicolon, and warns of a comment
     /// that was never closed.
-    pub fn finish(&mut self, input: &mut Input) -> Result<(), Failure> {
-        if let (Some(line), Some(place)) = (input.splitter.open_comment(), &input.place) {
+    pub fn finish(&mut self, input: &mut ScriptInput) -> Result<(), SqlWorkError> {
+        if let (Some(line), Some(place)) = (input.splitter.open_comment(), &input.line_prefix) {
             warn(&format!("{place}{line}: this comment is never closed, so all that follows is ignored"));
         }
         match input.splitter.finish(input.line).map_err(|problem| input.refuse(problem))? {
@@ -158,7 +162,12 @@ impl Session<'_> {
 
     /// Processes one line, or one part of a long line. `begins_line` says whether `piece` is the start of its
     /// line. Returns false after `.quit` or `.exit`.
-    fn feed(&mut self, input: &mut Input, piece: &Piece, begins_line: bool) -> Result<bool, Failure> {
+    fn feed(
+        &mut self,
+        input: &mut ScriptInput,
+        piece: &LinePiece,
+        begins_line: bool,
+    ) -> Result<bool, SqlWorkError> {
         let mut bytes = piece.bytes;
         if begins_line && input.is_empty() {
             let line = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes).trim_ascii();
@@ -167,8 +176,8 @@ impl Session<'_> {
                 Some(b'.') => {
                     let done = match str::from_utf8(line) {
                         Ok(line) if piece.ends_line => self.command(line),
-                        Ok(_) => Err(Failure::Other(anyhow!("the command is too long"))),
-                        Err(_) => Err(Failure::Other(anyhow!("the command is not UTF-8"))),
+                        Ok(_) => Err(SqlWorkError::Other(anyhow!("the command is too long"))),
+                        Err(_) => Err(SqlWorkError::Other(anyhow!("the command is not UTF-8"))),
                     };
                     let goes_on = done.map_err(|failure| input.at(piece.line, failure))?;
                     self.count(input, self.shell.may_commit);
@@ -185,9 +194,13 @@ impl Session<'_> {
         }
     }
 
-    fn execute_at(&mut self, input: &mut Input, statement: &Statement) -> Result<(), Failure> {
+    fn execute_at(
+        &mut self,
+        input: &mut ScriptInput,
+        statement: &CompleteStatement,
+    ) -> Result<(), SqlWorkError> {
         if statement.has_raw_text && !std::mem::replace(&mut input.has_raw_text, true) {
-            let place = input.place.as_deref().unwrap_or_default();
+            let place = input.line_prefix.as_deref().unwrap_or_default();
             let line = input.line;
             warn(&format!("{place}{line}: a text is not UTF-8. Such texts are stored with their bytes"));
         }
@@ -205,10 +218,10 @@ impl Session<'_> {
 
     /// Counts a statement or dot command that has succeeded. If `may_commit` is true and no transaction
     /// remains open, records this position as the point up to which the input is committed.
-    fn count(&mut self, input: &mut Input, may_commit: bool) {
+    fn count(&mut self, input: &mut ScriptInput, may_commit: bool) {
         input.executed += 1;
         if may_commit && !self.shell.connection.is_in_transaction() {
-            let place = match &input.place {
+            let place = match &input.line_prefix {
                 Some(place) => format!("a statement in {place}{}", input.line),
                 None => format!("statement {}", input.executed),
             };
@@ -218,16 +231,16 @@ impl Session<'_> {
         self.shell.left = None;
     }
 
-    fn command(&mut self, line: &str) -> Result<bool, Failure> {
+    fn command(&mut self, line: &str) -> Result<bool, SqlWorkError> {
         let writes = || line.starts_with(".im");
         match self.until_interrupt(writes, async |shell| shell.command(line).await)? {
-            Next::Continue => Ok(true),
-            Next::Quit => Ok(false),
-            Next::Read(path, encoding) => self.read_file(&path, encoding).map(|()| true),
+            AfterCommand::Continue => Ok(true),
+            AfterCommand::Quit => Ok(false),
+            AfterCommand::Read(path, encoding) => self.read_file(&path, encoding).map(|()| true),
         }
     }
 
-    fn read_file(&mut self, path: &Path, encoding: Encoding) -> Result<(), Failure> {
+    fn read_file(&mut self, path: &Path, encoding: FileEncoding) -> Result<(), SqlWorkError> {
         if self.depth == READ_DEPTH_MAX {
             return Err(anyhow!("{}: too many files read one another", path.display()).into());
         }

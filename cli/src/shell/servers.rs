@@ -12,17 +12,17 @@ use anyhow::{Context, anyhow};
 use dqlite::tooling::data_directory::is_wildcard;
 use dqlite::{Role, Server};
 
-use super::output::Mode;
+use super::output::OutputMode;
 use super::statements::Shell;
 use crate::cluster::arguments::{find, role_name};
 use crate::datadir::recover::reconfigure;
-use crate::failure::Failure;
+use crate::failure::SqlWorkError;
 use crate::output::json_text;
 
 impl Shell {
     /// Executes `words` if they are one of the dot commands for managing servers. Returns false for any other
     /// command, and for wrong numbers of arguments.
-    pub async fn server_command(&mut self, words: &[&str]) -> Result<bool, Failure> {
+    pub async fn server_command(&mut self, words: &[&str]) -> Result<bool, SqlWorkError> {
         match *words {
             [".cluster"] => self.cluster().await?,
             [".leader"] => {
@@ -60,21 +60,21 @@ impl Shell {
     }
 
     /// Returns the id of the cluster member that `server` names, either by id or by address.
-    async fn id_of(&self, server: &str) -> Result<u64, Failure> {
+    async fn id_of(&self, server: &str) -> Result<u64, SqlWorkError> {
         Ok(find(&self.client.servers().await?, server)?.id)
     }
 
-    async fn cluster(&mut self) -> Result<(), Failure> {
+    async fn cluster(&mut self) -> Result<(), SqlWorkError> {
         let servers = self.client.servers().await?;
-        let text = if self.format.mode == Mode::Json { as_json(&servers) } else { as_lines(&servers) };
+        let text = if self.format.mode == OutputMode::Json { as_json(&servers) } else { as_lines(&servers) };
         Ok(self.out.write_all(text.as_bytes())?)
     }
 
-    async fn describe(&mut self, address: &str) -> Result<(), Failure> {
+    async fn describe(&mut self, address: &str) -> Result<(), SqlWorkError> {
         let found = self.client.describe(address).await?;
         let domain = found.failure_domain;
         let weight = found.weight;
-        if self.format.mode == Mode::Json {
+        if self.format.mode == OutputMode::Json {
             writeln!(self.out, "{{\n\t\"FailureDomain\": {domain},\n\t\"Weight\": {weight}\n}}")?;
         } else {
             writeln!(self.out, "{address}|{domain}|{weight}")?;

@@ -29,7 +29,7 @@ use std::ffi::CStr;
 
 use dqlite::tooling::sql_text::{first_words, is_complete};
 
-use super::text::{BYTE_ORDER_MARK, Problem};
+use super::text::{BYTE_ORDER_MARK, LineProblem};
 
 /// The maximum size of a statement in bytes. With this limit, the statement and the client's copy of it fit
 /// into 1 GB of memory.
@@ -40,7 +40,7 @@ const OPEN_TRIGGER: &[u8] = b"CREATE TRIGGER t;";
 
 /// The state of the tokenizer: the kind of token that the last byte belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-enum Token {
+enum SplitterState {
     #[default]
     Other,
     Word,
@@ -59,31 +59,33 @@ enum Token {
     Star,
 }
 
-impl Token {
-    fn next(self, byte: u8) -> Token {
+impl SplitterState {
+    fn next(self, byte: u8) -> SplitterState {
         let is_letter = byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$' | 0x80..);
         match (self, byte) {
-            (Token::Quoted(end), _) if byte == end => Token::Other,
-            (Token::LineComment, b'\n') | (Token::Star, b'/') => Token::Other,
-            (Token::Index, b')' | b' ' | b'\t'..=b'\r') => Token::Other,
-            (Token::Quoted(_) | Token::LineComment | Token::Index, _) => self,
-            (Token::BlockComment | Token::Star, b'*') => Token::Star,
-            (Token::BlockComment | Token::Star, _) | (Token::Slash, b'*') => Token::BlockComment,
-            (Token::Dash, b'-') => Token::LineComment,
-            (Token::Variable, b'(') => Token::Index,
-            (Token::Word | Token::Variable, _) if is_letter => self,
-            (_, b'$' | b'@' | b':' | b'#') => Token::Variable,
-            (_, b'\'' | b'"' | b'`') => Token::Quoted(byte),
-            (_, b'[') => Token::Quoted(b']'),
-            (_, b'-') => Token::Dash,
-            (_, b'/') => Token::Slash,
-            _ if is_letter => Token::Word,
-            _ => Token::Other,
+            (SplitterState::Quoted(end), _) if byte == end => SplitterState::Other,
+            (SplitterState::LineComment, b'\n') | (SplitterState::Star, b'/') => SplitterState::Other,
+            (SplitterState::Index, b')' | b' ' | b'\t'..=b'\r') => SplitterState::Other,
+            (SplitterState::Quoted(_) | SplitterState::LineComment | SplitterState::Index, _) => self,
+            (SplitterState::BlockComment | SplitterState::Star, b'*') => SplitterState::Star,
+            (SplitterState::BlockComment | SplitterState::Star, _) | (SplitterState::Slash, b'*') => {
+                SplitterState::BlockComment
+            }
+            (SplitterState::Dash, b'-') => SplitterState::LineComment,
+            (SplitterState::Variable, b'(') => SplitterState::Index,
+            (SplitterState::Word | SplitterState::Variable, _) if is_letter => self,
+            (_, b'$' | b'@' | b':' | b'#') => SplitterState::Variable,
+            (_, b'\'' | b'"' | b'`') => SplitterState::Quoted(byte),
+            (_, b'[') => SplitterState::Quoted(b']'),
+            (_, b'-') => SplitterState::Dash,
+            (_, b'/') => SplitterState::Slash,
+            _ if is_letter => SplitterState::Word,
+            _ => SplitterState::Other,
         }
     }
 
     fn is_comment(self) -> bool {
-        matches!(self, Token::LineComment | Token::BlockComment | Token::Star)
+        matches!(self, SplitterState::LineComment | SplitterState::BlockComment | SplitterState::Star)
     }
 }
 
@@ -96,7 +98,7 @@ struct LineEnds {
 
 /// A complete SQL statement, ready to be executed.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Statement {
+pub struct CompleteStatement {
     pub sql: String,
     /// Whether the input had a string literal that is not valid UTF-8. In `sql`, such a literal is replaced
     /// by an expression that yields the same bytes.
@@ -110,7 +112,7 @@ pub struct Splitter {
     is_verbatim: bool,
     line_ends: LineEnds,
     text: Vec<u8>,
-    token: Token,
+    token: SplitterState,
     /// Whether a statement has started, which means that the input since the previous statement has more than
     /// whitespace, semicolons and comments.
     has_statement: bool,
@@ -132,29 +134,29 @@ impl Splitter {
 
     /// Returns whether the splitter is between statements, with no unfinished statement or comment.
     pub fn is_empty(&self) -> bool {
-        !self.has_statement && self.token == Token::Other
+        !self.has_statement && self.token == SplitterState::Other
     }
 
     /// If the input so far ends inside a block comment, returns the line on which that comment starts.
     pub fn open_comment(&self) -> Option<u64> {
-        matches!(self.token, Token::BlockComment | Token::Star).then_some(self.token_line)
+        matches!(self.token, SplitterState::BlockComment | SplitterState::Star).then_some(self.token_line)
     }
 
     /// Consumes `bytes`, which belong to line number `line`, until a statement is complete, and returns that
     /// statement. `bytes` is advanced past the consumed part, so call this method again for the rest. Returns
     /// `None` once all bytes are consumed without completing a statement.
-    pub fn push(&mut self, bytes: &mut &[u8], line: u64) -> Result<Option<Statement>, Problem> {
+    pub fn push(&mut self, bytes: &mut &[u8], line: u64) -> Result<Option<CompleteStatement>, LineProblem> {
         if self.text.len() + bytes.len() > STATEMENT_SIZE_MAX {
             let cause = format!("the statement is too long: the limit is {} MiB", STATEMENT_SIZE_MAX >> 20);
             return Err(self.unfinished(&cause));
         }
         while !bytes.is_empty() {
-            if let Token::Quoted(end) = self.token {
+            if let SplitterState::Quoted(end) = self.token {
                 let found = memchr::memchr(end, bytes);
                 let (quoted, rest) = bytes.split_at(found.map_or(bytes.len(), |end| end + 1));
                 self.text.extend_from_slice(quoted);
                 *bytes = rest;
-                self.token = found.map_or(self.token, |_| Token::Other);
+                self.token = found.map_or(self.token, |_| SplitterState::Other);
             } else if self.is_empty() && bytes.starts_with(BYTE_ORDER_MARK) {
                 // Skip a byte order mark between statements. Concatenated files can have one each, and
                 // `sqlite3_complete` would take the mark for part of a word.
@@ -170,25 +172,25 @@ impl Splitter {
 
     /// Handles the end of the input: returns the last statement if it had no semicolon. Fails if a quote is
     /// still open.
-    pub fn finish(&mut self, line: u64) -> Result<Option<Statement>, Problem> {
+    pub fn finish(&mut self, line: u64) -> Result<Option<CompleteStatement>, LineProblem> {
         match self.token {
-            Token::Quoted(_) => Err(self.unfinished("the input ends within a statement")),
-            Token::Dash | Token::Slash => self.take(b"", line).map(Some),
+            SplitterState::Quoted(_) => Err(self.unfinished("the input ends within a statement")),
+            SplitterState::Dash | SplitterState::Slash => self.take(b"", line).map(Some),
             _ if self.has_statement => self.take(b"", line).map(Some),
             _ => Ok(None),
         }
     }
 
-    fn unfinished(&self, cause: &str) -> Problem {
+    fn unfinished(&self, cause: &str) -> LineProblem {
         let text = match self.token {
-            Token::Quoted(end) => format!(
+            SplitterState::Quoted(end) => format!(
                 "{cause}. A quote is never closed: the {} for the one in line {} is missing, or an earlier \
                  one",
                 end as char, self.token_line
             ),
             _ => cause.to_owned(),
         };
-        Problem { line: self.first_line, text }
+        LineProblem { line: self.first_line, text }
     }
 
     /// Consumes and returns one byte outside of quotes. Unless the splitter is verbatim, a lone CR is
@@ -211,7 +213,10 @@ impl Splitter {
         let before = self.token;
         let token = self.token.next(byte);
         self.token = token;
-        if matches!((before, token), (_, Token::Quoted(_)) | (Token::Slash, Token::BlockComment)) {
+        if matches!(
+            (before, token),
+            (_, SplitterState::Quoted(_)) | (SplitterState::Slash, SplitterState::BlockComment)
+        ) {
             self.token_line = line;
         }
         if !self.has_statement {
@@ -220,16 +225,17 @@ impl Splitter {
                 return false;
             }
             let is_blank = matches!(byte, b';' | b' ' | b'\t'..=b'\r');
-            if is_blank && before == Token::Other {
+            if is_blank && before == SplitterState::Other {
                 return false;
             }
             // A first `-` or `/` does not start a statement yet, because the next byte may turn it into a
             // comment.
-            self.has_statement = before != Token::Other || !matches!(token, Token::Dash | Token::Slash);
+            self.has_statement = before != SplitterState::Other
+                || !matches!(token, SplitterState::Dash | SplitterState::Slash);
             self.first_line = line;
         }
         self.text.push(byte);
-        byte == b';' && token == Token::Other && self.is_complete()
+        byte == b';' && token == SplitterState::Other && self.is_complete()
     }
 
     fn is_complete(&mut self) -> bool {
@@ -246,10 +252,10 @@ impl Splitter {
 
     /// Returns the accumulated statement, and resets the splitter for the next one. `rest` is the remainder
     /// of the statement's last line, whose ending shows which line endings the script uses.
-    fn take(&mut self, rest: &[u8], line: u64) -> Result<Statement, Problem> {
+    fn take(&mut self, rest: &[u8], line: u64) -> Result<CompleteStatement, LineProblem> {
         let mut text = std::mem::take(&mut self.text);
         text.shrink_to_fit();
-        self.token = Token::Other;
+        self.token = SplitterState::Other;
         self.has_statement = false;
         self.checked = 0;
         if !self.is_verbatim {
@@ -258,13 +264,13 @@ impl Splitter {
             convert_line_ends(&mut text, LineEnds { has_crlf, has_cr });
         }
         match String::from_utf8(text) {
-            Ok(sql) => Ok(Statement { sql, has_raw_text: false }),
+            Ok(sql) => Ok(CompleteStatement { sql, has_raw_text: false }),
             Err(error) => match with_texts_as_bytes(error.as_bytes()) {
-                Some(sql) => Ok(Statement { sql, has_raw_text: true }),
+                Some(sql) => Ok(CompleteStatement { sql, has_raw_text: true }),
                 None => {
                     let text = "a name, a comment or a definition is not UTF-8. Name the encoding of the \
                                 file, as in --encoding windows-1252";
-                    Err(Problem { line, text: text.into() })
+                    Err(LineProblem { line, text: text.into() })
                 }
             },
         }
@@ -298,10 +304,10 @@ fn convert_line_ends(text: &mut Vec<u8>, ends: LineEnds) {
 /// and `ALTER`, because SQLite would store the rewritten text in the schema.
 fn with_texts_as_bytes(mut text: &[u8]) -> Option<String> {
     let mut sql = Vec::new();
-    let mut token = Token::Other;
+    let mut token = SplitterState::Other;
     while let [byte, rest @ ..] = text {
         let next = token.next(*byte);
-        if next != Token::Quoted(b'\'') {
+        if next != SplitterState::Quoted(b'\'') {
             sql.push(*byte);
             text = rest;
             token = next;
@@ -322,7 +328,7 @@ fn with_texts_as_bytes(mut text: &[u8]) -> Option<String> {
             Err(_) => sql.extend_from_slice(format!("(X'{}'||'')", hex::encode(&value)).as_bytes()),
         }
         text = rest;
-        token = Token::Other;
+        token = SplitterState::Other;
     }
     String::from_utf8(sql).ok().filter(|sql| !["CREATE", "ALTER"].contains(&&*first_words(sql)[0]))
 }

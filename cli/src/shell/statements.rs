@@ -15,12 +15,12 @@ use anyhow::anyhow;
 use dqlite::tooling::sql_text::{first_words, outline};
 use dqlite::{Client, Connection, Error, ReadMode, Value, params};
 
-use super::output::{Format, Printer};
-use super::screen::{Destination, warn};
-use super::text::Encoding;
+use super::output::{OutputFormat, Printer};
+use super::screen::{ShellOutput, warn};
+use super::text::FileEncoding;
 use crate::cluster::arguments::explain_read;
-use crate::failure::Failure;
-use crate::halfway::Leftover;
+use crate::failure::SqlWorkError;
+use crate::interruption::Leftover;
 
 /// Returns whether the argument `name` looks like an SQL statement or a dot command instead of a database
 /// name. If so, the user has probably forgotten the database argument.
@@ -38,12 +38,12 @@ pub struct Shell {
     /// Whether reads go to the leader, or may use another node's copy (`--max-age`). This also applies to
     /// databases that are opened later.
     pub read_mode: ReadMode,
-    pub out: Destination,
+    pub out: ShellOutput,
     /// Whether `out` was set by `.once`, and so applies only to the next statement or dot command.
     pub is_output_once: bool,
-    pub format: Format,
+    pub format: OutputFormat,
     /// The encoding of the files for `.read` and `.import`, unless the dot command names another encoding.
-    pub encoding: Encoding,
+    pub encoding: FileEncoding,
     pub shows_time: bool,
     /// Whether the shell reads from a terminal, and so can prompt the user.
     pub is_interactive: bool,
@@ -63,14 +63,14 @@ impl Shell {
         client: Client,
         database: &str,
         read_mode: ReadMode,
-        format: Format,
-        encoding: Encoding,
+        format: OutputFormat,
+        encoding: FileEncoding,
     ) -> Shell {
         Shell {
             connection: client.database(database).with_read_mode(read_mode).connection(),
             read_mode,
             client,
-            out: Destination::stdout(),
+            out: ShellOutput::stdout(),
             is_output_once: false,
             format,
             encoding,
@@ -83,7 +83,7 @@ impl Shell {
     }
 
     /// Executes one SQL statement, and prints its rows as they arrive.
-    pub async fn execute(&mut self, sql: &str) -> Result<(), Failure> {
+    pub async fn execute(&mut self, sql: &str) -> Result<(), SqlWorkError> {
         let only_reads = outline(sql).only_reads;
         self.may_commit = match self.connection.is_in_transaction() {
             true => ["COMMIT", "END", "RELEASE"].contains(&&*first_words(sql)[0]),
@@ -100,7 +100,7 @@ impl Shell {
         result
     }
 
-    async fn print_rows(&mut self, sql: &str, only_reads: bool) -> Result<(), Failure> {
+    async fn print_rows(&mut self, sql: &str, only_reads: bool) -> Result<(), SqlWorkError> {
         let is_terminal = self.out.is_terminal;
         let mut printer = Printer::new(&mut self.out, &self.format, is_terminal);
         let mut rows = self.connection.stream(sql, params![]).await?;
@@ -120,7 +120,7 @@ impl Shell {
     }
 
     /// Runs a query with one text column, and returns its values.
-    pub async fn texts(&mut self, sql: &str, params: &[Value]) -> Result<Vec<String>, Failure> {
+    pub async fn texts(&mut self, sql: &str, params: &[Value]) -> Result<Vec<String>, SqlWorkError> {
         Ok(self.connection.query_as(sql, params).await?)
     }
 
@@ -147,7 +147,7 @@ impl Shell {
     ///
     /// The failure is returned unchanged if the transaction is still usable, if the outcome of a commit is
     /// unknown, or if only writing the output has failed.
-    pub async fn with_fate_of_transaction(&mut self, failure: Failure) -> Failure {
+    pub async fn with_fate_of_transaction(&mut self, failure: SqlWorkError) -> SqlWorkError {
         if self.connection.is_transaction_lost() {
             // In a terminal, the user may have pasted further statements of this transaction. After an
             // automatic rollback, each of them would commit on its own. So leave the lost transaction open,
@@ -156,7 +156,7 @@ impl Shell {
                 // Avoid the usual message, which says that the call can be repeated. That is not true within
                 // a lost transaction.
                 let text = match &failure {
-                    Failure::Client(error) => explain_read(error),
+                    SqlWorkError::Client(error) => explain_read(error),
                     _ => failure.to_string(),
                 };
                 let text = text.trim_end_matches('.');
@@ -165,7 +165,7 @@ impl Shell {
             self.roll_back().await;
         }
         match failure {
-            Failure::Output(_) | Failure::Client(Error::Unknown(_)) => failure,
+            SqlWorkError::Output(_) | SqlWorkError::Client(Error::Unknown(_)) => failure,
             _ if self.connection.is_in_transaction() => failure,
             _ => {
                 let text = failure.to_string();
@@ -178,9 +178,9 @@ impl Shell {
     /// Cleans up after Ctrl-C has cancelled a statement or dot command, by rolling back any open transaction.
     /// Returns an error that says what may have been committed, or that the user's transaction was rolled
     /// back.
-    pub async fn interrupted(&mut self, had_transaction: bool) -> Failure {
+    pub async fn interrupted(&mut self, had_transaction: bool) -> SqlWorkError {
         self.roll_back().await;
-        Failure::Other(match &self.left {
+        SqlWorkError::Other(match &self.left {
             Some(left) => left.after(anyhow!("interrupted")),
             None if had_transaction => anyhow!("interrupted. The transaction was rolled back"),
             None => anyhow!("interrupted"),

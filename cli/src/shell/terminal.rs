@@ -19,12 +19,12 @@ use signal_hook::consts::SIGINT;
 use signal_hook::iterator::Signals;
 use tokio::sync::watch;
 
-use super::completion::Words;
+use super::completion::WordCompleter;
 use super::screen::one_line;
-use super::script::Input;
+use super::script::ScriptInput;
 use super::statements::Shell;
-use super::{Session, report};
-use crate::failure::Failure;
+use super::{ShellSession, report};
+use crate::failure::SqlWorkError;
 
 /// The time limit for looking up the current leader before each prompt. It is short, because the user is
 /// waiting for the prompt.
@@ -34,15 +34,15 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 const CONTINUATION: &str = "   ...> ";
 
 /// The `rustyline` helper, which provides only Tab completion.
-struct Keys(Words);
+struct EditorHelper(WordCompleter);
 
-impl Helper for Keys {}
-impl Validator for Keys {}
-impl Highlighter for Keys {}
-impl Hinter for Keys {
+impl Helper for EditorHelper {}
+impl Validator for EditorHelper {}
+impl Highlighter for EditorHelper {}
+impl Hinter for EditorHelper {
     type Hint = String;
 }
-impl Completer for Keys {
+impl Completer for EditorHelper {
     type Candidate = String;
 
     fn complete(
@@ -66,7 +66,7 @@ fn with_dot(input: &str) -> Option<&'static str> {
 }
 
 /// Runs the interactive shell until the user quits. `leader` is the initial text after the `@` in the prompt.
-pub fn run(session: &mut Session, leader: String) -> Result<(), Failure> {
+pub fn run(session: &mut ShellSession, leader: String) -> Result<(), SqlWorkError> {
     let mut signals = Signals::new([SIGINT]).context("cannot wait for Ctrl-C")?;
     let (sender, receiver) = watch::channel(());
     std::thread::spawn(move || {
@@ -75,18 +75,18 @@ pub fn run(session: &mut Session, leader: String) -> Result<(), Failure> {
         }
     });
     session.interrupts = Some(receiver);
-    crate::halfway::survive_ctrl_c();
+    crate::interruption::survive_ctrl_c();
     session.shell.is_interactive = true;
     // Make Tab list all candidates, as other shells do, instead of cycling through them.
     let config = Config::builder().completion_type(CompletionType::List).build();
     let editor = Editor::with_config(config).context("cannot use the terminal")?;
     println!("Enter .help for help.");
-    converse(session, editor, leader)
+    read_eval_loop(session, editor, leader)
 }
 
 /// Returns the prompt, such as `app@10.0.0.1:9001> `, and first updates `leader`, because the leader may have
 /// changed. As in `psql`, a `*` before the `>` marks an open transaction.
-fn prompt(session: &Session, leader: &mut String) -> String {
+fn prompt(session: &ShellSession, leader: &mut String) -> String {
     let Shell { client, connection, read_mode, .. } = &session.shell;
     // If no leader is found, keep the previous address. The next statement will report the problem.
     if *read_mode == dqlite::ReadMode::Leader
@@ -98,23 +98,23 @@ fn prompt(session: &Session, leader: &mut String) -> String {
     one_line(&format!("{}@{leader}{star}> ", connection.database().name()))
 }
 
-fn converse(
-    session: &mut Session,
-    mut editor: Editor<Keys, FileHistory>,
+fn read_eval_loop(
+    session: &mut ShellSession,
+    mut editor: Editor<EditorHelper, FileHistory>,
     mut leader: String,
-) -> Result<(), Failure> {
+) -> Result<(), SqlWorkError> {
     let history = std::env::home_dir().map(|home| home.join(".dqlite_history"));
     if let Some(path) = &history {
         // Ignore errors, because the file does not exist when a user runs the shell for the first time.
         let _ = editor.load_history(path);
     }
     // `entry` collects all lines of a statement, so that they become one entry in the history.
-    let mut input = Input::typed();
+    let mut input = ScriptInput::typed();
     let mut entry = String::new();
     loop {
         let runtime = session.runtime.handle().clone();
         let database = session.shell.connection.database().clone();
-        editor.set_helper(Some(Keys(Words { runtime, database })));
+        editor.set_helper(Some(EditorHelper(WordCompleter { runtime, database })));
         let prompt = if input.is_empty() { prompt(session, &mut leader) } else { CONTINUATION.into() };
         // Forget any earlier SIGINT. While the editor reads a line, Ctrl-C arrives as a key press instead of
         // a signal, so the next signal is meant for the statement that the user is about to enter.
@@ -127,15 +127,15 @@ fn converse(
                 entry += &format!("{line}\n");
                 let line = if input.is_empty() { with_dot(&line).unwrap_or(&line) } else { &line };
                 goes_on = session.feed_lines(&mut input, &format!("{line}\n")).unwrap_or_else(|failure| {
-                    input = Input::typed();
+                    input = ScriptInput::typed();
                     report(&failure);
-                    session.tell_committed();
+                    session.report_committed();
                     true
                 });
                 session.committed = None;
             }
             // Ctrl-C discards the unfinished statement.
-            Err(ReadlineError::Interrupted) => input = Input::typed(),
+            Err(ReadlineError::Interrupted) => input = ScriptInput::typed(),
             Err(ReadlineError::Eof) => {
                 if !input.is_empty() {
                     eprintln!("The last statement has no semicolon, and was not executed.");
@@ -146,7 +146,7 @@ fn converse(
         }
         if input.is_empty() {
             // Reset the state, so that messages number the statements of the next entry from 1.
-            input = Input::typed();
+            input = ScriptInput::typed();
             // Ignore errors, because the shell works without a history.
             let _ = editor.add_history_entry(std::mem::take(&mut entry).trim_end());
         }

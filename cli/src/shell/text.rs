@@ -1,14 +1,14 @@
 //! Reads SQL scripts and CSV files for the SQL shell, converts them to UTF-8, and splits them into lines.
 //!
 //! Such files come from many editors and spreadsheets. They may be in UTF-16 or a legacy encoding, may start
-//! with a byte order mark, and may end their lines with LF, CR LF or CR. [`Text`] handles these variants in
-//! one place. By default it expects UTF-8, or UTF-16 with a byte order mark, and the user can name another
-//! encoding. A byte that is invalid in the encoding causes an error with a line number, because substituting
-//! another character would silently corrupt the data.
+//! with a byte order mark, and may end their lines with LF, CR LF or CR. [`TextReader`] handles these
+//! variants in one place. By default it expects UTF-8, or UTF-16 with a byte order mark, and the user can
+//! name another encoding. A byte that is invalid in the encoding causes an error with a line number, because
+//! substituting another character would silently corrupt the data.
 //!
 //! SQL scripts that were exported with `.dump`, in this shell or in `sqlite3`, are an exception. SQLite can
-//! store text that is not valid UTF-8, and such a script may contain that text. So [`Text`] recognises a dump
-//! by its first bytes, and passes all its bytes on unchanged.
+//! store text that is not valid UTF-8, and such a script may contain that text. So [`TextReader`] recognises
+//! a dump by its first bytes, and passes all its bytes on unchanged.
 //!
 //! The input is streamed, and a long line is returned in several pieces. Memory use therefore depends neither
 //! on the size of the file nor on the length of a line.
@@ -42,7 +42,7 @@ pub const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// How the bytes of a file are decoded (`--encoding`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Encoding {
+pub enum FileEncoding {
     /// UTF-8, or UTF-16 if the file has its byte order mark. The output of `.dump` is read as with
     /// [`Encoding::Bytes`].
     #[default]
@@ -53,12 +53,12 @@ pub enum Encoding {
     Bytes,
 }
 
-impl Encoding {
+impl FileEncoding {
     /// Parses a value of `--encoding`: `bytes`, or the name of a web encoding such as `windows-1252`.
-    pub fn parse(name: &str) -> Result<Encoding> {
+    pub fn parse(name: &str) -> Result<FileEncoding> {
         match encoding_rs::Encoding::for_label_no_replacement(name.as_bytes()) {
-            Some(encoding) => Ok(Encoding::Named(encoding)),
-            None if name == "bytes" => Ok(Encoding::Bytes),
+            Some(encoding) => Ok(FileEncoding::Named(encoding)),
+            None if name == "bytes" => Ok(FileEncoding::Bytes),
             None => Err(anyhow!(
                 "there is no encoding {name}. Examples: utf-8, utf-16le, windows-1252, macintosh, shift_jis, \
                  and bytes, which converts nothing"
@@ -69,7 +69,7 @@ impl Encoding {
 
 /// An error or a warning about one line of an input file.
 #[derive(Debug)]
-pub struct Problem {
+pub struct LineProblem {
     /// The number of the line, starting at 1.
     pub line: u64,
     /// The message for the user, with the cause and the remedy.
@@ -77,7 +77,7 @@ pub struct Problem {
 }
 
 /// One line including its line ending, or one part of a long line.
-pub struct Piece<'a> {
+pub struct LinePiece<'a> {
     pub bytes: &'a [u8],
     /// The number of the line, starting at 1.
     pub line: u64,
@@ -86,7 +86,7 @@ pub struct Piece<'a> {
 }
 
 /// A streaming reader that decodes a text file and returns it line by line.
-pub struct Text<'a> {
+pub struct TextReader<'a> {
     input: Box<dyn Read + 'a>,
     decoder: Option<Decoder>,
     /// The decoded text. The part before `start` has already been returned to the caller.
@@ -101,11 +101,11 @@ pub struct Text<'a> {
     is_malformed: bool,
 }
 
-impl<'a> Text<'a> {
+impl<'a> TextReader<'a> {
     /// Creates a reader, and reads the first bytes of `input` to determine the encoding. With
     /// [`Encoding::Detected`], fails if those bytes show an unsupported kind of file, such as a ZIP archive.
-    pub fn new(input: impl Read + 'a, encoding: Encoding) -> Result<Text<'a>, Problem> {
-        let mut text = Text {
+    pub fn new(input: impl Read + 'a, encoding: FileEncoding) -> Result<TextReader<'a>, LineProblem> {
+        let mut text = TextReader {
             input: Box::new(input),
             decoder: None,
             buffer: Vec::new(),
@@ -126,13 +126,13 @@ impl<'a> Text<'a> {
         }
         let head = std::mem::take(&mut text.buffer);
         text.decoder = match encoding {
-            Encoding::Bytes => None,
-            Encoding::Detected if DUMPS.iter().any(|sign| head.starts_with(sign)) => None,
-            Encoding::Detected => Some(UTF_8.new_decoder()),
-            Encoding::Named(encoding) => Some(encoding.new_decoder()),
+            FileEncoding::Bytes => None,
+            FileEncoding::Detected if DUMPS.iter().any(|sign| head.starts_with(sign)) => None,
+            FileEncoding::Detected => Some(UTF_8.new_decoder()),
+            FileEncoding::Named(encoding) => Some(encoding.new_decoder()),
         };
-        if encoding == Encoding::Detected {
-            check_beginning(&head).map_err(|error| Problem { line: 1, text: render(&error) })?;
+        if encoding == FileEncoding::Detected {
+            check_beginning(&head).map_err(|error| LineProblem { line: 1, text: render(&error) })?;
         }
         text.append(&head);
         while text.buffer.starts_with(BYTE_ORDER_MARK) {
@@ -149,7 +149,7 @@ impl<'a> Text<'a> {
 
     /// Returns the next decoded bytes without consuming them. The result has at least `size` bytes, unless
     /// the text ends earlier.
-    pub fn peek(&mut self, size: usize) -> Result<&[u8], Problem> {
+    pub fn peek(&mut self, size: usize) -> Result<&[u8], LineProblem> {
         while self.buffer.len() - self.start < size && !self.is_ended {
             self.fill()?;
         }
@@ -158,7 +158,7 @@ impl<'a> Text<'a> {
 
     /// Returns the next line with its ending (LF, CR LF or CR), or `None` at the end of the file. A long line
     /// is returned in several pieces.
-    pub fn next(&mut self) -> Result<Option<Piece<'_>>, Problem> {
+    pub fn next(&mut self) -> Result<Option<LinePiece<'_>>, LineProblem> {
         let mut searched = 0;
         let (size, ends_line) = loop {
             let rest = &self.buffer[self.start..];
@@ -179,10 +179,10 @@ impl<'a> Text<'a> {
         let line = self.line;
         self.start += size;
         self.line += u64::from(ends_line);
-        Ok(Some(Piece { bytes: &self.buffer[start..self.start], line, ends_line }))
+        Ok(Some(LinePiece { bytes: &self.buffer[start..self.start], line, ends_line }))
     }
 
-    fn fill(&mut self) -> Result<(), Problem> {
+    fn fill(&mut self) -> Result<(), LineProblem> {
         self.buffer.drain(..self.start);
         self.start = 0;
         let mut bytes = [0; PIECE_SIZE];
@@ -192,7 +192,8 @@ impl<'a> Text<'a> {
                 result => break result,
             }
         };
-        let size = size.map_err(|error: io::Error| Problem { line: self.line, text: error.to_string() })?;
+        let size =
+            size.map_err(|error: io::Error| LineProblem { line: self.line, text: error.to_string() })?;
         self.position += size as u64;
         self.is_ended = size == 0;
         self.append(&bytes[..size]);
@@ -213,7 +214,7 @@ impl<'a> Text<'a> {
         }
     }
 
-    fn malformed(&self) -> Problem {
+    fn malformed(&self) -> LineProblem {
         let text = match self.decoder.as_ref().map_or(UTF_8, Decoder::encoding) {
             encoding if encoding == UTF_8 => {
                 "the text is not UTF-8. Name its encoding: --encoding windows-1252 is that of Excel and \
@@ -222,7 +223,7 @@ impl<'a> Text<'a> {
             }
             other => format!("the text is not {}: it is cut off, or needs another --encoding", other.name()),
         };
-        Problem { line: self.line, text }
+        LineProblem { line: self.line, text }
     }
 }
 
@@ -253,8 +254,8 @@ mod tests {
         }
     }
 
-    fn lines(input: impl Read) -> Result<Vec<String>, Problem> {
-        let mut text = Text::new(input, Encoding::Detected)?;
+    fn lines(input: impl Read) -> Result<Vec<String>, LineProblem> {
+        let mut text = TextReader::new(input, FileEncoding::Detected)?;
         let mut lines = Vec::new();
         while let Some(piece) = text.next()? {
             assert_eq!(piece.line, lines.len() as u64 + 1);

@@ -13,21 +13,21 @@ use dqlite::{Watch, params};
 
 use super::output::Printer;
 use super::statements::Shell;
-use crate::failure::Failure;
+use crate::failure::SqlWorkError;
 
 impl Shell {
     /// Implements `.watch`. Returns only with an error: the normal end is Ctrl-C, at which the caller drops
     /// the future.
-    pub async fn watch(&mut self, sql: &str) -> Result<(), Failure> {
+    pub async fn watch(&mut self, sql: &str) -> Result<(), SqlWorkError> {
         let outline = outline(sql);
         // Reject writes. Each execution would commit, and so would trigger the next execution, forever.
         if outline.statements != 1 || !outline.only_reads {
             let text = ".watch needs one statement that only reads, as in: .watch SELECT count(*) FROM jobs";
-            return Err(Failure::Other(anyhow!(text)));
+            return Err(SqlWorkError::Other(anyhow!(text)));
         }
         if self.connection.is_in_transaction() {
             let text = "a transaction sees no later commits: end it with COMMIT or ROLLBACK before .watch";
-            return Err(Failure::Other(anyhow!(text)));
+            return Err(SqlWorkError::Other(anyhow!(text)));
         }
         let database = self.connection.database().clone();
         let mut watch = Watch::new();

@@ -19,7 +19,7 @@
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 
-use super::{Fault, any_order};
+use super::{FileCheckError, any_order};
 
 /// Parts of SQLite's error messages for a definition that no release would accept.
 const NEVER_VALID: [&str; 4] =
@@ -81,8 +81,8 @@ pub fn read(db: &Connection) -> rusqlite::Result<Vec<Definition>> {
 }
 
 /// Returns the definitions that the local SQLite does not understand, each with its error message. `refusal`
-/// is the error with which SQLite has rejected the file's schema. Fails with [`Fault::Damaged`] if a newer
-/// SQLite cannot explain the errors.
+/// is the error with which SQLite has rejected the file's schema. Fails with [`FileCheckError::Damaged`] if a
+/// newer SQLite cannot explain the errors.
 ///
 /// Each definition is tried in an in-memory database. The connection to the file cannot show which
 /// definitions have failed, because it keeps the part of a statement that it has parsed before the first
@@ -90,7 +90,7 @@ pub fn read(db: &Connection) -> rusqlite::Result<Vec<Definition>> {
 pub fn unknown<'a>(
     definitions: &'a [Definition],
     refusal: &str,
-) -> Result<Vec<(&'a Definition, String)>, Fault> {
+) -> Result<Vec<(&'a Definition, String)>, FileCheckError> {
     let scratch = Connection::open_in_memory()?;
     scratch.collation_needed(any_order)?;
     let mut unknown: Vec<(&Definition, String)> = Vec::new();
@@ -103,7 +103,10 @@ pub fn unknown<'a>(
             continue;
         }
         if !definition.is_well_formed() {
-            return Err(Fault::Damaged(format!("its schema has a malformed row: {}", definition.name)));
+            return Err(FileCheckError::Damaged(format!(
+                "its schema has a malformed row: {}",
+                definition.name
+            )));
         }
         // Skip a virtual table, because it would create its shadow tables, which have definitions of their
         // own. Also skip the indexes and triggers of an unknown table or view, which would fail with "no such
@@ -115,7 +118,7 @@ pub fn unknown<'a>(
         let Err(error) = scratch.execute(&definition.sql, []) else { continue };
         let reason = error.to_string();
         if NEVER_VALID.iter().any(|words| reason.contains(words)) {
-            return Err(Fault::Damaged(format!(
+            return Err(FileCheckError::Damaged(format!(
                 "its schema is malformed: {}",
                 definition.with_reason(&reason)
             )));
@@ -123,7 +126,7 @@ pub fn unknown<'a>(
         unknown.push((definition, reason));
     }
     if !unknown.iter().any(|(definition, _)| refusal.contains(&format!("({})", definition.name))) {
-        return Err(Fault::Damaged(refusal.into()));
+        return Err(FileCheckError::Damaged(refusal.into()));
     }
     Ok(unknown)
 }

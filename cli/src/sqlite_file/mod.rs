@@ -15,12 +15,12 @@
 //! # Submodules
 //!
 //! * [`definitions`] tells a schema from a newer SQLite apart from a damaged schema.
-//! * [`reports`] runs the pragma, and filters out its known false alarms.
+//! * [`integrity_reports`] runs the pragma, and filters out its known false alarms.
 //! * [`structure`] implements step 2.
 //! * [`stack`] keeps a deeply nested schema from overflowing the stack during a check.
 
 mod definitions;
-mod reports;
+mod integrity_reports;
 mod stack;
 mod structure;
 
@@ -50,7 +50,7 @@ pub struct CheckedFile {
 /// Reason why a file does not pass the check. The message continues a sentence that starts with the file's
 /// name.
 #[derive(Debug, thiserror::Error)]
-enum Fault {
+enum FileCheckError {
     #[error("is damaged: {0}")]
     Damaged(String),
     /// The check itself has failed, for example for lack of disk space. The file may be intact.
@@ -58,13 +58,13 @@ enum Fault {
     Failed(String),
 }
 
-impl From<rusqlite::Error> for Fault {
-    fn from(error: rusqlite::Error) -> Fault {
+impl From<rusqlite::Error> for FileCheckError {
+    fn from(error: rusqlite::Error) -> FileCheckError {
         match error.sqlite_error_code() {
             None | Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
-                Fault::Damaged(error.to_string())
+                FileCheckError::Damaged(error.to_string())
             }
-            Some(_) => Fault::Failed(error.to_string()),
+            Some(_) => FileCheckError::Failed(error.to_string()),
         }
     }
 }
@@ -90,7 +90,7 @@ pub fn check(db: &Connection, is_quick: bool) -> Result<CheckedFile> {
     Ok(examine(db, if is_quick { "quick_check" } else { "integrity_check" })?)
 }
 
-fn examine(db: &Connection, pragma: &str) -> Result<CheckedFile, Fault> {
+fn examine(db: &Connection, pragma: &str) -> Result<CheckedFile, FileCheckError> {
     db.execute_batch("PRAGMA ignore_check_constraints = ON")?;
     let refusal = read_schema(db)?;
     let definitions = definitions::read(db)?;
@@ -108,7 +108,7 @@ fn examine(db: &Connection, pragma: &str) -> Result<CheckedFile, Fault> {
         unchecked.extend(check_tables(db, pragma, &definitions, &incomplete)?);
         check_structure(db, false)?;
     } else {
-        let findings = reports::run(db, pragma, None)?;
+        let findings = integrity_reports::run(db, pragma, None)?;
         unchecked.extend(findings.unchecked_indexes());
         if let Some(missing) = findings.missing {
             unchecked.extend(check_tables(db, pragma, &definitions, &[])?);
@@ -133,7 +133,7 @@ fn examine(db: &Connection, pragma: &str) -> Result<CheckedFile, Fault> {
 
 /// Makes SQLite load the schema. If SQLite rejects a definition, returns the error message, and turns on
 /// `writable_schema` so that SQLite skips all such definitions from then on.
-fn read_schema(db: &Connection) -> Result<Option<String>, Fault> {
+fn read_schema(db: &Connection) -> Result<Option<String>, FileCheckError> {
     match db.prepare("SELECT 1 FROM sqlite_master") {
         Ok(_) => Ok(None),
         Err(error) if is_refused_schema(&error.to_string()) => {
@@ -159,7 +159,7 @@ fn check_tables(
     pragma: &str,
     definitions: &[Definition],
     incomplete: &[&Definition],
-) -> Result<Vec<String>, Fault> {
+) -> Result<Vec<String>, FileCheckError> {
     let mut unchecked = Vec::new();
     for table in definitions.iter().filter(|table| table.kind == "table" && table.has_pages()) {
         if incomplete.iter().any(|part| part.table.eq_ignore_ascii_case(&table.name)) {
@@ -170,7 +170,7 @@ fn check_tables(
             unchecked.push(table.with_reason("SQLite cannot check it without the others"));
             continue;
         }
-        let findings = reports::run(db, pragma, Some(&text(&table.name)))?;
+        let findings = integrity_reports::run(db, pragma, Some(&text(&table.name)))?;
         unchecked.extend(findings.unchecked_indexes());
         if let Some(missing) = findings.missing {
             unchecked.push(table.with_reason(&missing));
@@ -184,11 +184,11 @@ fn check_tables(
 /// `knows_all_trees` says that SQLite has accepted the definitions of all tables and indexes. Then
 /// `PRAGMA quick_check` is tried first, which computes no index keys and so usually needs nothing from the
 /// application. That avoids [`structure::check`], which may have to copy the file.
-fn check_structure(db: &Connection, knows_all_trees: bool) -> Result<(), Fault> {
+fn check_structure(db: &Connection, knows_all_trees: bool) -> Result<(), FileCheckError> {
     // Only the application knows the order that its collations define. Neither the quick check nor a table
     // scan needs that order, but SQLite refuses to start unless a collation with the name exists.
     db.collation_needed(any_order)?;
-    if knows_all_trees && reports::run(db, "quick_check", None)?.missing.is_none() {
+    if knows_all_trees && integrity_reports::run(db, "quick_check", None)?.missing.is_none() {
         return Ok(());
     }
     structure::check(db)

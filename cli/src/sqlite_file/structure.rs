@@ -23,14 +23,14 @@
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, MAIN_DB, ffi};
 
-use super::{Fault, reports};
+use super::{FileCheckError, integrity_reports};
 
 /// Statements that redeclare every b-tree as an index of the dummy table `dqlite check`.
 ///
 /// The dummy table gets the lowest row id in `sqlite_master`, because SQLite must load a table before its
 /// indexes. The last line rolls back a schema change, which makes SQLite reload the schema, also in releases
 /// before 3.37.
-const STAND_INS: &str = "PRAGMA writable_schema = ON;
+const DECLARE_DUMMY_INDEXES: &str = "PRAGMA writable_schema = ON;
     CREATE TABLE [dqlite check] (a);
     DELETE FROM sqlite_master WHERE ifnull(rootpage, 0) = 0;
     UPDATE sqlite_master SET type = 'index', name = 'tree' || rowid, tbl_name = 'dqlite check',
@@ -40,23 +40,23 @@ const STAND_INS: &str = "PRAGMA writable_schema = ON;
 
 /// Checks the structure of all pages of the database. The check needs a write transaction of its own, so it
 /// works on a temporary copy if `db` is read-only or has an open transaction.
-pub fn check(db: &Connection) -> Result<(), Fault> {
+pub fn check(db: &Connection) -> Result<(), FileCheckError> {
     if db.is_autocommit() && !db.is_readonly(MAIN_DB)? {
         return check_in_place(db);
     }
     // An empty name gives a temporary database, whose file disappears however the process ends.
     let mut copy = Connection::open("")?;
     back_up(db, &mut copy).map_err(|error| {
-        Fault::Failed(format!("it needs a temporary copy, whose place TMPDIR can change: {error}"))
+        FileCheckError::Failed(format!("it needs a temporary copy, whose place TMPDIR can change: {error}"))
     })?;
     check_in_place(&copy)
 }
 
-fn check_in_place(db: &Connection) -> Result<(), Fault> {
+fn check_in_place(db: &Connection) -> Result<(), FileCheckError> {
     let transaction = db.unchecked_transaction()?;
-    db.execute_batch(STAND_INS)?;
-    if let Some(problem) = reports::run(db, "quick_check", None)?.missing {
-        return Err(Fault::Failed(problem));
+    db.execute_batch(DECLARE_DUMMY_INDEXES)?;
+    if let Some(problem) = integrity_reports::run(db, "quick_check", None)?.missing {
+        return Err(FileCheckError::Failed(problem));
     }
     Ok(transaction.rollback()?)
 }

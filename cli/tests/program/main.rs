@@ -24,8 +24,8 @@ mod shell;
 mod status;
 
 use dqlite::internals::config::FORCED_TERM_STEP;
-use dqlite::internals::raft::{Configuration, Role, Server, ServerId};
-use dqlite::internals::store::{AutoRecovery, Directory};
+use dqlite::internals::raft::{Configuration, ConfiguredServer, RaftRole, ServerId};
+use dqlite::internals::store::{AutoRecovery, DataDirectory};
 use serde_json::Value;
 use std::fs;
 use std::io::Write;
@@ -128,15 +128,18 @@ fn image(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 fn configuration(ids: &[u64]) -> Configuration {
-    let server =
-        |id: &u64| Server { id: ServerId(*id), address: format!("10.0.0.{id}:1"), role: Role::Voter };
+    let server = |id: &u64| ConfiguredServer {
+        id: ServerId(*id),
+        address: format!("10.0.0.{id}:1"),
+        role: RaftRole::Voter,
+    };
     Configuration { servers: ids.iter().map(server).collect() }
 }
 
 /// A directory with this many entries; the servers are those of the last.
 fn directory(entries: u64) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let mut locked = Directory::open(dir.path()).unwrap().lock().unwrap();
+    let mut locked = DataDirectory::open(dir.path()).unwrap().lock().unwrap();
     locked.bootstrap(&configuration(&[1])).unwrap();
     for _ in 1..entries {
         locked.recover(&configuration(&[1, 2, 3]), AutoRecovery::On).unwrap();
@@ -374,7 +377,7 @@ fn check_tells_term_log_servers_and_what_would_be_lost() {
 #[test]
 fn a_directory_in_use_is_left_alone_by_every_command() {
     let dir = directory(1);
-    let _lock = Directory::open(dir.path()).unwrap().lock().unwrap();
+    let _lock = DataDirectory::open(dir.path()).unwrap().lock().unwrap();
     let path = &shown(&dir);
     let before = image(dir.path());
     for arguments in [
@@ -412,7 +415,7 @@ fn repair_keeps_what_is_sound_and_deletes_nothing() {
             let is_unfinished = name.to_str().unwrap().starts_with("tmp-");
             assert!(kept || is_unfinished, "{variant}: {} is gone", path.display());
         }
-        let loaded = Directory::open(dir.path()).unwrap().lock().unwrap().load(AutoRecovery::Off);
+        let loaded = DataDirectory::open(dir.path()).unwrap().lock().unwrap().load(AutoRecovery::Off);
         assert_eq!(loaded.unwrap().next_index().0, keeps + 1, "{variant}: a start without auto-recovery");
     }
 }
@@ -464,7 +467,7 @@ fn repair_of_lost_metadata_begins_a_term_in_which_nobody_voted() {
     let dir = unpack("variant-metadata-missing");
     let (code, done) = json(&["repair", &shown(&dir), "--yes"]);
     assert_eq!((code, &done["result"], &done["removed_to"]), (0, &"repaired".into(), &Value::Null));
-    let metadata = Directory::open(dir.path()).unwrap().lock().unwrap().metadata();
+    let metadata = DataDirectory::open(dir.path()).unwrap().lock().unwrap().metadata();
     assert_eq!((metadata.term.0, metadata.voted_for), (1 + FORCED_TERM_STEP, None));
 }
 
@@ -594,7 +597,7 @@ fn the_shell_writes_a_cluster_yaml_into_the_directory_of_a_stopped_node() {
     let servers = serde_json::json!([{"id": 7, "id_text": "7", "address": "10.0.0.7:1", "role": "voter"}]);
     assert_eq!(found["servers"], servers);
 
-    let _lock = Directory::open(dir.path()).unwrap().lock().unwrap();
+    let _lock = DataDirectory::open(dir.path()).unwrap().lock().unwrap();
     let damaged = unpack("variant-open-middle-batch-corrupt");
     for (refused, reason) in [
         (&dir, "a running node uses it"),

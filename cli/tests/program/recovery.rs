@@ -3,7 +3,7 @@
 use crate::served::{Served, sql};
 use crate::support::*;
 use crate::{assert_ends, code, directory, image, json, run, shown, text, unpack};
-use dqlite::internals::member::server::Server;
+use dqlite::internals::member::server::ManagedServer;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -146,14 +146,14 @@ fn servers_of_the_c_api_move_with_the_printed_steps_or_with_plain_copies() {
         let new = [(); 2].map(|()| free_address().to_string());
         let servers = [0, 1].map(|number| {
             fs::create_dir(&directories[number]).unwrap();
-            let server = Server::new(&directories[number]);
+            let server = ManagedServer::new(&directories[number]);
             server.set_address(&old[number]);
             server.set_auto_bootstrap(number == 0);
             server.add_auto_join(old[..number].to_vec());
             server.start().unwrap();
             server
         });
-        let ids = servers.each_ref().map(Server::id);
+        let ids = servers.each_ref().map(ManagedServer::id);
         sql(&old[0], &format!(".assign {} stand-by", old[1]));
         sql(&old[0], "CREATE TABLE t (v); INSERT INTO t VALUES (1)");
         servers.iter().for_each(|server| server.stop().unwrap());
@@ -169,7 +169,7 @@ fn servers_of_the_c_api_move_with_the_printed_steps_or_with_plain_copies() {
         std::thread::scope(|scope| {
             servers.iter().for_each(|server| drop(scope.spawn(|| server.start().unwrap())))
         });
-        assert_eq!(servers.each_ref().map(Server::id), ids);
+        assert_eq!(servers.each_ref().map(ManagedServer::id), ids);
         assert_eq!(sql(&new[1], "SELECT count(*) FROM t"), "1");
         let info = fs::read_to_string(directories[1].join("server-info")).unwrap();
         assert_eq!(info, format!("v1\n{}\n{}\n", new[1], ids[1]));
@@ -274,7 +274,7 @@ fn a_list_with_a_mistake_changes_nothing() {
 fn directories_of_two_clusters_are_refused_whichever_has_the_newer_log() {
     let ours = directory(2);
     let theirs = tempfile::tempdir().unwrap();
-    let mut locked = dqlite::internals::store::Directory::open(theirs.path()).unwrap().lock().unwrap();
+    let mut locked = dqlite::internals::store::DataDirectory::open(theirs.path()).unwrap().lock().unwrap();
     locked.bootstrap(&crate::configuration(&[7])).unwrap();
     for _ in 0..3 {
         locked.recover(&crate::configuration(&[7, 8]), dqlite::internals::store::AutoRecovery::On).unwrap();

@@ -25,13 +25,13 @@ use tokio::time::{Instant, timeout};
 
 use super::watch::Watch;
 use crate::config::COLLECTED_SIZE_MAX;
-use crate::execution::{Call, Session, TransactionState, User};
+use crate::execution::{ApiKind, ClientTransactionState, SqlCall, SqlSession};
 use crate::routing::{Database, PooledConnection};
 use crate::transport::deadline_after;
-use crate::values::sql::{Kind, Outline, is_plain_begin};
+use crate::values::sql::{SqlKind, SqlOutline, is_plain_begin};
 use crate::values::{
-    BEGIN, Batch, BatchError, CallError, Cause, Error, Executed, Origin, Row, RowBatch, Statement, Value,
-    Want,
+    BEGIN, Batch, BatchError, Cause, Error, Executed, OutgoingStatement, RoundTripError, Row, RowBatch,
+    StatementOrigin, Value, Want,
 };
 
 /// Longest time for which closing a session waits for a running connect callback, in milliseconds.
@@ -44,7 +44,7 @@ const SET_ASIDE_TIME: Duration = Duration::from_millis(100);
 
 /// Lets other threads interrupt the calls of a [`CSession`].
 #[derive(Default)]
-pub struct Interrupter {
+pub struct CallInterrupter {
     count: AtomicUsize,
     notify: Notify,
 }
@@ -55,12 +55,12 @@ pub struct Interrupter {
 /// notices an interruption that arrives between two steps.
 #[derive(Clone, Copy)]
 pub struct Interruption<'a> {
-    interrupter: &'a Interrupter,
+    interrupter: &'a CallInterrupter,
     /// Value of the interrupter's counter when the call started.
     before: usize,
 }
 
-impl Interrupter {
+impl CallInterrupter {
     /// Interrupts the running call. Has no effect if no call is running.
     pub fn interrupt(&self) {
         self.count.fetch_add(1, Ordering::SeqCst);
@@ -93,12 +93,12 @@ impl Interruption<'_> {
 pub struct CSession {
     /// The database, with the timeout of the current call or transaction.
     database: Database,
-    session: Session,
+    session: SqlSession,
     /// Timeout that the application has set. It takes effect as soon as no transaction is open.
     timeout: Duration,
     /// The unfinished result whose remaining rows are arriving on the session's socket.
     streaming: Option<Weak<ResultId>>,
-    set_aside: Vec<SetAside>,
+    set_aside: Vec<SetAsideRows>,
     watch: Watch,
     /// Runtime that drives all sockets of the session. It is `None` only while the session is being dropped.
     runtime: Option<Runtime>,
@@ -111,7 +111,7 @@ pub struct CSession {
 struct ResultId;
 
 /// Remaining rows of a result that had to make room for another statement on the session's socket.
-struct SetAside {
+struct SetAsideRows {
     id: Weak<ResultId>,
     batch: RowBatch,
     /// Continuation after the buffered rows in `batch`: the socket on which more rows arrive, or an error.
@@ -122,12 +122,12 @@ struct SetAside {
 /// Prepared statement with its bound parameters and, during its execution, its rows.
 pub struct PreparedStatement {
     sql: String,
-    outline: Outline,
+    outline: SqlOutline,
     parameters: Vec<Value>,
-    rows: Rows,
+    rows: StatementRows,
 }
 
-enum Rows {
+enum StatementRows {
     /// The statement has not been executed since its last reset.
     None,
     /// The rows received so far. The id is present if more rows follow.
@@ -159,7 +159,7 @@ impl CSession {
         Ok(CSession {
             timeout: database.timeout,
             database,
-            session: Session::new(User::C),
+            session: SqlSession::new(ApiKind::CApi),
             streaming: None,
             set_aside: Vec::new(),
             watch: Watch::new(),
@@ -187,7 +187,7 @@ impl CSession {
     /// Returns the row id of the last INSERT, and the number of rows that the last INSERT, UPDATE or DELETE
     /// changed.
     pub fn executed(&self) -> Executed {
-        self.session.memory.counters.into()
+        self.session.restorable.counters.into()
     }
 
     /// Waits for a commit that no earlier call of this function has reported. Returns `false` if there is no
@@ -203,13 +203,13 @@ impl CSession {
 
     /// Executes SQL text with any number of statements, and discards their rows.
     pub fn execute(&mut self, sql: &str, interruption: Interruption<'_>) -> Result<(), Error> {
-        let text = Statement::new(sql, &[], Want::Nothing);
+        let text = OutgoingStatement::new(sql, &[], Want::Nothing);
         if text.outline.statements == 1 {
             return self.statement(text, interruption).map(drop);
         }
         let result = self.call(interruption, async |call| call.batch(sql).await);
         if text.outline.statements > 1 {
-            self.session.memory.counters.rows_affected = 0;
+            self.session.restorable.counters.rows_affected = 0;
         }
         result
     }
@@ -218,27 +218,27 @@ impl CSession {
     /// write lock, and COMMIT and ROLLBACK end the transaction even if they fail.
     fn statement(
         &mut self,
-        mut statement: Statement<'_>,
+        mut statement: OutgoingStatement<'_>,
         interruption: Interruption<'_>,
     ) -> Result<RowBatch, Error> {
         let kind = statement.outline.kind;
         let is_open = self.session.is_in_transaction();
         match kind {
-            Kind::Begin if is_open && self.session.transaction != TransactionState::Aborted => {
+            SqlKind::Begin if is_open && self.session.transaction != ClientTransactionState::Aborted => {
                 return Err(Error::Misuse(
                     "a transaction is open already: COMMIT or ROLLBACK ends it".into(),
                 ));
             }
-            Kind::Commit | Kind::Rollback if !is_open => {
+            SqlKind::Commit | SqlKind::Rollback if !is_open => {
                 return Err(Error::Misuse("no transaction is open: BEGIN begins one".into()));
             }
-            Kind::Begin if is_plain_begin(statement.sql) => {
-                statement = Statement::implicit(BEGIN, Want::Nothing)
+            SqlKind::Begin if is_plain_begin(statement.sql) => {
+                statement = OutgoingStatement::implicit(BEGIN, Want::Nothing)
             }
             _ => {}
         }
         let result = self.call(interruption, async |call| call.statement(&statement).await);
-        if matches!(kind, Kind::Commit | Kind::Rollback) && self.session.is_in_transaction() {
+        if matches!(kind, SqlKind::Commit | SqlKind::Rollback) && self.session.is_in_transaction() {
             let _ = self.call(interruption, async |call| {
                 call.roll_back().await;
                 Ok(())
@@ -249,19 +249,19 @@ impl CSession {
 
     /// Prepares a statement. The server checks the SQL text and counts its parameters.
     pub fn prepare(&mut self, sql: &str, interruption: Interruption<'_>) -> Result<PreparedStatement, Error> {
-        let outline = Statement::new(sql, &[], Want::Nothing).single()?.outline;
+        let outline = OutgoingStatement::new(sql, &[], Want::Nothing).single()?.outline;
         let parameters = match outline.kind {
             // C dqlite would change the setting as soon as the PRAGMA is prepared. The session would not
             // record that change, and so would not restore it after a reconnect.
-            Kind::Setting => 0,
+            SqlKind::Setting => 0,
             // These statements must also be able to end a lost transaction, when there may be no server to
             // ask.
-            Kind::Commit | Kind::Rollback if self.session.is_in_transaction() => 0,
-            Kind::Begin if self.session.transaction == TransactionState::Aborted => 0,
+            SqlKind::Commit | SqlKind::Rollback if self.session.is_in_transaction() => 0,
+            SqlKind::Begin if self.session.transaction == ClientTransactionState::Aborted => 0,
             _ => self.call(interruption, async |call| call.parameters(sql).await)?,
         };
         let parameters = vec![Value::Null; parameters];
-        Ok(PreparedStatement { sql: sql.to_owned(), outline, parameters, rows: Rows::None })
+        Ok(PreparedStatement { sql: sql.to_owned(), outline, parameters, rows: StatementRows::None })
     }
 
     /// Executes the statements as one transaction. Each statement may come with the number of rows that it
@@ -277,7 +277,7 @@ impl CSession {
     ) -> Result<Option<Vec<Executed>>, BatchError> {
         let mut batch = Batch::new();
         for (position, (statement, expected_changes)) in statements.iter().enumerate() {
-            if !matches!(statement.rows, Rows::None) {
+            if !matches!(statement.rows, StatementRows::None) {
                 let error = Error::Misuse("the statement is executed: reset it first".into());
                 return Err(BatchError { statement: Some(position), error });
             }
@@ -286,13 +286,13 @@ impl CSession {
         let called = self.call(interruption, async |call| Ok(call.commit(&batch).await));
         let Some(received) = called.map_err(|error| batch.error(None, error))?? else {
             for (statement, _) in statements.iter_mut() {
-                statement.rows = Rows::Lost;
+                statement.rows = StatementRows::Lost;
             }
             return Ok(None);
         };
         let mut counters = Vec::new();
         for ((statement, _), result) in statements.iter_mut().zip(received) {
-            statement.rows = Rows::Open(result.rows, None);
+            statement.rows = StatementRows::Open(result.rows, None);
             counters.push(batch.executed(counters.len(), result.counters));
         }
         Ok(Some(counters))
@@ -307,7 +307,7 @@ impl CSession {
         let row = self.next_row(statement, interruption);
         if !matches!(row, Ok(Some(_))) {
             self.reset(statement, interruption);
-            statement.rows = Rows::Ended;
+            statement.rows = StatementRows::Ended;
         }
         row
     }
@@ -318,26 +318,27 @@ impl CSession {
         interruption: Interruption<'_>,
     ) -> Result<Option<Row>, Error> {
         let PreparedStatement { sql, outline, parameters, rows } = statement;
-        if let Rows::None = rows {
-            let origin = Origin::Program;
-            let text = Statement { params: parameters, origin, ..Statement::piece((sql, *outline)) };
+        if let StatementRows::None = rows {
+            let origin = StatementOrigin::Application;
+            let text =
+                OutgoingStatement { params: parameters, origin, ..OutgoingStatement::piece((sql, *outline)) };
             let batch = self.statement(text.for_stream(), interruption)?;
             let id = (!batch.is_complete()).then(|| Arc::new(ResultId));
             if let Some(id) = &id {
                 self.streaming = Some(Arc::downgrade(id));
             }
-            *rows = Rows::Open(batch, id);
+            *rows = StatementRows::Open(batch, id);
         }
-        if let Rows::Lost = rows {
+        if let StatementRows::Lost = rows {
             return Err(Error::Decode(
                 "the transaction is committed, but its rows were lost with the answer".into(),
             ));
         }
-        let Rows::Open(batch, id) = rows else {
+        let StatementRows::Open(batch, id) = rows else {
             return Err(Error::Misuse("the statement has ended: reset it first".into()));
         };
         loop {
-            let row = batch.next().map_err(CallError::for_read)?;
+            let row = batch.next().map_err(RoundTripError::for_read)?;
             match id {
                 Some(id) if row.is_none() && !batch.is_complete() => {
                     self.receive(id, batch, interruption)?;
@@ -364,7 +365,7 @@ impl CSession {
                 *batch = std::mem::take(&mut aside.batch);
                 return Ok(());
             }
-            Some(SetAside { rest: Some(Ok(socket)), .. }) => Some(socket),
+            Some(SetAsideRows { rest: Some(Ok(socket)), .. }) => Some(socket),
             Some(aside) => return Err(aside.rest.take().and_then(Result::err).unwrap_or_else(rows_lost)),
         };
         let socket = socket.ok_or_else(rows_lost)?;
@@ -374,17 +375,20 @@ impl CSession {
             true => None,
             false => run(&self.runtime, interruption, socket.next_frame(deadline)),
         };
-        let frame = frame.unwrap_or(Err(CallError::Lost(Cause::Interrupted)));
-        if is_own && matches!(frame, Err(CallError::Lost(_))) {
+        let frame = frame.unwrap_or(Err(RoundTripError::Lost(Cause::Interrupted)));
+        if is_own && matches!(frame, Err(RoundTripError::Lost(_))) {
             self.session.disconnect();
         }
-        batch.push(frame.map_err(CallError::for_read)?);
+        batch.push(frame.map_err(RoundTripError::for_read)?);
         Ok(())
     }
 
     /// Stops the execution of a statement, so that it can be executed again. Its parameters stay bound.
     pub fn reset(&mut self, statement: &mut PreparedStatement, interruption: Interruption<'_>) {
-        let Rows::Open(_, Some(id)) = std::mem::replace(&mut statement.rows, Rows::None) else { return };
+        let StatementRows::Open(_, Some(id)) = std::mem::replace(&mut statement.rows, StatementRows::None)
+        else {
+            return;
+        };
         // If the result has a socket of its own, this closes the socket, which stops the statement on the
         // server.
         self.set_aside.retain(|aside| !is_for(&aside.id, &id));
@@ -397,13 +401,13 @@ impl CSession {
     fn call<T>(
         &mut self,
         interruption: Interruption<'_>,
-        work: impl AsyncFnOnce(&mut Call<'_>) -> Result<T, Error>,
+        work: impl AsyncFnOnce(&mut SqlCall<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         if let Some(id) = self.streaming.take().filter(|id| id.strong_count() > 0) {
             self.set_rows_aside(id, interruption)?;
         }
         let result =
-            run(&self.runtime, interruption, work(&mut Call::new(&self.database, &mut self.session)));
+            run(&self.runtime, interruption, work(&mut SqlCall::new(&self.database, &mut self.session)));
         self.apply_timeout();
         match result {
             Some(result) => result,
@@ -434,7 +438,7 @@ impl CSession {
             }
         });
         let is_interrupted = received.is_none();
-        let rest = match received.unwrap_or(Err(CallError::Lost(Cause::Interrupted))) {
+        let rest = match received.unwrap_or(Err(RoundTripError::Lost(Cause::Interrupted))) {
             Ok(()) if batch.size() > 0 && batch.is_complete() => None,
             Ok(()) if is_replaceable => self.session.socket.take().map(Ok),
             Ok(()) => {
@@ -443,14 +447,14 @@ impl CSession {
                 Some(Err(Error::Misuse(text.into())))
             }
             Err(error) => {
-                if let CallError::Lost(_) = error {
+                if let RoundTripError::Lost(_) = error {
                     self.session.disconnect();
                 }
                 Some(Err(error.for_read()))
             }
         };
         self.set_aside.retain(|aside| aside.id.strong_count() > 0);
-        self.set_aside.push(SetAside { id, batch, rest });
+        self.set_aside.push(SetAsideRows { id, batch, rest });
         if is_interrupted { Err(Error::NotCommitted(Cause::Interrupted)) } else { Ok(()) }
     }
 }
@@ -462,7 +466,7 @@ async fn receive(
     batch: &mut RowBatch,
     size_max: usize,
     deadline: Instant,
-) -> Result<(), CallError> {
+) -> Result<(), RoundTripError> {
     while socket.is_sending_rows() && batch.size() <= size_max {
         batch.push(socket.next_frame(deadline).await?);
     }
@@ -487,7 +491,7 @@ impl Drop for CSession {
 impl PreparedStatement {
     /// Binds a value to a parameter. As in SQLite, the first parameter has the number 1.
     pub fn bind(&mut self, number: i32, value: Value) -> Result<(), Error> {
-        if !matches!(self.rows, Rows::None) {
+        if !matches!(self.rows, StatementRows::None) {
             return Err(Error::Misuse("the statement is executed: reset it before you bind".into()));
         }
         let count = self.parameters.len();

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::cluster_id::ClusterId;
 use crate::config::{CALL_TIMEOUT_MS, POOL_SIZE};
 use crate::routing::server_list::store::ServerStore;
-use crate::routing::{Database, Locator, Pool};
+use crate::routing::{ConnectionPool, Database, LeaderLocator};
 use crate::transport::Dialer;
 
 /// Client of a dqlite cluster. It finds the leader, pools connections, and returns handles of databases.
@@ -37,7 +37,7 @@ use crate::transport::Dialer;
 ///   [`Client::servers`] to see whether the change was made.
 #[derive(Clone)]
 pub struct Client {
-    pub(super) pool: Arc<Pool>,
+    pub(super) pool: Arc<ConnectionPool>,
     pub(super) timeout: Duration,
     pub(super) lookup_timeout: Duration,
 }
@@ -152,8 +152,8 @@ impl ClientBuilder {
 
     /// Creates the client. It does not connect until the first call needs a connection.
     pub fn build(self) -> Client {
-        let locator = Locator::new(self.dialer, self.store, self.addresses, self.cluster);
-        let pool = Pool::new(locator, self.pool_size, self.setup);
+        let locator = LeaderLocator::new(self.dialer, self.store, self.addresses, self.cluster);
+        let pool = ConnectionPool::new(locator, self.pool_size, self.setup);
         Client { pool: Arc::new(pool), timeout: self.timeout, lookup_timeout: self.timeout }
     }
 }

@@ -10,9 +10,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
-use crate::c_session::{CSession, Interrupter};
+use crate::c_session::{CSession, CallInterrupter};
 use crate::wire::failure::{self, Failure};
-use crate::wire::frame::{HEADER_SIZE, Header};
+use crate::wire::frame::{FrameHeader, HEADER_SIZE};
 use crate::wire::request::Request;
 use crate::wire::response::{self, ClusterFormat, ExecResult, ServerEntry, Stmt};
 use crate::wire::rows::{RowsEnd, RowsFrame};
@@ -45,7 +45,7 @@ struct State {
     /// Reaction to the next PREPARE.
     unprepared: Option<Reaction>,
     /// Interruption of the session that uses the client.
-    interrupt: Arc<Interrupter>,
+    interrupt: Arc<CallInterrupter>,
     /// Statements that were executed, each with the server.
     executed: Vec<String>,
     dialed: usize,
@@ -97,7 +97,7 @@ impl Cluster {
             if self.0.lock().reboots != reboots {
                 return Ok(());
             }
-            let header = Header::decode(header);
+            let header = FrameHeader::decode(header);
             let mut body = vec![0; header.body_size() as usize];
             stream.read_exact(&mut body).await?;
             let request = Request::decode(header, body.into()).unwrap();
@@ -192,7 +192,7 @@ fn text_of(sql: &[u8]) -> String {
 
 fn row(out: BytesMut, n: i64, end: RowsEnd) -> BytesMut {
     let mut frame = RowsFrame::begin(out, ["n"]);
-    frame.row(|row| row.push(tuple::Value::Integer(n)));
+    frame.row(|row| row.push(tuple::WireValue::Integer(n)));
     frame.finish(end).unwrap()
 }
 
@@ -330,7 +330,7 @@ fn an_interruption_while_rows_arrive_ends_their_call_and_no_later_one() {
 fn a_session_uses_one_connection_for_all_calls_and_replaces_it_if_it_was_closed() {
     let cluster = Cluster::default();
     let mut session = CSession::new(cluster.client().database("app"), || {}).unwrap();
-    let interrupt = Interrupter::default();
+    let interrupt = CallInterrupter::default();
     let mut execute = |sql| session.execute(sql, interrupt.next()).unwrap();
     execute("SELECT 1");
     let dialed = cluster.0.lock().dialed;

@@ -15,8 +15,8 @@ use crate::cluster_id::{ClusterId, Lineage};
 use crate::routing::search::{leader_in, listing_of, servers, table_of, table_request};
 use crate::rules::retry::{Retry, answer_margin};
 use crate::transport::{ServerConnection, deadline_after};
-use crate::values::{CallError, Cause, Error, Row, Server};
-use crate::wire::moves::MoveAction;
+use crate::values::{Cause, Error, RoundTripError, Row, Server};
+use crate::wire::address_change::MoveAction;
 use crate::wire::request::{self, Request};
 use crate::wire::response::Response;
 use crate::wire::role::Role;
@@ -46,18 +46,21 @@ pub struct ServerView {
 fn done(response: Response) -> Result<(), Error> {
     match response {
         Response::Empty => Ok(()),
-        other => Err(CallError::unexpected(&other).for_write()),
+        other => Err(RoundTripError::unexpected(&other).for_write()),
     }
 }
 
 fn about_move(action: MoveAction, id: u64, address: &str) -> Request {
-    Request::Moves(action, request::Server { id, address: Bytes::copy_from_slice(address.as_bytes()) })
+    Request::Moves(
+        action,
+        request::ServerIdAndAddress { id, address: Bytes::copy_from_slice(address.as_bytes()) },
+    )
 }
 
-fn metadata(response: Response) -> Result<Metadata, CallError> {
+fn metadata(response: Response) -> Result<Metadata, RoundTripError> {
     match response {
         Response::Metadata { failure_domain, weight } => Ok(Metadata { failure_domain, weight }),
-        other => Err(CallError::unexpected(&other)),
+        other => Err(RoundTripError::unexpected(&other)),
     }
 }
 
@@ -85,7 +88,7 @@ impl Client {
                 answer => answer.map(|_| None),
             }
         };
-        self.in_time(asking).await.map_err(CallError::for_read)
+        self.in_time(asking).await.map_err(RoundTripError::for_read)
     }
 
     /// Returns the servers of the cluster with their roles, as the leader knows them.
@@ -94,7 +97,7 @@ impl Client {
     /// [`Error::NotCommitted`] if no leader responds within the timeout.
     pub async fn servers(&self) -> Result<Vec<Server>, Error> {
         let response = self.ask_leader(Request::Cluster { format: 1 }).await?;
-        servers(response).map_err(CallError::for_read)
+        servers(response).map_err(RoundTripError::for_read)
     }
 
     /// Returns the id and the address of the current leader.
@@ -103,7 +106,7 @@ impl Client {
     /// [`Error::NotCommitted`] if no leader responds within the timeout.
     pub async fn leader(&self) -> Result<Server, Error> {
         let stepped_down = || Error::NotCommitted(Cause::NoLeader("the leader has just stepped down".into()));
-        let leader = leader_in(self.ask_leader(Request::Leader).await?).map_err(CallError::for_read)?;
+        let leader = leader_in(self.ask_leader(Request::Leader).await?).map_err(RoundTripError::for_read)?;
         leader.ok_or_else(stepped_down)
     }
 
@@ -115,7 +118,7 @@ impl Client {
     /// belongs to a server.
     pub async fn add(&self, id: u64, address: &str) -> Result<(), Error> {
         let address = Bytes::copy_from_slice(address.as_bytes());
-        self.ask_leader(Request::Add(request::Server { id, address })).await.and_then(done)
+        self.ask_leader(Request::Add(request::ServerIdAndAddress { id, address })).await.and_then(done)
     }
 
     /// Changes the role of a server. When the server is promoted to voter, the call waits until the server
@@ -186,7 +189,7 @@ impl Client {
                 metadata: metadata(connection.call(&Request::Describe { format: 0 }).await?)?,
             })
         };
-        self.in_time(view).await.map_err(CallError::for_read)
+        self.in_time(view).await.map_err(RoundTripError::for_read)
     }
 
     /// Reads a status table, such as `dqlite_status`, from the server at `address`. This works without a
@@ -200,9 +203,9 @@ impl Client {
     /// [`Error::Sql`] if the server has no such table, which is the case with C dqlite.
     /// [`Error::NotCommitted`] if the server does not respond.
     pub async fn status_of(&self, address: &str, table: &str) -> Result<Vec<Row>, Error> {
-        table_request(table).map_err(CallError::for_read)?;
+        table_request(table).map_err(RoundTripError::for_read)?;
         let reading = async { table_of(&mut self.dial(address).await?, table).await };
-        self.in_time(reading).await.map_err(CallError::for_read)
+        self.in_time(reading).await.map_err(RoundTripError::for_read)
     }
 
     /// Returns the failure domain and the weight of the server at `address`.
@@ -210,7 +213,7 @@ impl Client {
     /// # Errors
     /// [`Error::NotCommitted`] if the server does not respond.
     pub async fn describe(&self, address: &str) -> Result<Metadata, Error> {
-        metadata(self.ask(address, Request::Describe { format: 0 }).await?).map_err(CallError::for_read)
+        metadata(self.ask(address, Request::Describe { format: 0 }).await?).map_err(RoundTripError::for_read)
     }
 
     /// Sets the [weight](Metadata::weight) of the server at `address`. The new weight lasts until that server
@@ -268,7 +271,12 @@ impl Client {
     /// slow lookup does not use up that time.
     #[doc(hidden)]
     pub async fn await_name(&self, address: &str) -> Result<(), Error> {
-        self.pool.router.locator.await_name(address, self.lookup_timeout).await.map_err(CallError::for_read)
+        self.pool
+            .router
+            .locator
+            .await_name(address, self.lookup_timeout)
+            .await
+            .map_err(RoundTripError::for_read)
     }
 
     /// Finds the leader, connects to it, and returns its address. A call that follows immediately reuses the
@@ -300,17 +308,22 @@ impl Client {
     async fn ask(&self, address: &str, request: Request) -> Result<Response, Error> {
         self.in_time(async { self.dial(address).await?.call(&request).await })
             .await
-            .map_err(CallError::for_write)
+            .map_err(RoundTripError::for_write)
     }
 
     /// Runs a request to a single server, and fails it when the client's timeout expires.
-    async fn in_time<T>(&self, work: impl Future<Output = Result<T, CallError>>) -> Result<T, CallError> {
-        timeout_at(deadline_after(self.timeout), work).await.unwrap_or(Err(CallError::Lost(Cause::Timeout)))
+    async fn in_time<T>(
+        &self,
+        work: impl Future<Output = Result<T, RoundTripError>>,
+    ) -> Result<T, RoundTripError> {
+        timeout_at(deadline_after(self.timeout), work)
+            .await
+            .unwrap_or(Err(RoundTripError::Lost(Cause::Timeout)))
     }
 
     /// Connects to a server for a call that is not retried. Because there is no second attempt, a slow host
     /// name lookup may use most of the timeout.
-    async fn dial(&self, address: &str) -> Result<ServerConnection, CallError> {
+    async fn dial(&self, address: &str) -> Result<ServerConnection, RoundTripError> {
         let locator = &self.pool.router.locator;
         locator.await_name(address, self.timeout - answer_margin(self.timeout)).await?;
         locator.dial(address).await

@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 
-use super::stream::{Holder, RowStream};
-use crate::execution::{Call, Session, User};
+use super::stream::{RowStream, StreamSocket};
+use crate::execution::{ApiKind, SqlCall, SqlSession};
 use crate::routing::Database;
-use crate::values::{CallError, Error, Executed, Params, Row, RowBatch, Statement, Want, at_most_one};
+use crate::values::{
+    Error, Executed, OutgoingStatement, Params, RoundTripError, Row, RowBatch, Want, at_most_one,
+};
 
 /// Dedicated connection to a database that behaves like one SQLite connection.
 ///
@@ -51,14 +53,14 @@ use crate::values::{CallError, Error, Executed, Params, Row, RowBatch, Statement
 /// as a change of the leader. Dropping the connection rolls back an open transaction.
 pub struct Connection {
     database: Database,
-    session: Session,
+    session: SqlSession,
 }
 
 impl Database {
     /// Returns a dedicated [`Connection`] to this database, which behaves like one SQLite connection. Its
     /// socket is opened by the first call that needs it.
     pub fn connection(&self) -> Connection {
-        Connection { database: self.clone(), session: Session::new(User::Connection) }
+        Connection { database: self.clone(), session: SqlSession::new(ApiKind::Connection) }
     }
 }
 
@@ -86,12 +88,12 @@ impl Connection {
 
     /// Returns the row id of the last INSERT on this connection, or 0 if there was none.
     pub fn last_insert_id(&self) -> i64 {
-        self.session.memory.counters.last_insert_id
+        self.session.restorable.counters.last_insert_id
     }
 
     /// Returns the number of rows that the last INSERT, UPDATE or DELETE on this connection changed.
     pub fn changes(&self) -> u64 {
-        self.session.memory.counters.rows_affected
+        self.session.restorable.counters.rows_affected
     }
 
     /// Executes one statement of any kind, and discards its rows.
@@ -100,8 +102,8 @@ impl Connection {
     /// See [`Error`]. As in SQLite, a transaction stays open after most errors, even after a COMMIT that
     /// fails on a deferred constraint. Use [`Connection::is_in_transaction`] to check.
     pub async fn execute(&mut self, sql: &str, params: impl Params) -> Result<Executed, Error> {
-        self.statement(Statement::new(sql, &params.values(sql)?, Want::Nothing)).await?;
-        Ok(self.session.memory.counters.into())
+        self.statement(OutgoingStatement::new(sql, &params.values(sql)?, Want::Nothing)).await?;
+        Ok(self.session.restorable.counters.into())
     }
 
     /// Executes one statement of any kind, and returns all its rows.
@@ -109,8 +111,9 @@ impl Connection {
     /// # Errors
     /// As for [`Connection::execute`].
     pub async fn query(&mut self, sql: &str, params: impl Params) -> Result<Vec<Row>, Error> {
-        let rows = self.statement(Statement::new(sql, &params.values(sql)?, Want::Everything)).await?;
-        rows.into_rows().map_err(CallError::for_write)
+        let rows =
+            self.statement(OutgoingStatement::new(sql, &params.values(sql)?, Want::Everything)).await?;
+        rows.into_rows().map_err(RoundTripError::for_write)
     }
 
     /// Executes one statement, and converts each row to a `T` with [`Row::to`].
@@ -160,9 +163,14 @@ impl Connection {
     /// # Errors
     /// As for [`Connection::execute`].
     pub async fn stream(&mut self, sql: &str, params: impl Params) -> Result<RowStream<'_>, Error> {
-        let rows =
-            self.statement(Statement::new(sql, &params.values(sql)?, Want::FirstFrame).for_stream()).await?;
-        Ok(RowStream::new(self.session.socket.as_mut().map(Holder::Borrowed), rows, self.database.timeout))
+        let rows = self
+            .statement(OutgoingStatement::new(sql, &params.values(sql)?, Want::FirstFrame).for_stream())
+            .await?;
+        Ok(RowStream::new(
+            self.session.socket.as_mut().map(StreamSocket::Borrowed),
+            rows,
+            self.database.timeout,
+        ))
     }
 
     /// Executes SQL text with any number of statements, and discards their rows.
@@ -174,10 +182,10 @@ impl Connection {
     /// As for [`Connection::execute`]. Inside a transaction, the statements before the failing one keep their
     /// effect.
     pub async fn execute_batch(&mut self, sql: &str) -> Result<(), Error> {
-        Call::new(&self.database, &mut self.session).batch(sql).await
+        SqlCall::new(&self.database, &mut self.session).batch(sql).await
     }
 
-    async fn statement(&mut self, statement: Statement<'_>) -> Result<RowBatch, Error> {
-        Call::new(&self.database, &mut self.session).statement(&statement.single()?).await
+    async fn statement(&mut self, statement: OutgoingStatement<'_>) -> Result<RowBatch, Error> {
+        SqlCall::new(&self.database, &mut self.session).statement(&statement.single()?).await
     }
 }

@@ -7,15 +7,15 @@
 
 use serde::de::DeserializeOwned;
 
-use super::stream::{Holder, RowStream};
-use super::transaction::{Owner, Transaction};
-use crate::execution::{Call, Session, User};
+use super::stream::{RowStream, StreamSocket};
+use super::transaction::{Transaction, TransactionSlot};
+use crate::execution::{ApiKind, SqlCall, SqlSession};
 use crate::routing::Database;
 use crate::rules::retry::Retry;
-use crate::values::sql::{Control, Kind, Outline, Pragma, statements};
+use crate::values::sql::{Control, ParsedPragma, SqlKind, SqlOutline, statements};
 use crate::values::{
-    BEGIN, Batch, BatchError, BatchResult, CallError, Error, Executed, Params, Row, RowBatch, Statement,
-    Value, Want, at_most_one,
+    BEGIN, Batch, BatchError, BatchResult, Error, Executed, OutgoingStatement, Params, RoundTripError, Row,
+    RowBatch, Value, Want, at_most_one,
 };
 
 impl Database {
@@ -36,12 +36,12 @@ impl Database {
         let values = params.values(sql)?;
         let statement = alone(sql, &values, Want::Nothing)?;
         let counted = statement.for_counters()?;
-        if statement.outline.kind == Kind::Setting {
+        if statement.outline.kind == SqlKind::Setting {
             self.confirm_settings(&[statement]).await?;
             return Ok(Executed { rows_affected: 0, last_insert_id: 0 });
         }
-        let mut session = Session::new(User::Statement);
-        Call::new(self, &mut session).statement(&counted).await?;
+        let mut session = SqlSession::new(ApiKind::Statement);
+        SqlCall::new(self, &mut session).statement(&counted).await?;
         Ok(session.last_result.into())
     }
 
@@ -50,21 +50,21 @@ impl Database {
     ///
     /// Many applications start by setting values that every connection already has. That is harmless, so this
     /// function compares each value before and after the statement instead of refusing all such statements.
-    async fn confirm_settings(&self, statements: &[Statement<'_>]) -> Result<RowBatch, Error> {
+    async fn confirm_settings(&self, statements: &[OutgoingStatement<'_>]) -> Result<RowBatch, Error> {
         let confirming = async {
-            let mut session = Session::new(User::Batch);
-            let mut call = Call::new(self, &mut session);
+            let mut session = SqlSession::new(ApiKind::Batch);
+            let mut call = SqlCall::new(self, &mut session);
             let mut last = RowBatch::default();
             for statement in statements {
-                let pragma = match Pragma::parse(statement.sql) {
-                    Some(pragma) if statement.outline.kind == Kind::Setting => pragma,
+                let pragma = match ParsedPragma::parse(statement.sql) {
+                    Some(pragma) if statement.outline.kind == SqlKind::Setting => pragma,
                     _ => {
                         call.statement(statement).await?;
                         continue;
                     }
                 };
                 let sql = pragma.value_query();
-                let query = Statement::implicit(&sql, Want::Everything);
+                let query = OutgoingStatement::implicit(&sql, Want::Everything);
                 let value = |mut rows: RowBatch| rows.next().ok().flatten().and_then(|row| row.get(0).ok());
                 let before: Option<Value> = value(call.statement(&query).await?);
                 last = call.statement(statement).await?;
@@ -91,14 +91,18 @@ impl Database {
     pub async fn query(&self, sql: &str, params: impl Params) -> Result<Vec<Row>, Error> {
         let values = params.values(sql)?;
         let statement = alone(sql, &values, Want::Everything)?;
-        let Outline { kind, returning, only_reads, .. } = statement.outline;
-        let rows = if kind == Kind::Setting {
+        let SqlOutline { kind, returning, only_reads, .. } = statement.outline;
+        let rows = if kind == SqlKind::Setting {
             self.confirm_settings(&[statement]).await?
         } else {
-            let user = if returning && !only_reads { User::Batch } else { User::Statement };
-            Call::new(self, &mut Session::new(user)).statement(&statement).await?
+            let user = if returning && !only_reads { ApiKind::Batch } else { ApiKind::Statement };
+            SqlCall::new(self, &mut SqlSession::new(user)).statement(&statement).await?
         };
-        rows.into_rows().map_err(if only_reads { CallError::for_read } else { CallError::for_write })
+        rows.into_rows().map_err(if only_reads {
+            RoundTripError::for_read
+        } else {
+            RoundTripError::for_write
+        })
     }
 
     /// Executes one statement, and converts each row to a struct, a tuple or a single value with [`Row::to`].
@@ -171,9 +175,9 @@ impl Database {
             // reach.
             return Err(Error::Misuse("a stream cannot write: use `query`, or a transaction".into()));
         }
-        let mut session = Session::new(User::Statement);
-        let rows = Call::new(self, &mut session).statement(&statement).await?;
-        let socket = session.socket.take().map(|socket| Holder::Own(Box::new(socket)));
+        let mut session = SqlSession::new(ApiKind::Statement);
+        let rows = SqlCall::new(self, &mut session).statement(&statement).await?;
+        let socket = session.socket.take().map(|socket| StreamSocket::Own(Box::new(socket)));
         Ok(RowStream::new(socket, rows, self.timeout))
     }
 
@@ -190,15 +194,17 @@ impl Database {
     /// # Errors
     /// See [`Error`]. If a statement fails, the transaction that contains it is rolled back.
     pub async fn execute_batch(&self, sql: &str) -> Result<(), Error> {
-        let is_idle = |kind| matches!(kind, Kind::Setting | Kind::Read);
-        if statements(sql).all(|(sql, outline)| is_idle(outline.kind) && Pragma::parse(sql).is_some()) {
-            let pieces: Vec<Statement> = statements(sql).map(Statement::piece).collect();
+        let is_idle = |kind| matches!(kind, SqlKind::Setting | SqlKind::Read);
+        if statements(sql).all(|(sql, outline)| is_idle(outline.kind) && ParsedPragma::parse(sql).is_some()) {
+            let pieces: Vec<OutgoingStatement> = statements(sql).map(OutgoingStatement::piece).collect();
             return self.confirm_settings(&pieces).await.map(drop);
         }
-        if statements(sql).all(|(_, outline)| matches!(outline.kind, Kind::CreateTemporary | Kind::Attach)) {
+        if statements(sql)
+            .all(|(_, outline)| matches!(outline.kind, SqlKind::CreateTemporary | SqlKind::Attach))
+        {
             return Err(would_be_forgotten(TEMPORARY));
         }
-        Call::new(self, &mut Session::new(User::Batch)).batch(sql).await
+        SqlCall::new(self, &mut SqlSession::new(ApiKind::Batch)).batch(sql).await
     }
 
     /// Executes the statements of a [`Batch`] as one transaction, in one round trip.
@@ -227,7 +233,7 @@ impl Database {
     /// The error names the statement that failed, if the failure belongs to one statement. Nothing is
     /// committed, except possibly after [`Error::Unknown`].
     pub async fn commit(&self, batch: &Batch) -> Result<Option<Vec<BatchResult>>, BatchError> {
-        let received = Call::new(self, &mut Session::new(User::Batch)).commit(batch).await?;
+        let received = SqlCall::new(self, &mut SqlSession::new(ApiKind::Batch)).commit(batch).await?;
         received.map(|received| batch.results(received)).transpose()
     }
 
@@ -261,7 +267,7 @@ impl Database {
         F: Future<Output = Result<T, E>>,
     {
         let mut retry = Retry::new(self.timeout);
-        let owner = Owner::default();
+        let owner = TransactionSlot::default();
         loop {
             let outcome = body(Transaction::begin(self, BEGIN, &mut retry).await?.lend(&owner)).await;
             let returned = owner.lock().take();
@@ -315,14 +321,14 @@ fn would_be_forgotten(what: &str) -> Error {
 
 /// Builds the [`Statement`] for a call on a pooled connection. Fails unless `sql` is exactly one statement
 /// that makes sense without later statements on the same connection.
-fn alone<'a>(sql: &'a str, params: &'a [Value], want: Want) -> Result<Statement<'a>, Error> {
-    let statement = Statement::new(sql, params, want).single()?;
+fn alone<'a>(sql: &'a str, params: &'a [Value], want: Want) -> Result<OutgoingStatement<'a>, Error> {
+    let statement = OutgoingStatement::new(sql, params, want).single()?;
     if statement.outline.control != Control::None {
         let text = "use `begin` or `connection()` for a transaction: each call may use another connection";
         return Err(Error::Misuse(text.into()));
     }
     match statement.outline.kind {
-        Kind::CreateTemporary | Kind::Attach | Kind::Detach => Err(would_be_forgotten(TEMPORARY)),
+        SqlKind::CreateTemporary | SqlKind::Attach | SqlKind::Detach => Err(would_be_forgotten(TEMPORARY)),
         _ => Ok(statement),
     }
 }

@@ -12,7 +12,7 @@
 use super::connection::Connection;
 use crate::routing::Database;
 use crate::sql_tokens::next_token;
-use crate::values::sql::{Kind, Pragma, statements};
+use crate::values::sql::{ParsedPragma, SqlKind, statements};
 use crate::values::{BEGIN, Cause, Error, MigrationError, SqlError, ToValue};
 use crate::wire::result_code::int::CONSTRAINT_FOREIGNKEY;
 
@@ -44,17 +44,17 @@ impl<'a> Migration<'a> {
             return refuse("contains a NUL");
         }
         for (sql, outline) in statements(text) {
-            let pragma = Pragma::parse(sql).filter(|pragma| pragma.is("foreign_keys"));
+            let pragma = ParsedPragma::parse(sql).filter(|pragma| pragma.is("foreign_keys"));
             if let Some(pragma) = pragma {
                 migration.suspends_foreign_keys |= pragma.turns_off();
                 migration.wants_foreign_keys |= pragma.turns_on();
-            } else if outline.needs_autocommit || outline.kind == Kind::Rollback {
+            } else if outline.needs_autocommit || outline.kind == SqlKind::Rollback {
                 let sql = sql.trim();
                 return refuse(&format!("is one transaction, so this must be executed by itself: {sql}"));
-            } else if !matches!(outline.kind, Kind::Begin | Kind::Commit) {
+            } else if !matches!(outline.kind, SqlKind::Begin | SqlKind::Commit) {
                 // While foreign keys are on, DROP TABLE first deletes all rows of the table, and ON DELETE
                 // CASCADE would delete rows of other tables with them.
-                migration.suspends_foreign_keys |= outline.kind == Kind::Drop && is_about_table(sql);
+                migration.suspends_foreign_keys |= outline.kind == SqlKind::Drop && is_about_table(sql);
                 migration.body += sql;
             }
         }

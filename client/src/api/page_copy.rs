@@ -18,13 +18,17 @@ use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 
 use crate::config::PAGE_SIZE;
-use crate::routing::{Database, Peer};
-use crate::rules::page_commit::{AfterPart, Attempt, CommitRetry, Decision, after_part, new_commit};
+use crate::routing::{ChosenServer, Database};
+use crate::rules::page_commit::{
+    AfterPart, CommitAttempt, CommitDecision, CommitRetry, after_part, new_commit,
+};
 use crate::rules::retry::Retry;
 use crate::transport::{ServerConnection, deadline_after};
-use crate::values::{CallError, Cause, Error};
+use crate::values::{Cause, Error, RoundTripError};
 use crate::wire::failure::NOT_PERMITTED;
-use crate::wire::pages::{Checksum, Commit, Committed, Current, Operation, PageRequest, Version};
+use crate::wire::pages::{
+    Checksum, CommittedResponse, Operation, PageCommit, PageRequest, Version, VersionResponse,
+};
 use crate::wire::request::Request;
 use crate::wire::response::Response;
 
@@ -64,7 +68,7 @@ impl PageCopy {
     ///
     /// # Errors
     /// [`Error::NotCommitted`] if the client finds no leader or does not get the lock within the timeout.
-    pub async fn lock(&mut self) -> Result<Option<(Current, [u8; PAGE_SIZE])>, Error> {
+    pub async fn lock(&mut self) -> Result<Option<(VersionResponse, [u8; PAGE_SIZE])>, Error> {
         let mut retry = Retry::new(self.database.timeout);
         loop {
             match self.try_lock(retry.deadline).await {
@@ -75,26 +79,29 @@ impl PageCopy {
         }
     }
 
-    async fn try_lock(&mut self, deadline: Instant) -> Result<Option<(Current, [u8; PAGE_SIZE])>, CallError> {
+    async fn try_lock(
+        &mut self,
+        deadline: Instant,
+    ) -> Result<Option<(VersionResponse, [u8; PAGE_SIZE])>, RoundTripError> {
         let mut connection = self.connection(deadline).await?;
         let Database { pool, name, timeout, .. } = &self.database;
         let name = Bytes::copy_from_slice(name.as_bytes());
         let request = |operation| Request::Pages(PageRequest::new(name.clone(), operation));
-        let peer = Peer::of(&connection);
+        let peer = ChosenServer::of(&connection);
         let wait_us = (timeout.as_micros() / 4).try_into();
         let locking = async {
             let lock = Operation::Lock { held: Version::NONE, wait_us: wait_us.unwrap_or(u64::MAX).max(1) };
             let current = match connection.call(&request(lock)).await? {
                 Response::Version(current) => current,
                 Response::Servers(_) => return Ok(None),
-                other => return Err(CallError::unexpected(&other)),
+                other => return Err(RoundTripError::unexpected(&other)),
             };
             let read = Operation::Read { version: current.version, first: 1, count: 1 };
             match connection.call(&request(read)).await? {
                 Response::Pages(images) if images.len() == PAGE_SIZE => {
                     Ok(images.first_chunk().map(|page| (current, *page)))
                 }
-                other => Err(CallError::unexpected(&other)),
+                other => Err(RoundTripError::unexpected(&other)),
             }
         };
         let locked = pool.router.supervise(&peer, deadline, locking).await?;
@@ -116,7 +123,7 @@ impl PageCopy {
         size: u32,
         numbers: Vec<u32>,
         mut read: impl FnMut(u32, &mut [u8; PAGE_SIZE]) -> io::Result<()>,
-    ) -> Result<Committed, CommitError> {
+    ) -> Result<CommittedResponse, CommitError> {
         let extra = Duration::from_secs((numbers.len() / PAGES_PER_SECOND_MIN) as u64);
         let commit = new_commit(base, size, numbers).map_err(CommitError::Unreadable)?;
         let limit = self.database.timeout.saturating_add(extra);
@@ -130,14 +137,14 @@ impl PageCopy {
                 Err(error) if copies.is_in_doubt() => return Err(unknown(error.to_string())),
                 Err(error) => return Err(CommitError::Unreadable(error)),
             };
-            let serves_no_pages = error.is_unknown_format() || matches!(error, CallError::Misuse(_));
+            let serves_no_pages = error.is_unknown_format() || matches!(error, RoundTripError::Misuse(_));
             // The time for retries starts at the first failure, because the first attempt alone may have
             // taken the whole timeout.
             let retry = retry.get_or_insert_with(|| Retry::new(self.database.timeout));
-            match copies.decide(Attempt::from(&error)) {
-                Decision::Conflict => return Err(CommitError::Conflict),
+            match copies.decide(CommitAttempt::from(&error)) {
+                CommitDecision::Conflict => return Err(CommitError::Conflict),
                 _ if serves_no_pages && !copies.is_in_doubt() => return Err(CommitError::Conflict),
-                Decision::Retry if retry.pause().await => {}
+                CommitDecision::Retry if retry.pause().await => {}
                 _ if copies.is_in_doubt() => return Err(unknown(error.to_string())),
                 _ => return Err(CommitError::Client(error.for_read())),
             }
@@ -148,10 +155,10 @@ impl PageCopy {
     /// that of `read`.
     async fn try_commit(
         &mut self,
-        commit: &Commit,
+        commit: &PageCommit,
         read: &mut impl FnMut(u32, &mut [u8; PAGE_SIZE]) -> io::Result<()>,
         limit: Duration,
-    ) -> io::Result<Result<Committed, CallError>> {
+    ) -> io::Result<Result<CommittedResponse, RoundTripError>> {
         let mut connection = match self.connection(deadline_after(self.database.timeout)).await {
             Ok(connection) => connection,
             Err(error) => return Ok(Err(error.before_execution())),
@@ -182,8 +189,8 @@ impl PageCopy {
                 self.connection = Some(connection);
                 Ok(committed)
             }
-            Response::Servers(_) => Err(CallError::Misuse("the leader serves no pages".into())),
-            other => Err(CallError::unexpected(&other)),
+            Response::Servers(_) => Err(RoundTripError::Misuse("the leader serves no pages".into())),
+            other => Err(RoundTripError::unexpected(&other)),
         }))
     }
 
@@ -192,12 +199,12 @@ impl PageCopy {
         &self,
         connection: &mut ServerConnection,
         (mut part, mut checksum): (BytesMut, Checksum),
-        commit: &Commit,
+        commit: &PageCommit,
         read: &mut impl FnMut(u32, &mut [u8; PAGE_SIZE]) -> io::Result<()>,
         limit: Duration,
-    ) -> io::Result<Result<Response, CallError>> {
+    ) -> io::Result<Result<Response, RoundTripError>> {
         let router = &self.database.pool.router;
-        let peer = Peer::of(connection);
+        let peer = ChosenServer::of(connection);
         let mut page = [0; PAGE_SIZE];
         for numbers in commit.numbers.chunks(SENT_PAGES) {
             for number in numbers {
@@ -218,7 +225,7 @@ impl PageCopy {
         Ok(router.supervise(&peer, deadline_after(limit), connection.response()).await)
     }
 
-    async fn connection(&mut self, deadline: Instant) -> Result<ServerConnection, CallError> {
+    async fn connection(&mut self, deadline: Instant) -> Result<ServerConnection, RoundTripError> {
         match self.connection.take() {
             Some(connection) => Ok(connection),
             None => self.database.pool.router.connect_to_leader(deadline).await,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::routing::PooledConnection;
 use crate::transport::deadline_after;
-use crate::values::{CallError, Error, Row, RowBatch};
+use crate::values::{Error, RoundTripError, Row, RowBatch};
 
 /// Result of a query that is received from the server while the application reads it. The stream holds one
 /// row in memory, or a few kilobytes of rows if the rows are small.
@@ -18,20 +18,20 @@ use crate::values::{CallError, Error, Row, RowBatch};
 /// cheaper, because it keeps the connection.
 pub struct RowStream<'a> {
     /// Connection on which the remaining rows arrive.
-    socket: Option<Holder<'a>>,
+    socket: Option<StreamSocket<'a>>,
     rows: RowBatch,
     timeout: Duration,
 }
 
 /// Connection of a stream, which the stream either owns or borrows.
-pub(super) enum Holder<'a> {
+pub(super) enum StreamSocket<'a> {
     Own(Box<PooledConnection>),
     /// The connection belongs to a transaction or to a [`Connection`](crate::Connection).
     Borrowed(&'a mut PooledConnection),
 }
 
 impl<'a> RowStream<'a> {
-    pub(super) fn new(socket: Option<Holder<'a>>, rows: RowBatch, timeout: Duration) -> RowStream<'a> {
+    pub(super) fn new(socket: Option<StreamSocket<'a>>, rows: RowBatch, timeout: Duration) -> RowStream<'a> {
         RowStream { socket, rows, timeout }
     }
 
@@ -39,8 +39,8 @@ impl<'a> RowStream<'a> {
     fn source(&mut self) -> Option<&mut PooledConnection> {
         match self.socket.as_mut()? {
             _ if self.rows.is_complete() => None,
-            Holder::Own(socket) => Some(socket),
-            Holder::Borrowed(socket) => Some(socket),
+            StreamSocket::Own(socket) => Some(socket),
+            StreamSocket::Borrowed(socket) => Some(socket),
         }
     }
 
@@ -59,12 +59,13 @@ impl<'a> RowStream<'a> {
     /// valid, but the result is incomplete. [`Error::Sql`] if the statement fails.
     pub async fn next(&mut self) -> Result<Option<Row>, Error> {
         loop {
-            if let Some(row) = self.rows.next().map_err(CallError::for_read)? {
+            if let Some(row) = self.rows.next().map_err(RoundTripError::for_read)? {
                 return Ok(Some(row));
             }
             let timeout = self.timeout;
             let Some(socket) = self.source() else { return Ok(None) };
-            self.rows = socket.next_frame(deadline_after(timeout)).await.map_err(CallError::for_read)?.into();
+            self.rows =
+                socket.next_frame(deadline_after(timeout)).await.map_err(RoundTripError::for_read)?.into();
         }
     }
 

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
-use super::stream::{Holder, RowStream};
-use crate::execution::{Call, Session, User};
+use super::stream::{RowStream, StreamSocket};
+use crate::execution::{ApiKind, SqlCall, SqlSession};
 use crate::routing::Database;
 use crate::rules::retry::Retry;
-use crate::values::sql::{Control, Outline, outline, pieces};
+use crate::values::sql::{Control, SqlOutline, outline, pieces};
 use crate::values::{
-    CallError, Error, Executed, Params, Row, RowBatch, Statement, Want, at_most_one, refuse_nul,
+    Error, Executed, OutgoingStatement, Params, RoundTripError, Row, RowBatch, Want, at_most_one, refuse_nul,
 };
 
 /// Open transaction. Dropping it closes its connection, which rolls it back.
@@ -26,19 +26,19 @@ use crate::values::{
 /// transaction is also lost if you drop the future of a call before it completes.
 pub struct Transaction {
     database: Database,
-    session: Session,
+    session: SqlSession,
     /// If set, dropping the transaction moves it into this slot instead of rolling it back.
-    owner: Option<Owner>,
+    owner: Option<TransactionSlot>,
 }
 
 /// Slot through which `Database::transaction` gets back the transaction that it has passed by value to the
 /// application's closure.
-pub(super) type Owner = Arc<Mutex<Option<Transaction>>>;
+pub(super) type TransactionSlot = Arc<Mutex<Option<Transaction>>>;
 
 impl Drop for Transaction {
     fn drop(&mut self) {
         if let Some(owner) = self.owner.take() {
-            let session = std::mem::replace(&mut self.session, Session::new(User::Transaction));
+            let session = std::mem::replace(&mut self.session, SqlSession::new(ApiKind::Transaction));
             *owner.lock() = Some(Transaction { database: self.database.clone(), session, owner: None });
         }
     }
@@ -51,10 +51,10 @@ impl Transaction {
         sql: &str,
         retry: &mut Retry,
     ) -> Result<Transaction, Error> {
-        let mut session = Session::new(User::Transaction);
-        let mut call = Call::new(database, &mut session);
+        let mut session = SqlSession::new(ApiKind::Transaction);
+        let mut call = SqlCall::new(database, &mut session);
         std::mem::swap(&mut call.retry, retry);
-        call.statement(&Statement::implicit(sql, Want::Nothing)).await?;
+        call.statement(&OutgoingStatement::implicit(sql, Want::Nothing)).await?;
         std::mem::swap(&mut call.retry, retry);
         drop(call);
         Ok(Transaction { database: database.clone(), session, owner: None })
@@ -62,7 +62,7 @@ impl Transaction {
 
     /// Prepares the transaction for being passed by value to a closure. If the closure drops the transaction
     /// without ending it, the transaction moves into `owner`.
-    pub(super) fn lend(mut self, owner: &Owner) -> Transaction {
+    pub(super) fn lend(mut self, owner: &TransactionSlot) -> Transaction {
         self.owner = Some(owner.clone());
         self
     }
@@ -74,7 +74,7 @@ impl Transaction {
     /// unless SQLite has rolled the transaction back. [`Error::NotCommitted`] if the transaction is lost.
     pub async fn execute(&mut self, sql: &str, params: impl Params) -> Result<Executed, Error> {
         let values = params.values(sql)?;
-        self.statement(Statement::new(sql, &values, Want::Nothing).for_counters()?).await?;
+        self.statement(OutgoingStatement::new(sql, &values, Want::Nothing).for_counters()?).await?;
         Ok(self.session.last_result.into())
     }
 
@@ -84,8 +84,8 @@ impl Transaction {
     /// As for [`Transaction::execute`].
     pub async fn query(&mut self, sql: &str, params: impl Params) -> Result<Vec<Row>, Error> {
         let values = params.values(sql)?;
-        let rows = self.statement(Statement::new(sql, &values, Want::Everything)).await?;
-        rows.into_rows().map_err(CallError::for_read)
+        let rows = self.statement(OutgoingStatement::new(sql, &values, Want::Everything)).await?;
+        rows.into_rows().map_err(RoundTripError::for_read)
     }
 
     /// Executes one statement, and converts each row to a `T` with [`Row::to`].
@@ -133,8 +133,12 @@ impl Transaction {
     /// As for [`Transaction::execute`].
     pub async fn stream(&mut self, sql: &str, params: impl Params) -> Result<RowStream<'_>, Error> {
         let values = params.values(sql)?;
-        let rows = self.statement(Statement::new(sql, &values, Want::FirstFrame)).await?;
-        Ok(RowStream::new(self.session.socket.as_mut().map(Holder::Borrowed), rows, self.database.timeout))
+        let rows = self.statement(OutgoingStatement::new(sql, &values, Want::FirstFrame)).await?;
+        Ok(RowStream::new(
+            self.session.socket.as_mut().map(StreamSocket::Borrowed),
+            rows,
+            self.database.timeout,
+        ))
     }
 
     /// Executes SQL text with any number of statements, and discards their rows. If a statement fails, the
@@ -146,9 +150,9 @@ impl Transaction {
         let mut call = self.call(&outline(sql))?;
         call.review().await?;
         call.session.check_transaction()?;
-        refuse_nul(sql).map_err(CallError::for_read)?;
+        refuse_nul(sql).map_err(RoundTripError::for_read)?;
         for piece in pieces(sql) {
-            call.statement(&Statement::piece(piece)).await?;
+            call.statement(&OutgoingStatement::piece(piece)).await?;
         }
         Ok(())
     }
@@ -204,18 +208,18 @@ impl Transaction {
 
     async fn end(&mut self, sql: &str) -> Result<(), Error> {
         self.owner = None;
-        Call::new(&self.database, &mut self.session).end_transaction(sql).await
+        SqlCall::new(&self.database, &mut self.session).end_transaction(sql).await
     }
 
-    async fn statement(&mut self, statement: Statement<'_>) -> Result<RowBatch, Error> {
+    async fn statement(&mut self, statement: OutgoingStatement<'_>) -> Result<RowBatch, Error> {
         self.call(&statement.single()?.outline)?.statement(&statement).await
     }
 
     /// Starts a call for SQL text with this outline. Refuses text that would begin or end a transaction.
-    fn call(&mut self, outline: &Outline) -> Result<Call<'_>, Error> {
+    fn call(&mut self, outline: &SqlOutline) -> Result<SqlCall<'_>, Error> {
         if outline.control == Control::Boundary {
             return Err(Error::Misuse("use `commit` or `rollback` to end the transaction".into()));
         }
-        Ok(Call::new(&self.database, &mut self.session))
+        Ok(SqlCall::new(&self.database, &mut self.session))
     }
 }

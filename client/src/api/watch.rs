@@ -17,10 +17,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::config::COMMIT_WAIT_MAX_MS;
-use crate::routing::{Database, Peer, Pool, Router};
+use crate::routing::{ChosenServer, ConnectionPool, Database, Router};
 use crate::rules::retry::Retry;
 use crate::transport::ServerConnection;
-use crate::values::{CallError, Cause, Error, RowBatch};
+use crate::values::{Cause, Error, RoundTripError, RowBatch};
 
 /// Interval at which the client polls a leader that does not support `PRAGMA dqlite_wait`.
 const POLL_PERIOD: Duration = Duration::from_millis(100);
@@ -33,13 +33,13 @@ const POLL_PERIOD: Duration = Duration::from_millis(100);
 #[derive(Default)]
 pub struct Watch {
     /// The client and the database name that the other fields refer to.
-    subject: Option<(Weak<Pool>, Arc<str>)>,
-    seen: Option<Seen>,
-    waiter: Option<Waiter>,
+    subject: Option<(Weak<ConnectionPool>, Arc<str>)>,
+    seen: Option<WatchedState>,
+    waiter: Option<WatchConnection>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Seen {
+enum WatchedState {
     /// Log index of the last change to the database. It means the same on all servers.
     Index(i64),
     /// Value of `PRAGMA data_version`, which is meaningful only on the current connection.
@@ -47,7 +47,7 @@ enum Seen {
 }
 
 /// Connection of a watch to the leader. `can_wait` says whether the leader supports `PRAGMA dqlite_wait`.
-struct Waiter {
+struct WatchConnection {
     connection: ServerConnection,
     can_wait: bool,
 }
@@ -65,30 +65,31 @@ impl Watch {
         db: &Database,
         max_wait: Duration,
         deadline: Instant,
-    ) -> Result<Seen, CallError> {
+    ) -> Result<WatchedState, RoundTripError> {
         // The connection is moved out of the watch during the request. So an error or a dropped future closes
         // the connection, which also ends the wait on the server.
         let mut waiter = match self.waiter.take() {
             Some(waiter) => waiter,
             None => {
-                self.seen = self.seen.filter(|seen| matches!(seen, Seen::Index(_)));
-                Waiter::open(db, deadline).await?
+                self.seen = self.seen.filter(|seen| matches!(seen, WatchedState::Index(_)));
+                WatchConnection::open(db, deadline).await?
             }
         };
         let (sql, wait) = match self.seen {
             _ if !waiter.can_wait => ("PRAGMA data_version".into(), Duration::ZERO),
-            Some(Seen::Index(index)) => {
+            Some(WatchedState::Index(index)) => {
                 let wait_ms = max_wait.as_nanos().div_ceil(1_000_000);
                 (format!("PRAGMA dqlite_wait='{index},{wait_ms}'"), max_wait)
             }
             _ => ("PRAGMA dqlite_wait".into(), Duration::ZERO),
         };
         let number = waiter.number(&db.pool.router, &sql, wait, deadline).await?;
-        let missing = || CallError::lost(format!("the server has no answer to {sql}"));
+        let missing = || RoundTripError::lost(format!("the server has no answer to {sql}"));
         let number = number.ok_or_else(missing)?;
-        let state = if waiter.can_wait { Seen::Index(number) } else { Seen::DataVersion(number) };
+        let state =
+            if waiter.can_wait { WatchedState::Index(number) } else { WatchedState::DataVersion(number) };
         self.waiter = Some(waiter);
-        if matches!(state, Seen::DataVersion(_)) && self.seen == Some(state) {
+        if matches!(state, WatchedState::DataVersion(_)) && self.seen == Some(state) {
             sleep(max_wait.min(POLL_PERIOD)).await;
         }
         Ok(state)
@@ -101,15 +102,17 @@ impl fmt::Debug for Watch {
     }
 }
 
-impl Waiter {
-    async fn open(db: &Database, deadline: Instant) -> Result<Waiter, CallError> {
+impl WatchConnection {
+    async fn open(db: &Database, deadline: Instant) -> Result<WatchConnection, RoundTripError> {
         let router = &db.pool.router;
         let mut connection = router.connect_to_leader(deadline).await?;
-        router.supervise(&Peer::of(&connection), deadline, connection.open(&db.name, 0)).await?;
-        let mut waiter = Waiter { connection, can_wait: false };
+        router.supervise(&ChosenServer::of(&connection), deadline, connection.open(&db.name, 0)).await?;
+        let mut waiter = WatchConnection { connection, can_wait: false };
         waiter.can_wait = match waiter.number(router, "PRAGMA dqlite_wait", Duration::ZERO, deadline).await {
             // Some releases of C dqlite refuse a query without columns.
-            Err(CallError::Refused(error)) if !error.is_temporary() && waiter.connection.is_ready() => false,
+            Err(RoundTripError::Refused(error)) if !error.is_temporary() && waiter.connection.is_ready() => {
+                false
+            }
             index => index?.is_some(),
         };
         Ok(waiter)
@@ -123,8 +126,8 @@ impl Waiter {
         sql: &str,
         wait: Duration,
         deadline: Instant,
-    ) -> Result<Option<i64>, CallError> {
-        let peer = Peer::of(&self.connection);
+    ) -> Result<Option<i64>, RoundTripError> {
+        let peer = ChosenServer::of(&self.connection);
         let rows =
             router.supervise_after(wait, &peer, deadline + wait, self.connection.query(sql, &[])).await?;
         Ok(RowBatch::from(rows).next()?.and_then(|row| row.get(0).ok()))
@@ -186,8 +189,8 @@ impl Database {
                     // Record the change, so that a follower read of this client cannot return an older state
                     // next.
                     match state {
-                        Seen::Index(index) => self.note_seen(Some(index as u64)),
-                        Seen::DataVersion(_) => self.note_seen(None),
+                        WatchedState::Index(index) => self.note_seen(Some(index as u64)),
+                        WatchedState::DataVersion(_) => self.note_seen(None),
                     }
                     return Ok(true);
                 }
@@ -201,7 +204,7 @@ impl Database {
                     // timeout. The exception is an attempt that found no leader, and so never waited.
                     let has_waited = !wait.is_zero()
                         && watch.seen.is_some()
-                        && !matches!(error, CallError::NotSent(Cause::NoLeader(_) | Cause::Timeout));
+                        && !matches!(error, RoundTripError::NotSent(Cause::NoLeader(_) | Cause::Timeout));
                     is_retrying = true;
                     if has_waited {
                         retry = Retry::new(self.timeout);

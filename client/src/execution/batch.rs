@@ -17,20 +17,24 @@
 //!
 //! Each `|` separates two requests. Consecutive statements that return no rows share a request.
 
-use super::user::User;
+use super::api_kind::ApiKind;
 use crate::sql_tokens::next_token;
-use crate::values::sql::{Control, Kind, pieces, statements};
-use crate::values::{BEGIN, CallError, Origin, Statement, Want, refuse_nul};
+use crate::values::sql::{Control, SqlKind, pieces, statements};
+use crate::values::{BEGIN, OutgoingStatement, RoundTripError, StatementOrigin, Want, refuse_nul};
 
 /// Maximum length in bytes of SQL text that is sent in a single request together with its BEGIN and COMMIT.
 const ONE_REQUEST_SIZE_MAX: usize = 64 << 10;
 
 /// Returns the requests that execute `sql`, in order, including any BEGIN and COMMIT that the client adds.
-pub(super) fn plan(sql: &str, is_in_transaction: bool, user: User) -> Result<Vec<Statement<'_>>, CallError> {
+pub(super) fn plan(
+    sql: &str,
+    is_in_transaction: bool,
+    user: ApiKind,
+) -> Result<Vec<OutgoingStatement<'_>>, RoundTripError> {
     refuse_nul(sql)?;
-    let pieces: Vec<Statement> = pieces(sql).into_iter().map(Statement::piece).collect();
+    let pieces: Vec<OutgoingStatement> = pieces(sql).into_iter().map(OutgoingStatement::piece).collect();
     let count = |kind| pieces.iter().filter(|piece| piece.outline.kind == kind).count();
-    let keeps_savepoint = !user.is_pooled() && count(Kind::Savepoint) > count(Kind::Release);
+    let keeps_savepoint = !user.is_pooled() && count(SqlKind::Savepoint) > count(SqlKind::Release);
     let is_script = pieces.iter().any(|piece| piece.outline.control == Control::Boundary);
     if is_in_transaction || is_script || keeps_savepoint {
         return Ok(script(&pieces, is_in_transaction));
@@ -40,7 +44,8 @@ pub(super) fn plan(sql: &str, is_in_transaction: bool, user: User) -> Result<Vec
         let end = part.iter().position(|piece| piece.outline.needs_autocommit).unwrap_or(part.len());
         // Leading reads and settings run before the BEGIN. They need no write lock, and a setting such as
         // `PRAGMA query_only = OFF` may be required to get the lock.
-        let is_passive = |piece: &&Statement| matches!(piece.outline.kind, Kind::Read | Kind::Setting);
+        let is_passive =
+            |piece: &&OutgoingStatement| matches!(piece.outline.kind, SqlKind::Read | SqlKind::Setting);
         let start = part[..end].iter().take_while(is_passive).count();
         plan.extend(&part[..start]);
         if start < end {
@@ -53,24 +58,27 @@ pub(super) fn plan(sql: &str, is_in_transaction: bool, user: User) -> Result<Vec
 
 /// Plans a script. Statements that may commit are sent one by one, so that the client knows which of them has
 /// failed.
-fn script<'a>(pieces: &[Statement<'a>], mut is_in_transaction: bool) -> Vec<Statement<'a>> {
+fn script<'a>(pieces: &[OutgoingStatement<'a>], mut is_in_transaction: bool) -> Vec<OutgoingStatement<'a>> {
     let mut plan = Vec::new();
     // Only a BEGIN in this text proves that a transaction is still open after a RELEASE. A transaction that
     // was open before this text may have been started by a SAVEPOINT, and then the RELEASE commits it.
     let mut is_begun_here = false;
     for piece in pieces {
         match piece.outline.kind {
-            Kind::Begin => is_begun_here = true,
-            Kind::Commit | Kind::Rollback => is_begun_here = false,
+            SqlKind::Begin => is_begun_here = true,
+            SqlKind::Commit | SqlKind::Rollback => is_begun_here = false,
             _ => {}
         }
-        if matches!(piece.outline.kind, Kind::Begin | Kind::Commit | Kind::Rollback | Kind::Release) {
+        if matches!(
+            piece.outline.kind,
+            SqlKind::Begin | SqlKind::Commit | SqlKind::Rollback | SqlKind::Release
+        ) {
             is_in_transaction = is_begun_here;
         }
         if is_in_transaction {
             plan.push(*piece);
         } else {
-            plan.extend(statements(piece.sql).map(Statement::piece));
+            plan.extend(statements(piece.sql).map(OutgoingStatement::piece));
         }
     }
     plan
@@ -81,14 +89,14 @@ fn script<'a>(pieces: &[Statement<'a>], mut is_in_transaction: bool) -> Vec<Stat
 ///
 /// That is possible for one short transaction that consists only of plain INSERT, UPDATE and DELETE
 /// statements. Sent in one request, the transaction does not hold the write lock during a network round trip.
-pub(super) fn one_request<'a>(plan: &[Statement<'a>]) -> Vec<Statement<'a>> {
+pub(super) fn one_request<'a>(plan: &[OutgoingStatement<'a>]) -> Vec<OutgoingStatement<'a>> {
     let [begin, piece, _] = plan else { return Vec::new() };
-    if begin.origin != Origin::Client || piece.sql.len() > ONE_REQUEST_SIZE_MAX {
+    if begin.origin != StatementOrigin::Client || piece.sql.len() > ONE_REQUEST_SIZE_MAX {
         return Vec::new();
     }
-    let parts: Vec<_> = statements(piece.sql).map(Statement::piece).collect();
-    let is_plain = |Statement { outline, .. }: &Statement| {
-        outline.kind == Kind::Change
+    let parts: Vec<_> = statements(piece.sql).map(OutgoingStatement::piece).collect();
+    let is_plain = |OutgoingStatement { outline, .. }: &OutgoingStatement| {
+        outline.kind == SqlKind::Change
             && !outline.yields_rows
             && !outline.reads_row_id
             && !outline.reads_changes
@@ -102,21 +110,25 @@ pub(super) fn one_request<'a>(plan: &[Statement<'a>]) -> Vec<Statement<'a>> {
 }
 
 /// Returns `plan` with BEGIN IMMEDIATE before it and COMMIT after it.
-pub(super) fn atomically<'a>(plan: &[Statement<'a>]) -> Vec<Statement<'a>> {
-    [&[Statement::implicit(BEGIN, Want::Nothing)], plan, &[Statement::implicit("COMMIT", Want::Nothing)]]
-        .concat()
+pub(super) fn atomically<'a>(plan: &[OutgoingStatement<'a>]) -> Vec<OutgoingStatement<'a>> {
+    [
+        &[OutgoingStatement::implicit(BEGIN, Want::Nothing)],
+        plan,
+        &[OutgoingStatement::implicit("COMMIT", Want::Nothing)],
+    ]
+    .concat()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::values::Origin;
+    use crate::values::StatementOrigin;
 
     fn planned(sql: &str) -> String {
-        let planned = plan(sql, false, User::Connection).unwrap();
-        let shown = |statement: &Statement| match statement.outline.kind {
-            Kind::Begin if statement.origin == Origin::Client => "[".to_owned(),
-            Kind::Commit if statement.origin == Origin::Client => "]".to_owned(),
+        let planned = plan(sql, false, ApiKind::Connection).unwrap();
+        let shown = |statement: &OutgoingStatement| match statement.outline.kind {
+            SqlKind::Begin if statement.origin == StatementOrigin::Client => "[".to_owned(),
+            SqlKind::Commit if statement.origin == StatementOrigin::Client => "]".to_owned(),
             _ => format!("<{}>", statement.sql.trim_end_matches(';')),
         };
         planned.iter().map(shown).collect()

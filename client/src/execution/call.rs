@@ -25,22 +25,23 @@
 //!         settle              after a failure, asks the leader whether the statement was committed
 //! ```
 //!
-//! `Database`, `Transaction`, `Connection` and the C API all use this code. [`super::user`] lists how they
-//! differ.
+//! `Database`, `Transaction`, `Connection` and the C API all use this code. [`super::api_kind`] lists how
+//! they differ.
 
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
+use super::api_kind::ApiKind;
 use super::batch;
-use super::memory::Admission;
-use super::session::{Session, TransactionState};
-use super::user::User;
+use super::connection_state::StatementAction;
+use super::session::{ClientTransactionState, SqlSession};
 use crate::routing::Database;
 use crate::rules::outcome;
 use crate::rules::retry::Retry;
-use crate::values::sql::Kind;
+use crate::values::sql::SqlKind;
 use crate::values::{
-    BEGIN, Batch, BatchError, CallError, Cause, Error, Origin, Received, RowBatch, SqlError, Statement, Want,
+    BEGIN, Batch, BatchError, Cause, Error, OutgoingStatement, ReceivedResult, RoundTripError, RowBatch,
+    SqlError, StatementOrigin, Want,
 };
 use crate::wire::failure::{UNEXPECTED_CHANGES, unexpected_changes};
 
@@ -50,7 +51,7 @@ const STATEMENTS_IN_A_ROW_MAX: usize = 16;
 
 /// How far a call has got. This decides what must be cleaned up if the call is dropped.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Progress {
+enum CallProgress {
     Idle,
     Running,
     /// The request in flight can commit a transaction.
@@ -61,11 +62,11 @@ enum Progress {
 ///
 /// If the call is dropped before it completes, it closes the socket. This stops the running statement, and
 /// ensures that a half-executed batch cannot be committed later.
-pub(crate) struct Call<'a> {
+pub(crate) struct SqlCall<'a> {
     database: &'a Database,
-    pub(crate) session: &'a mut Session,
+    pub(crate) session: &'a mut SqlSession,
     pub(crate) retry: Retry,
-    progress: Progress,
+    progress: CallProgress,
     /// Whether this call has begun the open transaction, so that the application does not know about the
     /// transaction yet.
     owns_transaction: bool,
@@ -73,14 +74,15 @@ pub(crate) struct Call<'a> {
     position: Option<usize>,
 }
 
-impl Drop for Call<'_> {
+impl Drop for SqlCall<'_> {
     fn drop(&mut self) {
         let session = &mut *self.session;
-        if self.progress == Progress::Idle || session.user == User::Transaction {
+        if self.progress == CallProgress::Idle || session.api == ApiKind::Transaction {
             return;
         }
         let busy = session.socket.as_ref().filter(|socket| !socket.is_ready());
-        if self.progress == Progress::Committing && busy.is_some_and(|socket| socket.has_sent_statement()) {
+        if self.progress == CallProgress::Committing && busy.is_some_and(|socket| socket.has_sent_statement())
+        {
             session.has_committed = true;
             session.temporary.assume_committed();
         }
@@ -88,26 +90,26 @@ impl Drop for Call<'_> {
             session.disconnect();
         }
         if self.owns_transaction {
-            session.transaction = TransactionState::None;
+            session.transaction = ClientTransactionState::None;
         }
     }
 }
 
-impl<'a> Call<'a> {
-    pub(crate) fn new(database: &'a Database, session: &'a mut Session) -> Call<'a> {
+impl<'a> SqlCall<'a> {
+    pub(crate) fn new(database: &'a Database, session: &'a mut SqlSession) -> SqlCall<'a> {
         session.has_committed = false;
-        Call {
+        SqlCall {
             database,
             session,
             retry: Retry::new(database.timeout),
-            progress: Progress::Idle,
+            progress: CallProgress::Idle,
             owns_transaction: false,
             position: None,
         }
     }
 
     /// Executes one statement, with retries, and returns the rows that the statement asks for.
-    pub(crate) async fn statement(&mut self, statement: &Statement<'_>) -> Result<RowBatch, Error> {
+    pub(crate) async fn statement(&mut self, statement: &OutgoingStatement<'_>) -> Result<RowBatch, Error> {
         self.begin().await?;
         // Wrap a write with RETURNING in a transaction. C dqlite before 1.15.1 does not replicate what a
         // query writes, but it does replicate a transaction around the query. The transaction also ensures
@@ -125,7 +127,7 @@ impl<'a> Call<'a> {
     /// Executes SQL text with any number of statements, as planned by [`batch::plan`].
     pub(crate) async fn batch(&mut self, sql: &str) -> Result<(), Error> {
         self.begin().await?;
-        let result = match batch::plan(sql, self.session.is_in_transaction(), self.session.user) {
+        let result = match batch::plan(sql, self.session.is_in_transaction(), self.session.api) {
             Ok(plan) => match Box::pin(self.at_once(&batch::one_request(&plan))).await {
                 Some(result) => result,
                 None => Box::pin(self.script(&plan)).await.map(drop),
@@ -137,7 +139,7 @@ impl<'a> Call<'a> {
 
     /// Executes a batch as one transaction. Returns `None` if the transaction is committed but its results
     /// were lost.
-    pub(crate) async fn commit(&mut self, batch: &Batch) -> Result<Option<Vec<Received>>, BatchError> {
+    pub(crate) async fn commit(&mut self, batch: &Batch) -> Result<Option<Vec<ReceivedResult>>, BatchError> {
         let parts = batch.statements()?;
         if self.session.is_in_transaction() {
             let text = "a batch is a transaction of its own: end the open one first";
@@ -162,11 +164,11 @@ impl<'a> Call<'a> {
     /// Returns `None` if the caller must send the statements one by one instead. That is the case if the
     /// server does not support batch requests. It is also the case if the session has lost a temporary table
     /// or the value of `changes()`, because each statement must then be checked for a use of the lost state.
-    async fn at_once(&mut self, parts: &[Statement<'_>]) -> Option<Result<(), Error>> {
-        if parts.is_empty() || self.session.memory.lacks_changes || self.session.temporary.has_lost() {
+    async fn at_once(&mut self, parts: &[OutgoingStatement<'_>]) -> Option<Result<(), Error>> {
+        if parts.is_empty() || self.session.restorable.lacks_changes || self.session.temporary.has_lost() {
             return None;
         }
-        let sent = self.run(&Statement::whole(parts)).await;
+        let sent = self.run(&OutgoingStatement::whole(parts)).await;
         let is_old = self.session.socket.as_ref().is_some_and(|socket| !socket.runs_batches());
         if is_old && matches!(sent, Err(Error::Misuse(_))) {
             return None;
@@ -190,44 +192,45 @@ impl<'a> Call<'a> {
         self.end(result)
     }
 
-    /// Cleans up after the previous call without executing a statement. See [`Session::review`].
+    /// Cleans up after the previous call without executing a statement. See [`SqlSession::review`].
     pub(crate) async fn review(&mut self) -> Result<(), Error> {
         let result = self.begin().await;
         self.end(result)
     }
 
-    /// Ends the transaction of a [`User::Transaction`] with COMMIT or ROLLBACK.
+    /// Ends the transaction of a [`ApiKind::Transaction`] with COMMIT or ROLLBACK.
     pub(crate) async fn end_transaction(&mut self, sql: &str) -> Result<(), Error> {
-        self.session.end_rows(self.retry.deadline).await.map_err(CallError::for_read)?;
-        if self.session.transaction == TransactionState::Aborted {
+        self.session.end_rows(self.retry.deadline).await.map_err(RoundTripError::for_read)?;
+        if self.session.transaction == ClientTransactionState::Aborted {
             // Send the statement although SQLite has rolled the transaction back, so that SQLite reports its
             // own error for this case.
-            self.session.transaction = TransactionState::Open { is_savepoint: false, has_written: true };
+            self.session.transaction =
+                ClientTransactionState::Open { is_savepoint: false, has_written: true };
         }
-        self.run(&Statement::implicit(sql, Want::Nothing)).await.map(drop)
+        self.run(&OutgoingStatement::implicit(sql, Want::Nothing)).await.map(drop)
     }
 
     /// Rolls back the open transaction, if there is one. If the ROLLBACK fails, closes the socket, which has
     /// the same effect.
     pub(crate) async fn roll_back(&mut self) {
-        let progress = std::mem::replace(&mut self.progress, Progress::Running);
+        let progress = std::mem::replace(&mut self.progress, CallProgress::Running);
         self.owns_transaction = true;
-        let rollback = Statement::implicit("ROLLBACK", Want::Nothing);
+        let rollback = OutgoingStatement::implicit("ROLLBACK", Want::Nothing);
         if self.session.is_transaction_open() && self.attempt(&rollback).await.is_err() {
             self.session.disconnect();
         }
-        self.session.transaction = TransactionState::None;
+        self.session.transaction = ClientTransactionState::None;
         self.progress = progress;
     }
 
     async fn begin(&mut self) -> Result<(), Error> {
-        self.progress = Progress::Running;
+        self.progress = CallProgress::Running;
         if self.session.socket.as_ref().is_some_and(|socket| !socket.is_ready() || socket.has_failed) {
             let reviewed = Box::pin(self.session.review(self.retry.deadline)).await;
             // Only a `Transaction` depends on this socket. The other users can continue on a new socket, or
             // with the ROLLBACK that ends their lost transaction.
-            if self.session.user == User::Transaction {
-                reviewed.map_err(CallError::for_read)?;
+            if self.session.api == ApiKind::Transaction {
+                reviewed.map_err(RoundTripError::for_read)?;
             }
         }
         self.owns_transaction = !self.session.is_in_transaction();
@@ -235,7 +238,7 @@ impl<'a> Call<'a> {
     }
 
     fn end<T>(&mut self, result: T) -> T {
-        self.progress = Progress::Idle;
+        self.progress = CallProgress::Idle;
         result
     }
 
@@ -247,7 +250,7 @@ impl<'a> Call<'a> {
         let (router, peer, connection) = self.session.connected().parts();
         let count = router.supervise(peer, self.retry.deadline, connection.parameters(sql)).await;
         self.session.close_if_ended(count.as_ref().err());
-        count.map_err(CallError::for_read)
+        count.map_err(RoundTripError::for_read)
     }
 
     /// Executes statements in order until one of them fails. If a transaction that began among these
@@ -255,13 +258,13 @@ impl<'a> Call<'a> {
     ///
     /// Returns the results of the statements that want rows. All such statements must belong to one
     /// transaction.
-    async fn script(&mut self, statements: &[Statement<'_>]) -> Result<Vec<Received>, Error> {
+    async fn script(&mut self, statements: &[OutgoingStatement<'_>]) -> Result<Vec<ReceivedResult>, Error> {
         let mut next = 0;
         let mut start = None;
         let mut wanted = Vec::new();
         while let Some(statement) = statements.get(next) {
             if !self.session.is_in_transaction() {
-                start = Some((next, self.session.memory.clone()));
+                start = Some((next, self.session.restorable.clone()));
                 self.owns_transaction = true;
             }
             if (next + 1) % STATEMENTS_IN_A_ROW_MAX == 0 {
@@ -271,13 +274,13 @@ impl<'a> Call<'a> {
             let result =
                 if is_late { Err(Error::NotCommitted(Cause::Timeout)) } else { self.run(statement).await };
             self.position = Some(next);
-            let counters = self.session.memory.counters;
+            let counters = self.session.restorable.counters;
             let error = match result
                 .and_then(|rows| check_changes(statement, counters.rows_affected).map(|()| rows))
             {
                 Ok(rows) => {
                     if statement.want.has_rows() {
-                        wanted.push(Received { rows, counters });
+                        wanted.push(ReceivedResult { rows, counters });
                     }
                     next += 1;
                     continue;
@@ -287,12 +290,13 @@ impl<'a> Call<'a> {
             let Some((first, memory)) = start.take().filter(|(first, _)| *first < next) else {
                 return Err(self.explain(error));
             };
-            let is_for_program = statements[first].origin != Origin::Client && !self.session.user.is_pooled();
+            let is_for_program =
+                statements[first].origin != StatementOrigin::Client && !self.session.api.is_pooled();
             if is_for_program && !matches!(error, Error::NotCommitted(_) | Error::Unknown(_)) {
                 // The application wrote this BEGIN itself. As in SQLite, its transaction stays open unless
                 // the error has rolled it back.
                 if self.session.is_transaction_lost() {
-                    self.session.transaction = TransactionState::None;
+                    self.session.transaction = ClientTransactionState::None;
                 }
                 return Err(self.explain(error));
             }
@@ -300,14 +304,14 @@ impl<'a> Call<'a> {
             if let Err(error) = self.retry.after(error).await {
                 return Err(self.explain(error));
             }
-            if self.session.socket.is_none() || self.session.memory.settings != memory.settings {
+            if self.session.socket.is_none() || self.session.restorable.settings != memory.settings {
                 self.session.disconnect();
-                self.session.memory = memory;
+                self.session.restorable = memory;
             }
             next = first;
             wanted.clear();
         }
-        if self.session.user.is_pooled() && self.session.is_in_transaction() {
+        if self.session.api.is_pooled() && self.session.is_in_transaction() {
             self.roll_back().await;
             let text = "the batch has left a transaction open, which was rolled back: add COMMIT, or use \
                 `connection()`";
@@ -332,11 +336,11 @@ impl<'a> Call<'a> {
     }
 
     /// Executes one statement, and retries it for as long as that is safe and the deadline allows.
-    async fn run(&mut self, statement: &Statement<'_>) -> Result<RowBatch, Error> {
+    async fn run(&mut self, statement: &OutgoingStatement<'_>) -> Result<RowBatch, Error> {
         let mut statement = *statement;
         let kind = statement.outline.kind;
-        if kind == Kind::Begin && self.session.transaction == TransactionState::Aborted {
-            self.session.transaction = TransactionState::None;
+        if kind == SqlKind::Begin && self.session.transaction == ClientTransactionState::Aborted {
+            self.session.transaction = ClientTransactionState::None;
             self.owns_transaction = true;
         }
         loop {
@@ -345,21 +349,21 @@ impl<'a> Call<'a> {
                 Ok(rows) => return Ok(rows),
                 Err(error) => error,
             };
-            if self.session.is_transaction_lost() && matches!(kind, Kind::Commit | Kind::Rollback) {
-                self.session.transaction = TransactionState::None;
-                return if kind == Kind::Rollback { Ok(RowBatch::default()) } else { Err(error) };
+            if self.session.is_transaction_lost() && matches!(kind, SqlKind::Commit | SqlKind::Rollback) {
+                self.session.transaction = ClientTransactionState::None;
+                return if kind == SqlKind::Rollback { Ok(RowBatch::default()) } else { Err(error) };
             }
-            let wants_lock = statement.origin == Origin::Client && statement.sql == BEGIN;
+            let wants_lock = statement.origin == StatementOrigin::Client && statement.sql == BEGIN;
             if wants_lock && error.sql().is_some_and(SqlError::is_read_only) {
                 // This connection may not write, so BEGIN IMMEDIATE is refused. The transaction can still
                 // read, which needs no write lock.
-                statement = Statement::implicit("BEGIN", Want::Nothing);
+                statement = OutgoingStatement::implicit("BEGIN", Want::Nothing);
                 continue;
             }
             if was_in_transaction && !self.retries_in_transaction(&statement, &error) {
                 return Err(error);
             }
-            if !was_in_transaction && !self.session.user.has_memory() {
+            if !was_in_transaction && !self.session.api.keeps_connection_state() {
                 // Give up the socket, so that other calls can use its place in the pool during the backoff.
                 self.session.socket = None;
             }
@@ -368,10 +372,10 @@ impl<'a> Call<'a> {
     }
 
     /// Whether a failed statement can be retried without restarting its transaction.
-    fn retries_in_transaction(&self, statement: &Statement<'_>, error: &Error) -> bool {
+    fn retries_in_transaction(&self, statement: &OutgoingStatement<'_>, error: &Error) -> bool {
         let Some(refusal) = error.sql() else { return false };
-        let is_worth_it = match self.session.user {
-            User::Transaction => statement.outline.kind == Kind::Commit && refusal.is_temporary(),
+        let is_worth_it = match self.session.api {
+            ApiKind::Transaction => statement.outline.kind == SqlKind::Commit && refusal.is_temporary(),
             _ => statement.outline.statements == 1 && refusal.is_busy(),
         };
         let is_ready = self.session.socket.as_ref().is_some_and(|socket| socket.is_ready());
@@ -379,21 +383,21 @@ impl<'a> Call<'a> {
     }
 
     /// Executes a statement once, after connecting if the session has no socket.
-    async fn attempt(&mut self, statement: &Statement<'_>) -> Result<RowBatch, Error> {
+    async fn attempt(&mut self, statement: &OutgoingStatement<'_>) -> Result<RowBatch, Error> {
         self.session.check_transaction()?;
         let deadline = self.retry.deadline;
         let is_fresh = self.session.socket.is_none();
         if is_fresh {
             self.session.connect(self.database, deadline).await?;
         }
-        if let Admission::Skip = self.session.admit(statement)? {
+        if let StatementAction::Skip = self.session.admit(statement)? {
             return Ok(RowBatch::default());
         }
         if self.session.can_commit(statement) {
             if let Err(error) = self.session.connected().check_idle(is_fresh, deadline).await {
                 return Err(Box::pin(self.session.note_failure(error, false, deadline)).await);
             }
-            self.progress = Progress::Committing;
+            self.progress = CallProgress::Committing;
         }
         match self.session.connected().run(statement, deadline).await {
             Ok(rows) => {
@@ -401,13 +405,15 @@ impl<'a> Call<'a> {
                 self.session.note_success(statement, can_commit, deadline).await;
                 Ok(rows)
             }
-            Err(error) => Box::pin(self.settle(statement, error)).await.map(|()| RowBatch::default()),
+            Err(error) => {
+                Box::pin(self.resolve_outcome(statement, error)).await.map(|()| RowBatch::default())
+            }
         }
     }
 
     /// Records that the request is no longer in flight. Returns whether the request was one that can commit.
     fn end_request(&mut self) -> bool {
-        std::mem::replace(&mut self.progress, Progress::Running) == Progress::Committing
+        std::mem::replace(&mut self.progress, CallProgress::Running) == CallProgress::Committing
     }
 
     /// Determines the true result of a statement that ended with `error`. If the statement may have been
@@ -415,13 +421,17 @@ impl<'a> Call<'a> {
     ///
     /// A statement that turns out to be committed has no rows to return. A statement with RETURNING runs
     /// inside a transaction, so its rows arrive before the request that commits.
-    async fn settle(&mut self, statement: &Statement<'_>, mut error: CallError) -> Result<(), Error> {
+    async fn resolve_outcome(
+        &mut self,
+        statement: &OutgoingStatement<'_>,
+        mut error: RoundTripError,
+    ) -> Result<(), Error> {
         let deadline = self.retry.deadline;
-        let is_in_doubt = self.progress == Progress::Committing && error.is_in_doubt();
+        let is_in_doubt = self.progress == CallProgress::Committing && error.is_in_doubt();
         let ticket = if is_in_doubt { self.session.connected().give_up() } else { None };
         if let Some(ticket) = ticket {
             let told = self.database.pool.router.ask_outcome(ticket, deadline).await;
-            error = match outcome::settle(statement, error, told) {
+            error = match outcome::resolve_outcome(statement, error, told) {
                 Ok((counters, refusal)) => {
                     self.session.connected().note_commit(counters);
                     let Some(refusal) = refusal else {
@@ -431,8 +441,8 @@ impl<'a> Call<'a> {
                         return Ok(());
                     };
                     // The statement failed, but committed some of its changes, as with `INSERT OR FAIL`.
-                    self.session.memory.count(counters, true);
-                    CallError::Refused(refusal)
+                    self.session.restorable.count(counters, true);
+                    RoundTripError::Refused(refusal)
                 }
                 Err(error) => error,
             };
@@ -444,7 +454,7 @@ impl<'a> Call<'a> {
 
 /// Fails if a statement has changed a different number of rows than it expects. The error is the one that the
 /// server returns for the same case in a batch request.
-fn check_changes(statement: &Statement<'_>, found: u64) -> Result<(), Error> {
+fn check_changes(statement: &OutgoingStatement<'_>, found: u64) -> Result<(), Error> {
     let Some(expected) = statement.expected_changes.filter(|expected| *expected != found) else {
         return Ok(());
     };

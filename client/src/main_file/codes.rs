@@ -26,7 +26,8 @@ pub fn error(code: i32, message: impl Into<String>) -> Error {
 }
 
 /// Returns whether the call may be retried within the same transaction. Only beginning a transaction and
-/// taking the write lock fail in this way, unless the session is resumable (see `Session::make_lasting`).
+/// taking the write lock fail in this way, unless the session is resumable (see
+/// `PageSession::make_resumable`).
 pub fn is_busy(error: &Error) -> bool {
     error.code & 0xff == BUSY
 }

@@ -18,7 +18,7 @@
 //! no commit yet, and [`placeholder`] for when SQLite reads the header outside a transaction.
 
 use super::codes::{IOERR_WRITE, error};
-use crate::pages::{Error, PAGE_SIZE, Page};
+use crate::pages::{Error, PAGE_SIZE, PageImage};
 
 const MAGIC: &[u8] = b"SQLite format 3\0";
 const COOKIE_OFFSET: usize = 40;
@@ -29,7 +29,7 @@ const LARGEST_ROOT_END: usize = 55;
 const UNSEEN_COOKIES: u32 = 10_000;
 
 /// Returns page 1 of an empty database in WAL mode.
-pub fn empty() -> Page {
+pub fn empty() -> PageImage {
     let mut page = [0; PAGE_SIZE];
     let page_size = (PAGE_SIZE as u16).to_be_bytes();
     page[..16].copy_from_slice(MAGIC);
@@ -50,7 +50,7 @@ pub fn set_page_size(header: &mut [u8], bytes: usize) {
 }
 
 /// Enables `auto_vacuum` in page 1 of an [`empty`] database.
-pub(super) fn set_auto_vacuum(page: &mut Page) {
+pub(super) fn set_auto_vacuum(page: &mut PageImage) {
     page[LARGEST_ROOT_END] = 1;
 }
 
@@ -63,7 +63,7 @@ pub const PLACEHOLDER_PAGES: u32 = 2;
 /// The schema of this placeholder continues in page 2, which cannot be read. So if SQLite carries on without
 /// locks, it gets an error rather than an empty database. The file change counter has a value that no real
 /// page has, so SQLite keeps nothing from the placeholder in its cache.
-pub fn placeholder(is_in_wal_mode: bool) -> Page {
+pub fn placeholder(is_in_wal_mode: bool) -> PageImage {
     let mut page = empty();
     let format_version = if is_in_wal_mode { 2 } else { 1 };
     page[18..20].fill(format_version);
@@ -80,7 +80,7 @@ pub fn placeholder(is_in_wal_mode: bool) -> Page {
 }
 
 /// Marks the database as being in WAL mode, whichever journal mode the application has asked for.
-pub fn set_wal_mode(page: &mut Page) {
+pub fn set_wal_mode(page: &mut PageImage) {
     page[18..20].fill(2);
 }
 
@@ -99,7 +99,7 @@ pub(super) fn wrong_page_size(bytes: u32) -> Error {
 
 /// Checks that page 1 of a commit starts with SQLite's magic string. Otherwise the application encrypts its
 /// database.
-pub(super) fn check(page: &Page) -> Result<(), Error> {
+pub(super) fn check(page: &PageImage) -> Result<(), Error> {
     if !page.starts_with(MAGIC) {
         return Err(error(IOERR_WRITE, format!("nothing was committed: {ENCRYPTED}")));
     }
@@ -136,7 +136,7 @@ impl Cookie {
     }
 
     /// Converts page 1 as the cluster stores it into the page that SQLite reads.
-    pub fn show(&mut self, page: &mut Page) {
+    pub fn show(&mut self, page: &mut PageImage) {
         let stored = cookie(page);
         if let Some(skipped) = self.gap.take() {
             let lowest = self.highest_shown.take().map_or(0, |highest| highest.wrapping_add(skipped + 1));
@@ -147,16 +147,16 @@ impl Cookie {
     }
 
     /// Converts page 1 as SQLite has written it into the page that the cluster stores.
-    pub fn store(&mut self, page: &mut Page) {
+    pub fn store(&mut self, page: &mut PageImage) {
         self.highest_shown = self.highest_shown.max(Some(cookie(page)));
         set_cookie(page, cookie(page).wrapping_sub(self.offset));
     }
 }
 
-fn cookie(page: &Page) -> u32 {
+fn cookie(page: &PageImage) -> u32 {
     u32::from_be_bytes([0, 1, 2, 3].map(|position| page[COOKIE_OFFSET + position]))
 }
 
-fn set_cookie(page: &mut Page, cookie: u32) {
+fn set_cookie(page: &mut PageImage, cookie: u32) {
     page[COOKIE_OFFSET..COOKIE_OFFSET + 4].copy_from_slice(&cookie.to_be_bytes());
 }

@@ -15,8 +15,8 @@
 //!   and its commit. SQLite and its extensions sometimes carry on after a read error, and could otherwise
 //!   commit a result that is based on a missing page.
 //!
-//! The module does no I/O of its own. It gets and commits pages through the trait [`Source`], which normally
-//! leads to the cluster.
+//! The module does no I/O of its own. It gets and commits pages through the trait [`PageSource`], which
+//! normally leads to the cluster.
 //!
 //! * [`wal`] stores what SQLite writes to the WAL, and detects commits.
 //! * [`first_page`] adjusts the database header, so that SQLite never keeps a stale schema.
@@ -27,10 +27,10 @@ pub mod first_page;
 mod source;
 pub mod wal;
 
-pub use crate::pages::{Bookmark, Error, PAGE_SIZE, Page, View};
+pub use crate::pages::{Bookmark, Error, PAGE_SIZE, PageImage, TransactionView};
 pub use crate::wire::pages::Version;
 pub use codes::error;
-pub use source::Source;
+pub use source::PageSource;
 
 use crate::pages::CommitTicket;
 use codes::{IOERR_READ, is_busy};
@@ -38,7 +38,7 @@ use first_page::Cookie;
 
 /// Phase of a connection's transaction, as inferred from SQLite's locks on the WAL-index.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Phase {
+pub enum TransactionPhase {
     /// No transaction is open. A checkpoint may hold locks.
     #[default]
     Idle,
@@ -53,11 +53,11 @@ pub enum Phase {
 
 /// The main database file as one SQLite connection sees it, across all its transactions.
 pub struct MainFile {
-    source: Box<dyn Source>,
+    source: Box<dyn PageSource>,
     /// The state of the database that SQLite's page cache and the header of its WAL-index belong to. `None`
     /// if the transaction has failed, or if SQLite must drop its cache.
-    view: Option<View>,
-    /// [`View::generation`] of the latest view, even if that view has been invalidated.
+    view: Option<TransactionView>,
+    /// [`TransactionView::generation`] of the latest view, even if that view has been invalidated.
     generation: Option<u64>,
     cookie: Cookie,
     /// Reason why the current transaction has failed permanently.
@@ -68,9 +68,9 @@ pub struct MainFile {
 
 /// Result of [`MainFile::begin_read`].
 #[derive(Debug, Clone, Copy)]
-pub struct Begun {
+pub struct BegunRead {
     /// The state of the database that the transaction reads.
-    pub view: View,
+    pub view: TransactionView,
     /// Whether SQLite's page cache belongs to a different state. The caller must then present an empty WAL to
     /// SQLite.
     pub has_changed: bool,
@@ -78,7 +78,7 @@ pub struct Begun {
 
 impl MainFile {
     /// Creates a file that has no open transaction.
-    pub fn new(source: Box<dyn Source>) -> MainFile {
+    pub fn new(source: Box<dyn PageSource>) -> MainFile {
         MainFile {
             source,
             view: None,
@@ -91,7 +91,7 @@ impl MainFile {
 
     /// Creates a file that has no open transaction, for an SQLite connection that another process has served
     /// until now. `cookie` is the state of the schema cookie from that process.
-    pub fn resume(source: Box<dyn Source>, cookie: Cookie) -> MainFile {
+    pub fn resume(source: Box<dyn PageSource>, cookie: Cookie) -> MainFile {
         MainFile { cookie, ..MainFile::new(source) }
     }
 
@@ -101,8 +101,8 @@ impl MainFile {
     /// superseded the bookmark. `ticket` identifies a commit that may already have been sent.
     pub fn return_to(&mut self, bookmark: Bookmark, size: u32, ticket: Option<CommitTicket>) {
         self.source.resume(bookmark, ticket);
-        let view = View { exists: bookmark.exists, size, ..View::default() };
-        let known = View { size: bookmark.size, version: bookmark.version, ..view };
+        let view = TransactionView { exists: bookmark.exists, size, ..TransactionView::default() };
+        let known = TransactionView { size: bookmark.size, version: bookmark.version, ..view };
         self.view = Some(if bookmark.is_overtaken { view } else { known });
     }
 
@@ -118,20 +118,20 @@ impl MainFile {
     }
 
     /// Returns the source of the pages, for calls that do not depend on the current view.
-    pub fn source(&mut self) -> &mut dyn Source {
+    pub fn source(&mut self) -> &mut dyn PageSource {
         &mut *self.source
     }
 
-    /// Begins a read transaction on the newest state of the database. [`Source::end`] ends it.
+    /// Begins a read transaction on the newest state of the database. [`PageSource::end`] ends it.
     #[inline]
-    pub fn begin_read(&mut self) -> Result<Begun, Error> {
+    pub fn begin_read(&mut self) -> Result<BegunRead, Error> {
         let view = self.source.begin_read().inspect_err(|_| self.source.end())?;
         self.failure = None;
         if self.generation.replace(view.generation) != Some(view.generation) {
             self.cookie.note_gap();
         }
         let has_changed = self.view.replace(view) != Some(view);
-        Ok(Begun { view, has_changed })
+        Ok(BegunRead { view, has_changed })
     }
 
     /// Begins a new read transaction for an SQLite connection that cannot be made to drop its page cache.
@@ -153,7 +153,7 @@ impl MainFile {
     /// Returns the state of the database that SQLite currently sees, or the reason why the transaction has
     /// failed.
     #[inline]
-    pub fn view(&self) -> Result<View, Error> {
+    pub fn view(&self) -> Result<TransactionView, Error> {
         let unexplained = || error(IOERR_READ, "the transaction has failed: end it, and begin another");
         self.view.ok_or_else(|| self.failure.clone().unwrap_or_else(unexplained))
     }
@@ -216,7 +216,7 @@ impl MainFile {
         Ok(true)
     }
 
-    fn first_page(&mut self) -> Result<Page, Error> {
+    fn first_page(&mut self) -> Result<PageImage, Error> {
         let mut page = [0; PAGE_SIZE];
         self.source.read(1, 0, &mut page)?;
         self.cookie.show(&mut page);
@@ -234,7 +234,7 @@ impl MainFile {
 
     /// Commits a transaction. `pages` are the pages as SQLite has written them, in the order of their WAL
     /// frames, and `size` is the new size of the database in pages.
-    pub fn commit(&mut self, size: u32, pages: Vec<(u32, &Page)>) -> Result<(), Error> {
+    pub fn commit(&mut self, size: u32, pages: Vec<(u32, &PageImage)>) -> Result<(), Error> {
         self.view()?;
         let mut first_page;
         // The new binding has a shorter lifetime, so that the list can borrow the local `first_page`.

@@ -1,20 +1,20 @@
-//! Defines [`Source`], the interface through which the emulated database file of an SQLite connection reads
-//! and commits pages.
+//! Defines [`PageSource`], the interface through which the emulated database file of an SQLite connection
+//! reads and commits pages.
 //!
 //! When an application's own SQLite works on a replicated database, the parent module emulates its database
-//! file. In production the pages come from the cluster, through a [`Session`]. The trait exists so that the
-//! same emulation can also run on pages in memory. Tests use that. So does the SQLite extension, which tries
-//! a commit in memory at startup to check that it understands the application's SQLite release.
+//! file. In production the pages come from the cluster, through a [`PageSession`]. The trait exists so that
+//! the same emulation can also run on pages in memory. Tests use that. So does the SQLite extension, which
+//! tries a commit in memory at startup to check that it understands the application's SQLite release.
 
 use std::time::Duration;
 
-use crate::pages::{Bookmark, CommitTicket, Error, Page, Session, View};
+use crate::pages::{Bookmark, CommitTicket, Error, PageImage, PageSession, TransactionView};
 
-/// Transactions of one connection on the pages of a database. The methods of [`Session`] with the same names
-/// have the details.
-pub trait Source: Send {
+/// Transactions of one connection on the pages of a database. The methods of [`PageSession`] with the same
+/// names have the details.
+pub trait PageSource: Send {
     /// Begins a read transaction on the newest state of the database.
-    fn begin_read(&mut self) -> Result<View, Error>;
+    fn begin_read(&mut self) -> Result<TransactionView, Error>;
     /// Fills `buffer` with the part of page `number` that starts at `offset`.
     fn read(&mut self, number: u32, offset: usize, buffer: &mut [u8]) -> Result<(), Error>;
     /// Takes the write lock for the open read transaction, without waiting.
@@ -24,7 +24,7 @@ pub trait Source: Send {
     fn wait_for_lock(&mut self, limit: Duration) -> Result<bool, Error>;
     /// Commits these pages and the new `size` in pages, and releases the write lock. The read transaction
     /// continues on the new state.
-    fn commit(&mut self, size: u32, pages: &[(u32, &Page)]) -> Result<View, Error>;
+    fn commit(&mut self, size: u32, pages: &[(u32, &PageImage)]) -> Result<TransactionView, Error>;
     /// Releases the write lock if it is held.
     fn unlock(&mut self);
     /// Sets whether the write lock is kept between transactions, as in SQLite's exclusive locking mode.
@@ -49,53 +49,53 @@ pub trait Source: Send {
     fn forget_token(&mut self) {}
 }
 
-impl Source for Session {
-    fn begin_read(&mut self) -> Result<View, Error> {
-        Session::begin_read(self)
+impl PageSource for PageSession {
+    fn begin_read(&mut self) -> Result<TransactionView, Error> {
+        PageSession::begin_read(self)
     }
 
     fn read(&mut self, number: u32, offset: usize, buffer: &mut [u8]) -> Result<(), Error> {
-        Session::read(self, number, offset, buffer)
+        PageSession::read(self, number, offset, buffer)
     }
 
     fn lock(&mut self) -> Result<(), Error> {
-        Session::lock(self)
+        PageSession::lock(self)
     }
 
     fn wait_for_lock(&mut self, limit: Duration) -> Result<bool, Error> {
-        Session::wait_for_lock(self, limit)
+        PageSession::wait_for_lock(self, limit)
     }
 
-    fn commit(&mut self, size: u32, pages: &[(u32, &Page)]) -> Result<View, Error> {
-        Session::commit(self, size, pages)
+    fn commit(&mut self, size: u32, pages: &[(u32, &PageImage)]) -> Result<TransactionView, Error> {
+        PageSession::commit(self, size, pages)
     }
 
     fn unlock(&mut self) {
-        Session::unlock(self);
+        PageSession::unlock(self);
     }
 
     fn keep_lock(&mut self, keeps: bool) {
-        Session::keep_lock(self, keeps);
+        PageSession::keep_lock(self, keeps);
     }
 
     fn end(&mut self) {
-        Session::end(self);
+        PageSession::end(self);
     }
 
     fn bookmark(&self) -> Bookmark {
-        Session::bookmark(self)
+        PageSession::bookmark(self)
     }
 
     fn resume(&mut self, bookmark: Bookmark, ticket: Option<CommitTicket>) {
-        Session::resume(self, bookmark, ticket);
+        PageSession::resume(self, bookmark, ticket);
     }
 
     fn assume_lock(&mut self) {
-        Session::assume_lock(self);
+        PageSession::assume_lock(self);
     }
 
     fn renew_lock(&mut self) -> Result<(), Error> {
-        Session::renew_lock(self)
+        PageSession::renew_lock(self)
     }
 
     fn forget_token(&mut self) {

@@ -1,10 +1,10 @@
 //! Emulates the write-ahead log (WAL) of one SQLite connection in memory, and detects when SQLite commits.
 //!
 //! When an application's own SQLite works on a replicated database, SQLite still commits by appending pages
-//! to what it believes is its WAL file. There is no call that says "commit now". So [`Wal`] collects the
-//! written frames and recognises the write that completes a transaction. The caller then sends the pages to
-//! the cluster before it lets that write return. This module does no I/O. The format is described at
-//! sqlite.org/fileformat.html:
+//! to what it believes is its WAL file. There is no call that says "commit now". So [`ConnectionWal`]
+//! collects the written frames and recognises the write that completes a transaction. The caller then sends
+//! the pages to the cluster before it lets that write return. This module does no I/O. The format is
+//! described at sqlite.org/fileformat.html:
 //!
 //! ```text
 //! file     header (32 bytes) | committed frames | open frames
@@ -22,8 +22,8 @@
 //!
 //! A WAL can grow large, so only the frames of the open transaction and of the last committed transaction
 //! stay in memory. Older frames are not needed. SQLite only ever reads the newest frame of a page, and a
-//! committed newest frame has the same content as that page in the cluster. So for each older frame, `Wal`
-//! remembers just the page number, and a read of the frame is served from the database.
+//! committed newest frame has the same content as that page in the cluster. So for each older frame,
+//! `ConnectionWal` remembers just the page number, and a read of the frame is served from the database.
 
 use std::ops::Range;
 
@@ -31,7 +31,7 @@ use dqlite_protocol::system_memory;
 
 use super::codes::{FULL, IOERR_READ, IOERR_WRITE};
 use super::first_page::wrong_page_size;
-use super::{Error, PAGE_SIZE, Page, error};
+use super::{Error, PAGE_SIZE, PageImage, error};
 use crate::config::TRANSACTION_PAGES_MAX;
 
 /// Size of the header of the WAL file.
@@ -50,7 +50,7 @@ const HEADER_CHECKSUM: Range<usize> = 24..32;
 const FRAME_SALTS: Range<usize> = 8..16;
 const FRAME_CHECKSUM: Range<usize> = 16..24;
 
-struct Frame {
+struct BufferedFrame {
     bytes: Box<[u8; FRAME_BYTES]>,
     /// End offset of the part of the frame that SQLite writes last: the page up to SQLite 3.53, and the frame
     /// header in later releases. The first write to the frame reveals the order. The content of the frame
@@ -59,7 +59,7 @@ struct Frame {
     last_part_end: usize,
 }
 
-impl Frame {
+impl BufferedFrame {
     fn number(&self) -> u32 {
         word(&*self.bytes, 0)
     }
@@ -68,14 +68,14 @@ impl Frame {
         word(&*self.bytes, 4)
     }
 
-    fn page(&self) -> &Page {
+    fn page(&self) -> &PageImage {
         self.bytes.last_chunk().expect("a frame ends with its page")
     }
 }
 
 /// Transaction whose commit frame SQLite has completely written.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Commit {
+pub struct WalCommit {
     /// Size of the database in pages after the transaction.
     pub size: u32,
     /// Whether SQLite has yet to add the checksums to the frames.
@@ -85,7 +85,7 @@ pub struct Commit {
 
 /// In-memory WAL file of one SQLite connection.
 #[derive(Default)]
-pub struct Wal {
+pub struct ConnectionWal {
     header: [u8; HEADER_BYTES],
     /// Page number of each committed frame.
     committed: Vec<u32>,
@@ -94,8 +94,8 @@ pub struct Wal {
     /// Content of the frames at the end of `committed`, kept until their read transaction ends. SQLite cannot
     /// always read these pages from the cluster instead: after a retried commit, the client may not know
     /// which version the commit has produced.
-    last: Vec<Frame>,
-    open: Vec<Frame>,
+    last: Vec<BufferedFrame>,
+    open: Vec<BufferedFrame>,
     /// Whether the write transaction has committed, but SQLite has not released its write lock yet.
     has_committed: bool,
     /// Whether this WAL was taken over from another process, which received the file header and the earlier
@@ -103,10 +103,10 @@ pub struct Wal {
     is_resumed: bool,
 }
 
-/// State of a [`Wal`] other than its frames and their page numbers. It is used to pass the WAL to another
-/// process.
+/// State of a [`ConnectionWal`] other than its frames and their page numbers. It is used to pass the WAL to
+/// another process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Outline {
+pub struct WalOutline {
     /// Number of committed frames.
     pub committed: usize,
     /// Number of frames of the open transaction, which follow the committed frames.
@@ -117,28 +117,33 @@ pub struct Outline {
     pub has_committed: bool,
 }
 
-impl Wal {
+impl ConnectionWal {
     /// Rebuilds a WAL that another process has served until now.
     ///
     /// `committed` has the page number of each committed frame, or 0 where the number is unknown. `frames`
     /// has the content of any number of the last committed frames, followed by all open frames.
-    pub fn resume(outline: Outline, committed: Vec<u32>, frames: Vec<Box<[u8; FRAME_BYTES]>>) -> Wal {
+    pub fn resume(
+        outline: WalOutline,
+        committed: Vec<u32>,
+        frames: Vec<Box<[u8; FRAME_BYTES]>>,
+    ) -> ConnectionWal {
         let last_part_end = if outline.writes_page_first { FRAME_HEADER_BYTES } else { FRAME_BYTES };
-        let mut last: Vec<_> = frames.into_iter().map(|bytes| Frame { bytes, last_part_end }).collect();
+        let mut last: Vec<_> =
+            frames.into_iter().map(|bytes| BufferedFrame { bytes, last_part_end }).collect();
         let open = last.split_off(last.len() - outline.open);
-        Wal {
+        ConnectionWal {
             committed,
             last,
             open,
             has_committed: outline.has_committed,
             is_resumed: true,
-            ..Wal::default()
+            ..ConnectionWal::default()
         }
     }
 
-    /// Returns the state that [`Wal::resume`] needs in addition to the frames.
-    pub fn outline(&self) -> Outline {
-        Outline {
+    /// Returns the state that [`ConnectionWal::resume`] needs in addition to the frames.
+    pub fn outline(&self) -> WalOutline {
+        WalOutline {
             committed: self.committed.len(),
             open: self.open.len(),
             writes_page_first: self.open.last().is_some_and(|frame| frame.last_part_end != FRAME_BYTES),
@@ -191,11 +196,12 @@ impl Wal {
     /// caller must send to the cluster.
     ///
     /// At that moment, the salts and checksums of all frames of the transaction are normally valid (see
-    /// [`Wal::verify`]). The exception is a commit frame without salts. SQLite writes such a frame if it has
-    /// overwritten an earlier frame of the same transaction, and adds the checksums afterwards. Before
-    /// 3.50.2, SQLite may forget to add them after `ROLLBACK TO`, and still report a successful commit.
-    /// Waiting for the checksums could therefore lose a commit, so the transaction is returned without them.
-    pub fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<Option<Commit>, Error> {
+    /// [`ConnectionWal::verify`]). The exception is a commit frame without salts. SQLite writes such a frame
+    /// if it has overwritten an earlier frame of the same transaction, and adds the checksums afterwards.
+    /// Before 3.50.2, SQLite may forget to add them after `ROLLBACK TO`, and still report a successful
+    /// commit. Waiting for the checksums could therefore lose a commit, so the transaction is returned
+    /// without them.
+    pub fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<Option<WalCommit>, Error> {
         if offset == 0 {
             return self.restart(bytes).map(|()| None);
         }
@@ -214,7 +220,7 @@ impl Wal {
             return Ok(None);
         }
         let lacks_checksums = frame.bytes[FRAME_SALTS.start..FRAME_CHECKSUM.end] == [0; 16];
-        let commit = Commit { size: frame.size(), lacks_checksums, frames: position + 1 };
+        let commit = WalCommit { size: frame.size(), lacks_checksums, frames: position + 1 };
         if self.has_committed {
             let is_padding = self.take_padding();
             return if is_padding { Ok(None) } else { Err(unexpected(offset, bytes.len())) };
@@ -231,7 +237,7 @@ impl Wal {
         if word(&header, 8) as usize != PAGE_SIZE {
             return Err(wrong_page_size(word(&header, 8)));
         }
-        *self = Wal { header, ..Wal::default() };
+        *self = ConnectionWal { header, ..ConnectionWal::default() };
         Ok(())
     }
 
@@ -244,7 +250,7 @@ impl Wal {
             return Err(error(FULL, text));
         }
         let last_part_end = if part.start == 0 { FRAME_BYTES } else { FRAME_HEADER_BYTES };
-        self.open.push(Frame { bytes: Box::new([0; FRAME_BYTES]), last_part_end });
+        self.open.push(BufferedFrame { bytes: Box::new([0; FRAME_BYTES]), last_part_end });
         Ok(())
     }
 
@@ -264,7 +270,8 @@ impl Wal {
     /// sector with copies of the commit frame. Returns whether the frame is such a copy.
     fn take_padding(&mut self) -> bool {
         let Some(copy) = self.open.pop() else { return false };
-        let is_original = |frame: &Frame| frame.bytes[..8] == copy.bytes[..8] && frame.page() == copy.page();
+        let is_original =
+            |frame: &BufferedFrame| frame.bytes[..8] == copy.bytes[..8] && frame.page() == copy.page();
         if !self.open.is_empty() || !self.last.last().map_or(self.is_resumed, is_original) {
             return false;
         }
@@ -277,14 +284,14 @@ impl Wal {
     ///
     /// `dqlite mount` needs this check, because any process can write to its files. The SQLite extension does
     /// not: it has tested the application's SQLite at startup, and it confirms each commit.
-    pub fn verify(&self, commit: &Commit) -> Result<(), Error> {
+    pub fn verify(&self, commit: &WalCommit) -> Result<(), Error> {
         if commit.lacks_checksums || self.is_resumed || self.checksums_hold(&self.open[..commit.frames]) {
             return Ok(());
         }
         Err(error(IOERR_WRITE, "the checksums of the frames that SQLite has written are wrong"))
     }
 
-    fn checksums_hold(&self, frames: &[Frame]) -> bool {
+    fn checksums_hold(&self, frames: &[BufferedFrame]) -> bool {
         let is_big_endian = word(&self.header, 0) != MAGIC;
         let mut before = match self.committed.is_empty() {
             true => &self.header[HEADER_CHECKSUM],
@@ -299,13 +306,13 @@ impl Wal {
     }
 
     /// Returns the pages of a transaction with their page numbers, in the order of their frames.
-    pub fn pages(&self, commit: &Commit) -> Vec<(u32, &Page)> {
+    pub fn pages(&self, commit: &WalCommit) -> Vec<(u32, &PageImage)> {
         self.open[..commit.frames].iter().map(|frame| (frame.number(), frame.page())).collect()
     }
 
     /// Records that the cluster has committed the transaction, and frees the pages of the previous
     /// transaction.
-    pub fn mark_sent(&mut self, commit: &Commit) {
+    pub fn mark_sent(&mut self, commit: &WalCommit) {
         self.last = std::mem::take(&mut self.open);
         self.last.truncate(commit.frames);
         self.note_committed(0);
@@ -314,7 +321,7 @@ impl Wal {
 
     /// Marks the frames in `last` as committed, from the position `first` on.
     fn note_committed(&mut self, first: usize) {
-        self.committed.extend(self.last[first..].iter().map(Frame::number));
+        self.committed.extend(self.last[first..].iter().map(BufferedFrame::number));
         if let Some(frame) = self.last.last() {
             self.last_header.copy_from_slice(&frame.bytes[..FRAME_HEADER_BYTES]);
         }

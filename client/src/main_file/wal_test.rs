@@ -15,7 +15,7 @@ impl Writer {
 }
 
 /// Makes writes of which only the last may commit. Returns the numbers and contents of the committed pages.
-fn play(wal: &mut Wal, mut writes: Vec<Write>) -> Result<Option<Vec<(u32, u8)>>, Error> {
+fn play(wal: &mut ConnectionWal, mut writes: Vec<Write>) -> Result<Option<Vec<(u32, u8)>>, Error> {
     let (last_offset, last_bytes) = writes.pop().unwrap();
     for (offset, bytes) in writes {
         assert_eq!(wal.write(offset, &bytes)?, None, "the write at {offset} has committed");
@@ -31,7 +31,7 @@ fn play(wal: &mut Wal, mut writes: Vec<Write>) -> Result<Option<Vec<(u32, u8)>>,
 fn the_last_write_of_the_commit_frame_commits_in_both_orders_and_byte_orders() {
     for order in ORDERS {
         for is_big_endian in [false, true] {
-            let wal = &mut Wal::default();
+            let wal = &mut ConnectionWal::default();
             let mut writer = Writer { is_big_endian, ..Writer::new(order) };
             let first = [writer.frame(2, 20, 0), writer.frame(3, 30, 3)].concat();
             assert_eq!(play(wal, first), Ok(Some(vec![(2, 20), (3, 30)])));
@@ -51,7 +51,7 @@ fn the_checksum_is_that_of_sqlite() {
         "PRAGMA page_size = 4096; PRAGMA journal_mode = WAL; CREATE TABLE t(x); INSERT INTO t VALUES (1)";
     database.execute_batch(sql).unwrap();
     let file = std::fs::read(directory.path().join("db-wal")).unwrap();
-    let wal = &mut Wal::default();
+    let wal = &mut ConnectionWal::default();
     wal.write(0, &file[..HEADER_BYTES]).unwrap();
     let mut commits = 0;
     for (position, frame) in file[HEADER_BYTES..].chunks(FRAME_BYTES).enumerate() {
@@ -72,7 +72,10 @@ fn a_commit_with_any_wrong_byte_is_refused() {
             for byte in [0, 8, 16, bytes.len() - 1] {
                 let mut damaged = writes.clone();
                 damaged[position].1[byte] ^= 1;
-                assert!(play(&mut Wal::default(), damaged).is_err(), "{order:?}, {position}, {byte}");
+                assert!(
+                    play(&mut ConnectionWal::default(), damaged).is_err(),
+                    "{order:?}, {position}, {byte}"
+                );
             }
         }
     }
@@ -82,7 +85,7 @@ fn a_commit_with_any_wrong_byte_is_refused() {
 fn a_commit_over_frames_that_were_rolled_back_has_only_the_new_pages() {
     for order in ORDERS {
         for same_content in [false, true] {
-            let wal = &mut Wal::default();
+            let wal = &mut ConnectionWal::default();
             let mut writer = Writer::new(order);
             let mut writes = writer.frame(2, 20, 0);
             let mut savepoint = writer;
@@ -97,7 +100,7 @@ fn a_commit_over_frames_that_were_rolled_back_has_only_the_new_pages() {
 #[test]
 fn a_commit_after_an_overwritten_page_does_not_wait_for_its_checksums() {
     for order in ORDERS {
-        let wal = &mut Wal::default();
+        let wal = &mut ConnectionWal::default();
         let mut writer = Writer::new(order);
         let writes = [writer.frame(2, 20, 0), writer.overwrite(0, 21), writer.frame(3, 30, 3)].concat();
         assert_eq!(play(wal, writes), Ok(Some(vec![(2, 21), (3, 30)])));
@@ -114,7 +117,7 @@ fn a_commit_after_an_overwritten_page_does_not_wait_for_its_checksums() {
 
 #[test]
 fn an_old_sqlite_that_forgets_the_checksums_after_a_savepoint_still_commits() {
-    let wal = &mut Wal::default();
+    let wal = &mut ConnectionWal::default();
     let mut writer = Writer::new(Order::HeaderFirst);
     let mut writes = writer.frame(2, 20, 0);
     writes.extend([writer.frame(3, 30, 0), writer.frame(4, 40, 0), writer.frame(5, 50, 0)].concat());
@@ -134,7 +137,7 @@ fn an_old_sqlite_that_forgets_the_checksums_after_a_savepoint_still_commits() {
 #[test]
 fn copies_of_the_commit_frame_are_no_second_commit() {
     for order in ORDERS {
-        let wal = &mut Wal::default();
+        let wal = &mut ConnectionWal::default();
         let mut writer = Writer::new(order);
         play(wal, writer.frame(2, 20, 2)).unwrap();
         let halves =
@@ -149,7 +152,7 @@ fn copies_of_the_commit_frame_are_no_second_commit() {
 
 #[test]
 fn of_ended_transactions_only_the_page_numbers_stay() {
-    let wal = &mut Wal::default();
+    let wal = &mut ConnectionWal::default();
     play(wal, Writer::new(Order::HeaderFirst).frame(7, 70, 7)).unwrap();
     wal.end_write();
     let mut page = [0; PAGE_SIZE];
@@ -161,7 +164,7 @@ fn of_ended_transactions_only_the_page_numbers_stay() {
 
 #[test]
 fn writes_of_an_unknown_shape_are_refused() {
-    let wal = &mut Wal::default();
+    let wal = &mut ConnectionWal::default();
     assert!(wal.write(0, &[0; HEADER_BYTES]).is_err(), "no magic number");
     assert!(wal.write(0, &words(&[MAGIC, 0, 8192, 0, 0, 0, 0, 0])).is_err(), "another page size");
     assert!(wal.write(frame_offset(1), &[0; FRAME_HEADER_BYTES]).is_err(), "a gap");

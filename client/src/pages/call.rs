@@ -2,8 +2,8 @@
 //!
 //! A page client runs its own SQLite, and asks the leader for database pages, for the write lock and for
 //! commits. The leader can fail at any time, and the application should not notice a failover. For each
-//! attempt, [`Call`] takes an idle connection (a *channel*) or opens a new one, which may need a search for
-//! the leader. After a failure it pauses with backoff. The caller decides which errors are worth another
+//! attempt, [`PageCall`] takes an idle connection (a *channel*) or opens a new one, which may need a search
+//! for the leader. After a failure it pauses with backoff. The caller decides which errors are worth another
 //! attempt.
 //!
 //! A crashed or partitioned leader closes no connection. So while a response is outstanding, the call
@@ -14,29 +14,29 @@ use std::time::Duration;
 
 use rustix::event::PollFlags;
 
-use super::channel::{Channel, Wait, until};
-use super::database::Database;
+use super::channel::{PageChannel, SocketWait, until};
+use super::database::PageDatabase;
 use super::now;
 use super::route::cause;
-use super::socket::Socket;
-use crate::routing::census::Listing;
+use super::socket::GuardedSocket;
+use crate::routing::cluster_choice::MemberListing;
 use crate::routing::search::listing;
 use crate::rules::retry::Backoff;
 use crate::rules::silence::Silence;
-use crate::values::{CallError, Cause};
+use crate::values::{Cause, RoundTripError};
 use crate::wire::failure::TOO_MANY_CLIENTS;
 use crate::wire::request::Request;
 use crate::wire::response::Response;
 
 /// For a reader that accepts stale data: the maximum time spent on searching for the leader, and then on
 /// connecting to each fallback server.
-const STAND_IN_DELAY: Duration = Duration::from_secs(1);
+const FALLBACK_DELAY: Duration = Duration::from_secs(1);
 /// Time after which such a reader leaves its fallback server and searches for the leader again.
-const STAND_IN_PERIOD: Duration = Duration::from_secs(5);
+const FALLBACK_PERIOD: Duration = Duration::from_secs(5);
 /// Time without a response after which a channel that holds the write lock counts as lost. Closing the
 /// channel gives the lock to another writer, so TCP first gets enough time for six retransmissions.
 const LOCK_SILENCE_MAX: Duration = Duration::from_secs(15);
-/// [`Call::prolong`] stops doubling the timeout once it has reached this value.
+/// [`PageCall::prolong`] stops doubling the timeout once it has reached this value.
 const DOUBLED_LIMIT_MAX: Duration = Duration::from_secs(300);
 /// End of the error text for an attempt that was cut off by the timeout.
 const TOO_LATE: &str = "has not answered within the time limit";
@@ -46,14 +46,14 @@ const TOO_LATE: &str = "has not answered within the time limit";
 /// A call handles three special cases:
 ///
 /// * If the application accepts stale reads (the option `max_age`) and no leader is found within
-///   [`STAND_IN_DELAY`], the call uses any other server as a fallback.
+///   [`FALLBACK_DELAY`], the call uses any other server as a fallback.
 /// * A channel that is still silent after a quarter of the timeout is normally replaced, even if its server
 ///   still leads. But closing a channel that holds the write lock would hand the lock to another writer. So
 ///   such a channel stays open for [`LOCK_SILENCE_MAX`].
 /// * When the client's list of servers is old, a request for a new list is sent along with the actual
 ///   request.
-pub(super) struct Call<'a> {
-    database: &'a Database,
+pub(super) struct PageCall<'a> {
+    database: &'a PageDatabase,
     limit: Duration,
     deadline: Duration,
     /// Time at which a channel that is still silent is replaced, even though its server leads and is
@@ -61,7 +61,7 @@ pub(super) struct Call<'a> {
     /// for as long again.
     renewal: Duration,
     /// Channel of the last attempt, if it can take another request.
-    channel: Option<Channel>,
+    channel: Option<PageChannel>,
     /// Time before which that channel is not closed for being silent, because it holds the write lock.
     keeps_lock_until: Duration,
     /// Whether the request is a COMMIT. Once a COMMIT has been sent, its channel can be replaced without
@@ -69,24 +69,28 @@ pub(super) struct Call<'a> {
     pub(super) is_commit: bool,
     /// Silent channel on which the COMMIT may still reach the leader, and the time until which the channel
     /// stays open for that. Its write lock makes other writers and later copies of the COMMIT wait.
-    replaced: Option<(Channel, Duration)>,
+    replaced: Option<(PageChannel, Duration)>,
     backoff: Backoff,
     /// Error of the previous attempt.
-    previous: Option<CallError>,
+    previous: Option<RoundTripError>,
     /// Number of fallback servers that have been tried in place of the leader.
-    stand_ins: usize,
+    fallbacks_tried: usize,
     /// Time at which the last attempt started to send its request.
     pub(super) sent: Duration,
     /// Whether the last attempt had to search for the leader.
     pub(super) has_searched: bool,
 }
 
-impl<'a> Call<'a> {
+impl<'a> PageCall<'a> {
     /// Prepares a request with the timeout `limit`. `channel` is the channel on which the session holds the
     /// write lock, if it holds the lock.
-    pub(super) fn new(database: &'a Database, channel: Option<Channel>, limit: Duration) -> Call<'a> {
+    pub(super) fn new(
+        database: &'a PageDatabase,
+        channel: Option<PageChannel>,
+        limit: Duration,
+    ) -> PageCall<'a> {
         let sent = now();
-        Call {
+        PageCall {
             database,
             limit,
             deadline: sent + limit,
@@ -97,20 +101,20 @@ impl<'a> Call<'a> {
             channel,
             backoff: Backoff::PAGES,
             previous: None,
-            stand_ins: 0,
+            fallbacks_tried: 0,
             sent,
             has_searched: false,
         }
     }
 
     /// Makes one attempt: gets a channel, sends the request with `send`, and returns the response.
-    /// [`CallError::Misuse`] means that the server does not support page clients, and has done nothing.
+    /// [`RoundTripError::Misuse`] means that the server does not support page clients, and has done nothing.
     pub(super) fn attempt(
         &mut self,
-        send: impl FnOnce(&mut Channel, Wait<'_>) -> Result<(), CallError>,
-    ) -> Result<Response, CallError> {
+        send: impl FnOnce(&mut PageChannel, SocketWait<'_>) -> Result<(), RoundTripError>,
+    ) -> Result<Response, RoundTripError> {
         let may_list = self.channel.is_none() && !self.is_commit;
-        let mut channel = self.channel().map_err(CallError::NotSent)?;
+        let mut channel = self.channel().map_err(RoundTripError::NotSent)?;
         self.sent = now();
         let lists = may_list && self.add_list_request(&mut channel);
         let address = channel.address.clone();
@@ -128,20 +132,20 @@ impl<'a> Call<'a> {
                 | Response::Committed(_)
                 | Response::Outcome(_)),
             ) => Ok(response),
-            Ok(other) => Err(CallError::unexpected(&other)),
+            Ok(other) => Err(RoundTripError::unexpected(&other)),
             // The node has not executed the request, and will have room again when other clients disconnect.
-            Err(CallError::Refused(error)) if error.message == TOO_MANY_CLIENTS.text => {
-                Err(CallError::NotSent(Cause::Refused(error)))
+            Err(RoundTripError::Refused(error)) if error.message == TOO_MANY_CLIENTS.text => {
+                Err(RoundTripError::NotSent(Cause::Refused(error)))
             }
             Err(error) => Err(error),
         };
         match &answer {
             Ok(_) => self.channel = Some(channel),
-            Err(CallError::Refused(error)) if !error.ends_connection() => self.channel = Some(channel),
+            Err(RoundTripError::Refused(error)) if !error.ends_connection() => self.channel = Some(channel),
             Err(error) => {
                 self.database.with_entry(|entry| entry.forget_leader(&address));
                 let until = std::mem::take(&mut self.keeps_lock_until);
-                if self.is_commit && matches!(error, CallError::Lost(_)) && now() < until {
+                if self.is_commit && matches!(error, RoundTripError::Lost(_)) && now() < until {
                     self.replaced = Some((channel, until));
                 }
             }
@@ -150,7 +154,7 @@ impl<'a> Call<'a> {
     }
 
     /// Sleeps before the next attempt. If the timeout has expired, returns the most informative error so far.
-    pub(super) fn retry_after(&mut self, error: CallError) -> Result<(), CallError> {
+    pub(super) fn retry_after(&mut self, error: RoundTripError) -> Result<(), RoundTripError> {
         let error = more_telling(self.previous.take(), error);
         std::thread::sleep(self.backoff.take().min(self.deadline.saturating_sub(now())));
         if now() >= self.deadline {
@@ -164,7 +168,7 @@ impl<'a> Call<'a> {
     ///
     /// If the timeout has cut off the `last` attempt, it is doubled. Otherwise a leader that is slow, or that
     /// must search a long log, would never have time to respond.
-    pub(super) fn prolong(&mut self, last: &CallError, end: Duration) {
+    pub(super) fn prolong(&mut self, last: &RoundTripError, end: Duration) {
         if is_cut_off(last) && self.limit < DOUBLED_LIMIT_MAX {
             self.limit *= 2;
         }
@@ -174,25 +178,25 @@ impl<'a> Call<'a> {
     }
 
     /// Whether the last attempt was answered by a fallback server instead of the leader.
-    pub(super) fn has_stand_in(&self) -> bool {
-        self.channel.as_ref().is_some_and(|channel| channel.stands_in_until.is_some())
+    pub(super) fn has_fallback(&self) -> bool {
+        self.channel.as_ref().is_some_and(|channel| channel.fallback_until.is_some())
     }
 
     /// Connects without sending a request. Returns whether the connection is to a fallback server instead of
     /// the leader.
-    pub(super) fn reaches_stand_in(&mut self) -> bool {
+    pub(super) fn reaches_fallback(&mut self) -> bool {
         self.channel = self.channel().ok();
-        self.has_stand_in()
+        self.has_fallback()
     }
 
     /// Takes the channel of the last attempt. Otherwise that channel returns to the process's idle channels
     /// when the call is dropped.
-    pub(super) fn take_channel(&mut self) -> Option<Channel> {
+    pub(super) fn take_channel(&mut self) -> Option<PageChannel> {
         self.channel.take()
     }
 
     /// Returns a channel to the server that is believed to lead, or to a fallback server.
-    fn channel(&mut self) -> Result<Channel, Cause> {
+    fn channel(&mut self) -> Result<PageChannel, Cause> {
         self.has_searched = false;
         if let Some(channel) = self.channel.take() {
             return Ok(channel);
@@ -204,10 +208,10 @@ impl<'a> Call<'a> {
             None if self.database.identity.max_age.is_none() => self.connect(self.deadline, needs_list)?,
             None => {
                 let half = now() + self.deadline.saturating_sub(now()) / 2;
-                match self.connect(half.min(now() + STAND_IN_DELAY), needs_list) {
+                match self.connect(half.min(now() + FALLBACK_DELAY), needs_list) {
                     Ok(connected) => connected,
                     Err(cause) if cause.is_wrong_cluster() => return Err(cause),
-                    Err(cause) => return self.stand_in().ok_or(cause),
+                    Err(cause) => return self.connect_to_fallback().ok_or(cause),
                 }
             }
         };
@@ -217,9 +221,9 @@ impl<'a> Call<'a> {
 
     /// Queues a request for the list of servers ahead of the actual request, if the list is old. Returns
     /// whether it did.
-    fn add_list_request(&self, channel: &mut Channel) -> bool {
+    fn add_list_request(&self, channel: &mut PageChannel) -> bool {
         let is_due = self.database.with_entry(|entry| {
-            let is_due = channel.stands_in_until.is_none() && entry.needs_list(self.sent);
+            let is_due = channel.fallback_until.is_none() && entry.needs_list(self.sent);
             if is_due {
                 // Update the time now, so that other threads do not also ask for the list.
                 entry.listed_at = self.sent;
@@ -229,17 +233,17 @@ impl<'a> Call<'a> {
         is_due && Request::Members.encode(&mut channel.out).is_ok()
     }
 
-    /// Receives the response to [`Call::add_list_request`]. Any failure makes the channel unusable, because
-    /// the response to the actual request is still outstanding on it.
-    fn receive_list(&self, channel: &mut Channel, renewal: Duration) -> Result<(), CallError> {
+    /// Receives the response to [`PageCall::add_list_request`]. Any failure makes the channel unusable,
+    /// because the response to the actual request is still outstanding on it.
+    fn receive_list(&self, channel: &mut PageChannel, renewal: Duration) -> Result<(), RoundTripError> {
         let address = channel.address.clone();
         let listed = channel.receive(&mut self.supervision(&address, renewal)).and_then(listing);
-        listed.map_err(cause).and_then(|listed| self.note_list(channel, listed)).map_err(CallError::Lost)
+        listed.map_err(cause).and_then(|listed| self.note_list(channel, listed)).map_err(RoundTripError::Lost)
     }
 
     /// Records that the server of `channel` is the leader, and adopts its list of servers.
-    fn note_list(&self, channel: &Channel, listed: Listing) -> Result<(), Cause> {
-        self.meet(channel, &listed)?;
+    fn note_list(&self, channel: &PageChannel, listed: MemberListing) -> Result<(), Cause> {
+        self.adopt_cluster_id(channel, &listed)?;
         self.database.with_entry(|entry| {
             entry.idle.retain(|idle| idle.address == channel.address);
             entry.known.leader = Some(channel.address.clone());
@@ -254,7 +258,7 @@ impl<'a> Call<'a> {
 
     /// Adopts the cluster id that a server has reported. If the server belongs to a different cluster,
     /// forgets it as the leader and fails.
-    fn meet(&self, channel: &Channel, listed: &Listing) -> Result<(), Cause> {
+    fn adopt_cluster_id(&self, channel: &PageChannel, listed: &MemberListing) -> Result<(), Cause> {
         let refusal = self.database.with_entry(|entry| {
             let refusal = listed.check(entry.known.cluster).err();
             match refusal {
@@ -271,7 +275,7 @@ impl<'a> Call<'a> {
 
     /// Connects to the leader. If the list of servers `is_old`, a recovery of the cluster may since have left
     /// out the known leader. Only a search can reveal that, so the known leader is not trusted then.
-    fn connect(&mut self, deadline: Duration, is_old: bool) -> Result<(Channel, Listing), Cause> {
+    fn connect(&mut self, deadline: Duration, is_old: bool) -> Result<(PageChannel, MemberListing), Cause> {
         let mut known = self.database.with_entry(|entry| entry.known.clone());
         let leader = known.leader.clone().unwrap_or_default();
         if is_old && known.cluster.is_some() && known.servers.len() > 1 {
@@ -283,17 +287,17 @@ impl<'a> Call<'a> {
     }
 
     /// Connects to the next reachable server, as a fallback for the leader.
-    fn stand_in(&mut self) -> Option<Channel> {
+    fn connect_to_fallback(&mut self) -> Option<PageChannel> {
         let route = &self.database.route;
         let known = self.database.with_entry(|entry| entry.known.clone());
         let addresses = route.addresses(&known);
         let (mut channel, listed) = (0..addresses.len()).find_map(|_| {
-            let address = &addresses[self.stand_ins % addresses.len()];
-            self.stand_ins += 1;
-            route.stand_in(address, &known, self.deadline.min(now() + STAND_IN_DELAY))
+            let address = &addresses[self.fallbacks_tried % addresses.len()];
+            self.fallbacks_tried += 1;
+            route.connect_to_member(address, &known, self.deadline.min(now() + FALLBACK_DELAY))
         })?;
-        self.meet(&channel, &listed).ok()?;
-        channel.stands_in_until = Some(now() + STAND_IN_PERIOD);
+        self.adopt_cluster_id(&channel, &listed).ok()?;
+        channel.fallback_until = Some(now() + FALLBACK_PERIOD);
         Some(channel)
     }
 
@@ -306,7 +310,7 @@ impl<'a> Call<'a> {
         &self,
         address: &'b Arc<str>,
         renewal: Duration,
-    ) -> impl FnMut(&Socket, PollFlags) -> Result<(), Cause> + use<'a, 'b> {
+    ) -> impl FnMut(&GuardedSocket, PollFlags) -> Result<(), Cause> + use<'a, 'b> {
         let database = self.database;
         let deadline = self.deadline;
         // Replace the channel only once, because the request may simply be slow.
@@ -329,7 +333,7 @@ impl<'a> Call<'a> {
     }
 }
 
-impl Drop for Call<'_> {
+impl Drop for PageCall<'_> {
     fn drop(&mut self) {
         if let Some(channel) = self.channel.take() {
             self.database.with_entry(|entry| entry.keep(channel));
@@ -338,22 +342,22 @@ impl Drop for Call<'_> {
 }
 
 /// Returns the `later` of two errors, unless that error only says that the time ran out during an attempt.
-fn more_telling(earlier: Option<CallError>, later: CallError) -> CallError {
+fn more_telling(earlier: Option<RoundTripError>, later: RoundTripError) -> RoundTripError {
     match (earlier, later) {
-        (Some(earlier), CallError::NotSent(Cause::Timeout)) => earlier,
-        (Some(earlier @ CallError::Misuse(_)), later) if is_cut_off(&later) => earlier,
+        (Some(earlier), RoundTripError::NotSent(Cause::Timeout)) => earlier,
+        (Some(earlier @ RoundTripError::Misuse(_)), later) if is_cut_off(&later) => earlier,
         (_, later) => later,
     }
 }
 
 /// Whether the timeout has cut off an attempt that already had a channel.
-fn is_cut_off(error: &CallError) -> bool {
-    let (CallError::NotSent(cause) | CallError::Lost(cause)) = error else { return false };
+fn is_cut_off(error: &RoundTripError) -> bool {
+    let (RoundTripError::NotSent(cause) | RoundTripError::Lost(cause)) = error else { return false };
     matches!(cause, Cause::Connection(text) if text.ends_with(TOO_LATE))
 }
 
-fn unsupported(address: &str) -> CallError {
-    CallError::Misuse(format!(
+fn unsupported(address: &str) -> RoundTripError {
+    RoundTripError::Misuse(format!(
         "the leader {address} runs C dqlite or an older release of this library, and serves no pages: \
          upgrade it, or transfer the leadership to a server that is upgraded"
     ))
@@ -366,8 +370,8 @@ mod tests {
     #[test]
     fn an_attempt_that_the_time_limit_cuts_off_does_not_hide_an_old_leader() {
         let hides = |text: &str| {
-            let later = CallError::lost(format!("127.0.0.1:1 {text}"));
-            matches!(more_telling(Some(CallError::Misuse("old".into())), later), CallError::Lost(_))
+            let later = RoundTripError::lost(format!("127.0.0.1:1 {text}"));
+            matches!(more_telling(Some(RoundTripError::Misuse("old".into())), later), RoundTripError::Lost(_))
         };
         assert!(!hides(TOO_LATE));
         assert!(hides("has closed the connection"));

@@ -2,12 +2,12 @@
 //! server.
 //!
 //! A page client fetches and commits database pages for an application's own SQLite. It runs inside SQLite's
-//! file operations, on the application's threads, so it cannot rely on an async runtime. [`Channel`]
+//! file operations, on the application's threads, so it cannot rely on an async runtime. [`PageChannel`]
 //! therefore implements the framing of the client protocol, and optionally TLS, directly on a non-blocking
-//! [`Socket`].
+//! [`GuardedSocket`].
 //!
-//! Whenever the socket is not ready, the channel calls a [`Wait`] function that the caller supplies. This
-//! lets the caller enforce a deadline, or check for a new leader while the server is silent.
+//! Whenever the socket is not ready, the channel calls a [`SocketWait`] function that the caller supplies.
+//! This lets the caller enforce a deadline, or check for a new leader while the server is silent.
 
 use std::io::{self, ErrorKind, Write};
 use std::sync::Arc;
@@ -18,15 +18,15 @@ use rustix::event::PollFlags;
 #[cfg(feature = "tls")]
 use tokio_rustls::rustls::Connection;
 
-use super::socket::Socket;
-use super::{Page, now};
+use super::socket::GuardedSocket;
+use super::{PageImage, now};
 use crate::net::addr::BindAddress;
 use crate::net::resolver;
 use crate::net::stream::Detached;
 #[cfg(feature = "tls")]
 use crate::net::tls::{Tls, explained};
-use crate::rules::framing::{Frame, end_of_stream, first_frame, refusal_as_error};
-use crate::values::{CallError, Cause};
+use crate::rules::framing::{FrameStatus, end_of_stream, first_frame, refusal_as_error};
+use crate::values::{Cause, RoundTripError};
 use crate::wire::frame::HEADER_SIZE;
 use crate::wire::handshake::Protocol;
 use crate::wire::program::Program;
@@ -44,10 +44,10 @@ const ANSWER_SIZE_MAX: u64 = 64 << 20;
 const ANSWER_POLLING: Duration = Duration::from_micros(60);
 
 /// Function that blocks until a socket is ready, or returns the reason why the caller gives up.
-pub(super) type Wait<'a> = &'a mut dyn FnMut(&Socket, PollFlags) -> Result<(), Cause>;
+pub(super) type SocketWait<'a> = &'a mut dyn FnMut(&GuardedSocket, PollFlags) -> Result<(), Cause>;
 
-/// Returns a [`Wait`] function that gives up at `deadline`.
-pub(super) fn until(deadline: Duration) -> impl FnMut(&Socket, PollFlags) -> Result<(), Cause> {
+/// Returns a [`SocketWait`] function that gives up at `deadline`.
+pub(super) fn until(deadline: Duration) -> impl FnMut(&GuardedSocket, PollFlags) -> Result<(), Cause> {
     move |socket, events| match socket.wait(events, deadline) {
         Ok(true) => Ok(()),
         Ok(false) => Err(Cause::Timeout),
@@ -56,14 +56,14 @@ pub(super) fn until(deadline: Duration) -> impl FnMut(&Socket, PollFlags) -> Res
 }
 
 /// Blocking connection to a server. Its user waits for at most one response at a time.
-pub(super) struct Channel {
+pub(super) struct PageChannel {
     /// The socket. It is shared because the lease thread may still be polling it after a session has taken
     /// over the channel.
-    pub(super) socket: Arc<Socket>,
+    pub(super) socket: Arc<GuardedSocket>,
     pub(super) address: Arc<str>,
     /// Set if the server is a fallback for a leader that was not found. Readers that accept stale data use
     /// the channel until this time.
-    pub(super) stands_in_until: Option<Duration>,
+    pub(super) fallback_until: Option<Duration>,
     #[cfg(feature = "tls")]
     tls: Option<Box<Connection>>,
     /// Buffer for received bytes before their decryption. On its own, rustls would read only 4 KiB at a time.
@@ -81,20 +81,20 @@ pub(super) struct Channel {
     program: Option<Program>,
 }
 
-impl Channel {
+impl PageChannel {
     /// Connects to a server. The protocol version is sent with the first request.
-    pub(super) fn dial(address: &Arc<str>, deadline: Duration) -> Result<Channel, Cause> {
+    pub(super) fn dial(address: &Arc<str>, deadline: Duration) -> Result<PageChannel, Cause> {
         let socket = connect(address, deadline)
             .map_err(|error| Cause::Connection(format!("cannot connect to {address}: {error}")))?;
-        let mut channel = Channel::over(socket, address);
+        let mut channel = PageChannel::over(socket, address);
         channel.out.extend_from_slice(&Protocol::Current.encode());
         Ok(channel)
     }
 
-    /// Takes over the connection that the search for the leader has opened. [`Socket::adopt`] explains
+    /// Takes over the connection that the search for the leader has opened. [`GuardedSocket::adopt`] explains
     /// `children`.
-    pub(super) fn adopt(stream: Detached, address: &Arc<str>, children: u64) -> Option<Channel> {
-        let over = |descriptor| Some(Channel::over(Socket::adopt(descriptor, children)?, address));
+    pub(super) fn adopt(stream: Detached, address: &Arc<str>, children: u64) -> Option<PageChannel> {
+        let over = |descriptor| Some(PageChannel::over(GuardedSocket::adopt(descriptor, children)?, address));
         match stream {
             Detached::Tcp(socket) => over(socket.into()),
             Detached::Unix(socket) => over(socket.into()),
@@ -108,11 +108,11 @@ impl Channel {
         }
     }
 
-    fn over(socket: Socket, address: &Arc<str>) -> Channel {
-        Channel {
+    fn over(socket: GuardedSocket, address: &Arc<str>) -> PageChannel {
+        PageChannel {
             socket: Arc::new(socket),
             address: address.clone(),
-            stands_in_until: None,
+            fallback_until: None,
             #[cfg(feature = "tls")]
             tls: None,
             #[cfg(feature = "tls")]
@@ -127,7 +127,7 @@ impl Channel {
 
     /// Performs the TLS handshake.
     #[cfg(feature = "tls")]
-    pub(super) fn encrypt(&mut self, tls: &Tls, wait: Wait<'_>) -> Result<(), Cause> {
+    pub(super) fn encrypt(&mut self, tls: &Tls, wait: SocketWait<'_>) -> Result<(), Cause> {
         let failed = |error| failed(&self.address, &explained(error));
         let begun = {
             let _certificates = super::process::certificates();
@@ -156,13 +156,17 @@ impl Channel {
     }
 
     /// Sends a request and returns its response.
-    pub(super) fn call(&mut self, request: &Request, wait: Wait<'_>) -> Result<Response, CallError> {
+    pub(super) fn call(
+        &mut self,
+        request: &Request,
+        wait: SocketWait<'_>,
+    ) -> Result<Response, RoundTripError> {
         self.send(request, wait)?;
         self.receive(wait)
     }
 
     /// Sends a request without waiting for its response.
-    pub(super) fn send(&mut self, request: &Request, wait: Wait<'_>) -> Result<(), CallError> {
+    pub(super) fn send(&mut self, request: &Request, wait: SocketWait<'_>) -> Result<(), RoundTripError> {
         request.encode(&mut self.out).expect("the name is checked, and the rest is small");
         self.send_pages(&[], &[], wait)
     }
@@ -174,8 +178,8 @@ impl Channel {
         &mut self,
         program: Option<Program>,
         request: &Request,
-        wait: Wait<'_>,
-    ) -> Result<(), CallError> {
+        wait: SocketWait<'_>,
+    ) -> Result<(), RoundTripError> {
         let program = program.or(self.program).unwrap_or_else(Program::current);
         let start = self.out.len();
         request.encode(&mut self.out).expect("the name is checked, and the rest is small");
@@ -185,25 +189,25 @@ impl Channel {
         self.send_pages(&[], &[], wait)
     }
 
-    /// Sends the bytes in [`Channel::out`], then the pages, then `tail`. After an error the server lacks at
-    /// least the last byte, so it cannot execute the request.
+    /// Sends the bytes in [`PageChannel::out`], then the pages, then `tail`. After an error the server lacks
+    /// at least the last byte, so it cannot execute the request.
     pub(super) fn send_pages(
         &mut self,
-        pages: &[(u32, &Page)],
+        pages: &[(u32, &PageImage)],
         tail: &[u8],
-        wait: Wait<'_>,
-    ) -> Result<(), CallError> {
-        self.check_descriptor().map_err(CallError::NotSent)?;
+        wait: SocketWait<'_>,
+    ) -> Result<(), RoundTripError> {
+        self.check_descriptor().map_err(RoundTripError::NotSent)?;
         let mut out = std::mem::take(&mut self.out);
         for (_, page) in pages {
             if out.len() >= PIECE_SIZE {
-                self.write_all(&out, wait).map_err(CallError::NotSent)?;
+                self.write_all(&out, wait).map_err(RoundTripError::NotSent)?;
                 out.clear();
             }
             out.extend_from_slice(&page[..]);
         }
         out.extend_from_slice(tail);
-        self.write_all(&out, wait).map_err(CallError::NotSent)?;
+        self.write_all(&out, wait).map_err(RoundTripError::NotSent)?;
         if out.capacity() <= PIECE_SIZE {
             out.clear();
             self.out = out;
@@ -218,7 +222,7 @@ impl Channel {
         }
     }
 
-    fn write_all(&mut self, mut bytes: &[u8], wait: Wait<'_>) -> Result<(), Cause> {
+    fn write_all(&mut self, mut bytes: &[u8], wait: SocketWait<'_>) -> Result<(), Cause> {
         loop {
             match self.write(&mut bytes) {
                 Ok(()) => return Ok(()),
@@ -244,15 +248,15 @@ impl Channel {
     }
 
     /// Waits for the next response.
-    pub(super) fn receive(&mut self, wait: Wait<'_>) -> Result<Response, CallError> {
+    pub(super) fn receive(&mut self, wait: SocketWait<'_>) -> Result<Response, RoundTripError> {
         let polling_end = now() + ANSWER_POLLING;
         loop {
             if self.was_quick && now() < polling_end {
                 // The node may need this CPU to produce the response.
                 std::thread::yield_now();
-            } else if matches!(self.first_frame()?, Frame::Missing(_)) {
-                wait(&self.socket, PollFlags::IN).map_err(CallError::Lost)?;
-                self.check_descriptor().map_err(CallError::Lost)?;
+            } else if matches!(self.first_frame()?, FrameStatus::Missing(_)) {
+                wait(&self.socket, PollFlags::IN).map_err(RoundTripError::Lost)?;
+                self.check_descriptor().map_err(RoundTripError::Lost)?;
             }
             if let Some(response) = self.next_answer()? {
                 self.was_quick = now() < polling_end;
@@ -268,12 +272,12 @@ impl Channel {
 
     /// Returns the next response if it has arrived, without waiting. A FAILURE response is returned as an
     /// error.
-    pub(super) fn try_receive(&mut self) -> Result<Option<Response>, CallError> {
-        self.check_descriptor().map_err(CallError::Lost)?;
+    pub(super) fn try_receive(&mut self) -> Result<Option<Response>, RoundTripError> {
+        self.check_descriptor().map_err(RoundTripError::Lost)?;
         self.next_answer()
     }
 
-    fn next_answer(&mut self) -> Result<Option<Response>, CallError> {
+    fn next_answer(&mut self) -> Result<Option<Response>, RoundTripError> {
         while let Some(response) = self.next_response()? {
             match self.skipped_answers.checked_sub(1) {
                 Some(left) => self.skipped_answers = left,
@@ -283,11 +287,11 @@ impl Channel {
         Ok(None)
     }
 
-    fn next_response(&mut self) -> Result<Option<Response>, CallError> {
+    fn next_response(&mut self) -> Result<Option<Response>, RoundTripError> {
         let (header, size) = loop {
             let missing = match self.first_frame()? {
-                Frame::Complete(header, size) => break (header, HEADER_SIZE + size),
-                Frame::Missing(size) => size,
+                FrameStatus::Complete(header, size) => break (header, HEADER_SIZE + size),
+                FrameStatus::Missing(size) => size,
             };
             self.received.reserve(missing.max(RECEIVE_SIZE.saturating_sub(self.received.len())));
             let error = match self.read() {
@@ -296,7 +300,7 @@ impl Channel {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(None),
                 Err(error) => error,
             };
-            return Err(CallError::Lost(failed(&self.address, &error)));
+            return Err(RoundTripError::Lost(failed(&self.address, &error)));
         };
         let body = if size > RECEIVE_SIZE {
             let rest = self.received.split_off(size);
@@ -309,7 +313,7 @@ impl Channel {
         Response::decode(header, body, ClusterFormat::V1).map(Some).map_err(|error| self.invalid(error))
     }
 
-    fn first_frame(&self) -> Result<Frame, CallError> {
+    fn first_frame(&self) -> Result<FrameStatus, RoundTripError> {
         first_frame(&self.received, ANSWER_SIZE_MAX)
             .map_err(|error| self.invalid(format_args!("it has {} bytes", error.size)))
     }
@@ -334,12 +338,12 @@ impl Channel {
     }
 
     /// Returns the error for a response that violates the protocol.
-    pub(super) fn invalid(&self, problem: impl std::fmt::Display) -> CallError {
-        CallError::lost(format!("the answer of {} is invalid: {problem}", self.address))
+    pub(super) fn invalid(&self, problem: impl std::fmt::Display) -> RoundTripError {
+        RoundTripError::lost(format!("the answer of {} is invalid: {problem}", self.address))
     }
 }
 
-impl Drop for Channel {
+impl Drop for PageChannel {
     fn drop(&mut self) {
         // The lease thread still has a reference that keeps the socket open. But the server must see the end
         // of the connection at once, because that releases the write lock. The shutdown also wakes the lease
@@ -374,9 +378,9 @@ fn failed(address: &str, error: &io::Error) -> Cause {
     })
 }
 
-fn connect(address: &str, deadline: Duration) -> io::Result<Socket> {
+fn connect(address: &str, deadline: Duration) -> io::Result<GuardedSocket> {
     let targets: Vec<_> = match address.parse() {
-        Ok(BindAddress::Abstract(name)) => return Socket::connect_abstract(&name),
+        Ok(BindAddress::Abstract(name)) => return GuardedSocket::connect_abstract(&name),
         Ok(BindAddress::Tcp(target)) => vec![target],
         _ => resolver::look_up_blocking(address, deadline.saturating_sub(now()))?,
     };
@@ -385,7 +389,7 @@ fn connect(address: &str, deadline: Duration) -> io::Result<Socket> {
         // Split the remaining time, so that an address that drops packets leaves time for the other
         // addresses.
         let share = deadline.saturating_sub(now()) / (targets.len() - tried) as u32;
-        connected = connected.or_else(|_| Socket::connect(*target, now() + share));
+        connected = connected.or_else(|_| GuardedSocket::connect(*target, now() + share));
     }
     connected
 }

@@ -7,7 +7,7 @@
 //! its database. All caches together stay within one size limit.
 //!
 //! The caches are behind one read-write lock, and taking that lock at the start of every short transaction
-//! would be costly. So [`Database`] mirrors two values of its cache in atomics. One is a counter of the
+//! would be costly. So [`PageDatabase`] mirrors two values of its cache in atomics. One is a counter of the
 //! changes to the cache. The other is the end of the *read lease*, the leader's promise that the database
 //! will not change for a short time. If the lease is still valid and the counter is the same as in a
 //! connection's previous transaction, the connection begins its next transaction on the same state, without
@@ -21,12 +21,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::core::{Cache, Miss, Snapshot};
-use super::options::Identity;
-use super::route::Route;
+use super::core::{Cache, CacheSnapshot, Miss};
+use super::options::DatabaseKey;
+use super::route::ClusterRoute;
 use crate::wire::pages::{Operation, PageRequest, Wants};
 use crate::wire::request::Request;
-use crate::wire::token::Token;
+use crate::wire::token::FencingToken;
 
 /// If a database is more than this many times as large as its cache, a page that is prefetched on speculation
 /// is hardly ever read.
@@ -36,12 +36,12 @@ const PREFETCH_SIZE_FACTOR: usize = 4;
 static CACHES: RwLock<Caches> = RwLock::new(Caches::new());
 
 /// A process's handle of one database in a cluster, shared by all sessions that use the database.
-pub(super) struct Database {
+pub(super) struct PageDatabase {
     /// Key of the database in this process's registry and caches.
     pub(super) id: u64,
-    pub(super) identity: Identity,
+    pub(super) identity: DatabaseKey,
     name: Bytes,
-    pub(super) route: Route,
+    pub(super) route: ClusterRoute,
     /// Copy of the cache's stamp (its change counter). Together with `lease_end_ns`, it lets a transaction
     /// begin without locking the caches.
     stamp: AtomicU64,
@@ -71,9 +71,9 @@ pub(super) fn caches_mut() -> RwLockWriteGuard<'static, Caches> {
     CACHES.write().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Database {
-    pub(super) fn new(id: u64, identity: &Identity, route: Route) -> Database {
-        Database {
+impl PageDatabase {
+    pub(super) fn new(id: u64, identity: &DatabaseKey, route: ClusterRoute) -> PageDatabase {
+        PageDatabase {
             id,
             identity: identity.clone(),
             name: Bytes::copy_from_slice(identity.name.as_bytes()),
@@ -99,7 +99,12 @@ impl Database {
 
     /// Builds a request for this database. The fencing `token` is attached only if the request takes the
     /// write lock or commits.
-    pub(super) fn request_for(&self, token: Option<&Token>, operation: Operation, wants: Wants) -> Request {
+    pub(super) fn request_for(
+        &self,
+        token: Option<&FencingToken>,
+        operation: Operation,
+        wants: Wants,
+    ) -> Request {
         let token = token.filter(|_| operation.writes()).cloned();
         Request::Pages(PageRequest { name: self.name.clone(), operation, wants, token })
     }
@@ -117,7 +122,7 @@ impl Database {
     }
 
     /// Returns the range of pages to fetch for a cache miss of a transaction that reads `snapshot`.
-    pub(super) fn pages_to_fetch(&self, snapshot: &Snapshot, miss: &Miss) -> Range<u32> {
+    pub(super) fn pages_to_fetch(&self, snapshot: &CacheSnapshot, miss: &Miss) -> Range<u32> {
         let caches = caches();
         let Some(Share { cache, capacity, .. }) = caches.shares.get(&self.id) else {
             return miss.pages_to_fetch(0, |_| false);
@@ -130,7 +135,7 @@ impl Database {
     /// Returns the state on which a transaction can begin under the read lease, or `None` without a valid
     /// lease. Takes no lock if that state is still `last`.
     #[inline]
-    pub(super) fn leased(&self, last: &Snapshot, now: Duration) -> Option<Snapshot> {
+    pub(super) fn leased(&self, last: &CacheSnapshot, now: Duration) -> Option<CacheSnapshot> {
         if nanoseconds(now) >= self.lease_end_ns.load(Ordering::SeqCst) {
             return None;
         }
@@ -191,7 +196,7 @@ impl Caches {
 
     pub(super) fn change<T: Default>(
         &mut self,
-        database: &Database,
+        database: &PageDatabase,
         change: impl FnOnce(&mut Cache) -> T,
     ) -> T {
         let Some(Share { cache, .. }) = self.shares.get_mut(&database.id) else { return T::default() };

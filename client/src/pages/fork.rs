@@ -18,19 +18,19 @@ use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, RwLockWriteGuard};
 
 use super::database::{Caches, caches_mut};
-use super::process::{CHILDREN, FORKS, Inode, certificates, sockets};
-use super::registry::{Registry, registry};
-use super::slow_readers::{Slots, slots};
+use super::long_transactions::{ReaderSlots, slots};
+use super::process::{CHILDREN, FORKS, InodeId, certificates, sockets};
+use super::registry::{ProcessRegistry, registry};
 use crate::net::resolver;
 
 /// Guards of all process-wide locks. The order of the fields is the order in which every thread must take the
 /// locks.
 struct AllLocks {
-    slots: MutexGuard<'static, Slots>,
+    slots: MutexGuard<'static, ReaderSlots>,
     _certificates: MutexGuard<'static, ()>,
-    registry: MutexGuard<'static, Registry>,
+    registry: MutexGuard<'static, ProcessRegistry>,
     caches: RwLockWriteGuard<'static, Caches>,
-    sockets: MutexGuard<'static, Vec<(RawFd, Inode)>>,
+    sockets: MutexGuard<'static, Vec<(RawFd, InodeId)>>,
 }
 
 thread_local! {
@@ -66,7 +66,7 @@ pub fn after_fork_in_parent() {
 ///
 /// `close` must close the given descriptor if it still refers to the given inode. If the child kept its copy
 /// of a socket open, a parent that is killed would keep holding the write lock.
-pub fn after_fork_in_child(mut close: impl FnMut(RawFd, Inode)) {
+pub fn after_fork_in_child(mut close: impl FnMut(RawFd, InodeId)) {
     resolver::after_fork();
     FORKS.fetch_add(1, Ordering::Relaxed);
     let Ok(Some(mut locks)) = HELD.try_with(RefCell::take) else { return };

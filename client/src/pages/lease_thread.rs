@@ -22,7 +22,7 @@ use std::time::Duration;
 use rustix::event::{PollFd, PollFlags};
 
 use super::now;
-use super::socket::{Socket, wait_for_any};
+use super::socket::{GuardedSocket, wait_for_any};
 
 /// Maximum time for which the thread sleeps.
 const TICK: Duration = Duration::from_millis(500);
@@ -31,42 +31,42 @@ const STACK_SIZE: usize = 512 << 10;
 /// Function that the thread calls after each wake-up, to handle the messages that have arrived. Its argument
 /// says whether the thread's own sockets still work. It returns the sockets to poll next, or `None` to make
 /// the thread exit.
-type Step = fn(bool) -> Option<Vec<Arc<Socket>>>;
+type LeaseThreadStep = fn(bool) -> Option<Vec<Arc<GuardedSocket>>>;
 
 /// Handle of the lease thread.
 pub(super) struct LeaseThread {
     /// One end of a socket pair whose other end the thread polls. A write wakes the thread, and a shutdown
     /// makes it exit.
-    bell: Socket,
+    waker: GuardedSocket,
     thread: JoinHandle<()>,
 }
 
 impl LeaseThread {
     /// Starts the thread. Returns `None` if that fails, in which case the process works without leases.
-    pub(super) fn start(step: Step) -> Option<LeaseThread> {
-        let [bell, ear] = Socket::pair().ok()?;
+    pub(super) fn start(step: LeaseThreadStep) -> Option<LeaseThread> {
+        let [bell, ear] = GuardedSocket::pair().ok()?;
         let builder = std::thread::Builder::new().name("dqlite/leases".into()).stack_size(STACK_SIZE);
         let thread = crate::host::without_signals(|| builder.spawn(move || run(&ear, step))).ok()?;
-        Some(LeaseThread { bell, thread })
+        Some(LeaseThread { waker: bell, thread })
     }
 
     /// Whether the thread can still be woken. The application may have closed the descriptor of `bell`.
     pub(super) fn is_intact(&self) -> bool {
-        self.bell.is_ours()
+        self.waker.is_ours()
     }
 
     /// Wakes the thread, so that it looks at the channels of all databases.
     pub(super) fn wake(&self) {
         // Ignore errors: if the socket buffer is full, the thread will wake up anyway.
         if self.is_intact() {
-            let _ = (&self.bell).write(&[0]);
+            let _ = (&self.waker).write(&[0]);
         }
     }
 
     /// Stops the thread, and waits until it has exited and closed its sockets. This is quick, because the
     /// thread never waits for a server.
     pub(super) fn end(self) {
-        self.bell.shut_down();
+        self.waker.shut_down();
         let _ = self.thread.join();
     }
 
@@ -81,7 +81,7 @@ impl LeaseThread {
     }
 }
 
-fn run(mut ear: &Socket, step: Step) {
+fn run(mut ear: &GuardedSocket, step: LeaseThreadStep) {
     let mut is_intact = true;
     while let Some(sockets) = step(is_intact) {
         let all = [ear].into_iter().chain(sockets.iter().map(|socket| &**socket));

@@ -46,14 +46,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::channel::{Channel, until};
-use super::core::{Cache, Demand, Snapshot};
-use super::database::Database;
+use super::channel::{PageChannel, until};
+use super::core::{Cache, CacheSnapshot, LeasePolicy};
+use super::database::PageDatabase;
 use super::now;
-use super::socket::Socket;
+use super::socket::GuardedSocket;
 use crate::routing::search::ANSWER_TIMEOUT;
-use crate::values::CallError;
-use crate::wire::pages::{Committed, Current, Operation, Version, Wants};
+use crate::values::RoundTripError;
+use crate::wire::pages::{CommittedResponse, Operation, Version, VersionResponse, Wants};
 use crate::wire::response::Response;
 
 /// Maximum number of changed pages whose content the client wants to receive along with a lease or a lock.
@@ -82,9 +82,9 @@ const BUSY_READER_GAP: Duration = Duration::from_micros(200);
 /// The last arrow applies if the lease includes an [`IdleLock`]. That LOCK is the only request that does not
 /// return the lease.
 #[derive(Default)]
-pub(super) struct Leases {
-    watches: Vec<Watch>,
-    pub(super) demand: Demand,
+pub(super) struct ClientLeases {
+    watches: Vec<LeaseChannel>,
+    pub(super) demand: LeasePolicy,
     /// Whether a VERSION request that asks for a lease is in flight.
     pub(super) is_asking: bool,
     /// Time until which readers wait for the next lease, which is expected soon. Zero if there is no such
@@ -95,7 +95,7 @@ pub(super) struct Leases {
 }
 
 /// Lease that a response has granted.
-pub(super) struct Grant {
+pub(super) struct GrantedLease {
     version: Version,
     lease_us: u64,
     has_idle_lock: bool,
@@ -104,21 +104,21 @@ pub(super) struct Grant {
     sent: Duration,
 }
 
-impl Grant {
+impl GrantedLease {
     /// Returns the lease in the response to a VERSION or WATCH that was sent at `sent`. Unless the response
     /// `is_applied` to the cache, the lease gets the duration 0: it cannot be used, but must still be
     /// returned.
-    pub(super) fn of_version(current: &Current, is_applied: bool, sent: Duration) -> Grant {
-        let Current { version, has_idle_lock, has_firm_lock, .. } = *current;
+    pub(super) fn of_version(current: &VersionResponse, is_applied: bool, sent: Duration) -> GrantedLease {
+        let VersionResponse { version, has_idle_lock, has_firm_lock, .. } = *current;
         let lease_us = if is_applied { current.lease_us } else { 0 };
-        Grant { version, lease_us, has_idle_lock, has_firm_lock, sent }
+        GrantedLease { version, lease_us, has_idle_lock, has_firm_lock, sent }
     }
 
     /// Returns the lease in the response to a commit that was sent at `sent`, if the response has one.
-    pub(super) fn of_commit(committed: &Committed, sent: Duration) -> Option<Grant> {
-        let Committed { lease_us, has_idle_lock, has_firm_lock, .. } = *committed;
+    pub(super) fn of_commit(committed: &CommittedResponse, sent: Duration) -> Option<GrantedLease> {
+        let CommittedResponse { lease_us, has_idle_lock, has_firm_lock, .. } = *committed;
         let version = committed.version()?;
-        (lease_us > 0).then_some(Grant { version, lease_us, has_idle_lock, has_firm_lock, sent })
+        (lease_us > 0).then_some(GrantedLease { version, lease_us, has_idle_lock, has_firm_lock, sent })
     }
 }
 
@@ -141,9 +141,9 @@ pub(super) enum Renewal {
 }
 
 /// Channel on which a lease is held or requested.
-struct Watch {
-    channel: Channel,
-    awaited: Awaited,
+struct LeaseChannel {
+    channel: PageChannel,
+    awaited: ExpectedMessage,
     /// Time at which the last request was sent.
     sent: Duration,
     /// Whether the process wants to use and renew this channel's lease. Otherwise the lease is only returned.
@@ -152,25 +152,25 @@ struct Watch {
 
 /// The message that a [`Watch`] expects next.
 #[derive(Clone, Copy)]
-enum Awaited {
+enum ExpectedMessage {
     /// None, because no request has been sent yet.
     Nothing,
     /// The response to a WATCH, which named this snapshot as the state of the cache.
-    Lease(Snapshot),
+    Lease(CacheSnapshot),
     /// EMPTY, with which the leader recalls the lease. The lease may include the idle lock.
     Recall(Option<IdleLock>),
     /// The response to the UNLOCK that has returned the lease.
     Receipt,
 }
 
-impl Leases {
+impl ClientLeases {
     /// Whether any channel holds a lease or has a request in flight.
     pub(super) fn has_channels(&self) -> bool {
         !self.watches.is_empty()
     }
 
     /// Returns the sockets on which a response or a recall is expected.
-    pub(super) fn sockets(&self) -> impl Iterator<Item = Arc<Socket>> {
+    pub(super) fn sockets(&self) -> impl Iterator<Item = Arc<GuardedSocket>> {
         self.watches.iter().map(|watch| watch.channel.socket.clone())
     }
 
@@ -184,7 +184,7 @@ impl Leases {
     }
 
     /// Stops the cache from using its lease. Returns whether any transaction has used the lease.
-    fn stop_using(&mut self, database: &Database) -> bool {
+    fn stop_using(&mut self, database: &PageDatabase) -> bool {
         let was_used = database.end_lease();
         if was_used {
             self.demand.note_use();
@@ -202,19 +202,29 @@ impl Leases {
     }
 
     /// Adds a channel on which the lease thread will ask for a lease.
-    pub(super) fn watch(&mut self, channel: Channel) {
-        self.watches.push(Watch { channel, awaited: Awaited::Nothing, sent: now(), is_wanted: true });
+    pub(super) fn watch(&mut self, channel: PageChannel) {
+        self.watches.push(LeaseChannel {
+            channel,
+            awaited: ExpectedMessage::Nothing,
+            sent: now(),
+            is_wanted: true,
+        });
     }
 
     /// Starts to use the lease that a response has granted on this channel, and gives up any previous lease.
-    pub(super) fn adopt(&mut self, database: &Database, channel: Channel, grant: &Grant) {
+    pub(super) fn adopt(&mut self, database: &PageDatabase, channel: PageChannel, grant: &GrantedLease) {
         self.give_up(database);
         self.demand.note_answer(true, now());
-        self.watches.push(Watch { channel, awaited: take(database, grant), sent: now(), is_wanted: true });
+        self.watches.push(LeaseChannel {
+            channel,
+            awaited: take(database, grant),
+            sent: now(),
+            is_wanted: true,
+        });
     }
 
     /// Stops using the lease, and leaves it to the lease thread to return it.
-    pub(super) fn give_up(&mut self, database: &Database) {
+    pub(super) fn give_up(&mut self, database: &PageDatabase) {
         if self.has_wanted_channel() {
             self.stop_using(database);
         }
@@ -226,16 +236,16 @@ impl Leases {
 
     /// Stops using the lease, and closes the channels without returning it. The leader must then wait for the
     /// lease to expire.
-    pub(super) fn abandon(&mut self, database: &Database) {
+    pub(super) fn abandon(&mut self, database: &PageDatabase) {
         self.give_up(database);
         self.watches.clear();
     }
 
     /// Takes the channel that holds the idle lock, if that lock is still valid and is for the state with this
     /// `digest`. The cache keeps using the lease, because the LOCK that follows does not return it.
-    pub(super) fn take_idle_lock(&mut self, digest: u64) -> Option<(Channel, IdleLock)> {
+    pub(super) fn take_idle_lock(&mut self, digest: u64) -> Option<(PageChannel, IdleLock)> {
         let position = self.holder()?;
-        let Awaited::Recall(Some(lock)) = self.watches[position].awaited else { return None };
+        let ExpectedMessage::Recall(Some(lock)) = self.watches[position].awaited else { return None };
         if lock.version.digest != digest || now() >= lock.end {
             return None;
         }
@@ -244,17 +254,19 @@ impl Leases {
 
     /// Stops using the lease, and takes its channel. The caller's next request on that channel returns the
     /// lease.
-    pub(super) fn take_holder(&mut self, database: &Database) -> Option<Channel> {
+    pub(super) fn take_holder(&mut self, database: &PageDatabase) -> Option<PageChannel> {
         let position = self.holder()?;
         self.stop_using(database);
         Some(self.take_channel(position))
     }
 
     fn holder(&self) -> Option<usize> {
-        self.watches.iter().position(|watch| watch.is_wanted && matches!(watch.awaited, Awaited::Recall(_)))
+        self.watches
+            .iter()
+            .position(|watch| watch.is_wanted && matches!(watch.awaited, ExpectedMessage::Recall(_)))
     }
 
-    fn take_channel(&mut self, position: usize) -> Channel {
+    fn take_channel(&mut self, position: usize) -> PageChannel {
         let mut channel = self.watches.swap_remove(position).channel;
         // The leader sends its EMPTY before the response to the next request.
         channel.skip_answer();
@@ -267,7 +279,7 @@ impl Leases {
     }
 
     /// Ends the pause, and wakes the readers that are waiting for the next lease.
-    pub(super) fn end_pause(&mut self, database: &Database) {
+    pub(super) fn end_pause(&mut self, database: &PageDatabase) {
         if !std::mem::take(&mut self.pause_end).is_zero() {
             database.pause_ended.notify_all();
         }
@@ -291,7 +303,7 @@ impl Leases {
 
     /// Handles the messages that have arrived on all channels. Returns the channels that hold no lease any
     /// more and are free for other requests.
-    pub(super) fn proceed(&mut self, database: &Database, renewal: Renewal) -> Vec<Channel> {
+    pub(super) fn proceed(&mut self, database: &PageDatabase, renewal: Renewal) -> Vec<PageChannel> {
         let mut free = Vec::new();
         for mut watch in std::mem::take(&mut self.watches) {
             let is_waiting = self.exchange(database, &mut watch, renewal);
@@ -315,28 +327,29 @@ impl Leases {
     /// Returns whether another message is expected.
     fn exchange(
         &mut self,
-        database: &Database,
-        watch: &mut Watch,
+        database: &PageDatabase,
+        watch: &mut LeaseChannel,
         renewal: Renewal,
-    ) -> Result<bool, CallError> {
-        if let Awaited::Nothing = watch.awaited {
+    ) -> Result<bool, RoundTripError> {
+        if let ExpectedMessage::Nothing = watch.awaited {
             watch.ask(database, Wants::default())?;
         }
         while let Some(response) = watch.channel.try_receive()? {
             match (watch.awaited, response) {
-                (Awaited::Lease(held), Response::Version(current)) => {
+                (ExpectedMessage::Lease(held), Response::Version(current)) => {
                     let is_applied = database.change_cache(|cache| cache.apply(&held, &current).is_some());
                     self.demand.note_answer(current.lease_us > 0, now());
                     if current.lease_us == 0 {
                         return Ok(false);
                     }
-                    watch.awaited = Awaited::Recall(None);
+                    watch.awaited = ExpectedMessage::Recall(None);
                     if watch.is_wanted {
-                        watch.awaited = take(database, &Grant::of_version(&current, is_applied, watch.sent));
+                        watch.awaited =
+                            take(database, &GrantedLease::of_version(&current, is_applied, watch.sent));
                         self.end_pause(database);
                     }
                 }
-                (Awaited::Recall(lock), Response::Empty) => {
+                (ExpectedMessage::Recall(lock), Response::Empty) => {
                     let lock = lock.filter(|_| renewal == Renewal::LeaseAndLock);
                     if watch.is_wanted {
                         let was_used = self.stop_using(database);
@@ -350,11 +363,11 @@ impl Leases {
                     watch
                         .ask(database, Wants { idle_lock: lock.is_some(), firm_lock, ..Wants::default() })?;
                 }
-                (Awaited::Receipt, Response::Empty) => return Ok(false),
+                (ExpectedMessage::Receipt, Response::Empty) => return Ok(false),
                 _ => return Err(watch.channel.invalid("it does not follow WATCH")),
             }
         }
-        if !watch.is_wanted && matches!(watch.awaited, Awaited::Recall(_)) {
+        if !watch.is_wanted && matches!(watch.awaited, ExpectedMessage::Recall(_)) {
             watch.channel.skip_answer();
             watch.ask(database, Wants::default())?;
         }
@@ -363,22 +376,22 @@ impl Leases {
 }
 
 /// Lets the cache use a granted lease. Returns what the lease's channel must wait for next.
-fn take(database: &Database, grant: &Grant) -> Awaited {
+fn take(database: &PageDatabase, grant: &GrantedLease) -> ExpectedMessage {
     let end = database.change_cache(|cache| {
         cache.take_lease(grant.version, Duration::from_micros(grant.lease_us), grant.sent, now())
     });
     let lock = IdleLock { version: grant.version, end, is_firm: grant.has_firm_lock };
-    Awaited::Recall(grant.has_idle_lock.then_some(lock))
+    ExpectedMessage::Recall(grant.has_idle_lock.then_some(lock))
 }
 
-impl Watch {
+impl LeaseChannel {
     /// Sends the channel's next request, which also returns its previous lease: WATCH if another lease is
     /// wanted, and UNLOCK otherwise.
-    fn ask(&mut self, database: &Database, wants: Wants) -> Result<(), CallError> {
+    fn ask(&mut self, database: &PageDatabase, wants: Wants) -> Result<(), RoundTripError> {
         let held = database.with_cache(Cache::snapshot);
         let (operation, awaited) = match self.is_wanted {
-            true => (Operation::Watch { held: held.version }, Awaited::Lease(held)),
-            false => (Operation::Unlock, Awaited::Receipt),
+            true => (Operation::Watch { held: held.version }, ExpectedMessage::Lease(held)),
+            false => (Operation::Unlock, ExpectedMessage::Receipt),
         };
         let wants = Wants { images_max: IMAGES_MAX, first_pages: true, ..wants };
         self.awaited = awaited;

@@ -44,22 +44,22 @@ mod call;
 mod channel;
 pub mod core;
 mod database;
-mod entry;
 mod error;
 mod fork;
 mod lease_thread;
 mod leases;
+mod long_transactions;
 mod nearby;
+mod open_writer;
 mod options;
 mod process;
 mod read_ahead;
 mod registry;
 mod route;
 mod session;
-mod slow_readers;
+mod shared_state;
 mod socket;
 mod turn;
-mod writer;
 
 use std::time::Duration;
 
@@ -67,18 +67,18 @@ pub use self::core::set_memory_low;
 pub use database::empty_caches;
 pub use error::{Denial, Error};
 pub use fork::{after_fork_in_child, after_fork_in_parent, before_fork};
-pub use options::{LINGER, Options};
-pub use process::Inode;
+pub use options::{LINGER, UriOptions};
+pub use process::InodeId;
 pub use registry::before_exit;
-pub use session::{Bookmark, CommitTicket, Session, View};
+pub use session::{Bookmark, CommitTicket, PageSession, TransactionView};
 
 pub use crate::config::PAGE_SIZE;
 pub use crate::host::set_signal_blocker;
 pub use crate::wire::program::Program;
-pub use crate::wire::token::Token;
+pub use crate::wire::token::FencingToken;
 
 /// Content of one database page.
-pub type Page = [u8; PAGE_SIZE];
+pub type PageImage = [u8; PAGE_SIZE];
 
 /// Returns the time since boot. This clock keeps running while the machine is suspended, which is necessary
 /// so that a read lease also expires during a suspend.

@@ -13,10 +13,10 @@
 
 use std::time::Duration;
 
-use super::channel::{Channel, until};
-use super::database::Database;
+use super::channel::{PageChannel, until};
+use super::database::PageDatabase;
 use super::now;
-use crate::values::CallError;
+use crate::values::RoundTripError;
 use crate::wire::program::Program;
 use crate::wire::request::Request;
 use crate::wire::response::Response;
@@ -31,7 +31,7 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(30);
 /// Time that a follower gets to catch up after it has refused a request.
 const LAG_BACKOFF: Duration = Duration::from_millis(10);
 
-impl Database {
+impl PageDatabase {
     /// Sends a READ to a nearby follower. Returns `None` if there is no such follower or the request fails.
     pub(super) fn read_nearby(
         &self,
@@ -49,14 +49,14 @@ impl Database {
             if answer.is_err() {
                 nearby.next_read_at = now() + LAG_BACKOFF;
             }
-            if matches!(answer, Ok(_) | Err(CallError::Refused(_))) {
+            if matches!(answer, Ok(_) | Err(RoundTripError::Refused(_))) {
                 nearby.channel = Some(channel);
             }
         });
         answer.ok()
     }
 
-    fn connect_nearby(&self, recent_misses: u32) -> Option<Channel> {
+    fn connect_nearby(&self, recent_misses: u32) -> Option<PageChannel> {
         let (known, round_trip) = self.with_entry(|entry| {
             let round_trip = entry.leases.demand.far_round_trip()?;
             if recent_misses < MISSES_MIN || now() < entry.nearby.next_connect_at {

@@ -66,10 +66,10 @@ impl MaxAge {
 /// The options that identify a database within a process. Sessions share a cache and channels only if these
 /// options are equal.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Identity {
+pub(super) struct DatabaseKey {
     pub(super) name: String,
     /// Addresses of servers and files with such addresses, sorted.
-    pub(super) servers: Vec<Source>,
+    pub(super) servers: Vec<ServerSource>,
     /// Paths of the certificate file and the key file.
     pub(super) tls: Option<(PathBuf, PathBuf)>,
     pub(super) max_age: Option<MaxAge>,
@@ -78,15 +78,15 @@ pub(super) struct Identity {
 
 /// One item of the parameter `servers`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Source {
+pub(super) enum ServerSource {
     Address(String),
     File(PathBuf),
 }
 
 /// Settings of a session: the name of the database and the parameters of its URI.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Options {
-    pub(super) identity: Identity,
+pub struct UriOptions {
+    pub(super) identity: DatabaseKey,
     pub(super) timeout: Duration,
     pub(super) cache_pages: usize,
     pub(super) uses_leases: bool,
@@ -95,7 +95,7 @@ pub struct Options {
     wants_no_locks: bool,
 }
 
-impl Options {
+impl UriOptions {
     /// Parses and checks the name of a database and the parameters of its URI, whose escapes must already be
     /// decoded.
     ///
@@ -104,13 +104,13 @@ impl Options {
     pub fn parse<'a>(
         name: &str,
         parameters: impl IntoIterator<Item = (&'a str, &'a str)>,
-    ) -> Result<Options, Error> {
+    ) -> Result<UriOptions, Error> {
         let fail = |message: String| Error::new(CANTOPEN, name, message);
         if name.is_empty() || name.len() > DATABASE_NAME_MAX || name.contains('\0') {
             return Err(fail(format!("a name has 1 to {DATABASE_NAME_MAX} bytes, and no NUL")));
         }
-        let mut options = Options {
-            identity: Identity { name: name.to_owned(), ..Identity::default() },
+        let mut options = UriOptions {
+            identity: DatabaseKey { name: name.to_owned(), ..DatabaseKey::default() },
             timeout: Duration::from_millis(CALL_TIMEOUT_MS),
             cache_pages: pages_in(CACHE_SIZE),
             uses_leases: true,
@@ -201,8 +201,8 @@ impl Options {
 
     /// Makes [`LINGER`] the default for `linger`. The process must then call [`super::before_exit`] when it
     /// exits, to return its read leases.
-    pub fn lingering(self) -> Options {
-        Options { linger: self.linger.or(Some(LINGER)), ..self }
+    pub fn lingering(self) -> UriOptions {
+        UriOptions { linger: self.linger.or(Some(LINGER)), ..self }
     }
 
     /// Returns the cluster id that the URI requires, if any.
@@ -226,16 +226,16 @@ fn path(text: &str) -> Result<PathBuf, String> {
     std::path::absolute(text).map_err(|error| format!("expected the path of a file ({error})"))
 }
 
-fn source(text: &str) -> Result<Source, String> {
+fn source(text: &str) -> Result<ServerSource, String> {
     let text = text.trim();
     if let Some(file) = text.strip_prefix("file://") {
-        return path(file).map(Source::File);
+        return path(file).map(ServerSource::File);
     }
     let is_host = |host: &str| !host.is_empty() && !host.contains(|c: char| c.is_whitespace() || c == '/');
     let is_port = |port: &str| port.parse::<u16>().is_ok_and(|port| port != 0);
     let has_port = text.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && is_port(port));
     if has_port || text.len() > 1 && text.starts_with('@') {
-        Ok(Source::Address(text.to_owned()))
+        Ok(ServerSource::Address(text.to_owned()))
     } else {
         Err("expected HOST:PORT with commas between them, or file://PATH of a cluster.yaml".into())
     }
@@ -260,8 +260,8 @@ fn is_true(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn parsed(query: &str) -> Result<Options, Error> {
-        Options::parse("app", query.split('&').filter_map(|pair| pair.split_once('=')))
+    fn parsed(query: &str) -> Result<UriOptions, Error> {
+        UriOptions::parse("app", query.split('&').filter_map(|pair| pair.split_once('=')))
     }
 
     #[test]
@@ -306,6 +306,6 @@ mod tests {
             assert!(error.message.contains(pair.split('=').next().unwrap()), "{pair}: {error}");
         }
         assert!(parsed("").unwrap_err().message.contains("servers="));
-        assert!(Options::parse("", [("servers", "a:1")]).is_err());
+        assert!(UriOptions::parse("", [("servers", "a:1")]).is_err());
     }
 }

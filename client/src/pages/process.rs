@@ -19,7 +19,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// Held while TLS code runs that takes the internal locks for certificates.
 static CERTIFICATES: Mutex<()> = Mutex::new(());
 /// Descriptor and inode of each open socket of the page client.
-static SOCKETS: Mutex<Vec<(RawFd, Inode)>> = Mutex::new(Vec::new());
+static SOCKETS: Mutex<Vec<(RawFd, InodeId)>> = Mutex::new(Vec::new());
 pub(super) static FORKS: AtomicU64 = AtomicU64::new(0);
 /// Number of times that this process has called `fork`. It changes only under the lock of [`SOCKETS`].
 pub(super) static CHILDREN: AtomicU64 = AtomicU64::new(0);
@@ -27,14 +27,14 @@ pub(super) static CHILDREN: AtomicU64 = AtomicU64::new(0);
 /// Device and inode number of an open file. They distinguish a socket from any other file that later gets the
 /// same descriptor number.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Inode(u64, u64);
+pub struct InodeId(u64, u64);
 
-impl Inode {
+impl InodeId {
     /// Returns the inode of an open file.
     #[allow(clippy::unnecessary_cast, reason = "the types depend on the processor")]
-    pub fn of(descriptor: impl AsFd) -> io::Result<Inode> {
+    pub fn of(descriptor: impl AsFd) -> io::Result<InodeId> {
         let status = rustix::fs::fstat(descriptor)?;
-        Ok(Inode(status.st_dev as u64, status.st_ino as u64))
+        Ok(InodeId(status.st_dev as u64, status.st_ino as u64))
     }
 }
 
@@ -42,7 +42,7 @@ pub(super) fn certificates() -> MutexGuard<'static, ()> {
     CERTIFICATES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-pub(super) fn sockets() -> MutexGuard<'static, Vec<(RawFd, Inode)>> {
+pub(super) fn sockets() -> MutexGuard<'static, Vec<(RawFd, InodeId)>> {
     SOCKETS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -11,11 +11,11 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::channel::{Channel, until};
-use super::core::Snapshot;
-use super::database::Database;
+use super::channel::{PageChannel, until};
+use super::core::CacheSnapshot;
+use super::database::PageDatabase;
 use super::now;
-use crate::values::CallError;
+use crate::values::RoundTripError;
 use crate::wire::pages::Operation;
 use crate::wire::response::Response;
 
@@ -25,16 +25,20 @@ const SILENCE_MAX: Duration = Duration::from_millis(250);
 
 /// READ request that has been sent, and whose response has not been read yet.
 pub(super) struct ReadAhead {
-    pub(super) snapshot: Snapshot,
+    pub(super) snapshot: CacheSnapshot,
     pub(super) numbers: Range<u32>,
-    channel: Channel,
+    channel: PageChannel,
     is_nearby: bool,
 }
 
 impl ReadAhead {
     /// Requests the pages `numbers` of a snapshot. Returns `None` unless a channel to a nearby follower or to
     /// the leader is idle.
-    pub(super) fn send(database: &Database, snapshot: Snapshot, numbers: Range<u32>) -> Option<ReadAhead> {
+    pub(super) fn send(
+        database: &PageDatabase,
+        snapshot: CacheSnapshot,
+        numbers: Range<u32>,
+    ) -> Option<ReadAhead> {
         let (mut channel, is_nearby) = database.with_entry(|entry| match entry.nearby.take_channel() {
             Some(channel) => Some((channel, true)),
             None => Some((entry.idle.pop()?, false)),
@@ -46,10 +50,10 @@ impl ReadAhead {
 
     /// Waits for the response, and makes the channel available for other requests again. Returns `None` after
     /// any failure.
-    pub(super) fn receive(self, database: &Database) -> Option<Response> {
+    pub(super) fn receive(self, database: &PageDatabase) -> Option<Response> {
         let mut channel = Some(self.channel).filter(|channel| channel.socket.is_ours())?;
         let answer = channel.receive(&mut |socket, events| until(now() + SILENCE_MAX)(socket, events));
-        let is_lag = self.is_nearby && matches!(answer, Err(CallError::Refused(_)));
+        let is_lag = self.is_nearby && matches!(answer, Err(RoundTripError::Refused(_)));
         if answer.is_ok() || is_lag {
             database.with_entry(|entry| match self.is_nearby {
                 true => entry.nearby.channel = Some(channel),

@@ -16,17 +16,17 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::channel::Channel;
+use super::channel::PageChannel;
 use super::core::Cache;
-use super::database::{Caches, Database, caches_mut};
-use super::entry::Entry;
+use super::database::{Caches, PageDatabase, caches_mut};
 use super::error::{CANTOPEN, Error};
 use super::lease_thread::LeaseThread;
-use super::leases::Grant;
+use super::leases::GrantedLease;
 use super::now;
-use super::options::{Identity, Options};
-use super::route::Route;
-use super::socket::Socket;
+use super::options::{DatabaseKey, UriOptions};
+use super::route::ClusterRoute;
+use super::shared_state::SharedDatabaseState;
+use super::socket::GuardedSocket;
 use crate::wire::pages::Wants;
 
 /// Maximum number of databases without an open session whose caches and channels the process keeps.
@@ -35,29 +35,30 @@ const CLOSED_DATABASES_MAX: usize = 16;
 const RETURN_TIMEOUT: Duration = Duration::from_millis(50);
 
 // The module `fork` defines the order of all locks.
-static REGISTRY: Mutex<Registry> = Mutex::new(Registry::new());
+static REGISTRY: Mutex<ProcessRegistry> = Mutex::new(ProcessRegistry::new());
 
 /// All databases that the process has open, or has recently closed.
-pub(super) struct Registry {
-    entries: BTreeMap<u64, Entry>,
+pub(super) struct ProcessRegistry {
+    entries: BTreeMap<u64, SharedDatabaseState>,
     last_id: u64,
     /// The lease thread, while it runs. Without that thread, no database has a channel with a lease.
     lease_thread: Option<LeaseThread>,
 }
 
-pub(super) fn registry() -> MutexGuard<'static, Registry> {
+pub(super) fn registry() -> MutexGuard<'static, ProcessRegistry> {
     REGISTRY.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Database {
+impl PageDatabase {
     /// Returns the process's shared handle of a database for a new session, and creates the handle if
-    /// necessary. The session must call [`Database::close`] when it ends.
-    pub(super) fn open(options: &Options) -> Result<Arc<Database>, Error> {
+    /// necessary. The session must call [`PageDatabase::close`] when it ends.
+    pub(super) fn open(options: &UriOptions) -> Result<Arc<PageDatabase>, Error> {
         let identity = &options.identity;
         if let Some(database) = registry().join(options) {
             return Ok(database);
         }
-        let route = Route::new(identity).map_err(|problem| Error::new(CANTOPEN, &identity.name, problem))?;
+        let route =
+            ClusterRoute::new(identity).map_err(|problem| Error::new(CANTOPEN, &identity.name, problem))?;
         let mut registry = registry();
         if registry.entries.values().all(|entry| entry.database.identity != *identity) {
             registry.add(identity, route);
@@ -97,7 +98,7 @@ impl Database {
 
     /// Runs a function on this database's shared state, under the lock of the registry. Returns the default
     /// value if the database was closed and has been evicted.
-    pub(super) fn with_entry<T: Default>(&self, use_entry: impl FnOnce(&mut Entry) -> T) -> T {
+    pub(super) fn with_entry<T: Default>(&self, use_entry: impl FnOnce(&mut SharedDatabaseState) -> T) -> T {
         registry().entry(self).map(use_entry).unwrap_or_default()
     }
 
@@ -112,8 +113,8 @@ impl Database {
         }
     }
 
-    /// Returns whether a read should also ask for a lease. If so, the caller must clear `Leases::is_asking`
-    /// when its request has completed.
+    /// Returns whether a read should also ask for a lease. If so, the caller must clear
+    /// `ClientLeases::is_asking` when its request has completed.
     pub(super) fn begin_asking_for_lease(&self) -> bool {
         let mut registry = registry();
         let is_wanted = registry.entry(self).is_some_and(|entry| entry.leases.is_wanted_with_read());
@@ -126,7 +127,12 @@ impl Database {
 
     /// Records a read whose request was sent to the leader at `sent`. Starts to use the `lease` that came
     /// with the response, or else asks for a lease if one is worthwhile.
-    pub(super) fn note_read(&self, found_change: bool, sent: Duration, lease: Option<(Channel, Grant)>) {
+    pub(super) fn note_read(
+        &self,
+        found_change: bool,
+        sent: Duration,
+        lease: Option<(PageChannel, GrantedLease)>,
+    ) {
         let mut registry = registry();
         let is_due = registry.entry(self).is_some_and(|entry| entry.leases.note_read(found_change, sent));
         if let Some((channel, grant)) = lease {
@@ -155,7 +161,7 @@ impl Database {
     }
 
     /// Starts to use the lease that the response to a commit has granted on this channel.
-    pub(super) fn adopt_lease(&self, channel: Channel, grant: &Grant) {
+    pub(super) fn adopt_lease(&self, channel: PageChannel, grant: &GrantedLease) {
         registry().hand_over(self, |entry| entry.leases.adopt(self, channel, grant));
     }
 }
@@ -170,7 +176,7 @@ pub fn before_exit() {
 
 /// Makes the lease thread return the leases of the chosen databases, and waits for that for at most
 /// [`RETURN_TIMEOUT`].
-fn return_leases(is_chosen: impl Fn(&Database) -> bool) {
+fn return_leases(is_chosen: impl Fn(&PageDatabase) -> bool) {
     let deadline = now() + RETURN_TIMEOUT;
     while now() < deadline {
         {
@@ -180,7 +186,8 @@ fn return_leases(is_chosen: impl Fn(&Database) -> bool) {
                 std::thread::yield_now();
                 continue;
             };
-            let is_watched = |entry: &&mut Entry| entry.leases.has_channels() && is_chosen(&entry.database);
+            let is_watched =
+                |entry: &&mut SharedDatabaseState| entry.leases.has_channels() && is_chosen(&entry.database);
             let mut watched = registry.entries.values_mut().filter(is_watched).peekable();
             if watched.peek().is_none() {
                 return;
@@ -198,7 +205,7 @@ fn return_leases(is_chosen: impl Fn(&Database) -> bool) {
 
 /// Runs one iteration of the lease thread. Returns the sockets that the thread must poll, or `None` if the
 /// thread must exit.
-fn proceed_with_leases(is_intact: bool) -> Option<Vec<Arc<Socket>>> {
+fn proceed_with_leases(is_intact: bool) -> Option<Vec<Arc<GuardedSocket>>> {
     let mut registry = registry();
     if !registry.lease_thread.as_ref().is_some_and(LeaseThread::is_current) {
         return None;
@@ -209,7 +216,7 @@ fn proceed_with_leases(is_intact: bool) -> Option<Vec<Arc<Socket>>> {
             entry.proceed(now);
         }
     }
-    let is_needed = registry.is_in_use() || registry.entries.values().any(Entry::has_channels);
+    let is_needed = registry.is_in_use() || registry.entries.values().any(SharedDatabaseState::has_channels);
     if !is_intact || !is_needed {
         registry.take_lease_thread();
         return None;
@@ -217,18 +224,18 @@ fn proceed_with_leases(is_intact: bool) -> Option<Vec<Arc<Socket>>> {
     Some(registry.entries.values().flat_map(|entry| entry.leases.sockets()).collect())
 }
 
-impl Registry {
-    const fn new() -> Registry {
-        Registry { entries: BTreeMap::new(), last_id: 0, lease_thread: None }
+impl ProcessRegistry {
+    const fn new() -> ProcessRegistry {
+        ProcessRegistry { entries: BTreeMap::new(), last_id: 0, lease_thread: None }
     }
 
-    fn entry(&mut self, database: &Database) -> Option<&mut Entry> {
+    fn entry(&mut self, database: &PageDatabase) -> Option<&mut SharedDatabaseState> {
         self.entries.get_mut(&database.id)
     }
 
     /// Whether any database has an open session or lingering channels.
     fn is_in_use(&self) -> bool {
-        self.entries.values().any(Entry::keeps_channels)
+        self.entries.values().any(SharedDatabaseState::keeps_channels)
     }
 
     /// Evicts the least recently closed databases if there are too many. A database that still has a lease
@@ -262,7 +269,7 @@ impl Registry {
 
     /// Runs `give`, which hands a channel of the database to the lease thread, and wakes that thread. If the
     /// thread cannot be started, `give` is dropped and the lease counts as refused.
-    fn hand_over(&mut self, database: &Database, give: impl FnOnce(&mut Entry)) {
+    fn hand_over(&mut self, database: &PageDatabase, give: impl FnOnce(&mut SharedDatabaseState)) {
         let has_thread = self.start_lease_thread();
         match self.entry(database) {
             Some(entry) if has_thread => give(entry),
@@ -283,14 +290,14 @@ impl Registry {
         self.lease_thread.take()
     }
 
-    fn add(&mut self, identity: &Identity, route: Route) {
+    fn add(&mut self, identity: &DatabaseKey, route: ClusterRoute) {
         self.last_id += 1;
-        let entry = Entry::new(Database::new(self.last_id, identity, route));
+        let entry = SharedDatabaseState::new(PageDatabase::new(self.last_id, identity, route));
         self.entries.insert(self.last_id, entry);
     }
 
     /// Adds a session to a database that is already in the registry. Returns `None` if it is not.
-    fn join(&mut self, options: &Options) -> Option<Arc<Database>> {
+    fn join(&mut self, options: &UriOptions) -> Option<Arc<PageDatabase>> {
         let entry = self.entries.values_mut().find(|entry| entry.database.identity == options.identity)?;
         entry.open();
         caches_mut().open(entry.database.id, options.cache_pages);

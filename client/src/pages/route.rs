@@ -7,9 +7,9 @@
 //! with the search. The search's connection to the leader is then converted into a blocking connection (a
 //! *channel*), which saves connecting a second time.
 //!
-//! [`Route`] also connects to servers other than the leader: to a nearby follower for fetching pages, and to
-//! a fallback server for reads that accept stale data. It always checks that the server belongs to the right
-//! cluster.
+//! [`ClusterRoute`] also connects to servers other than the leader: to a nearby follower for fetching pages,
+//! and to a fallback server for reads that accept stale data. It always checks that the server belongs to the
+//! right cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -18,20 +18,20 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::channel::{Channel, until};
+use super::channel::{PageChannel, until};
 use super::now;
-use super::options::{Identity, Source};
+use super::options::{DatabaseKey, ServerSource};
 use crate::cluster_id::guess::may_serve_reads;
 use crate::cluster_id::{ClusterId, compare};
 use crate::host;
 #[cfg(feature = "tls")]
 use crate::net::tls::Tls;
-use crate::routing::census::{Listing, entries};
-use crate::routing::search::{ANSWER_TIMEOUT, Found, Search, listing};
+use crate::routing::cluster_choice::{MemberListing, entries};
+use crate::routing::search::{ANSWER_TIMEOUT, RespondingServer, Search, listing};
 use crate::routing::server_list::store::{ServerStore, YamlStore};
 use crate::rules::silence::CHECK_AFTER;
 use crate::transport::Dialer;
-use crate::values::{CallError, Cause, Server};
+use crate::values::{Cause, RoundTripError, Server};
 use crate::wire::request::Request;
 use crate::wire::role::Role;
 
@@ -41,7 +41,7 @@ const NEEDLESS_CHECK_PERIOD: Duration = Duration::from_millis(5);
 
 /// The process's current knowledge of a cluster: its leader, its servers and its id.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Known {
+pub(super) struct KnownCluster {
     pub(super) leader: Option<Arc<str>>,
     /// Latest list of servers.
     pub(super) servers: Vec<Server>,
@@ -51,7 +51,7 @@ pub(super) struct Known {
 }
 
 /// The fixed settings for reaching a cluster: the addresses that the URI names, and how to connect to them.
-pub(super) struct Route {
+pub(super) struct ClusterRoute {
     named: Vec<String>,
     dialer: Dialer,
     /// Whether the last search got responses from more than one cluster.
@@ -60,15 +60,15 @@ pub(super) struct Route {
     tls: Option<Arc<Tls>>,
 }
 
-impl Route {
+impl ClusterRoute {
     /// Reads the lists of servers and the certificate files that the URI names. The error names the file that
     /// cannot be used.
-    pub(super) fn new(identity: &Identity) -> Result<Route, String> {
+    pub(super) fn new(identity: &DatabaseKey) -> Result<ClusterRoute, String> {
         let mut named = Vec::new();
         for source in &identity.servers {
             match source {
-                Source::Address(address) => named.push(address.clone()),
-                Source::File(path) => {
+                ServerSource::Address(address) => named.push(address.clone()),
+                ServerSource::File(path) => {
                     path.metadata().map_err(|error| format!("{}: {error}", path.display()))?;
                     let servers = YamlStore::new(path).load().map_err(|error| error.to_string())?;
                     if servers.is_empty() {
@@ -80,7 +80,7 @@ impl Route {
         }
         named.sort();
         named.dedup();
-        let route = Route {
+        let route = ClusterRoute {
             named,
             dialer: Dialer::tcp(),
             is_contested: false.into(),
@@ -93,7 +93,7 @@ impl Route {
             Some((certificate, key)) => {
                 let _certificates = super::process::certificates();
                 let tls = Arc::new(Tls::load(certificate, key)?);
-                Ok(Route { dialer: encrypting(tls.clone()), tls: Some(tls), ..route })
+                Ok(ClusterRoute { dialer: encrypting(tls.clone()), tls: Some(tls), ..route })
             }
             #[cfg(not(feature = "tls"))]
             Some(_) => Err("this library was built without TLS: see the feature `tls`".into()),
@@ -105,12 +105,17 @@ impl Route {
     /// Searches for the leader if it is unknown or unreachable. Also searches if the known leader reports a
     /// different cluster id or no longer lists a known server, because a different cluster may then have
     /// taken over its address.
-    pub(super) fn connect(&self, known: &Known, deadline: Duration) -> Result<(Channel, Listing), Cause> {
+    pub(super) fn connect(
+        &self,
+        known: &KnownCluster,
+        deadline: Duration,
+    ) -> Result<(PageChannel, MemberListing), Cause> {
         if let Some(leader) = &known.leader {
             // A short timeout is enough here. If the server is merely slow, the search will ask it again.
             let dial_end = now() + CHECK_AFTER.min(deadline.saturating_sub(now()) / 2);
-            let is_unchanged =
-                |(_, listing): &(Channel, Listing)| listing.is_unchanged(known.cluster, &known.servers);
+            let is_unchanged = |(_, listing): &(PageChannel, MemberListing)| {
+                listing.is_unchanged(known.cluster, &known.servers)
+            };
             if let Some(found) = self.dial(leader, dial_end).ok().filter(is_unchanged) {
                 return Ok(found);
             }
@@ -119,7 +124,7 @@ impl Route {
         let (address, stream, listing) =
             self.with_search(known, deadline, |search, deadline| async move {
                 let found = search.run(&self.dialer, deadline, &self.is_contested).await;
-                let Found { connection, listing } = found.map_err(cause)?;
+                let RespondingServer { connection, listing } = found.map_err(cause)?;
                 let address = connection.address.clone();
                 Ok((
                     address,
@@ -127,7 +132,7 @@ impl Route {
                     listing,
                 ))
             })?;
-        match stream.and_then(|stream| Channel::adopt(stream, &address, children)) {
+        match stream.and_then(|stream| PageChannel::adopt(stream, &address, children)) {
             Some(channel) => Ok((channel, listing)),
             None => self.dial(&address, deadline),
         }
@@ -137,13 +142,13 @@ impl Route {
     pub(super) fn follower_within(
         &self,
         round_trip: Duration,
-        known: &Known,
+        known: &KnownCluster,
         deadline: Duration,
-    ) -> Option<Channel> {
+    ) -> Option<PageChannel> {
         let leader = known.leader.as_deref()?;
         let dial = |server: &Server| {
             let end = deadline.min(now() + round_trip);
-            let channel = Channel::dial(&Arc::from(&*server.address), end).ok()?;
+            let channel = PageChannel::dial(&Arc::from(&*server.address), end).ok()?;
             // Check the time again. If this thread wakes up late, it finds the connection to a distant server
             // completed too.
             (now() < end).then_some(channel)
@@ -156,7 +161,7 @@ impl Route {
 
     /// Returns the addresses of all servers that may have a copy of the data, starting with those that the
     /// URI names.
-    pub(super) fn addresses(&self, known: &Known) -> Vec<Arc<str>> {
+    pub(super) fn addresses(&self, known: &KnownCluster) -> Vec<Arc<str>> {
         let learned = known.servers.iter().filter(|server| server.role != Role::Spare);
         let learned = learned.map(|server| &server.address).filter(|address| !self.named.contains(address));
         self.named.iter().chain(learned).map(|address| Arc::from(&**address)).collect()
@@ -164,33 +169,37 @@ impl Route {
 
     /// Connects to the server at `address`, which need not be the leader. Returns `None` if the server is
     /// unreachable, or if a different cluster seems to have taken over its address.
-    pub(super) fn stand_in(
+    pub(super) fn connect_to_member(
         &self,
         address: &Arc<str>,
-        known: &Known,
+        known: &KnownCluster,
         deadline: Duration,
-    ) -> Option<(Channel, Listing)> {
+    ) -> Option<(PageChannel, MemberListing)> {
         let (channel, listing) = self.dial(address, deadline).ok()?;
         let kinship = compare(known.cluster, listing.lineage.as_ref());
         if !kinship.is_same_or(|| may_serve_reads(entries(&known.servers), entries(&listing.servers))) {
             return None;
         }
-        if listing.needs_census(known.cluster, &known.servers) {
+        if listing.needs_cluster_check(known.cluster, &known.servers) {
             self.with_search(known, deadline, |search, deadline| {
-                let census = search.admit(address, &listing, &self.dialer, deadline, &self.is_contested);
-                async { census.await.map_err(Cause::Connection) }
+                let admission = search.admit(address, &listing, &self.dialer, deadline, &self.is_contested);
+                async { admission.await.map_err(Cause::Connection) }
             })
             .ok()?;
         }
         Some((channel, listing))
     }
 
-    fn dial(&self, address: &Arc<str>, deadline: Duration) -> Result<(Channel, Listing), Cause> {
+    fn dial(&self, address: &Arc<str>, deadline: Duration) -> Result<(PageChannel, MemberListing), Cause> {
         let deadline = deadline.min(now() + ANSWER_TIMEOUT);
-        self.greet(Channel::dial(address, deadline)?, deadline)
+        self.greet(PageChannel::dial(address, deadline)?, deadline)
     }
 
-    fn greet(&self, mut channel: Channel, deadline: Duration) -> Result<(Channel, Listing), Cause> {
+    fn greet(
+        &self,
+        mut channel: PageChannel,
+        deadline: Duration,
+    ) -> Result<(PageChannel, MemberListing), Cause> {
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
             channel.encrypt(tls, &mut until(deadline))?;
@@ -202,7 +211,7 @@ impl Route {
     /// Searches for the leader, and returns its address. Gives up as soon as `is_needless` returns true.
     pub(super) fn search(
         &self,
-        known: &Known,
+        known: &KnownCluster,
         deadline: Duration,
         is_needless: impl Fn() -> bool + Sync,
     ) -> Result<Arc<str>, Cause> {
@@ -225,7 +234,7 @@ impl Route {
     /// `deadline`.
     fn with_search<T: Send, F: Future<Output = Result<T, Cause>>>(
         &self,
-        known: &Known,
+        known: &KnownCluster,
         deadline: Duration,
         run: impl Fn(Search, Instant) -> F + Sync,
     ) -> Result<T, Cause> {
@@ -250,10 +259,10 @@ impl Route {
 }
 
 /// Extracts the cause from the error of a request.
-pub(super) fn cause(error: CallError) -> Cause {
+pub(super) fn cause(error: RoundTripError) -> Cause {
     match error {
-        CallError::NotSent(cause) | CallError::Lost(cause) => cause,
-        CallError::Refused(error) => Cause::Refused(error),
+        RoundTripError::NotSent(cause) | RoundTripError::Lost(cause) => cause,
+        RoundTripError::Refused(error) => Cause::Refused(error),
         other => Cause::Connection(other.to_string()),
     }
 }

@@ -2,7 +2,7 @@
 //! socket exists.
 //!
 //! This client is loaded into unmodified SQLite applications, which may do anything with their process.
-//! [`Socket`] guards against the following:
+//! [`GuardedSocket`] guards against the following:
 //!
 //! * The application may fork. Every socket is registered, so that the fork handlers close it in the child.
 //! * A daemon may close all descriptors, and its own files then reuse their numbers. Writing a request into
@@ -25,7 +25,7 @@ use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketFlags, SocketType};
 
 use super::now;
-use super::process::{self, Inode};
+use super::process::{self, InodeId};
 
 const FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLOCK);
 /// Lowest descriptor number after the standard streams.
@@ -37,68 +37,74 @@ const HIGH_DESCRIPTOR: RawFd = 700;
 const POLL_MAX: Duration = Duration::from_secs(1);
 
 /// Non-blocking stream socket that can tell whether its descriptor still belongs to it.
-pub(super) struct Socket {
+pub(super) struct GuardedSocket {
     /// The descriptor. It is `None` only during `drop`.
     descriptor: Option<OwnedFd>,
-    inode: Inode,
+    inode: InodeId,
     forks: u64,
 }
 
-impl Socket {
+impl GuardedSocket {
     /// Moves a new socket to a high descriptor number, and adds it to `sockets`. The caller must have held
     /// the lock of that list since it created the socket, so that no `fork` can happen in between.
-    fn register(mut descriptor: OwnedFd, sockets: &mut Vec<(RawFd, Inode)>) -> io::Result<Socket> {
+    fn register(mut descriptor: OwnedFd, sockets: &mut Vec<(RawFd, InodeId)>) -> io::Result<GuardedSocket> {
         if let Ok(high) = rustix::io::fcntl_dupfd_cloexec(&descriptor, HIGH_DESCRIPTOR) {
             descriptor = high;
         } else if descriptor.as_raw_fd() < FIRST_DESCRIPTOR {
             descriptor = rustix::io::fcntl_dupfd_cloexec(&descriptor, FIRST_DESCRIPTOR)?;
         }
-        let inode = Inode::of(&descriptor)?;
+        let inode = InodeId::of(&descriptor)?;
         sockets.push((descriptor.as_raw_fd(), inode));
-        Ok(Socket { descriptor: Some(descriptor), inode, forks: process::forks() })
+        Ok(GuardedSocket { descriptor: Some(descriptor), inode, forks: process::forks() })
     }
 
-    fn new(family: AddressFamily) -> io::Result<Socket> {
+    fn new(family: AddressFamily) -> io::Result<GuardedSocket> {
         let mut sockets = process::sockets();
-        Socket::register(net::socket_with(family, SocketType::STREAM, FLAGS, None)?, &mut sockets)
+        GuardedSocket::register(net::socket_with(family, SocketType::STREAM, FLAGS, None)?, &mut sockets)
     }
 
     /// Takes over a non-blocking socket that was created elsewhere. `children` is the value of
     /// [`process::children`] from before its creation. Returns `None` if the process has forked since,
     /// because the child then has a copy.
-    pub(super) fn adopt(descriptor: OwnedFd, children: u64) -> Option<Socket> {
+    pub(super) fn adopt(descriptor: OwnedFd, children: u64) -> Option<GuardedSocket> {
         let mut sockets = process::sockets();
-        if children == process::children() { Socket::register(descriptor, &mut sockets).ok() } else { None }
+        if children == process::children() {
+            GuardedSocket::register(descriptor, &mut sockets).ok()
+        } else {
+            None
+        }
     }
 
     /// Returns two sockets that are connected to each other.
-    pub(super) fn pair() -> io::Result<[Socket; 2]> {
+    pub(super) fn pair() -> io::Result<[GuardedSocket; 2]> {
         let mut sockets = process::sockets();
         let (first, second) = net::socketpair(AddressFamily::UNIX, SocketType::STREAM, FLAGS, None)?;
-        let [first, second] = [first, second].map(|descriptor| Socket::register(descriptor, &mut sockets));
+        let [first, second] =
+            [first, second].map(|descriptor| GuardedSocket::register(descriptor, &mut sockets));
         // Release the lock first. An error below drops a socket, and that takes the same lock.
         drop(sockets);
         Ok([first?, second?])
     }
 
     /// Connects to an abstract Unix socket.
-    pub(super) fn connect_abstract(name: &str) -> io::Result<Socket> {
-        let socket = Socket::new(AddressFamily::UNIX)?;
+    pub(super) fn connect_abstract(name: &str) -> io::Result<GuardedSocket> {
+        let socket = GuardedSocket::new(AddressFamily::UNIX)?;
         net::connect(&socket, &SocketAddrUnix::new_abstract_name(name.as_bytes())?)?;
         Ok(socket)
     }
 
     /// Binds an abstract Unix socket and listens on it. Connections to it are never accepted.
-    pub(super) fn listen_abstract(name: &str) -> io::Result<Socket> {
-        let socket = Socket::new(AddressFamily::UNIX)?;
+    pub(super) fn listen_abstract(name: &str) -> io::Result<GuardedSocket> {
+        let socket = GuardedSocket::new(AddressFamily::UNIX)?;
         net::bind(&socket, &SocketAddrUnix::new_abstract_name(name.as_bytes())?)?;
         net::listen(&socket, 0)?;
         Ok(socket)
     }
 
     /// Opens a TCP connection, and waits for it until `deadline`.
-    pub(super) fn connect(address: SocketAddr, deadline: Duration) -> io::Result<Socket> {
-        let socket = Socket::new(if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 })?;
+    pub(super) fn connect(address: SocketAddr, deadline: Duration) -> io::Result<GuardedSocket> {
+        let socket =
+            GuardedSocket::new(if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 })?;
         net::sockopt::set_tcp_nodelay(&socket, true)?;
         match net::connect(&socket, &address) {
             Ok(()) | Err(Errno::INPROGRESS | Errno::INTR) => {}
@@ -124,7 +130,7 @@ impl Socket {
 
     /// Whether the descriptor still refers to this socket.
     pub(super) fn is_ours(&self) -> bool {
-        !self.is_inherited() && Inode::of(self).is_ok_and(|inode| inode == self.inode)
+        !self.is_inherited() && InodeId::of(self).is_ok_and(|inode| inode == self.inode)
     }
 
     /// Shuts the connection down. Unlike closing, this works even if a child that has not yet called `exec`
@@ -161,19 +167,19 @@ pub(super) fn wait_for_any(sockets: &mut [PollFd<'_>], deadline: Duration) -> io
     }
 }
 
-impl AsFd for Socket {
+impl AsFd for GuardedSocket {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.descriptor.as_ref().expect("only drop takes the descriptor").as_fd()
     }
 }
 
-impl io::Read for &Socket {
+impl io::Read for &GuardedSocket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         Ok(retry_on_intr(|| net::recv(*self, &mut *buffer, RecvFlags::empty()))?.0)
     }
 }
 
-impl io::Write for &Socket {
+impl io::Write for &GuardedSocket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         Ok(retry_on_intr(|| net::send(*self, bytes, SendFlags::NOSIGNAL))?)
     }
@@ -183,7 +189,7 @@ impl io::Write for &Socket {
     }
 }
 
-impl Drop for Socket {
+impl Drop for GuardedSocket {
     fn drop(&mut self) {
         let is_ours = self.is_ours();
         // Do not take the lock for an inherited socket. A child of `fork` drops its parent's sockets while it

@@ -6,8 +6,8 @@
 //! connections of one process both sent their attempts to the leader, the process would never be allowed to
 //! keep the lock.
 //!
-//! A connection therefore holds a [`Turn`] from its request for the lock until its commit. During that turn,
-//! the other connections of the process get `SQLITE_BUSY` without a request to the leader.
+//! A connection therefore holds a [`WriteTurn`] from its request for the lock until its commit. During that
+//! turn, the other connections of the process get `SQLITE_BUSY` without a request to the leader.
 //!
 //! For example, connections A and B belong to one process. While A writes, B's repeated attempts are refused
 //! locally. The leader sees only one writer, and lets the process keep the lock after A's commit. B's next
@@ -24,7 +24,7 @@
 
 use std::time::Duration;
 
-use super::{Token, process};
+use super::{FencingToken, process};
 
 /// Age from which a turn no longer keeps other sessions out. Its session may have lost the lock, and only the
 /// leader knows that.
@@ -40,22 +40,22 @@ const STARVATION: Duration = Duration::from_secs(1);
 ///
 /// Once the session has sent its commit, a session that is polling for the lock waits for the response before
 /// it tries again. So both sessions have the same chance at the next turn.
-pub(super) struct Turn {
+pub(super) struct WriteTurn {
     /// Value of [`process::forks`] when the turn began. A turn that was inherited from a parent process keeps
     /// nobody out.
     forks: u64,
-    token: Option<Token>,
+    token: Option<FencingToken>,
     begun_at: Duration,
 }
 
-impl Turn {
-    pub(super) fn new(token: Option<Token>, now: Duration) -> Turn {
-        Turn { forks: process::forks(), token, begun_at: now }
+impl WriteTurn {
+    pub(super) fn new(token: Option<FencingToken>, now: Duration) -> WriteTurn {
+        WriteTurn { forks: process::forks(), token, begun_at: now }
     }
 
     /// Whether this turn makes the `later` turn fail. A turn with a different fencing token never does,
     /// because the leader may have fenced its session.
-    pub(super) fn keeps_out(&self, later: &Turn) -> bool {
+    pub(super) fn keeps_out(&self, later: &WriteTurn) -> bool {
         self.forks == later.forks
             && self.token == later.token
             && later.begun_at < self.begun_at + TURN_AGE_MAX
@@ -65,9 +65,9 @@ impl Turn {
 /// Times of the first and the last refusal in the current series of consecutive refusals, for one session or
 /// for a whole process.
 #[derive(Default)]
-pub(super) struct Refusals(Option<(Duration, Duration)>);
+pub(super) struct RefusalSeries(Option<(Duration, Duration)>);
 
-impl Refusals {
+impl RefusalSeries {
     pub(super) fn note(&mut self, now: Duration) {
         self.0 = Some((self.first_at(now).unwrap_or(now), now));
     }
@@ -92,8 +92,8 @@ mod tests {
     #[test]
     fn only_a_young_turn_of_the_same_holder_keeps_others_out() {
         let turn = |holder: Option<i64>, at_ms| {
-            let token = holder.map(|holder| Token { holder, database: "app".into() });
-            Turn::new(token, Duration::from_millis(at_ms))
+            let token = holder.map(|holder| FencingToken { holder, database: "app".into() });
+            WriteTurn::new(token, Duration::from_millis(at_ms))
         };
         assert!(turn(None, 0).keeps_out(&turn(None, 249)));
         assert!(!turn(None, 0).keeps_out(&turn(None, 250)));
@@ -103,7 +103,7 @@ mod tests {
     #[test]
     fn a_session_starves_after_a_second_of_refusals_without_a_pause() {
         for (gap_ms, is_starving) in [(100, true), (300, false)] {
-            let mut refusals = Refusals::default();
+            let mut refusals = RefusalSeries::default();
             for count in 0..=12 {
                 refusals.note(Duration::from_millis(count * gap_ms));
             }

@@ -16,15 +16,15 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::census::entries;
-use super::locator::Locator;
+use super::cluster_choice::entries;
+use super::locator::LeaderLocator;
 use super::search::{ANSWER_TIMEOUT, listing_of};
 use crate::cluster_id::compare;
 use crate::cluster_id::guess::may_serve_reads;
 use crate::config::SERVER_REFRESH_PERIOD_MS;
 use crate::rules::certificate;
-use crate::transport::{Horizon, ServerConnection, Sight};
-use crate::values::{CallError, Cause, Server, SqlError};
+use crate::transport::{FreshnessTracker, HighestSeen, ServerConnection};
+use crate::values::{Cause, RoundTripError, Server, SqlError};
 use crate::wire::failure;
 use crate::wire::request::Request;
 use crate::wire::role::Role;
@@ -45,8 +45,8 @@ const LOCAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// State of a client's follower reads: the chosen node, which may be the leader, and the highest log index
 /// that the client has seen.
 #[derive(Default)]
-pub(crate) struct Followers {
-    pub(crate) horizon: Arc<Horizon>,
+pub(crate) struct FollowerReadState {
+    pub(crate) highest_seen: Arc<HighestSeen>,
     choice: Mutex<Choice>,
 }
 
@@ -70,14 +70,14 @@ impl Choice {
 
 /// One search for a node that can serve follower reads of a database.
 pub(super) struct FollowerSearch<'a> {
-    pub(super) followers: &'a Followers,
-    pub(super) locator: &'a Arc<Locator>,
+    pub(super) followers: &'a FollowerReadState,
+    pub(super) locator: &'a Arc<LeaderLocator>,
     pub(super) database: &'a str,
     pub(super) max_staleness_ms: u64,
     pub(super) deadline: Instant,
 }
 
-impl Followers {
+impl FollowerReadState {
     /// Returns the address of the current node, whose idle connections may be reused. Returns `None` if a
     /// node must be chosen first.
     pub(super) fn current(&self) -> Option<Arc<str>> {
@@ -98,7 +98,7 @@ impl Followers {
     /// recently come last.
     pub(super) fn best_address(
         &self,
-        locator: &Locator,
+        locator: &LeaderLocator,
         known: &[Server],
         is_eligible: impl Fn(&str) -> bool,
     ) -> Option<String> {
@@ -117,13 +117,13 @@ impl Followers {
     /// Refreshes the list of servers if it is old, using a connection that is about to send a statement.
     pub(super) async fn refresh_servers(
         &self,
-        locator: &Locator,
+        locator: &LeaderLocator,
         connection: &mut ServerConnection,
-    ) -> Result<(), CallError> {
+    ) -> Result<(), RoundTripError> {
         let period = Duration::from_millis(SERVER_REFRESH_PERIOD_MS);
         if self.choice.lock().listed_at.take_if(|at| at.elapsed() >= period).is_some() {
-            let listing = Box::pin(listing_of(connection)).await.map_err(CallError::before_execution)?;
-            if let Err(error) = locator.meet(&connection.address, &listing) {
+            let listing = Box::pin(listing_of(connection)).await.map_err(RoundTripError::before_execution)?;
+            if let Err(error) = locator.adopt_cluster_ids(&connection.address, &listing) {
                 connection.give_up();
                 return Err(error);
             }
@@ -144,10 +144,10 @@ impl Followers {
 impl FollowerSearch<'_> {
     /// Returns a connection to a node that has a fresh enough copy of the database. The caller must still
     /// open the database on that connection.
-    pub(super) async fn run(self) -> Result<ServerConnection, CallError> {
+    pub(super) async fn run(self) -> Result<ServerConnection, RoundTripError> {
         let locator = self.locator;
         let mut has_sought_leader = false;
-        let mut failures = Vec::<(String, CallError)>::new();
+        let mut failures = Vec::<(String, RoundTripError)>::new();
         let first = locator.named.first();
         let mut returning = {
             let mut choice = self.followers.choice.lock();
@@ -200,7 +200,7 @@ impl FollowerSearch<'_> {
         other: Option<&str>,
         known: &[Server],
         is_hasty: bool,
-    ) -> Result<ServerConnection, CallError> {
+    ) -> Result<ServerConnection, RoundTripError> {
         let limit = |usual: Duration| {
             // Use at most half of the remaining time, so that an unresponsive node leaves time for the next
             // node.
@@ -212,9 +212,9 @@ impl FollowerSearch<'_> {
             listing_of(&mut connection).await.map(|listing| (connection, listing))
         };
         let greeted = unless_outrun(self.locator, other, timeout(limit(ANSWER_TIMEOUT), greeting)).await;
-        let Some(Ok(greeted)) = greeted else { return Err(CallError::not_sent("no answer")) };
+        let Some(Ok(greeted)) = greeted else { return Err(RoundTripError::not_sent("no answer")) };
         let (mut connection, listing) = greeted?;
-        let stranger = |problem: &str| CallError::not_sent(format!("it {problem}"));
+        let stranger = |problem: &str| RoundTripError::not_sent(format!("it {problem}"));
         let cluster = self.locator.cluster();
         listing.check(cluster).map_err(|problem| stranger(&problem))?;
         let is_named = self.locator.named.iter().any(|named| named == address);
@@ -225,7 +225,7 @@ impl FollowerSearch<'_> {
         if !compare(cluster, listing.lineage.as_ref()).is_same_or(seems_same) {
             return Err(stranger("belongs to another cluster"));
         }
-        if listing.needs_census(cluster, if listed.is_empty() { known } else { &listed }) {
+        if listing.needs_cluster_check(cluster, if listed.is_empty() { known } else { &listed }) {
             // The client stays with the first cluster that it uses, also for writes. So consult the other
             // addresses before accepting this node's cluster.
             self.locator
@@ -233,12 +233,13 @@ impl FollowerSearch<'_> {
                 .await
                 .map_err(|problem| stranger(&problem))?;
         }
-        self.locator.meet(address, &listing)?;
+        self.locator.adopt_cluster_ids(address, &listing)?;
         self.followers.note_servers(listing.servers);
-        connection.sight = Sight::new(self.followers.horizon.clone(), Some(self.max_staleness_ms));
+        connection.freshness =
+            FreshnessTracker::new(self.followers.highest_seen.clone(), Some(self.max_staleness_ms));
         let unconfirmed = "it runs, but has not confirmed its copy in time; only any age needs no leader";
         let reading = timeout(limit(LOCAL_TIMEOUT), connection.read_locally(self.database)).await;
-        reading.map_err(|_| CallError::not_sent(unconfirmed))??;
+        reading.map_err(|_| RoundTripError::not_sent(unconfirmed))??;
         Ok(connection)
     }
 }
@@ -249,7 +250,7 @@ impl FollowerSearch<'_> {
 /// This detects a dead node long before a timeout would. If the network is slow for all nodes, `other` does
 /// not respond either, and the wait continues.
 pub(super) async fn unless_outrun<T>(
-    locator: &Locator,
+    locator: &LeaderLocator,
     other: Option<&str>,
     answer: impl Future<Output = T>,
 ) -> Option<T> {
@@ -268,28 +269,28 @@ pub(super) async fn unless_outrun<T>(
 }
 
 /// Builds the error for a search in which no node could serve the read.
-fn none_can_read(mut failures: Vec<(String, CallError)>) -> CallError {
+fn none_can_read(mut failures: Vec<(String, RoundTripError)>) -> RoundTripError {
     if let Some(place) = failures.iter().position(|(_, e)| e.says(failure::DATABASE_NOT_HERE)) {
         return failures.swap_remove(place).1;
     }
     let reasons = failures.iter().map(|(address, error)| match error {
-        CallError::Refused(SqlError { message, .. }) => format!("{address}: {message}"),
+        RoundTripError::Refused(SqlError { message, .. }) => format!("{address}: {message}"),
         error => format!("{address}: {error}"),
     });
     let reasons: Vec<String> = reasons.collect();
     if let Some(text) = certificate::cause_among(&reasons) {
-        return CallError::NotSent(Cause::Connection(text));
+        return RoundTripError::NotSent(Cause::Connection(text));
     }
     let text = format!("no node can read its own copy ({})", reasons.join("; "));
-    match failures.iter().all(|(_, error)| matches!(error, CallError::Misuse(_))) {
-        _ if failures.is_empty() => CallError::NotSent(Cause::Timeout),
-        true => CallError::Misuse(text),
-        false => CallError::NotSent(Cause::Connection(text)),
+    match failures.iter().all(|(_, error)| matches!(error, RoundTripError::Misuse(_))) {
+        _ if failures.is_empty() => RoundTripError::NotSent(Cause::Timeout),
+        true => RoundTripError::Misuse(text),
+        false => RoundTripError::NotSent(Cause::Connection(text)),
     }
 }
 
 /// Whether every other node would return the same error, so that trying them is useless.
-fn is_final(error: &CallError) -> bool {
+fn is_final(error: &RoundTripError) -> bool {
     let answers = [failure::NO_SUCH_DATABASE, failure::NOT_PERMITTED, failure::LEADER_TOO_OLD];
     answers.into_iter().any(|failure| error.says(failure))
 }

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::pool::Pool;
+use super::pool::ConnectionPool;
 
 /// Handle of one database in a cluster. The database is created by the first write.
 ///
@@ -23,7 +23,7 @@ use super::pool::Pool;
 /// unless the call happens to get the connection that made the latest change.
 #[derive(Clone)]
 pub struct Database {
-    pub(crate) pool: Arc<Pool>,
+    pub(crate) pool: Arc<ConnectionPool>,
     pub(crate) name: Arc<str>,
     pub(crate) timeout: Duration,
     /// Maximum staleness of follower reads in milliseconds, or `None` if the leader executes everything.
@@ -45,10 +45,10 @@ impl Database {
     /// Records the log index of a state that the application has seen, so that no later follower read returns
     /// an older state. `None` means that the index is unknown.
     pub(crate) fn note_seen(&self, index: Option<u64>) {
-        let horizon = &self.pool.router.followers.horizon;
+        let highest_seen = &self.pool.router.followers.highest_seen;
         match index {
-            Some(index) => horizon.note(index),
-            None => horizon.note_unknown(),
+            Some(index) => highest_seen.note(index),
+            None => highest_seen.note_unknown(),
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Caches the address of the leader and the list of servers for a client, and keeps both up to date.
 //!
-//! A search for the leader asks many servers, which is too expensive for every new connection. So [`Locator`]
-//! remembers the last leader and connects to it directly. Concurrent calls share one search, which starts
-//! only in these cases:
+//! A search for the leader asks many servers, which is too expensive for every new connection. So
+//! [`LeaderLocator`] remembers the last leader and connects to it directly. Concurrent calls share one
+//! search, which starts only in these cases:
 //!
 //! * The remembered leader refuses the connection, stays silent, or no longer leads.
 //! * It reports a different cluster id (the random number that identifies a cluster), or its list of servers
@@ -25,14 +25,14 @@ use parking_lot::Mutex;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::census::{Listing, check_cluster};
-use super::search::{ANSWER_TIMEOUT, Found, Search, distinct, listing_of, table_of};
+use super::cluster_choice::{MemberListing, check_cluster};
+use super::search::{ANSWER_TIMEOUT, RespondingServer, Search, distinct, listing_of, table_of};
 use super::server_list::store::ServerStore;
 use crate::cluster_id::{ClusterId, Lineage};
 use crate::config::SERVER_REFRESH_PERIOD_MS;
 use crate::rules::silence::CHECK_AFTER;
 use crate::transport::{Dialer, ServerConnection};
-use crate::values::{CallError, Cause, Row, Server, SqlError};
+use crate::values::{Cause, RoundTripError, Row, Server, SqlError};
 use crate::wire::failure::{self, Failure};
 use crate::wire::request::Request;
 use crate::wire::response::Response;
@@ -45,21 +45,22 @@ const LOG_TARGET: &str = "dqlite::client::leader::locator";
 const BUSY_REFRESH_PERIOD: Duration = Duration::from_secs(2);
 /// Interval at which an idle client connects to refresh the list of servers.
 const IDLE_REFRESH_PERIOD: Duration = Duration::from_millis(SERVER_REFRESH_PERIOD_MS);
-/// Maximum age at which a connection from [`Locator::connect_ahead`] is still used instead of a new one.
+/// Maximum age at which a connection from [`LeaderLocator::connect_ahead`] is still used instead of a new
+/// one.
 const SPARE_AGE_MAX: Duration = Duration::from_millis(500);
 /// Maximum time by which a call may exceed its timeout in order to find out why it timed out.
 const EXPLANATION_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A client's knowledge of the servers and the leader of its cluster, shared by all its calls.
-pub(crate) struct Locator {
+pub(crate) struct LeaderLocator {
     dialer: Dialer,
     /// Persistent storage for the list of servers. Without a store, the client starts no thread to load or
     /// save the list.
     store: Option<Arc<dyn ServerStore>>,
     /// Addresses that the application has named.
     pub(super) named: Vec<String>,
-    known: Mutex<Known>,
-    /// Connection to the leader that [`Locator::connect_ahead`] has opened for the next call.
+    known: Mutex<LocatorState>,
+    /// Connection to the leader that [`LeaderLocator::connect_ahead`] has opened for the next call.
     spare: Mutex<Option<ServerConnection>>,
     /// Held during a search for the leader, so that concurrent callers cause only one search.
     search: tokio::sync::Mutex<()>,
@@ -70,7 +71,7 @@ pub(crate) struct Locator {
 }
 
 #[derive(Default)]
-struct Known {
+struct LocatorState {
     leader: Option<Arc<str>>,
     /// Time at which a search last found the leader.
     found_at: Option<Instant>,
@@ -86,16 +87,16 @@ struct Known {
     awaits_id: bool,
 }
 
-impl Known {
+impl LocatorState {
     fn cluster(&self) -> Option<ClusterId> {
         self.lineage.as_ref().map(|lineage| lineage.id)
     }
 
     /// Adopts the cluster ids that a server has reported. Fails if they belong to a different cluster.
-    fn meet(&mut self, address: &str, listing: &Listing) -> Result<(), CallError> {
+    fn adopt_cluster_ids(&mut self, address: &str, listing: &MemberListing) -> Result<(), RoundTripError> {
         listing
             .check(self.cluster())
-            .map_err(|problem| CallError::not_sent(format!("{address} {problem}")))?;
+            .map_err(|problem| RoundTripError::not_sent(format!("{address} {problem}")))?;
         self.awaits_id = listing.is_new;
         if listing.lineage.is_some() {
             self.lineage.clone_from(&listing.lineage);
@@ -115,18 +116,21 @@ impl Known {
     }
 }
 
-impl Locator {
+impl LeaderLocator {
     pub(crate) fn new(
         dialer: Dialer,
         store: Option<Arc<dyn ServerStore>>,
         named: Vec<String>,
         cluster: Option<ClusterId>,
-    ) -> Locator {
-        Locator {
+    ) -> LeaderLocator {
+        LeaderLocator {
             dialer,
             store,
             named: distinct(named),
-            known: Mutex::new(Known { lineage: cluster.map(Lineage::from), ..Known::default() }),
+            known: Mutex::new(LocatorState {
+                lineage: cluster.map(Lineage::from),
+                ..LocatorState::default()
+            }),
             spare: Mutex::default(),
             search: tokio::sync::Mutex::default(),
             is_contested: false.into(),
@@ -145,8 +149,12 @@ impl Locator {
     }
 
     /// Adopts the cluster ids that a server has reported. Fails if they belong to a different cluster.
-    pub(crate) fn meet(&self, address: &str, listing: &Listing) -> Result<(), CallError> {
-        self.known.lock().meet(address, listing)
+    pub(crate) fn adopt_cluster_ids(
+        &self,
+        address: &str,
+        listing: &MemberListing,
+    ) -> Result<(), RoundTripError> {
+        self.known.lock().adopt_cluster_ids(address, listing)
     }
 
     /// Pins the client to a cluster. Fails if the client is already pinned to a different cluster.
@@ -161,12 +169,12 @@ impl Locator {
     pub(super) async fn admit(
         &self,
         address: &str,
-        listing: &Listing,
+        listing: &MemberListing,
         deadline: Instant,
     ) -> Result<(), String> {
         let search = Search::among(&self.named, self.servers().await, false, self.cluster());
-        let census = Box::pin(search.admit(address, listing, &self.dialer, deadline, &self.is_contested));
-        timeout_at(deadline, census).await.map_err(|_| "may belong to another cluster")?
+        let admission = Box::pin(search.admit(address, listing, &self.dialer, deadline, &self.is_contested));
+        timeout_at(deadline, admission).await.map_err(|_| "may belong to another cluster")?
     }
 
     /// Forgets the cached leader if it has this address, so that the next connection starts with a search.
@@ -175,19 +183,22 @@ impl Locator {
     }
 
     /// Connects to the leader. Searches for the leader if it is unknown or unreachable.
-    pub(super) async fn connect(self: &Arc<Self>, deadline: Instant) -> Result<ServerConnection, CallError> {
+    pub(super) async fn connect(
+        self: &Arc<Self>,
+        deadline: Instant,
+    ) -> Result<ServerConnection, RoundTripError> {
         let spare = self.spare.lock().take();
         if let Some(spare) = spare.filter(|spare| spare.used_at.elapsed() < SPARE_AGE_MAX) {
             return Ok(spare);
         }
         let connected = timeout_at(deadline, Box::pin(self.connect_or_search(deadline))).await;
-        let connection = connected.map_err(|_| CallError::NotSent(Cause::Timeout))??;
+        let connection = connected.map_err(|_| RoundTripError::NotSent(Cause::Timeout))??;
         self.refresher.get_or_init(|| tokio::spawn(refresh_while_idle(Arc::downgrade(self))).abort_handle());
         Ok(connection)
     }
 
     /// Connects to the leader, and keeps the connection for the next call. Returns the leader's address.
-    pub(crate) async fn connect_ahead(self: &Arc<Self>, deadline: Instant) -> Result<String, CallError> {
+    pub(crate) async fn connect_ahead(self: &Arc<Self>, deadline: Instant) -> Result<String, RoundTripError> {
         let connection = self.connect(deadline).await?;
         Ok(self.spare.lock().insert(connection).address.to_string())
     }
@@ -201,18 +212,18 @@ impl Locator {
     }
 
     /// Sends one request to the server at `address`, on a new connection.
-    pub(crate) async fn ask(&self, address: &str, request: &Request) -> Result<Response, CallError> {
+    pub(crate) async fn ask(&self, address: &str, request: &Request) -> Result<Response, RoundTripError> {
         self.dial(address).await?.call(request).await
     }
 
     /// Connects to the server with this address.
-    pub(crate) async fn dial(&self, address: &str) -> Result<ServerConnection, CallError> {
+    pub(crate) async fn dial(&self, address: &str) -> Result<ServerConnection, RoundTripError> {
         let dialed = ServerConnection::dial(&self.dialer, address.into()).await;
         dialed.map_err(|error| not_connected(address, &error))
     }
 
     /// Waits at most `limit` until the host name in `address`, if it has one, has been resolved once.
-    pub(crate) async fn await_name(&self, address: &str, limit: Duration) -> Result<(), CallError> {
+    pub(crate) async fn await_name(&self, address: &str, limit: Duration) -> Result<(), RoundTripError> {
         self.dialer.await_name(address, limit).await.map_err(|error| not_connected(address, &error))
     }
 
@@ -236,7 +247,10 @@ impl Locator {
     }
 
     /// Refreshes the list of servers if it is old, using a connection that is about to send a statement.
-    pub(crate) async fn refresh_servers(&self, connection: &mut ServerConnection) -> Result<(), CallError> {
+    pub(crate) async fn refresh_servers(
+        &self,
+        connection: &mut ServerConnection,
+    ) -> Result<(), RoundTripError> {
         {
             let mut known = self.known.lock();
             let is_replaced = || known.leader.as_ref().is_some_and(|leader| *leader != connection.address);
@@ -285,7 +299,7 @@ impl Locator {
         }
     }
 
-    async fn connect_or_search(&self, deadline: Instant) -> Result<ServerConnection, CallError> {
+    async fn connect_or_search(&self, deadline: Instant) -> Result<ServerConnection, RoundTripError> {
         let connected = tokio::select! {
             biased;
             connected = self.connect_to_known() => connected,
@@ -346,15 +360,16 @@ impl Locator {
         Some(connection)
     }
 
-    async fn find_leader(&self, deadline: Instant) -> Result<ServerConnection, CallError> {
+    async fn find_leader(&self, deadline: Instant) -> Result<ServerConnection, RoundTripError> {
         let servers = self.servers().await;
         let is_followed = self.known.lock().updated.is_some();
         let cluster = self.known.lock().cluster();
         let search = Search::among(&self.named, servers, is_followed, cluster);
-        let Found { connection, listing } = search.run(&self.dialer, deadline, &self.is_contested).await?;
+        let RespondingServer { connection, listing } =
+            search.run(&self.dialer, deadline, &self.is_contested).await?;
         {
             let mut known = self.known.lock();
-            known.meet(&connection.address, &listing)?;
+            known.adopt_cluster_ids(&connection.address, &listing)?;
             known.leader = Some(connection.address.clone());
             known.found_at = Some(Instant::now());
         }
@@ -382,10 +397,10 @@ impl Locator {
 
     /// Adopts the leader's list of servers, and saves it to the store if it has changed. A failure of the
     /// store is only logged, because the saved list merely helps later searches.
-    async fn update(&self, leader: &str, listing: Listing) -> Result<(), CallError> {
+    async fn update(&self, leader: &str, listing: MemberListing) -> Result<(), RoundTripError> {
         {
             let mut known = self.known.lock();
-            known.meet(leader, &listing)?;
+            known.adopt_cluster_ids(leader, &listing)?;
             known.updated = Some(Instant::now());
             if known.servers.as_ref() == Some(&listing.servers) || listing.servers.is_empty() {
                 return Ok(());
@@ -400,11 +415,11 @@ impl Locator {
     }
 }
 
-fn not_connected(address: &str, error: &std::io::Error) -> CallError {
-    CallError::not_sent(format!("cannot connect to {address}: {error}"))
+fn not_connected(address: &str, error: &std::io::Error) -> RoundTripError {
+    RoundTripError::not_sent(format!("cannot connect to {address}: {error}"))
 }
 
-async fn refresh_while_idle(locator: Weak<Locator>) {
+async fn refresh_while_idle(locator: Weak<LeaderLocator>) {
     loop {
         sleep(IDLE_REFRESH_PERIOD).await;
         let Some(locator) = locator.upgrade() else { return };
@@ -419,7 +434,7 @@ async fn refresh_while_idle(locator: Weak<Locator>) {
 /// Guard that forgets the cached leader at `address` when it is dropped. Setting `address` to `None` disarms
 /// it.
 struct Unconfirmed<'a> {
-    locator: &'a Locator,
+    locator: &'a LeaderLocator,
     address: Option<&'a str>,
 }
 
@@ -433,13 +448,13 @@ impl Drop for Unconfirmed<'_> {
 
 /// Checks that a server is still the leader. A server that has lost its leadership still answers some
 /// requests, with stale data.
-pub(crate) async fn confirm_leader(connection: &mut ServerConnection) -> Result<(), CallError> {
+pub(crate) async fn confirm_leader(connection: &mut ServerConnection) -> Result<(), RoundTripError> {
     match connection.call(&Request::Leader).await? {
         Response::Server { address, .. } if address == connection.address.as_bytes() => Ok(()),
         Response::Server { .. } => {
             let Failure { code, text } = failure::NOT_LEADER;
-            Err(CallError::Refused(SqlError::new(code, text.as_bytes())))
+            Err(RoundTripError::Refused(SqlError::new(code, text.as_bytes())))
         }
-        other => Err(CallError::unexpected(&other)),
+        other => Err(RoundTripError::unexpected(&other)),
     }
 }

@@ -11,13 +11,12 @@
 //! | `router` | connects to the right server, and abandons a server that stops responding |
 //! | `locator` | caches the leader's address and the list of servers, and keeps both up to date |
 //! | `search` | finds the leader by asking the servers |
-//! | `census` | groups the servers that respond by cluster, and picks the client's own cluster |
+//! | `cluster_choice` | groups the servers that respond by cluster, and picks the client's own cluster |
 //! | `followers` | chooses the node that serves follower reads |
-//! | `awake` | provides timeouts that do not count the time for which this process was suspended |
+//! | `stall_aware_clock` | provides timeouts that exclude the time for which this process was suspended |
 //! | `server_list` | saves the list of servers, so that it survives a restart of the application |
 
-mod awake;
-pub mod census;
+pub mod cluster_choice;
 mod followers;
 mod handle;
 mod locator;
@@ -26,10 +25,11 @@ mod pooled;
 mod router;
 pub(crate) mod search;
 pub mod server_list;
+mod stall_aware_clock;
 
 pub use handle::Database;
 
-pub(crate) use locator::{Locator, confirm_leader};
-pub(crate) use pool::Pool;
+pub(crate) use locator::{LeaderLocator, confirm_leader};
+pub(crate) use pool::ConnectionPool;
 pub(crate) use pooled::PooledConnection;
-pub(crate) use router::{Peer, Router};
+pub(crate) use router::{ChosenServer, Router};

@@ -14,8 +14,8 @@ use std::sync::atomic::AtomicUsize;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::followers::Followers;
-use super::locator::Locator;
+use super::followers::FollowerReadState;
+use super::locator::LeaderLocator;
 use super::router::Router;
 use crate::transport::ServerConnection;
 
@@ -24,12 +24,12 @@ use crate::transport::ServerConnection;
 /// The client has this pool of its own, instead of being a driver for SeaORM or sqlx and using their pools.
 /// SeaORM's interface for third-party database drivers can neither report a failed commit nor tell the
 /// transactions of two tasks apart, and sqlx changes its driver interface without notice.
-pub(crate) struct Pool {
+pub(crate) struct ConnectionPool {
     pub(crate) router: Router,
-    for_leader: Places,
+    for_leader: SubPool,
     /// Connections of all handles that read from followers. They are separate, so that calls which wait for a
     /// leader cannot use them up.
-    for_followers: Places,
+    for_followers: SubPool,
     /// Maximum number of connections in each of the two sub-pools.
     pub(super) size: usize,
     /// SQL text that each new connection executes first.
@@ -37,38 +37,38 @@ pub(crate) struct Pool {
 }
 
 /// Sub-pool with its idle connections, and a semaphore that limits the connections in use.
-pub(super) struct Places {
+pub(super) struct SubPool {
     /// Idle connections, with the most recently used one last.
-    pub(super) idle: Mutex<Vec<Idle>>,
+    pub(super) idle: Mutex<Vec<IdleConnection>>,
     pub(super) slots: Arc<Semaphore>,
     /// Counts the calls that have changed rows and then released their connection.
     pub(super) writers: AtomicUsize,
 }
 
 /// Idle connection, with the database that is open on it.
-pub(super) struct Idle {
+pub(super) struct IdleConnection {
     pub(super) database: Arc<str>,
     pub(super) connection: ServerConnection,
     pub(super) has_latest_change: bool,
 }
 
-impl Pool {
-    pub(crate) fn new(locator: Locator, size: usize, setup: Option<String>) -> Pool {
+impl ConnectionPool {
+    pub(crate) fn new(locator: LeaderLocator, size: usize, setup: Option<String>) -> ConnectionPool {
         let places =
-            || Places { idle: Mutex::default(), slots: Semaphore::new(size).into(), writers: 0.into() };
-        let router = Router { locator: Arc::new(locator), followers: Followers::default() };
-        Pool { router, for_leader: places(), for_followers: places(), size, setup }
+            || SubPool { idle: Mutex::default(), slots: Semaphore::new(size).into(), writers: 0.into() };
+        let router = Router { locator: Arc::new(locator), followers: FollowerReadState::default() };
+        ConnectionPool { router, for_leader: places(), for_followers: places(), size, setup }
     }
 
-    pub(super) fn places(&self, for_followers: bool) -> &Places {
+    pub(super) fn sub_pool(&self, for_followers: bool) -> &SubPool {
         if for_followers { &self.for_followers } else { &self.for_leader }
     }
 
     /// Takes the most recently used idle connection to a database.
-    pub(super) fn take_idle(&self, for_followers: bool, database: &Arc<str>) -> Option<Idle> {
+    pub(super) fn take_idle(&self, for_followers: bool, database: &Arc<str>) -> Option<IdleConnection> {
         let server =
             if for_followers { self.router.followers.current() } else { self.router.locator.leader() }?;
-        let mut all = self.places(for_followers).idle.lock();
+        let mut all = self.sub_pool(for_followers).idle.lock();
         // Close the connections to former leaders and to nodes that have failed.
         all.retain(|idle| idle.connection.address == server);
         let position = all.iter().rposition(|idle| idle.database == *database)?;

@@ -19,15 +19,15 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
 use super::handle::Database;
-use super::pool::{Idle, Pool};
-use super::router::{Peer, Router};
+use super::pool::{ConnectionPool, IdleConnection};
+use super::router::{ChosenServer, Router};
 use crate::config::CONNECTION_CHECK_MS;
 use crate::transport::ServerConnection;
 use crate::values::sql::pieces;
-use crate::values::{CallError, Cause, Row, RowBatch, Statement, Want};
+use crate::values::{Cause, OutgoingStatement, RoundTripError, Row, RowBatch, Want};
 use crate::wire::request::Request;
 use crate::wire::result_code::int::ERROR;
-use crate::wire::rows::Rows;
+use crate::wire::rows::ReceivedRows;
 
 /// Idle time after which a connection must answer a cheap request before it is used for a request that can
 /// commit.
@@ -45,9 +45,9 @@ const PROOF_OF_LIFE: Duration = Duration::from_millis(500);
 pub(crate) struct PooledConnection {
     /// The connection. It is `None` only during `drop`.
     connection: Option<ServerConnection>,
-    peer: Peer,
+    peer: ChosenServer,
     database: Arc<str>,
-    pool: Arc<Pool>,
+    pool: Arc<ConnectionPool>,
     /// Permit that counts the connection toward the size of the pool. A dedicated connection has none.
     slot: Option<OwnedSemaphorePermit>,
     /// Whether the connection may have state that the next user must not see: a transaction, a setting or a
@@ -65,14 +65,17 @@ pub(crate) struct PooledConnection {
 impl PooledConnection {
     /// Takes a connection from the pool, or opens a new one. The database is open on it. Waits until
     /// `deadline` if the pool is exhausted.
-    pub(crate) async fn take(database: &Database, deadline: Instant) -> Result<PooledConnection, CallError> {
+    pub(crate) async fn take(
+        database: &Database,
+        deadline: Instant,
+    ) -> Result<PooledConnection, RoundTripError> {
         let for_followers = database.max_staleness_ms.is_some();
-        let slots = &database.pool.places(for_followers).slots;
+        let slots = &database.pool.sub_pool(for_followers).slots;
         let slot = match slots.clone().try_acquire_owned() {
             Ok(slot) => slot,
             Err(_) => match timeout_at(deadline, slots.clone().acquire_owned()).await {
                 Ok(Ok(slot)) => slot,
-                _ => return Err(CallError::NotSent(Cause::PoolExhausted)),
+                _ => return Err(RoundTripError::NotSent(Cause::PoolExhausted)),
             },
         };
         let mut taken = loop {
@@ -86,7 +89,7 @@ impl PooledConnection {
             }
         };
         taken.slot = Some(slot);
-        taken.writers = database.pool.places(for_followers).writers.load(Ordering::Relaxed);
+        taken.writers = database.pool.sub_pool(for_followers).writers.load(Ordering::Relaxed);
         Ok(taken)
     }
 
@@ -96,7 +99,7 @@ impl PooledConnection {
         database: &Database,
         last_insert_id: i64,
         deadline: Instant,
-    ) -> Result<PooledConnection, CallError> {
+    ) -> Result<PooledConnection, RoundTripError> {
         let Database { pool, name, max_staleness_ms, .. } = database;
         let mut new =
             PooledConnection::new(database, pool.router.connect(name, *max_staleness_ms, deadline).await?);
@@ -104,7 +107,7 @@ impl PooledConnection {
         let opening = async {
             connection.open(name, last_insert_id).await?;
             for piece in pieces(pool.setup.as_deref().unwrap_or_default()) {
-                connection.run(&Statement::piece(piece)).await?;
+                connection.run(&OutgoingStatement::piece(piece)).await?;
             }
             Ok(())
         };
@@ -117,7 +120,7 @@ impl PooledConnection {
     pub(crate) async fn for_copy(
         database: &Database,
         deadline: Instant,
-    ) -> Result<PooledConnection, CallError> {
+    ) -> Result<PooledConnection, RoundTripError> {
         let Database { pool, name, max_staleness_ms, .. } = database;
         let connection = match max_staleness_ms {
             Some(_) => pool.router.connect(name, *max_staleness_ms, deadline).await?,
@@ -127,9 +130,9 @@ impl PooledConnection {
     }
 
     fn new(database: &Database, mut connection: ServerConnection) -> PooledConnection {
-        connection.sight.max_staleness_ms = database.max_staleness_ms;
+        connection.freshness.max_staleness_ms = database.max_staleness_ms;
         PooledConnection {
-            peer: Peer::of(&connection),
+            peer: ChosenServer::of(&connection),
             connection: Some(connection),
             database: database.name.clone(),
             pool: database.pool.clone(),
@@ -143,16 +146,16 @@ impl PooledConnection {
 
     /// Returns the connection, together with the router and the peer that [`Router::supervise`] needs for a
     /// request.
-    pub(crate) fn parts(&mut self) -> (&Router, &Peer, &mut ServerConnection) {
+    pub(crate) fn parts(&mut self) -> (&Router, &ChosenServer, &mut ServerConnection) {
         (&self.pool.router, &self.peer, self.connection.as_mut().expect("only drop takes the connection"))
     }
 
     /// Executes a statement once, and returns the rows that it asks for.
     pub(crate) async fn run(
         &mut self,
-        statement: &Statement<'_>,
+        statement: &OutgoingStatement<'_>,
         deadline: Instant,
-    ) -> Result<RowBatch, CallError> {
+    ) -> Result<RowBatch, RoundTripError> {
         self.changes_rows |= statement.outline.changes_rows;
         self.keeps_state |= statement.outline.keeps_state;
         let (router, peer, connection) = self.parts();
@@ -167,29 +170,31 @@ impl PooledConnection {
         // A request that was abandoned before it was sent has had no effect. After a timeout, find out
         // whether the statement was waiting for another client's write lock.
         match router.supervise(peer, deadline, running).await {
-            Err(CallError::Lost(cause)) if !self.has_sent_statement() => Err(CallError::NotSent(cause)),
-            Err(CallError::Lost(Cause::Timeout)) => {
+            Err(RoundTripError::Lost(cause)) if !self.has_sent_statement() => {
+                Err(RoundTripError::NotSent(cause))
+            }
+            Err(RoundTripError::Lost(Cause::Timeout)) => {
                 let locator = &self.pool.router.locator;
                 let explaining = locator.explain_timeout(&self.peer.address, &self.database, self.sent_at);
-                Err(CallError::Lost(Box::pin(explaining).await))
+                Err(RoundTripError::Lost(Box::pin(explaining).await))
             }
             result => result,
         }
     }
 
     /// Executes a statement that the client needs for itself, and returns all its rows.
-    pub(crate) async fn collect(&mut self, sql: &str, deadline: Instant) -> Result<Vec<Row>, CallError> {
-        self.run(&Statement::implicit(sql, Want::Everything), deadline).await?.into_rows()
+    pub(crate) async fn collect(&mut self, sql: &str, deadline: Instant) -> Result<Vec<Row>, RoundTripError> {
+        self.run(&OutgoingStatement::implicit(sql, Want::Everything), deadline).await?.into_rows()
     }
 
     /// Receives the next frame of rows. The previous frame must not have been the last one.
-    pub(crate) async fn next_frame(&mut self, deadline: Instant) -> Result<Rows, CallError> {
+    pub(crate) async fn next_frame(&mut self, deadline: Instant) -> Result<ReceivedRows, RoundTripError> {
         let (router, peer, connection) = self.parts();
         router.supervise(peer, deadline, connection.more_rows()).await
     }
 
     /// Stops a query whose rows were not all read.
-    pub(crate) async fn interrupt(&mut self, deadline: Instant) -> Result<(), CallError> {
+    pub(crate) async fn interrupt(&mut self, deadline: Instant) -> Result<(), RoundTripError> {
         let (router, peer, connection) = self.parts();
         router.supervise(peer, deadline, connection.interrupt()).await
     }
@@ -197,24 +202,28 @@ impl PooledConnection {
     /// Checks that the server is still reachable, before a request whose lost response would leave a commit
     /// in doubt. `is_fresh` says that the connection was just taken from the pool or opened, so its socket
     /// has already been checked.
-    pub(crate) async fn check_idle(&mut self, is_fresh: bool, deadline: Instant) -> Result<(), CallError> {
+    pub(crate) async fn check_idle(
+        &mut self,
+        is_fresh: bool,
+        deadline: Instant,
+    ) -> Result<(), RoundTripError> {
         let (router, peer, connection) = self.parts();
         if connection.used_at.elapsed() < PROOF_OF_LIFE && (is_fresh || is_open(connection).await) {
             return Ok(());
         }
         // If the server has terminated the transaction, this request also receives the reason.
         let asking = Box::pin(router.supervise(peer, deadline, connection.call(&Request::Leader)));
-        asking.await.map(drop).map_err(CallError::before_execution)
+        asking.await.map(drop).map_err(RoundTripError::before_execution)
     }
 
     /// Returns whether a transaction is open on the server. If the server does not report its state, this
     /// probes with BEGIN, which fails inside a transaction.
-    pub(crate) async fn is_in_transaction(&mut self, deadline: Instant) -> Result<bool, CallError> {
+    pub(crate) async fn is_in_transaction(&mut self, deadline: Instant) -> Result<bool, RoundTripError> {
         if let Some(state) = self.state() {
             return Ok(state.is_in_transaction);
         }
         match self.collect("BEGIN", deadline).await {
-            Err(CallError::Refused(error)) if error.code == ERROR => Ok(true),
+            Err(RoundTripError::Refused(error)) if error.code == ERROR => Ok(true),
             Ok(_) => self.collect("ROLLBACK", deadline).await.map(|_| false),
             Err(error) => Err(error),
         }
@@ -253,7 +262,7 @@ impl Drop for PooledConnection {
             return;
         }
         let Some(connection) = self.connection.take() else { return };
-        let places = self.pool.places(self.peer.is_follower);
+        let places = self.pool.sub_pool(self.peer.is_follower);
         let mut idle = places.idle.lock();
         if self.changes_rows {
             for other in idle.iter_mut().filter(|idle| idle.database == self.database) {
@@ -267,7 +276,7 @@ impl Drop for PooledConnection {
             }
             let is_unrivalled = places.writers.load(Ordering::Relaxed) == self.writers;
             let has_latest_change = self.changes_rows || self.has_latest_change && is_unrivalled;
-            idle.push(Idle { database: self.database.clone(), connection, has_latest_change });
+            idle.push(IdleConnection { database: self.database.clone(), connection, has_latest_change });
         }
     }
 }

@@ -18,15 +18,15 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::followers::{FollowerSearch, Followers, unless_outrun};
-use super::locator::{Locator, confirm_leader};
+use super::followers::{FollowerReadState, FollowerSearch, unless_outrun};
+use super::locator::{LeaderLocator, confirm_leader};
 use super::search::ANSWER_TIMEOUT;
-use crate::rules::outcome::{Told, told};
+use crate::rules::outcome::{ReportedOutcome, reported_outcome};
 use crate::rules::retry::Retry;
 use crate::rules::silence::Silence;
-use crate::transport::{ServerConnection, Sight};
-use crate::values::{CallError, Cause};
-use crate::wire::outcome::{Outcome, Ticket};
+use crate::transport::{FreshnessTracker, ServerConnection};
+use crate::values::{Cause, RoundTripError};
+use crate::wire::outcome::{OutcomeRequest, OutcomeResponse};
 use crate::wire::request::Request;
 use crate::wire::response::Response;
 
@@ -36,20 +36,23 @@ const OUTCOME_TIMEOUT_MIN: Duration = Duration::from_millis(200);
 
 /// Chooses the servers for one client: the leader, or a node for follower reads.
 pub(crate) struct Router {
-    pub(crate) locator: Arc<Locator>,
-    pub(crate) followers: Followers,
+    pub(crate) locator: Arc<LeaderLocator>,
+    pub(crate) followers: FollowerReadState,
 }
 
 /// The server at the other end of a connection, and the role for which it was chosen.
-pub(crate) struct Peer {
+pub(crate) struct ChosenServer {
     pub(super) address: Arc<str>,
     /// Whether the server was chosen for follower reads. Otherwise the client believes it to be the leader.
     pub(super) is_follower: bool,
 }
 
-impl Peer {
-    pub(crate) fn of(connection: &ServerConnection) -> Peer {
-        Peer { address: connection.address.clone(), is_follower: connection.sight.max_staleness_ms.is_some() }
+impl ChosenServer {
+    pub(crate) fn of(connection: &ServerConnection) -> ChosenServer {
+        ChosenServer {
+            address: connection.address.clone(),
+            is_follower: connection.freshness.max_staleness_ms.is_some(),
+        }
     }
 }
 
@@ -67,23 +70,27 @@ impl Router {
         database: &str,
         max_staleness_ms: Option<u64>,
         deadline: Instant,
-    ) -> Result<ServerConnection, CallError> {
+    ) -> Result<ServerConnection, RoundTripError> {
         let Router { locator, followers } = self;
         if let Some(max_staleness_ms) = max_staleness_ms {
             let search = FollowerSearch { followers, locator, database, max_staleness_ms, deadline };
             return Box::pin(search.run()).await;
         }
         let mut connection = locator.connect(deadline).await?;
-        connection.sight = Sight::new(followers.horizon.clone(), None);
+        connection.freshness = FreshnessTracker::new(followers.highest_seen.clone(), None);
         Ok(connection)
     }
 
     /// Connects to the leader, and has the server confirm that it leads. This is for requests that open no
     /// database, which a former leader would answer without an error.
-    pub(crate) async fn connect_to_leader(&self, deadline: Instant) -> Result<ServerConnection, CallError> {
+    pub(crate) async fn connect_to_leader(
+        &self,
+        deadline: Instant,
+    ) -> Result<ServerConnection, RoundTripError> {
         let mut connection = self.locator.connect(deadline).await?;
-        let peer = Peer::of(&connection);
-        let confirming = async { confirm_leader(&mut connection).await.map_err(CallError::before_execution) };
+        let peer = ChosenServer::of(&connection);
+        let confirming =
+            async { confirm_leader(&mut connection).await.map_err(RoundTripError::before_execution) };
         self.supervise(&peer, deadline, confirming).await?;
         Ok(connection)
     }
@@ -93,21 +100,23 @@ impl Router {
         &self,
         request: &Request,
         deadline: Instant,
-    ) -> Result<Response, CallError> {
+    ) -> Result<Response, RoundTripError> {
         let mut connection = self.connect_to_leader(deadline).await?;
-        self.supervise(&Peer::of(&connection), deadline, connection.call(request)).await
+        self.supervise(&ChosenServer::of(&connection), deadline, connection.call(request)).await
     }
 
     /// Asks the leader whether the statement that `ticket` identifies was committed. Retries with each new
     /// leader until one responds or the time is up.
-    pub(crate) async fn ask_outcome(&self, ticket: Ticket, deadline: Instant) -> Told {
+    pub(crate) async fn ask_outcome(&self, ticket: OutcomeRequest, deadline: Instant) -> ReportedOutcome {
         if ticket.first_id == 0 {
-            return Ok(Outcome::NotCommitted);
+            return Ok(OutcomeResponse::NotCommitted);
         }
         let remaining = deadline.saturating_duration_since(Instant::now());
         let mut retry = Retry::new(remaining.max(OUTCOME_TIMEOUT_MIN));
         loop {
-            if let Some(told) = told(self.ask_leader(&Request::Outcome(ticket), retry.deadline).await) {
+            if let Some(told) =
+                reported_outcome(self.ask_leader(&Request::Outcome(ticket), retry.deadline).await)
+            {
                 return told;
             }
             if !retry.pause().await {
@@ -122,10 +131,10 @@ impl Router {
     /// it. If the connection fails, the server is not chosen for the next connection.
     pub(crate) async fn supervise<T>(
         &self,
-        peer: &Peer,
+        peer: &ChosenServer,
         deadline: Instant,
-        work: impl Future<Output = Result<T, CallError>>,
-    ) -> Result<T, CallError> {
+        work: impl Future<Output = Result<T, RoundTripError>>,
+    ) -> Result<T, RoundTripError> {
         let mut work = pin!(work);
         // Fast path: a `WaitingStream` blocks for its response, so the first poll usually completes and no
         // timer is needed.
@@ -141,9 +150,9 @@ impl Router {
                 biased;
                 outcome = &mut work => break outcome,
                 reason = Box::pin(timeout_at(deadline, self.why_to_leave(peer))) => match reason {
-                    Ok(Some(text)) => break Err(CallError::lost(text)),
+                    Ok(Some(text)) => break Err(RoundTripError::lost(text)),
                     Ok(None) if Instant::now() < deadline => {}
-                    _ => break Err(CallError::Lost(Cause::Timeout)),
+                    _ => break Err(RoundTripError::Lost(Cause::Timeout)),
                 }
             }
         };
@@ -155,10 +164,10 @@ impl Router {
     pub(crate) async fn supervise_after<T>(
         &self,
         wait: Duration,
-        peer: &Peer,
+        peer: &ChosenServer,
         deadline: Instant,
-        work: impl Future<Output = Result<T, CallError>>,
-    ) -> Result<T, CallError> {
+        work: impl Future<Output = Result<T, RoundTripError>>,
+    ) -> Result<T, RoundTripError> {
         let mut work = pin!(work);
         if !wait.is_zero() {
             if let Ok(outcome) = timeout_at(deadline.min(Instant::now() + wait), &mut work).await {
@@ -170,7 +179,7 @@ impl Router {
 
     /// Checks on a server that has not responded for a while. Returns the reason for abandoning the server,
     /// or `None` to keep waiting.
-    async fn why_to_leave(&self, peer: &Peer) -> Option<&'static str> {
+    async fn why_to_leave(&self, peer: &ChosenServer) -> Option<&'static str> {
         if peer.is_follower {
             let known = self.locator.servers().await;
             let other = self.followers.best_address(&self.locator, &known, |other| *other != *peer.address);
@@ -182,10 +191,10 @@ impl Router {
         is_replaced.then_some("the server does not respond, and the cluster has another leader")
     }
 
-    fn note_failure(&self, peer: &Peer, error: &CallError) {
+    fn note_failure(&self, peer: &ChosenServer, error: &RoundTripError) {
         match error {
-            CallError::Refused(error) if !error.ends_connection() => {}
-            CallError::Misuse(_) => {}
+            RoundTripError::Refused(error) if !error.ends_connection() => {}
+            RoundTripError::Misuse(_) => {}
             _ if peer.is_follower => self.followers.note_failure(&peer.address),
             _ => self.locator.forget_leader(&peer.address),
         }

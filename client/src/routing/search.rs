@@ -13,7 +13,7 @@
 //! * The server names itself, because the word of any other server may be outdated.
 //! * The server belongs to the right cluster. A client that already knows its cluster id ignores servers of
 //!   other clusters. A new client compares the responses, and picks the cluster that contains most of the
-//!   addresses that it knows ([`super::census`]).
+//!   addresses that it knows ([`super::cluster_choice`]).
 //!
 //! When a leader is found, servers that have not responded yet get a short grace period, because their
 //! responses could reveal a second cluster. While no leader is found and some server is silent, the search
@@ -39,13 +39,13 @@ use bytes::Bytes;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep};
 
-use super::awake::{AwakeClock, timeout_awake};
-use super::census::{Electorate, LeaderVerdict, Listing, ServerClaim, clusters, server_in};
+use super::cluster_choice::{Electorate, LeaderVerdict, MemberListing, ServerClaim, clusters, server_in};
+use super::stall_aware_clock::{StallAwareClock, timeout_excluding_stalls};
 use crate::cluster_id::ClusterId;
 use crate::config::LEADER_ANSWER_TIMEOUT_MS;
 use crate::rules::certificate;
 use crate::transport::{Dialer, ServerConnection, rows_in};
-use crate::values::{CallError, Cause, Row, RowBatch, Server, SqlError};
+use crate::values::{Cause, RoundTripError, Row, RowBatch, Server, SqlError};
 use crate::wire::failure::UNKNOWN_CLUSTER_FORMAT;
 use crate::wire::request::{Request, STATUS_FORMAT, STATUS_TABLES};
 use crate::wire::response::{Response, ServerEntry};
@@ -71,14 +71,14 @@ const ASK_AGAIN_PERIOD: Duration = Duration::from_millis(25);
 const SEARCHED_MAX: usize = 256;
 
 /// Server that has responded to a search. The one that [`Search::run`] returns is the leader.
-pub(crate) struct Found {
+pub(crate) struct RespondingServer {
     /// Open connection to the server.
     pub(crate) connection: ServerConnection,
     /// The server's list of servers and its cluster ids.
-    pub(crate) listing: Listing,
+    pub(crate) listing: MemberListing,
 }
 
-type Answer = Result<(ServerClaim, Found), String>;
+type SearchReply = Result<(ServerClaim, RespondingServer), String>;
 
 /// State of one search for the leader.
 #[derive(Default)]
@@ -89,15 +89,15 @@ pub(crate) struct Search {
     waiting: VecDeque<String>,
     /// Addresses that have neither responded nor failed yet.
     pending: Vec<String>,
-    answers: JoinSet<(String, Answer)>,
+    answers: JoinSet<(String, SearchReply)>,
     claims: Vec<ServerClaim>,
     /// Servers that name themselves as the leader.
-    leaders: Vec<Found>,
+    leaders: Vec<RespondingServer>,
     /// Connections to the other servers that have responded, each with the leader that the server names.
     followers: Vec<(ServerConnection, Option<String>)>,
     /// Tasks that poll the servers from `followers`. A task completes with a new response when its server
     /// names a different leader.
-    changes: JoinSet<Option<(String, Answer)>>,
+    changes: JoinSet<Option<(String, SearchReply)>>,
     /// Whether a task in `changes` has delivered a new response.
     has_changed: bool,
     problems: Vec<String>,
@@ -140,7 +140,7 @@ impl Search {
         dialer: &Dialer,
         mut deadline: Instant,
         is_contested: &AtomicBool,
-    ) -> Result<Found, CallError> {
+    ) -> Result<RespondingServer, RoundTripError> {
         if is_contested.load(Ordering::Relaxed) {
             deadline += 2 * STRANGER_MAX_WAIT;
         }
@@ -157,7 +157,7 @@ impl Search {
     pub(crate) async fn admit(
         mut self,
         address: &str,
-        listing: &Listing,
+        listing: &MemberListing,
         dialer: &Dialer,
         deadline: Instant,
         is_contested: &AtomicBool,
@@ -170,8 +170,8 @@ impl Search {
             true => STRANGER_MAX_WAIT,
             false => STRANGER_MAX_WAIT.min(deadline.saturating_duration_since(now) / 2),
         };
-        timeout_awake(max_wait, self.gather(dialer, now + 2 * max_wait)).await;
-        let Listing { servers, lineage, .. } = listing.clone();
+        timeout_excluding_stalls(max_wait, self.gather(dialer, now + 2 * max_wait)).await;
+        let MemberListing { servers, lineage, .. } = listing.clone();
         let server = ServerClaim { address: address.into(), leader: None, servers, lineage };
         if self.claims.iter().all(|claim| claim.address != address) {
             self.claims.push(server.clone());
@@ -189,11 +189,11 @@ impl Search {
     /// Asks the servers and records their responses, until further responses are not worth waiting for.
     ///
     /// The waits for silent servers do not count time for which this process was suspended
-    /// ([`super::awake`]). A throttled client may therefore reach the deadline of its call. That is safer
-    /// than choosing a cluster without having listened to the other servers.
+    /// ([`super::stall_aware_clock`]). A throttled client may therefore reach the deadline of its call. That
+    /// is safer than choosing a cluster without having listened to the other servers.
     async fn gather(&mut self, dialer: &Dialer, deadline: Instant) {
         let mut led_since = None;
-        let mut clock = AwakeClock::start();
+        let mut clock = StallAwareClock::start();
         let mut asked_at = clock.now();
         loop {
             let max_wait = self.max_wait();
@@ -225,7 +225,7 @@ impl Search {
 
     /// Waits for a server's first response, or for a new response from a server that has changed its leader.
     /// Returns `None` when every server has responded or failed once.
-    async fn next_answer(&mut self, dialer: &Dialer) -> Option<Result<(String, Answer), JoinError>> {
+    async fn next_answer(&mut self, dialer: &Dialer) -> Option<Result<(String, SearchReply), JoinError>> {
         loop {
             tokio::select! {
                 biased;
@@ -253,7 +253,7 @@ impl Search {
         }
     }
 
-    fn note(&mut self, address: &str, answer: Answer) {
+    fn note(&mut self, address: &str, answer: SearchReply) {
         self.pending.retain(|pending| pending != address);
         // A server's new response replaces its earlier one.
         self.claims.retain(|claim| claim.address != address);
@@ -268,7 +268,7 @@ impl Search {
             (Ok((claim, found)), Ok(())) => {
                 match &claim.leader {
                     Some(_) if claim.leads() => {
-                        for address in witnesses(&claim) {
+                        for address in possible_recovery_sources(&claim) {
                             self.add(address.clone());
                         }
                     }
@@ -311,7 +311,7 @@ impl Search {
         let mut deciding = self.pending.iter().filter(|address| self.electorate.all.contains(address));
         let may_tell_id = |address: &String| {
             leader.lineage.is_some() && self.electorate.all.contains(address)
-                || witnesses(leader).any(|witness| witness == address)
+                || possible_recovery_sources(leader).any(|source| source == address)
         };
         Some(if self.electorate.confirms(&clusters, leader) {
             if self.pending.iter().any(may_tell_id) { MEMBER_MAX_WAIT } else { Duration::ZERO }
@@ -322,13 +322,13 @@ impl Search {
         })
     }
 
-    fn conclude(mut self) -> Result<Found, CallError> {
+    fn conclude(mut self) -> Result<RespondingServer, RoundTripError> {
         let cause = match self.electorate.verdict(&clusters(&self.claims)) {
             LeaderVerdict::Leader(ServerClaim { address, .. }) => {
                 let found = self.leaders.into_iter().find(|leader| *leader.connection.address == **address);
                 return Ok(found.expect("the connection to each leader is kept"));
             }
-            LeaderVerdict::Tie { text, is_lasting: true } => Cause::TwoClusters(text),
+            LeaderVerdict::Tie { text, is_permanent: true } => Cause::TwoClusters(text),
             LeaderVerdict::Tie { text, .. } => Cause::NoLeader(Cause::TwoClusters(text).to_string()),
             // While one server is silent, the cluster of the client may return.
             LeaderVerdict::NoLeader(_) if self.strangers == self.seen.len().max(1) => {
@@ -343,7 +343,7 @@ impl Search {
                 Cause::NoLeader(refusal.unwrap_or_else(|| self.problems.join("; ")))
             }
         };
-        Err(CallError::NotSent(cause))
+        Err(RoundTripError::NotSent(cause))
     }
 }
 
@@ -353,7 +353,7 @@ impl Search {
 ///
 /// The search asks these servers too, even after it has found the leader. After a loss of the quorum, an
 /// operator may have rebuilt the cluster from one of them, and the leader that was left out cannot know that.
-fn witnesses(leader: &ServerClaim) -> impl Iterator<Item = &String> {
+fn possible_recovery_sources(leader: &ServerClaim) -> impl Iterator<Item = &String> {
     let servers = if leader.lineage.is_some() { &leader.servers[..] } else { &[] };
     servers.iter().filter(|server| server.role != Role::Spare).map(|server| &server.address)
 }
@@ -375,7 +375,7 @@ async fn ask_until_changed(
     dialer: Dialer,
     mut connection: ServerConnection,
     leader: Option<String>,
-) -> Option<(String, Answer)> {
+) -> Option<(String, SearchReply)> {
     loop {
         let named = connection.call(&Request::Leader).await.and_then(leader_in).ok()?;
         if named.is_some_and(|named| Some(named.address) != leader) {
@@ -386,17 +386,18 @@ async fn ask_until_changed(
 }
 
 /// Connects to a server, and asks it for its leader, its list of servers and its cluster ids.
-async fn ask(dialer: &Dialer, address: &str) -> Answer {
+async fn ask(dialer: &Dialer, address: &str) -> SearchReply {
     let asking = async {
         let mut connection =
             ServerConnection::dial(dialer, address.into()).await.map_err(|e| e.to_string())?;
         let leader = connection.call_both(&Request::Leader, &Request::Members).await.and_then(leader_in);
         Ok::<_, String>((connection, leader.map_err(|error| error.to_string())?))
     };
-    let (mut connection, leader) = timeout_awake(ANSWER_TIMEOUT, asking).await.ok_or("no answer")??;
+    let (mut connection, leader) =
+        timeout_excluding_stalls(ANSWER_TIMEOUT, asking).await.ok_or("no answer")??;
     let listing = async {
         let mut listing = match connection.response().await.and_then(listing) {
-            Err(CallError::Refused(_)) => Listing::default(),
+            Err(RoundTripError::Refused(_)) => MemberListing::default(),
             listing => listing?,
         };
         let is_informed =
@@ -411,9 +412,9 @@ async fn ask(dialer: &Dialer, address: &str) -> Answer {
         if !learned.is_empty() {
             listing.servers = learned;
         }
-        Ok::<_, CallError>(listing)
+        Ok::<_, RoundTripError>(listing)
     };
-    let listing = timeout_awake(ANSWER_TIMEOUT, listing).await.ok_or("no answer")?;
+    let listing = timeout_excluding_stalls(ANSWER_TIMEOUT, listing).await.ok_or("no answer")?;
     let mut listing = listing.map_err(|error| error.to_string())?;
     if listing.servers.is_empty() {
         listing.servers.extend(leader.clone().filter(|leader| leader.address == address));
@@ -424,57 +425,62 @@ async fn ask(dialer: &Dialer, address: &str) -> Answer {
         servers: listing.servers.clone(),
         lineage: listing.lineage.clone(),
     };
-    Ok((claim, Found { connection, listing }))
+    Ok((claim, RespondingServer { connection, listing }))
 }
 
 /// Asks a server for its list of servers and the id of its cluster.
-pub(crate) async fn listing_of(connection: &mut ServerConnection) -> Result<Listing, CallError> {
+pub(crate) async fn listing_of(connection: &mut ServerConnection) -> Result<MemberListing, RoundTripError> {
     listing(connection.call(&Request::Members).await?)
 }
 
 /// Decodes the response to LEADER. Returns `None` if the server knows no leader.
-pub(crate) fn leader_in(response: Response) -> Result<Option<Server>, CallError> {
+pub(crate) fn leader_in(response: Response) -> Result<Option<Server>, RoundTripError> {
     match response {
         Response::Server { id: 0, .. } => Ok(None),
         Response::Server { id, address } => {
             let address = String::from_utf8_lossy(&address).into_owned();
             Ok(Some(Server { id, address, role: Role::Voter }))
         }
-        other => Err(CallError::unexpected(&other)),
+        other => Err(RoundTripError::unexpected(&other)),
     }
 }
 
 /// Decodes the response to MEMBERS. Servers without a cluster id respond with a plain list of servers.
-pub(crate) fn listing(response: Response) -> Result<Listing, CallError> {
+pub(crate) fn listing(response: Response) -> Result<MemberListing, RoundTripError> {
     match response {
-        Response::Members(entries, lineage) => {
-            Ok(Listing { servers: servers(Response::Servers(entries))?, is_new: lineage.is_none(), lineage })
-        }
-        other => Ok(Listing { servers: servers(other)?, ..Listing::default() }),
+        Response::Members(entries, lineage) => Ok(MemberListing {
+            servers: servers(Response::Servers(entries))?,
+            is_new: lineage.is_none(),
+            lineage,
+        }),
+        other => Ok(MemberListing { servers: servers(other)?, ..MemberListing::default() }),
     }
 }
 
 /// Decodes the response to CLUSTER, the list of servers. Omits servers with an unknown role or with an
 /// address that is not UTF-8.
-pub(crate) fn servers(response: Response) -> Result<Vec<Server>, CallError> {
+pub(crate) fn servers(response: Response) -> Result<Vec<Server>, RoundTripError> {
     let server = |entry: ServerEntry<Bytes>| {
         let address = String::from_utf8(entry.address.to_vec()).ok()?;
         Some(Server { id: entry.id, address, role: Role::from_u64(entry.role)? })
     };
     match response {
         Response::Servers(entries) => Ok(entries.into_iter().filter_map(server).collect()),
-        other => Err(CallError::unexpected(&other)),
+        other => Err(RoundTripError::unexpected(&other)),
     }
 }
 
 /// Reads one of a server's status tables, such as `dqlite_servers`.
-pub(crate) async fn table_of(connection: &mut ServerConnection, table: &str) -> Result<Vec<Row>, CallError> {
+pub(crate) async fn table_of(
+    connection: &mut ServerConnection,
+    table: &str,
+) -> Result<Vec<Row>, RoundTripError> {
     let answer = connection.call(&table_request(table)?).await?;
     if matches!(answer, Response::Servers(_)) {
         // Early releases of C dqlite respond to every format of CLUSTER with their list of servers. Return
         // the error with which later releases refuse an unknown format.
         let refusal = UNKNOWN_CLUSTER_FORMAT;
-        return Err(CallError::Refused(SqlError::new(refusal.code, refusal.text.as_bytes())));
+        return Err(RoundTripError::Refused(SqlError::new(refusal.code, refusal.text.as_bytes())));
     }
     let mut rows = RowBatch::from(rows_in(answer)?);
     while !rows.is_complete() {
@@ -484,10 +490,10 @@ pub(crate) async fn table_of(connection: &mut ServerConnection, table: &str) -> 
 }
 
 /// Returns the request for the status table with this name.
-pub(crate) fn table_request(table: &str) -> Result<Request, CallError> {
+pub(crate) fn table_request(table: &str) -> Result<Request, RoundTripError> {
     match STATUS_TABLES.iter().position(|name| *name == table) {
         Some(number) => Ok(Request::Cluster { format: STATUS_FORMAT + number as u64 }),
-        None => Err(CallError::Misuse(format!("there is no table {table} about a server"))),
+        None => Err(RoundTripError::Misuse(format!("there is no table {table} about a server"))),
     }
 }
 

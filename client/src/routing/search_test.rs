@@ -12,8 +12,8 @@ use tokio::time::{advance, sleep};
 use super::*;
 use crate::cluster_id::Lineage;
 use crate::routing::followers::unless_outrun;
-use crate::routing::locator::Locator;
-use crate::wire::frame::{HEADER_SIZE, Header};
+use crate::routing::locator::LeaderLocator;
+use crate::wire::frame::{FrameHeader, HEADER_SIZE};
 use crate::wire::response::{self, ClusterFormat};
 use crate::wire::{failure, members};
 use crate::{Client, Error};
@@ -66,7 +66,7 @@ async fn serve(network: Network, address: String, mut stream: DuplexStream) -> i
     loop {
         let mut header = [0; HEADER_SIZE];
         stream.read_exact(&mut header).await?;
-        let header = Header::decode(header);
+        let header = FrameHeader::decode(header);
         let mut body = vec![0; header.body_size() as usize];
         stream.read_exact(&mut body).await?;
         let (leader, voters, delay_ms) = network.state(&address)?;
@@ -125,7 +125,8 @@ async fn a_stall_of_the_client_is_no_silence_of_its_servers() {
         let ((leader, _), ()) = tokio::join!(found(&client), stall());
         assert_eq!(leader, "b");
 
-        let locator = Locator::new(network.dialer(), None, ["a", "b", "c"].map(String::from).into(), None);
+        let locator =
+            LeaderLocator::new(network.dialer(), None, ["a", "b", "c"].map(String::from).into(), None);
         let listing = listing_of(&mut locator.dial("a").await.unwrap()).await.unwrap();
         let deadline = Instant::now() + Duration::from_secs(5);
         let (census, ()) = tokio::join!(locator.admit("a", &listing, deadline), stall());
@@ -200,7 +201,7 @@ async fn the_successor_of_a_silent_leader_is_found_as_soon_as_it_is_elected() {
 #[tokio::test(start_paused = true)]
 async fn a_node_is_given_up_only_while_another_one_answers() {
     let network = Network::of(&[("b", ("b", "abc", 0)), ("c", ("b", "abc", NEVER))]);
-    let locator = Locator::new(network.dialer(), None, Vec::new(), None);
+    let locator = LeaderLocator::new(network.dialer(), None, Vec::new(), None);
     for (other, answer_ms, is_awaited) in
         [("b", 390, true), ("b", 410, false), ("c", 900, true), ("x", 900, true)]
     {
@@ -333,12 +334,12 @@ async fn a_copy_is_read_only_from_the_cluster_that_the_servers_decide_for() {
     for (a, b, known, expected) in cases {
         let dialer = Network::of(&[("a", a), ("b", b)]).dialer();
         let locator =
-            Locator::new(dialer, None, ["a", "b", "c"].map(String::from).into(), ClusterId::new(known));
+            LeaderLocator::new(dialer, None, ["a", "b", "c"].map(String::from).into(), ClusterId::new(known));
         let mut admitted = String::new();
         for address in ["a", "b"] {
             let listing = listing_of(&mut locator.dial(address).await.unwrap()).await.unwrap();
             let census = locator.admit(address, &listing, Instant::now() + ANSWER_TIMEOUT);
-            if !listing.needs_census(locator.cluster(), &[]) || census.await.is_ok() {
+            if !listing.needs_cluster_check(locator.cluster(), &[]) || census.await.is_ok() {
                 admitted += address;
             }
         }

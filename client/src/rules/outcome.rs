@@ -12,18 +12,18 @@
 //! | not committed | an error that is safe to retry |
 //! | the leader's history is too short, or it does not support OUTCOME | an error with an unknown outcome |
 
-use crate::values::sql::Pragma;
-use crate::values::{CallError, Cause, SqlError, Statement, Want};
+use crate::values::sql::ParsedPragma;
+use crate::values::{Cause, OutgoingStatement, RoundTripError, SqlError, Want};
 use crate::wire::failure;
-use crate::wire::outcome::{Outcome, Receipt};
+use crate::wire::outcome::{OutcomeResponse, Receipt};
 use crate::wire::response::{ExecResult, Response};
 use crate::wire::result_code::CONSTRAINT;
 
 /// The outcome that a leader has reported, or the reason why no leader can report it.
-pub(crate) type Told = Result<Outcome, &'static str>;
+pub(crate) type ReportedOutcome = Result<OutcomeResponse, &'static str>;
 
 /// Interprets the response to OUTCOME. Returns `None` if the request should be retried.
-pub(crate) fn told(answer: Result<Response, CallError>) -> Option<Told> {
+pub(crate) fn reported_outcome(answer: Result<Response, RoundTripError>) -> Option<ReportedOutcome> {
     const TOO_OLD: &str = "the leader cannot tell, because it runs C dqlite or an earlier release";
     Some(match answer {
         Ok(Response::Outcome(outcome)) => Ok(outcome),
@@ -32,28 +32,28 @@ pub(crate) fn told(answer: Result<Response, CallError>) -> Option<Told> {
         Err(error) if error.says(failure::NOT_PERMITTED) => {
             Err("the certificate of this client does not permit it to ask: it needs the right read-write")
         }
-        Err(CallError::NotSent(Cause::TwoClusters(_))) => Err("the servers belong to two clusters"),
-        Err(CallError::NotSent(Cause::OtherCluster(_))) => {
+        Err(RoundTripError::NotSent(Cause::TwoClusters(_))) => Err("the servers belong to two clusters"),
+        Err(RoundTripError::NotSent(Cause::OtherCluster(_))) => {
             Err("the servers belong to another cluster by now")
         }
         Err(_) => return None,
     })
 }
 
-/// Decides the result of a statement that `error` has left [in doubt](CallError::is_in_doubt), given the
+/// Decides the result of a statement that `error` has left [in doubt](RoundTripError::is_in_doubt), given the
 /// leader's report.
 ///
 /// If the statement was committed, returns its row id and change count, together with SQLite's error if the
 /// statement failed after it had made some changes. Otherwise returns the error for the caller.
-pub(crate) fn settle(
-    statement: &Statement<'_>,
-    error: CallError,
-    told: Told,
-) -> Result<(ExecResult, Option<SqlError>), CallError> {
+pub(crate) fn resolve_outcome(
+    statement: &OutgoingStatement<'_>,
+    error: RoundTripError,
+    told: ReportedOutcome,
+) -> Result<(ExecResult, Option<SqlError>), RoundTripError> {
     let receipt = match told {
-        Ok(Outcome::Committed(receipt)) => receipt,
-        Ok(Outcome::NotCommitted) => return Err(error.before_execution()),
-        Ok(Outcome::Forgotten) => {
+        Ok(OutcomeResponse::Committed(receipt)) => receipt,
+        Ok(OutcomeResponse::NotCommitted) => return Err(error.before_execution()),
+        Ok(OutcomeResponse::Forgotten) => {
             return Err(unknown(error, "the history of the leader is too short to tell"));
         }
         Err(why) => return Err(unknown(error, why)),
@@ -70,7 +70,7 @@ pub(crate) fn settle(
         }
         // `PRAGMA optimize` may commit after each table. It is safe to retry, and the retry does the
         // remaining work.
-        _ if Pragma::parse(statement.sql).is_some_and(|pragma| pragma.is("optimize")) => {
+        _ if ParsedPragma::parse(statement.sql).is_some_and(|pragma| pragma.is("optimize")) => {
             Err(error.before_execution())
         }
         _ => Err(unknown(error, "at least a part of the statement is committed")),
@@ -79,9 +79,9 @@ pub(crate) fn settle(
 
 /// Appends to an error the reason why the outcome is unknown. Only a `Cause::Connection` is changed, because
 /// applications match on the other causes.
-fn unknown(error: CallError, why: &str) -> CallError {
+fn unknown(error: RoundTripError, why: &str) -> RoundTripError {
     match error {
-        CallError::Lost(Cause::Connection(text)) => CallError::lost(format!("{text}; {why}")),
+        RoundTripError::Lost(Cause::Connection(text)) => RoundTripError::lost(format!("{text}; {why}")),
         error => error,
     }
 }
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn a_lost_answer_stays_in_doubt_unless_the_leader_knows_all_of_it() {
-        let committed = |code| Ok(Outcome::Committed(Receipt::new(ExecResult::default(), code)));
+        let committed = |code| Ok(OutcomeResponse::Committed(Receipt::new(ExecResult::default(), code)));
         for (sql, want, told, expected) in [
             ("DELETE", Want::Everything, committed(Receipt::DONE), "committed"),
             ("DELETE", Want::Nothing, committed(Receipt::ROWS), "committed"),
@@ -100,11 +100,15 @@ mod tests {
             ("DELETE", Want::Nothing, committed(2067), "committed and refused"),
             ("DELETE", Want::Nothing, committed(Receipt::PART), "in doubt"),
             ("PRAGMA optimize", Want::Nothing, committed(Receipt::PART), "retry"),
-            ("DELETE", Want::Nothing, Ok(Outcome::NotCommitted), "retry"),
-            ("DELETE", Want::Nothing, Ok(Outcome::Forgotten), "in doubt"),
+            ("DELETE", Want::Nothing, Ok(OutcomeResponse::NotCommitted), "retry"),
+            ("DELETE", Want::Nothing, Ok(OutcomeResponse::Forgotten), "in doubt"),
             ("DELETE", Want::Nothing, Err("no leader"), "in doubt"),
         ] {
-            let found = match settle(&Statement::implicit(sql, want), CallError::lost("closed"), told) {
+            let found = match resolve_outcome(
+                &OutgoingStatement::implicit(sql, want),
+                RoundTripError::lost("closed"),
+                told,
+            ) {
                 Ok((_, None)) => "committed",
                 Ok((_, Some(_))) => "committed and refused",
                 Err(error) if error.is_in_doubt() => "in doubt",

@@ -32,9 +32,9 @@
 //! |---|---|---|
 //! | has the first copy, at index 41 | committed | success |
 //! | has no write after index 40 | commits this copy | success |
-//! | has another client's write at index 41 | `BUSY_SNAPSHOT` | [`Decision::Conflict`]: never committed |
-//! | refuses for another reason | for example `FULL` | [`Decision::Retry`]: still in doubt |
-//! | has forgotten which ids were committed after index 40 | `CODE_FORGOTTEN` | [`Decision::Unknown`] |
+//! | has another client's write at index 41 | `BUSY_SNAPSHOT` | [`CommitDecision::Conflict`]: not committed |
+//! | refuses for another reason | for example `FULL` | [`CommitDecision::Retry`]: still in doubt |
+//! | has forgotten which ids were committed after index 40 | `CODE_FORGOTTEN` | [`CommitDecision::Unknown`] |
 
 use std::io;
 
@@ -42,19 +42,19 @@ use bytes::Bytes;
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use crate::config::TRANSACTION_PAGES_MAX;
-use crate::values::{CallError, SqlError};
+use crate::values::{RoundTripError, SqlError};
 use crate::wire::commit_parts::CommitPart;
 use crate::wire::failure::{CODE_FORGOTTEN, CODE_LEADERSHIP_LOST, CODE_NOT_LEADER, TOO_LARGE_FOR_OLD_SERVER};
-use crate::wire::pages::{Commit, Version};
+use crate::wire::pages::{PageCommit, Version};
 use crate::wire::response::Response;
 use crate::wire::result_code::{AUTH, BUSY, BUSY_SNAPSHOT, IOERR};
 
 /// Returns a commit with a new random id and without its page contents. The id comes from the kernel, so a
 /// parent and its forked child get different ids.
-pub(crate) fn new_commit(base: Version, size: u32, numbers: Vec<u32>) -> io::Result<Commit> {
+pub(crate) fn new_commit(base: Version, size: u32, numbers: Vec<u32>) -> io::Result<PageCommit> {
     let mut id = [0; 8];
     rustix::io::retry_on_intr(|| getrandom(&mut id, GetRandomFlags::empty()))?;
-    Ok(Commit { base, id: u64::from_le_bytes(id).max(1), size, numbers, images: Bytes::new() })
+    Ok(PageCommit { base, id: u64::from_le_bytes(id).max(1), size, numbers, images: Bytes::new() })
 }
 
 /// The request to send after a PART that was not the last part of its commit.
@@ -75,28 +75,28 @@ pub(crate) enum AfterPart {
 /// requests.
 pub(crate) fn after_part(
     part: &CommitPart,
-    answer: Result<Response, CallError>,
-) -> Result<AfterPart, CallError> {
+    answer: Result<Response, RoundTripError>,
+) -> Result<AfterPart, RoundTripError> {
     match answer {
         Ok(Response::Empty) => return Ok(AfterPart::Next),
         Ok(Response::Servers(_)) => {}
         Err(error) if error.is_unknown_format() => {}
-        Err(CallError::Refused(refusal)) if matches!(refusal.code as u64, AUTH | BUSY_SNAPSHOT) => {
+        Err(RoundTripError::Refused(refusal)) if matches!(refusal.code as u64, AUTH | BUSY_SNAPSHOT) => {
             return Ok(AfterPart::Last);
         }
         Err(error) => return Err(error.before_execution()),
-        Ok(other) => return Err(CallError::unexpected(&other).before_execution()),
+        Ok(other) => return Err(RoundTripError::unexpected(&other).before_execution()),
     }
     if part.total <= TRANSACTION_PAGES_MAX {
         return Ok(AfterPart::Whole);
     }
     let refusal = TOO_LARGE_FOR_OLD_SERVER;
-    Err(CallError::Refused(SqlError::new(refusal.code, refusal.text.as_bytes())))
+    Err(RoundTripError::Refused(SqlError::new(refusal.code, refusal.text.as_bytes())))
 }
 
 /// Result of sending one copy of a COMMIT, if the response was anything but "committed".
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Attempt {
+pub enum CommitAttempt {
     /// The server has not received the complete request.
     NotSent,
     /// The copy was sent, and there is no response that says whether it is committed.
@@ -105,19 +105,19 @@ pub enum Attempt {
     Failed(u64),
 }
 
-impl From<&CallError> for Attempt {
-    fn from(error: &CallError) -> Attempt {
+impl From<&RoundTripError> for CommitAttempt {
+    fn from(error: &RoundTripError) -> CommitAttempt {
         match error {
-            error if error.is_in_doubt() => Attempt::Lost,
-            CallError::Refused(refusal) => Attempt::Failed(refusal.code as u64),
-            _ => Attempt::NotSent,
+            error if error.is_in_doubt() => CommitAttempt::Lost,
+            RoundTripError::Refused(refusal) => CommitAttempt::Failed(refusal.code as u64),
+            _ => CommitAttempt::NotSent,
         }
     }
 }
 
 /// Next step after a copy of a COMMIT has failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Decision {
+pub enum CommitDecision {
     /// Send another copy, to the current leader. If the time is up, [`CommitRetry::is_in_doubt`] says whether
     /// the transaction may be committed.
     Retry,
@@ -144,19 +144,19 @@ impl CommitRetry {
     }
 
     /// Records the result of one copy, and decides the next step.
-    pub fn decide(&mut self, attempt: Attempt) -> Decision {
+    pub fn decide(&mut self, attempt: CommitAttempt) -> CommitDecision {
         match attempt {
-            Attempt::NotSent | Attempt::Failed(CODE_NOT_LEADER | BUSY) => Decision::Retry,
+            CommitAttempt::NotSent | CommitAttempt::Failed(CODE_NOT_LEADER | BUSY) => CommitDecision::Retry,
             // A node that is stopping returns IOERR whether or not it has proposed the transaction.
-            Attempt::Lost | Attempt::Failed(CODE_LEADERSHIP_LOST | IOERR) => {
+            CommitAttempt::Lost | CommitAttempt::Failed(CODE_LEADERSHIP_LOST | IOERR) => {
                 self.is_in_doubt = true;
-                Decision::Retry
+                CommitDecision::Retry
             }
-            Attempt::Failed(BUSY_SNAPSHOT) => Decision::Conflict,
-            Attempt::Failed(CODE_FORGOTTEN) if self.is_in_doubt => Decision::Unknown,
-            Attempt::Failed(CODE_FORGOTTEN) => Decision::Conflict,
-            Attempt::Failed(_) if self.is_in_doubt => Decision::Retry,
-            Attempt::Failed(_) => Decision::Refused,
+            CommitAttempt::Failed(BUSY_SNAPSHOT) => CommitDecision::Conflict,
+            CommitAttempt::Failed(CODE_FORGOTTEN) if self.is_in_doubt => CommitDecision::Unknown,
+            CommitAttempt::Failed(CODE_FORGOTTEN) => CommitDecision::Conflict,
+            CommitAttempt::Failed(_) if self.is_in_doubt => CommitDecision::Retry,
+            CommitAttempt::Failed(_) => CommitDecision::Refused,
         }
     }
 
@@ -169,10 +169,10 @@ impl CommitRetry {
 
 #[cfg(test)]
 mod tests {
-    use super::Attempt::{Failed, Lost, NotSent};
+    use super::CommitAttempt::{Failed, Lost, NotSent};
     use super::*;
 
-    fn last_decision(attempts: &[Attempt]) -> Decision {
+    fn last_decision(attempts: &[CommitAttempt]) -> CommitDecision {
         let mut retry = CommitRetry::default();
         let decisions: Vec<_> = attempts.iter().map(|attempt| retry.decide(*attempt)).collect();
         decisions[decisions.len() - 1]
@@ -181,14 +181,14 @@ mod tests {
     #[test]
     fn a_refusal_is_final_only_if_every_copy_has_an_answer() {
         for harmless in [NotSent, Failed(CODE_NOT_LEADER), Failed(BUSY)] {
-            assert_eq!(last_decision(&[harmless]), Decision::Retry);
-            assert_eq!(last_decision(&[harmless, Failed(13)]), Decision::Refused);
-            assert_eq!(last_decision(&[harmless, Failed(CODE_FORGOTTEN)]), Decision::Conflict);
+            assert_eq!(last_decision(&[harmless]), CommitDecision::Retry);
+            assert_eq!(last_decision(&[harmless, Failed(13)]), CommitDecision::Refused);
+            assert_eq!(last_decision(&[harmless, Failed(CODE_FORGOTTEN)]), CommitDecision::Conflict);
         }
         for open in [Lost, Failed(CODE_LEADERSHIP_LOST)] {
-            assert_eq!(last_decision(&[open, NotSent, Failed(13)]), Decision::Retry);
-            assert_eq!(last_decision(&[open, Failed(CODE_FORGOTTEN)]), Decision::Unknown);
-            assert_eq!(last_decision(&[open, Failed(BUSY_SNAPSHOT)]), Decision::Conflict);
+            assert_eq!(last_decision(&[open, NotSent, Failed(13)]), CommitDecision::Retry);
+            assert_eq!(last_decision(&[open, Failed(CODE_FORGOTTEN)]), CommitDecision::Unknown);
+            assert_eq!(last_decision(&[open, Failed(BUSY_SNAPSHOT)]), CommitDecision::Conflict);
         }
     }
 }

@@ -32,31 +32,32 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 
 use super::dial::{AnyTransport, Dialer};
-use super::horizon::Sight;
+use super::seen_index::FreshnessTracker;
 use crate::codec::Reader;
 use crate::config::{CACHED_STATEMENTS_MAX, CACHED_TEXT_MAX, COLLECTED_SIZE_MAX, REQUEST_SIZE_MAX};
 use crate::net::stream::Stream;
-use crate::rules::framing::{Frame, end_of_stream, first_frame, refusal_as_error};
+use crate::rules::framing::{FrameStatus, end_of_stream, first_frame, refusal_as_error};
 use crate::rules::retry::answer_margin;
 use crate::values::sql::has_wildcard;
 use crate::values::{
-    CallError, Origin, Received, RowBatch, Statement, Value, Want, refuse_nul, refuse_nul_values,
+    OutgoingStatement, ReceivedResult, RoundTripError, RowBatch, StatementOrigin, Value, Want, refuse_nul,
+    refuse_nul_values,
 };
 use crate::wire::changes::Position;
 use crate::wire::files::{FilesDecoder, FilesPart};
-use crate::wire::frame::{HEADER_SIZE, Header};
+use crate::wire::frame::{FrameHeader, HEADER_SIZE};
 use crate::wire::handshake::Protocol;
-use crate::wire::options::{ConnectionState, Options};
-use crate::wire::outcome::{Ticket, Tracking};
+use crate::wire::options::{ConnectionState, ProtocolOptions};
+use crate::wire::outcome::{OutcomeRequest, Tracking};
 use crate::wire::pages::{Operation, PageRequest};
-use crate::wire::permission::Need;
+use crate::wire::permission::RequiredRight;
 use crate::wire::program::Program;
 use crate::wire::reads::ReadRequest;
 use crate::wire::request::{self, EncodeError, Request, RequestType, Sql};
 use crate::wire::response::{ClusterFormat, ExecResult, Response, ResponseType, Stmt};
 use crate::wire::rights::Right;
-use crate::wire::rows::{Rows, RowsEnd};
-use crate::wire::tuple::{Params, Schema};
+use crate::wire::rows::{ReceivedRows, RowsEnd};
+use crate::wire::tuple::{Schema, WireParams};
 
 /// Minimum free space in the receive buffer before a read, in bytes.
 const RECEIVE_SIZE: usize = 16 << 10;
@@ -76,7 +77,7 @@ pub(crate) struct ServerConnection {
     pub(crate) address: Arc<str>,
     received: BytesMut,
     out: BytesMut,
-    phase: Phase,
+    phase: RequestPhase,
     /// Whether a FAILURE has arrived since the last statement was sent, and the session has not yet checked
     /// its effect on the transaction.
     pub(crate) has_failed: bool,
@@ -85,7 +86,7 @@ pub(crate) struct ServerConnection {
     /// Time at which the last statement was sent.
     pub(crate) sent_at: Instant,
     /// Protocol extensions that the server has granted.
-    options: Options,
+    options: ProtocolOptions,
     /// Limit on waiting for other writers that was last sent to the server.
     max_wait: Option<Duration>,
     /// Last state of its SQLite connection that the server has reported.
@@ -97,15 +98,15 @@ pub(crate) struct ServerConnection {
     /// sides derive the id of a statement from it.
     executions: u64,
     sent: Sent,
-    pub(crate) sight: Sight,
+    pub(crate) freshness: FreshnessTracker,
     /// Row id and change count from the last response to EXEC or EXEC_SQL.
     pub(crate) last_result: ExecResult,
     /// Results of the last batch request, until the caller takes them.
-    pub(crate) batch_results: Option<Vec<Received>>,
+    pub(crate) batch_results: Option<Vec<ReceivedResult>>,
     /// Position of the statement at which the last batch request failed.
     pub(crate) failed_at: Option<usize>,
     /// Cache of prepared statements with their SQL text, most recently used first.
-    statements: Vec<(Box<str>, Prepared)>,
+    statements: Vec<(Box<str>, CachedStatement)>,
     /// Ids of prepared statements that are no longer needed. The requests that finalize them are sent with
     /// the next PREPARE.
     unneeded: Vec<u32>,
@@ -115,7 +116,7 @@ pub(crate) struct ServerConnection {
 
 /// Progress of the current request.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
+enum RequestPhase {
     /// The server has answered every request.
     Ready,
     /// A response is outstanding, or the connection has been abandoned.
@@ -132,41 +133,41 @@ enum Sent {
     /// The request is a statement that the server may have executed. If the server tracks commits, the ticket
     /// identifies the statement when the client asks for its outcome. The ticket is dropped once a conclusive
     /// response arrives.
-    Statement(Option<Ticket>),
+    Statement(Option<OutcomeRequest>),
 }
 
 #[derive(Clone, Copy)]
-struct Prepared {
+struct CachedStatement {
     id: u32,
     params: u64,
 }
 
 /// Checks that `answer` is one of the ways in which C dqlite responds to a request that only this library
 /// knows. Any other response or error is returned as an error.
-fn only_from_c(answer: Result<Response, CallError>) -> Result<(), CallError> {
+fn expect_unsupported(answer: Result<Response, RoundTripError>) -> Result<(), RoundTripError> {
     match answer {
         Ok(Response::Servers(_)) => Ok(()),
         Err(error) if error.is_unknown_format() => Ok(()),
-        answer => Err(CallError::unexpected(&answer?)),
+        answer => Err(RoundTripError::unexpected(&answer?)),
     }
 }
 
 /// Extracts the frame of rows from a response. Any other response is an error.
-pub(crate) fn rows_in(response: Response) -> Result<Rows, CallError> {
+pub(crate) fn rows_in(response: Response) -> Result<ReceivedRows, RoundTripError> {
     match response {
         Response::Rows(rows) => Ok(rows),
-        other => Err(CallError::unexpected(&other)),
+        other => Err(RoundTripError::unexpected(&other)),
     }
 }
 
-fn invalid(error: impl std::fmt::Display) -> CallError {
-    CallError::lost(format!("the response of the server is invalid: {error}"))
+fn invalid(error: impl std::fmt::Display) -> RoundTripError {
+    RoundTripError::lost(format!("the response of the server is invalid: {error}"))
 }
 
-fn lost(error: &io::Error) -> CallError {
+fn lost(error: &io::Error) -> RoundTripError {
     match error.kind() {
-        io::ErrorKind::UnexpectedEof => CallError::lost("the server closed the connection"),
-        _ => CallError::lost(format!("the connection to the server failed: {error}")),
+        io::ErrorKind::UnexpectedEof => RoundTripError::lost("the server closed the connection"),
+        _ => RoundTripError::lost(format!("the connection to the server failed: {error}")),
     }
 }
 
@@ -178,17 +179,17 @@ impl ServerConnection {
             address,
             received: BytesMut::new(),
             out: BytesMut::from(&Protocol::Current.encode()[..]),
-            phase: Phase::Ready,
+            phase: RequestPhase::Ready,
             has_failed: false,
             used_at: Instant::now(),
             sent_at: Instant::now(),
-            options: Options::default(),
+            options: ProtocolOptions::default(),
             max_wait: None,
             state: ConnectionState::default(),
             tracking: None,
             executions: 0,
             sent: Sent::NoStatement,
-            sight: Sight::default(),
+            freshness: FreshnessTracker::default(),
             last_result: ExecResult::default(),
             batch_results: None,
             failed_at: None,
@@ -208,12 +209,12 @@ impl ServerConnection {
 
     /// Whether the server has answered every request, so that the connection can take the next one.
     pub(crate) fn is_ready(&self) -> bool {
-        self.phase == Phase::Ready
+        self.phase == RequestPhase::Ready
     }
 
     /// Whether the only outstanding responses are further rows of a result.
     pub(crate) fn is_sending_rows(&self) -> bool {
-        self.phase == Phase::SendingRows
+        self.phase == RequestPhase::SendingRows
     }
 
     /// Returns the state of the server's SQLite connection, or `None` if the server does not report it.
@@ -229,8 +230,8 @@ impl ServerConnection {
 
     /// Marks the connection as unusable. Returns the ticket with which the client can ask for the outcome of
     /// the unanswered statement, if the server tracks commits.
-    pub(crate) fn give_up(&mut self) -> Option<Ticket> {
-        self.phase = Phase::Busy;
+    pub(crate) fn give_up(&mut self) -> Option<OutcomeRequest> {
+        self.phase = RequestPhase::Busy;
         match &mut self.sent {
             Sent::Statement(ticket) => ticket.take(),
             Sent::NoStatement => None,
@@ -241,7 +242,7 @@ impl ServerConnection {
     pub(crate) fn note_commit(&mut self, counters: ExecResult) {
         self.state = ConnectionState { counters, is_in_transaction: false };
         self.last_result = counters;
-        self.sight.note_unknown();
+        self.freshness.note_unknown();
     }
 
     /// Whether the idle connection is still open, as far as this machine's kernel knows.
@@ -254,21 +255,21 @@ impl ServerConnection {
 
     /// Opens the database of this connection, and asks for the protocol extensions. A server that supports
     /// them also restores `last_insert_id` on its SQLite connection.
-    pub(crate) async fn open(&mut self, database: &str, last_insert_id: i64) -> Result<(), CallError> {
+    pub(crate) async fn open(&mut self, database: &str, last_insert_id: i64) -> Result<(), RoundTripError> {
         let name = Bytes::copy_from_slice(database.as_bytes());
-        let options = Options {
+        let options = ProtocolOptions {
             exact_values: true,
             reports_state: true,
             limits_waits: true,
-            tracks_commits: self.sight.max_staleness_ms.is_none(),
+            tracks_commits: self.freshness.max_staleness_ms.is_none(),
             reports_seen: true,
             runs_batches: true,
         };
         let open = Request::Open { name, flags: 0, vfs: Bytes::new() };
         let opened = self.call_both(&open, &Request::Options { options, last_insert_id }).await;
-        match opened.map_err(|error| error.naming(Need::On(Right::ReadOnly, database.as_bytes())))? {
+        match opened.map_err(|error| error.naming(RequiredRight::On(Right::ReadOnly, database.as_bytes())))? {
             Response::Db { id: 0 } => {}
-            other => return Err(CallError::unexpected(&other)),
+            other => return Err(RoundTripError::unexpected(&other)),
         }
         match self.response().await {
             Ok(Response::Options(granted)) => {
@@ -276,28 +277,33 @@ impl ServerConnection {
                 self.state = ConnectionState::initial(last_insert_id);
                 Ok(())
             }
-            answer => only_from_c(answer),
+            answer => expect_unsupported(answer),
         }
     }
 
     /// Asks the server to serve reads of a database from its own copy. Fails if the server currently cannot.
-    pub(crate) async fn read_locally(&mut self, database: &str) -> Result<(), CallError> {
-        let freshness = self.sight.take_news().expect("the connection is new, and has a maximum staleness");
+    pub(crate) async fn read_locally(&mut self, database: &str) -> Result<(), RoundTripError> {
+        let freshness = self
+            .freshness
+            .take_changed_freshness()
+            .expect("the connection is new, and has a maximum staleness");
         let name = Bytes::copy_from_slice(database.as_bytes());
         match self.call(&Request::Reads(ReadRequest::Local { freshness, name })).await {
             Ok(Response::Empty) => Ok(()),
             answer => {
-                only_from_c(answer)?;
-                Err(CallError::Misuse("it runs C dqlite or an earlier release: read on the leader".into()))
+                expect_unsupported(answer)?;
+                Err(RoundTripError::Misuse(
+                    "it runs C dqlite or an earlier release: read on the leader".into(),
+                ))
             }
         }
     }
 
     /// Queues the limits for the next statement: how long it may wait for other writers, and how stale a
     /// state it may read. Only limits that have changed are sent.
-    pub(crate) fn set_limits(&mut self, deadline: Instant) -> Result<(), CallError> {
+    pub(crate) fn set_limits(&mut self, deadline: Instant) -> Result<(), RoundTripError> {
         self.limit_wait(deadline);
-        if let Some(freshness) = self.sight.take_news() {
+        if let Some(freshness) = self.freshness.take_changed_freshness() {
             self.push(&Request::Reads(ReadRequest::Age(freshness)))?;
         }
         Ok(())
@@ -318,7 +324,7 @@ impl ServerConnection {
     }
 
     /// Sends a request and returns its response. If the response has rows, returns their first frame.
-    pub(crate) async fn call(&mut self, request: &Request) -> Result<Response, CallError> {
+    pub(crate) async fn call(&mut self, request: &Request) -> Result<Response, RoundTripError> {
         self.push(request)?;
         self.send(false).await?;
         self.response().await
@@ -329,10 +335,10 @@ impl ServerConnection {
         &mut self,
         first: &Request,
         second: &Request,
-    ) -> Result<Response, CallError> {
+    ) -> Result<Response, RoundTripError> {
         self.push(first)?;
         let response = self.call(second).await;
-        self.phase = Phase::Busy;
+        self.phase = RequestPhase::Busy;
         response
     }
 
@@ -343,11 +349,11 @@ impl ServerConnection {
         kind: RequestType,
         sql: &str,
         params: &[Value],
-    ) -> Result<Response, CallError> {
-        let prepared = self.prepared(sql).await.map_err(CallError::before_execution)?;
+    ) -> Result<Response, RoundTripError> {
+        let prepared = self.prepared(sql).await.map_err(RoundTripError::before_execution)?;
         if params.len() as u64 != prepared.params {
             let text = format!("the statement has {} parameters, {} given", prepared.params, params.len());
-            return Err(CallError::Misuse(text));
+            return Err(RoundTripError::Misuse(text));
         }
         if !self.options.exact_values {
             refuse_nul_values(params)?;
@@ -359,7 +365,11 @@ impl ServerConnection {
     }
 
     /// Executes a statement and returns the first frame of its rows.
-    pub(crate) async fn query(&mut self, sql: &str, params: &[Value]) -> Result<Rows, CallError> {
+    pub(crate) async fn query(
+        &mut self,
+        sql: &str,
+        params: &[Value],
+    ) -> Result<ReceivedRows, RoundTripError> {
         // C dqlite determines the columns before the statement's first step, but SQLite notices a changed
         // schema only in that step. So a query whose columns depend on the schema is prepared again, after a
         // dummy statement has loaded the current schema.
@@ -369,43 +379,46 @@ impl ServerConnection {
             }
             self.run_text("SELECT 1 FROM sqlite_master WHERE 0")
                 .await
-                .map_err(CallError::before_execution)?;
+                .map_err(RoundTripError::before_execution)?;
         }
         rows_in(self.run_prepared(RequestType::Query, sql, params).await?)
     }
 
     /// Returns the next frame of rows. The previous frame must not have been the last one.
-    pub(crate) async fn more_rows(&mut self) -> Result<Rows, CallError> {
+    pub(crate) async fn more_rows(&mut self) -> Result<ReceivedRows, RoundTripError> {
         if !self.is_sending_rows() {
-            return Err(CallError::not_sent("the result has ended with an error"));
+            return Err(RoundTripError::not_sent("the result has ended with an error"));
         }
         rows_in(self.response().await?)
     }
 
     /// Executes SQL text with any number of statements that return no rows, without preparing it.
-    async fn run_text(&mut self, sql: &str) -> Result<Response, CallError> {
+    async fn run_text(&mut self, sql: &str) -> Result<Response, RoundTripError> {
         let sql = Bytes::copy_from_slice(sql.as_bytes());
-        self.push(&Request::ExecSql(Sql { db: 0, sql, schema: Schema::V0, params: Params::none() }))?;
+        self.push(&Request::ExecSql(Sql { db: 0, sql, schema: Schema::V0, params: WireParams::none() }))?;
         self.send(true).await?;
         self.response().await
     }
 
     /// Executes a statement, and returns the rows that it asks for. A statement without rows is sent as EXEC
     /// rather than QUERY, because every server replicates what an EXEC writes.
-    pub(crate) async fn run(&mut self, statement: &Statement<'_>) -> Result<RowBatch, CallError> {
-        let Statement { sql, outline, params, want, origin, parts, .. } = *statement;
+    pub(crate) async fn run(
+        &mut self,
+        statement: &OutgoingStatement<'_>,
+    ) -> Result<RowBatch, RoundTripError> {
+        let OutgoingStatement { sql, outline, params, want, origin, parts, .. } = *statement;
         if !parts.is_empty() {
             return self.run_batch(parts).await.map(|()| RowBatch::default());
         }
         let avoids_query = want == Want::Nothing && outline.may_lack_columns && !self.options.reports_state;
         if !outline.yields_rows || avoids_query || want == Want::Counters {
             let response = match origin {
-                Origin::Batch => self.run_text(sql).await?,
+                StatementOrigin::Batch => self.run_text(sql).await?,
                 _ => self.run_prepared(RequestType::Exec, sql, params).await?,
             };
             return match response {
                 Response::Result(_) => Ok(RowBatch::default()),
-                other => Err(CallError::unexpected(&other)),
+                other => Err(RoundTripError::unexpected(&other)),
             };
         }
         let mut rows = RowBatch::from(self.query(sql, params).await?);
@@ -418,7 +431,7 @@ impl ServerConnection {
             }
             if rows.size() > COLLECTED_SIZE_MAX {
                 let text = "the result is too large for the memory: read it with `stream`";
-                return Err(CallError::Misuse(text.into()));
+                return Err(RoundTripError::Misuse(text.into()));
             }
             if want == Want::Nothing {
                 rows = RowBatch::default();
@@ -430,7 +443,7 @@ impl ServerConnection {
 
     /// Stops a query whose rows were not all read. C dqlite sends all remaining rows before it notices this
     /// request.
-    pub(crate) async fn interrupt(&mut self) -> Result<(), CallError> {
+    pub(crate) async fn interrupt(&mut self) -> Result<(), RoundTripError> {
         self.push(&Request::Interrupt { db: 0 })?;
         self.send(false).await?;
         loop {
@@ -438,10 +451,10 @@ impl ServerConnection {
                 Ok(Response::Empty) => return Ok(()),
                 // The query may end with rows or with a failure. In both cases the EMPTY response to the
                 // interruption follows.
-                Ok(Response::Rows(_)) | Err(CallError::Refused(_)) => self.phase = Phase::Busy,
+                Ok(Response::Rows(_)) | Err(RoundTripError::Refused(_)) => self.phase = RequestPhase::Busy,
                 other => {
-                    self.phase = Phase::Busy;
-                    return Err(CallError::unexpected(&other?));
+                    self.phase = RequestPhase::Busy;
+                    return Err(RoundTripError::unexpected(&other?));
                 }
             }
         }
@@ -452,7 +465,7 @@ impl ServerConnection {
     pub(crate) async fn dump(
         &mut self,
         database: &str,
-    ) -> Result<(Option<Position>, FilesDecoder), CallError> {
+    ) -> Result<(Option<Position>, FilesDecoder), RoundTripError> {
         let name = Bytes::copy_from_slice(database.as_bytes());
         // A nonzero wait makes the server confirm that it is the leader and has the newest state.
         let with_position = Request::Changes { after: Position::NONE, wait_ms: 1, name: name.clone() };
@@ -474,7 +487,7 @@ impl ServerConnection {
 
     /// Sends a request whose response consists of files. Returns `None` if the server does not know the
     /// request.
-    async fn files(&mut self, request: &Request) -> Result<Option<FilesDecoder>, CallError> {
+    async fn files(&mut self, request: &Request) -> Result<Option<FilesDecoder>, RoundTripError> {
         self.push(request)?;
         self.send(false).await?;
         let header = self.next_header().await?;
@@ -483,12 +496,12 @@ impl ServerConnection {
                 self.received.advance(HEADER_SIZE);
                 Ok(Some(files))
             }
-            None => only_from_c(self.response().await).map(|()| None),
+            None => expect_unsupported(self.response().await).map(|()| None),
         }
     }
 
     /// Returns the next part of a response that consists of files.
-    pub(crate) async fn next_part(&mut self, files: &mut FilesDecoder) -> Result<FilesPart, CallError> {
+    pub(crate) async fn next_part(&mut self, files: &mut FilesDecoder) -> Result<FilesPart, RoundTripError> {
         loop {
             match files.next(&mut self.received).map_err(invalid)? {
                 FilesPart::Incomplete => {
@@ -496,7 +509,7 @@ impl ServerConnection {
                     self.fill(1).await.map_err(|error| lost(&error))?;
                 }
                 FilesPart::End => {
-                    self.phase = Phase::Ready;
+                    self.phase = RequestPhase::Ready;
                     return Ok(FilesPart::End);
                 }
                 part => return Ok(part),
@@ -505,12 +518,12 @@ impl ServerConnection {
     }
 
     /// Prepares a statement, and returns the number of its parameters.
-    pub(crate) async fn parameters(&mut self, sql: &str) -> Result<usize, CallError> {
+    pub(crate) async fn parameters(&mut self, sql: &str) -> Result<usize, RoundTripError> {
         Ok(self.prepared(sql).await?.params as usize)
     }
 
     /// Returns the prepared statement for `sql`, from the cache if possible.
-    async fn prepared(&mut self, sql: &str) -> Result<Prepared, CallError> {
+    async fn prepared(&mut self, sql: &str) -> Result<CachedStatement, RoundTripError> {
         match self.statements.iter().position(|(text, _)| **text == *sql) {
             Some(position) => {
                 self.statements[..=position].rotate_right(1);
@@ -520,7 +533,7 @@ impl ServerConnection {
                 // C dqlite 1.11 prepares statements before it has applied its log, so a new leader may not
                 // know a table yet (canonical/dqlite#210). It does apply the log before it executes a
                 // statement, so execute a dummy statement and try again.
-                Err(CallError::Refused(_)) if self.is_ready() && self.executions == 0 => {
+                Err(RoundTripError::Refused(_)) if self.is_ready() && self.executions == 0 => {
                     self.run_text("SELECT 1 WHERE 0").await?;
                     self.prepare_new(sql).await
                 }
@@ -529,7 +542,7 @@ impl ServerConnection {
         }
     }
 
-    async fn prepare_new(&mut self, sql: &str) -> Result<Prepared, CallError> {
+    async fn prepare_new(&mut self, sql: &str) -> Result<CachedStatement, RoundTripError> {
         refuse_nul(sql)?;
         if self.statements.len() >= CACHED_STATEMENTS_MAX {
             if let Some((_, oldest)) = self.statements.pop() {
@@ -545,20 +558,20 @@ impl ServerConnection {
         let text = Bytes::copy_from_slice(sql.as_bytes());
         // If the PREPARE cannot be encoded, the connection must count as unusable, because FINALIZE requests
         // may already be in the send buffer.
-        self.phase = Phase::Busy;
+        self.phase = RequestPhase::Busy;
         self.push(&Request::Prepare { db: 0, sql: text, schema: Schema::V0 })?;
         self.send(false).await?;
         for _ in finalized {
             let finalized = self.response().await;
             // The response to PREPARE is still outstanding.
-            self.phase = Phase::Busy;
+            self.phase = RequestPhase::Busy;
             finalized?;
         }
         let Stmt { id, params, .. } = match self.response().await? {
             Response::Stmt(stmt) => stmt,
-            other => return Err(CallError::unexpected(&other)),
+            other => return Err(RoundTripError::unexpected(&other)),
         };
-        let prepared = Prepared { id, params };
+        let prepared = CachedStatement { id, params };
         if sql.len() <= CACHED_TEXT_MAX {
             self.statements.insert(0, (sql.into(), prepared));
         } else {
@@ -568,7 +581,7 @@ impl ServerConnection {
     }
 
     /// Appends a request to the send buffer.
-    fn push(&mut self, request: &Request) -> Result<(), CallError> {
+    fn push(&mut self, request: &Request) -> Result<(), RoundTripError> {
         if let Request::Prepare { sql, .. } | Request::ExecSql(Sql { sql, .. }) = request {
             // Reserve the whole size at once. Otherwise the NUL after a long text would double the size of
             // the buffer.
@@ -593,24 +606,24 @@ impl ServerConnection {
     fn push_with(
         &mut self,
         encode: impl FnOnce(&mut BytesMut) -> Result<(), EncodeError>,
-    ) -> Result<(), CallError> {
+    ) -> Result<(), RoundTripError> {
         let start = self.out.len();
-        encode(&mut self.out).map_err(|error| CallError::Misuse(error.to_string()))?;
+        encode(&mut self.out).map_err(|error| RoundTripError::Misuse(error.to_string()))?;
         let size = (self.out.len() - start - HEADER_SIZE) as u64;
         if size > REQUEST_SIZE_MAX {
             // Replace the buffer, which would otherwise keep the memory of the oversized request.
             self.out = BytesMut::from(&self.out[..start]);
             let text = format!("the request has {size} bytes, and servers accept at most {REQUEST_SIZE_MAX}");
-            return Err(CallError::Misuse(text));
+            return Err(RoundTripError::Misuse(text));
         }
-        let header = self.out[start..].first_chunk().map(|header| Header::decode(*header));
-        self.executions += u64::from(header.is_some_and(Header::executes_sql));
+        let header = self.out[start..].first_chunk().map(|header| FrameHeader::decode(*header));
+        self.executions += u64::from(header.is_some_and(FrameHeader::executes_sql));
         Ok(())
     }
 
     /// Sends the buffered requests. `executes_sql` says whether the last of them executes SQL.
-    async fn send(&mut self, executes_sql: bool) -> Result<(), CallError> {
-        self.phase = Phase::Busy;
+    async fn send(&mut self, executes_sql: bool) -> Result<(), RoundTripError> {
+        self.phase = RequestPhase::Busy;
         self.sent = Sent::NoStatement;
         if executes_sql {
             self.has_failed = false;
@@ -634,13 +647,13 @@ impl ServerConnection {
 
     /// Sends one part of an already encoded request that executes no SQL.
     #[cfg(target_os = "linux")]
-    pub(crate) async fn send_part(&mut self, part: BytesMut) -> Result<(), CallError> {
+    pub(crate) async fn send_part(&mut self, part: BytesMut) -> Result<(), RoundTripError> {
         self.out.unsplit(part);
         self.send(false).await
     }
 
     /// Reads the next response, and processes the reports about the connection's state that precede it.
-    pub(crate) async fn response(&mut self) -> Result<Response, CallError> {
+    pub(crate) async fn response(&mut self) -> Result<Response, RoundTripError> {
         let response = loop {
             let (header, body) = self.frame().await.map_err(|error| lost(&error))?;
             if header.kind == ResponseType::Rows as u8 {
@@ -649,39 +662,39 @@ impl ServerConnection {
             match Response::decode(header, body, ClusterFormat::V1).map_err(invalid)? {
                 Response::State(state) => self.state = state,
                 Response::FailedAt(position) => self.failed_at = position.try_into().ok(),
-                Response::Seen(seen) => self.sight.note(seen),
+                Response::Seen(seen) => self.freshness.note(seen),
                 Response::Tracking(tracking) => self.tracking = Some(tracking),
                 response => break response,
             }
         };
         if self.has_sent_statement() && !self.options.reports_seen {
-            self.sight.note_unknown();
+            self.freshness.note_unknown();
         }
         if matches!(&response, Response::Rows(rows) if rows.end() == Some(RowsEnd::Part)) {
-            self.phase = Phase::SendingRows;
+            self.phase = RequestPhase::SendingRows;
             return Ok(response);
         }
-        self.phase = Phase::Ready;
+        self.phase = RequestPhase::Ready;
         self.used_at = Instant::now();
         if let Response::Result(result) = response {
             self.last_result = result;
         }
         let answer = refusal_as_error(response);
-        if let Err(CallError::Refused(error)) = &answer {
+        if let Err(RoundTripError::Refused(error)) = &answer {
             self.has_failed = true;
             if error.ends_connection() {
-                self.phase = Phase::Busy;
+                self.phase = RequestPhase::Busy;
             }
         }
-        if self.has_sent_statement() && !answer.as_ref().is_err_and(CallError::is_in_doubt) {
+        if self.has_sent_statement() && !answer.as_ref().is_err_and(RoundTripError::is_in_doubt) {
             self.sent = Sent::Statement(None);
         }
         answer
     }
 
     /// Decodes a frame of rows. Keeps its column names for the next frame, which usually has the same names.
-    fn rows(&mut self, body: Bytes) -> Result<Rows, CallError> {
-        let mut rows = Rows::decode_after(Reader::new(body), &self.columns).map_err(invalid)?;
+    fn rows(&mut self, body: Bytes) -> Result<ReceivedRows, RoundTripError> {
+        let mut rows = ReceivedRows::decode_after(Reader::new(body), &self.columns).map_err(invalid)?;
         if !Arc::ptr_eq(&rows.columns, &self.columns) {
             // Copy the names, because slices would keep the memory of the whole frame allocated.
             self.columns = rows.columns.iter().map(|name| Bytes::copy_from_slice(name)).collect();
@@ -690,11 +703,11 @@ impl ServerConnection {
         Ok(rows)
     }
 
-    async fn frame(&mut self) -> io::Result<(Header, Bytes)> {
+    async fn frame(&mut self) -> io::Result<(FrameHeader, Bytes)> {
         let (header, size) = loop {
             match first_frame(&self.received, RESPONSE_SIZE_MAX) {
-                Ok(Frame::Complete(header, size)) => break (header, size),
-                Ok(Frame::Missing(size)) => self.fill(size).await?,
+                Ok(FrameStatus::Complete(header, size)) => break (header, size),
+                Ok(FrameStatus::Missing(size)) => self.fill(size).await?,
                 Err(_) => return Err(io::Error::other("a response is too large")),
             }
         };

@@ -39,13 +39,13 @@ impl<T: Transport + 'static> AnyTransport for T {
     }
 }
 
-type Dialed = Pin<Box<dyn Future<Output = io::Result<Box<dyn AnyTransport>>> + Send>>;
+type DialFuture = Pin<Box<dyn Future<Output = io::Result<Box<dyn AnyTransport>>> + Send>>;
 
 /// Says how a client connects to the address of a server: with TCP, with TLS, or with a function of the
 /// application.
 #[derive(Clone)]
 pub struct Dialer {
-    dial: Arc<dyn Fn(String) -> Dialed + Send + Sync>,
+    dial: Arc<dyn Fn(String) -> DialFuture + Send + Sync>,
     /// Whether host names are resolved by [`resolver`]. A function of the application may give names a
     /// different meaning.
     uses_resolver: bool,
@@ -108,7 +108,7 @@ impl Dialer {
         S: Transport + 'static,
         F: Future<Output = io::Result<S>> + Send + 'static,
     {
-        let dial = move |address| -> Dialed {
+        let dial = move |address| -> DialFuture {
             let connecting = dial(address);
             Box::pin(async move { Ok(Box::new(connecting.await?) as Box<dyn AnyTransport>) })
         };

@@ -6,14 +6,14 @@
 //! * `connection` speaks the client protocol, and caches prepared statements.
 //! * `dial` opens the byte stream, with TCP, TLS or a function of the application.
 //! * `waiting` provides a byte stream with lower latency for callers that block, such as the C API.
-//! * `horizon` tracks the highest log index that the client has seen, so that reads from followers never go
-//!   back in time.
+//! * `seen_index` tracks the highest log index that the client has seen, so that reads from followers never
+//!   go back in time.
 //! * `clock` computes deadlines and sleeps between retries.
 
 mod clock;
 mod connection;
 mod dial;
-mod horizon;
+mod seen_index;
 mod waiting;
 
 pub use dial::{Dialer, Transport};
@@ -21,4 +21,4 @@ pub use waiting::WaitingStream;
 
 pub(crate) use clock::deadline_after;
 pub(crate) use connection::{ServerConnection, rows_in};
-pub(crate) use horizon::{Horizon, Sight};
+pub(crate) use seen_index::{FreshnessTracker, HighestSeen};

@@ -8,11 +8,11 @@
 //! Adding a statement never fails, so that calls can be chained. The batch remembers the first invalid
 //! statement, and reports it when the batch is committed.
 
-use super::error::{CallError, Error, SqlError};
+use super::error::{Error, RoundTripError, SqlError};
 use super::params::Params;
 use super::row::{Executed, Row, RowBatch};
-use super::sql::{Control, Kind, Outline};
-use super::statement::{BEGIN, Origin, Statement, Want, refuse_nul};
+use super::sql::{Control, SqlKind, SqlOutline};
+use super::statement::{BEGIN, OutgoingStatement, StatementOrigin, Want, refuse_nul};
 use super::value::Value;
 use crate::wire::response::ExecResult;
 
@@ -20,15 +20,15 @@ use crate::wire::response::ExecResult;
 /// one transaction, in one round trip.
 #[derive(Debug, Default)]
 pub struct Batch {
-    entries: Vec<Entry>,
+    entries: Vec<BatchEntry>,
     /// Position of the first invalid statement, and the reason why it is invalid.
     mistake: Option<(usize, String)>,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct BatchEntry {
     sql: String,
-    outline: Outline,
+    outline: SqlOutline,
     params: Vec<Value>,
     expected_changes: Option<u64>,
 }
@@ -99,7 +99,7 @@ impl Batch {
         params: &impl Params,
         expected_changes: Option<u64>,
     ) -> &mut Batch {
-        match Entry::new(sql, params, expected_changes) {
+        match BatchEntry::new(sql, params, expected_changes) {
             Ok(entry) => self.entries.push(entry),
             Err(error) => {
                 self.mistake.get_or_insert((self.entries.len(), error.to_string()));
@@ -110,21 +110,21 @@ impl Batch {
 
     /// Returns the statements to send, with BEGIN before them and COMMIT after them. Fails if an invalid
     /// statement was added.
-    pub(crate) fn statements(&self) -> Result<Vec<Statement<'_>>, BatchError> {
+    pub(crate) fn statements(&self) -> Result<Vec<OutgoingStatement<'_>>, BatchError> {
         if let Some((position, text)) = &self.mistake {
             return Err(BatchError { statement: Some(*position), error: Error::Misuse(text.clone()) });
         }
         let only_reads = self.entries.iter().all(|entry| entry.outline.only_reads);
         let mut statements = Vec::with_capacity(self.entries.len() + 2);
-        statements.push(Statement::implicit(if only_reads { "BEGIN" } else { BEGIN }, Want::Nothing));
-        statements.extend(self.entries.iter().map(|entry| Statement {
+        statements.push(OutgoingStatement::implicit(if only_reads { "BEGIN" } else { BEGIN }, Want::Nothing));
+        statements.extend(self.entries.iter().map(|entry| OutgoingStatement {
             params: &entry.params,
             want: Want::Everything,
-            origin: Origin::List,
+            origin: StatementOrigin::List,
             expected_changes: entry.expected_changes,
-            ..Statement::piece((&entry.sql, entry.outline))
+            ..OutgoingStatement::piece((&entry.sql, entry.outline))
         }));
-        statements.push(Statement::implicit("COMMIT", Want::Nothing));
+        statements.push(OutgoingStatement::implicit("COMMIT", Want::Nothing));
         Ok(statements)
     }
 
@@ -138,12 +138,12 @@ impl Batch {
     }
 
     /// Decodes the received results of all statements.
-    pub(crate) fn results(&self, received: Vec<Received>) -> Result<Vec<BatchResult>, BatchError> {
-        let decode = |(position, Received { rows, counters })| {
+    pub(crate) fn results(&self, received: Vec<ReceivedResult>) -> Result<Vec<BatchResult>, BatchError> {
+        let decode = |(position, ReceivedResult { rows, counters })| {
             let Executed { rows_affected, last_insert_id } = self.executed(position, counters);
             // Use `Error::Decode`, because that variant tells the application that the changes were
             // committed.
-            let invalid = |error: CallError| self.error(None, Error::Decode(format!("{error:?}")));
+            let invalid = |error: RoundTripError| self.error(None, Error::Decode(format!("{error:?}")));
             Ok(BatchResult { rows: rows.into_rows().map_err(invalid)?, rows_affected, last_insert_id })
         };
         received.into_iter().enumerate().map(decode).collect()
@@ -157,26 +157,26 @@ impl Batch {
     }
 }
 
-impl Entry {
-    fn new(sql: &str, params: &impl Params, expected_changes: Option<u64>) -> Result<Entry, Error> {
-        refuse_nul(sql).map_err(CallError::for_read)?;
+impl BatchEntry {
+    fn new(sql: &str, params: &impl Params, expected_changes: Option<u64>) -> Result<BatchEntry, Error> {
+        refuse_nul(sql).map_err(RoundTripError::for_read)?;
         let params = params.values(sql)?.into_owned();
-        let outline = Statement::new(sql, &params, Want::Everything).single()?.outline;
+        let outline = OutgoingStatement::new(sql, &params, Want::Everything).single()?.outline;
         let problem = if outline.control != Control::None {
             "a batch is one transaction already: leave out BEGIN, COMMIT and savepoints"
         } else if outline.keeps_state || outline.needs_autocommit {
             "it changes the connection, or cannot run in a transaction: execute it alone"
-        } else if expected_changes.is_some() && outline.kind != Kind::Change {
+        } else if expected_changes.is_some() && outline.kind != SqlKind::Change {
             "only an INSERT, UPDATE or DELETE can demand a number of changed rows"
         } else {
-            return Ok(Entry { sql: sql.into(), outline, params, expected_changes });
+            return Ok(BatchEntry { sql: sql.into(), outline, params, expected_changes });
         };
         Err(Error::Misuse(problem.into()))
     }
 }
 
 /// Undecoded rows of one statement, with the row id and the change count after that statement.
-pub(crate) struct Received {
+pub(crate) struct ReceivedResult {
     pub(crate) rows: RowBatch,
     pub(crate) counters: ExecResult,
 }

@@ -17,33 +17,33 @@ use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
 
 use super::error::Error;
 use super::types;
-use super::value::{Cell, Value};
+use super::value::{Value, WireCell};
 
 /// Newtype name with which [`Value`] asks a row for its only column. A plain `deserialize_any` would present
 /// the row as a map of its columns.
 const ANY_VALUE: &str = "dqlite::Value";
 
 /// Converts a whole row to a `T`.
-pub(super) fn row<T: DeserializeOwned>(names: &[Bytes], cells: &[Cell]) -> Result<T, Error> {
+pub(super) fn row<T: DeserializeOwned>(names: &[Bytes], cells: &[WireCell]) -> Result<T, Error> {
     T::deserialize(RowDeserializer { names, cells }).map_err(|problem| match (problem, names) {
-        (Problem::MissingField(field), _) => {
+        (RowDecodeError::MissingField(field), _) => {
             let names: Vec<_> = names.iter().map(|name| String::from_utf8_lossy(name)).collect();
             Error::Decode(format!("missing field `{field}`; the columns are {}", names.join(", ")))
         }
-        (problem @ Problem::Value(_), [name]) => Error::Decode(problem.in_column(name).to_string()),
+        (problem @ RowDecodeError::Value(_), [name]) => Error::Decode(problem.in_column(name).to_string()),
         (problem, _) => Error::Decode(problem.to_string()),
     })
 }
 
 /// Converts the value of one column to a `T`.
-pub(super) fn column<T: DeserializeOwned>(name: &[u8], cell: &Cell) -> Result<T, Error> {
+pub(super) fn column<T: DeserializeOwned>(name: &[u8], cell: &WireCell) -> Result<T, Error> {
     let value = T::deserialize(CellDeserializer::new(cell));
     value.map_err(|problem| Error::Decode(problem.in_column(name).to_string()))
 }
 
 /// Deserialization error: a value does not fit the requested type.
 #[derive(Debug, thiserror::Error)]
-enum Problem {
+enum RowDecodeError {
     #[error("{0}")]
     Value(String),
     #[error("missing field `{0}`")]
@@ -53,19 +53,19 @@ enum Problem {
     Placed(String),
 }
 
-impl Problem {
-    fn in_column(self, name: &[u8]) -> Problem {
-        Problem::Placed(format!("column {}: {self}", String::from_utf8_lossy(name)))
+impl RowDecodeError {
+    fn in_column(self, name: &[u8]) -> RowDecodeError {
+        RowDecodeError::Placed(format!("column {}: {self}", String::from_utf8_lossy(name)))
     }
 }
 
-impl serde::de::Error for Problem {
-    fn custom<T: fmt::Display>(text: T) -> Problem {
-        Problem::Value(text.to_string())
+impl serde::de::Error for RowDecodeError {
+    fn custom<T: fmt::Display>(text: T) -> RowDecodeError {
+        RowDecodeError::Value(text.to_string())
     }
 
-    fn missing_field(field: &'static str) -> Problem {
-        Problem::MissingField(field)
+    fn missing_field(field: &'static str) -> RowDecodeError {
+        RowDecodeError::MissingField(field)
     }
 }
 
@@ -73,14 +73,14 @@ impl serde::de::Error for Problem {
 #[derive(Clone, Copy)]
 struct RowDeserializer<'a> {
     names: &'a [Bytes],
-    cells: &'a [Cell],
+    cells: &'a [WireCell],
 }
 
 impl<'a> RowDeserializer<'a> {
-    fn only_cell(self) -> Result<CellDeserializer<'a>, Problem> {
+    fn only_cell(self) -> Result<CellDeserializer<'a>, RowDecodeError> {
         match self.cells {
             [cell] => Ok(CellDeserializer::new(cell)),
-            cells => Err(Problem::Placed(format!(
+            cells => Err(RowDecodeError::Placed(format!(
                 "a row of {} columns is no single value: use a tuple or a struct",
                 cells.len()
             ))),
@@ -99,20 +99,20 @@ impl<'a> RowDeserializer<'a> {
             return self.cells.len() == 1;
         }
         types::is::<T, Vec<u8>>()
-            && matches!(self.cells, [Cell::Blob(_) | Cell::Text(_) | Cell::SizedText(_)])
+            && matches!(self.cells, [WireCell::Blob(_) | WireCell::Text(_) | WireCell::SizedText(_)])
     }
 
-    fn columns(&self) -> Columns<'a> {
-        Columns { row: *self, next: 0, keeps_text: false }
+    fn columns(&self) -> ColumnAccess<'a> {
+        ColumnAccess { row: *self, next: 0, keeps_text: false }
     }
 
     /// Returns the columns for deserializing the map or sequence `T`. If the elements of `T` are
     /// `serde_json::Value`s, nothing says which columns contain JSON, so text is not parsed.
     #[cfg_attr(not(feature = "serde_json"), allow(clippy::extra_unused_type_parameters))]
-    fn columns_for<T>(&self) -> Columns<'a> {
+    fn columns_for<T>(&self) -> ColumnAccess<'a> {
         #[cfg(feature = "serde_json")]
         if types::json::contains_any::<T>() {
-            return Columns { keeps_text: true, ..self.columns() };
+            return ColumnAccess { keeps_text: true, ..self.columns() };
         }
         self.columns()
     }
@@ -120,16 +120,16 @@ impl<'a> RowDeserializer<'a> {
 
 macro_rules! from_only_cell {
     ($($method:ident)*) => {
-        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowDecodeError> {
             self.only_cell()?.$method(visitor)
         })*
     };
 }
 
 impl<'de> Deserializer<'de> for RowDeserializer<'_> {
-    type Error = Problem;
+    type Error = RowDecodeError;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowDecodeError> {
         match self.is_one_value::<V::Value>() {
             true => self.only_cell()?.deserialize_any(visitor),
             false => visitor.visit_map(self.columns_for::<V::Value>()),
@@ -141,23 +141,23 @@ impl<'de> Deserializer<'de> for RowDeserializer<'_> {
         _: &'static str,
         _: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Problem> {
+    ) -> Result<V::Value, RowDecodeError> {
         visitor.visit_map(self.columns())
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowDecodeError> {
         match self.is_one_value::<V::Value>() {
             true => self.only_cell()?.deserialize_seq(visitor),
             false => visitor.visit_seq(self.columns_for::<V::Value>()),
         }
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Problem> {
+    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, RowDecodeError> {
         if self.is_one_value::<V::Value>() {
             return self.only_cell()?.deserialize_tuple(len, visitor);
         }
         if len != self.cells.len() {
-            return Err(Problem::Placed(format!(
+            return Err(RowDecodeError::Placed(format!(
                 "the row has {} columns, the tuple {len}",
                 self.cells.len()
             )));
@@ -170,7 +170,7 @@ impl<'de> Deserializer<'de> for RowDeserializer<'_> {
         _: &'static str,
         len: usize,
         visitor: V,
-    ) -> Result<V::Value, Problem> {
+    ) -> Result<V::Value, RowDecodeError> {
         self.deserialize_tuple(len, visitor)
     }
 
@@ -178,7 +178,7 @@ impl<'de> Deserializer<'de> for RowDeserializer<'_> {
         self,
         name: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Problem> {
+    ) -> Result<V::Value, RowDecodeError> {
         match name {
             ANY_VALUE => visitor.visit_newtype_struct(self.only_cell()?),
             _ => visitor.visit_newtype_struct(self),
@@ -190,7 +190,7 @@ impl<'de> Deserializer<'de> for RowDeserializer<'_> {
         name: &'static str,
         variants: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Problem> {
+    ) -> Result<V::Value, RowDecodeError> {
         self.only_cell()?.deserialize_enum(name, variants, visitor)
     }
 
@@ -205,16 +205,19 @@ impl<'de> Deserializer<'de> for RowDeserializer<'_> {
 }
 
 /// Presents the columns of a row to `serde`, as a sequence or as a map.
-struct Columns<'a> {
+struct ColumnAccess<'a> {
     row: RowDeserializer<'a>,
     next: usize,
     keeps_text: bool,
 }
 
-impl<'de> SeqAccess<'de> for Columns<'_> {
-    type Error = Problem;
+impl<'de> SeqAccess<'de> for ColumnAccess<'_> {
+    type Error = RowDecodeError;
 
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Problem> {
+    fn next_element_seed<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+    ) -> Result<Option<T::Value>, RowDecodeError> {
         let Some(cell) = self.row.cells.get(self.next) else { return Ok(None) };
         let name = &self.row.names[self.next];
         self.next += 1;
@@ -228,49 +231,58 @@ impl<'de> SeqAccess<'de> for Columns<'_> {
     }
 }
 
-impl<'de> MapAccess<'de> for Columns<'_> {
-    type Error = Problem;
+impl<'de> MapAccess<'de> for ColumnAccess<'_> {
+    type Error = RowDecodeError;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Problem> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, RowDecodeError> {
         let Some(name) = self.row.names.get(self.next) else { return Ok(None) };
         seed.deserialize(String::from_utf8_lossy(name).into_deserializer()).map(Some)
     }
 
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Problem> {
-        self.next_element_seed(seed)?.ok_or_else(|| Problem::Placed("a value without a key".into()))
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, RowDecodeError> {
+        self.next_element_seed(seed)?.ok_or_else(|| RowDecodeError::Placed("a value without a key".into()))
     }
 }
 
 /// Deserializer for the value of one column. If the flag is set, text stays a string even when a
 /// `serde_json::Value` is requested.
-struct CellDeserializer<'a>(&'a Cell, #[cfg_attr(not(feature = "serde_json"), allow(dead_code))] bool);
+struct CellDeserializer<'a>(&'a WireCell, #[cfg_attr(not(feature = "serde_json"), allow(dead_code))] bool);
 
 impl<'a> CellDeserializer<'a> {
-    fn new(cell: &'a Cell) -> CellDeserializer<'a> {
+    fn new(cell: &'a WireCell) -> CellDeserializer<'a> {
         CellDeserializer(cell, false)
     }
 
-    fn visit_stored<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+    fn visit_stored<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowDecodeError> {
         match self.0 {
             _ if self.is_null() => visitor.visit_unit(),
-            Cell::Integer(n) | Cell::UnixTime(n) | Cell::Boolean(n) => visitor.visit_i64(*n),
-            Cell::Float(x) => visitor.visit_f64(*x),
-            Cell::Text(text) | Cell::SizedText(text) | Cell::Iso8601(text) => match std::str::from_utf8(text)
-            {
-                Ok(text) => visitor.visit_str(text),
-                Err(_) => Err(Problem::Value("the text is not valid UTF-8: read it as bytes".into())),
-            },
-            Cell::Blob(blob) => visitor.visit_bytes(blob),
-            Cell::Null | Cell::NullBoolean => visitor.visit_unit(),
+            WireCell::Integer(n) | WireCell::UnixTime(n) | WireCell::Boolean(n) => visitor.visit_i64(*n),
+            WireCell::Float(x) => visitor.visit_f64(*x),
+            WireCell::Text(text) | WireCell::SizedText(text) | WireCell::Iso8601(text) => {
+                match std::str::from_utf8(text) {
+                    Ok(text) => visitor.visit_str(text),
+                    Err(_) => {
+                        Err(RowDecodeError::Value("the text is not valid UTF-8: read it as bytes".into()))
+                    }
+                }
+            }
+            WireCell::Blob(blob) => visitor.visit_bytes(blob),
+            WireCell::Null | WireCell::NullBoolean => visitor.visit_unit(),
         }
     }
 
     /// Parses the value as JSON, and passes the result to the visitor. Passes the value unchanged if it is
     /// neither text nor a blob, or without the feature `serde_json`.
-    fn visit_json<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+    fn visit_json<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowDecodeError> {
         #[cfg(feature = "serde_json")]
         if let Some(json) = types::json::parse(self.0) {
-            return json.map_err(Problem::Value)?.deserialize_any(visitor).map_err(serde::de::Error::custom);
+            return json
+                .map_err(RowDecodeError::Value)?
+                .deserialize_any(visitor)
+                .map_err(serde::de::Error::custom);
         }
         self.visit_stored(visitor)
     }
@@ -279,9 +291,10 @@ impl<'a> CellDeserializer<'a> {
     fn bytes(&self) -> Option<&'a [u8]> {
         match self.0 {
             _ if self.is_null() => None,
-            Cell::Text(bytes) | Cell::SizedText(bytes) | Cell::Iso8601(bytes) | Cell::Blob(bytes) => {
-                Some(bytes)
-            }
+            WireCell::Text(bytes)
+            | WireCell::SizedText(bytes)
+            | WireCell::Iso8601(bytes)
+            | WireCell::Blob(bytes) => Some(bytes),
             _ => None,
         }
     }
@@ -289,8 +302,8 @@ impl<'a> CellDeserializer<'a> {
     /// Whether the value is NULL. In a date column, the protocol sends NULL as empty text.
     fn is_null(&self) -> bool {
         match self.0 {
-            Cell::Null | Cell::NullBoolean => true,
-            Cell::Iso8601(text) => text.is_empty(),
+            WireCell::Null | WireCell::NullBoolean => true,
+            WireCell::Iso8601(text) => text.is_empty(),
             _ => false,
         }
     }
@@ -299,7 +312,7 @@ impl<'a> CellDeserializer<'a> {
 /// If `T` is a date or time type of chrono or jiff, returns the cell's value in the text format that `T`
 /// deserializes from. Returns `None` for other types, and if the value does not fit.
 #[cfg(any(feature = "chrono", feature = "jiff"))]
-fn time_as_text<T>(cell: &Cell) -> Option<String> {
+fn time_as_text<T>(cell: &WireCell) -> Option<String> {
     let forms = [
         #[cfg(feature = "chrono")]
         types::chrono::form::<T>(),
@@ -307,16 +320,16 @@ fn time_as_text<T>(cell: &Cell) -> Option<String> {
         types::jiff::form::<T>(),
     ];
     let form = forms.into_iter().flatten().next()?;
-    types::moment::Moment::of(cell, form).map(|moment| moment.text(form))
+    types::moment::ParsedDateTime::of(cell, form).map(|moment| moment.text(form))
 }
 
 /// Implements the methods for numeric types, which read NULL in a BOOLEAN column as 0. C dqlite sends 0 in
 /// that case, and applications rely on it.
 macro_rules! numbers {
     ($($method:ident)*) => {
-        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowDecodeError> {
             match self.0 {
-                Cell::NullBoolean => visitor.visit_i64(0),
+                WireCell::NullBoolean => visitor.visit_i64(0),
                 _ => self.deserialize_any(visitor),
             }
         })*
@@ -324,9 +337,9 @@ macro_rules! numbers {
 }
 
 impl<'de> Deserializer<'de> for CellDeserializer<'_> {
-    type Error = Problem;
+    type Error = RowDecodeError;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowDecodeError> {
         #[cfg(feature = "serde_json")]
         if types::json::is_any::<V::Value>() && !self.1 {
             return self.visit_json(visitor);
@@ -338,7 +351,7 @@ impl<'de> Deserializer<'de> for CellDeserializer<'_> {
         self.visit_stored(visitor)
     }
 
-    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowDecodeError> {
         #[cfg(any(feature = "chrono", feature = "jiff"))]
         if let Some(text) = time_as_text::<V::Value>(self.0) {
             return visitor.visit_str(&text);
@@ -346,7 +359,7 @@ impl<'de> Deserializer<'de> for CellDeserializer<'_> {
         self.visit_stored(visitor)
     }
 
-    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowDecodeError> {
         self.visit_json(visitor)
     }
 
@@ -355,36 +368,36 @@ impl<'de> Deserializer<'de> for CellDeserializer<'_> {
         _: &'static str,
         _: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Problem> {
+    ) -> Result<V::Value, RowDecodeError> {
         self.visit_json(visitor)
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowDecodeError> {
         if self.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
     }
 
-    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowDecodeError> {
         match self.0 {
-            Cell::Integer(n) | Cell::Boolean(n) => visitor.visit_bool(*n != 0),
-            Cell::NullBoolean => visitor.visit_bool(false),
+            WireCell::Integer(n) | WireCell::Boolean(n) => visitor.visit_bool(*n != 0),
+            WireCell::NullBoolean => visitor.visit_bool(false),
             _ => self.deserialize_any(visitor),
         }
     }
 
-    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowDecodeError> {
         match self.bytes() {
             Some(bytes) => visitor.visit_bytes(bytes),
             None => self.deserialize_any(visitor),
         }
     }
 
-    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowDecodeError> {
         self.deserialize_bytes(visitor)
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowDecodeError> {
         #[cfg(feature = "serde_json")]
-        if types::json::is_list::<V::Value>() && matches!(self.0, Cell::Text(_)) {
+        if types::json::is_list::<V::Value>() && matches!(self.0, WireCell::Text(_)) {
             return self.visit_json(visitor);
         }
         match self.bytes() {
@@ -393,7 +406,7 @@ impl<'de> Deserializer<'de> for CellDeserializer<'_> {
         }
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Problem> {
+    fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, RowDecodeError> {
         // The types of the crate `time` ask for a tuple of numbers. They must not be given the bytes of a
         // text as those numbers.
         #[cfg(feature = "time")]
@@ -407,7 +420,7 @@ impl<'de> Deserializer<'de> for CellDeserializer<'_> {
         self,
         _: &'static str,
         visitor: V,
-    ) -> Result<V::Value, Problem> {
+    ) -> Result<V::Value, RowDecodeError> {
         visitor.visit_newtype_struct(self)
     }
 
@@ -416,9 +429,9 @@ impl<'de> Deserializer<'de> for CellDeserializer<'_> {
         name: &'static str,
         variants: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Problem> {
+    ) -> Result<V::Value, RowDecodeError> {
         match self.0 {
-            Cell::Text(text) => {
+            WireCell::Text(text) => {
                 String::from_utf8_lossy(text).into_deserializer().deserialize_enum(name, variants, visitor)
             }
             _ => self.deserialize_any(visitor),
@@ -439,7 +452,7 @@ impl<'de> Deserializer<'de> for CellDeserializer<'_> {
 /// the text `[1,2]`, read as a `Vec<i64>`, would silently yield its character codes.
 struct Byte(u8);
 
-impl IntoDeserializer<'_, Problem> for Byte {
+impl IntoDeserializer<'_, RowDecodeError> for Byte {
     type Deserializer = Byte;
 
     fn into_deserializer(self) -> Byte {
@@ -449,17 +462,17 @@ impl IntoDeserializer<'_, Problem> for Byte {
 
 macro_rules! wider_numbers {
     ($($method:ident)*) => {
-        $(fn $method<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Problem> {
+        $(fn $method<V: Visitor<'de>>(self, _: V) -> Result<V::Value, RowDecodeError> {
             let remedy = "read it as Vec<u8>, or JSON from text with the feature serde_json";
-            Err(Problem::Value(format!("the value is a list of bytes: {remedy}")))
+            Err(RowDecodeError::Value(format!("the value is a list of bytes: {remedy}")))
         })*
     };
 }
 
 impl<'de> Deserializer<'de> for Byte {
-    type Error = Problem;
+    type Error = RowDecodeError;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowDecodeError> {
         visitor.visit_u8(self.0)
     }
 

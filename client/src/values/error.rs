@@ -5,12 +5,13 @@
 //! while its response is lost, and repeating it would apply it twice. So the public [`Error`] distinguishes
 //! calls that have certainly committed nothing, and are safe to retry, from calls whose outcome is unknown.
 //!
-//! Internally, [`CallError`] describes the failure of one request on one connection: the request was not
-//! sent, was sent without a response, or was refused. `CallError::for_write` and `CallError::for_read`
-//! convert it to an `Error`, depending on whether the request could have committed anything.
+//! Internally, [`RoundTripError`] describes the failure of one request on one connection: the request was not
+//! sent, was sent without a response, or was refused. `RoundTripError::for_write` and
+//! `RoundTripError::for_read` convert it to an `Error`, depending on whether the request could have committed
+//! anything.
 
 use crate::wire::failure::{self, CODE_NOT_LEADER};
-use crate::wire::permission::Need;
+use crate::wire::permission::RequiredRight;
 use crate::wire::response::Response;
 use crate::wire::result_code::int::{
     ABORT, ABORT_ROLLBACK, BUSY, INTERRUPT, IOERR, LOCKED, NOTFOUND, READONLY,
@@ -196,7 +197,7 @@ impl Error {
 
 /// Failure of a request on one connection.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CallError {
+pub(crate) enum RoundTripError {
     /// The request has had no effect. Either the server has not received it completely, or a leader has
     /// confirmed that it is not committed.
     #[error(transparent)]
@@ -289,34 +290,34 @@ impl SqlError {
     }
 }
 
-impl CallError {
+impl RoundTripError {
     /// Returns the error for a response of the wrong type.
-    pub(crate) fn unexpected(response: &Response) -> CallError {
+    pub(crate) fn unexpected(response: &Response) -> RoundTripError {
         let name = format!("{response:?}");
         let name = name.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default();
-        CallError::lost(format!("the server sent an unexpected response ({name})"))
+        RoundTripError::lost(format!("the server sent an unexpected response ({name})"))
     }
 
     /// Returns the error for a connection that has failed after the request was sent.
-    pub(crate) fn lost(text: impl Into<String>) -> CallError {
-        CallError::Lost(Cause::Connection(text.into()))
+    pub(crate) fn lost(text: impl Into<String>) -> RoundTripError {
+        RoundTripError::Lost(Cause::Connection(text.into()))
     }
 
     /// Returns the error for a connection that has failed before the request was sent.
-    pub(crate) fn not_sent(text: impl Into<String>) -> CallError {
-        CallError::NotSent(Cause::Connection(text.into()))
+    pub(crate) fn not_sent(text: impl Into<String>) -> RoundTripError {
+        RoundTripError::NotSent(Cause::Connection(text.into()))
     }
 
     /// Whether the server has responded with the well-known failure `failure`.
     pub(crate) fn says(&self, failure: failure::Failure) -> bool {
-        matches!(self, CallError::Refused(error) if error.says(failure))
+        matches!(self, RoundTripError::Refused(error) if error.says(failure))
     }
 
     /// Adds the right that the request needs to a NOT_PERMITTED failure that does not name it.
-    pub(crate) fn naming(self, need: Need<'_>) -> CallError {
+    pub(crate) fn naming(self, need: RequiredRight<'_>) -> RoundTripError {
         match self {
-            CallError::Refused(error) if error.message == failure::NOT_PERMITTED.text => {
-                CallError::Refused(SqlError::new(failure::NOT_PERMITTED.code, need.refusal().as_bytes()))
+            RoundTripError::Refused(error) if error.message == failure::NOT_PERMITTED.text => {
+                RoundTripError::Refused(SqlError::new(failure::NOT_PERMITTED.code, need.refusal().as_bytes()))
             }
             other => other,
         }
@@ -331,18 +332,20 @@ impl CallError {
     /// Whether the request may have been committed in spite of the error.
     pub(crate) fn is_in_doubt(&self) -> bool {
         match self {
-            CallError::Lost(_) => true,
-            CallError::Refused(error) => error.is_ambiguous(),
-            CallError::NotSent(_) | CallError::Misuse(_) => false,
+            RoundTripError::Lost(_) => true,
+            RoundTripError::Refused(error) => error.is_ambiguous(),
+            RoundTripError::NotSent(_) | RoundTripError::Misuse(_) => false,
         }
     }
 
     /// Converts the error into one that says that the statement has had no effect. Use this where that is
     /// certain, for example if the failed request was only a preparation for the statement.
-    pub(crate) fn before_execution(self) -> CallError {
+    pub(crate) fn before_execution(self) -> RoundTripError {
         match self {
-            CallError::Lost(cause) => CallError::NotSent(cause),
-            CallError::Refused(error) if error.is_ambiguous() => CallError::NotSent(Cause::Refused(error)),
+            RoundTripError::Lost(cause) => RoundTripError::NotSent(cause),
+            RoundTripError::Refused(error) if error.is_ambiguous() => {
+                RoundTripError::NotSent(Cause::Refused(error))
+            }
             error => error,
         }
     }
@@ -350,12 +353,14 @@ impl CallError {
     /// Converts the error for the application, for a request that can commit.
     pub(crate) fn for_write(self) -> Error {
         match self {
-            CallError::NotSent(cause) => Error::NotCommitted(cause),
-            CallError::Lost(cause) => Error::Unknown(cause),
-            CallError::Refused(error) if error.is_ambiguous() => Error::Unknown(Cause::Refused(error)),
-            CallError::Refused(error) if error.is_temporary() => Error::NotCommitted(Cause::Refused(error)),
-            CallError::Refused(error) => Error::Sql(error),
-            CallError::Misuse(problem) => Error::Misuse(problem),
+            RoundTripError::NotSent(cause) => Error::NotCommitted(cause),
+            RoundTripError::Lost(cause) => Error::Unknown(cause),
+            RoundTripError::Refused(error) if error.is_ambiguous() => Error::Unknown(Cause::Refused(error)),
+            RoundTripError::Refused(error) if error.is_temporary() => {
+                Error::NotCommitted(Cause::Refused(error))
+            }
+            RoundTripError::Refused(error) => Error::Sql(error),
+            RoundTripError::Misuse(problem) => Error::Misuse(problem),
         }
     }
 
@@ -374,7 +379,7 @@ mod tests {
     use super::*;
 
     fn refused(failure: failure::Failure) -> Error {
-        CallError::Refused(SqlError::new(failure.code, failure.text.as_bytes())).for_write()
+        RoundTripError::Refused(SqlError::new(failure.code, failure.text.as_bytes())).for_write()
     }
 
     #[test]
@@ -396,8 +401,8 @@ mod tests {
 
     #[test]
     fn a_lost_request_is_unknown_for_a_write_and_harmless_for_a_read() {
-        assert!(matches!(CallError::Lost(Cause::Timeout).for_write(), Error::Unknown(_)));
-        assert!(matches!(CallError::Lost(Cause::Timeout).for_read(), Error::NotCommitted(_)));
-        assert!(matches!(CallError::NotSent(Cause::Timeout).for_write(), Error::NotCommitted(_)));
+        assert!(matches!(RoundTripError::Lost(Cause::Timeout).for_write(), Error::Unknown(_)));
+        assert!(matches!(RoundTripError::Lost(Cause::Timeout).for_read(), Error::NotCommitted(_)));
+        assert!(matches!(RoundTripError::NotSent(Cause::Timeout).for_write(), Error::NotCommitted(_)));
     }
 }

@@ -30,10 +30,10 @@ pub use row::{ColumnIndex, Executed, Row};
 pub use server::Server;
 #[cfg(feature = "serde_json")]
 pub use types::json::Json;
-pub use value::{Cell, ToValue, Value};
+pub use value::{ToValue, Value, WireCell};
 
-pub(crate) use batch::Received;
-pub(crate) use error::CallError;
+pub(crate) use batch::ReceivedResult;
+pub(crate) use error::RoundTripError;
 pub(crate) use row::{RowBatch, at_most_one};
-pub(crate) use statement::{BEGIN, Origin, Statement, Want, refuse_nul};
+pub(crate) use statement::{BEGIN, OutgoingStatement, StatementOrigin, Want, refuse_nul};
 pub(crate) use value::refuse_nul_values;

@@ -14,10 +14,10 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::decode;
-use super::error::{CallError, Error};
-use super::value::Cell;
+use super::error::{Error, RoundTripError};
+use super::value::WireCell;
 use crate::wire::response::ExecResult;
-use crate::wire::rows::{Rows, RowsEnd, RowsStep};
+use crate::wire::rows::{ReceivedRows, RowsEnd, RowsStep};
 
 /// Result of a statement that returns no rows, such as an INSERT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl From<ExecResult> for Executed {
 #[derive(Clone)]
 pub struct Row {
     columns: Arc<[Bytes]>,
-    cells: Vec<Cell>,
+    cells: Vec<WireCell>,
 }
 
 /// Buffer for the received frames of a result, from which rows are read one at a time. It is empty for a
@@ -47,14 +47,14 @@ pub struct Row {
 #[derive(Default)]
 pub(crate) struct RowBatch {
     /// Frame from which the next row is read. Most results have only this frame, and so allocate no queue.
-    current: Option<Rows>,
-    queued: VecDeque<Rows>,
+    current: Option<ReceivedRows>,
+    queued: VecDeque<ReceivedRows>,
     size: usize,
 }
 
 impl RowBatch {
     /// Appends the next frame of the result.
-    pub(crate) fn push(&mut self, frame: Rows) {
+    pub(crate) fn push(&mut self, frame: ReceivedRows) {
         self.size += frame.size();
         match self.current {
             None => self.current = Some(frame),
@@ -79,7 +79,7 @@ impl RowBatch {
     }
 
     /// Returns the next row, or `None` if all rows received so far have been read.
-    pub(crate) fn next(&mut self) -> Result<Option<Row>, CallError> {
+    pub(crate) fn next(&mut self) -> Result<Option<Row>, RoundTripError> {
         let Some(current) = &mut self.current else { return Ok(None) };
         let mut cells = Vec::new();
         loop {
@@ -90,20 +90,20 @@ impl RowBatch {
                     None => return Ok(None),
                 },
                 Err(error) => {
-                    return Err(CallError::lost(format!("a row of the server is invalid: {error}")));
+                    return Err(RoundTripError::lost(format!("a row of the server is invalid: {error}")));
                 }
             }
         }
     }
 
     /// Decodes all remaining rows that have been received.
-    pub(crate) fn into_rows(mut self) -> Result<Vec<Row>, CallError> {
+    pub(crate) fn into_rows(mut self) -> Result<Vec<Row>, RoundTripError> {
         std::iter::from_fn(|| self.next().transpose()).collect()
     }
 }
 
-impl From<Rows> for RowBatch {
-    fn from(frame: Rows) -> RowBatch {
+impl From<ReceivedRows> for RowBatch {
+    fn from(frame: ReceivedRows) -> RowBatch {
         RowBatch { size: frame.size(), current: Some(frame), queued: VecDeque::new() }
     }
 }
@@ -140,7 +140,7 @@ impl Row {
 
     /// Returns the values in their protocol representation.
     #[doc(hidden)]
-    pub fn cells(&self) -> &[Cell] {
+    pub fn cells(&self) -> &[WireCell] {
         &self.cells
     }
 
@@ -183,7 +183,7 @@ impl Row {
     /// value is not a blob.
     pub fn blob(&self, column: impl ColumnIndex) -> Option<Bytes> {
         match &self.cells[column.find(self)?] {
-            Cell::Blob(blob) => Some(blob.clone()),
+            WireCell::Blob(blob) => Some(blob.clone()),
             _ => None,
         }
     }
@@ -192,8 +192,8 @@ impl Row {
     /// `None` if the column does not exist or its value is not text.
     pub fn text_bytes(&self, column: impl ColumnIndex) -> Option<Bytes> {
         match &self.cells[column.find(self)?] {
-            Cell::Iso8601(text) if text.is_empty() => None,
-            Cell::Text(text) | Cell::Iso8601(text) => Some(text.clone()),
+            WireCell::Iso8601(text) if text.is_empty() => None,
+            WireCell::Text(text) | WireCell::Iso8601(text) => Some(text.clone()),
             _ => None,
         }
     }
@@ -202,7 +202,7 @@ impl Row {
     pub fn is_boolean(&self, column: impl ColumnIndex) -> bool {
         column
             .find(self)
-            .is_some_and(|index| matches!(self.cells[index], Cell::Boolean(_) | Cell::NullBoolean))
+            .is_some_and(|index| matches!(self.cells[index], WireCell::Boolean(_) | WireCell::NullBoolean))
     }
 
     /// Returns whether the column was declared as DATE, DATETIME or TIMESTAMP and its value is a date: either
@@ -210,7 +210,7 @@ impl Row {
     pub fn is_date(&self, column: impl ColumnIndex) -> bool {
         column
             .find(self)
-            .is_some_and(|index| matches!(self.cells[index], Cell::Iso8601(_) | Cell::UnixTime(_)))
+            .is_some_and(|index| matches!(self.cells[index], WireCell::Iso8601(_) | WireCell::UnixTime(_)))
     }
 
     /// Converts the whole row to a `T`.
@@ -251,7 +251,7 @@ mod tests {
     use super::*;
     use crate::Value;
 
-    fn row(cells: Vec<Cell>) -> Row {
+    fn row(cells: Vec<WireCell>) -> Row {
         let names = ["id", "name", "data", "at"];
         let columns = names[..cells.len()].iter().map(|name| Bytes::from_static(name.as_bytes())).collect();
         Row { columns, cells }
@@ -259,7 +259,12 @@ mod tests {
 
     fn full() -> Row {
         let text = |text: &'static str| Bytes::from_static(text.as_bytes());
-        row(vec![Cell::Integer(7), Cell::Text(text("Ada")), Cell::Blob(text("\0")), Cell::Iso8601(text(""))])
+        row(vec![
+            WireCell::Integer(7),
+            WireCell::Text(text("Ada")),
+            WireCell::Blob(text("\0")),
+            WireCell::Iso8601(text("")),
+        ])
     }
 
     #[derive(Debug, PartialEq, Deserialize)]
@@ -275,8 +280,8 @@ mod tests {
         assert_eq!(full().to::<Person>().unwrap(), expected);
         let tuple: (i64, String, Vec<u8>, Option<String>) = full().to().unwrap();
         assert_eq!(tuple, (7, "Ada".into(), vec![0], None));
-        assert!(row(vec![Cell::Integer(1)]).to::<bool>().unwrap());
-        assert_eq!(row(vec![Cell::Null]).to::<Option<i64>>().unwrap(), None);
+        assert!(row(vec![WireCell::Integer(1)]).to::<bool>().unwrap());
+        assert_eq!(row(vec![WireCell::Null]).to::<Option<i64>>().unwrap(), None);
         assert_eq!(full().get::<Value>("name").unwrap(), Value::Text("Ada".into()));
         assert_eq!(full().blob(2).unwrap(), [0][..]);
     }
@@ -287,9 +292,9 @@ mod tests {
         assert!(text(full().get("name")).starts_with("column name: invalid type: string \"Ada\""));
         assert_eq!(text(full().get("age")), "the result has no column age");
         assert_eq!(text(full().get(9)), "the result has no column 9");
-        assert!(text(row(vec![Cell::Integer(256)]).get(0)).contains("integer `256`, expected u8"));
+        assert!(text(row(vec![WireCell::Integer(256)]).get(0)).contains("integer `256`, expected u8"));
         assert!(text(full().to()).contains("a row of 4 columns is no single value"));
-        let name = || Row { columns: ["name".into()].into(), cells: vec![Cell::Text("Ada".into())] };
+        let name = || Row { columns: ["name".into()].into(), cells: vec![WireCell::Text("Ada".into())] };
         assert!(text(name().to()).starts_with("column name: invalid type"));
         let tuple = full().to::<(u8, u8, Value, Value)>().unwrap_err().to_string();
         assert!(tuple.starts_with("column name: invalid type"), "{tuple}");

@@ -6,11 +6,11 @@
 
 use bytes::Bytes;
 
-use super::error::CallError;
+use super::error::RoundTripError;
 use crate::wire::tuple;
 
 /// Value of a column in its protocol representation. Text and blobs share the memory of the received message.
-pub type Cell = tuple::Value<Bytes>;
+pub type WireCell = tuple::WireValue<Bytes>;
 
 /// SQLite value, used as a parameter of a statement or read from a row.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -108,26 +108,26 @@ macro_rules! params {
 
 /// Refuses text parameters that contain a NUL character. This is for servers without the protocol extension
 /// `exact_values`, which would receive only the text before the NUL.
-pub(crate) fn refuse_nul_values(values: &[Value]) -> Result<(), CallError> {
+pub(crate) fn refuse_nul_values(values: &[Value]) -> Result<(), RoundTripError> {
     let nul = |value: &Value| matches!(value, Value::Text(text) if text.as_bytes().contains(&0));
     if let Some(position) = values.iter().position(nul) {
         let number = position + 1;
         let text =
             format!("parameter {number} is a text with a NUL, which the leader would cut: send it as a blob");
-        return Err(CallError::Misuse(text));
+        return Err(RoundTripError::Misuse(text));
     }
     Ok(())
 }
 
 impl Value {
     /// Returns the value in its protocol representation.
-    pub(crate) fn encoded(&self) -> tuple::Value<&[u8]> {
+    pub(crate) fn encoded(&self) -> tuple::WireValue<&[u8]> {
         match self {
-            Value::Null => tuple::Value::Null,
-            Value::Integer(n) => tuple::Value::Integer(*n),
-            Value::Float(x) => tuple::Value::Float(*x),
-            Value::Text(text) => tuple::Value::exact_text(text.as_bytes()),
-            Value::Blob(blob) => tuple::Value::Blob(blob),
+            Value::Null => tuple::WireValue::Null,
+            Value::Integer(n) => tuple::WireValue::Integer(*n),
+            Value::Float(x) => tuple::WireValue::Float(*x),
+            Value::Text(text) => tuple::WireValue::exact_text(text.as_bytes()),
+            Value::Blob(blob) => tuple::WireValue::Blob(blob),
         }
     }
 }
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn a_text_with_a_nul_is_refused_and_not_cut() {
-        assert!(matches!(refuse_nul_values(&crate::params!["a", "b\0c"]), Err(CallError::Misuse(_))));
+        assert!(matches!(refuse_nul_values(&crate::params!["a", "b\0c"]), Err(RoundTripError::Misuse(_))));
         assert!(refuse_nul_values(&crate::params![b"b\0c", "a"]).is_ok());
     }
 }

@@ -15,28 +15,28 @@
 //!
 //! # Modules
 //!
-//! * `stand_in` contains the stub methods and starts the extension.
+//! * `stubs` contains the stub methods and starts the extension.
 //! * `linker` asks the dynamic linker which SQLite library the caller uses.
-//! * `arrivals` detects an SQLite library that is loaded later in a way that bypasses the interposed
+//! * `late_loading` detects an SQLite library that is loaded later in a way that bypasses the interposed
 //!   functions.
 //! * The other modules are source files that this library shares with the extension and with the client
 //!   crate.
 
-mod arrivals;
 #[allow(dead_code, reason = "the extension uses the rest")]
 #[path = "../../vfs/src/c_types.rs"]
 mod c_types;
 #[path = "../../vfs/src/file_name.rs"]
 mod file_name;
+mod late_loading;
 #[allow(dead_code, reason = "the extension uses the rest")]
 #[path = "../../../client/src/link_file.rs"]
 mod link_file;
 mod linker;
 #[path = "../../vfs/src/overlay.rs"]
 mod overlay;
-mod stand_in;
 #[path = "../../vfs/src/standard_error.rs"]
 mod standard_error;
+mod stubs;
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::panic::catch_unwind;
@@ -100,7 +100,7 @@ unsafe fn open(path: *const c_char, connection: *mut *mut c_void, flags: c_int, 
         // SAFETY: the application passes null or a writable pointer for the connection.
         return unsafe { fail(connection) };
     };
-    stand_in::install(sqlite);
+    stubs::install(sqlite);
     // SAFETY: `path` is null or a C string.
     let name = unsafe { path.as_ref().map(|path| CStr::from_ptr(path)) }.unwrap_or_default().to_bytes();
     // For a URI with an empty name, SQLite would silently create a temporary database without asking the VFS
@@ -156,7 +156,7 @@ pub unsafe extern "C" fn sqlite3_open16(path: *const c_void, connection: *mut *m
         // SAFETY: the application passes null or a writable pointer for the connection.
         return unsafe { fail(connection) };
     };
-    stand_in::install(sqlite);
+    stubs::install(sqlite);
     // SAFETY: the caller's arguments are forwarded unchanged.
     unsafe { open(path, connection) }
 }
@@ -179,7 +179,7 @@ pub unsafe extern "C" fn sqlite3_os_init() -> c_int {
     };
     let code = start();
     if code == OK {
-        stand_in::install(sqlite);
+        stubs::install(sqlite);
     }
     code
 }

@@ -22,12 +22,12 @@ const RTLD_NOLOAD: c_int = 4;
 const RTLD_NEXT: *mut c_void = ptr::without_provenance_mut(usize::MAX);
 
 /// Maximum number of stack frames that `callers` examines. This is enough to get from the extension's
-/// self-test (`extension/vfs/src/trial.rs`) back to the SQLite that is loading the extension.
+/// self-test (`extension/vfs/src/self_test.rs`) back to the SQLite that is loading the extension.
 const CALLERS_MAX: usize = 64;
 
 /// The C structure `Dl_info`, which `dladdr` fills in.
 #[repr(C)]
-struct Place {
+struct DlInfo {
     path: *const c_char,
     base: *mut c_void,
     symbol: [*const c_void; 2],
@@ -35,7 +35,7 @@ struct Place {
 
 /// The leading fields of the C structure `dl_phdr_info`, which describes one loaded library.
 #[repr(C)]
-struct Loaded {
+struct DlPhdrInfo {
     base: usize,
     path: *const c_char,
 }
@@ -44,10 +44,10 @@ unsafe extern "C" {
     fn dlopen(path: *const c_char, flags: c_int) -> *mut c_void;
     fn dlclose(handle: *mut c_void) -> c_int;
     fn dlsym(handle: *mut c_void, name: *const c_char) -> *mut c_void;
-    fn dladdr(address: *const c_void, place: *mut Place) -> c_int;
+    fn dladdr(address: *const c_void, place: *mut DlInfo) -> c_int;
     safe fn dlerror() -> *const c_char;
     fn dl_iterate_phdr(
-        visit: unsafe extern "C" fn(*const Loaded, usize, *mut c_void) -> c_int,
+        visit: unsafe extern "C" fn(*const DlPhdrInfo, usize, *mut c_void) -> c_int,
         data: *mut c_void,
     ) -> c_int;
     #[cfg(target_env = "gnu")]
@@ -159,7 +159,7 @@ fn address_in(handle: *mut c_void, name: &CStr) -> *mut c_void {
 
 /// Returns the path of the library that contains an address.
 fn path_of(address: *mut c_void) -> Option<CString> {
-    let mut place = Place { path: ptr::null(), base: ptr::null_mut(), symbol: [ptr::null(); 2] };
+    let mut place = DlInfo { path: ptr::null(), base: ptr::null_mut(), symbol: [ptr::null(); 2] };
     // SAFETY: `dladdr` does not dereference `address`, and `place` is writable.
     let is_found = unsafe { dladdr(address, &raw mut place) } != 0 && !place.path.is_null();
     // SAFETY: `dladdr` has stored a C string in `place.path`.
@@ -183,7 +183,7 @@ pub fn all_paths(is_wanted: fn(&[u8]) -> bool) -> Vec<CString> {
         is_wanted: fn(&[u8]) -> bool,
         paths: Vec<CString>,
     }
-    unsafe extern "C" fn visit(loaded: *const Loaded, _: usize, search: *mut c_void) -> c_int {
+    unsafe extern "C" fn visit(loaded: *const DlPhdrInfo, _: usize, search: *mut c_void) -> c_int {
         // SAFETY: `dl_iterate_phdr` passes a valid `dl_phdr_info`, whose path is a C string.
         let path = unsafe { CStr::from_ptr((*loaded).path) };
         // SAFETY: `dl_iterate_phdr` passes on the pointer to the `Search` that is created below.

@@ -16,9 +16,9 @@
 //!
 //! # Example
 //!
-//! 1. A connection is refused the write lock, and calls [`Writer::refuse`].
+//! 1. A connection is refused the write lock, and calls [`BusyRetry::refuse`].
 //! 2. The busy handler calls `xSleep` for 1 ms. [`sleep`] records the 1 ms and returns immediately.
-//! 3. SQLite restarts the transaction. [`Writer::begin`] returns 1 ms, and the connection waits in the
+//! 3. SQLite restarts the transaction. [`BusyRetry::begin`] returns 1 ms, and the connection waits in the
 //!    leader's queue for up to that long.
 //! 4. If the lock is granted, the transaction writes. Otherwise the cycle repeats with the handler's next
 //!    sleep, 2 ms.
@@ -39,8 +39,8 @@ const HANDLER_SLEEPS: [Duration; 2] = [Duration::from_millis(1), Duration::from_
 
 /// The most recent refusal of a write lock on a thread.
 #[derive(Clone, Copy)]
-struct Refusal {
-    /// The `id` of the `Writer` that was refused.
+struct LockRefusal {
+    /// The `id` of the `BusyRetry` that was refused.
     writer: u64,
     /// When the lock was refused. Updated when `xSleep` returns.
     at: Instant,
@@ -48,14 +48,14 @@ struct Refusal {
     recognised: usize,
     /// The time that `xSleep` has deferred to the queue: zero if `xSleep` really slept, and `None` until
     /// `xSleep` is called.
-    owed: Option<Duration>,
+    deferred_sleep: Option<Duration>,
 }
 
 thread_local! {
-    static LATEST: Cell<Option<Refusal>> = const { Cell::new(None) };
+    static LATEST: Cell<Option<LockRefusal>> = const { Cell::new(None) };
 }
 
-fn take_latest() -> Option<Refusal> {
+fn take_latest() -> Option<LockRefusal> {
     LATEST.take().filter(|refusal| refusal.at.elapsed() < GAP_MAX)
 }
 
@@ -65,42 +65,44 @@ fn take_latest() -> Option<Refusal> {
 /// `is_handler` is true if the caller is known to be a busy handler. If it is false, the handler is
 /// recognized by the durations in `HANDLER_SLEEPS`.
 pub fn sleep(time: Duration, is_handler: bool, really: impl FnOnce()) {
-    let Some(mut refusal) = take_latest().filter(|refusal| refusal.owed.is_none()) else { return really() };
+    let Some(mut refusal) = take_latest().filter(|refusal| refusal.deferred_sleep.is_none()) else {
+        return really();
+    };
     let expected = HANDLER_SLEEPS.get(refusal.recognised);
     if is_handler || expected.is_none_or(|&expected| time == expected) {
         refusal.recognised += 1;
-        refusal.owed = Some(time);
+        refusal.deferred_sleep = Some(time);
     } else {
         really();
         refusal.recognised = 0;
-        refusal.owed = Some(Duration::ZERO);
+        refusal.deferred_sleep = Some(Duration::ZERO);
     }
-    LATEST.set(Some(Refusal { at: Instant::now(), ..refusal }));
+    LATEST.set(Some(LockRefusal { at: Instant::now(), ..refusal }));
 }
 
 /// Tracks the attempts of one connection to get the write lock.
-pub struct Writer {
+pub struct BusyRetry {
     id: u64,
     is_refused: bool,
     recognised: usize,
 }
 
-impl Writer {
+impl BusyRetry {
     /// Creates the state for a connection that has not been refused yet.
-    pub fn new() -> Writer {
+    pub fn new() -> BusyRetry {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        Writer { id: NEXT.fetch_add(1, Ordering::Relaxed), is_refused: false, recognised: 0 }
+        BusyRetry { id: NEXT.fetch_add(1, Ordering::Relaxed), is_refused: false, recognised: 0 }
     }
 
     /// Records that this connection has just been refused the write lock, so that a following `xSleep` on
     /// this thread can be attributed to the connection.
     pub fn refuse(&mut self) {
         self.is_refused = true;
-        LATEST.set(Some(Refusal {
+        LATEST.set(Some(LockRefusal {
             writer: self.id,
             at: Instant::now(),
             recognised: self.recognised,
-            owed: None,
+            deferred_sleep: None,
         }));
     }
 
@@ -112,7 +114,7 @@ impl Writer {
             return None;
         }
         let refusal = take_latest().filter(|refusal| refusal.writer == self.id)?;
-        let owed = refusal.owed?;
+        let owed = refusal.deferred_sleep?;
         self.recognised = refusal.recognised;
         if owed.is_zero() { None } else { Some(owed) }
     }
@@ -127,9 +129,9 @@ mod tests {
         // The thread may lose its processor between the calls.
         let keep_fresh = || {
             let at = Instant::now() + Duration::from_secs(3600);
-            LATEST.set(LATEST.get().map(|refusal| Refusal { at, ..refusal }));
+            LATEST.set(LATEST.get().map(|refusal| LockRefusal { at, ..refusal }));
         };
-        let mut writer = Writer::new();
+        let mut writer = BusyRetry::new();
         let attempt = |&sleep_ms| {
             let time = Duration::from_millis(sleep_ms);
             let mut has_slept = false;

@@ -41,30 +41,31 @@ pub const OPEN_PRIVATECACHE: c_int = 0x40000;
 pub const OPEN_WAL: c_int = 0x80000;
 
 /// The type of `xOpen`.
-pub type Open = unsafe extern "C" fn(*mut Vfs, *const c_char, *mut File, c_int, *mut c_int) -> c_int;
+pub type XOpen =
+    unsafe extern "C" fn(*mut Sqlite3Vfs, *const c_char, *mut Sqlite3File, c_int, *mut c_int) -> c_int;
 
 /// The C structure `sqlite3_vfs`, version 3. Methods that the extension never calls are untyped pointers.
 #[repr(C)]
 #[derive(Clone, Copy)]
-pub struct Vfs {
+pub struct Sqlite3Vfs {
     pub version: c_int,
     pub file_bytes: c_int,
     pub path_bytes_max: c_int,
-    pub next: *mut Vfs,
+    pub next: *mut Sqlite3Vfs,
     pub name: *const c_char,
     pub data: *mut c_void,
-    pub open: Open,
+    pub open: XOpen,
     pub delete: *const c_void,
-    pub access: unsafe extern "C" fn(*mut Vfs, *const c_char, c_int, *mut c_int) -> c_int,
-    pub full_path: unsafe extern "C" fn(*mut Vfs, *const c_char, c_int, *mut c_char) -> c_int,
+    pub access: unsafe extern "C" fn(*mut Sqlite3Vfs, *const c_char, c_int, *mut c_int) -> c_int,
+    pub full_path: unsafe extern "C" fn(*mut Sqlite3Vfs, *const c_char, c_int, *mut c_char) -> c_int,
     pub libraries_and_randomness: [*const c_void; 5],
-    pub sleep: unsafe extern "C" fn(*mut Vfs, c_int) -> c_int,
+    pub sleep: unsafe extern "C" fn(*mut Sqlite3Vfs, c_int) -> c_int,
     pub time_errors_and_system_calls: [*const c_void; 6],
 }
 
 /// The C structure `sqlite3_file`: the start of the memory that SQLite allocates for an open file.
 #[repr(C)]
-pub struct File {
+pub struct Sqlite3File {
     pub methods: *const Methods,
 }
 
@@ -73,33 +74,33 @@ pub struct File {
 #[repr(C)]
 pub struct Methods {
     pub version: c_int,
-    pub close: unsafe extern "C" fn(*mut File) -> c_int,
-    pub read: unsafe extern "C" fn(*mut File, *mut c_void, c_int, i64) -> c_int,
-    pub write: unsafe extern "C" fn(*mut File, *const c_void, c_int, i64) -> c_int,
-    pub truncate: unsafe extern "C" fn(*mut File, i64) -> c_int,
-    pub sync: unsafe extern "C" fn(*mut File, c_int) -> c_int,
-    pub size: unsafe extern "C" fn(*mut File, *mut i64) -> c_int,
-    pub lock: unsafe extern "C" fn(*mut File, c_int) -> c_int,
-    pub unlock: unsafe extern "C" fn(*mut File, c_int) -> c_int,
-    pub is_reserved: unsafe extern "C" fn(*mut File, *mut c_int) -> c_int,
-    pub control: unsafe extern "C" fn(*mut File, c_int, *mut c_void) -> c_int,
-    pub sector_bytes: unsafe extern "C" fn(*mut File) -> c_int,
-    pub characteristics: unsafe extern "C" fn(*mut File) -> c_int,
-    pub map_index: unsafe extern "C" fn(*mut File, c_int, c_int, c_int, *mut *mut c_void) -> c_int,
-    pub lock_index: unsafe extern "C" fn(*mut File, c_int, c_int, c_int) -> c_int,
-    pub barrier: unsafe extern "C" fn(*mut File),
-    pub unmap_index: unsafe extern "C" fn(*mut File, c_int) -> c_int,
+    pub close: unsafe extern "C" fn(*mut Sqlite3File) -> c_int,
+    pub read: unsafe extern "C" fn(*mut Sqlite3File, *mut c_void, c_int, i64) -> c_int,
+    pub write: unsafe extern "C" fn(*mut Sqlite3File, *const c_void, c_int, i64) -> c_int,
+    pub truncate: unsafe extern "C" fn(*mut Sqlite3File, i64) -> c_int,
+    pub sync: unsafe extern "C" fn(*mut Sqlite3File, c_int) -> c_int,
+    pub size: unsafe extern "C" fn(*mut Sqlite3File, *mut i64) -> c_int,
+    pub lock: unsafe extern "C" fn(*mut Sqlite3File, c_int) -> c_int,
+    pub unlock: unsafe extern "C" fn(*mut Sqlite3File, c_int) -> c_int,
+    pub is_reserved: unsafe extern "C" fn(*mut Sqlite3File, *mut c_int) -> c_int,
+    pub control: unsafe extern "C" fn(*mut Sqlite3File, c_int, *mut c_void) -> c_int,
+    pub sector_bytes: unsafe extern "C" fn(*mut Sqlite3File) -> c_int,
+    pub characteristics: unsafe extern "C" fn(*mut Sqlite3File) -> c_int,
+    pub map_index: unsafe extern "C" fn(*mut Sqlite3File, c_int, c_int, c_int, *mut *mut c_void) -> c_int,
+    pub lock_index: unsafe extern "C" fn(*mut Sqlite3File, c_int, c_int, c_int) -> c_int,
+    pub barrier: unsafe extern "C" fn(*mut Sqlite3File),
+    pub unmap_index: unsafe extern "C" fn(*mut Sqlite3File, c_int) -> c_int,
 }
 
-impl Vfs {
+impl Sqlite3Vfs {
     /// Returns an unregistered copy of the VFS `local`, named `name`.
     ///
     /// # Safety
     ///
     /// `local` must point to a VFS of version 3 or higher.
-    pub unsafe fn copy_of(local: *mut Vfs, name: &'static CStr) -> Vfs {
+    pub unsafe fn copy_of(local: *mut Sqlite3Vfs, name: &'static CStr) -> Sqlite3Vfs {
         // SAFETY: promised by the caller.
-        Vfs { version: 3, next: std::ptr::null_mut(), name: name.as_ptr(), ..unsafe { *local } }
+        Sqlite3Vfs { version: 3, next: std::ptr::null_mut(), name: name.as_ptr(), ..unsafe { *local } }
     }
 
     /// Makes `name` absolute with the `xFullPathname` of `local`, and writes the result to `path`.
@@ -111,7 +112,12 @@ impl Vfs {
     /// # Safety
     ///
     /// The arguments must be valid for `xFullPathname`.
-    pub unsafe fn resolve(local: *mut Vfs, name: *const c_char, room: c_int, path: *mut c_char) -> c_int {
+    pub unsafe fn resolve(
+        local: *mut Sqlite3Vfs,
+        name: *const c_char,
+        room: c_int,
+        path: *mut c_char,
+    ) -> c_int {
         // SAFETY: promised by the caller.
         let code = unsafe { ((*local).full_path)(local, name, room, path) };
         if code & 0xff != CANTOPEN {
@@ -128,7 +134,7 @@ impl Vfs {
     }
 }
 
-impl File {
+impl Sqlite3File {
     /// Fills `buffer` from the start of the file, with zeros past the end of the file. Returns false on a
     /// read error.
     ///
@@ -142,7 +148,7 @@ impl File {
     /// # Safety
     ///
     /// `file` must be open.
-    pub unsafe fn read_start(file: *mut File, buffer: &mut [u8]) -> bool {
+    pub unsafe fn read_start(file: *mut Sqlite3File, buffer: &mut [u8]) -> bool {
         const HEADER_BYTES: usize = 100;
         let read = |part: &mut [u8]| {
             // SAFETY: an open file has methods, and the length is that of `part`.
@@ -158,7 +164,7 @@ impl File {
     /// # Safety
     ///
     /// `file` must be open.
-    pub unsafe fn size(file: *mut File) -> Option<i64> {
+    pub unsafe fn size(file: *mut Sqlite3File) -> Option<i64> {
         let mut bytes = 0;
         // SAFETY: an open file has methods.
         (unsafe { ((*(*file).methods).size)(file, &raw mut bytes) } == OK).then_some(bytes)
@@ -169,7 +175,7 @@ impl File {
     /// # Safety
     ///
     /// `file` must have been passed to the `xOpen` of a VFS.
-    pub unsafe fn close(file: *mut File) {
+    pub unsafe fn close(file: *mut Sqlite3File) {
         // SAFETY: `xOpen` has set `methods`, to null if the file is not open.
         if let Some(methods) = unsafe { (*file).methods.as_ref() } {
             // SAFETY: the file is open.

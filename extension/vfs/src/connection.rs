@@ -2,41 +2,44 @@
 //! cluster.
 //!
 //! A VFS is never told that a transaction begins or commits. It sees only locks, reads and writes, and must
-//! infer the transactions from those. A [`Connection`] does this for one SQLite connection. It presents the
-//! database to SQLite as a file in WAL mode. Reads of the main file fetch pages from the cluster
-//! ([`MainFile`]). The WAL and the WAL-index exist only in the memory of the `Connection`, and are not shared
-//! with other SQLite connections.
+//! infer the transactions from those. A [`ExtensionConnection`] does this for one SQLite connection. It
+//! presents the database to SQLite as a file in WAL mode. Reads of the main file fetch pages from the cluster
+//! ([`MainFile`]). The WAL and the WAL-index exist only in the memory of the `ExtensionConnection`, and are
+//! not shared with other SQLite connections.
 //!
 //! # The steps of a write transaction
 //!
-//! 1. SQLite takes a read lock on the WAL-index, and the `Connection` finds out whether the database in the
-//!    cluster has changed since its previous transaction. If so, SQLite's page cache is stale, and the
-//!    `Connection` rewrites the header of the WAL-index. SQLite notices the new header, drops its page cache,
-//!    and takes the read lock again.
-//! 2. SQLite takes the write lock on the WAL-index. The `Connection` asks the leader for the database's write
-//!    lock, without waiting, and returns `SQLITE_BUSY` if another writer has it.
-//! 3. SQLite writes frames to the WAL. During the write that completes the commit frame, the `Connection`
-//!    sends the changed pages to the cluster and waits for the commit. If that fails, the write returns an
-//!    error and SQLite rolls back.
+//! 1. SQLite takes a read lock on the WAL-index, and the `ExtensionConnection` finds out whether the database
+//!    in the cluster has changed since its previous transaction. If so, SQLite's page cache is stale, and the
+//!    `ExtensionConnection` rewrites the header of the WAL-index. SQLite notices the new header, drops its
+//!    page cache, and takes the read lock again.
+//! 2. SQLite takes the write lock on the WAL-index. The `ExtensionConnection` asks the leader for the
+//!    database's write lock, without waiting, and returns `SQLITE_BUSY` if another writer has it.
+//! 3. SQLite writes frames to the WAL. During the write that completes the commit frame, the
+//!    `ExtensionConnection` sends the changed pages to the cluster and waits for the commit. If that fails,
+//!    the write returns an error and SQLite rolls back.
 //! 4. SQLite announces its commit to the VFS with `SQLITE_FCNTL_COMMIT_PHASETWO`.
-//!    [`Connection::confirm_commit`] returns an error if SQLite has committed frames that step 3 did not
-//!    send. Without this check, an SQLite release that wrote its WAL in another order could lose commits
+//!    [`ExtensionConnection::confirm_commit`] returns an error if SQLite has committed frames that step 3 did
+//!    not send. Without this check, an SQLite release that wrote its WAL in another order could lose commits
 //!    silently.
-//! 5. SQLite releases its last lock, and the `Connection` marks the WAL as checkpointed. From then on SQLite
-//!    reads all pages from the main file, that is, from the cluster, which has the committed pages.
+//! 5. SQLite releases its last lock, and the `ExtensionConnection` marks the WAL as checkpointed. From then
+//!    on SQLite reads all pages from the main file, that is, from the cluster, which has the committed pages.
 //!
-//! All of this runs on the application's threads. SQLite calls a `Connection` from one thread at a time.
+//! All of this runs on the application's threads. SQLite calls a `ExtensionConnection` from one thread at a
+//! time.
 
 use std::path::PathBuf;
 use std::time::Instant;
 
 use dqlite_client::main_file::codes::{IOERR_LOCK, IOERR_READ, IOERR_WRITE, is_contention};
 use dqlite_client::main_file::first_page::{self, PLACEHOLDER_PAGES};
-use dqlite_client::main_file::wal::Wal;
-use dqlite_client::main_file::{Error, MainFile, PAGE_SIZE, Phase, Source, error, page_offset};
+use dqlite_client::main_file::wal::ConnectionWal;
+use dqlite_client::main_file::{
+    Error, MainFile, PAGE_SIZE, PageSource, TransactionPhase, error, page_offset,
+};
 use dqlite_protocol::wal_index::WalIndex;
 
-use super::busy::Writer;
+use super::busy::BusyRetry;
 use super::c_types::CANTOPEN;
 use super::link::check_not_moved_back;
 use super::memory;
@@ -45,13 +48,13 @@ use super::memory;
 const COMMIT_BYTES_PER_PAGE: usize = 96;
 
 /// The state that the extension keeps for one SQLite connection to one database in a cluster.
-pub struct Connection {
+pub struct ExtensionConnection {
     main: MainFile,
     /// The WAL-index, which SQLite maps with `xShmMap`.
     pub index: WalIndex,
-    wal: Wal,
-    phase: Phase,
-    writer: Writer,
+    wal: ConnectionWal,
+    phase: TransactionPhase,
+    writer: BusyRetry,
     /// Whether SQLite has taken the exclusive lock in order to close the WAL, and has not yet released all
     /// locks on the main file.
     pub is_leaving_wal: bool,
@@ -64,15 +67,15 @@ pub struct Connection {
     pub link_path: Option<PathBuf>,
 }
 
-impl Connection {
+impl ExtensionConnection {
     /// Creates an idle connection that reads and commits pages through `source`.
-    pub fn new(source: Box<dyn Source>) -> Connection {
-        Connection {
+    pub fn new(source: Box<dyn PageSource>) -> ExtensionConnection {
+        ExtensionConnection {
             main: MainFile::new(source),
             index: WalIndex::default(),
-            wal: Wal::default(),
-            phase: Phase::Idle,
-            writer: Writer::new(),
+            wal: ConnectionWal::default(),
+            phase: TransactionPhase::Idle,
+            writer: BusyRetry::new(),
             is_leaving_wal: false,
             must_exist: None,
             write_warning: None,
@@ -85,9 +88,9 @@ impl Connection {
     /// writes the first frame.
     pub fn lock_for_reading(&mut self) -> Result<(), Error> {
         match self.phase {
-            Phase::Idle => self.begin_read()?,
-            Phase::Relocking => self.phase = Phase::Reading,
-            Phase::Reading | Phase::Writing => {}
+            TransactionPhase::Idle => self.begin_read()?,
+            TransactionPhase::Relocking => self.phase = TransactionPhase::Reading,
+            TransactionPhase::Reading | TransactionPhase::Writing => {}
         }
         Ok(())
     }
@@ -115,11 +118,11 @@ impl Connection {
             return Err(error(CANTOPEN, problem));
         }
         self.must_exist = None;
-        self.phase = Phase::Reading;
+        self.phase = TransactionPhase::Reading;
         if begun.has_changed {
             self.index.restart(begun.view.size, begun.view.version.index);
-            self.wal = Wal::default();
-            self.phase = Phase::Relocking;
+            self.wal = ConnectionWal::default();
+            self.phase = TransactionPhase::Relocking;
         }
         Ok(())
     }
@@ -127,8 +130,8 @@ impl Connection {
     /// Handles the release of a read lock, which ends the transaction unless SQLite is only exchanging one
     /// read lock for another.
     pub fn unlock_for_reading(&mut self) {
-        if self.phase == Phase::Reading {
-            self.phase = Phase::Idle;
+        if self.phase == TransactionPhase::Reading {
+            self.phase = TransactionPhase::Idle;
             self.index.mark_checkpointed();
             self.wal.end_read();
             self.main.source().end();
@@ -139,7 +142,7 @@ impl Connection {
     /// waiting. If SQLite holds no read lock, it wants the lock for a checkpoint, which has nothing to do, so
     /// the cluster is not asked.
     pub fn lock_for_writing(&mut self) -> Result<(), Error> {
-        if self.phase == Phase::Idle {
+        if self.phase == TransactionPhase::Idle {
             return Ok(());
         }
         if let Err(error) = self.main.lock() {
@@ -156,9 +159,9 @@ impl Connection {
         }
         // A checkpoint may have restarted the WAL.
         if self.index.frames() == 0 {
-            self.wal = Wal::default();
+            self.wal = ConnectionWal::default();
         }
-        self.phase = Phase::Writing;
+        self.phase = TransactionPhase::Writing;
         Ok(())
     }
 
@@ -168,7 +171,7 @@ impl Connection {
         if !self.is_writing() {
             return;
         }
-        self.phase = Phase::Reading;
+        self.phase = TransactionPhase::Reading;
         self.main.source().unlock();
         self.wal.end_write();
         if self.index.frames() as usize != self.wal.committed_frames() {
@@ -182,7 +185,7 @@ impl Connection {
     /// transaction opens the WAL again. Any other use is refused: SQLite would stop using the locks of the
     /// WAL-index, from which this module infers transactions.
     pub fn lock_main_file(&mut self, may_close_wal: bool) -> Result<(), Error> {
-        if may_close_wal && self.phase == Phase::Idle {
+        if may_close_wal && self.phase == TransactionPhase::Idle {
             self.is_leaving_wal = true;
             return Ok(());
         }
@@ -201,12 +204,12 @@ impl Connection {
 
     /// Whether no transaction is open.
     pub fn is_idle(&self) -> bool {
-        self.phase == Phase::Idle
+        self.phase == TransactionPhase::Idle
     }
 
     /// Whether a write transaction is open.
     pub fn is_writing(&self) -> bool {
-        self.phase == Phase::Writing
+        self.phase == TransactionPhase::Writing
     }
 
     /// Sets whether the connection keeps the cluster's write lock between transactions, starting with the
@@ -256,7 +259,7 @@ impl Connection {
 
     /// Reads from the main file. Returns false for a short read, where the file ends before `buffer` is full.
     pub fn read_database(&mut self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
-        if self.phase == Phase::Idle {
+        if self.phase == TransactionPhase::Idle {
             return self.read_placeholder(offset, buffer);
         }
         if let Err(error) = memory::check(0) {

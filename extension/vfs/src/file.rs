@@ -2,14 +2,15 @@
 //! dqlite cluster.
 //!
 //! This crate is a VFS that lets an application's own SQLite use such a database. Neither the main file nor
-//! the WAL exists on disk. [`Connection`] emulates both, and turns SQLite's locks and writes into
+//! the WAL exists on disk. [`ExtensionConnection`] emulates both, and turns SQLite's locks and writes into
 //! transactions in the cluster. This module is the unsafe boundary in front of it: each method converts its C
-//! arguments, calls the `Connection`, converts errors to SQLite result codes, and keeps panics from unwinding
-//! into SQLite.
+//! arguments, calls the `ExtensionConnection`, converts errors to SQLite result codes, and keeps panics from
+//! unwinding into SQLite.
 //!
-//! SQLite opens the main file and the WAL as two `sqlite3_file` objects. Both point to one `Database`
-//! structure, which holds the `Connection` and has no mutex. This is sound because SQLite calls both files
-//! from one thread at a time, and closes the WAL before the main file, which owns the structure.
+//! SQLite opens the main file and the WAL as two `sqlite3_file` objects. Both point to one
+//! `OpenClusterDatabase` structure, which holds the `ExtensionConnection` and has no mutex. This is sound
+//! because SQLite calls both files from one thread at a time, and closes the WAL before the main file, which
+//! owns the structure.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -22,10 +23,12 @@ use dqlite_client::main_file::codes::{IOERR_READ, IOERR_WRITE, UNKNOWN, is_conte
 use dqlite_client::main_file::{Error, PAGE_SIZE, error};
 use dqlite_protocol::wal_index::REGION_BYTES;
 
-use super::c_types::{ABORT, ERROR, File, IOERR, IOERR_SHMMAP, IOERR_SHORT_READ, Methods, NOTFOUND, OK};
-use super::connection::Connection;
+use super::c_types::{
+    ABORT, ERROR, IOERR, IOERR_SHMMAP, IOERR_SHORT_READ, Methods, NOTFOUND, OK, Sqlite3File,
+};
+use super::connection::ExtensionConnection;
+use super::diagnostics::{report, warn};
 use super::pragma::{self, EXCLUSIVE_WARNING, Treatment};
-use super::reasons::{report, warn};
 use super::routines::Routines;
 use crate::link_file::VFS_NAME;
 
@@ -56,8 +59,8 @@ const CONTROL_COMMIT_PHASE_TWO: c_int = 22;
 const CONTROL_OWNER: c_int = 30;
 
 /// The state of one open database. The main file owns it, and the WAL borrows it.
-struct Database {
-    connection: Connection,
+struct OpenClusterDatabase {
+    connection: ExtensionConnection,
     routines: Routines,
     /// Pointer to the variable in which SQLite keeps the `sqlite3*` that is currently using the file (the
     /// owner). The value can change, because several connections use the same file in shared-cache mode.
@@ -84,7 +87,7 @@ struct Database {
     last_error: String,
 }
 
-impl Database {
+impl OpenClusterDatabase {
     /// Returns the `sqlite3*` of the connection that is calling the current method.
     fn owner(&self) -> Option<*mut c_void> {
         // SAFETY: `self.owner` is null, or points to a variable that lives as long as the file.
@@ -95,7 +98,7 @@ impl Database {
     fn finish_read(&self, read: Result<bool, Error>) -> Result<c_int, Error> {
         match read {
             Ok(is_complete) => Ok(if is_complete { OK } else { IOERR_SHORT_READ }),
-            Err(error) => Err(self.make_noticed(error)),
+            Err(error) => Err(self.surface_read_error(error)),
         }
     }
 
@@ -131,12 +134,13 @@ impl Database {
     /// So if the failing query may be an internal one within an explicit transaction, the error becomes
     /// `SQLITE_ABORT`, which leaves the transaction open. If the transaction has read or written before, its
     /// commit then fails. A failed read of a query in a write transaction is treated in the same way.
-    fn make_noticed(&self, error: Error) -> Error {
+    fn surface_read_error(&self, error: Error) -> Error {
         let Some(owner) = self.owner().filter(|_| error.code & 0xff == IOERR) else { return error };
         // SAFETY: the owner is open, because it is calling a method of this file.
         let running = unsafe { self.routines.running(owner) };
         let is_attached = self.name().as_deref() != Some("main");
-        let may_be_own = running.iter().any(|each| !each.changes_pages && (each.may_be_own || is_attached));
+        let may_be_own =
+            running.iter().any(|each| !each.changes_pages && (each.may_be_internal || is_attached));
         let changes_pages = running.iter().any(|statement| statement.changes_pages);
         // Two cases need an interrupt. An integrity check would continue after the error, and return a row
         // that falsely reports corruption. A statement that changes pages must be rolled back, even if SQLite
@@ -159,11 +163,11 @@ impl Database {
 /// allocates.
 #[repr(C)]
 pub struct OpenFile {
-    base: File,
-    database: *mut Database,
+    base: Sqlite3File,
+    database: *mut OpenClusterDatabase,
 }
 
-/// The path of each open `Database`, keyed by the address of the `Database`.
+/// The path of each open `OpenClusterDatabase`, keyed by the address of the `OpenClusterDatabase`.
 static PATHS: Mutex<BTreeMap<usize, CString>> = Mutex::new(BTreeMap::new());
 
 fn paths() -> MutexGuard<'static, BTreeMap<usize, CString>> {
@@ -176,7 +180,7 @@ thread_local! {
     /// SQLite locks the main file right before it opens the WAL, so this is how `open_wal` finds the database
     /// to which a WAL belongs. `sqlite3_database_file_object` cannot be used for that: if another VFS is
     /// stacked on ours, it returns the file object of that VFS.
-    static LOCKED: Cell<*mut Database> = const { Cell::new(ptr::null_mut()) };
+    static LOCKED: Cell<*mut OpenClusterDatabase> = const { Cell::new(ptr::null_mut()) };
 }
 
 /// Initializes `file` as the main file of a database in a cluster.
@@ -184,8 +188,13 @@ thread_local! {
 /// # Safety
 ///
 /// `file` must be the pointer that SQLite has passed to `xOpen`.
-pub unsafe fn open_main(routines: Routines, path: &CStr, file: *mut File, connection: Connection) {
-    let database = Database {
+pub unsafe fn open_main(
+    routines: Routines,
+    path: &CStr,
+    file: *mut Sqlite3File,
+    connection: ExtensionConnection,
+) {
+    let database = OpenClusterDatabase {
         connection,
         routines,
         owner: ptr::null(),
@@ -201,12 +210,12 @@ pub unsafe fn open_main(routines: Routines, path: &CStr, file: *mut File, connec
     let database = Box::into_raw(Box::new(database));
     paths().insert(database.addr(), path.into());
     // SAFETY: `vfs::local` has checked that the `szOsFile` of the VFS is large enough for an `OpenFile`.
-    unsafe { file.cast::<OpenFile>().write(OpenFile { base: File { methods: &MAIN }, database }) };
+    unsafe { file.cast::<OpenFile>().write(OpenFile { base: Sqlite3File { methods: &MAIN }, database }) };
 }
 
 /// Returns the database that this thread has just locked, if that database is still open and `path` is the
 /// path of its WAL.
-fn owner_of_wal(path: &CStr) -> Option<*mut Database> {
+fn owner_of_wal(path: &CStr) -> Option<*mut OpenClusterDatabase> {
     let database = LOCKED.get();
     let is_its_wal = |main: &CString| path.to_bytes().strip_suffix(b"-wal") == Some(main.to_bytes());
     (!database.is_null() && paths().get(&database.addr()).is_some_and(is_its_wal)).then_some(database)
@@ -225,7 +234,7 @@ pub fn is_wal(path: &CStr) -> bool {
 /// # Safety
 ///
 /// `file` must be the pointer that SQLite has passed to `xOpen`.
-pub unsafe fn open_wal(path: &CStr, file: *mut File) -> bool {
+pub unsafe fn open_wal(path: &CStr, file: *mut Sqlite3File) -> bool {
     let Some(database) = owner_of_wal(path) else { return false };
     LOCKED.set(ptr::null_mut());
     // SAFETY: the database is open, and belongs to the calling connection.
@@ -236,7 +245,7 @@ pub unsafe fn open_wal(path: &CStr, file: *mut File) -> bool {
         unsafe { set_locking_mode(database, None, "exclusive") };
     }
     // SAFETY: `vfs::local` has checked that the `szOsFile` of the VFS is large enough for an `OpenFile`.
-    unsafe { file.cast::<OpenFile>().write(OpenFile { base: File { methods: &WAL }, database }) };
+    unsafe { file.cast::<OpenFile>().write(OpenFile { base: Sqlite3File { methods: &WAL }, database }) };
     true
 }
 
@@ -246,8 +255,12 @@ pub unsafe fn open_wal(path: &CStr, file: *mut File) -> bool {
 /// # Safety
 ///
 /// The caller must be a method that SQLite has called on `file`.
-unsafe fn call(file: *mut File, body: impl FnOnce(&mut Database) -> Result<c_int, Error>) -> c_int {
-    // SAFETY: `file` is an `OpenFile`, its main file is open, and no other method is using the `Database`.
+unsafe fn call(
+    file: *mut Sqlite3File,
+    body: impl FnOnce(&mut OpenClusterDatabase) -> Result<c_int, Error>,
+) -> c_int {
+    // SAFETY: `file` is an `OpenFile`, its main file is open, and no other method is using the
+    // `OpenClusterDatabase`.
     let database = unsafe { &mut *(*file.cast::<OpenFile>()).database };
     // Unwind safety: after a panic the connection is invalidated, so it starts again from empty caches.
     let outcome = catch_unwind(AssertUnwindSafe(|| {
@@ -293,8 +306,8 @@ static WAL: Methods = Methods {
     ..MAIN
 };
 
-unsafe extern "C" fn close(file: *mut File) -> c_int {
-    // SAFETY: the main file owns the `Database`, and SQLite closes the main file only once.
+unsafe extern "C" fn close(file: *mut Sqlite3File) -> c_int {
+    // SAFETY: the main file owns the `OpenClusterDatabase`, and SQLite closes the main file only once.
     let database = unsafe { Box::from_raw((*file.cast::<OpenFile>()).database) };
     let closed = catch_unwind(AssertUnwindSafe(move || {
         paths().remove(&ptr::from_ref(&*database).addr());
@@ -303,8 +316,8 @@ unsafe extern "C" fn close(file: *mut File) -> c_int {
     closed.map_or(IOERR, |()| OK)
 }
 
-unsafe extern "C" fn close_wal(file: *mut File) -> c_int {
-    let close = |database: &mut Database| {
+unsafe extern "C" fn close_wal(file: *mut Sqlite3File) -> c_int {
+    let close = |database: &mut OpenClusterDatabase| {
         database.has_wal = false;
         Ok(OK)
     };
@@ -312,10 +325,15 @@ unsafe extern "C" fn close_wal(file: *mut File) -> c_int {
     unsafe { call(file, close) }
 }
 
-unsafe extern "C" fn read_main(file: *mut File, buffer: *mut c_void, length: c_int, offset: i64) -> c_int {
+unsafe extern "C" fn read_main(
+    file: *mut Sqlite3File,
+    buffer: *mut c_void,
+    length: c_int,
+    offset: i64,
+) -> c_int {
     // SAFETY: SQLite passes a buffer of this length.
     let buffer = unsafe { slice::from_raw_parts_mut(buffer.cast(), length as usize) };
-    let read = |database: &mut Database| {
+    let read = |database: &mut OpenClusterDatabase| {
         let read = database.connection.read_database(offset as u64, buffer);
         database.finish_read(read)
     };
@@ -323,10 +341,15 @@ unsafe extern "C" fn read_main(file: *mut File, buffer: *mut c_void, length: c_i
     unsafe { call(file, read) }
 }
 
-unsafe extern "C" fn read_wal(file: *mut File, buffer: *mut c_void, length: c_int, offset: i64) -> c_int {
+unsafe extern "C" fn read_wal(
+    file: *mut Sqlite3File,
+    buffer: *mut c_void,
+    length: c_int,
+    offset: i64,
+) -> c_int {
     // SAFETY: SQLite passes a buffer of this length.
     let buffer = unsafe { slice::from_raw_parts_mut(buffer.cast(), length as usize) };
-    let read = |database: &mut Database| {
+    let read = |database: &mut OpenClusterDatabase| {
         let read = database.connection.read_wal(offset as u64, buffer);
         database.finish_read(read)
     };
@@ -336,15 +359,20 @@ unsafe extern "C" fn read_wal(file: *mut File, buffer: *mut c_void, length: c_in
 
 /// Refuses to write to the main file. Only a checkpoint would do so, and the WAL never has a frame that is
 /// not marked as checkpointed.
-unsafe extern "C" fn write_main(file: *mut File, _: *const c_void, _: c_int, _: i64) -> c_int {
+unsafe extern "C" fn write_main(file: *mut Sqlite3File, _: *const c_void, _: c_int, _: i64) -> c_int {
     // SAFETY: SQLite calls this method.
     unsafe { call(file, |_| Err(error(IOERR_WRITE, "the database can be written only through its WAL"))) }
 }
 
-unsafe extern "C" fn write_wal(file: *mut File, bytes: *const c_void, length: c_int, offset: i64) -> c_int {
+unsafe extern "C" fn write_wal(
+    file: *mut Sqlite3File,
+    bytes: *const c_void,
+    length: c_int,
+    offset: i64,
+) -> c_int {
     // SAFETY: SQLite passes a buffer of `length` bytes.
     let bytes = unsafe { slice::from_raw_parts(bytes.cast(), length as usize) };
-    let write = |database: &mut Database| {
+    let write = |database: &mut OpenClusterDatabase| {
         if let Some(warning) = database.connection.write_warning.take() {
             warn(&database.routines, &warning);
         }
@@ -355,12 +383,12 @@ unsafe extern "C" fn write_wal(file: *mut File, bytes: *const c_void, length: c_
     unsafe { call(file, write) }
 }
 
-unsafe extern "C" fn size_of_main(file: *mut File, bytes: *mut i64) -> c_int {
+unsafe extern "C" fn size_of_main(file: *mut Sqlite3File, bytes: *mut i64) -> c_int {
     // SAFETY: SQLite calls this method, and `bytes` is writable.
     unsafe { call(file, |database| Ok(answer(bytes, database.connection.database_bytes() as i64))) }
 }
 
-unsafe extern "C" fn size_of_wal(file: *mut File, bytes: *mut i64) -> c_int {
+unsafe extern "C" fn size_of_wal(file: *mut Sqlite3File, bytes: *mut i64) -> c_int {
     // SAFETY: SQLite calls this method, and `bytes` is writable.
     unsafe { call(file, |database| Ok(answer(bytes, database.connection.wal_bytes() as i64))) }
 }
@@ -376,18 +404,18 @@ unsafe fn answer<T>(place: *mut T, value: T) -> c_int {
     OK
 }
 
-extern "C" fn truncate(_: *mut File, _: i64) -> c_int {
+extern "C" fn truncate(_: *mut Sqlite3File, _: i64) -> c_int {
     OK
 }
 
-extern "C" fn sync(_: *mut File, _: c_int) -> c_int {
+extern "C" fn sync(_: *mut Sqlite3File, _: c_int) -> c_int {
     OK
 }
 
-unsafe extern "C" fn lock(file: *mut File, level: c_int) -> c_int {
+unsafe extern "C" fn lock(file: *mut Sqlite3File, level: c_int) -> c_int {
     // SAFETY: SQLite calls this method.
     if level == LOCK_EXCLUSIVE && unsafe { decline_exclusive_mode(file) } {
-        let lock = |database: &mut Database| {
+        let lock = |database: &mut OpenClusterDatabase| {
             warn(&database.routines, EXCLUSIVE_WARNING);
             database.connection.lock_for_exclusive_mode()?;
             database.has_exclusive_lock = true;
@@ -397,7 +425,7 @@ unsafe extern "C" fn lock(file: *mut File, level: c_int) -> c_int {
         return unsafe { call(file, lock) };
     }
     if level > LOCK_SHARED {
-        let lock = |Database { connection, has_wal, .. }: &mut Database| {
+        let lock = |OpenClusterDatabase { connection, has_wal, .. }: &mut OpenClusterDatabase| {
             connection.lock_main_file(level == LOCK_EXCLUSIVE && *has_wal).map(|()| OK)
         };
         // SAFETY: SQLite calls this method.
@@ -418,7 +446,7 @@ unsafe extern "C" fn lock(file: *mut File, level: c_int) -> c_int {
 /// # Safety
 ///
 /// The caller must be a method that SQLite has called on `file`.
-unsafe fn decline_exclusive_mode(file: *mut File) -> bool {
+unsafe fn decline_exclusive_mode(file: *mut Sqlite3File) -> bool {
     // SAFETY: `file` is an `OpenFile`.
     let place = unsafe { (*file.cast::<OpenFile>()).database };
     // SAFETY: no other method is running, and the reference is not used once the pragma can call a method.
@@ -436,7 +464,7 @@ unsafe fn decline_exclusive_mode(file: *mut File) -> bool {
     // databases to normal mode, and let `open_wal` restore the exclusive mode.
     // SAFETY: promised by the caller.
     let is_paused = !has_wal && unsafe { set_locking_mode(place, None, "normal") };
-    // SAFETY: the pragma has returned, so no other reference to the `Database` exists.
+    // SAFETY: the pragma has returned, so no other reference to the `OpenClusterDatabase` exists.
     unsafe { (*place).has_paused_exclusive_mode = is_paused };
     is_paused
 }
@@ -446,9 +474,9 @@ unsafe fn decline_exclusive_mode(file: *mut File) -> bool {
 ///
 /// # Safety
 ///
-/// That connection must be calling the VFS, and no reference to the `Database` may be live, because the
-/// pragma calls our methods again.
-unsafe fn set_locking_mode(place: *mut Database, name: Option<&str>, mode: &str) -> bool {
+/// That connection must be calling the VFS, and no reference to the `OpenClusterDatabase` may be live,
+/// because the pragma calls our methods again.
+unsafe fn set_locking_mode(place: *mut OpenClusterDatabase, name: Option<&str>, mode: &str) -> bool {
     // SAFETY: the reference is not used once the pragma can call a method.
     let database = unsafe { &mut *place };
     let Some(owner) = database.owner() else { return false };
@@ -456,14 +484,14 @@ unsafe fn set_locking_mode(place: *mut Database, name: Option<&str>, mode: &str)
     database.is_in_own_pragma = true;
     // SAFETY: promised by the caller.
     let is_set = unsafe { routines.set_locking_mode(owner, name, mode) };
-    // SAFETY: the pragma has returned, so no other reference to the `Database` exists.
+    // SAFETY: the pragma has returned, so no other reference to the `OpenClusterDatabase` exists.
     unsafe { (*place).is_in_own_pragma = false };
     is_set
 }
 
-unsafe extern "C" fn unlock(file: *mut File, level: c_int) -> c_int {
+unsafe extern "C" fn unlock(file: *mut Sqlite3File, level: c_int) -> c_int {
     LOCKED.set(ptr::null_mut());
-    let unlock = |database: &mut Database| {
+    let unlock = |database: &mut OpenClusterDatabase| {
         database.connection.is_leaving_wal &= level >= LOCK_SHARED;
         database.has_exclusive_lock = false;
         database.connection.unlock_for_writing();
@@ -475,29 +503,29 @@ unsafe extern "C" fn unlock(file: *mut File, level: c_int) -> c_int {
 
 /// Implements `xCheckReservedLock` by always reporting a writer. Otherwise SQLite would treat a local file
 /// that happens to have the name of this database's rollback journal as a hot journal.
-unsafe extern "C" fn is_reserved(_: *mut File, result: *mut c_int) -> c_int {
+unsafe extern "C" fn is_reserved(_: *mut Sqlite3File, result: *mut c_int) -> c_int {
     // SAFETY: SQLite passes a writable pointer for the result.
     unsafe { answer(result, 1) }
 }
 
-extern "C" fn sector_bytes(_: *mut File) -> c_int {
+extern "C" fn sector_bytes(_: *mut Sqlite3File) -> c_int {
     PAGE_SIZE as c_int
 }
 
-extern "C" fn characteristics(_: *mut File) -> c_int {
+extern "C" fn characteristics(_: *mut Sqlite3File) -> c_int {
     IOCAP_POWERSAFE_OVERWRITE
 }
 
-extern "C" fn barrier(_: *mut File) {}
+extern "C" fn barrier(_: *mut Sqlite3File) {}
 
 unsafe extern "C" fn map_index(
-    file: *mut File,
+    file: *mut Sqlite3File,
     region: c_int,
     bytes: c_int,
     _: c_int,
     address: *mut *mut c_void,
 ) -> c_int {
-    let map = |database: &mut Database| {
+    let map = |database: &mut OpenClusterDatabase| {
         if !database.has_wal || bytes as usize != REGION_BYTES {
             return Err(error(
                 IOERR_SHMMAP,
@@ -511,8 +539,8 @@ unsafe extern "C" fn map_index(
     unsafe { call(file, map) }
 }
 
-unsafe extern "C" fn unmap_index(file: *mut File, _: c_int) -> c_int {
-    let unmap = |database: &mut Database| {
+unsafe extern "C" fn unmap_index(file: *mut Sqlite3File, _: c_int) -> c_int {
+    let unmap = |database: &mut OpenClusterDatabase| {
         database.connection.unmap_index();
         Ok(OK)
     };
@@ -522,7 +550,7 @@ unsafe extern "C" fn unmap_index(file: *mut File, _: c_int) -> c_int {
 
 /// Implements `xShmLock`. The read locks and the write lock of the WAL-index mark the start and end of
 /// transactions.
-unsafe extern "C" fn lock_index(file: *mut File, first: c_int, _: c_int, flags: c_int) -> c_int {
+unsafe extern "C" fn lock_index(file: *mut Sqlite3File, first: c_int, _: c_int, flags: c_int) -> c_int {
     // SAFETY: SQLite calls this method only on an `OpenFile`.
     let place = unsafe { (*file.cast::<OpenFile>()).database };
     // SAFETY: no other method is running.
@@ -533,11 +561,11 @@ unsafe extern "C" fn lock_index(file: *mut File, first: c_int, _: c_int, flags: 
             unsafe { set_locking_mode(place, Some(&name), "normal") };
         }
     }
-    let change = |database: &mut Database| {
+    let change = |database: &mut OpenClusterDatabase| {
         let connection = &mut database.connection;
         match (flags, first) {
             (INDEX_LOCK_SHARED, FIRST_READ_LOCK..) => {
-                connection.lock_for_reading().map_err(|error| database.make_noticed(error))?
+                connection.lock_for_reading().map_err(|error| database.surface_read_error(error))?
             }
             (INDEX_UNLOCK_SHARED, FIRST_READ_LOCK..) => connection.unlock_for_reading(),
             (INDEX_LOCK_EXCLUSIVE, WRITE_LOCK) => match connection.lock_for_writing() {
@@ -557,12 +585,12 @@ unsafe extern "C" fn lock_index(file: *mut File, first: c_int, _: c_int, flags: 
     unsafe { call(file, change) }
 }
 
-extern "C" fn control_wal(_: *mut File, _: c_int, _: *mut c_void) -> c_int {
+extern "C" fn control_wal(_: *mut Sqlite3File, _: c_int, _: *mut c_void) -> c_int {
     NOTFOUND
 }
 
-unsafe extern "C" fn control(file: *mut File, operation: c_int, argument: *mut c_void) -> c_int {
-    let control = |database: &mut Database| match operation {
+unsafe extern "C" fn control(file: *mut Sqlite3File, operation: c_int, argument: *mut c_void) -> c_int {
+    let control = |database: &mut OpenClusterDatabase| match operation {
         CONTROL_COMMIT_PHASE_TWO => database.connection.confirm_commit().map(|()| OK),
         CONTROL_PRAGMA if database.is_in_own_pragma => Ok(NOTFOUND),
         // SAFETY: for this operation, `argument` is an array of three strings: result, name and value.
@@ -602,7 +630,7 @@ unsafe extern "C" fn control(file: *mut File, operation: c_int, argument: *mut c
     code
 }
 
-fn persist_wal(database: &mut Database, value: &mut c_int) -> c_int {
+fn persist_wal(database: &mut OpenClusterDatabase, value: &mut c_int) -> c_int {
     if *value < 0 {
         // While SQLite closes the WAL, report the WAL as persistent. SQLite would otherwise delete a local
         // file that happens to have the name of the WAL.
@@ -619,7 +647,7 @@ fn persist_wal(database: &mut Database, value: &mut c_int) -> c_int {
 /// # Safety
 ///
 /// `name` must be a C string. `value` must be null or a C string that SQLite has allocated for this pragma.
-unsafe fn pragma(database: &mut Database, [result, name, value]: &mut [*mut c_char; 3]) -> c_int {
+unsafe fn pragma(database: &mut OpenClusterDatabase, [result, name, value]: &mut [*mut c_char; 3]) -> c_int {
     // SAFETY: promised by the caller.
     let text = |text: *mut c_char| unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned();
     let given = (!value.is_null()).then(|| text(*value));

@@ -20,26 +20,26 @@
 //! | `connection` | turns SQLite's locks and WAL writes into transactions of the page client |
 //! | `busy` | turns the sleeps of SQLite's busy handler into a fair wait for the write lock |
 //! | `pragma` | classifies the pragmas that cannot work as they do on a local file |
-//! | `trial` | checks at load time that this SQLite commits in a way that the extension recognizes |
-//! | `host`, `memory` | handle signals, `fork`, `exit` and allocation failures in the application's process |
-//! | `reasons`, `standard_error` | report errors and warnings |
+//! | `self_test` | checks at load time that this SQLite commits in a way that the extension recognizes |
+//! | `process_hooks`, `memory` | handle signals, `fork`, `exit` and allocation failures in the application |
+//! | `diagnostics`, `standard_error` | report errors and warnings |
 //! | `routines`, `c_types` | declare SQLite's functions, structures and constants |
 
 mod busy;
 mod c_types;
 mod connection;
+mod diagnostics;
 mod file;
 mod file_name;
-mod host;
 mod link;
 mod memory;
 mod opening;
 mod overlay;
 mod pragma;
-mod reasons;
+mod process_hooks;
 mod routines;
+mod self_test;
 mod standard_error;
-mod trial;
 mod vfs;
 
 use std::cell::Cell;
@@ -50,7 +50,7 @@ use std::sync::{Mutex, PoisonError};
 use dqlite_client::link_file;
 
 use c_types::{ERROR, OK};
-use routines::Table;
+use routines::ApiRoutinesTable;
 
 /// The entry point that SQLite looks for when it loads the extension. Installs the VFS for the rest of the
 /// process's life.
@@ -91,7 +91,7 @@ pub unsafe extern "C" fn sqlite3_vfs_init(
 /// dynamic linker could resolve that common name to another extension.
 unsafe fn initialize(message: *mut *mut c_char, table: *const c_void) -> c_int {
     // SAFETY: promised by the caller.
-    let Some(table) = (unsafe { Table::new(table) }) else { return ERROR };
+    let Some(table) = (unsafe { ApiRoutinesTable::new(table) }) else { return ERROR };
     let Err(reason) = catch_unwind(|| load(table)).unwrap_or_else(|_| Err("internal error".into())) else {
         return OK;
     };
@@ -104,7 +104,7 @@ unsafe fn initialize(message: *mut *mut c_char, table: *const c_void) -> c_int {
 
 /// Runs the self-test and installs the VFS in the SQLite that owns `table`, unless that SQLite already has
 /// the VFS.
-fn load(table: Table) -> Result<(), String> {
+fn load(table: ApiRoutinesTable) -> Result<(), String> {
     static LOADING: Mutex<()> = Mutex::new(());
     thread_local! {
         /// Whether this thread is running the self-test. If the extension is registered as an automatic
@@ -121,9 +121,9 @@ fn load(table: Table) -> Result<(), String> {
         return Ok(());
     }
     IS_IN_TRIAL.set(true);
-    let tried = catch_unwind(|| trial::run(routines));
+    let tried = catch_unwind(|| self_test::run(routines));
     IS_IN_TRIAL.set(false);
     tried.map_err(|_| "internal error in the trial commit")??;
-    host::prepare();
+    process_hooks::prepare();
     vfs::register(routines)
 }

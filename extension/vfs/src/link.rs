@@ -61,12 +61,12 @@ impl From<Uri> for Link {
 impl Link {
     /// Parses `content`, the content of the link file at `path`. Also fails if the file is a copy of a link
     /// that has `copies=refuse`.
-    pub fn read(content: &[u8], path: &Path, record: Option<Record>) -> Result<Link, String> {
+    pub fn read(content: &[u8], path: &Path, record: Option<LinkRecord>) -> Result<Link, String> {
         let link = Link::at(Uri::from_link(content)?, path, record.as_ref())?;
         Ok(Link { typo: Typo::find(content), ..link })
     }
 
-    fn at(mut uri: Uri, path: &Path, record: Option<&Record>) -> Result<Link, String> {
+    fn at(mut uri: Uri, path: &Path, record: Option<&LinkRecord>) -> Result<Link, String> {
         let has_moved = |original| record.is_some_and(|record| record.has_moved_with(original, path));
         let original = uri.parameter(ORIGINAL);
         let original =
@@ -92,16 +92,16 @@ impl Link {
 
 /// The content of a link's record: the hidden file next to a link file that remembers where the link leads,
 /// even after the link file is deleted.
-pub struct Record {
+pub struct LinkRecord {
     /// The URI of the link.
     uri: Uri,
     /// Inode number of the directory in which the link was created.
     directory_inode: Option<u64>,
 }
 
-impl Record {
+impl LinkRecord {
     /// Reads the record that belongs to the path `link`. Returns `None` if the path has no record.
-    pub fn beside(link: &Path) -> Result<Option<Record>, String> {
+    pub fn beside(link: &Path) -> Result<Option<LinkRecord>, String> {
         let path = record_path(link);
         // Most paths are local databases without a record. Opening those must not need an extra file
         // descriptor.
@@ -118,7 +118,7 @@ impl Record {
         })?;
         let directory_inode = uri.parameter(DIRECTORY).and_then(|inode| inode.parse().ok());
         uri.parameters.retain(|(name, _)| name != DIRECTORY);
-        Ok(Some(Record { uri, directory_inode }))
+        Ok(Some(LinkRecord { uri, directory_inode }))
     }
 
     /// Whether the link that was created at `original` is at `link` because its directory was moved or

@@ -19,14 +19,15 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use dqlite_client::main_file::{Error, error};
-use dqlite_client::pages::{Options, Session, Token};
+use dqlite_client::pages::{FencingToken, PageSession, UriOptions};
 
 use super::c_types::{
-    CANTOPEN, File, OK, OPEN_CREATE, OPEN_MAIN_DB, OPEN_READONLY, OPEN_READWRITE, OPEN_WAL, Open, Vfs,
+    CANTOPEN, OK, OPEN_CREATE, OPEN_MAIN_DB, OPEN_READONLY, OPEN_READWRITE, OPEN_WAL, Sqlite3File,
+    Sqlite3Vfs, XOpen,
 };
-use super::connection::Connection;
-use super::link::{self, Link, Record};
-use super::reasons::{report, warn};
+use super::connection::ExtensionConnection;
+use super::diagnostics::{report, warn};
+use super::link::{self, Link, LinkRecord};
 use super::routines::Routines;
 use super::{file, memory};
 use crate::link_file::{self, LINK_BYTES_MAX, START_BYTES, Uri, VFS_NAME};
@@ -37,32 +38,33 @@ const WITHOUT_LOCKS: [&CStr; 2] = [c"immutable", c"nolock"];
 
 /// Returns the fencing token of this process, if the process was started by `dqlite run` under a cluster-wide
 /// lock. The leader uses the token to refuse writes from a former holder of that lock.
-fn own_token() -> Option<Token> {
-    static TOKEN: OnceLock<Option<Token>> = OnceLock::new();
+fn own_token() -> Option<FencingToken> {
+    static TOKEN: OnceLock<Option<FencingToken>> = OnceLock::new();
     // Compute the token outside `get_or_init`. If another thread forked during the initialization, the child
     // would wait for the `OnceLock` forever.
     TOKEN.get().cloned().unwrap_or_else(|| {
-        let named = std::env::var("DQLITE_LOCK_TOKEN").ok().and_then(Token::parse);
-        let token = named.map_or_else(|| Token::of_process(std::process::id()), |token| Ok(Some(token)));
+        let named = std::env::var("DQLITE_LOCK_TOKEN").ok().and_then(FencingToken::parse);
+        let token =
+            named.map_or_else(|| FencingToken::of_process(std::process::id()), |token| Ok(Some(token)));
         TOKEN.get_or_init(|| token.unwrap_or_default()).clone()
     })
 }
 
 /// The arguments of one call of `xOpen`, with what is needed to carry out the call.
 pub struct Opening {
-    open_file: Open,
+    open_file: XOpen,
     /// The VFS on which `xOpen` was called. SQLite's original method chooses the locking style of a local
     /// file from it.
-    vfs: *mut Vfs,
+    vfs: *mut Sqlite3Vfs,
     routines: Routines,
     path: *const c_char,
-    file: *mut File,
+    file: *mut Sqlite3File,
     flags: c_int,
     granted: *mut c_int,
 }
 
 /// The kind of file found at a database path.
-enum Content {
+enum PathContent {
     /// A link file, with its content.
     Link(Vec<u8>),
     /// An empty file, or no file.
@@ -78,11 +80,11 @@ impl Opening {
     /// `open_file` must be SQLite's original `xOpen`. All other arguments except `routines` must be those of
     /// a call of `xOpen` that is in progress.
     pub unsafe fn new(
-        open_file: Open,
-        vfs: *mut Vfs,
+        open_file: XOpen,
+        vfs: *mut Sqlite3Vfs,
         routines: Routines,
         path: *const c_char,
-        file: *mut File,
+        file: *mut Sqlite3File,
         flags: c_int,
         granted: *mut c_int,
     ) -> Opening {
@@ -143,34 +145,34 @@ impl Opening {
     fn open_path(&self, given: &Uri, c_path: &CStr) -> Result<c_int, Error> {
         let refuse = |reason: String| error(CANTOPEN, reason);
         let path = Path::new(OsStr::from_bytes(c_path.to_bytes()));
-        let record = Record::beside(path);
+        let record = LinkRecord::beside(path);
         let asks_for_cluster = given.parameter("vfs") == Some(VFS_NAME);
         let may_be_new = !asks_for_cluster && matches!(record, Ok(None));
         let (code, flags) = self.open_local(if may_be_new { self.flags } else { self.flags & !OPEN_CREATE });
         let content = match code {
             OK => self.content(),
-            _ if path.try_exists().is_ok_and(|exists| !exists) => Content::Empty,
-            _ => Content::Other,
+            _ if path.try_exists().is_ok_and(|exists| !exists) => PathContent::Empty,
+            _ => PathContent::Other,
         };
-        if !matches!(content, Content::Link(_)) && may_be_new {
+        if !matches!(content, PathContent::Link(_)) && may_be_new {
             return Ok(code);
         }
-        if matches!(content, Content::Other) && !asks_for_cluster {
+        if matches!(content, PathContent::Other) && !asks_for_cluster {
             if code == OK {
                 warn(&self.routines, &link::replaced(path));
             }
             return Ok(code);
         }
         // SAFETY: `self.file` has been passed to SQLite's `xOpen`.
-        unsafe { File::close(self.file) };
+        unsafe { Sqlite3File::close(self.file) };
         let (mut link, flags) = match (content, record) {
-            (Content::Link(line), record) => (Link::read(&line, path, record.ok().flatten()), flags),
-            (Content::Empty, Ok(Some(record))) => {
+            (PathContent::Link(line), record) => (Link::read(&line, path, record.ok().flatten()), flags),
+            (PathContent::Empty, Ok(Some(record))) => {
                 warn(&self.routines, &record.explain(path));
                 let may_write = record.restore(path, self.flags & OPEN_READWRITE != 0);
                 (record.into_link(path), if may_write { self.flags } else { read_only(self.flags) })
             }
-            (Content::Empty, Err(reason)) => return Err(refuse(reason)),
+            (PathContent::Empty, Err(reason)) => return Err(refuse(reason)),
             _ => return Err(refuse("this is no link file, and the URI has no servers=HOST:PORT".into())),
         };
         let link = link.as_mut().map_err(|reason| refuse(reason.clone()))?;
@@ -197,19 +199,23 @@ impl Opening {
     }
 
     /// Classifies the local file that `open_local` has just opened.
-    fn content(&self) -> Content {
+    fn content(&self) -> PathContent {
         // SAFETY: the file is open.
-        let read = |buffer: &mut [u8]| unsafe { File::read_start(self.file, buffer) };
+        let read = |buffer: &mut [u8]| unsafe { Sqlite3File::read_start(self.file, buffer) };
         let mut start = [0; START_BYTES];
         if read(&mut start) && link_file::is_link(&start) {
             let mut line = vec![0; LINK_BYTES_MAX + 1];
             read(&mut line);
             line.truncate(line.iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1));
-            return Content::Link(line);
+            return PathContent::Link(line);
         }
         // SQLite also reports size 0 for a file of one byte, such as the newline that `echo > FILE` leaves.
         // SAFETY: the file is open.
-        if unsafe { File::size(self.file) } == Some(0) { Content::Empty } else { Content::Other }
+        if unsafe { Sqlite3File::size(self.file) } == Some(0) {
+            PathContent::Empty
+        } else {
+            PathContent::Other
+        }
     }
 
     /// Creates a page client session for the database that `link` names, and makes the file its main file.
@@ -217,7 +223,7 @@ impl Opening {
         memory::check(0)?;
         let is_read_only = flags & OPEN_READONLY != 0;
         let mode = if is_read_only { Some(("mode", "ro")) } else { None };
-        let options = Options::parse(&link.uri.name, link.uri.pairs().chain(mode))?.lingering();
+        let options = UriOptions::parse(&link.uri.name, link.uri.pairs().chain(mode))?.lingering();
         let mut must_exist =
             flags & OPEN_CREATE == 0 || matches!(link.uri.parameter("mode"), Some("ro" | "rw"));
         if let Some(typo) = &link.typo {
@@ -225,10 +231,10 @@ impl Opening {
             warn(&self.routines, &format!("{place}: {}", typo.text));
             must_exist |= typo.forbids_creation;
         }
-        let mut session = Session::open(&options)?;
+        let mut session = PageSession::open(&options)?;
         session.set_token(own_token());
         session.use_machine_marks();
-        let mut connection = Connection::new(Box::new(session));
+        let mut connection = ExtensionConnection::new(Box::new(session));
         connection.must_exist = must_exist.then(|| link.uri.name.clone());
         connection.write_warning.clone_from(&link.write_warning);
         connection.link_path.clone_from(&link.path);
@@ -242,11 +248,11 @@ impl Opening {
     }
 
     /// Makes the file the main file of `connection`, and grants exactly the open flags that SQLite asked for.
-    pub fn open_as_asked(&self, connection: Connection, path: &CStr) -> c_int {
+    pub fn open_as_asked(&self, connection: ExtensionConnection, path: &CStr) -> c_int {
         self.open_connection(connection, self.flags, path)
     }
 
-    fn open_connection(&self, connection: Connection, flags: c_int, path: &CStr) -> c_int {
+    fn open_connection(&self, connection: ExtensionConnection, flags: c_int, path: &CStr) -> c_int {
         // SAFETY: `self.file` is the argument of `xOpen`.
         unsafe { file::open_main(self.routines, path, self.file, connection) };
         self.grant(flags)

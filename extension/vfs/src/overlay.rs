@@ -18,12 +18,12 @@ use std::ffi::c_void;
 use std::ptr;
 use std::sync::atomic::{AtomicPtr, Ordering};
 
-use super::c_types::Vfs;
+use super::c_types::Sqlite3Vfs;
 
 /// One copy of SQLite whose VFS has been patched. Never freed.
 pub struct Sqlite<T> {
     /// A copy of the VFS from before the patch, whose methods handle all local files.
-    pub local: *mut Vfs,
+    pub local: *mut Sqlite3Vfs,
     /// Data that our methods need for this copy of SQLite, such as pointers to its functions.
     pub state: T,
     older: *mut Sqlite<T>,
@@ -40,7 +40,7 @@ impl<T> Copies<T> {
     }
 
     /// Adds a copy of SQLite, whose unpatched VFS is `local`. Callers must serialize their calls.
-    pub fn add(&self, local: Vfs, state: T) {
+    pub fn add(&self, local: Sqlite3Vfs, state: T) {
         let local = Box::into_raw(Box::new(local));
         let older = self.0.load(Ordering::Acquire);
         self.0.store(Box::into_raw(Box::new(Sqlite { local, state, older })), Ordering::Release);
@@ -55,14 +55,14 @@ impl<T> Copies<T> {
     /// # Safety
     ///
     /// `vfs` must be null or valid, and `add` must have been called at least once.
-    pub unsafe fn of(&self, vfs: *const Vfs) -> &Sqlite<T> {
+    pub unsafe fn of(&self, vfs: *const Sqlite3Vfs) -> &Sqlite<T> {
         // SAFETY: the caller promises that the list is not empty, and entries are never freed.
         let newest = unsafe { &*self.0.load(Ordering::Acquire) };
         if vfs.is_null() {
             return newest;
         }
         // SAFETY: the caller's VFS is valid, and the saved VFSes are never freed.
-        let mark = |vfs: *const Vfs| unsafe { (*vfs).delete };
+        let mark = |vfs: *const Sqlite3Vfs| unsafe { (*vfs).delete };
         // SAFETY: entries are never freed.
         let mut all = std::iter::successors(Some(newest), |sqlite| unsafe { sqlite.older.as_ref() });
         all.find(|sqlite| mark(sqlite.local) == mark(vfs)).unwrap_or(newest)
@@ -75,7 +75,7 @@ impl<T> Copies<T> {
 /// # Safety
 ///
 /// `vfs` must be valid, and its `szOsFile` must be large enough for the files that `ours` opens.
-pub unsafe fn replace_methods(vfs: *mut Vfs, ours: &Vfs) {
+pub unsafe fn replace_methods(vfs: *mut Sqlite3Vfs, ours: &Sqlite3Vfs) {
     let store = |place: *mut *mut c_void, method: *mut c_void| {
         // SAFETY: `place` holds a function pointer. Other threads may call the method concurrently, and get
         // either the old or the new function.

@@ -3,13 +3,13 @@
 //! The extension links no SQLite, because it must use the copy that the application already has. A C
 //! extension keeps the table in a global variable (`SQLITE_EXTENSION_INIT2`). But a process may contain
 //! several copies of SQLite, each of which can load this extension, so nothing here is global.
-//! [`Table::routines`] checks the version of one copy and extracts the needed function pointers into a
-//! [`Routines`] value, whose methods wrap them.
+//! [`ApiRoutinesTable::routines`] checks the version of one copy and extracts the needed function pointers
+//! into a [`Routines`] value, whose methods wrap them.
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ptr;
 
-use super::c_types::{OK, OPEN_CREATE, OPEN_PRIVATECACHE, OPEN_READWRITE, Vfs};
+use super::c_types::{OK, OPEN_CREATE, OPEN_PRIVATECACHE, OPEN_READWRITE, Sqlite3Vfs};
 
 /// The oldest SQLite version that the extension is tested with and accepts.
 const VERSION_MIN: c_int = 3_034_000;
@@ -27,9 +27,9 @@ pub struct Routines {
     exec:
         unsafe extern "C" fn(*mut c_void, *const c_char, RowCallback, *mut c_void, *mut *mut c_char) -> c_int,
     open_v2: unsafe extern "C" fn(*const c_char, *mut *mut c_void, c_int, *const c_char) -> c_int,
-    vfs_find: unsafe extern "C" fn(*const c_char) -> *mut Vfs,
-    vfs_register: unsafe extern "C" fn(*mut Vfs, c_int) -> c_int,
-    vfs_unregister: unsafe extern "C" fn(*mut Vfs) -> c_int,
+    vfs_find: unsafe extern "C" fn(*const c_char) -> *mut Sqlite3Vfs,
+    vfs_register: unsafe extern "C" fn(*mut Sqlite3Vfs, c_int) -> c_int,
+    vfs_unregister: unsafe extern "C" fn(*mut Sqlite3Vfs) -> c_int,
     log: unsafe extern "C" fn(c_int, *const c_char, ...),
     uri_parameter: unsafe extern "C" fn(*const c_char, *const c_char) -> *const c_char,
     uri_key: unsafe extern "C" fn(*const c_char, c_int) -> *const c_char,
@@ -43,11 +43,11 @@ pub struct Routines {
     txn_state: unsafe extern "C" fn(*mut c_void, *const c_char) -> c_int,
     db_name: Option<unsafe extern "C" fn(*mut c_void, c_int) -> *const c_char>,
     /// The allocator for strings that are handed to SQLite.
-    pub texts: Texts,
+    pub texts: StringAllocator,
 }
 
 /// Properties of a statement that a connection is currently executing.
-pub struct Running {
+pub struct ActiveStatement {
     /// Whether the statement may modify pages in SQLite's cache, so that an error can leave them half
     /// modified.
     pub changes_pages: bool,
@@ -55,27 +55,27 @@ pub struct Running {
     pub is_check: bool,
     /// Whether the statement may be a query that SQLite runs internally on the `main` database. Such a query
     /// contains the word `main`, or has no SQL text.
-    pub may_be_own: bool,
+    pub may_be_internal: bool,
 }
 
 /// Allocates strings that SQLite will free. Wraps `sqlite3_mprintf`, which every SQLite version has, so that
 /// even an unsupported version can be given an error message.
 #[derive(Clone, Copy)]
-pub struct Texts(unsafe extern "C" fn(*const c_char, ...) -> *mut c_char);
+pub struct StringAllocator(unsafe extern "C" fn(*const c_char, ...) -> *mut c_char);
 
 /// A pointer to `sqlite3_api_routines`, viewed as an array of function pointers. New SQLite releases only
 /// append to the array.
 #[derive(Clone, Copy)]
-pub struct Table(*const *const c_void);
+pub struct ApiRoutinesTable(*const *const c_void);
 
-impl Table {
+impl ApiRoutinesTable {
     /// Wraps the table, or returns `None` if `table` is null.
     ///
     /// # Safety
     ///
     /// `table` must be null, or the table that SQLite passes to an extension.
-    pub unsafe fn new(table: *const c_void) -> Option<Table> {
-        (!table.is_null()).then_some(Table(table.cast()))
+    pub unsafe fn new(table: *const c_void) -> Option<ApiRoutinesTable> {
+        (!table.is_null()).then_some(ApiRoutinesTable(table.cast()))
     }
 
     /// Returns the function at index `position`. Fails if this SQLite was compiled without that function.
@@ -90,9 +90,9 @@ impl Table {
     }
 
     /// Returns the allocator for strings. Works with every SQLite version.
-    pub fn texts(self) -> Result<Texts, String> {
+    pub fn texts(self) -> Result<StringAllocator, String> {
         // SAFETY: `sqlite3_mprintf` has had this index since the first release of `sqlite3ext.h`.
-        unsafe { self.function(69) }.map(Texts)
+        unsafe { self.function(69) }.map(StringAllocator)
     }
 
     /// Returns all functions that the extension needs. Fails if this SQLite is too old or lacks one of them.
@@ -136,7 +136,7 @@ fn c_string(text: &str) -> CString {
     CString::new(text.replace('\0', " ")).unwrap_or_default()
 }
 
-impl Texts {
+impl StringAllocator {
     /// Copies `text` into memory that SQLite can free. Returns null if no memory is left.
     pub fn allocate(self, text: &str) -> *mut c_char {
         // SAFETY: the format takes one string.
@@ -152,7 +152,7 @@ impl Routines {
     }
 
     /// Returns the VFS called `name`, or the default VFS if `name` is `None`.
-    pub fn find(&self, name: Option<&CStr>) -> Option<*mut Vfs> {
+    pub fn find(&self, name: Option<&CStr>) -> Option<*mut Sqlite3Vfs> {
         // SAFETY: the argument is null or a C string.
         let vfs = unsafe { (self.vfs_find)(name.map_or(ptr::null(), CStr::as_ptr)) };
         (!vfs.is_null()).then_some(vfs)
@@ -163,7 +163,7 @@ impl Routines {
     /// # Safety
     ///
     /// `vfs` must be fully initialized, and must live until it is unregistered and all its files are closed.
-    pub unsafe fn register(&self, vfs: *mut Vfs) -> Result<(), String> {
+    pub unsafe fn register(&self, vfs: *mut Sqlite3Vfs) -> Result<(), String> {
         // SAFETY: promised by the caller.
         match unsafe { (self.vfs_register)(vfs, 0) } {
             OK => Ok(()),
@@ -176,7 +176,7 @@ impl Routines {
     /// # Safety
     ///
     /// `vfs` must be registered.
-    pub unsafe fn unregister(&self, vfs: *mut Vfs) {
+    pub unsafe fn unregister(&self, vfs: *mut Sqlite3Vfs) {
         // SAFETY: promised by the caller.
         unsafe { (self.vfs_unregister)(vfs) };
     }
@@ -321,7 +321,7 @@ impl Routines {
     /// # Safety
     ///
     /// `connection` must be open, and must be calling the VFS.
-    pub unsafe fn running(&self, connection: *mut c_void) -> Vec<Running> {
+    pub unsafe fn running(&self, connection: *mut c_void) -> Vec<ActiveStatement> {
         let mut running = Vec::new();
         let mut statement = ptr::null_mut();
         loop {
@@ -339,10 +339,10 @@ impl Routines {
             // SAFETY: the SQL text of a statement is null or a C string.
             let sql = unsafe { (self.sql)(statement).as_ref().map(|sql| CStr::from_ptr(sql)) };
             let sql = sql.unwrap_or_default().to_string_lossy().to_ascii_lowercase();
-            running.push(Running {
+            running.push(ActiveStatement {
                 changes_pages: !is_read_only || sql.contains("rollback"),
                 is_check: sql.contains("integrity_check") || sql.contains("quick_check"),
-                may_be_own: sql.is_empty()
+                may_be_internal: sql.is_empty()
                     || sql.split(|c: char| !c.is_alphanumeric()).any(|word| word == "main"),
             });
         }

@@ -25,7 +25,9 @@ use std::ptr;
 use std::time::Duration;
 
 use super::busy;
-use super::c_types::{CANTOPEN, File, LOCAL_VFS, NAMED_VFS, OK, OTHER_LOCAL_VFSES, SECOND_NAME, Vfs};
+use super::c_types::{
+    CANTOPEN, LOCAL_VFS, NAMED_VFS, OK, OTHER_LOCAL_VFSES, SECOND_NAME, Sqlite3File, Sqlite3Vfs,
+};
 use super::file::{self, OpenFile};
 use super::file_name::cluster_parameters;
 use super::opening::Opening;
@@ -51,20 +53,20 @@ thread_local! {
 
 /// Returns a copy of SQLite's original `unix` VFS. If the library that `dqlite run` preloads has put its stub
 /// methods into that VFS, the copy has SQLite's own methods instead.
-pub fn local(routines: &Routines) -> Result<Vfs, String> {
+pub fn local(routines: &Routines) -> Result<Sqlite3Vfs, String> {
     // SAFETY: SQLite returns a valid VFS.
-    let is_usable = |&vfs: &*mut Vfs| unsafe { (*vfs).version >= 3 };
+    let is_usable = |&vfs: &*mut Sqlite3Vfs| unsafe { (*vfs).version >= 3 };
     let copy = |name| {
         // SAFETY: `is_usable` has checked the version.
-        routines.find(Some(name)).filter(is_usable).map(|vfs| unsafe { Vfs::copy_of(vfs, LOCAL_VFS) })
+        routines.find(Some(name)).filter(is_usable).map(|vfs| unsafe { Sqlite3Vfs::copy_of(vfs, LOCAL_VFS) })
     };
     let local = copy(LOCAL_VFS).filter(|local| local.file_bytes as usize >= size_of::<OpenFile>());
     let local = local.ok_or("this SQLite has no VFS for the files of Unix")?;
     Ok(match (copy(NAMED_VFS), copy(UNTOUCHED_VFS)) {
-        (Some(stand_in), Some(Vfs { open, full_path, .. }))
+        (Some(stand_in), Some(Sqlite3Vfs { open, full_path, .. }))
             if stand_in.open as usize == local.open as usize =>
         {
-            Vfs { open, full_path, ..local }
+            Sqlite3Vfs { open, full_path, ..local }
         }
         _ => local,
     })
@@ -82,7 +84,7 @@ pub fn is_registered(routines: &Routines) -> bool {
 /// the preloaded library, if there are any.
 pub fn register(routines: Routines) -> Result<(), String> {
     let local = local(&routines)?;
-    let ours = Vfs { open, access, full_path, sleep, ..local };
+    let ours = Sqlite3Vfs { open, access, full_path, sleep, ..local };
     COPIES.add(local, routines);
     for vfs in OTHER_LOCAL_VFSES.into_iter().filter_map(|name| routines.find(Some(name))) {
         // SAFETY: SQLite has just returned `vfs`, and its files have the same size as those of `unix`.
@@ -96,7 +98,7 @@ pub fn register(routines: Routines) -> Result<(), String> {
             // files.
             Some(vfs) => unsafe { replace_methods(vfs, &ours) },
             None => {
-                let vfs = Box::into_raw(Box::new(Vfs { name: name.as_ptr(), ..ours }));
+                let vfs = Box::into_raw(Box::new(Sqlite3Vfs { name: name.as_ptr(), ..ours }));
                 // SAFETY: the VFS is never freed.
                 unsafe { routines.register(vfs) }?;
             }
@@ -105,7 +107,7 @@ pub fn register(routines: Routines) -> Result<(), String> {
     Ok(())
 }
 
-unsafe extern "C" fn sleep(vfs: *mut Vfs, time_us: c_int) -> c_int {
+unsafe extern "C" fn sleep(vfs: *mut Sqlite3Vfs, time_us: c_int) -> c_int {
     // SAFETY: `register` adds the SQLite copy to `COPIES` before it puts this method into a VFS.
     let local = unsafe { COPIES.of(vfs) }.local;
     // `sqlite3_sleep` always uses the default VFS, so a call on the VFS named `dqlite` comes from a busy
@@ -120,7 +122,12 @@ unsafe extern "C" fn sleep(vfs: *mut Vfs, time_us: c_int) -> c_int {
     time_us
 }
 
-unsafe extern "C" fn access(vfs: *mut Vfs, path: *const c_char, right: c_int, result: *mut c_int) -> c_int {
+unsafe extern "C" fn access(
+    vfs: *mut Sqlite3Vfs,
+    path: *const c_char,
+    right: c_int,
+    result: *mut c_int,
+) -> c_int {
     // SAFETY: SQLite passes a C string.
     if file::is_wal(unsafe { CStr::from_ptr(path) }) {
         // SAFETY: SQLite passes a writable pointer for the result.
@@ -133,7 +140,12 @@ unsafe extern "C" fn access(vfs: *mut Vfs, path: *const c_char, right: c_int, re
     unsafe { ((*local).access)(local, path, right, result) }
 }
 
-unsafe extern "C" fn full_path(vfs: *mut Vfs, name: *const c_char, room: c_int, path: *mut c_char) -> c_int {
+unsafe extern "C" fn full_path(
+    vfs: *mut Sqlite3Vfs,
+    name: *const c_char,
+    room: c_int,
+    path: *mut c_char,
+) -> c_int {
     // SAFETY: `register` adds the SQLite copy to `COPIES` before it puts this method into a VFS.
     let local = unsafe { COPIES.of(vfs) }.local;
     // SAFETY: SQLite passes a C string.
@@ -141,7 +153,8 @@ unsafe extern "C" fn full_path(vfs: *mut Vfs, name: *const c_char, room: c_int, 
     // SAFETY: SQLite passes a C string.
     let identity = unsafe { cluster_parameters(name) }.map(|parameters| identity(written, parameters));
     // SAFETY: these are SQLite's arguments, except that the name may be another C string.
-    let code = unsafe { Vfs::resolve(local, identity.as_deref().unwrap_or(written).as_ptr(), room, path) };
+    let code =
+        unsafe { Sqlite3Vfs::resolve(local, identity.as_deref().unwrap_or(written).as_ptr(), room, path) };
     if code & 0xff == OK {
         // SAFETY: after a successful call, `path` holds a C string.
         let resolved = unsafe { CStr::from_ptr(path) };
@@ -172,9 +185,9 @@ fn identity(name: &CStr, mut parameters: Vec<(String, String)>) -> CString {
 }
 
 unsafe extern "C" fn open(
-    vfs: *mut Vfs,
+    vfs: *mut Sqlite3Vfs,
     path: *const c_char,
-    file: *mut File,
+    file: *mut Sqlite3File,
     flags: c_int,
     granted: *mut c_int,
 ) -> c_int {

@@ -16,19 +16,19 @@
 use std::collections::BTreeMap;
 
 use dqlite_client::main_file::first_page::set_wal_mode;
-use dqlite_client::main_file::wal::{Commit, Wal};
-use dqlite_client::main_file::{Error, PAGE_SIZE, Phase};
+use dqlite_client::main_file::wal::{ConnectionWal, WalCommit};
+use dqlite_client::main_file::{Error, PAGE_SIZE, TransactionPhase};
 use dqlite_protocol::digest::digest_part;
 
 use super::creation::Creation;
-use super::state::{Lock, LockKind, Mode};
-use super::{Connection, READ_LOCKS, Store};
-use crate::index::Change;
+use super::state::{FcntlLock, FileUsage, LockKind};
+use super::{IndexUpdater, MountConnection, READ_LOCKS};
+use crate::index::WalIndexEdit;
 
-impl Connection {
+impl MountConnection {
     /// Returns whether SQLite is in exclusive locking mode, and so takes no locks for a transaction.
     pub fn is_exclusive(&self) -> bool {
-        self.state.mode == Mode::Exclusive
+        self.state.mode == FileUsage::Exclusive
     }
 
     /// Enters exclusive mode, and takes the write lock in the cluster. SQLite enters the mode either before
@@ -37,11 +37,11 @@ impl Connection {
     /// If the application asks for another journal mode, SQLite closes its WAL. The mount lets SQLite find
     /// the WAL file again afterwards, so the connection continues in WAL mode.
     pub(super) fn enter_exclusive_mode(&mut self) -> Result<(), Error> {
-        let is_idle = self.state.phase == Phase::Idle;
+        let is_idle = self.state.phase == TransactionPhase::Idle;
         self.creation = Creation::Over;
         if is_idle {
             self.begin_read()?;
-            self.wal = Wal::default();
+            self.wal = ConnectionWal::default();
         }
         self.main.source().keep_lock(true);
         if let Err(error) = self.main.lock() {
@@ -53,7 +53,7 @@ impl Connection {
         }
         // SQLite keeps its cache from here on, so a file that seems empty must stay empty until a commit.
         self.state.pages = if self.seems_empty { 0 } else { self.main.view()?.size };
-        self.state.mode = Mode::Exclusive;
+        self.state.mode = FileUsage::Exclusive;
         Ok(())
     }
 
@@ -61,10 +61,12 @@ impl Connection {
     /// waited for the lock, and so believes that the lock was refused.
     pub fn undo_exclusive_lock(&mut self) {
         match self.state.mode {
-            Mode::ClosingWal => self.state.mode = Mode::Wal,
-            Mode::Exclusive if self.state.phase == Phase::Idle => self.leave_exclusive_mode(Mode::BeforeWal),
-            Mode::Exclusive => {
-                self.state.mode = Mode::Wal;
+            FileUsage::ClosingWal => self.state.mode = FileUsage::Wal,
+            FileUsage::Exclusive if self.state.phase == TransactionPhase::Idle => {
+                self.leave_exclusive_mode(FileUsage::BeforeWal)
+            }
+            FileUsage::Exclusive => {
+                self.state.mode = FileUsage::Wal;
                 self.give_up_lock();
             }
             _ => {}
@@ -74,12 +76,12 @@ impl Connection {
     /// Leaves exclusive mode for `next`, and releases the write lock in the cluster. After
     /// `locking_mode=NORMAL`, SQLite has just taken a read lock, so the read transaction stays open until
     /// that lock is released.
-    pub(super) fn leave_exclusive_mode(&mut self, next: Mode) {
+    pub(super) fn leave_exclusive_mode(&mut self, next: FileUsage) {
         self.state.mode = next;
         self.needs_restart = true;
         self.wal.end_write();
         self.give_up_lock();
-        self.state.phase = Phase::Reading;
+        self.state.phase = TransactionPhase::Reading;
         self.end_if_unlocked();
     }
 
@@ -87,16 +89,16 @@ impl Connection {
     /// enters the mode, and the read lock with which SQLite leaves it.
     pub(super) fn lock_index_in_exclusive_mode(
         &mut self,
-        lock: &Lock,
+        lock: &FcntlLock,
         bits: u8,
-        store: Store<'_>,
+        store: IndexUpdater<'_>,
     ) -> Result<(), Error> {
         if lock.kind == LockKind::Unlock {
-            self.state.phase = Phase::Idle;
+            self.state.phase = TransactionPhase::Idle;
             self.state.locks = 0;
             self.state.holder = None;
             // From here on the mount cannot empty the WAL, so SQLite's own checkpoints must do that.
-            return store(Change::Checkpointed { frames: 0 });
+            return store(WalIndexEdit::Checkpointed { frames: 0 });
         }
         self.state.locks = bits & READ_LOCKS;
         self.state.holder = Some(lock.owner);
@@ -129,7 +131,7 @@ impl Connection {
     ///
     /// A digest is the sum of the hashes of all pages. So it is enough to subtract the old hash of each
     /// changed page and to add the new hash.
-    pub(super) fn pin_state_after(&mut self, commit: &Commit) -> Result<(), Error> {
+    pub(super) fn pin_state_after(&mut self, commit: &WalCommit) -> Result<(), Error> {
         let base = self.main.source().bookmark();
         let resized = base.size.min(commit.size) + 1..=base.size.max(commit.size);
         let mut changed: BTreeMap<_, _> = resized.map(|number| (number, &[0; PAGE_SIZE])).collect();

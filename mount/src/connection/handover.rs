@@ -3,21 +3,21 @@
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! The worker, which answers the kernel's requests, can crash or be replaced for an upgrade while
 //! applications have transactions open. Each connection therefore saves a record in shared memory after every
-//! call. This file has the methods of `Connection` that write the record and rebuild a connection from it,
-//! without contacting the cluster. [`super::record`] defines the record, and explains why a transaction
+//! call. This file has the methods of `MountConnection` that write the record and rebuild a connection from
+//! it, without contacting the cluster. [`super::record`] defines the record, and explains why a transaction
 //! survives.
 
 use dqlite_client::main_file::first_page::Cookie;
-use dqlite_client::main_file::wal::Wal;
-use dqlite_client::main_file::{MainFile, Source, error};
+use dqlite_client::main_file::wal::ConnectionWal;
+use dqlite_client::main_file::{MainFile, PageSource, error};
 use dqlite_client::pages::CommitTicket;
 
-use super::Connection;
+use super::MountConnection;
 use super::creation::Creation;
-use super::record::Saved;
-use super::state::{Condition, State};
+use super::record::SavedConnection;
+use super::state::{ConnectionHealth, SqliteFileState};
 
-impl Connection {
+impl MountConnection {
     /// Saves the connection's record. Must be called at the end of each call, before the kernel gets the
     /// reply.
     pub fn save(&mut self) {
@@ -43,10 +43,10 @@ impl Connection {
 
     /// Rebuilds a connection from the record of an earlier worker, which may have died at any moment. Sends
     /// no request to the cluster.
-    pub fn resume(source: Box<dyn Source>, saved: Saved) -> Connection {
+    pub fn resume(source: Box<dyn PageSource>, saved: SavedConnection) -> MountConnection {
         let record = saved.record();
         let wal = saved.load_wal();
-        let mut connection = Connection::inherit(source, saved, record.state, record.cookie, wal);
+        let mut connection = MountConnection::inherit(source, saved, record.state, record.cookie, wal);
         let refusal = |code| error(code, "nothing was committed, for a reason that was logged before");
         connection.write_failure = record.write_failure.map(refusal);
         if record.has_view {
@@ -62,14 +62,14 @@ impl Connection {
     /// Builds a connection from the given parts, without a read transaction in the cluster. The next
     /// transaction begins with an empty WAL.
     pub fn inherit(
-        source: Box<dyn Source>,
-        saved: Saved,
-        state: State,
+        source: Box<dyn PageSource>,
+        saved: SavedConnection,
+        state: SqliteFileState,
         cookie: Cookie,
-        wal: Wal,
-    ) -> Connection {
+        wal: ConnectionWal,
+    ) -> MountConnection {
         let main = MainFile::resume(source, cookie);
-        let mut connection = Connection {
+        let mut connection = MountConnection {
             main,
             wal,
             saved,
@@ -83,7 +83,7 @@ impl Connection {
         // This worker has not seen the pages that SQLite has read, so it must assume the worst. An idle,
         // sound connection is the exception: it gets another schema cookie, and so reads its schema again.
         connection.may_hide_errors =
-            !connection.is_idle() || connection.is_exclusive() || state.condition != Condition::Sound;
+            !connection.is_idle() || connection.is_exclusive() || state.condition != ConnectionHealth::Sound;
         let keeps_lock = connection.is_exclusive() && connection.may_commit();
         connection.main.source().keep_lock(keeps_lock);
         connection

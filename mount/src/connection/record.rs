@@ -45,20 +45,20 @@ use std::io;
 use std::sync::Arc;
 
 use dqlite_client::main_file::first_page::Cookie;
-use dqlite_client::main_file::wal::{FRAME_BYTES, HEADER_BYTES, Outline, Wal};
-use dqlite_client::main_file::{Bookmark, MainFile, Phase, Version};
-use dqlite_client::pages::{CommitTicket, Session};
+use dqlite_client::main_file::wal::{ConnectionWal, FRAME_BYTES, HEADER_BYTES, WalOutline};
+use dqlite_client::main_file::{Bookmark, MainFile, TransactionPhase, Version};
+use dqlite_client::pages::{CommitTicket, PageSession};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::state::{Mode, State};
-use crate::records::{Inherited, MappedRecord, Stream, StreamName};
+use super::state::{FileUsage, SqliteFileState};
+use crate::records::{Inherited, MappedRecord, RecordStream, StreamName};
 
 /// Everything that the next worker needs to continue a connection, apart from the WAL frames. The encoding
 /// (postcard) has no field names, so any change to this type needs a new [`crate::records::VERSION`].
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Record {
-    pub state: State,
+pub struct TransactionRecord {
+    pub state: SqliteFileState,
     #[serde(with = "CookieFields")]
     pub cookie: Cookie,
     /// Whether a transaction is open and reads the state that `bookmark` identifies.
@@ -66,8 +66,8 @@ pub struct Record {
     #[serde(with = "BookmarkFields")]
     pub bookmark: Bookmark,
     #[serde(with = "OutlineFields")]
-    wal: Outline,
-    /// Position in the WAL of the first frame that [`Saved::frames`] holds.
+    wal: WalOutline,
+    /// Position in the WAL of the first frame that [`SavedConnection::frames`] holds.
     first_frame: usize,
     /// Error code with which the commit of the open transaction will fail, if that is known already.
     pub write_failure: Option<i32>,
@@ -101,7 +101,7 @@ struct VersionFields {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "Outline")]
+#[serde(remote = "WalOutline")]
 struct OutlineFields {
     committed: usize,
     open: usize,
@@ -109,22 +109,22 @@ struct OutlineFields {
     has_committed: bool,
 }
 
-/// A connection's storage in shared memory: its [`Record`], the frames of its latest write transaction, and
-/// the page numbers of all committed frames in its WAL.
-pub struct Saved {
-    record: Arc<Mutex<MappedRecord<Record>>>,
-    frames: Stream,
+/// A connection's storage in shared memory: its [`TransactionRecord`], the frames of its latest write
+/// transaction, and the page numbers of all committed frames in its WAL.
+pub struct SavedConnection {
+    record: Arc<Mutex<MappedRecord<TransactionRecord>>>,
+    frames: RecordStream,
     first_frame: usize,
-    page_numbers: Stream,
+    page_numbers: RecordStream,
     stored_page_numbers: usize,
 }
 
-impl Saved {
+impl SavedConnection {
     /// Takes over the storage of the connection with this serial number from an earlier worker, or allocates
     /// new storage.
-    pub fn open(serial: u64, inherited: &mut Inherited) -> io::Result<Saved> {
-        let record: MappedRecord<Record> = inherited.mapped_record(serial)?;
-        Ok(Saved {
+    pub fn open(serial: u64, inherited: &mut Inherited) -> io::Result<SavedConnection> {
+        let record: MappedRecord<TransactionRecord> = inherited.mapped_record(serial)?;
+        Ok(SavedConnection {
             frames: inherited.stream(serial, StreamName::Frames),
             first_frame: record.get().first_frame,
             page_numbers: inherited.stream(serial, StreamName::PageNumbers),
@@ -134,17 +134,17 @@ impl Saved {
     }
 
     /// Makes `session` add the ticket of each commit to the record before the commit is sent.
-    pub fn watch(&self, session: &mut Session) {
+    pub fn watch(&self, session: &mut PageSession) {
         let mapped = self.record.clone();
         session.before_commit(Box::new(move |ticket| {
             let mut mapped = mapped.lock();
-            let record = Record { ticket: Some(ticket.to_bytes()), ..*mapped.get() };
+            let record = TransactionRecord { ticket: Some(ticket.to_bytes()), ..*mapped.get() };
             mapped.set(record);
         }));
     }
 
     /// Saves bytes that SQLite has written at `offset` in the WAL, to a frame that is not committed yet.
-    pub(super) fn add_to_frames(&mut self, wal: &Wal, offset: u64, bytes: &[u8]) {
+    pub(super) fn add_to_frames(&mut self, wal: &ConnectionWal, offset: u64, bytes: &[u8]) {
         if !wal.has_committed() {
             self.first_frame = wal.committed_frames();
         }
@@ -153,7 +153,7 @@ impl Saved {
         }
     }
 
-    pub(super) fn record(&self) -> Record {
+    pub(super) fn record(&self) -> TransactionRecord {
         *self.record.lock().get()
     }
 
@@ -161,9 +161,9 @@ impl Saved {
     /// any other time the ticket of an earlier commit is dropped.
     pub(super) fn store(
         &mut self,
-        state: State,
+        state: SqliteFileState,
         main: &mut MainFile,
-        wal: &Wal,
+        wal: &ConnectionWal,
         write_failure: Option<i32>,
         keeps_ticket: bool,
     ) {
@@ -173,9 +173,10 @@ impl Saved {
             self.page_numbers.write(4 * self.stored_page_numbers as u64, &bytes);
         }
         self.stored_page_numbers = numbers.len();
-        let is_open = state.phase != Phase::Idle || matches!(state.mode, Mode::Snapshot | Mode::Exclusive);
+        let is_open = state.phase != TransactionPhase::Idle
+            || matches!(state.mode, FileUsage::Snapshot | FileUsage::Exclusive);
         let mut mapped = self.record.lock();
-        let record = Record {
+        let record = TransactionRecord {
             state,
             cookie: *main.cookie(),
             has_view: is_open && main.has_view(),
@@ -191,9 +192,9 @@ impl Saved {
         }
     }
 
-    pub(super) fn load_wal(&self) -> Wal {
+    pub(super) fn load_wal(&self) -> ConnectionWal {
         let record = self.record();
-        let Outline { committed, open, .. } = record.wal;
+        let WalOutline { committed, open, .. } = record.wal;
         let mut numbers = vec![0; 4 * committed];
         self.page_numbers.read(0, &mut numbers);
         let numbers = numbers.as_chunks().0.iter().copied().map(u32::from_ne_bytes).collect();
@@ -202,11 +203,15 @@ impl Saved {
             self.frames.read(((frame - record.first_frame) * FRAME_BYTES) as u64, &mut *bytes);
             bytes
         };
-        Wal::resume(record.wal, numbers, record.needed_frames(committed + open).map(load_frame).collect())
+        ConnectionWal::resume(
+            record.wal,
+            numbers,
+            record.needed_frames(committed + open).map(load_frame).collect(),
+        )
     }
 }
 
-impl Record {
+impl TransactionRecord {
     /// Returns the positions of the frames before `end` that the next worker needs, because the cluster
     /// cannot supply their pages. These are the uncommitted frames, and also the frames of the last commit if
     /// the version after that commit is unknown.

@@ -4,18 +4,18 @@
 //! Its *worker* is the process that answers the kernel's requests.
 //!
 //! The mount sees only file operations, so it infers from them what SQLite is doing: which locks SQLite
-//! holds, and whether SQLite is opening, using or closing its WAL. [`State`] holds these conclusions. It is
-//! serialized into shared memory after each call, so that another worker process can continue the connection
-//! after a crash or an upgrade.
+//! holds, and whether SQLite is opening, using or closing its WAL. [`SqliteFileState`] holds these
+//! conclusions. It is serialized into shared memory after each call, so that another worker process can
+//! continue the connection after a crash or an upgrade.
 
 use std::ops::RangeInclusive;
 
-use dqlite_client::main_file::Phase;
+use dqlite_client::main_file::TransactionPhase;
 use serde::{Deserialize, Serialize};
 
 /// The kernel's id for the owner of a lock. The owner of a POSIX lock is a process, and the owner of an open
 /// file description lock is an open file.
-pub type Owner = u64;
+pub type LockOwnerId = u64;
 
 /// Kind of change that a lock call asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,15 +27,15 @@ pub enum LockKind {
 
 /// An `fcntl` call that takes or releases a lock on a range of bytes.
 #[derive(Debug, Clone)]
-pub struct Lock {
-    pub owner: Owner,
+pub struct FcntlLock {
+    pub owner: LockOwnerId,
     pub kind: LockKind,
     pub bytes: RangeInclusive<u64>,
 }
 
 /// Way in which the application currently uses the connection's files.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Mode {
+pub enum FileUsage {
     /// The main file is open. Nothing was locked, and at most the database header was read.
     #[default]
     Opened,
@@ -60,7 +60,7 @@ pub enum Mode {
 
 /// How far the mount can trust its own knowledge of a connection's transaction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Condition {
+pub enum ConnectionHealth {
     /// The mount knows the state of the connection.
     #[default]
     Sound,
@@ -90,25 +90,25 @@ pub enum LastCall {
 
 /// Locks and mode of a connection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct State {
-    pub mode: Mode,
-    pub condition: Condition,
+pub struct SqliteFileState {
+    pub mode: FileUsage,
+    pub condition: ConnectionHealth,
     pub may_write: bool,
     /// Size of the main file in pages.
     pub pages: u32,
     /// Holder of the shared lock on the main file.
-    pub file_user: Option<Owner>,
+    pub file_user: Option<LockOwnerId>,
     /// Holder of the shared lock with which SQLite marks the WAL-index as in use.
-    pub index_user: Option<Owner>,
+    pub index_user: Option<LockOwnerId>,
     /// Whether the locks are owned by processes. Only then can the owner of a lock be compared with the owner
     /// that the kernel reports for a read or write.
     pub has_process_locks: bool,
     /// Owner of `locks`, and so of the open transaction.
-    pub holder: Option<Owner>,
+    pub holder: Option<LockOwnerId>,
     /// Locks held on the WAL-index. Bit `n` stands for byte `120 + n`.
     pub locks: u8,
     #[serde(with = "Phases")]
-    pub phase: Phase,
+    pub phase: TransactionPhase,
     /// Digest (checksum of the content) of the only state that a snapshot or a connection in exclusive mode
     /// may read. Set only while the version of that state is unknown.
     pub pinned_digest: Option<u64>,
@@ -116,7 +116,7 @@ pub struct State {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "Phase")]
+#[serde(remote = "TransactionPhase")]
 enum Phases {
     Idle,
     Relocking,

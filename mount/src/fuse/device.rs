@@ -25,7 +25,7 @@ use crate::shared_memory;
 /// this large.
 pub const WRITE_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of a message whose parts are copied into one buffer instead of being sent with `writev`.
-const JOINED_BYTES_MAX: usize = 512;
+const COPIED_MESSAGE_BYTES_MAX: usize = 512;
 const MEMORY_PAGE_BYTES_MIN: usize = 4096;
 /// Size of a slot of the inbox: the data of the largest write, plus room for its headers.
 const SLOT_BYTES: usize = WRITE_BYTES_MAX + MEMORY_PAGE_BYTES_MIN;
@@ -100,7 +100,7 @@ impl Device {
         // With `writev` the kernel pins the memory of each part, which costs more than copying a short
         // message.
         let written = match length as usize {
-            ..=JOINED_BYTES_MAX => rustix::io::write(&self.fuse, &parts.concat()),
+            ..=COPIED_MESSAGE_BYTES_MAX => rustix::io::write(&self.fuse, &parts.concat()),
             _ => writev(&self.fuse, &parts.map(IoSlice::new)),
         };
         written.map(drop)

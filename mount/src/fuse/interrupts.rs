@@ -27,8 +27,8 @@ use std::time::{Duration, Instant};
 use rustix::io::Errno;
 
 use super::abi::{IS_FLOCK, InHeader, LockIn, opcode};
-use super::request::{Claim, Request};
-use crate::caller::Caller;
+use super::request::{FuseRequest, ReplyClaim};
+use crate::caller::CallingThread;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
 const BACKOFF_MAX: Duration = Duration::from_millis(100);
@@ -38,7 +38,7 @@ const UNSEEN_CALLER_WAIT: Duration = Duration::from_secs(1);
 /// Watches the request that an INTERRUPT message names until that request has a reply, and abandons the
 /// request when `is_due` says so. If no other thread is free to read requests, returns early and has the
 /// kernel send the INTERRUPT again.
-pub(super) fn follow(interrupt: &Request<'_>, claims: &[Claim]) {
+pub(super) fn follow(interrupt: &FuseRequest<'_>, claims: &[ReplyClaim]) {
     let Ok(id) = interrupt.arguments::<u64>() else { return };
     let device = interrupt.device;
     let start = Instant::now();
@@ -68,5 +68,5 @@ fn is_due(header: &InHeader, lock: &LockIn, waited: Duration) -> bool {
         opcode::READ | opcode::WRITE | opcode::OPEN | opcode::CREATE => true,
         _ => false,
     };
-    Caller::of(header).is_dying().unwrap_or(is_retried && waited >= UNSEEN_CALLER_WAIT)
+    CallingThread::of(header).is_dying().unwrap_or(is_retried && waited >= UNSEEN_CALLER_WAIT)
 }

@@ -31,4 +31,4 @@ mod request;
 
 pub use device::{Device, WRITE_BYTES_MAX};
 pub use readers::{Handler, serve};
-pub use request::Request;
+pub use request::FuseRequest;

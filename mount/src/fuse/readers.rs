@@ -25,7 +25,7 @@ use zerocopy::FromBytes;
 use super::abi::{InHeader, opcode};
 use super::device::Device;
 use super::interrupts;
-use super::request::{Claim, Request};
+use super::request::{FuseRequest, ReplyClaim};
 use crate::log;
 
 /// Maximum number of readers. Further requests wait in the kernel, at most one for each application thread.
@@ -40,13 +40,13 @@ const BUSY_POLL_TIME: Duration = Duration::from_micros(60);
 pub trait Handler: Send + Sync {
     /// Handles a request, and appends the body of the reply to `body`. After a crash, the next worker may run
     /// the same request again, and that must be harmless.
-    fn handle(&self, request: &Request<'_>, body: &mut Vec<u8>) -> Result<(), Errno>;
+    fn handle(&self, request: &FuseRequest<'_>, body: &mut Vec<u8>) -> Result<(), Errno>;
 }
 
-struct Readers {
+struct FuseReaderPool {
     device: Arc<Device>,
     handler: Arc<dyn Handler>,
-    claims: Vec<Claim>,
+    claims: Vec<ReplyClaim>,
     /// Slots of the inbox that no reader owns, in descending order, so that the lowest slot is used first.
     unused_slots: Mutex<Vec<usize>>,
     free: AtomicUsize,
@@ -70,10 +70,10 @@ pub fn serve(
             waiting.push(slot);
         }
     }
-    let readers = Arc::new(Readers {
+    let readers = Arc::new(FuseReaderPool {
         device,
         handler,
-        claims: (0..READERS_MAX).map(|_| Claim::default()).collect(),
+        claims: (0..READERS_MAX).map(|_| ReplyClaim::default()).collect(),
         unused_slots: Mutex::new((0..READERS_MAX).rev().filter(|slot| !waiting.contains(slot)).collect()),
         free: AtomicUsize::new(0),
         polling: Mutex::new(()),
@@ -85,7 +85,7 @@ pub fn serve(
     waiting.into_iter().try_for_each(|slot| readers.start(slot, true))
 }
 
-impl Readers {
+impl FuseReaderPool {
     fn add(self: &Arc<Self>) -> io::Result<()> {
         let slot = self.unused_slots.lock().pop();
         let slot = slot.ok_or_else(|| io::Error::other(format!("{READERS_MAX} are running")))?;
@@ -114,7 +114,7 @@ impl Readers {
             if matches!(header.opcode, opcode::FORGET | opcode::BATCH_FORGET) {
                 continue;
             }
-            let request = Request {
+            let request = FuseRequest {
                 device: &self.device,
                 header,
                 is_replayed: std::mem::take(&mut is_replayed),

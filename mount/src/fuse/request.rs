@@ -1,11 +1,12 @@
 //! Represents a FUSE request while it is being handled, and ensures that the request gets exactly one reply.
 //!
 //! Two threads may want to reply: the thread that handles the request, and a thread that replies `EINTR`
-//! because a signal has interrupted the waiting application. An atomic [`Claim`] decides which thread wins.
+//! because a signal has interrupted the waiting application. An atomic [`ReplyClaim`] decides which thread
+//! wins.
 //!
 //! The handler needs to know the winner too. If the handler has granted a lock but the application has
 //! received `EINTR`, the application will never release that lock. So a handler with such an effect calls
-//! [`Request::claim()`], which either rules out `EINTR` or tells the handler to undo the effect.
+//! [`FuseRequest::claim()`], which either rules out `EINTR` or tells the handler to undo the effect.
 
 use std::ffi::{CStr, OsStr};
 use std::os::unix::ffi::OsStrExt;
@@ -24,9 +25,9 @@ const CLAIMED: u64 = u64::MAX;
 /// compete for this right. The value is the id of the request until one of them has won, and then `CLAIMED`
 /// or `ANSWERED`.
 #[derive(Default)]
-pub(super) struct Claim(AtomicU64);
+pub(super) struct ReplyClaim(AtomicU64);
 
-impl Claim {
+impl ReplyClaim {
     /// Opens the competition for the newly read request `id`.
     pub fn offer(&self, id: u64) {
         self.0.store(id, Ordering::SeqCst);
@@ -45,7 +46,7 @@ impl Claim {
 }
 
 /// A request from the kernel. Its body is borrowed from a slot of the inbox.
-pub struct Request<'a> {
+pub struct FuseRequest<'a> {
     pub device: &'a Device,
     pub header: InHeader,
     /// Whether an earlier worker has read this request, and may have done some or all of its work.
@@ -54,10 +55,10 @@ pub struct Request<'a> {
     /// request does.
     pub may_wait: bool,
     pub(super) body: &'a [u8],
-    pub(super) claim: &'a Claim,
+    pub(super) claim: &'a ReplyClaim,
 }
 
-impl Request<'_> {
+impl FuseRequest<'_> {
     /// Decodes the structure at the start of the body. Fails with `EINVAL` if the body is too short.
     pub fn arguments<T: FromBytes>(&self) -> Result<T, Errno> {
         T::read_from_prefix(self.body).map(|(arguments, _)| arguments).map_err(|_| Errno::INVAL)

@@ -27,17 +27,17 @@ use dqlite_client::main_file::{Error, error};
 use parking_lot::MutexGuard;
 use rustix::io::Errno;
 
-use super::{OpenDatabase, State, WAIT_PERIOD};
-use crate::connection::{Connection, IN_USE_BYTE, Lock, LockKind, Owner, WRITE_BYTE};
-use crate::file_name::Part;
+use super::{GuardedConnection, OpenDatabase, WAIT_PERIOD};
+use crate::connection::{FcntlLock, IN_USE_BYTE, LockKind, LockOwnerId, MountConnection, WRITE_BYTE};
+use crate::file_name::SqliteFileKind;
 use crate::flocks::Flock;
-use crate::fuse::{Device, Request};
-use crate::gate::{Gate, Position};
-use crate::index::Change;
+use crate::fuse::{Device, FuseRequest};
+use crate::gate::{GatePosition, TransactionGate};
+use crate::index::WalIndexEdit;
 use crate::inodes::file_inode;
 use crate::log;
-use crate::main_name::NameTurn;
-use crate::open_files::{MainLock, Record};
+use crate::open_files::{MainLock, OpenFilesRecord};
+use crate::shared_file_name::NameTurn;
 
 /// Maximum wait for the turn to open the WAL. Only a suspended application keeps its turn for so long.
 const TURN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,12 +46,12 @@ const SQLITE_BYTES: RangeInclusive<u64> = 1 << 30..=(1 << 30) + 511;
 
 impl OpenDatabase {
     /// Handles an `fcntl` lock or unlock on the main file.
-    pub fn lock_main(&self, request: &Request<'_>, lock: &Lock) -> Result<(), Errno> {
+    pub fn lock_main(&self, request: &FuseRequest<'_>, lock: &FcntlLock) -> Result<(), Errno> {
         self.check_locker(lock)?;
         self.outlast_outage(request, || self.try_lock_main(request, lock))
     }
 
-    fn try_lock_main(&self, request: &Request<'_>, lock: &Lock) -> Result<Option<()>, Errno> {
+    fn try_lock_main(&self, request: &FuseRequest<'_>, lock: &FcntlLock) -> Result<Option<()>, Errno> {
         let connection = &mut self.state_for(request)?.connection;
         let before = self.main_lock();
         let is_exclusive = lock.kind == LockKind::Exclusive;
@@ -73,11 +73,11 @@ impl OpenDatabase {
         let locked = self.report_lock(lock, locked);
         // If the application has received `EINTR`, it believes that the lock was refused, so the lock must be
         // undone.
-        let undo = |connection: &mut Connection| {
+        let undo = |connection: &mut MountConnection| {
             if after.is_exclusive && !before.is_exclusive {
                 connection.undo_exclusive_lock();
             } else if lock.kind == LockKind::Shared && before.holder.is_none() {
-                let _ = connection.lock_main(&Lock { kind: LockKind::Unlock, ..lock.clone() });
+                let _ = connection.lock_main(&FcntlLock { kind: LockKind::Unlock, ..lock.clone() });
             }
         };
         let locked = locked.and_then(|()| request.claim().inspect_err(|_| self.change(connection, undo)));
@@ -91,7 +91,7 @@ impl OpenDatabase {
 
     /// Refuses a lock that would not exclude anybody: a lock outside SQLite's byte range, or on a file
     /// without an inode number of its own.
-    fn check_locker(&self, lock: &Lock) -> Result<(), Errno> {
+    fn check_locker(&self, lock: &FcntlLock) -> Result<(), Errno> {
         let (number, problem) = match lock.kind {
             LockKind::Unlock => return Ok(()),
             _ if !SQLITE_BYTES.contains(lock.bytes.start()) || !SQLITE_BYTES.contains(lock.bytes.end()) => (
@@ -125,7 +125,7 @@ impl OpenDatabase {
     }
 
     /// Called at an `fstat` of the main file. If SQLite is about to open its WAL, waits until the connection
-    /// has the turn at its file name; see the module `main_name`.
+    /// has the turn at its file name; see the module `shared_file_name`.
     pub fn await_turn(&self) -> Result<(), Errno> {
         if self.main_lock().turn != NameTurn::Needed {
             return Ok(());
@@ -147,14 +147,20 @@ impl OpenDatabase {
     }
 
     /// Handles an `fcntl` lock or unlock on the WAL-index.
-    pub fn lock_index(&self, request: &Request<'_>, gate: &Gate, lock: &Lock) -> Result<(), Errno> {
+    pub fn lock_index(
+        &self,
+        request: &FuseRequest<'_>,
+        gate: &TransactionGate,
+        lock: &FcntlLock,
+    ) -> Result<(), Errno> {
         if request.device.id != self.identity.device && self.main_lock().turn == NameTurn::Held {
             self.files.update(|record| record.holder_alias = Some(lock.owner));
         }
         self.end_turn();
-        let lock = &Lock { owner: self.without_alias(lock.owner), ..lock.clone() };
+        let lock = &FcntlLock { owner: self.without_alias(lock.owner), ..lock.clone() };
         self.outlast_outage(request, || {
-            let State { connection, old_commit } = &mut *self.state_behind(gate, request, lock)?;
+            let GuardedConnection { connection, old_commit } =
+                &mut *self.lock_state_past_gate(gate, request, lock)?;
             *old_commit = None;
             let locked = self.change(connection, |connection| {
                 let was_idle = connection.is_idle();
@@ -162,7 +168,7 @@ impl OpenDatabase {
                 connection.lock_index(lock, store)?;
                 // The application has received `EINTR`, and so will not release the lock.
                 if lock.kind != LockKind::Unlock && request.claim().is_err() {
-                    connection.lock_index(&Lock { kind: LockKind::Unlock, ..lock.clone() }, store)?;
+                    connection.lock_index(&FcntlLock { kind: LockKind::Unlock, ..lock.clone() }, store)?;
                     if was_idle {
                         connection.drop_locks();
                     }
@@ -175,12 +181,12 @@ impl OpenDatabase {
 
     /// Locks the state of the connection. If `lock` would begin a transaction or a write that `gate` holds
     /// back, waits for the gate first.
-    fn state_behind(
+    fn lock_state_past_gate(
         &self,
-        gate: &Gate,
-        request: &Request<'_>,
-        lock: &Lock,
-    ) -> Result<MutexGuard<'_, State>, Errno> {
+        gate: &TransactionGate,
+        request: &FuseRequest<'_>,
+        lock: &FcntlLock,
+    ) -> Result<MutexGuard<'_, GuardedConnection>, Errno> {
         // SQLite holds its global mutex while it locks `IN_USE_BYTE`, so waiting would block its other
         // connections.
         let is_exempt = lock.kind == LockKind::Unlock || lock.bytes.contains(&IN_USE_BYTE);
@@ -188,10 +194,10 @@ impl OpenDatabase {
             let state = self.state_for(request)?;
             let is_held_back = match gate.position() {
                 _ if is_exempt => false,
-                Position::Open => false,
-                Position::ClosedForWriters => lock.bytes.contains(&WRITE_BYTE),
-                Position::Closed => state.connection.is_idle(),
-                Position::Ended => return Err(Errno::NOTCONN),
+                GatePosition::Open => false,
+                GatePosition::ClosedForWriters => lock.bytes.contains(&WRITE_BYTE),
+                GatePosition::Closed => state.connection.is_idle(),
+                GatePosition::Ended => return Err(Errno::NOTCONN),
             };
             if !is_held_back {
                 return Ok(state);
@@ -201,12 +207,13 @@ impl OpenDatabase {
         }
     }
 
-    pub(super) fn without_alias(&self, owner: Owner) -> Owner {
-        let holder = |record: &Record| record.main_lock.holder.filter(|_| record.holder_alias == Some(owner));
+    pub(super) fn without_alias(&self, owner: LockOwnerId) -> LockOwnerId {
+        let holder =
+            |record: &OpenFilesRecord| record.main_lock.holder.filter(|_| record.holder_alias == Some(owner));
         self.files.get(holder).unwrap_or(owner)
     }
 
-    fn report_lock(&self, lock: &Lock, locked: Result<(), Error>) -> Result<(), Errno> {
+    fn report_lock(&self, lock: &FcntlLock, locked: Result<(), Error>) -> Result<(), Errno> {
         let Err(error) = locked else { return Ok(()) };
         if lock.kind == LockKind::Unlock {
             log::commit_failed(&self.database.name, &error);
@@ -221,15 +228,15 @@ impl OpenDatabase {
     /// Applies a change to the WAL-index, including the memory of the application, which is waiting for its
     /// lock. The kernel may first have to finish a read or write-back of that page, which needs the mutex of
     /// `index`. So the mutex is released before the kernel is called.
-    fn store(&self, change: Change, device: &Device) -> Result<(), Error> {
+    fn store(&self, change: WalIndexEdit, device: &Device) -> Result<(), Error> {
         let (offset, bytes) = self.index.lock().apply(change);
-        let stored = device.store(file_inode(self.identity.serial, Part::Index), offset, &bytes);
+        let stored = device.store(file_inode(self.identity.serial, SqliteFileKind::Index), offset, &bytes);
         stored.map_err(|cause| error(IOERR_LOCK, format!("the kernel does not take the WAL-index: {cause}")))
     }
 
     /// Handles a `flock` call. Even a non-blocking call waits for a moment, because the kernel reports the
     /// close of the previous holder late.
-    pub fn flock(&self, request: &Request<'_>, kind: LockKind, blocks: bool) -> Result<(), Errno> {
+    pub fn flock(&self, request: &FuseRequest<'_>, kind: LockKind, blocks: bool) -> Result<(), Errno> {
         let wanted = match kind {
             LockKind::Shared => Some(Flock::Shared),
             LockKind::Exclusive => Some(Flock::Exclusive),
@@ -259,7 +266,7 @@ impl OpenDatabase {
     }
 
     /// Returns whether `F_GETLK` on these bytes of the WAL-index should report another process's shared lock.
-    pub fn seems_locked(&self, owner: Owner, bytes: &RangeInclusive<u64>) -> bool {
+    pub fn seems_locked(&self, owner: LockOwnerId, bytes: &RangeInclusive<u64>) -> bool {
         self.state.lock().connection.seems_locked(self.without_alias(owner), bytes)
     }
 }

@@ -35,7 +35,7 @@ const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 /// Facts about a mount that are sent along with its descriptors.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Description {
+pub struct MountDescription {
     /// Format version of the records that the worker saves; see `records::VERSION`.
     pub version: u32,
     pub path: OsString,
@@ -45,7 +45,7 @@ pub struct Description {
 
 /// A command from the supervisor to a worker, or a report from a worker to the supervisor.
 #[derive(Serialize, Deserialize)]
-pub enum Message {
+pub enum ControlMessage {
     /// Command: check the settings, and check that records of `version` can be read. With `asks_cluster`,
     /// also check that the cluster replies.
     Prepare { version: u32, asks_cluster: bool },
@@ -54,7 +54,7 @@ pub enum Message {
     /// Report: the worker cannot serve, for this reason.
     Failed(String),
     /// Command: start to answer the kernel. The message carries the descriptors of the mount.
-    Serve(Description),
+    Serve(MountDescription),
     /// Report: the worker is answering the kernel.
     Serving,
     /// Report: another process has unmounted the file system, or has aborted the FUSE connection.
@@ -68,40 +68,40 @@ pub enum Message {
     Lingering,
     /// First message of a waiting worker to the next supervisor. The message carries the descriptors of the
     /// mount.
-    Offer(Description, ClusterName),
+    Offer(MountDescription, ClusterName),
     /// Command: end the mount permanently, which makes all open connections fail.
     End,
 }
 
 /// A message with its descriptors, or `None` when the other process has exited.
-pub type Received = Option<(Message, Vec<OwnedFd>)>;
+pub type ReceivedControlMessage = Option<(ControlMessage, Vec<OwnedFd>)>;
 
 /// One end of the socket between a supervisor and a worker.
 #[derive(Clone)]
-pub struct Channel(Arc<OwnedFd>);
+pub struct ControlChannel(Arc<OwnedFd>);
 
-impl Channel {
+impl ControlChannel {
     /// Creates a channel. Also returns the other end of the socket, to be used as the standard input of a
     /// child process.
-    pub fn pair() -> io::Result<(Channel, OwnedFd)> {
+    pub fn pair() -> io::Result<(ControlChannel, OwnedFd)> {
         let (ours, theirs) =
             net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
-        Ok((Channel(ours.into()), theirs))
+        Ok((ControlChannel(ours.into()), theirs))
     }
 
     /// Returns the channel to the parent process, whose socket is this process's standard input.
-    pub fn from_standard_input() -> io::Result<Channel> {
-        Ok(Channel(io::stdin().as_fd().try_clone_to_owned()?.into()))
+    pub fn from_standard_input() -> io::Result<ControlChannel> {
+        Ok(ControlChannel(io::stdin().as_fd().try_clone_to_owned()?.into()))
     }
 
     /// Sends a message. Errors are ignored, because the receiving side reports when the other process has
     /// exited.
-    pub fn send(&self, message: &Message) {
+    pub fn send(&self, message: &ControlMessage) {
         self.send_with(message, &[]);
     }
 
-    /// Sends a message with file descriptors. Errors are ignored, as in [`Channel::send`].
-    pub fn send_with(&self, message: &Message, descriptors: &[BorrowedFd<'_>]) {
+    /// Sends a message with file descriptors. Errors are ignored, as in [`ControlChannel::send`].
+    pub fn send_with(&self, message: &ControlMessage, descriptors: &[BorrowedFd<'_>]) {
         let text = serde_json::to_vec(message).expect("a message is plain data");
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
         let mut control = SendAncillaryBuffer::new(&mut space);
@@ -129,11 +129,12 @@ impl Channel {
 
     /// Starts a thread that passes each received message to `deliver`, and finally `None` when the socket is
     /// closed.
-    pub fn forward(&self, deliver: impl Fn(Received) + Send + 'static) -> Result<(), String> {
+    pub fn forward(&self, deliver: impl Fn(ReceivedControlMessage) + Send + 'static) -> Result<(), String> {
         let channel = self.clone();
         spawn("dqlite/channel", move || {
             while let Some((bytes, descriptors)) = channel.receive_bytes() {
-                let unknown = |error| Message::Failed(format!("it is of an incompatible release ({error})"));
+                let unknown =
+                    |error| ControlMessage::Failed(format!("it is of an incompatible release ({error})"));
                 deliver(Some((serde_json::from_slice(&bytes).unwrap_or_else(unknown), descriptors)));
             }
             deliver(None);
@@ -141,8 +142,8 @@ impl Channel {
     }
 }
 
-impl From<OwnedFd> for Channel {
-    fn from(socket: OwnedFd) -> Channel {
-        Channel(socket.into())
+impl From<OwnedFd> for ControlChannel {
+    fn from(socket: OwnedFd) -> ControlChannel {
+        ControlChannel(socket.into())
     }
 }

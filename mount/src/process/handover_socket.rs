@@ -30,7 +30,7 @@ use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use rustix::process::geteuid;
 use tempfile::TempDir;
 
-use super::channel::Channel;
+use super::channel::ControlChannel;
 
 const SOCKET_NAME: &str = "socket";
 const PRIVATE_MODE: u32 = 0o700;
@@ -39,14 +39,14 @@ const PRIVATE_MODE: u32 = 0o700;
 const LEFT_OVER_AGE: Duration = Duration::from_secs(60);
 
 /// The listening socket of a worker that waits for the next supervisor. Dropping it removes its directory.
-pub struct Listener {
+pub struct HandoverListener {
     socket: OwnedFd,
     _directory: TempDir,
 }
 
-impl Listener {
+impl HandoverListener {
     /// Creates the socket on which the next supervisor for `mount_point` can connect.
-    pub fn bind(mount_point: &Path) -> io::Result<Listener> {
+    pub fn bind(mount_point: &Path) -> io::Result<HandoverListener> {
         let prefix = prefix(mount_point)?;
         let mut builder = tempfile::Builder::new();
         builder.prefix(&prefix).permissions(Permissions::from_mode(PRIVATE_MODE));
@@ -56,18 +56,18 @@ impl Listener {
         let socket = unconnected()?;
         net::bind(&socket, &SocketAddrUnix::new(directory.path().join(SOCKET_NAME))?)?;
         net::listen(&socket, 8)?;
-        Ok(Listener { socket, _directory: directory })
+        Ok(HandoverListener { socket, _directory: directory })
     }
 
     /// Returns the channel to a supervisor that has connected, if there is one. Never blocks.
-    pub fn accept(&self) -> Option<Channel> {
+    pub fn accept(&self) -> Option<ControlChannel> {
         let socket = net::accept_with(&self.socket, SocketFlags::CLOEXEC).ok()?;
         is_peer_ours(&socket).unwrap_or(true).then(|| socket.into())
     }
 }
 
 /// Connects to the worker that an earlier `dqlite mount` has left for `mount_point`, if there is one.
-pub fn connect(mount_point: &Path) -> io::Result<Option<Channel>> {
+pub fn connect(mount_point: &Path) -> io::Result<Option<ControlChannel>> {
     let prefix = prefix(mount_point)?;
     for entry in places().iter().flat_map(fs::read_dir).flatten().flatten() {
         if !entry.file_name().as_bytes().starts_with(prefix.as_bytes()) {
@@ -90,7 +90,7 @@ pub fn connect(mount_point: &Path) -> io::Result<Option<Channel>> {
     // name, so here the peer's mount namespace must be visible and the same.
     let name = format!("dqlite-mount/{}", names(mount_point)?.join("/"));
     let socket = connected(&SocketAddrUnix::new_abstract_name(name.as_bytes())?).ok();
-    Ok(socket.filter(|socket| is_peer_ours(socket) == Some(true)).map(Channel::from))
+    Ok(socket.filter(|socket| is_peer_ours(socket) == Some(true)).map(ControlChannel::from))
 }
 
 /// Returns the directories in which the socket's directory may be. They do not depend on environment

@@ -34,17 +34,17 @@
 //!
 //! # Submodules
 //!
-//! * `keeper` is the main loop of the supervisor, and `worker` is the main loop of the worker.
+//! * `supervisor` is the main loop of the supervisor, and `worker` is the main loop of the worker.
 //! * `events` delivers signals to both loops, and `channel` carries messages between the two processes.
-//! * `holdings` is the set of descriptors that the processes pass on.
+//! * `descriptors` is the set of descriptors that the processes pass on.
 //! * `handover_socket` is the socket on which a lingering worker waits for the next supervisor.
 //! * `mount_point` prepares the directory, and `mount_table` mounts and unmounts.
 
 mod channel;
+mod descriptors;
 mod events;
 mod handover_socket;
-mod holdings;
-pub mod keeper;
 mod mount_point;
 pub mod mount_table;
+pub mod supervisor;
 pub mod worker;

@@ -35,13 +35,13 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A directory that is ready to be mounted on, with a lock that keeps a second `dqlite mount` out until the
 /// first has mounted. The lock is on the guard file and not on the directory, which other users may be able
 /// to open and lock.
-pub struct Prepared {
+pub struct PreparedMountPoint {
     pub directory: File,
     _lock: Option<File>,
 }
 
 /// Removes dead mounts from a directory, checks that it is empty and unused, and puts the guard file into it.
-pub fn prepare(path: &Path) -> Result<Prepared, String> {
+pub fn prepare(path: &Path) -> Result<PreparedMountPoint, String> {
     clear(path)?;
     let directory = File::open(path).map_err(|error| format!("{}: {error}", path.display()))?;
     let guard = place_guard(path)?;
@@ -49,7 +49,7 @@ pub fn prepare(path: &Path) -> Result<Prepared, String> {
     if is_contested || mount_table::find(path)?.is_some() {
         return Err(in_use(path));
     }
-    Ok(Prepared { directory, _lock: guard })
+    Ok(PreparedMountPoint { directory, _lock: guard })
 }
 
 /// Unmounts the FUSE mounts on `path` whose processes have exited. Fails if a live FUSE mount is there.
@@ -100,7 +100,7 @@ pub fn is_dead(path: &Path, mount: &FuseMount) -> bool {
 /// stay in the old mount and never reach the next one.
 ///
 /// If there is such a process, the supervisor therefore leaves the file system mounted on SIGTERM and SIGINT.
-pub fn resident(mount: &FuseMount) -> Option<u32> {
+pub fn process_with_cwd_in(mount: &FuseMount) -> Option<u32> {
     fs::read_dir("/proc").ok()?.flatten().find_map(|entry| {
         let pid = entry.file_name().to_str()?.parse().ok()?;
         let found =

@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
 use rustix::process::{getegid, geteuid};
 
-use super::channel::Channel;
+use super::channel::ControlChannel;
 
 pub const DEVICE: &str = "/dev/fuse";
 /// Source and subtype that the mount table shows for our mounts.
@@ -103,7 +103,7 @@ fn attach_directly(path: &Path, options: &str) -> io::Result<OwnedFd> {
 }
 
 fn attach_as_user(path: &Path, options: &str) -> io::Result<OwnedFd> {
-    let (channel, theirs) = Channel::pair()?;
+    let (channel, theirs) = ControlChannel::pair()?;
     let options = format!("fsname={SOURCE},subtype={SOURCE},noexec,noatime,{options}");
     fusermount(&["-o", &options], path, Some(theirs))?;
     let device = channel.receive_bytes().and_then(|(_, mut descriptors)| descriptors.pop());

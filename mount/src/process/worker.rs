@@ -29,15 +29,15 @@ use dqlite_client::pages::before_exit as return_leases;
 use rustix::fs::{FileType, fstat};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
-use super::channel::{Channel, HANDOVER_GRACE, Message, Received};
+use super::channel::{ControlChannel, ControlMessage, HANDOVER_GRACE, ReceivedControlMessage};
+use super::descriptors::MountDescriptors;
 use super::events::{abort_at_panic, spawn, watch_signals};
-use super::handover_socket::Listener;
-use super::holdings::Holdings;
-use crate::databases::Databases;
+use super::handover_socket::HandoverListener;
+use crate::databases::MountedDatabases;
 use crate::file_system::FileSystem;
-use crate::gate::Position;
+use crate::gate::GatePosition;
 use crate::open_database::OpenDatabase;
-use crate::settings::{Catalog, Settings};
+use crate::settings::{Catalog, MountSettings};
 use crate::{fuse, log, records};
 
 /// Time that open write transactions get to finish before the supervisor exits. In a container, that exit
@@ -54,48 +54,52 @@ const LAST_ANSWER_WAIT: Duration = Duration::from_millis(100);
 /// supervisor.
 const SIGNAL_ECHO: Duration = Duration::from_secs(2);
 
-enum Event {
+enum MountWorkerEvent {
     Signal(i32),
-    Keeper(Received),
+    Supervisor(ReceivedControlMessage),
     DeviceEnded,
 }
 
-struct Worker {
+struct MountWorker {
     file_system: Arc<FileSystem>,
-    holdings: Holdings,
+    descriptors: MountDescriptors,
     timeout: Duration,
-    keeper: Option<Channel>,
+    supervisor: Option<ControlChannel>,
     /// While the worker lingers: the socket for the next supervisor, and the time at which lingering began.
-    lingering: Option<(Listener, Instant)>,
-    sender: Sender<Event>,
+    lingering: Option<(HandoverListener, Instant)>,
+    sender: Sender<MountWorkerEvent>,
 }
 
 /// Runs the worker process with the settings that `setup` returns. Returns only if the worker cannot start to
 /// serve.
-pub fn run(setup: impl FnOnce() -> Result<(Settings, Box<dyn Catalog>), String>) {
+pub fn run(setup: impl FnOnce() -> Result<(MountSettings, Box<dyn Catalog>), String>) {
     abort_at_panic();
-    if let Ok(keeper) = Channel::from_standard_input() {
-        let Err(problem) = setup().and_then(|(settings, catalog)| start(&settings, catalog, &keeper));
-        keeper.send(&Message::Failed(problem));
+    if let Ok(supervisor) = ControlChannel::from_standard_input() {
+        let Err(problem) = setup().and_then(|(settings, catalog)| start(&settings, catalog, &supervisor));
+        supervisor.send(&ControlMessage::Failed(problem));
     }
 }
 
-fn start(settings: &Settings, catalog: Box<dyn Catalog>, keeper: &Channel) -> Result<Infallible, String> {
+fn start(
+    settings: &MountSettings,
+    catalog: Box<dyn Catalog>,
+    supervisor: &ControlChannel,
+) -> Result<Infallible, String> {
     let (sender, events) = mpsc::channel();
-    watch_signals(sender.clone(), Event::Signal)?;
-    follow(keeper, &sender)?;
-    let databases = Databases::new(settings, catalog)?;
-    let holdings = loop {
-        let Ok(Event::Keeper(received)) = events.recv() else { continue };
+    watch_signals(sender.clone(), MountWorkerEvent::Signal)?;
+    follow(supervisor, &sender)?;
+    let databases = MountedDatabases::new(settings, catalog)?;
+    let descriptors = loop {
+        let Ok(MountWorkerEvent::Supervisor(received)) = events.recv() else { continue };
         match received {
-            Some((Message::Prepare { version: ..=records::VERSION, asks_cluster }, _)) => {
+            Some((ControlMessage::Prepare { version: ..=records::VERSION, asks_cluster }, _)) => {
                 if asks_cluster {
                     databases.connect(settings.timeout)?;
                 }
-                keeper.send(&Message::Prepared(databases.cluster_name()));
+                supervisor.send(&ControlMessage::Prepared(databases.cluster_name()));
             }
-            Some((Message::Serve(description), descriptors)) => {
-                break Holdings::adopt(description, descriptors);
+            Some((ControlMessage::Serve(description), descriptors)) => {
+                break MountDescriptors::adopt(description, descriptors);
             }
             _ => {
                 return Err(
@@ -105,29 +109,36 @@ fn start(settings: &Settings, catalog: Box<dyn Catalog>, keeper: &Channel) -> Re
         }
     };
     let failed = |error: io::Error| format!("cannot serve the mount: {error}");
-    let mut holdings = holdings.map_err(failed)?;
-    holdings.description.version = records::VERSION;
-    let records = records::Records::open(&holdings.records).map_err(failed)?;
-    let beneath = holdings.beneath.try_clone().map_err(failed)?;
-    let file_system = FileSystem::resume(settings, holdings.path(), databases, &records, beneath);
+    let mut descriptors = descriptors.map_err(failed)?;
+    descriptors.description.version = records::VERSION;
+    let records = records::MountRecords::open(&descriptors.records).map_err(failed)?;
+    let beneath = descriptors.beneath.try_clone().map_err(failed)?;
+    let file_system = FileSystem::resume(settings, descriptors.path(), databases, &records, beneath);
     let file_system = Arc::new(file_system.map_err(failed)?);
     records.own();
     // Dropping the file system after a failure would erase the records that the next worker needs.
     std::mem::forget(file_system.clone());
-    file_system.directory.close_files_beside(&holdings.devices);
+    file_system.directory.close_files_of_dead_devices(&descriptors.devices);
     let watched = file_system.clone();
     spawn("dqlite/relock", move || renew_locks(&watched))?;
-    for device in &holdings.devices {
+    for device in &descriptors.devices {
         let sender = sender.clone();
         let at_end = move || {
-            let _ = sender.send(Event::DeviceEnded);
+            let _ = sender.send(MountWorkerEvent::DeviceEnded);
         };
         fuse::serve(device.clone(), file_system.clone(), at_end).map_err(failed)?;
     }
-    keeper.send(&Message::Serving);
+    supervisor.send(&ControlMessage::Serving);
     let timeout = settings.timeout;
-    Worker { file_system, holdings, timeout, keeper: Some(keeper.clone()), lingering: None, sender }
-        .run(&events)
+    MountWorker {
+        file_system,
+        descriptors,
+        timeout,
+        supervisor: Some(supervisor.clone()),
+        lingering: None,
+        sender,
+    }
+    .run(&events)
 }
 
 /// Periodically takes the write locks again that connections have lost because the worker or the leader has
@@ -153,43 +164,48 @@ fn renew_locks(file_system: &FileSystem) {
     }
 }
 
-fn follow(keeper: &Channel, sender: &Sender<Event>) -> Result<(), String> {
+fn follow(supervisor: &ControlChannel, sender: &Sender<MountWorkerEvent>) -> Result<(), String> {
     let sender = sender.clone();
-    keeper.forward(move |received| {
-        let _ = sender.send(Event::Keeper(received));
+    supervisor.forward(move |received| {
+        let _ = sender.send(MountWorkerEvent::Supervisor(received));
     })
 }
 
-impl Worker {
-    fn run(mut self, events: &Receiver<Event>) -> ! {
+impl MountWorker {
+    fn run(mut self, events: &Receiver<MountWorkerEvent>) -> ! {
         loop {
             let period = if self.lingering.is_some() { LINGER_POLL_PERIOD } else { WATCH_PERIOD };
             match events.recv_timeout(period) {
-                Ok(Event::Keeper(Some((Message::Leave, _)))) => self.leave(events),
-                Ok(Event::Keeper(Some((Message::End, _)))) => {
+                Ok(MountWorkerEvent::Supervisor(Some((ControlMessage::Leave, _)))) => self.leave(events),
+                Ok(MountWorkerEvent::Supervisor(Some((ControlMessage::End, _)))) => {
                     self.drain(STOP_GRACE);
                     self.end();
                 }
-                Ok(Event::Keeper(Some((Message::Linger { unmounts }, _)))) => self.stop(unmounts),
-                Ok(Event::Keeper(None)) => self.lose_keeper(),
-                Ok(Event::Signal(SIGTERM | SIGINT)) if self.has_lingered(SIGNAL_ECHO) => self.end(),
-                Ok(Event::DeviceEnded) => {
-                    self.file_system.directory.close_files_beside(&self.holdings.devices);
-                    if self.lingering.is_none() && self.holdings.devices.last().is_some_and(|d| d.has_ended())
+                Ok(MountWorkerEvent::Supervisor(Some((ControlMessage::Linger { unmounts }, _)))) => {
+                    self.stop(unmounts)
+                }
+                Ok(MountWorkerEvent::Supervisor(None)) => self.lose_supervisor(),
+                Ok(MountWorkerEvent::Signal(SIGTERM | SIGINT)) if self.has_lingered(SIGNAL_ECHO) => {
+                    self.end()
+                }
+                Ok(MountWorkerEvent::DeviceEnded) => {
+                    self.file_system.directory.close_files_of_dead_devices(&self.descriptors.devices);
+                    if self.lingering.is_none()
+                        && self.descriptors.devices.last().is_some_and(|d| d.has_ended())
                     {
-                        self.tell(&Message::Unmounted);
+                        self.send_to_supervisor(&ControlMessage::Unmounted);
                     }
                 }
                 Ok(_) => {}
-                Err(_) if self.keeper.is_none() => self.await_keeper(),
+                Err(_) if self.supervisor.is_none() => self.await_supervisor(),
                 Err(_) => self.file_system.health.watch_links(),
             }
         }
     }
 
-    fn tell(&self, message: &Message) {
-        if let Some(keeper) = &self.keeper {
-            keeper.send(message);
+    fn send_to_supervisor(&self, message: &ControlMessage) {
+        if let Some(supervisor) = &self.supervisor {
+            supervisor.send(message);
         }
     }
 
@@ -201,10 +217,10 @@ impl Worker {
         self.file_system.gate.drain(grace, || self.file_system.directory.writers().iter().any(is_writing));
     }
 
-    fn leave(&mut self, events: &Receiver<Event>) {
+    fn leave(&mut self, events: &Receiver<MountWorkerEvent>) {
         self.drain(HANDOVER_GRACE);
-        if events.try_iter().any(|event| matches!(event, Event::Keeper(None))) {
-            return self.lose_keeper();
+        if events.try_iter().any(|event| matches!(event, MountWorkerEvent::Supervisor(None))) {
+            return self.lose_supervisor();
         }
         self.lingering = None;
         exit();
@@ -215,14 +231,14 @@ impl Worker {
         self.drain(STOP_GRACE);
         if unmounts {
             // If this fails, the supervisor tries again and reports the failure.
-            let _ = self.holdings.unmount();
+            let _ = self.descriptors.unmount();
         }
         self.end_if_unused();
-        self.tell(&Message::Lingering);
+        self.send_to_supervisor(&ControlMessage::Lingering);
     }
 
-    fn lose_keeper(&mut self) {
-        self.keeper = None;
+    fn lose_supervisor(&mut self) {
+        self.supervisor = None;
         self.linger();
         // A script that captures the output of `dqlite mount` waits until the pipe is closed, so close our
         // end.
@@ -236,11 +252,11 @@ impl Worker {
 
     fn linger(&mut self) {
         self.file_system.health.is_stopped.store(true, Ordering::SeqCst);
-        self.file_system.gate.set(Position::Closed);
+        self.file_system.gate.set(GatePosition::Closed);
         if self.lingering.is_some() {
             return;
         }
-        match Listener::bind(self.holdings.path()) {
+        match HandoverListener::bind(self.descriptors.path()) {
             Ok(listener) => self.lingering = Some((listener, Instant::now())),
             Err(error) => {
                 log::say(&format!("cannot wait for the next mount, so open connections fail: {error}"));
@@ -252,27 +268,27 @@ impl Worker {
 
     /// Returns whether the worker has lingered for at least `time`, and no supervisor is about to take over.
     fn has_lingered(&self, time: Duration) -> bool {
-        self.keeper.is_none() && self.lingering.as_ref().is_some_and(|(_, since)| since.elapsed() >= time)
+        self.supervisor.is_none() && self.lingering.as_ref().is_some_and(|(_, since)| since.elapsed() >= time)
     }
 
-    fn await_keeper(&mut self) {
+    fn await_supervisor(&mut self) {
         if self.has_lingered(self.timeout) {
             log::say("no mount has taken over, so open connections fail: restart their programs");
             self.end();
         }
         self.end_if_unused();
-        if let Some(keeper) = self.lingering.as_ref().and_then(|(listener, _)| listener.accept())
-            && follow(&keeper, &self.sender).is_ok()
+        if let Some(supervisor) = self.lingering.as_ref().and_then(|(listener, _)| listener.accept())
+            && follow(&supervisor, &self.sender).is_ok()
         {
             let cluster = self.file_system.directory.databases.cluster_name();
-            let offer = Message::Offer(self.holdings.description.clone(), cluster);
-            keeper.send_with(&offer, &self.holdings.descriptors());
-            self.keeper = Some(keeper);
+            let offer = ControlMessage::Offer(self.descriptors.description.clone(), cluster);
+            supervisor.send_with(&offer, &self.descriptors.descriptors());
+            self.supervisor = Some(supervisor);
         }
     }
 
     fn end_if_unused(&mut self) {
-        if self.file_system.directory.connections().is_empty() && self.holdings.attached().is_none() {
+        if self.file_system.directory.connections().is_empty() && self.descriptors.attached().is_none() {
             self.end();
         }
     }
@@ -280,12 +296,12 @@ impl Worker {
     /// Ends the mount permanently, and exits. Commits that are in progress finish first, so that applications
     /// learn their outcomes.
     fn end(&mut self) -> ! {
-        self.file_system.gate.set(Position::Ended);
-        if let Err(problem) = self.holdings.end() {
+        self.file_system.gate.set(GatePosition::Ended);
+        if let Err(problem) = self.descriptors.end() {
             log::say(&problem);
         }
         self.lingering = None;
-        let is_served = || self.holdings.devices.iter().any(|device| !device.has_ended());
+        let is_served = || self.descriptors.devices.iter().any(|device| !device.has_ended());
         while is_served() && self.file_system.directory.connections().iter().any(|open| open.is_committing())
         {
             thread::sleep(LINGER_POLL_PERIOD);
@@ -293,7 +309,7 @@ impl Worker {
         thread::sleep(LAST_ANSWER_WAIT);
         // When SQLite finished those commits, it overwrote the WAL-index headers that the first `end` had
         // stored.
-        let _ = self.holdings.end();
+        let _ = self.descriptors.end();
         exit()
     }
 }

@@ -6,7 +6,7 @@
 //!
 //! The mount's worker process saves its state in this file, and its successor reads the state after a crash
 //! or an upgrade. The file is an array of *cells* of a fixed size, each with one record. A record lives as
-//! long as its [`Cell`] value.
+//! long as its [`RecordCell`] value.
 //!
 //! ```text
 //! cell:   head (4096 bytes)   area 1 (32 KiB)   area 2 (32 KiB)
@@ -46,7 +46,7 @@ const WRITE_SUCCEEDS: &str = "only a lack of memory fails this write, which ends
 
 /// Says what the record in a cell describes. The number is the first byte of the cell.
 #[derive(Clone, Copy)]
-pub enum Kind {
+pub enum MountRecordKind {
     Cluster = 1,
     Serials = 2,
     Connection = 3,
@@ -58,7 +58,7 @@ pub enum Kind {
 }
 
 /// The file of records, with the bookkeeping of its free cells.
-pub struct Records {
+pub struct MountRecords {
     file: File,
     space: Mutex<Space>,
 }
@@ -68,23 +68,23 @@ struct Space {
     is_owned: bool,
     cells: u64,
     unused: Vec<u64>,
-    /// Cells that were dropped before [`Records::own`] was called, and that are not erased yet.
+    /// Cells that were dropped before [`MountRecords::own`] was called, and that are not erased yet.
     abandoned: Vec<u64>,
     /// Number, kind and JSON text of each cell of earlier workers that has not been taken over yet.
     inherited: Vec<(u64, u8, Vec<u8>)>,
 }
 
-/// Storage for one record. Dropping the cell erases the record, once [`Records::own`] has been called.
-pub struct Cell {
-    records: Arc<Records>,
-    kind: Kind,
+/// Storage for one record. Dropping the cell erases the record, once [`MountRecords::own`] has been called.
+pub struct RecordCell {
+    records: Arc<MountRecords>,
+    kind: MountRecordKind,
     number: u64,
 }
 
-impl Records {
+impl MountRecords {
     /// Reads all records in the file. Only the one process that serves the mount may write to the file
     /// afterwards.
-    pub fn open(file: &OwnedFd) -> io::Result<Arc<Records>> {
+    pub fn open(file: &OwnedFd) -> io::Result<Arc<MountRecords>> {
         let file = File::from(file.try_clone()?);
         let mut space = Space { cells: file.metadata()?.len().div_ceil(CELL_BYTES), ..Space::default() };
         for number in 0..space.cells {
@@ -98,28 +98,34 @@ impl Records {
             text.truncate(memchr::memchr(0, &text).unwrap_or(length));
             space.inherited.push((number, kind, text));
         }
-        Ok(Arc::new(Records { file, space: Mutex::new(space) }))
+        Ok(Arc::new(MountRecords { file, space: Mutex::new(space) }))
     }
 
     /// Returns the records of one kind that earlier workers have left, without taking over their cells.
-    pub fn peek<T: DeserializeOwned>(&self, kind: Kind) -> io::Result<Vec<T>> {
+    pub fn peek<T: DeserializeOwned>(&self, kind: MountRecordKind) -> io::Result<Vec<T>> {
         let space = self.space.lock();
         let cells = space.inherited.iter().filter(|(_, found, _)| *found == kind as u8);
         cells.map(|(.., text)| Ok(serde_json::from_slice(text)?)).collect()
     }
 
     /// Takes over the records of one kind that earlier workers have left, and returns each with its cell.
-    pub fn take<T: DeserializeOwned>(self: &Arc<Self>, kind: Kind) -> io::Result<Vec<(T, Cell)>> {
+    pub fn take<T: DeserializeOwned>(
+        self: &Arc<Self>,
+        kind: MountRecordKind,
+    ) -> io::Result<Vec<(T, RecordCell)>> {
         let values = self.peek(kind)?;
         let mut space = self.space.lock();
         let taken = space.inherited.extract_if(.., |(_, found, _)| *found == kind as u8);
-        let cells = taken.map(|(number, ..)| Cell { records: self.clone(), kind, number });
+        let cells = taken.map(|(number, ..)| RecordCell { records: self.clone(), kind, number });
         Ok(values.into_iter().zip(cells).collect())
     }
 
     /// Takes over the record of a kind that has at most one. If there is none, returns the default value and
     /// a new cell.
-    pub fn take_single<T: DeserializeOwned + Default>(self: &Arc<Self>, kind: Kind) -> io::Result<(T, Cell)> {
+    pub fn take_single<T: DeserializeOwned + Default>(
+        self: &Arc<Self>,
+        kind: MountRecordKind,
+    ) -> io::Result<(T, RecordCell)> {
         Ok(self.take(kind)?.pop().unwrap_or_else(|| (T::default(), self.cell(kind))))
     }
 
@@ -131,21 +137,21 @@ impl Records {
         let abandoned = std::mem::take(&mut self.space.lock().abandoned);
         for number in abandoned {
             // Dropping the cell erases its record and frees its data.
-            drop(Cell { records: self.clone(), kind: Kind::Piece, number });
+            drop(RecordCell { records: self.clone(), kind: MountRecordKind::Piece, number });
         }
     }
 
-    /// Allocates a cell. The file has no record in the cell until [`Cell::store`] is called.
-    pub fn cell(self: &Arc<Self>, kind: Kind) -> Cell {
+    /// Allocates a cell. The file has no record in the cell until [`RecordCell::store`] is called.
+    pub fn cell(self: &Arc<Self>, kind: MountRecordKind) -> RecordCell {
         let mut space = self.space.lock();
         let number = space.unused.pop().unwrap_or(space.cells);
         space.cells = space.cells.max(number + 1);
-        Cell { records: self.clone(), kind, number }
+        RecordCell { records: self.clone(), kind, number }
     }
 
     /// Allocates a cell for raw data, which starts as zeros. `record` identifies the data, and must fit into
     /// the head.
-    pub(super) fn data_cell(self: &Arc<Self>, kind: Kind, record: &impl Serialize) -> Cell {
+    pub(super) fn data_cell(self: &Arc<Self>, kind: MountRecordKind, record: &impl Serialize) -> RecordCell {
         let cell = self.cell(kind);
         cell.free_data();
         cell.store(record);
@@ -153,7 +159,7 @@ impl Records {
     }
 }
 
-impl Cell {
+impl RecordCell {
     /// Replaces the cell's record atomically.
     pub fn store(&self, record: &impl Serialize) {
         let mut head = Vec::with_capacity(HEAD_BYTES / 4);
@@ -210,7 +216,7 @@ fn record_offset(number: u64, area: u8) -> u64 {
     number * CELL_BYTES + start as u64
 }
 
-impl Drop for Cell {
+impl Drop for RecordCell {
     fn drop(&mut self) {
         let mut space = self.records.space.lock();
         if !space.is_owned {
@@ -218,7 +224,7 @@ impl Drop for Cell {
             return;
         }
         self.write(vec![UNUSED]).expect(WRITE_SUCCEEDS);
-        if matches!(self.kind, Kind::Piece) {
+        if matches!(self.kind, MountRecordKind::Piece) {
             self.free_data();
         }
         space.unused.push(self.number);
@@ -232,15 +238,17 @@ mod tests {
     #[test]
     fn the_next_process_finds_the_latest_records_and_reuses_only_free_cells() {
         let file = OwnedFd::from(tempfile::tempfile().unwrap());
-        let records = Records::open(&file).unwrap();
-        let [dropped, kept, other] = [Kind::Piece, Kind::Piece, Kind::NewName].map(|kind| records.cell(kind));
+        let records = MountRecords::open(&file).unwrap();
+        let [dropped, kept, other] =
+            [MountRecordKind::Piece, MountRecordKind::Piece, MountRecordKind::NewName]
+                .map(|kind| records.cell(kind));
         records.own();
         dropped.store(&"dropped");
         for length in [30_000, 20_000, 10_000, 10] {
             let text = "x".repeat(length);
             kept.store(&text);
             assert_eq!(
-                Records::open(&file).unwrap().peek::<String>(Kind::Piece).unwrap(),
+                MountRecords::open(&file).unwrap().peek::<String>(MountRecordKind::Piece).unwrap(),
                 ["dropped", &text]
             );
         }
@@ -248,11 +256,11 @@ mod tests {
         other.store(&7);
         drop(dropped);
 
-        let next = Records::open(&file).unwrap();
-        let cells = [Kind::Cluster; 2].map(|kind| next.cell(kind));
+        let next = MountRecords::open(&file).unwrap();
+        let cells = [MountRecordKind::Cluster; 2].map(|kind| next.cell(kind));
         assert_eq!(cells.map(|cell| cell.number), [0, 3]);
-        assert!(next.take::<String>(Kind::NewName).is_err());
-        assert_eq!(next.take_single::<String>(Kind::Piece).unwrap().0, "a\0b");
-        assert_eq!(Records::open(&file).unwrap().peek::<u32>(Kind::NewName).unwrap(), [7]);
+        assert!(next.take::<String>(MountRecordKind::NewName).is_err());
+        assert_eq!(next.take_single::<String>(MountRecordKind::Piece).unwrap().0, "a\0b");
+        assert_eq!(MountRecords::open(&file).unwrap().peek::<u32>(MountRecordKind::NewName).unwrap(), [7]);
     }
 }

@@ -15,8 +15,8 @@
 mod cells;
 mod transaction;
 
-pub use cells::{Cell, Kind, Records};
-pub use transaction::{Inherited, MappedRecord, Stream, StreamName};
+pub use cells::{MountRecordKind, MountRecords, RecordCell};
+pub use transaction::{Inherited, MappedRecord, RecordStream, StreamName};
 
 /// Version of everything that one worker leaves to the next: the records, the buffers of unanswered FUSE
 /// requests, and the inode numbering. A worker refuses to take over from a later version. Version 1 is the

@@ -21,8 +21,8 @@
 //! A new value is written to the copy that is not in use, and then the first byte is switched. So the
 //! successor finds a complete value, at whichever moment the worker was killed.
 //!
-//! A [`Stream`] is a byte array of any length, such as the content of a WAL. It is spread over as many cells
-//! as it needs.
+//! A [`RecordStream`] is a byte array of any length, such as the content of a WAL. It is spread over as many
+//! cells as it needs.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -33,7 +33,7 @@ use memmap2::MmapMut;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::cells::{Cell, DATA_BYTES, Kind, Records};
+use super::cells::{DATA_BYTES, MountRecordKind, MountRecords, RecordCell};
 
 const COPY_BYTES: usize = 512;
 
@@ -52,24 +52,24 @@ type PieceName = (u64, StreamName, usize);
 
 /// The mapped records and streams of earlier workers that no connection has taken over yet.
 pub struct Inherited {
-    records: Arc<Records>,
-    mapped: BTreeMap<u64, Cell>,
-    pieces: BTreeMap<PieceName, Cell>,
+    records: Arc<MountRecords>,
+    mapped: BTreeMap<u64, RecordCell>,
+    pieces: BTreeMap<PieceName, RecordCell>,
 }
 
 impl Inherited {
     /// Returns an empty set, from which a new connection gets fresh storage.
-    pub fn none(records: &Arc<Records>) -> Inherited {
+    pub fn none(records: &Arc<MountRecords>) -> Inherited {
         Inherited { records: records.clone(), mapped: BTreeMap::new(), pieces: BTreeMap::new() }
     }
 
     /// Takes over all mapped records and streams that earlier workers have left in `records`.
-    pub fn take(records: &Arc<Records>) -> io::Result<Inherited> {
-        let mapped = records.take(Kind::Mapped)?.into_iter().collect();
+    pub fn take(records: &Arc<MountRecords>) -> io::Result<Inherited> {
+        let mapped = records.take(MountRecordKind::Mapped)?.into_iter().collect();
         Ok(Inherited {
             records: records.clone(),
             mapped,
-            pieces: records.take(Kind::Piece)?.into_iter().collect(),
+            pieces: records.take(MountRecordKind::Piece)?.into_iter().collect(),
         })
     }
 
@@ -78,8 +78,10 @@ impl Inherited {
         &mut self,
         serial: u64,
     ) -> io::Result<MappedRecord<T>> {
-        let cell =
-            self.mapped.remove(&serial).unwrap_or_else(|| self.records.data_cell(Kind::Mapped, &serial));
+        let cell = self
+            .mapped
+            .remove(&serial)
+            .unwrap_or_else(|| self.records.data_cell(MountRecordKind::Mapped, &serial));
         let memory = cell.map_data(1 + 2 * COPY_BYTES)?;
         let value = match memory[0] {
             0 => T::default(),
@@ -89,9 +91,9 @@ impl Inherited {
     }
 
     /// Takes over a stream of the connection `serial`, or creates an empty stream.
-    pub fn stream(&mut self, serial: u64, name: StreamName) -> Stream {
+    pub fn stream(&mut self, serial: u64, name: StreamName) -> RecordStream {
         let pieces = (0..).map_while(|position| self.pieces.remove(&(serial, name, position))).collect();
-        Stream { records: self.records.clone(), serial, name, pieces }
+        RecordStream { records: self.records.clone(), serial, name, pieces }
     }
 }
 
@@ -104,7 +106,7 @@ fn place_of(copy: u8) -> Range<usize> {
 pub struct MappedRecord<T> {
     value: T,
     memory: MmapMut,
-    _cell: Cell,
+    _cell: RecordCell,
 }
 
 impl<T: Serialize + PartialEq> MappedRecord<T> {
@@ -125,19 +127,19 @@ impl<T: Serialize + PartialEq> MappedRecord<T> {
 }
 
 /// A growable byte array in shared memory. Bytes that were never written are 0.
-pub struct Stream {
-    records: Arc<Records>,
+pub struct RecordStream {
+    records: Arc<MountRecords>,
     serial: u64,
     name: StreamName,
-    pieces: Vec<Cell>,
+    pieces: Vec<RecordCell>,
 }
 
-impl Stream {
+impl RecordStream {
     pub fn write(&mut self, offset: u64, bytes: &[u8]) {
         for (position, start, part) in parts(offset, bytes.len()) {
             while self.pieces.len() <= position {
                 let name: PieceName = (self.serial, self.name, self.pieces.len());
-                self.pieces.push(self.records.data_cell(Kind::Piece, &name));
+                self.pieces.push(self.records.data_cell(MountRecordKind::Piece, &name));
             }
             self.pieces[position].write_data(start, &bytes[part]);
         }

@@ -16,9 +16,9 @@ use crate::config::BOOTSTRAP_IDS;
 const COUNTED_ID_MAX: u64 = u32::MAX as u64;
 
 /// A list of servers, each given by its id and its address.
-pub trait ServerList<'a>: IntoIterator<Item = (u64, &'a str)> {}
+pub trait IdAddressList<'a>: IntoIterator<Item = (u64, &'a str)> {}
 
-impl<'a, T: IntoIterator<Item = (u64, &'a str)>> ServerList<'a> for T {}
+impl<'a, T: IntoIterator<Item = (u64, &'a str)>> IdAddressList<'a> for T {}
 
 /// Guesses whether two lists describe the same cluster, possibly at different times.
 ///
@@ -29,7 +29,7 @@ impl<'a, T: IntoIterator<Item = (u64, &'a str)>> ServerList<'a> for T {}
 ///
 /// For example, `[(1, "a"), (2, "b"), (3, "c")]` agrees with `[(1, "a"), (2, "b"), (4, "d")]`, but not with
 /// `[(1, "a"), (2, "x"), (3, "y")]`.
-pub fn lists_agree<'a>(one: impl ServerList<'a>, other: impl ServerList<'a>) -> bool {
+pub fn lists_agree<'a>(one: impl IdAddressList<'a>, other: impl IdAddressList<'a>) -> bool {
     let one = Vec::from_iter(one);
     let other = Vec::from_iter(other);
     let is_unique = |id: u64| id > COUNTED_ID_MAX && !BOOTSTRAP_IDS.contains(&id);
@@ -42,7 +42,7 @@ pub fn lists_agree<'a>(one: impl ServerList<'a>, other: impl ServerList<'a>) -> 
 ///
 /// A client may know fewer than the two servers that [`lists_agree`] needs. So it is also enough if `met`
 /// contains all servers that the client knows.
-pub fn may_serve_reads<'a>(known: impl ServerList<'a>, met: impl ServerList<'a>) -> bool {
+pub fn may_serve_reads<'a>(known: impl IdAddressList<'a>, met: impl IdAddressList<'a>) -> bool {
     let known = Vec::from_iter(known);
     let met = Vec::from_iter(met);
     known.iter().all(|server| met.contains(server)) || lists_agree(known, met)
@@ -52,7 +52,7 @@ pub fn may_serve_reads<'a>(known: impl ServerList<'a>, met: impl ServerList<'a>)
 ///
 /// The address of that server is in question and so is no evidence. One other shared server must therefore be
 /// enough. A node without a list is accepted.
-pub fn is_moved_server<'a>(moved: u64, cluster: impl ServerList<'a>, met: impl ServerList<'a>) -> bool {
+pub fn is_moved_server<'a>(moved: u64, cluster: impl IdAddressList<'a>, met: impl IdAddressList<'a>) -> bool {
     let others: Vec<_> = cluster.into_iter().filter(|(id, _)| *id != moved).collect();
     let met = Vec::from_iter(met);
     let shares_another = others.is_empty() || others.iter().any(|server| met.contains(server));
@@ -64,7 +64,7 @@ pub fn is_moved_server<'a>(moved: u64, cluster: impl ServerList<'a>, met: impl S
 ///
 /// A list with one server keeps its first address, however often the address of the server changes. So only
 /// the ids are compared.
-pub fn are_same_sole_server<'a>(one: impl ServerList<'a>, other: impl ServerList<'a>) -> bool {
+pub fn are_same_sole_server<'a>(one: impl IdAddressList<'a>, other: impl IdAddressList<'a>) -> bool {
     matches!((&Vec::from_iter(one)[..], &Vec::from_iter(other)[..]), ([one], [other]) if one.0 == other.0)
 }
 
@@ -73,7 +73,7 @@ pub fn are_same_sole_server<'a>(one: impl ServerList<'a>, other: impl ServerList
 ///
 /// This lenient rule is for the data directories that an operator has named for one recovery. Their lists may
 /// be of any age, and a wrong refusal would leave the operator with no way to recover.
-pub fn lists_overlap<'a>(one: impl ServerList<'a>, other: impl ServerList<'a>) -> bool {
+pub fn lists_overlap<'a>(one: impl IdAddressList<'a>, other: impl IdAddressList<'a>) -> bool {
     let other = Vec::from_iter(other);
     one.into_iter().any(|(id, address)| {
         other.iter().any(|theirs| theirs.1 == address || theirs.0 == id && !BOOTSTRAP_IDS.contains(&id))

@@ -12,9 +12,9 @@
 //! of the recovery and lacks the later writes.
 //!
 //! Some servers report no id: those of C dqlite (Canonical's original implementation) and of our release
-//! 0.1.0, and those of a new cluster in its first moments. [`compare`] then returns [`Kinship::Unknown`].
-//! Only in that case may a caller fall back on [`guess`], which checks whether the two sides list the same
-//! cluster members.
+//! 0.1.0, and those of a new cluster in its first moments. [`compare`] then returns
+//! [`ClusterMatch::Unknown`]. Only in that case may a caller fall back on [`guess`], which checks whether the
+//! two sides list the same cluster members.
 //!
 //! [`record`] defines how a server stores and sends the id. Nothing in this module uses a clock, files or
 //! sockets.
@@ -92,7 +92,7 @@ impl From<ClusterId> for Lineage {
 
 /// Result of checking by ids whether a server belongs to a given cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kinship {
+pub enum ClusterMatch {
     /// The server belongs to that cluster, or to a cluster that a recovery has made from it.
     Same,
     /// The server belongs to another cluster.
@@ -105,21 +105,21 @@ pub enum Kinship {
 ///
 /// A recovered cluster counts as a continuation of its former cluster. The reverse does not hold, because the
 /// servers that the recovery has left out lack the later writes.
-pub fn compare(known: Option<ClusterId>, met: Option<&Lineage>) -> Kinship {
+pub fn compare(known: Option<ClusterId>, met: Option<&Lineage>) -> ClusterMatch {
     match (known, met) {
-        (Some(known), Some(met)) if met.id == known || met.former.contains(&known) => Kinship::Same,
-        (Some(_), Some(_)) => Kinship::Different,
-        _ => Kinship::Unknown,
+        (Some(known), Some(met)) if met.id == known || met.former.contains(&known) => ClusterMatch::Same,
+        (Some(_), Some(_)) => ClusterMatch::Different,
+        _ => ClusterMatch::Unknown,
     }
 }
 
-impl Kinship {
+impl ClusterMatch {
     /// Returns whether the cluster is the same. Calls `guess` only if the ids do not decide.
     pub fn is_same_or(self, guess: impl FnOnce() -> bool) -> bool {
         match self {
-            Kinship::Same => true,
-            Kinship::Different => false,
-            Kinship::Unknown => guess(),
+            ClusterMatch::Same => true,
+            ClusterMatch::Different => false,
+            ClusterMatch::Unknown => guess(),
         }
     }
 }
@@ -136,13 +136,13 @@ mod tests {
     fn a_recovered_cluster_continues_its_former_one_but_not_the_reverse() {
         let recovered = Lineage { id: id(3), former: vec![id(2), id(1)] };
         for (known, met, expected) in [
-            (Some(id(3)), Some(&recovered), Kinship::Same),
-            (Some(id(1)), Some(&recovered), Kinship::Same),
-            (Some(id(4)), Some(&recovered), Kinship::Different),
-            (Some(id(3)), Some(&id(2).into()), Kinship::Different),
-            (Some(id(3)), None, Kinship::Unknown),
-            (None, Some(&recovered), Kinship::Unknown),
-            (None, None, Kinship::Unknown),
+            (Some(id(3)), Some(&recovered), ClusterMatch::Same),
+            (Some(id(1)), Some(&recovered), ClusterMatch::Same),
+            (Some(id(4)), Some(&recovered), ClusterMatch::Different),
+            (Some(id(3)), Some(&id(2).into()), ClusterMatch::Different),
+            (Some(id(3)), None, ClusterMatch::Unknown),
+            (None, Some(&recovered), ClusterMatch::Unknown),
+            (None, None, ClusterMatch::Unknown),
         ] {
             assert_eq!(compare(known, met), expected, "{known:?} {met:?}");
         }

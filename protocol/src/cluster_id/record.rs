@@ -27,10 +27,10 @@
 
 use std::fmt;
 
-use super::{ClusterId, FORMER_IDS_MAX, Kinship, Lineage, compare};
+use super::{ClusterId, ClusterMatch, FORMER_IDS_MAX, Lineage, compare};
 
-/// Maximum number of entries in [`IdRecord::unheard`], and maximum size of each address in bytes.
-const UNHEARD_MAX: usize = 256;
+/// Maximum number of entries in [`IdRecord::unconfirmed_servers`], and maximum size of each address in bytes.
+const UNCONFIRMED_SERVERS_MAX: usize = 256;
 const ADDRESS_SIZE_MAX: usize = 1024;
 
 /// The id of a cluster, as one of its servers knows it.
@@ -45,24 +45,27 @@ pub struct IdRecord {
     pub term: u64,
     /// Ids and addresses of the servers that have not been seen with this cluster id yet, and so may still
     /// have an earlier id of this cluster.
-    pub unheard: Vec<(u64, String)>,
+    pub unconfirmed_servers: Vec<(u64, String)>,
 }
 
 /// A server's id and address, and its record if it has one.
-pub type Holder<'a> = ((u64, &'a str), Option<&'a IdRecord>);
+pub type ServerWithIdRecord<'a> = ((u64, &'a str), Option<&'a IdRecord>);
 
 /// Checks whether two servers belong to the same cluster.
 ///
 /// Unlike for a client, former ids do not count: a server must not rejoin a cluster whose recovery has left
-/// it out. Different ids give [`Kinship::Unknown`] if the newer record lists the server with the older id in
-/// [`IdRecord::unheard`]. So does a record that is missing or only proposed.
-pub fn between_servers((one, ours): Holder<'_>, (other, theirs): Holder<'_>) -> Kinship {
+/// it out. Different ids give [`ClusterMatch::Unknown`] if the newer record lists the server with the older
+/// id in [`IdRecord::unconfirmed_servers`]. So does a record that is missing or only proposed.
+pub fn between_servers(
+    (one, ours): ServerWithIdRecord<'_>,
+    (other, theirs): ServerWithIdRecord<'_>,
+) -> ClusterMatch {
     let Some((ours, theirs)) = IdRecord::settled(ours).zip(IdRecord::settled(theirs)) else {
-        return Kinship::Unknown;
+        return ClusterMatch::Unknown;
     };
     let is_excused = if ours.is_newer_than(theirs) { ours.awaits(other) } else { theirs.awaits(one) };
     match compare(Some(ours.lineage.id), Some(&theirs.lineage.id.into())) {
-        Kinship::Different if is_excused => Kinship::Unknown,
+        ClusterMatch::Different if is_excused => ClusterMatch::Unknown,
         kinship => kinship,
     }
 }
@@ -70,7 +73,7 @@ pub fn between_servers((one, ours): Holder<'_>, (other, theirs): Holder<'_>) -> 
 impl IdRecord {
     /// Returns the record for an id that a leader proposes in `term`.
     pub fn proposed(id: ClusterId, term: u64) -> IdRecord {
-        IdRecord { lineage: id.into(), is_settled: false, term, unheard: Vec::new() }
+        IdRecord { lineage: id.into(), is_settled: false, term, unconfirmed_servers: Vec::new() }
     }
 
     /// Returns `record` if the cluster has agreed on its id, and otherwise `None`.
@@ -79,8 +82,8 @@ impl IdRecord {
     }
 
     /// Returns the record after a forced recovery in `term`, with the new `id`. The `survivors` are listed in
-    /// [`IdRecord::unheard`], because they may keep their directories with the old id, or be recovered one by
-    /// one.
+    /// [`IdRecord::unconfirmed_servers`], because they may keep their directories with the old id, or be
+    /// recovered one by one.
     pub fn recovered<'a>(
         &self,
         id: ClusterId,
@@ -97,14 +100,14 @@ impl IdRecord {
     pub fn settle<'a>(&mut self, unheard: impl IntoIterator<Item = (u64, &'a str)>) {
         self.is_settled = true;
         for server in unheard {
-            self.add_unheard(server);
+            self.add_unconfirmed_server(server);
         }
     }
 
-    fn add_unheard(&mut self, (id, address): (u64, &str)) {
+    fn add_unconfirmed_server(&mut self, (id, address): (u64, &str)) {
         let fits_in_line = address.len() <= ADDRESS_SIZE_MAX && !address.contains(['\n', '\0']);
-        if fits_in_line && self.unheard.len() < UNHEARD_MAX {
-            self.unheard.push((id, address.into()));
+        if fits_in_line && self.unconfirmed_servers.len() < UNCONFIRMED_SERVERS_MAX {
+            self.unconfirmed_servers.push((id, address.into()));
         }
     }
 
@@ -120,17 +123,17 @@ impl IdRecord {
 
     /// Returns a key that sorts the ids of one cluster from old to new. The id breaks ties, because
     /// directories that are recovered one by one get different ids in the same term.
-    pub fn age(&self) -> (u64, ClusterId) {
+    pub fn ordering_key(&self) -> (u64, ClusterId) {
         (self.term, self.lineage.id)
     }
 
     /// Returns whether this record supersedes `other`, which must be a record of the same cluster.
     pub fn is_newer_than(&self, other: &IdRecord) -> bool {
-        self.age() > other.age()
+        self.ordering_key() > other.ordering_key()
     }
 
     fn awaits(&self, server: (u64, &str)) -> bool {
-        self.unheard.iter().any(|(id, address)| (*id, address.as_str()) == server)
+        self.unconfirmed_servers.iter().any(|(id, address)| (*id, address.as_str()) == server)
     }
 
     /// Parses the text form of a record. Returns `None` if the text is malformed.
@@ -149,7 +152,7 @@ impl IdRecord {
         }
         for server in values("unheard") {
             let (id, address) = server.split_once(' ')?;
-            record.add_unheard((id.parse().ok()?, address));
+            record.add_unconfirmed_server((id.parse().ok()?, address));
         }
         Some(record)
     }
@@ -164,7 +167,7 @@ impl fmt::Display for IdRecord {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(out, "id {}\nstate {}\nterm {}", self.lineage.id, self.state(), self.term)?;
         self.lineage.former.iter().try_for_each(|id| writeln!(out, "former {id}"))?;
-        self.unheard.iter().try_for_each(|(id, address)| writeln!(out, "unheard {id} {address}"))
+        self.unconfirmed_servers.iter().try_for_each(|(id, address)| writeln!(out, "unheard {id} {address}"))
     }
 }
 
@@ -184,13 +187,13 @@ mod tests {
     fn servers_with_two_settled_ids_differ_unless_the_newer_id_awaits_the_other_server() {
         let recovered = settled(1, 5).recovered(id(2), 9, [(2, "b")]);
         for (server, record, expected) in [
-            ((3, "c"), Some(settled(2, 9)), Kinship::Same),
-            ((2, "b"), Some(settled(1, 5)), Kinship::Unknown),
-            ((3, "c"), Some(settled(1, 5)), Kinship::Different),
-            ((2, "elsewhere"), Some(settled(1, 5)), Kinship::Different),
-            ((2, "b"), Some(settled(7, 10)), Kinship::Different),
-            ((3, "c"), Some(IdRecord::proposed(id(7), 5)), Kinship::Unknown),
-            ((3, "c"), None, Kinship::Unknown),
+            ((3, "c"), Some(settled(2, 9)), ClusterMatch::Same),
+            ((2, "b"), Some(settled(1, 5)), ClusterMatch::Unknown),
+            ((3, "c"), Some(settled(1, 5)), ClusterMatch::Different),
+            ((2, "elsewhere"), Some(settled(1, 5)), ClusterMatch::Different),
+            ((2, "b"), Some(settled(7, 10)), ClusterMatch::Different),
+            ((3, "c"), Some(IdRecord::proposed(id(7), 5)), ClusterMatch::Unknown),
+            ((3, "c"), None, ClusterMatch::Unknown),
         ] {
             let one = ((1, "a"), Some(&recovered));
             let other = (server, record.as_ref());

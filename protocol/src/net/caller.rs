@@ -1,11 +1,11 @@
 //! Implements a minimal client of the dqlite protocol, with which a node sends requests to another server.
 //!
 //! Nodes use the client protocol among themselves, for example to ask who is the leader or which server runs
-//! at an address. A [`Caller`] connects to one address, sends the protocol version, and then sends requests
-//! and waits for their responses. It does not search for the leader, and never retries.
+//! at an address. A [`ServerCaller`] connects to one address, sends the protocol version, and then sends
+//! requests and waits for their responses. It does not search for the leader, and never retries.
 //!
-//! Every operation fails once a deadline has passed. After any error other than [`CallError::Refused`], which
-//! is an orderly failure response from the server, the connection must not be used again.
+//! Every operation fails once a deadline has passed. After any error other than [`ServerCallError::Refused`],
+//! which is an orderly failure response from the server, the connection must not be used again.
 
 use std::io;
 
@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use tokio::time::{Instant, timeout_at};
 
 use super::connect::{Connect, ConnectError};
-use super::framed::{Frame, ReadBuffer, ReadOutcome};
+use super::framed::{ProtocolFrame, ReadBuffer, ReadOutcome};
 use super::stream::Stream;
 use crate::wire::frame::TooLarge;
 use crate::wire::handshake::{self, Protocol};
@@ -26,7 +26,7 @@ use crate::wire::response::{ClusterFormat, Response, ResponseError};
 const ANSWER_SIZE_MAX: u64 = 4 << 20;
 
 /// A connection on which this process sends requests to one server.
-pub struct Caller {
+pub struct ServerCaller {
     stream: Stream,
     received: ReadBuffer,
     deadline: Instant,
@@ -34,7 +34,7 @@ pub struct Caller {
 
 /// Reason why a request has not returned a successful response.
 #[derive(Debug, thiserror::Error)]
-pub enum CallError {
+pub enum ServerCallError {
     /// The connection could not be opened.
     #[error(transparent)]
     Connect(#[from] ConnectError),
@@ -72,11 +72,13 @@ pub enum CallError {
     },
 }
 
-impl CallError {
+impl ServerCallError {
     /// Returns whether the error is due to a lack of resources in this process, such as file descriptors.
     /// Such an error says nothing about the server.
     pub fn is_own_shortage(&self) -> bool {
-        let (CallError::Io(error) | CallError::Connect(ConnectError::Io(error))) = self else { return false };
+        let (ServerCallError::Io(error) | ServerCallError::Connect(ConnectError::Io(error))) = self else {
+            return false;
+        };
         matches!(
             Errno::from_io_error(error),
             Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::NOBUFS | Errno::ADDRNOTAVAIL)
@@ -84,25 +86,31 @@ impl CallError {
     }
 }
 
-impl Caller {
+impl ServerCaller {
     /// Connects to a server, and sends the protocol version. `deadline` also applies to all later requests.
-    pub async fn connect(connect: &Connect, address: &str, deadline: Instant) -> Result<Caller, CallError> {
+    pub async fn connect(
+        connect: &Connect,
+        address: &str,
+        deadline: Instant,
+    ) -> Result<ServerCaller, ServerCallError> {
         let connected = timeout_at(deadline, connect.connect(address)).await;
-        Caller::over(connected.map_err(|_| CallError::Timeout)??, deadline).await
+        ServerCaller::over(connected.map_err(|_| ServerCallError::Timeout)??, deadline).await
     }
 
     /// Sends the protocol version on a connection that is already open. `deadline` also applies to all later
     /// requests.
-    pub async fn over(stream: Stream, deadline: Instant) -> Result<Caller, CallError> {
-        let caller = Caller { stream, received: ReadBuffer::new(), deadline };
+    pub async fn over(stream: Stream, deadline: Instant) -> Result<ServerCaller, ServerCallError> {
+        let caller = ServerCaller { stream, received: ReadBuffer::new(), deadline };
         let version = Protocol::Current.encode();
-        timeout_at(deadline, caller.stream.write_all(&version)).await.map_err(|_| CallError::Timeout)??;
+        timeout_at(deadline, caller.stream.write_all(&version))
+            .await
+            .map_err(|_| ServerCallError::Timeout)??;
         Ok(caller)
     }
 
     /// Sends a request, and waits for a response that consists of one frame. A CLUSTER request must ask for
     /// the format with roles.
-    pub async fn call(&mut self, request: &Request) -> Result<Response, CallError> {
+    pub async fn call(&mut self, request: &Request) -> Result<Response, ServerCallError> {
         self.send(request).await?;
         self.receive().await
     }
@@ -113,25 +121,28 @@ impl Caller {
     }
 
     /// Sends a request without waiting for its response. Further requests may be pipelined behind it.
-    pub async fn send(&mut self, request: &Request) -> Result<(), CallError> {
+    pub async fn send(&mut self, request: &Request) -> Result<(), ServerCallError> {
         let mut out = BytesMut::new();
         request.encode(&mut out)?;
-        Ok(timeout_at(self.deadline, self.stream.write_all(&out)).await.map_err(|_| CallError::Timeout)??)
+        Ok(timeout_at(self.deadline, self.stream.write_all(&out))
+            .await
+            .map_err(|_| ServerCallError::Timeout)??)
     }
 
     /// Waits for the next response. The future is cancel-safe.
-    pub async fn receive(&mut self) -> Result<Response, CallError> {
+    pub async fn receive(&mut self) -> Result<Response, ServerCallError> {
         let answered = timeout_at(self.deadline, self.next_frame());
-        let Frame { header, body } = answered.await.map_err(|_| CallError::Timeout)??;
+        let ProtocolFrame { header, body } = answered.await.map_err(|_| ServerCallError::Timeout)??;
         match Response::decode(header, body, ClusterFormat::V1)? {
-            Response::Failure { code, message } => {
-                Err(CallError::Refused { code, message: String::from_utf8_lossy(&message).into_owned() })
-            }
+            Response::Failure { code, message } => Err(ServerCallError::Refused {
+                code,
+                message: String::from_utf8_lossy(&message).into_owned(),
+            }),
             response => Ok(response),
         }
     }
 
-    async fn next_frame(&mut self) -> Result<Frame, CallError> {
+    async fn next_frame(&mut self) -> Result<ProtocolFrame, ServerCallError> {
         loop {
             let size = self.received.peek_header().map_or(0, |header| header.body_size());
             if size > ANSWER_SIZE_MAX {
@@ -144,7 +155,7 @@ impl Caller {
             match self.received.try_fill(&self.stream) {
                 Ok(ReadOutcome::Eof | ReadOutcome::EofInFrame) => {
                     let is_tls = handshake::is_tls_alert(&self.received.take_rest());
-                    return Err(if is_tls { CallError::NeedsTls } else { CallError::Closed });
+                    return Err(if is_tls { ServerCallError::NeedsTls } else { ServerCallError::Closed });
                 }
                 Ok(ReadOutcome::Bytes | ReadOutcome::Full) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -171,11 +182,11 @@ mod tests {
     }
 
     /// Calls DESCRIBE on a server that responds with these bytes, in two pieces.
-    async fn answered_with(answer: &[u8]) -> Result<Response, CallError> {
+    async fn answered_with(answer: &[u8]) -> Result<Response, ServerCallError> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let ask = async {
-            let mut caller = Caller::connect(&Connect::Tcp, &address, deadline()).await?;
+            let mut caller = ServerCaller::connect(&Connect::Tcp, &address, deadline()).await?;
             caller.call(&DESCRIBE).await
         };
         let serve = async {
@@ -215,27 +226,27 @@ mod tests {
     async fn an_answer_that_is_cut_off_or_absurd_is_an_error() {
         let mut out = BytesMut::new();
         response::metadata(&mut out, 7, 9);
-        assert!(matches!(answered_with(&out[..20]).await, Err(CallError::Closed)));
+        assert!(matches!(answered_with(&out[..20]).await, Err(ServerCallError::Closed)));
         out[4] = 99;
-        assert!(matches!(answered_with(&out).await, Err(CallError::Response(_))));
+        assert!(matches!(answered_with(&out).await, Err(ServerCallError::Response(_))));
         let words = u32::try_from(ANSWER_SIZE_MAX / 8 + 1).unwrap().to_le_bytes();
         let header = [&words[..], &[10, 0, 0, 0]].concat();
-        assert!(matches!(answered_with(&header).await, Err(CallError::TooLarge(_))));
+        assert!(matches!(answered_with(&header).await, Err(ServerCallError::TooLarge(_))));
     }
 
     #[tokio::test(start_paused = true)]
     async fn who_takes_the_connection_and_says_nothing_is_given_up_at_the_deadline() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let mut caller = Caller::connect(&Connect::Tcp, &address, deadline()).await.unwrap();
-        assert!(matches!(caller.call(&DESCRIBE).await, Err(CallError::Timeout)));
+        let mut caller = ServerCaller::connect(&Connect::Tcp, &address, deadline()).await.unwrap();
+        assert!(matches!(caller.call(&DESCRIBE).await, Err(ServerCallError::Timeout)));
     }
 
     #[test]
     fn a_lack_of_descriptors_says_nothing_about_the_other_side() {
-        let io = |errno: Errno| CallError::Connect(ConnectError::Io(errno.into()));
+        let io = |errno: Errno| ServerCallError::Connect(ConnectError::Io(errno.into()));
         assert!(io(Errno::MFILE).is_own_shortage());
         assert!(!io(Errno::CONNREFUSED).is_own_shortage());
-        assert!(!CallError::Timeout.is_own_shortage());
+        assert!(!ServerCallError::Timeout.is_own_shortage());
     }
 }

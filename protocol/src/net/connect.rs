@@ -69,18 +69,18 @@ fn with_single_calls(connector: Arc<dyn Connector>) -> impl Connector {
             let text = "an earlier call of the connect function has not returned";
             return Err(io::Error::new(io::ErrorKind::WouldBlock, text));
         }
-        let _call = Call { calls: &calls, address };
+        let _call = RunningConnectCall { calls: &calls, address };
         connector.connect(address)
     }
 }
 
 /// Marks a call of the connector as running. Dropping the value removes the mark, also after a panic.
-struct Call<'a> {
+struct RunningConnectCall<'a> {
     calls: &'a Mutex<HashSet<String>>,
     address: &'a str,
 }
 
-impl Drop for Call<'_> {
+impl Drop for RunningConnectCall<'_> {
     fn drop(&mut self) {
         self.calls.lock().remove(self.address);
     }

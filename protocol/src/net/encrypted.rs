@@ -22,7 +22,7 @@ use tokio_rustls::rustls::Connection;
 
 use super::framed::TryRead;
 use super::stream::{ShownCertificate, receive, send, send_pieces};
-use super::tls::{explained, facts};
+use super::tls::{explained, reporting};
 
 /// A TLS connection over the socket `S`, which is either a tokio socket or a socket of the standard library.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ impl<S: AsFd> Encrypted<S> {
 
     /// Returns the names and the expiry of the peer's certificate.
     pub fn shown_certificate(&self) -> Option<ShownCertificate> {
-        facts::shown(self.connection.lock().peer_certificates()?)
+        reporting::shown(self.connection.lock().peer_certificates()?)
     }
 
     /// Returns whether encrypted bytes are buffered because the socket has not accepted them yet.
@@ -224,7 +224,7 @@ fn take(connection: &mut Connection, buffer: &mut impl BufMut) -> Option<io::Res
 
 /// Reads once from the socket, and decrypts what has arrived.
 fn decrypt(connection: &mut Connection, socket: impl AsFd) -> io::Result<()> {
-    connection.read_tls(&mut Socket(socket.as_fd()))?;
+    connection.read_tls(&mut RustlsSocketAdapter(socket.as_fd()))?;
     let processed = connection.process_new_packets();
     // Processing may have produced a TLS reply, for example to a key update, which must be sent at once.
     let _ = send_all(connection, socket);
@@ -244,7 +244,7 @@ fn write(connection: &mut Connection, socket: impl AsFd, pieces: &[IoSlice<'_>])
 /// Sends all buffered encrypted bytes. Fails with `WouldBlock` if the socket does not accept them all.
 fn send_all(connection: &mut Connection, socket: impl AsFd) -> io::Result<()> {
     while connection.wants_write() {
-        connection.write_tls(&mut Socket(socket.as_fd()))?;
+        connection.write_tls(&mut RustlsSocketAdapter(socket.as_fd()))?;
     }
     Ok(())
 }
@@ -254,15 +254,15 @@ fn is_wait(error: &io::Error) -> bool {
 }
 
 /// Adapter that gives rustls `Read` and `Write` on a socket, without raising SIGPIPE.
-struct Socket<'a>(BorrowedFd<'a>);
+struct RustlsSocketAdapter<'a>(BorrowedFd<'a>);
 
-impl Read for Socket<'_> {
+impl Read for RustlsSocketAdapter<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         receive(self.0, buffer)
     }
 }
 
-impl Write for Socket<'_> {
+impl Write for RustlsSocketAdapter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         send(self.0, bytes)
     }

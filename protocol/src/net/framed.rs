@@ -15,7 +15,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use memmap2::MmapMut;
 
 use crate::config::{LARGE_ALLOCATION, READ_SIZE};
-use crate::wire::frame::{HEADER_SIZE, Header, TooLarge};
+use crate::wire::frame::{FrameHeader, HEADER_SIZE, TooLarge};
 use crate::wire::handshake;
 
 /// Maximum number of bytes that are read ahead while the client's current request runs.
@@ -27,9 +27,9 @@ const READ_SIZE_MAX: usize = 1 << 20;
 
 /// A complete frame that was received.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Frame {
+pub struct ProtocolFrame {
     /// Header of the frame.
-    pub header: Header,
+    pub header: FrameHeader,
     /// Body of the frame, with the length that the header states. Empty after [`ReadBuffer::discard_body`].
     pub body: Bytes,
 }
@@ -67,7 +67,7 @@ pub struct ReadBuffer {
 /// for later.
 #[derive(Debug)]
 struct LargeFrame {
-    header: Header,
+    header: FrameHeader,
     /// Memory for the body; `None` if the body is discarded.
     body: Option<MmapMut>,
     /// Number of bytes of the body that have arrived.
@@ -89,9 +89,9 @@ impl ReadBuffer {
     }
 
     /// Returns the header of the next frame without removing it. The body may be incomplete or too large.
-    pub fn peek_header(&self) -> Option<Header> {
+    pub fn peek_header(&self) -> Option<FrameHeader> {
         let large = self.large.as_ref().map(|frame| frame.header);
-        large.or_else(|| self.bytes.first_chunk().map(|header| Header::decode(*header)))
+        large.or_else(|| self.bytes.first_chunk().map(|header| FrameHeader::decode(*header)))
     }
 
     /// Returns the number of bytes in the buffer.
@@ -101,14 +101,14 @@ impl ReadBuffer {
 
     /// Removes and returns the next frame if it is complete. After an error, the rest of the stream cannot be
     /// decoded.
-    pub fn next_frame(&mut self) -> Result<Option<Frame>, TooLarge> {
+    pub fn next_frame(&mut self) -> Result<Option<ProtocolFrame>, TooLarge> {
         let Some(header) = self.peek_header() else { return Ok(None) };
         let size = header.request_size()?;
         if self.size() - HEADER_SIZE < size {
             return Ok(None);
         }
         if let Some(LargeFrame { header, body, .. }) = self.large.take() {
-            return Ok(Some(Frame { header, body: body.map(Bytes::from_owner).unwrap_or_default() }));
+            return Ok(Some(ProtocolFrame { header, body: body.map(Bytes::from_owner).unwrap_or_default() }));
         }
         self.bytes.advance(HEADER_SIZE);
         let body = self.bytes.split_to(size).freeze();
@@ -117,7 +117,7 @@ impl ReadBuffer {
             // keep that memory until the connection is closed.
             self.bytes = BytesMut::from(&self.bytes[..]);
         }
-        Ok(Some(Frame { header, body }))
+        Ok(Some(ProtocolFrame { header, body }))
     }
 
     /// Removes and returns all buffered bytes. After a CONNECT request, these are the first bytes of the Raft
@@ -198,7 +198,7 @@ impl ReadBuffer {
     fn ends_in_frame(&self) -> bool {
         let mut rest = &self.bytes[..];
         while let Some((header, body)) = rest.split_first_chunk() {
-            let size = usize::try_from(Header::decode(*header).body_size()).unwrap_or(usize::MAX);
+            let size = usize::try_from(FrameHeader::decode(*header).body_size()).unwrap_or(usize::MAX);
             let Some(next) = body.get(size..) else { return true };
             rest = next;
         }

@@ -54,7 +54,7 @@ fn three_requests() -> Vec<u8> {
     [request(Request::Leader), request(dump), request(Request::Interrupt { db: 0 })].concat()
 }
 
-async fn next_frame(buffer: &mut ReadBuffer, stream: &Stream) -> Frame {
+async fn next_frame(buffer: &mut ReadBuffer, stream: &Stream) -> ProtocolFrame {
     loop {
         if let Some(frame) = buffer.next_frame().unwrap() {
             return frame;
@@ -149,7 +149,7 @@ fn the_end_of_the_stream_inside_a_frame_is_told_from_the_end_between_frames() {
 fn a_huge_announced_body_takes_no_memory_until_it_arrives() {
     run(async {
         let (mut peer, stream) = connection().await;
-        let header = Header { words: (256 << 20) / 8, kind: 8, schema: 0, extra: 0 };
+        let header = FrameHeader { words: (256 << 20) / 8, kind: 8, schema: 0, extra: 0 };
         peer.write_all(&header.encode()).await.unwrap();
         let mut buffer = ReadBuffer::new();
         for sent in 1..=64 {
@@ -174,7 +174,7 @@ fn the_size_of_a_read_does_not_grow_with_the_announced_body() {
             Ok(0)
         }
     }
-    let header = Header { words: (256 << 20) / 8, kind: 8, schema: 0, extra: 0 };
+    let header = FrameHeader { words: (256 << 20) / 8, kind: 8, schema: 0, extra: 0 };
     let mut buffer = ReadBuffer { bytes: BytesMut::from(&header.encode()[..]), large: None };
     assert_eq!(buffer.try_fill(&ChecksRoom).unwrap(), ReadOutcome::EofInFrame);
 }
@@ -196,7 +196,7 @@ fn a_large_body_arrives_whole_and_its_memory_leaves_with_it() {
     run(async {
         let (mut peer, stream) = connection().await;
         let size = 3 << 20;
-        let header = Header { words: size / 8, kind: 8, schema: 0, extra: 0 };
+        let header = FrameHeader { words: size / 8, kind: 8, schema: 0, extra: 0 };
         let body: Vec<u8> = (0..size).map(|n| (n % 251) as u8).collect();
         let sent = [&header.encode()[..], &body, &request(Request::Leader)].concat();
         let sender = tokio::spawn(async move {
@@ -216,7 +216,7 @@ fn a_large_body_arrives_whole_and_its_memory_leaves_with_it() {
 fn a_body_above_the_limit_is_refused_by_its_header_alone() {
     run(async {
         let (mut peer, stream) = connection().await;
-        let header = Header { words: 0x1000_0001, kind: 8, schema: 0, extra: 0 };
+        let header = FrameHeader { words: 0x1000_0001, kind: 8, schema: 0, extra: 0 };
         peer.write_all(&header.encode()).await.unwrap();
         let mut buffer = ReadBuffer::new();
         assert_eq!(fill(&mut buffer, &stream).await.unwrap(), ReadOutcome::Bytes);
@@ -228,7 +228,7 @@ fn a_body_above_the_limit_is_refused_by_its_header_alone() {
 fn reading_ahead_stops_at_its_limit_and_goes_on_when_the_frame_is_taken() {
     run(async {
         let (mut peer, stream) = connection().await;
-        let header = Header { words: 2 * READ_AHEAD_MAX as u32 / 8, kind: 8, schema: 0, extra: 0 };
+        let header = FrameHeader { words: 2 * READ_AHEAD_MAX as u32 / 8, kind: 8, schema: 0, extra: 0 };
         let sent = [&header.encode()[..], &vec![0; 2 * READ_AHEAD_MAX]].concat();
         let sender = tokio::spawn(async move {
             peer.write_all(&sent).await.unwrap();

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use tracing::info;
 
-use super::grants::Grant;
+use super::grants::ConnectionGrant;
 use super::stream::Stream;
 use super::tls::Tls;
 use crate::config::TLS_HANDSHAKES_MAX;
@@ -55,7 +55,7 @@ impl Handshakes {
 impl Handshake {
     /// Performs the handshake. Returns the encrypted connection and the peer's rights, or logs the reason for
     /// a failure and returns `None`.
-    pub async fn complete(self) -> Option<(Stream, Grant)> {
+    pub async fn complete(self) -> Option<(Stream, ConnectionGrant)> {
         let address = self.stream.peer_address();
         let accepted = tokio::select! {
             biased;

@@ -10,7 +10,7 @@ use std::time::SystemTime;
 
 use tokio::net::TcpStream;
 
-use super::grants::{Findings, Grant, Grants};
+use super::grants::{ConnectionGrant, Grants, RightsFindings};
 use super::stream::{ShownCertificate, Stream};
 
 /// Placeholder for the TLS configuration. No value of this type can exist.
@@ -34,7 +34,7 @@ impl Tls {
     }
 
     /// Returns messages about rights that do not have the intended effect.
-    pub fn rights_findings(&self) -> Findings {
+    pub fn rights_findings(&self) -> RightsFindings {
         match *self {}
     }
 
@@ -64,7 +64,7 @@ impl Tls {
     }
 
     /// Performs the server side of a handshake.
-    pub async fn accept(&self, _: Stream) -> io::Result<(Stream, Grant)> {
+    pub async fn accept(&self, _: Stream) -> io::Result<(Stream, ConnectionGrant)> {
         match *self {}
     }
 

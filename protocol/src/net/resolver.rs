@@ -48,7 +48,7 @@ const NAME_SIZE_MAX: usize = 255;
 /// Maximum number of addresses that are cached for a name.
 const ADDRESSES_MAX: usize = 256;
 /// Stack size of a lookup thread in bytes, and the amount that each generation of `fork` adds; see
-/// [`Names::stack_size`].
+/// [`HostCache::stack_size`].
 const STACK_SIZE: usize = 2 << 20;
 const STACK_STEP_SIZE: usize = 64 << 10;
 
@@ -65,7 +65,7 @@ static RESOLVER: Resolver = Resolver::new(ask_system);
 
 thread_local! {
     /// The lock of the cache, while this thread holds it across a `fork`.
-    static HELD: Cell<Option<ManuallyDrop<MutexGuard<'static, Names>>>> = const { Cell::new(None) };
+    static HELD: Cell<Option<ManuallyDrop<MutexGuard<'static, HostCache>>>> = const { Cell::new(None) };
 }
 
 /// Returns the addresses of `HOST:PORT`. If the name has no cached result, waits for at most `limit`.
@@ -92,15 +92,15 @@ pub fn after_fork() {
 
 /// Failure of a lookup.
 #[derive(Debug, Clone)]
-struct Failure {
+struct LookupFailure {
     text: String,
     /// Whether the name is known not to exist. Otherwise the lookup has failed without an answer.
     is_definite: bool,
 }
 
-type Outcome = Result<Vec<SocketAddr>, Failure>;
+type LookupResult = Result<Vec<SocketAddr>, LookupFailure>;
 
-fn ask_system(host: &str) -> Outcome {
+fn ask_system(host: &str) -> LookupResult {
     host::occupy_standard_descriptors();
     match (host, 0).to_socket_addrs() {
         Ok(found) => Ok(found.take(ADDRESSES_MAX).collect()),
@@ -109,7 +109,7 @@ fn ask_system(host: &str) -> Outcome {
             let text = text.trim_start_matches("failed to lookup address information: ").to_owned();
             // After `chroot` into a directory without these files, every name seems not to exist.
             let is_set_up = || ["/etc/hosts", "/etc/resolv.conf"].iter().any(|file| Path::new(file).exists());
-            Err(Failure { is_definite: NO_SUCH_NAME.contains(&&*text) && is_set_up(), text })
+            Err(LookupFailure { is_definite: NO_SUCH_NAME.contains(&&*text) && is_set_up(), text })
         }
     }
 }
@@ -117,14 +117,14 @@ fn ask_system(host: &str) -> Outcome {
 /// The cache of names, with their running lookups. The mutex is the standard library's, because the child of
 /// a `fork` can release that kind.
 struct Resolver {
-    ask: fn(&str) -> Outcome,
-    names: Mutex<Names>,
+    ask: fn(&str) -> LookupResult,
+    names: Mutex<HostCache>,
     /// Notified whenever a lookup finishes.
     ended: Condvar,
 }
 
-struct Names {
-    by_host: BTreeMap<String, Name>,
+struct HostCache {
+    by_host: BTreeMap<String, CachedHost>,
     threads: usize,
     /// Id of the process in which the lookup threads run.
     process: u32,
@@ -133,9 +133,9 @@ struct Names {
     generation: u8,
 }
 
-struct Name {
+struct CachedHost {
     /// The result that callers get. `None` until the first lookup has finished.
-    outcome: Option<Outcome>,
+    outcome: Option<LookupResult>,
     /// Whether the last lookup took longer than [`REFRESH_WAIT`].
     is_slow: bool,
     used_at: Instant,
@@ -150,18 +150,18 @@ struct Lookup {
 }
 
 /// Tells a caller which lookup to wait for, and for how long.
-struct Wait {
+struct LookupWait {
     ended: Arc<Notify>,
     limit: Duration,
 }
 
 impl Resolver {
-    const fn new(ask: fn(&str) -> Outcome) -> Resolver {
-        let names = Names { by_host: BTreeMap::new(), threads: 0, process: 0, generation: 0 };
+    const fn new(ask: fn(&str) -> LookupResult) -> Resolver {
+        let names = HostCache { by_host: BTreeMap::new(), threads: 0, process: 0, generation: 0 };
         Resolver { ask, names: Mutex::new(names), ended: Condvar::new() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Names> {
+    fn lock(&self) -> MutexGuard<'_, HostCache> {
         self.names.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -184,13 +184,13 @@ impl Resolver {
         }
         let (host, port) = split(address)?;
         let wait = self.begin(host, limit)?;
-        let is_under_way = |names: &mut Names| names.is_under_way(host, &wait);
+        let is_under_way = |names: &mut HostCache| names.is_under_way(host, &wait);
         let waited = self.ended.wait_timeout_while(self.lock(), wait.limit, is_under_way);
         waited.unwrap_or_else(PoisonError::into_inner).0.addresses(host, port)
     }
 
     /// Starts a lookup of `host` unless one is running, and returns how the caller should wait for it.
-    fn begin(&'static self, host: &str, limit: Duration) -> io::Result<Wait> {
+    fn begin(&'static self, host: &str, limit: Duration) -> io::Result<LookupWait> {
         let mut names = self.lock();
         names.forget_lookups_of_parent();
         let needs_thread = names.threads < THREADS_MAX;
@@ -204,7 +204,7 @@ impl Resolver {
             Some(_) => REFRESH_WAIT,
         };
         let limit = limit.min(max_wait.saturating_sub(lookup.begun_at.elapsed()));
-        let wait = Wait { ended: lookup.ended.clone(), limit };
+        let wait = LookupWait { ended: lookup.ended.clone(), limit };
         if is_new && needs_thread {
             let thread = std::thread::Builder::new().name("dqlite/lookup".into());
             let thread = thread.stack_size(names.stack_size());
@@ -212,7 +212,7 @@ impl Resolver {
                 Ok(_) => names.threads += 1,
                 Err(error) => {
                     let text = format!("cannot start a thread: {error}");
-                    names.end(host, Err(Failure { text, is_definite: false }));
+                    names.end(host, Err(LookupFailure { text, is_definite: false }));
                 }
             }
         }
@@ -236,7 +236,7 @@ impl Resolver {
     }
 }
 
-impl Names {
+impl HostCache {
     /// In the child of a `fork`, drops the running lookups and keeps their cached results. The child has none
     /// of the parent's threads.
     fn forget_lookups_of_parent(&mut self) {
@@ -261,7 +261,7 @@ impl Names {
 
     /// Returns the cache entry of a name, and creates it if necessary. If the cache is full, evicts the least
     /// recently used name that has no running lookup.
-    fn entry(&mut self, host: &str) -> io::Result<&mut Name> {
+    fn entry(&mut self, host: &str) -> io::Result<&mut CachedHost> {
         if self.by_host.len() >= NAMES_MAX && !self.by_host.contains_key(host) {
             let idle = self.by_host.iter().filter(|(_, name)| name.lookup.is_none());
             let oldest = idle.min_by_key(|(_, name)| name.used_at).map(|(host, _)| host.clone());
@@ -269,7 +269,7 @@ impl Names {
             self.by_host.remove(&oldest.ok_or_else(crowded)?);
         }
         let used_at = Instant::now();
-        let new = Name { outcome: None, is_slow: false, used_at, lookup: None };
+        let new = CachedHost { outcome: None, is_slow: false, used_at, lookup: None };
         let name = self.by_host.entry(host.to_owned()).or_insert(new);
         name.used_at = used_at;
         Ok(name)
@@ -285,17 +285,18 @@ impl Names {
     }
 
     /// Stores the result of a lookup. Returns the notifier on which its async callers wait.
-    fn end(&mut self, host: &str, outcome: Outcome) -> Option<Arc<Notify>> {
+    fn end(&mut self, host: &str, outcome: LookupResult) -> Option<Arc<Notify>> {
         let name = self.by_host.get_mut(host)?;
         let lookup = name.lookup.take()?;
         name.is_slow = lookup.begun_at.elapsed() > REFRESH_WAIT;
-        if !matches!((&name.outcome, &outcome), (Some(Ok(_)), Err(Failure { is_definite: false, .. }))) {
+        if !matches!((&name.outcome, &outcome), (Some(Ok(_)), Err(LookupFailure { is_definite: false, .. })))
+        {
             name.outcome = Some(outcome);
         }
         Some(lookup.ended)
     }
 
-    fn is_under_way(&self, host: &str, wait: &Wait) -> bool {
+    fn is_under_way(&self, host: &str, wait: &LookupWait) -> bool {
         let lookup = self.by_host.get(host).and_then(|name| name.lookup.as_ref());
         lookup.is_some_and(|lookup| Arc::ptr_eq(&lookup.ended, &wait.ended))
     }
@@ -309,7 +310,7 @@ impl Names {
                 }
                 Ok(found)
             }
-            Some(Err(Failure { text, .. })) => {
+            Some(Err(LookupFailure { text, .. })) => {
                 Err(io::Error::other(format!("cannot look up {host}: {text}")))
             }
             None => {

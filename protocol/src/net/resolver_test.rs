@@ -6,9 +6,9 @@ use super::*;
 const LONG: Duration = Duration::from_secs(60);
 
 /// Name servers of the tests by the last label of a name. Each gets the questions with a way to answer.
-static NAME_SERVERS: Mutex<BTreeMap<String, Sender<Sender<Outcome>>>> = Mutex::new(BTreeMap::new());
+static NAME_SERVERS: Mutex<BTreeMap<String, Sender<Sender<LookupResult>>>> = Mutex::new(BTreeMap::new());
 
-fn ask_test(host: &str) -> Outcome {
+fn ask_test(host: &str) -> LookupResult {
     let (answer, answered) = channel();
     let _ = NAME_SERVERS.lock().unwrap()[host.rsplit('.').next().unwrap()].send(answer);
     answered.recv().unwrap_or(Ok(Vec::new()))
@@ -16,7 +16,7 @@ fn ask_test(host: &str) -> Outcome {
 
 struct Zone {
     resolver: &'static Resolver,
-    questions: Receiver<Sender<Outcome>>,
+    questions: Receiver<Sender<LookupResult>>,
 }
 
 impl Zone {
@@ -34,7 +34,7 @@ impl Zone {
     }
 
     /// Answers the only question, and waits until its thread has ended.
-    fn answer(&self, outcome: Outcome) {
+    fn answer(&self, outcome: LookupResult) {
         self.questions.recv_timeout(LONG).unwrap().send(outcome).unwrap();
         self.wait_until_idle();
     }
@@ -48,12 +48,12 @@ impl Zone {
     }
 }
 
-fn at(host: u8) -> Outcome {
+fn at(host: u8) -> LookupResult {
     Ok(vec![SocketAddr::from(([10, 0, 0, host], 0))])
 }
 
-fn failure(is_definite: bool) -> Outcome {
-    Err(Failure { text: "no luck".into(), is_definite })
+fn failure(is_definite: bool) -> LookupResult {
+    Err(LookupFailure { text: "no luck".into(), is_definite })
 }
 
 #[test]

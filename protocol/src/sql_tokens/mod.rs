@@ -12,7 +12,7 @@ pub mod pragmas;
 
 /// A token of SQL. Whitespace and comments are skipped, and are not tokens.
 #[derive(Clone, Copy)]
-pub enum Token<'a> {
+pub enum SqlToken<'a> {
     /// A keyword, an unquoted name, or a run of digits.
     Word(&'a [u8]),
     /// The `;` that ends a statement.
@@ -21,12 +21,12 @@ pub enum Token<'a> {
     Other(&'a [u8]),
 }
 
-impl<'a> Token<'a> {
+impl<'a> SqlToken<'a> {
     /// Returns the token exactly as it appears in the SQL text.
     pub fn text(self) -> &'a [u8] {
         match self {
-            Token::Word(text) | Token::Other(text) => text,
-            Token::Semicolon => b";",
+            SqlToken::Word(text) | SqlToken::Other(text) => text,
+            SqlToken::Semicolon => b";",
         }
     }
 
@@ -34,7 +34,7 @@ impl<'a> Token<'a> {
     /// name.
     pub fn name(self) -> &'a [u8] {
         match self {
-            Token::Word(name) | Token::Other([b'\'' | b'"' | b'`' | b'[', name @ .., _]) => name,
+            SqlToken::Word(name) | SqlToken::Other([b'\'' | b'"' | b'`' | b'[', name @ .., _]) => name,
             _ => &[],
         }
     }
@@ -47,7 +47,7 @@ pub fn is_one_of(word: &[u8], keywords: &[&str]) -> bool {
 }
 
 /// Returns the next token, and advances `text` past it. Returns `None` at the end of the text or at a NUL.
-pub fn next_token<'a>(text: &mut &'a [u8]) -> Option<Token<'a>> {
+pub fn next_token<'a>(text: &mut &'a [u8]) -> Option<SqlToken<'a>> {
     while let Some(len) = blank_length(text) {
         *text = &text[len..];
     }
@@ -65,9 +65,9 @@ pub fn next_token<'a>(text: &mut &'a [u8]) -> Option<Token<'a>> {
     let (token, rest) = text.split_at(len);
     *text = rest;
     Some(match token[0] {
-        b';' => Token::Semicolon,
-        first if first != b'$' && is_part_of_word(first) => Token::Word(token),
-        _ => Token::Other(token),
+        b';' => SqlToken::Semicolon,
+        first if first != b'$' && is_part_of_word(first) => SqlToken::Word(token),
+        _ => SqlToken::Other(token),
     })
 }
 

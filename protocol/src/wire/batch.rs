@@ -6,7 +6,7 @@
 //!
 //! A batch is EXEC_SQL, the ordinary request for executing SQL text, with the value 128 in the frame header's
 //! `schema` field. A client may send one only if the server has confirmed
-//! [`Options::runs_batches`](super::options::Options::runs_batches).
+//! [`ProtocolOptions::runs_batches`](super::options::ProtocolOptions::runs_batches).
 //!
 //! The numbers at the left are the message types in the frame header:
 //!
@@ -27,11 +27,11 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::frame::{self, HEADER_SIZE, Header, TooLarge};
+use super::frame::{self, FrameHeader, HEADER_SIZE, TooLarge};
 use super::request::{EncodeError, RequestType};
 use super::response::{self, ClusterFormat, ExecResult, Response, ResponseError, ResponseType};
-use super::rows::Rows;
-use super::tuple::{self, Params, Schema, Value};
+use super::rows::ReceivedRows;
+use super::tuple::{self, Schema, WireParams, WireValue};
 use crate::codec::{Reader, Truncated, Writer};
 
 /// Value of the header field `schema` that turns EXEC_SQL into a batch. C dqlite numbers its own schemas
@@ -45,7 +45,7 @@ pub struct BatchStatement {
     /// SQL text of one statement.
     pub sql: Bytes,
     /// Values of the statement's parameters.
-    pub params: Params,
+    pub params: WireParams,
     /// Number of rows that the statement must change, or `None` for any number.
     pub expected_changes: Option<u64>,
 }
@@ -53,27 +53,27 @@ pub struct BatchStatement {
 /// The body of a batch request, as an iterator over its statements. The statements are decoded one at a time,
 /// because a list of them would need several times the memory of the request.
 #[derive(Debug, Clone)]
-pub struct Batch {
+pub struct BatchRequest {
     /// Database id.
     pub db: u64,
     remaining: u64,
     body: Reader,
 }
 
-impl Batch {
+impl BatchRequest {
     /// Builds a batch of these statements for the database with id 0.
-    pub fn of(statements: &[BatchStatement]) -> Batch {
+    pub fn of(statements: &[BatchStatement]) -> BatchRequest {
         let mut body = BytesMut::new();
         for BatchStatement { sql, params, expected_changes } in statements {
             put_statement(&mut body, sql, *expected_changes, |out| params.encode(Schema::V1, out))
                 .expect("a decoded tuple fits schema 1");
         }
-        Batch { db: 0, remaining: statements.len() as u64, body: Reader::new(body.freeze()) }
+        BatchRequest { db: 0, remaining: statements.len() as u64, body: Reader::new(body.freeze()) }
     }
 
     /// Decodes the start of the body, and checks that all announced statements are present.
-    pub(super) fn decode(body: &mut Reader) -> Result<Batch, Truncated> {
-        let batch = Batch { db: body.u64()?, remaining: body.u64()?, body: body.clone() };
+    pub(super) fn decode(body: &mut Reader) -> Result<BatchRequest, Truncated> {
+        let batch = BatchRequest { db: body.u64()?, remaining: body.u64()?, body: body.clone() };
         (0..batch.remaining).try_for_each(|_| decode_statement(body).map(drop))?;
         Ok(batch)
     }
@@ -85,7 +85,7 @@ impl Batch {
     }
 }
 
-impl Iterator for Batch {
+impl Iterator for BatchRequest {
     type Item = BatchStatement;
 
     fn next(&mut self) -> Option<BatchStatement> {
@@ -97,7 +97,7 @@ impl Iterator for Batch {
 fn decode_statement(body: &mut Reader) -> Result<BatchStatement, Truncated> {
     let expected_changes = Some(body.u64()?).filter(|changes| *changes != ANY_CHANGES);
     let sql = body.text()?;
-    let params = Params::decode(Schema::V1, &mut Reader::new(body.blob()?))?;
+    let params = WireParams::decode(Schema::V1, &mut Reader::new(body.blob()?))?;
     Ok(BatchStatement { sql, params, expected_changes })
 }
 
@@ -124,7 +124,7 @@ pub fn encode_request<'a, P>(
     out: &mut BytesMut,
 ) -> Result<(), EncodeError>
 where
-    P: ExactSizeIterator<Item = Value<&'a [u8]>> + Clone,
+    P: ExactSizeIterator<Item = WireValue<&'a [u8]>> + Clone,
 {
     super::request::encode(RequestType::ExecSql, BATCH_SCHEMA, out, |out| {
         out.put_u64_le(0);
@@ -155,7 +155,7 @@ pub fn failed_at(out: &mut BytesMut, position: u64) {
 #[derive(Debug, Clone)]
 pub struct StatementResult {
     /// The ROWS frames of the statement. Empty if the statement has no columns.
-    pub rows: Vec<Rows>,
+    pub rows: Vec<ReceivedRows>,
     /// The connection's last insert id and number of changed rows after the statement.
     pub counters: ExecResult,
 }
@@ -164,11 +164,11 @@ pub(super) fn decode_results(body: &mut Reader) -> Result<Vec<StatementResult>, 
     let mut results = Vec::new();
     let mut rows = Vec::new();
     while body.remaining() > 0 || !rows.is_empty() {
-        let header = Header::decode(body.u64()?.to_le_bytes());
+        let header = FrameHeader::decode(body.u64()?.to_le_bytes());
         let truncated = Truncated { offset: body.offset() - HEADER_SIZE };
         let frame = body.take(usize::try_from(header.body_size()).map_err(|_| truncated)?)?;
         match ResponseType::from_u8(header.kind) {
-            Some(ResponseType::Rows) => rows.push(Rows::decode(Reader::new(frame))?),
+            Some(ResponseType::Rows) => rows.push(ReceivedRows::decode(Reader::new(frame))?),
             Some(ResponseType::Result) => {
                 let Response::Result(counters) = Response::decode(header, frame, ClusterFormat::V1)? else {
                     unreachable!("the header has this type");
@@ -188,13 +188,13 @@ mod tests {
 
     #[test]
     fn a_batch_is_read_back_and_every_shorter_body_is_an_error() {
-        let values = [Value::Integer(7), Value::Text(&b"seven"[..])];
+        let values = [WireValue::Integer(7), WireValue::Text(&b"seven"[..])];
         let statements = [("BEGIN", &values[..0], None), ("UPDATE t SET a = ?, b = ?", &values[..], Some(1))];
         let mut out = BytesMut::new();
         let encoded =
             statements.iter().map(|(sql, params, changes)| (*sql, params.iter().copied(), *changes));
         encode_request(encoded, &mut out).unwrap();
-        let header = Header::decode(*out.first_chunk().unwrap());
+        let header = FrameHeader::decode(*out.first_chunk().unwrap());
         let body = out.clone().freeze().split_off(HEADER_SIZE);
         for size in 0..body.len() {
             assert!(Request::decode(header, body.slice(..size)).is_err(), "{size}");
@@ -204,7 +204,7 @@ mod tests {
         let shape: Vec<_> = decoded.iter().map(|each| (each.params.len(), each.expected_changes)).collect();
         assert_eq!(shape, [(0, None), (2, Some(1))]);
         let mut again = BytesMut::new();
-        Request::Batch(Batch::of(&decoded)).encode(&mut again).unwrap();
+        Request::Batch(BatchRequest::of(&decoded)).encode(&mut again).unwrap();
         assert_eq!(again, out);
     }
 }

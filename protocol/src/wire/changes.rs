@@ -30,7 +30,7 @@
 //! that it still leads.
 //!
 //! Unless the index is 0, a word of flags may follow the database name, for example to follow all databases
-//! at once. [`Extras`] describes the flags, and what they add to the response.
+//! at once. [`ChangesFlags`] describes the flags, and what they add to the response.
 //!
 //! # DIGEST
 //!
@@ -125,7 +125,7 @@ impl Change {
 ///         entries from before the request, the response has no change, and ends with u64 0, u64 1.
 /// ```
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Extras {
+pub struct ChangesFlags {
     /// Whether the client accepts a response of any size.
     pub any_size: bool,
     /// Whether the client wants the changes of all databases that it may dump.
@@ -135,10 +135,10 @@ pub struct Extras {
     pub backlog: bool,
 }
 
-impl Extras {
+impl ChangesFlags {
     /// Decodes the flags from their word. Unknown bits are ignored.
-    pub fn from_bits(bits: u64) -> Extras {
-        Extras { any_size: bits & 1 != 0, all_databases: bits & 2 != 0, backlog: bits & 4 != 0 }
+    pub fn from_bits(bits: u64) -> ChangesFlags {
+        ChangesFlags { any_size: bits & 1 != 0, all_databases: bits & 2 != 0, backlog: bits & 4 != 0 }
     }
 
     /// Encodes the flags as a word.
@@ -156,7 +156,7 @@ pub const CHANGE_HEAD_SIZE: usize = 32;
 
 /// The decoded response to CHANGES.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Changes {
+pub struct ChangesResponse {
     /// Position up to which the client has everything once it has applied `changes`.
     pub position: Position,
     /// The changes up to `position`, oldest first.
@@ -227,7 +227,7 @@ pub fn backlog(out: &mut BytesMut, position: Position) -> Result<(), TooLarge> {
 }
 
 /// Decodes the body of a CHANGES response.
-pub(super) fn decode(body: &mut Reader) -> Result<Changes, Truncated> {
+pub(super) fn decode(body: &mut Reader) -> Result<ChangesResponse, Truncated> {
     let position = Position::decode(body)?;
     let changes: Vec<_> =
         (0..decode_count(32, body)?).map(|_| decode_change(body)).collect::<Result<_, _>>()?;
@@ -235,7 +235,7 @@ pub(super) fn decode(body: &mut Reader) -> Result<Changes, Truncated> {
     let databases =
         if has_trailer { Some(changes.iter().map(|_| body.text()).collect::<Result<_, _>>()?) } else { None };
     let has_backlog = changes.is_empty() && matches!(body.u64(), Ok(1));
-    Ok(Changes { position, changes, databases, has_backlog })
+    Ok(ChangesResponse { position, changes, databases, has_backlog })
 }
 
 fn decode_change(body: &mut Reader) -> Result<Change, Truncated> {
@@ -264,7 +264,7 @@ pub fn decode_change_head(body: &mut Reader) -> Result<Change, Truncated> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::frame::{HEADER_SIZE, Header};
+    use super::super::frame::{FrameHeader, HEADER_SIZE};
     use super::super::response::{ClusterFormat, Response};
     use super::*;
 
@@ -274,11 +274,11 @@ mod tests {
         page.into()
     }
 
-    fn example() -> Changes {
+    fn example() -> ChangesResponse {
         let time = SystemTime::UNIX_EPOCH + Duration::from_millis(1_700_000_000_123);
         let change = |index, pages| Change { position: Position { index, term: 3 }, time, pages };
         let pages = vec![(1, page(9)), (4, page(1)), (1, page(5))];
-        Changes {
+        ChangesResponse {
             position: Position { index: 12, term: 4 },
             changes: vec![change(7, pages), change(9, vec![])],
             databases: None,
@@ -286,7 +286,7 @@ mod tests {
         }
     }
 
-    fn encode(changes: &Changes) -> BytesMut {
+    fn encode(changes: &ChangesResponse) -> BytesMut {
         let mut out = BytesMut::new();
         let counts = changes.changes.iter().map(|change| change.pages.len());
         changes_head(&mut out, changes.position, counts, &[]).unwrap();
@@ -307,7 +307,7 @@ mod tests {
     #[test]
     fn changes_are_decoded_as_they_were_encoded_and_every_part_of_them_is_an_error() {
         let mut frame = encode(&example());
-        let header = Header::decode(*frame.split_to(HEADER_SIZE).first_chunk().unwrap());
+        let header = FrameHeader::decode(*frame.split_to(HEADER_SIZE).first_chunk().unwrap());
         let body = frame.freeze();
         assert_eq!(header.body_size(), body.len() as u64);
         let decode = |body| Response::decode(header, body, ClusterFormat::V1);
@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     fn the_last_first_page_of_a_change_has_the_size_of_the_database() {
-        let Changes { changes, .. } = example();
+        let ChangesResponse { changes, .. } = example();
         assert_eq!([changes[0].database_size(), changes[1].database_size()], [Some(5), None]);
     }
 }

@@ -27,8 +27,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::frame::TooLarge;
-use super::pages::{Checksum, Commit};
-use super::token::Token;
+use super::pages::{Checksum, PageCommit};
+use super::token::FencingToken;
 use crate::codec::{Reader, Truncated};
 
 pub(super) const PART_FORMAT: u64 = u64::from_be_bytes(*b"commpart");
@@ -46,10 +46,10 @@ pub struct CommitPart {
     /// Number of pages in all parts.
     pub total: u32,
     /// The fields of the whole commit, but with only the pages of this part.
-    pub commit: Commit,
+    pub commit: PageCommit,
 }
 
-impl Commit {
+impl PageCommit {
     /// Splits a commit into parts. The parts have page numbers but no page contents, which the caller sends
     /// itself. Returns an empty list for a commit that is small enough for a single COMMIT request.
     pub fn parts(&self) -> Vec<CommitPart> {
@@ -59,14 +59,14 @@ impl Commit {
         let part = |(position, numbers): (usize, &[u32])| CommitPart {
             offset: (position * PART_PAGES) as u32,
             total: self.numbers.len() as u32,
-            commit: Commit { numbers: numbers.to_vec(), images: Bytes::new(), ..*self },
+            commit: PageCommit { numbers: numbers.to_vec(), images: Bytes::new(), ..*self },
         };
         self.numbers.chunks(PART_PAGES).enumerate().map(part).collect()
     }
 }
 
-impl From<Commit> for CommitPart {
-    fn from(commit: Commit) -> CommitPart {
+impl From<PageCommit> for CommitPart {
+    fn from(commit: PageCommit) -> CommitPart {
         CommitPart { offset: 0, total: commit.numbers.len() as u32, commit }
     }
 }
@@ -77,11 +77,11 @@ impl CommitPart {
         self.commit.numbers.len() >= self.total.saturating_sub(self.offset) as usize
     }
 
-    /// Appends the frame of this request up to the page contents, like [`Commit::encode_head`].
+    /// Appends the frame of this request up to the page contents, like [`PageCommit::encode_head`].
     pub fn encode_head(
         &self,
         name: &[u8],
-        token: Option<&Token>,
+        token: Option<&FencingToken>,
         out: &mut BytesMut,
     ) -> Result<Checksum, TooLarge> {
         self.commit.encode_head_as(PART_FORMAT, name, self.counts().as_flattened(), token, out)
@@ -98,6 +98,6 @@ impl CommitPart {
     }
 
     pub(super) fn decode(body: &mut Reader) -> Result<CommitPart, Truncated> {
-        Ok(CommitPart { offset: body.u32()?, total: body.u32()?, commit: Commit::decode(body)? })
+        Ok(CommitPart { offset: body.u32()?, total: body.u32()?, commit: PageCommit::decode(body)? })
     }
 }

@@ -9,7 +9,7 @@ use std::ffi::CStr;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::frame::Header;
+use super::frame::FrameHeader;
 use super::response::ResponseType;
 use crate::codec::{Truncated, pad8};
 use crate::config::DATABASE_NAME_MAX;
@@ -45,7 +45,7 @@ pub struct FilesDecoder {
 
 impl FilesDecoder {
     /// Returns a decoder for the body that follows `header`, or `None` if the response is not FILES.
-    pub fn new(header: Header) -> Option<FilesDecoder> {
+    pub fn new(header: FrameHeader) -> Option<FilesDecoder> {
         let size = header.body_size();
         let is_files = header.kind == ResponseType::Files as u8;
         is_files.then_some(FilesDecoder { size, left: size, files: None, content: 0 })
@@ -124,7 +124,7 @@ mod tests {
 
     /// Decodes a response that arrives in pieces of this size. Returns the content of each file.
     fn decode(mut response: BytesMut, step: usize) -> Result<Vec<Vec<u8>>, Truncated> {
-        let header = Header::decode(*response.split_to(HEADER_SIZE).first_chunk().unwrap());
+        let header = FrameHeader::decode(*response.split_to(HEADER_SIZE).first_chunk().unwrap());
         let mut decoder = FilesDecoder::new(header).unwrap();
         let mut received = BytesMut::new();
         let mut files = Vec::<Vec<u8>>::new();

@@ -30,7 +30,7 @@ pub struct TooLarge {
 
 /// Header of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Header {
+pub struct FrameHeader {
     /// Length of the body in 8-byte words. [`super::request`] refuses a request with length 0.
     pub words: u32,
     /// Request or response type.
@@ -42,11 +42,11 @@ pub struct Header {
     pub extra: u16,
 }
 
-impl Header {
+impl FrameHeader {
     /// Decodes a header. Any 8 bytes are a valid header.
-    pub fn decode(bytes: [u8; HEADER_SIZE]) -> Header {
+    pub fn decode(bytes: [u8; HEADER_SIZE]) -> FrameHeader {
         let [w0, w1, w2, w3, kind, schema, e0, e1] = bytes;
-        Header {
+        FrameHeader {
             words: u32::from_le_bytes([w0, w1, w2, w3]),
             kind,
             schema,
@@ -89,10 +89,10 @@ impl Header {
 }
 
 /// Builds the header for a body of `size` bytes, which must be a multiple of 8.
-pub(super) fn header(kind: u8, schema: u8, size: u64) -> Result<Header, TooLarge> {
+pub(super) fn header(kind: u8, schema: u8, size: u64) -> Result<FrameHeader, TooLarge> {
     assert!(size % 8 == 0, "frame body of {size} bytes is not a whole number of words");
     let words = u32::try_from(size / 8).map_err(|_| TooLarge { size, limit: u64::from(u32::MAX) * 8 })?;
-    Ok(Header { words, kind, schema, extra: 0 })
+    Ok(FrameHeader { words, kind, schema, extra: 0 })
 }
 
 /// Appends a placeholder for a header to `out` and returns its offset, for [`end`].
@@ -116,14 +116,14 @@ mod tests {
 
     #[test]
     fn a_header_is_read_back_as_written() {
-        let header = Header { words: 0x0102_0304, kind: 5, schema: 6, extra: 0x0708 };
+        let header = FrameHeader { words: 0x0102_0304, kind: 5, schema: 6, extra: 0x0708 };
         assert_eq!(header.encode(), [4, 3, 2, 1, 5, 6, 8, 7]);
-        assert_eq!(Header::decode(header.encode()), header);
+        assert_eq!(FrameHeader::decode(header.encode()), header);
     }
 
     #[test]
     fn a_request_above_the_limit_is_refused_and_one_at_the_limit_is_not() {
-        let at = |words| Header { words, kind: 0, schema: 0, extra: 0 }.request_size();
+        let at = |words| FrameHeader { words, kind: 0, schema: 0, extra: 0 }.request_size();
         let limit_words = u32::try_from(REQUEST_SIZE_MAX / 8).unwrap();
         assert_eq!(at(0), Ok(0));
         assert_eq!(at(limit_words), Ok(REQUEST_SIZE_MAX as usize));

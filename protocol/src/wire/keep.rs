@@ -30,11 +30,11 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::pages::Version;
-use super::token::Token;
+use super::token::FencingToken;
 use crate::codec::{Reader, Truncated, Writer};
 
 pub(super) const KEEP_FORMAT: u64 = u64::from_be_bytes(*b"keepview");
-const CLAIMS_LOCK: u64 = 1;
+const RESERVES_LOCK: u64 = 1;
 
 /// Maximum number of versions in a request. A server ignores further versions.
 pub const KEPT_VERSIONS_MAX: usize = 1024;
@@ -48,9 +48,9 @@ pub struct Keep {
     pub versions: Vec<Version>,
     /// Whether the client reserves the write lock, because it uses the database exclusively and will take the
     /// lock again after a loss.
-    pub claims_lock: bool,
+    pub reserves_lock: bool,
     /// Fencing token of the `dqlite run --lock` holder on whose behalf the client reserves the write lock.
-    pub token: Option<Token>,
+    pub token: Option<FencingToken>,
 }
 
 impl Keep {
@@ -62,10 +62,10 @@ impl Keep {
             out.put_u64_le(version.index);
             out.put_u64_le(version.digest);
         }
-        if self.claims_lock || self.token.is_some() {
-            out.put_u64_le(u64::from(self.claims_lock) * CLAIMS_LOCK);
+        if self.reserves_lock || self.token.is_some() {
+            out.put_u64_le(u64::from(self.reserves_lock) * RESERVES_LOCK);
         }
-        Token::encode(self.token.as_ref(), out);
+        FencingToken::encode(self.token.as_ref(), out);
     }
 
     pub(super) fn decode(body: &mut Reader) -> Result<Keep, Truncated> {
@@ -75,8 +75,8 @@ impl Keep {
             .map(|_| Ok(Version { index: body.u64()?, digest: body.u64()? }))
             .collect::<Result<Vec<_>, Truncated>>()?;
         let has_flags = versions.len() as u64 == count && body.remaining() > 0;
-        let claims_lock = has_flags && body.u64()? & CLAIMS_LOCK != 0;
-        let token = if has_flags { Token::decode(body)? } else { None };
-        Ok(Keep { name, versions, claims_lock, token })
+        let claims_lock = has_flags && body.u64()? & RESERVES_LOCK != 0;
+        let token = if has_flags { FencingToken::decode(body)? } else { None };
+        Ok(Keep { name, versions, reserves_lock: claims_lock, token })
     }
 }

@@ -60,12 +60,12 @@ pub(super) fn decode_lineage(body: &mut Reader) -> Result<Option<Lineage>, Trunc
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::frame::Header;
+    use crate::wire::frame::FrameHeader;
     use crate::wire::request::Request;
     use crate::wire::response::Response;
 
-    fn split(mut frame: BytesMut) -> (Header, bytes::Bytes) {
-        let header = Header::decode(frame.split_to(8)[..].try_into().unwrap());
+    fn split(mut frame: BytesMut) -> (FrameHeader, bytes::Bytes) {
+        let header = FrameHeader::decode(frame.split_to(8)[..].try_into().unwrap());
         (header, frame.freeze())
     }
 

@@ -4,7 +4,7 @@
 //! ```text
 //! client -> server   u64 protocol version, then request frames
 //! server -> client   one response frame per request, or a series of ROWS frames for a query
-//! frame              header (8 bytes, `frame::Header`), body (whole 8-byte words)
+//! frame              header (8 bytes, `frame::FrameHeader`), body (whole 8-byte words)
 //! ```
 //!
 //! The protocol is that of C dqlite, Canonical's original implementation, so clients and servers of both work
@@ -28,11 +28,12 @@
 //! | [`outcome`] | extension: finding out whether an unanswered request was committed |
 //! | [`reads`] | extension: reading from followers |
 //! | [`changes`] | extension: following the commits of a database, as backups do |
-//! | [`members`], [`moves`] | extensions: the cluster's id, and address changes of servers |
+//! | [`members`], [`address_change`] | extensions: the cluster's id, and address changes of servers |
 //! | [`pages`], [`commit_parts`], [`keep`] | extensions for clients that run their own SQLite |
 //! | [`token`], [`program`] | optional request suffixes: a fencing token, and the client's process name |
 
 pub mod access;
+pub mod address_change;
 pub mod batch;
 pub mod changes;
 pub mod commit_parts;
@@ -42,7 +43,6 @@ pub mod frame;
 pub mod handshake;
 pub mod keep;
 pub mod members;
-pub mod moves;
 pub mod options;
 pub mod outcome;
 pub mod pages;

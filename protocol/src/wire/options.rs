@@ -49,7 +49,7 @@ const IN_TRANSACTION: u64 = 1;
 
 /// The optional protocol features of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Options {
+pub struct ProtocolOptions {
     /// Whether rows and parameters may use two additional types, without which some values would be altered;
     /// see [`super::tuple`].
     pub exact_values: bool,
@@ -68,7 +68,7 @@ pub struct Options {
     pub runs_batches: bool,
 }
 
-impl Options {
+impl ProtocolOptions {
     /// Encodes the options as a word of flags.
     pub fn bits(self) -> u64 {
         u64::from(self.exact_values) * EXACT_VALUES
@@ -80,8 +80,8 @@ impl Options {
     }
 
     /// Decodes a word of flags. Unknown flags are ignored.
-    pub fn from_bits(flags: u64) -> Options {
-        Options {
+    pub fn from_bits(flags: u64) -> ProtocolOptions {
+        ProtocolOptions {
             exact_values: flags & EXACT_VALUES != 0,
             reports_state: flags & REPORTS_STATE != 0,
             limits_waits: flags & LIMITS_WAITS != 0,

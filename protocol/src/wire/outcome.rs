@@ -57,10 +57,11 @@ const ROWS_BITS: u32 = 48;
 
 /// The response TRACKING, which gives a client what it needs to ask for the outcome of its later requests.
 ///
-/// The client enables the feature with [`Options::tracks_commits`](super::options::Options::tracks_commits),
-/// and TRACKING precedes the response to that OPTIONS request. The requests that are counted, and so have
-/// ids, are EXEC, QUERY, EXEC_SQL and QUERY_SQL. Whenever the index has changed, TRACKING also precedes the
-/// last frame of the response to a counted request, and the responses to LEADER and PREPARE.
+/// The client enables the feature with
+/// [`ProtocolOptions::tracks_commits`](super::options::ProtocolOptions::tracks_commits), and TRACKING
+/// precedes the response to that OPTIONS request. The requests that are counted, and so have ids, are EXEC,
+/// QUERY, EXEC_SQL and QUERY_SQL. Whenever the index has changed, TRACKING also precedes the last frame of
+/// the response to a counted request, and the responses to LEADER and PREPARE.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Tracking {
     /// The id from which the connection's requests are counted, or 0 if the connection cannot write.
@@ -72,8 +73,8 @@ pub struct Tracking {
 impl Tracking {
     /// Returns the body of OUTCOME for the connection's request with this `number`. Must be called before
     /// that request is sent, so that the index precedes the request's entries.
-    pub fn ticket(self, number: u64) -> Ticket {
-        Ticket { first_id: self.first_id, id: self.first_id.wrapping_add(number), index: self.index }
+    pub fn ticket(self, number: u64) -> OutcomeRequest {
+        OutcomeRequest { first_id: self.first_id, id: self.first_id.wrapping_add(number), index: self.index }
     }
 
     /// Appends the response TRACKING.
@@ -91,7 +92,7 @@ impl Tracking {
 
 /// The body of the request OUTCOME, which identifies a request whose response was lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ticket {
+pub struct OutcomeRequest {
     /// First id of the connection on which the request was sent.
     pub first_id: u64,
     /// Id of the request.
@@ -100,15 +101,15 @@ pub struct Ticket {
     pub index: u64,
 }
 
-impl Ticket {
+impl OutcomeRequest {
     pub(super) fn encode(self, out: &mut BytesMut) {
         for word in [OUTCOME_FORMAT, self.first_id, self.id, self.index] {
             out.put_u64_le(word);
         }
     }
 
-    pub(super) fn decode(body: &mut Reader) -> Result<Ticket, Truncated> {
-        Ok(Ticket { first_id: body.u64()?, id: body.u64()?, index: body.u64()? })
+    pub(super) fn decode(body: &mut Reader) -> Result<OutcomeRequest, Truncated> {
+        Ok(OutcomeRequest { first_id: body.u64()?, id: body.u64()?, index: body.u64()? })
     }
 }
 
@@ -166,7 +167,7 @@ impl Receipt {
 
 /// The response to OUTCOME.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum OutcomeResponse {
     /// Nothing of the request is committed, and nothing will be. The client can safely retry.
     NotCommitted,
     /// The request has committed something. The receipt belongs to its last commit.
@@ -176,27 +177,28 @@ pub enum Outcome {
     Forgotten,
 }
 
-impl Outcome {
+impl OutcomeResponse {
     /// Appends the response OUTCOME.
     pub fn encode(self, out: &mut BytesMut) {
         response::put(out, ResponseType::Outcome, 0, |out| match self {
-            Outcome::NotCommitted => out.put_u64_le(NOT_COMMITTED),
-            Outcome::Forgotten => out.put_u64_le(FORGOTTEN),
-            Outcome::Committed(receipt) => {
+            OutcomeResponse::NotCommitted => out.put_u64_le(NOT_COMMITTED),
+            OutcomeResponse::Forgotten => out.put_u64_le(FORGOTTEN),
+            OutcomeResponse::Committed(receipt) => {
                 out.put_u64_le(COMMITTED);
                 out.put_slice(&receipt.to_bytes());
             }
         });
     }
 
-    pub(super) fn decode(body: &mut Reader) -> Result<Outcome, Truncated> {
+    pub(super) fn decode(body: &mut Reader) -> Result<OutcomeResponse, Truncated> {
         Ok(match body.u64()? {
-            NOT_COMMITTED => Outcome::NotCommitted,
-            COMMITTED => {
-                Outcome::Committed(Receipt { last_insert_id: body.u64()? as i64, rows_and_code: body.u64()? })
-            }
+            NOT_COMMITTED => OutcomeResponse::NotCommitted,
+            COMMITTED => OutcomeResponse::Committed(Receipt {
+                last_insert_id: body.u64()? as i64,
+                rows_and_code: body.u64()?,
+            }),
             // A value that only a later release defines leaves the outcome unknown.
-            _ => Outcome::Forgotten,
+            _ => OutcomeResponse::Forgotten,
         })
     }
 }
@@ -204,13 +206,13 @@ impl Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::frame::{HEADER_SIZE, Header};
+    use crate::wire::frame::{FrameHeader, HEADER_SIZE};
     use crate::wire::request::Request;
     use crate::wire::response::{ClusterFormat, Response};
 
-    fn split(mut frame: BytesMut) -> (Header, bytes::Bytes) {
+    fn split(mut frame: BytesMut) -> (FrameHeader, bytes::Bytes) {
         let body = frame.split_off(HEADER_SIZE).freeze();
-        (Header::decode(frame[..].try_into().unwrap()), body)
+        (FrameHeader::decode(frame[..].try_into().unwrap()), body)
     }
 
     #[test]
@@ -218,7 +220,9 @@ mod tests {
         let counters = ExecResult { last_insert_id: i64::MIN, rows_affected: (1 << 48) - 1 };
         let receipt = Receipt::new(counters, 2067);
         assert_eq!((receipt.counters(), receipt.code()), (counters, 2067));
-        for outcome in [Outcome::NotCommitted, Outcome::Forgotten, Outcome::Committed(receipt)] {
+        for outcome in
+            [OutcomeResponse::NotCommitted, OutcomeResponse::Forgotten, OutcomeResponse::Committed(receipt)]
+        {
             let mut out = BytesMut::new();
             outcome.encode(&mut out);
             let (header, body) = split(out);
@@ -232,7 +236,7 @@ mod tests {
     fn a_ticket_is_decoded_as_it_was_encoded_and_no_part_of_it_is() {
         let ticket = Tracking { first_id: 70, index: 9 }.ticket(2);
         let mut out = BytesMut::new();
-        assert_eq!(ticket, Ticket { first_id: 70, id: 72, index: 9 });
+        assert_eq!(ticket, OutcomeRequest { first_id: 70, id: 72, index: 9 });
         Request::Outcome(ticket).encode(&mut out).unwrap();
         let (header, body) = split(out);
         let decode = |size| Request::decode(header, body.slice(..size));

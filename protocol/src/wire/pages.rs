@@ -58,8 +58,8 @@
 //! which lets the leader refuse the writes of an application instance that another instance has replaced.
 //! `checksum` protects a commit against an application that writes into the client's socket by mistake.
 //!
-//! The flags are listed at the types that hold them: [`Wants`], [`Current`] for the response VERSION, and
-//! [`Committed`].
+//! The flags are listed at the types that hold them: [`Wants`], [`VersionResponse`] for the response VERSION,
+//! and [`Committed`].
 
 use std::hash::Hasher;
 use std::ops::Range;
@@ -68,10 +68,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use twox_hash::XxHash3_64;
 
 use super::commit_parts::{CommitPart, PART_FORMAT};
-use super::frame::{self, Header, TooLarge};
+use super::frame::{self, FrameHeader, TooLarge};
 use super::request::RequestType;
 use super::response::{self, ResponseType};
-use super::token::Token;
+use super::token::FencingToken;
 use crate::codec::{Reader, Truncated, Writer, pad8};
 use crate::config::PAGE_SIZE;
 
@@ -84,7 +84,7 @@ const LOCK_FORMAT: u64 = u64::from_be_bytes(*b"lockpage");
 const UNLOCK_FORMAT: u64 = u64::from_be_bytes(*b"unlock\0\0");
 const COMMIT_FORMAT: u64 = u64::from_be_bytes(*b"commit\0\0");
 
-/// Value of [`Header::extra`] in a COMMIT or PART that ends with a checksum.
+/// Value of [`FrameHeader::extra`] in a COMMIT or PART that ends with a checksum.
 ///
 /// A page client shares its process with an application that may write into the client's socket by mistake,
 /// which could corrupt the pages of a commit. So a COMMIT ends with the XXH3 hash of the preceding body. A
@@ -153,7 +153,7 @@ pub struct PageRequest {
     pub wants: Wants,
     /// Fencing token of the `dqlite run --lock` holder on whose behalf the client writes. Only LOCK, COMMIT
     /// and PART can carry one.
-    pub token: Option<Token>,
+    pub token: Option<FencingToken>,
 }
 
 /// Optional extras of a request, which save the client round trips. A node may ignore any of them.
@@ -173,7 +173,7 @@ pub struct Wants {
     pub version_if_busy: bool,
     /// Whether the client should keep the write lock if the COMMIT after this LOCK succeeds.
     pub kept_lock: bool,
-    /// Whether the idle lock should be firm; see [`Current::has_firm_lock`].
+    /// Whether the idle lock should be firm; see [`VersionResponse::has_firm_lock`].
     pub firm_lock: bool,
     /// Whether a response with [`Changed::All`] should include the pages that SQLite reads first.
     pub first_pages: bool,
@@ -217,7 +217,7 @@ impl Wants {
 /// Kind and fields of a [`PageRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
-    /// VERSION, which returns the newest version as a [`Current`].
+    /// VERSION, which returns the newest version as a [`VersionResponse`].
     Version {
         /// Version of the pages that the client has cached.
         held: Version,
@@ -239,7 +239,7 @@ pub enum Operation {
         /// Number of pages.
         count: u32,
     },
-    /// LOCK, which takes the database's write lock and returns the newest version as a [`Current`].
+    /// LOCK, which takes the database's write lock and returns the newest version as a [`VersionResponse`].
     Lock {
         /// Version of the pages that the client has cached.
         held: Version,
@@ -250,7 +250,7 @@ pub enum Operation {
     /// UNLOCK, which releases the write lock and returns EMPTY.
     Unlock,
     /// COMMIT, which stores a transaction, releases the write lock and returns [`Committed`].
-    Commit(Commit),
+    Commit(PageCommit),
     /// PART, which carries one part of a large commit.
     Part(CommitPart),
 }
@@ -273,7 +273,7 @@ impl Operation {
 
 /// A transaction of a page client, as COMMIT carries it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Commit {
+pub struct PageCommit {
     /// The version that the transaction has read. The commit fails if the database has changed since.
     pub base: Version,
     /// Random number other than 0, by which the leader recognises a retry.
@@ -286,7 +286,7 @@ pub struct Commit {
     pub images: Bytes,
 }
 
-impl Commit {
+impl PageCommit {
     /// Returns the number and the content of each written page.
     pub fn pages(&self) -> impl Iterator<Item = (u32, &[u8])> {
         self.numbers.iter().copied().zip(self.images.chunks_exact(PAGE_SIZE))
@@ -300,7 +300,7 @@ impl Commit {
     pub fn encode_head(
         &self,
         name: &[u8],
-        token: Option<&Token>,
+        token: Option<&FencingToken>,
         out: &mut BytesMut,
     ) -> Result<Checksum, TooLarge> {
         self.encode_head_as(COMMIT_FORMAT, name, &[], token, out)
@@ -313,16 +313,16 @@ impl Commit {
         format: u64,
         name: &[u8],
         words: &[u8],
-        token: Option<&Token>,
+        token: Option<&FencingToken>,
         out: &mut BytesMut,
     ) -> Result<Checksum, TooLarge> {
         let mut tail = BytesMut::new();
-        Token::encode(token, &mut tail);
+        FencingToken::encode(token, &mut tail);
         let count = self.numbers.len();
         let head = 8 + pad8(name.len() + 1) + 32 + words.len() + pad8(4 * count);
         let size = head as u64 + count as u64 * PAGE_SIZE as u64 + tail.len() as u64 + 8;
         let header = frame::header(RequestType::Cluster as u8, 0, size)?;
-        out.put_slice(&Header { extra: HAS_CHECKSUM, ..header }.encode());
+        out.put_slice(&FrameHeader { extra: HAS_CHECKSUM, ..header }.encode());
         let start = out.len();
         out.put_u64_le(format);
         out.put_text(name);
@@ -340,13 +340,13 @@ impl Commit {
         encode_numbers(&self.numbers, out);
     }
 
-    pub(super) fn decode(body: &mut Reader) -> Result<Commit, Truncated> {
+    pub(super) fn decode(body: &mut Reader) -> Result<PageCommit, Truncated> {
         let base = Version::decode(body)?;
         let id = body.u64()?;
         let size = body.u32()?;
         let numbers = decode_numbers(4 + PAGE_SIZE, body)?;
         let images = body.take(numbers.len() * PAGE_SIZE)?;
-        Ok(Commit { base, id, size, numbers, images })
+        Ok(PageCommit { base, id, size, numbers, images })
     }
 }
 
@@ -373,7 +373,7 @@ impl Checksum {
 
 /// Returns whether a frame is a COMMIT or PART whose header announces a checksum that does not match the
 /// body.
-pub(super) fn is_damaged_commit(header: Header, body: &[u8]) -> bool {
+pub(super) fn is_damaged_commit(header: FrameHeader, body: &[u8]) -> bool {
     let has_checksum = header.extra == HAS_CHECKSUM
         && header.kind == RequestType::Cluster as u8
         && [COMMIT_FORMAT, PART_FORMAT].iter().any(|format| body.starts_with(&format.to_le_bytes()));
@@ -425,7 +425,7 @@ impl PageRequest {
         if self.operation.has_wants() && (self.wants != Wants::default() || token.is_some()) {
             self.wants.encode(out);
         }
-        Token::encode(token, out);
+        FencingToken::encode(token, out);
     }
 
     /// Decodes the body of a CLUSTER request after its `format`. Returns `None` if the format is not a
@@ -439,7 +439,7 @@ impl PageRequest {
             }
             LOCK_FORMAT => |b| Ok(Operation::Lock { held: Version::decode(b)?, wait_us: b.u64()? }),
             UNLOCK_FORMAT => |_| Ok(Operation::Unlock),
-            COMMIT_FORMAT => |b| Commit::decode(b).map(Operation::Commit),
+            COMMIT_FORMAT => |b| PageCommit::decode(b).map(Operation::Commit),
             PART_FORMAT => |b| CommitPart::decode(b).map(Operation::Part),
             _ => return Ok(None),
         };
@@ -448,7 +448,7 @@ impl PageRequest {
             request.wants = Wants::decode(body)?;
         }
         if request.operation.writes() {
-            request.token = Token::decode(body)?;
+            request.token = FencingToken::decode(body)?;
         }
         Ok(Some(request))
     }
@@ -475,13 +475,13 @@ pub enum Changed {
 /// | 8 | the lease includes an idle lock |
 /// | 16 | the contents of the listed pages follow |
 /// | 32 | LOCK has timed out without getting the lock |
-/// | 64 | the idle lock is firm; see [`Current::has_firm_lock`] |
+/// | 64 | the idle lock is firm; see [`VersionResponse::has_firm_lock`] |
 /// | 128 | an open transaction may have lost this lock with an earlier leader |
 ///
 /// The response normally lists the changed pages. With the flag 1, it lists the pages that SQLite reads first
 /// instead.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Current {
+pub struct VersionResponse {
     /// Newest version of the database.
     pub version: Version,
     /// Size of the database in pages. A database that does not exist has one page, with an empty schema.
@@ -510,7 +510,7 @@ pub struct Current {
     pub exists: bool,
 }
 
-impl Current {
+impl VersionResponse {
     /// Returns the number and the content of each page that the response includes.
     pub fn pages(&self) -> impl Iterator<Item = (u32, &[u8; PAGE_SIZE])> {
         let numbers = match &self.changed {
@@ -544,7 +544,7 @@ impl Current {
         });
     }
 
-    pub(super) fn decode(body: &mut Reader) -> Result<Current, Truncated> {
+    pub(super) fn decode(body: &mut Reader) -> Result<VersionResponse, Truncated> {
         let version = Version::decode(body)?;
         let flags = body.u64()?;
         let lease_us = body.u64()?;
@@ -556,7 +556,7 @@ impl Current {
             0 => (Changed::Pages(numbers), Vec::new()),
             _ => (Changed::All, numbers),
         };
-        Ok(Current {
+        Ok(VersionResponse {
             version,
             size,
             changed,
@@ -578,7 +578,7 @@ impl Current {
 /// On the wire, the flags are 1 if the digest is known, 2 if a lease follows, 8 if the lease includes an idle
 /// lock, and 64 if that lock is firm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Committed {
+pub struct CommittedResponse {
     /// Index of the log entry with the transaction.
     pub index: u64,
     /// Digest of the database after that entry. If the request was a retry, the leader may not know the
@@ -588,11 +588,11 @@ pub struct Committed {
     pub lease_us: u64,
     /// Whether the lease includes the write lock, as an idle lock.
     pub has_idle_lock: bool,
-    /// Whether the idle lock is firm; see [`Current::has_firm_lock`].
+    /// Whether the idle lock is firm; see [`VersionResponse::has_firm_lock`].
     pub has_firm_lock: bool,
 }
 
-impl Committed {
+impl CommittedResponse {
     /// Returns the version that the transaction has produced, if it is known.
     pub fn version(self) -> Option<Version> {
         self.digest.map(|digest| Version { index: self.index, digest })
@@ -614,10 +614,10 @@ impl Committed {
         });
     }
 
-    pub(super) fn decode(body: &mut Reader) -> Result<Committed, Truncated> {
+    pub(super) fn decode(body: &mut Reader) -> Result<CommittedResponse, Truncated> {
         let Version { index, digest } = Version::decode(body)?;
         let flags = body.u64()?;
-        Ok(Committed {
+        Ok(CommittedResponse {
             index,
             digest: (flags & HAS_DIGEST != 0).then_some(digest),
             lease_us: if flags & HAS_LEASE != 0 { body.u64()? } else { 0 },
@@ -670,15 +670,15 @@ mod tests {
 
     const HELD: Version = Version { index: 7, digest: u64::MAX - 1 };
 
-    fn split(frame: BytesMut) -> (Header, Bytes) {
-        let header = Header::decode(*frame.first_chunk().unwrap());
+    fn split(frame: BytesMut) -> (FrameHeader, Bytes) {
+        let header = FrameHeader::decode(*frame.first_chunk().unwrap());
         assert_eq!(header.body_size() as usize, frame.len() - HEADER_SIZE);
         (header, frame.freeze().slice(HEADER_SIZE..))
     }
 
-    fn commit(numbers: &[u32]) -> Commit {
+    fn commit(numbers: &[u32]) -> PageCommit {
         let images: Vec<u8> = numbers.iter().flat_map(|number| [*number as u8; PAGE_SIZE]).collect();
-        Commit { base: HELD, id: 9, size: 5, numbers: numbers.to_vec(), images: images.into() }
+        PageCommit { base: HELD, id: 9, size: 5, numbers: numbers.to_vec(), images: images.into() }
     }
 
     fn encoded(operation: Operation) -> BytesMut {
@@ -730,7 +730,7 @@ mod tests {
         }
     }
 
-    fn with_checksum(commit: &Commit) -> BytesMut {
+    fn with_checksum(commit: &PageCommit) -> BytesMut {
         let mut out = BytesMut::new();
         let mut checksum = commit.encode_head(b"app", None, &mut out).unwrap();
         for (_, image) in commit.pages() {
@@ -764,7 +764,7 @@ mod tests {
                 damaged.push([&frame[..position], &[frame[position] ^ 1], &frame[position + 1..]].concat());
             }
             for bytes in damaged.into_iter().filter(|bytes| !bytes.starts_with(&frame)) {
-                let header = Header::decode(*bytes.first_chunk().unwrap());
+                let header = FrameHeader::decode(*bytes.first_chunk().unwrap());
                 let Some(body) = bytes[HEADER_SIZE..].get(..header.body_size() as usize) else { continue };
                 let decoded = Request::decode(header, Bytes::copy_from_slice(body));
                 assert!(!matches!(decoded, Ok(Request::Pages(_))), "{position}");
@@ -787,7 +787,7 @@ mod tests {
             let first_pages = if changed == Changed::All { vec![1, 7] } else { Vec::new() };
             let count =
                 if let Changed::Pages(numbers) = &changed { numbers.len() } else { first_pages.len() };
-            let sent = Current {
+            let sent = VersionResponse {
                 version: HELD,
                 size: 9,
                 changed,
@@ -805,7 +805,7 @@ mod tests {
         }
         for digest in [None, Some(0), Some(3)] {
             let lease_us = digest.unwrap_or(0);
-            let sent = Committed {
+            let sent = CommittedResponse {
                 index: 8,
                 digest,
                 lease_us,

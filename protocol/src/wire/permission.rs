@@ -17,7 +17,7 @@ use super::rights::{Right, Rights};
 
 /// The right that a request needs, and the databases for which the client must have that right.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Need<'a> {
+pub enum RequiredRight<'a> {
     /// The right for at least one database. The request concerns no database, or the database that OPEN has
     /// already checked.
     Somewhere(Right),
@@ -29,13 +29,13 @@ pub enum Need<'a> {
 
 /// Returns the right that a request needs. Whether a request's SQL may write is checked later, by the
 /// database connection.
-fn need(request: &Request) -> Need<'_> {
+fn need(request: &Request) -> RequiredRight<'_> {
     match request {
         Request::Cluster { format } => match status_table(*format).map(|n| part_of(STATUS_TABLES[n])) {
-            Some(TablePart::Nothing) => Need::Everywhere(Right::Dump),
+            Some(TablePart::Nothing) => RequiredRight::Everywhere(Right::Dump),
             // An unknown format must not be refused here: clients learn from its failure that the node lacks
             // an extension.
-            _ => Need::Somewhere(Right::Dump),
+            _ => RequiredRight::Somewhere(Right::Dump),
         },
         // PATIENCE and AGE have no response, so they must never be refused. Every connected client has this
         // lowest right.
@@ -45,54 +45,58 @@ fn need(request: &Request) -> Need<'_> {
         | Request::Interrupt { .. }
         | Request::Options { .. }
         | Request::Patience { .. }
-        | Request::Reads(ReadRequest::Age(_)) => Need::Somewhere(Right::Dump),
-        Request::Describe { .. } | Request::Reads(ReadRequest::Index { .. }) => Need::Everywhere(Right::Dump),
+        | Request::Reads(ReadRequest::Age(_)) => RequiredRight::Somewhere(Right::Dump),
+        Request::Describe { .. } | Request::Reads(ReadRequest::Index { .. }) => {
+            RequiredRight::Everywhere(Right::Dump)
+        }
         Request::Dump { name }
         | Request::Changes { name, .. }
         | Request::ChangesWith { name, .. }
         | Request::Digest { name, .. }
         | Request::BackupStored { name, .. }
-        | Request::Reads(ReadRequest::Local { name, .. }) => Need::On(Right::Dump, name),
-        Request::Open { name, .. } => Need::On(Right::ReadOnly, name),
-        Request::Keep(keep) => Need::On(Right::ReadOnly, &keep.name),
+        | Request::Reads(ReadRequest::Local { name, .. }) => RequiredRight::On(Right::Dump, name),
+        Request::Open { name, .. } => RequiredRight::On(Right::ReadOnly, name),
+        Request::Keep(keep) => RequiredRight::On(Right::ReadOnly, &keep.name),
         Request::Prepare { .. }
         | Request::Exec(_)
         | Request::Query(_)
         | Request::Finalize { .. }
         | Request::ExecSql(_)
         | Request::Batch(_)
-        | Request::QuerySql(_) => Need::Somewhere(Right::ReadOnly),
+        | Request::QuerySql(_) => RequiredRight::Somewhere(Right::ReadOnly),
         // OUTCOME names no database. The search for its id checks the rights to the database in which the id
         // is found.
-        Request::Outcome(_) => Need::Somewhere(Right::ReadWrite),
+        Request::Outcome(_) => RequiredRight::Somewhere(Right::ReadWrite),
         Request::Pages(PageRequest { name, operation, .. }) => match operation {
             Operation::Version { .. }
             | Operation::Watch { .. }
             | Operation::Read { .. }
-            | Operation::Unlock => Need::On(Right::ReadOnly, name),
-            _ => Need::On(Right::WritePages, name),
+            | Operation::Unlock => RequiredRight::On(Right::ReadOnly, name),
+            _ => RequiredRight::On(Right::WritePages, name),
         },
-        _ => Need::Everywhere(Right::Admin),
+        _ => RequiredRight::Everywhere(Right::Admin),
     }
 }
 
-impl Need<'_> {
+impl RequiredRight<'_> {
     fn is_met(self, rights: &Rights) -> bool {
         match self {
-            Need::Somewhere(right) => rights.greatest() >= Some(right),
-            Need::On(right, database) => rights.on(database) >= Some(right),
-            Need::Everywhere(right) => rights.everywhere() >= Some(right),
+            RequiredRight::Somewhere(right) => rights.greatest() >= Some(right),
+            RequiredRight::On(right, database) => rights.on(database) >= Some(right),
+            RequiredRight::Everywhere(right) => rights.everywhere() >= Some(right),
         }
     }
 
     /// Returns the text of [`NOT_PERMITTED`], followed by the right that is needed.
     pub fn refusal(self) -> String {
         let (right, place) = match self {
-            Need::Somewhere(right) | Need::Everywhere(right @ Right::Admin) => (right, String::new()),
-            Need::On(right, name) => {
+            RequiredRight::Somewhere(right) | RequiredRight::Everywhere(right @ Right::Admin) => {
+                (right, String::new())
+            }
+            RequiredRight::On(right, name) => {
                 (right, format!(" for the database {}", String::from_utf8_lossy(name).escape_debug()))
             }
-            Need::Everywhere(right) => (right, " without a limit to databases".into()),
+            RequiredRight::Everywhere(right) => (right, " without a limit to databases".into()),
         };
         format!("{}: it needs the right {}{place}", NOT_PERMITTED.text, right.name())
     }

@@ -18,9 +18,9 @@ use std::os::unix::ffi::OsStrExt;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::frame::{HEADER_SIZE, Header};
+use super::frame::{FrameHeader, HEADER_SIZE};
 
-/// Value of [`Header::extra`] in a request that ends with a [`Program`].
+/// Value of [`FrameHeader::extra`] in a request that ends with a [`Program`].
 const HAS_PROGRAM: u16 = u16::from_le_bytes(*b"pg");
 /// Maximum length of the name in bytes.
 const NAME_SIZE: usize = 32;
@@ -60,15 +60,15 @@ impl Program {
     /// that request's header. The request must be of a type whose receivers ignore additional words.
     pub fn append(&self, out: &mut BytesMut, start: usize) {
         let place = out[start..].first_chunk_mut::<HEADER_SIZE>().expect("a request begins with a header");
-        let header = Header::decode(*place);
-        *place = Header { words: header.words + SIZE as u32 / 8, extra: HAS_PROGRAM, ..header }.encode();
+        let header = FrameHeader::decode(*place);
+        *place = FrameHeader { words: header.words + SIZE as u32 / 8, extra: HAS_PROGRAM, ..header }.encode();
         out.put_u64_le(self.pid.into());
         out.put_slice(&self.name);
     }
 
     /// Removes process id and name from the end of a request's body and returns them, if `header` announces
     /// them.
-    pub fn take(header: Header, body: &mut Bytes) -> Option<Program> {
+    pub fn take(header: FrameHeader, body: &mut Bytes) -> Option<Program> {
         if header.extra != HAS_PROGRAM || body.len() <= SIZE {
             return None;
         }
@@ -81,22 +81,22 @@ impl Program {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::options::Options;
+    use crate::wire::options::ProtocolOptions;
     use crate::wire::request::Request;
 
     #[test]
     fn a_request_with_a_program_is_the_same_request_for_those_who_ignore_it() {
         let mut out = BytesMut::from("earlier!");
-        Request::Options { options: Options::default(), last_insert_id: 7 }.encode(&mut out).unwrap();
+        Request::Options { options: ProtocolOptions::default(), last_insert_id: 7 }.encode(&mut out).unwrap();
         let plain = out[16..].to_vec();
         Program::new(4711, &[b'x'; 100]).append(&mut out, 8);
-        let header = Header::decode(out[8..16].try_into().unwrap());
+        let header = FrameHeader::decode(out[8..16].try_into().unwrap());
         let mut body = out.freeze().slice(16..);
         assert_eq!(header.body_size(), body.len() as u64);
         let decoded = Request::decode(header, body.clone());
         assert!(matches!(decoded, Ok(Request::Options { last_insert_id: 7, .. })));
 
-        assert_eq!(Program::take(Header { extra: 0, ..header }, &mut body), None);
+        assert_eq!(Program::take(FrameHeader { extra: 0, ..header }, &mut body), None);
         assert_eq!(Program::take(header, &mut body.slice(..SIZE)), None);
         let program = Program::take(header, &mut body).unwrap();
         assert_eq!((program.pid, program.name()), (4711, &[b'x'; NAME_SIZE][..]));

@@ -16,7 +16,7 @@
 //! * A follower sends INDEX to its leader, as in Raft's ReadIndex protocol. The response names the log
 //!   position that the follower must apply before its data is fresh enough.
 //! * A node sends SEEN, an extra response frame, to tell the client its new seen index. The client enables
-//!   SEEN with [`Options::reports_seen`](super::options::Options::reports_seen).
+//!   SEEN with [`ProtocolOptions::reports_seen`](super::options::ProtocolOptions::reports_seen).
 //!
 //! Each request is sent as the request CLUSTER (which normally lists the servers), with a word in ASCII as
 //! its `format` field. The numbers 150 and 151 are response types:
@@ -114,7 +114,7 @@ impl ReadRequest {
 ///
 /// SEEN precedes any frame that shows a newer state of the database than the connection has shown before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Seen {
+pub struct SeenResponse {
     /// Index of a committed entry. The database states that the connection has shown contain no change after
     /// this entry.
     pub index: u64,
@@ -123,7 +123,7 @@ pub struct Seen {
     pub is_lowered: bool,
 }
 
-impl Seen {
+impl SeenResponse {
     /// Appends the response SEEN.
     pub fn encode(self, out: &mut BytesMut) {
         response::put(out, ResponseType::Seen, 0, |out| {
@@ -132,8 +132,8 @@ impl Seen {
         });
     }
 
-    pub(super) fn decode(body: &mut Reader) -> Result<Seen, Truncated> {
-        Ok(Seen { index: body.u64()?, is_lowered: body.u64()? & 1 != 0 })
+    pub(super) fn decode(body: &mut Reader) -> Result<SeenResponse, Truncated> {
+        Ok(SeenResponse { index: body.u64()?, is_lowered: body.u64()? & 1 != 0 })
     }
 }
 

@@ -32,7 +32,7 @@
 //!
 //! * Formats from [`STATUS_FORMAT`] on return [`STATUS_TABLES`], which describe the node for monitoring.
 //! * [`super::changes`], [`super::options`], [`super::outcome`], [`super::reads`], [`super::pages`],
-//!   [`super::keep`] and [`super::moves`] describe most other formats.
+//!   [`super::keep`] and [`super::address_change`] describe most other formats.
 //!
 //! Two standard requests have optional additional words for the *cluster id*, the random number that
 //! identifies a cluster. CLUSTER with format 1 can ask for that id ([`super::members`]). CONNECT, which opens
@@ -48,18 +48,18 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::batch::{BATCH_SCHEMA, Batch};
-use super::changes::{Extras, Position};
+use super::address_change::MoveAction;
+use super::batch::{BATCH_SCHEMA, BatchRequest};
+use super::changes::{ChangesFlags, Position};
 use super::failure::{self, Failure};
-use super::frame::{self, Header, TooLarge};
+use super::frame::{self, FrameHeader, TooLarge};
 use super::keep::{KEEP_FORMAT, Keep};
 use super::members::MEMBERS_WORD;
-use super::moves::MoveAction;
-use super::options::{OPTIONS_FORMAT, Options, PATIENCE_FORMAT};
-use super::outcome::{OUTCOME_FORMAT, Ticket};
+use super::options::{OPTIONS_FORMAT, PATIENCE_FORMAT, ProtocolOptions};
+use super::outcome::{OUTCOME_FORMAT, OutcomeRequest};
 use super::pages::{PageRequest, is_damaged_commit};
 use super::reads::{AGE_FORMAT, INDEX_FORMAT, LOCAL_FORMAT, ReadRequest};
-use super::tuple::{self, Params, Schema, TooManyParams, Value};
+use super::tuple::{self, Schema, TooManyParams, WireParams, WireValue};
 use crate::cluster_id::record::IdRecord;
 use crate::codec::{Reader, Truncated, Writer};
 
@@ -217,9 +217,9 @@ pub enum Request {
         schema: Schema,
     },
     /// EXEC, which executes a prepared statement that returns no rows.
-    Exec(Statement),
+    Exec(PreparedStatementBody),
     /// QUERY, which executes a prepared statement and returns its rows.
-    Query(Statement),
+    Query(PreparedStatementBody),
     /// FINALIZE, which frees a prepared statement.
     Finalize {
         /// Database id.
@@ -230,7 +230,7 @@ pub enum Request {
     /// EXEC_SQL, which executes SQL text that returns no rows.
     ExecSql(Sql),
     /// EXEC_SQL with [`BATCH_SCHEMA`], which executes a list of statements.
-    Batch(Batch),
+    Batch(BatchRequest),
     /// QUERY_SQL, which executes SQL text and returns its rows.
     QuerySql(Sql),
     /// INTERRUPT, which cancels the running query.
@@ -240,11 +240,11 @@ pub enum Request {
     },
     /// CONNECT, with which another server opens a Raft connection. All bytes after this request belong to the
     /// Raft protocol.
-    Connect(Server),
+    Connect(ServerIdAndAddress),
     /// CONNECT from a server that also sends its record of the cluster id.
-    ConnectWithId(Server, Box<IdRecord>),
+    ConnectWithId(ServerIdAndAddress, Box<IdRecord>),
     /// ADD, which adds a server to the cluster.
-    Add(Server),
+    Add(ServerIdAndAddress),
     /// ASSIGN, which changes the role of a server. Its older form without a role is called PROMOTE.
     Assign {
         /// Server id.
@@ -325,12 +325,12 @@ pub enum Request {
         /// Name of the database.
         name: Bytes,
         /// The flags.
-        extras: Extras,
+        extras: ChangesFlags,
     },
     /// OPTIONS, which enables optional features; see [`super::options`].
     Options {
         /// The features that the client wants.
-        options: Options,
+        options: ProtocolOptions,
         /// Row id of the client's last INSERT on an earlier connection, or 0.
         last_insert_id: i64,
     },
@@ -340,18 +340,18 @@ pub enum Request {
         wait_ms: u32,
     },
     /// OUTCOME, which asks whether an unanswered request was committed; see [`super::outcome`].
-    Outcome(Ticket),
+    Outcome(OutcomeRequest),
     /// A request of a page client, which runs its own SQLite; see [`super::pages`].
     Pages(PageRequest),
     /// A request for follower reads; see [`super::reads`].
     Reads(ReadRequest),
-    /// A request about the address change of a server; see [`super::moves`].
-    Moves(MoveAction, Server),
+    /// A request about the address change of a server; see [`super::address_change`].
+    Moves(MoveAction, ServerIdAndAddress),
 }
 
 /// Body of EXEC and QUERY.
 #[derive(Debug, Clone)]
-pub struct Statement {
+pub struct PreparedStatementBody {
     /// Database id.
     pub db: u32,
     /// Statement id.
@@ -359,7 +359,7 @@ pub struct Statement {
     /// Schema in which the parameters are encoded.
     pub schema: Schema,
     /// Values of the parameters.
-    pub params: Params,
+    pub params: WireParams,
 }
 
 /// Body of EXEC_SQL and QUERY_SQL.
@@ -373,12 +373,12 @@ pub struct Sql {
     /// Schema in which the parameters are encoded.
     pub schema: Schema,
     /// Values of the parameters.
-    pub params: Params,
+    pub params: WireParams,
 }
 
 /// Body of CONNECT, ADD, and the requests about address changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Server {
+pub struct ServerIdAndAddress {
     /// Server id.
     pub id: u64,
     /// Address of the server.
@@ -453,13 +453,13 @@ fn schema_of(kind: RequestType, schema: u8) -> Result<Schema, DecodeError> {
 
 impl Request {
     /// Decodes the request in a frame, given the frame's header and body.
-    pub fn decode(header: Header, body: Bytes) -> Result<Request, DecodeError> {
+    pub fn decode(header: FrameHeader, body: Bytes) -> Result<Request, DecodeError> {
         if body.is_empty() {
             return Err(DecodeError::EmptyBody);
         }
         let kind = RequestType::from_u8(header.kind).ok_or(DecodeError::UnknownType { kind: header.kind })?;
         if kind == RequestType::ExecSql && header.schema == BATCH_SCHEMA {
-            return Ok(Request::Batch(Batch::decode(&mut Reader::new(body))?));
+            return Ok(Request::Batch(BatchRequest::decode(&mut Reader::new(body))?));
         }
         let schema = schema_of(kind, header.schema)?;
         if is_damaged_commit(header, &body) {
@@ -508,7 +508,7 @@ impl Request {
     }
 
     /// Returns the parameters if this request executes SQL.
-    pub fn params_mut(&mut self) -> Option<&mut Params> {
+    pub fn params_mut(&mut self) -> Option<&mut WireParams> {
         match self {
             Request::Exec(statement) | Request::Query(statement) => Some(&mut statement.params),
             Request::ExecSql(sql) | Request::QuerySql(sql) => Some(&mut sql.params),
@@ -638,7 +638,7 @@ pub(super) fn encode(
 pub fn encode_execution<B: AsRef<[u8]>>(
     kind: RequestType,
     statement: u32,
-    params: impl ExactSizeIterator<Item = Value<B>> + Clone,
+    params: impl ExactSizeIterator<Item = WireValue<B>> + Clone,
     out: &mut BytesMut,
 ) -> Result<(), EncodeError> {
     let schema = if params.len() <= Schema::V0.params_max() { Schema::V0 } else { Schema::V1 };
@@ -679,10 +679,10 @@ fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<R
             BACKUP_STORED_FORMAT => Request::BackupStored { age_ms: body.u64()?, name: body.text()? },
             PATIENCE_FORMAT => Request::Patience { wait_ms: body.u64()?.try_into().unwrap_or(u32::MAX) },
             OPTIONS_FORMAT => Request::Options {
-                options: Options::from_bits(body.u64()?),
+                options: ProtocolOptions::from_bits(body.u64()?),
                 last_insert_id: body.u64()? as i64,
             },
-            OUTCOME_FORMAT => Request::Outcome(Ticket::decode(body)?),
+            OUTCOME_FORMAT => Request::Outcome(OutcomeRequest::decode(body)?),
             format @ (LOCAL_FORMAT | AGE_FORMAT | INDEX_FORMAT) => {
                 Request::Reads(ReadRequest::decode(format, body)?)
             }
@@ -699,10 +699,10 @@ fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<R
     })
 }
 
-fn decode_statement(schema: Schema, body: &mut Reader) -> Result<Statement, Truncated> {
+fn decode_statement(schema: Schema, body: &mut Reader) -> Result<PreparedStatementBody, Truncated> {
     let db = body.u32()?;
     let statement = body.u32()?;
-    Ok(Statement { db, statement, schema, params: Params::decode(schema, body)? })
+    Ok(PreparedStatementBody { db, statement, schema, params: WireParams::decode(schema, body)? })
 }
 
 fn decode_sql(
@@ -712,7 +712,7 @@ fn decode_sql(
 ) -> Result<Sql, Truncated> {
     let db = body.u64()?;
     let sql = text(body)?;
-    Ok(Sql { db, sql, schema, params: Params::decode(schema, body)? })
+    Ok(Sql { db, sql, schema, params: WireParams::decode(schema, body)? })
 }
 
 fn encode_members(out: &mut BytesMut) {
@@ -720,7 +720,7 @@ fn encode_members(out: &mut BytesMut) {
     out.put_u64_le(MEMBERS_WORD);
 }
 
-fn encode_connect(server: &Server, record: &IdRecord, out: &mut BytesMut) {
+fn encode_connect(server: &ServerIdAndAddress, record: &IdRecord, out: &mut BytesMut) {
     encode_server(server, out);
     out.put_u64_le(CLUSTER_ID_WORD);
     out.put_text(record.to_string().as_bytes());
@@ -736,20 +736,20 @@ fn decode_connect(body: &mut Reader) -> Result<Request, Truncated> {
     Ok(Request::ConnectWithId(server, Box::new(record)))
 }
 
-fn encode_server(server: &Server, out: &mut BytesMut) {
+fn encode_server(server: &ServerIdAndAddress, out: &mut BytesMut) {
     out.put_u64_le(server.id);
     out.put_text(&server.address);
 }
 
-fn decode_server(body: &mut Reader) -> Result<Server, Truncated> {
-    Ok(Server { id: body.u64()?, address: body.text()? })
+fn decode_server(body: &mut Reader) -> Result<ServerIdAndAddress, Truncated> {
+    Ok(ServerIdAndAddress { id: body.u64()?, address: body.text()? })
 }
 
 fn decode_changes(body: &mut Reader) -> Result<Request, Truncated> {
     let after = Position::decode(body)?;
     let wait_ms = body.u64()?;
     let name = body.text()?;
-    Ok(match body.u64().map(Extras::from_bits) {
+    Ok(match body.u64().map(ChangesFlags::from_bits) {
         Ok(extras) if after != Position::NONE => Request::ChangesWith { after, wait_ms, name, extras },
         _ => Request::Changes { after, wait_ms, name },
     })

@@ -1,13 +1,13 @@
 use super::*;
-use crate::wire::tuple::Value;
+use crate::wire::tuple::WireValue;
 
 fn hex(text: &str) -> Bytes {
     let digits: Vec<u8> = text.bytes().filter(u8::is_ascii_hexdigit).collect();
     digits.chunks(2).map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap()).collect()
 }
 
-fn split(frame: &Bytes) -> (Header, Bytes) {
-    let header = Header::decode(frame[..frame::HEADER_SIZE].try_into().unwrap());
+fn split(frame: &Bytes) -> (FrameHeader, Bytes) {
+    let header = FrameHeader::decode(frame[..frame::HEADER_SIZE].try_into().unwrap());
     assert_eq!(header.body_size(), (frame.len() - frame::HEADER_SIZE) as u64, "frame length");
     (header, frame.slice(frame::HEADER_SIZE..))
 }
@@ -23,39 +23,44 @@ fn encode(request: &Request) -> Bytes {
     out.freeze()
 }
 
-fn params<const N: usize>(values: [Value<&[u8]>; N]) -> Params {
-    Params::from_values(values.into_iter())
+fn params<const N: usize>(values: [WireValue<&[u8]>; N]) -> WireParams {
+    WireParams::from_values(values.into_iter())
 }
 
 fn error(kind: u8, schema: u8, body: &[u8]) -> DecodeError {
-    let header = Header { words: (body.len() / 8) as u32, kind, schema, extra: 0 };
+    let header = FrameHeader { words: (body.len() / 8) as u32, kind, schema, extra: 0 };
     Request::decode(header, Bytes::copy_from_slice(body)).unwrap_err()
 }
 
 #[test]
 fn the_text_of_exec_sql_keeps_its_nul_for_sqlite() {
     let sql = "SELECT 1".into();
-    let params = Params::none();
+    let params = WireParams::none();
     let encoded = encode(&Request::ExecSql(Sql { db: 0, sql, schema: Schema::V0, params }));
     let (header, body) = encoded.split_first_chunk().unwrap();
-    let decoded = Request::decode(Header::decode(*header), Bytes::copy_from_slice(body));
+    let decoded = Request::decode(FrameHeader::decode(*header), Bytes::copy_from_slice(body));
     assert!(matches!(decoded, Ok(Request::ExecSql(Sql { sql, .. })) if sql == "SELECT 1\0"));
 }
 
 /// One request of every type, with tuples of both schemas.
 fn samples() -> Vec<Request> {
-    let server = || Server { id: 2, address: "127.0.0.1:19992".into() };
-    let statement = |schema| Statement {
+    let server = || ServerIdAndAddress { id: 2, address: "127.0.0.1:19992".into() };
+    let statement = |schema| PreparedStatementBody {
         db: 0,
         statement: 3,
         schema,
-        params: params([Value::Integer(-1), Value::Text(b"text"), Value::Blob(b"\x01\x02\x03")]),
+        params: params([WireValue::Integer(-1), WireValue::Text(b"text"), WireValue::Blob(b"\x01\x02\x03")]),
     };
     let sql = |schema| Sql {
         db: 0,
         sql: "SELECT ?, ?".into(),
         schema,
-        params: params([Value::Float(2.5), Value::Null, Value::Iso8601(b"2024-05-06"), Value::Boolean(1)]),
+        params: params([
+            WireValue::Float(2.5),
+            WireValue::Null,
+            WireValue::Iso8601(b"2024-05-06"),
+            WireValue::Boolean(1),
+        ]),
     };
     vec![
         Request::Leader,
@@ -64,7 +69,7 @@ fn samples() -> Vec<Request> {
         Request::Prepare { db: 0, sql: "SELECT 1".into(), schema: Schema::V0 },
         Request::Prepare { db: 1, sql: "SELECT 1; SELECT 2".into(), schema: Schema::V1 },
         Request::Exec(statement(Schema::V0)),
-        Request::Exec(Statement { params: Params::none(), ..statement(Schema::V1) }),
+        Request::Exec(PreparedStatementBody { params: WireParams::none(), ..statement(Schema::V1) }),
         Request::Query(statement(Schema::V1)),
         Request::Finalize { db: 0, statement: 9 },
         Request::ExecSql(sql(Schema::V0)),
@@ -79,13 +84,16 @@ fn samples() -> Vec<Request> {
         Request::Cluster { format: 1 },
         Request::Changes { after: Position { index: 7, term: 2 }, wait_ms: 100, name: "test.db".into() },
         Request::Patience { wait_ms: 19_000 },
-        Request::Moves(crate::wire::moves::MoveAction::Move, Server { id: 7, address: "a:1".into() }),
+        Request::Moves(
+            crate::wire::address_change::MoveAction::Move,
+            ServerIdAndAddress { id: 7, address: "a:1".into() },
+        ),
         Request::Digest { index: 7, name: "test.db".into() },
         Request::EndTransaction { id: 7 },
         Request::Keep(Keep {
             name: "test.db".into(),
             versions: vec![crate::wire::pages::Version { index: 7, digest: 8 }],
-            claims_lock: false,
+            reserves_lock: false,
             token: None,
         }),
         Request::BackupStored { age_ms: 7, name: "test.db".into() },
@@ -117,7 +125,7 @@ fn trailing_words_and_the_extra_field_are_ignored() {
         let frame = encode(&request);
         let (header, body) = split(&frame);
         let longer = Bytes::from([&body[..], &[0xaa; 16]].concat());
-        let header = Header { words: header.words + 2, extra: 0xbeef, ..header };
+        let header = FrameHeader { words: header.words + 2, extra: 0xbeef, ..header };
         let decoded = Request::decode(header, longer).unwrap();
         assert_eq!(decoded.kind(), request.kind());
     }
@@ -133,7 +141,10 @@ fn every_prefix_of_a_body_is_refused_or_complete_never_a_panic() {
                 Err(DecodeError::Malformed(_)) => {}
                 // Missing parts may be optional: the role, the tuple, and values that are decoded later.
                 Ok(Request::Assign { role: None, .. }) => assert_eq!(len, 8),
-                Ok(Request::Exec(Statement { params, .. }) | Request::Query(Statement { params, .. }))
+                Ok(
+                    Request::Exec(PreparedStatementBody { params, .. })
+                    | Request::Query(PreparedStatementBody { params, .. }),
+                )
                 | Ok(Request::ExecSql(Sql { params, .. }) | Request::QuerySql(Sql { params, .. })) => {
                     let values: Result<Vec<_>, _> = params.clone().collect();
                     assert!(params.len() == 0 || values.is_err(), "{request:?}, {len} bytes");
@@ -195,9 +206,9 @@ fn an_empty_body_is_answered_with_a_failure() {
 
 #[test]
 fn connect_is_understood_with_any_schema() {
-    let frame = encode(&Request::Connect(Server { id: 2, address: "a:1".into() }));
+    let frame = encode(&Request::Connect(ServerIdAndAddress { id: 2, address: "a:1".into() }));
     let (header, body) = split(&frame);
-    assert!(Request::decode(Header { schema: 77, ..header }, body).is_ok());
+    assert!(Request::decode(FrameHeader { schema: 77, ..header }, body).is_ok());
 }
 
 #[test]
@@ -219,30 +230,30 @@ fn a_promote_has_no_role_and_an_assign_ignores_what_follows_it() {
 
 #[test]
 fn a_request_that_cannot_be_encoded_leaves_the_buffer_as_it_was() {
-    let values = vec![Value::<&[u8]>::Null; 256];
-    let statement = Statement {
+    let values = vec![WireValue::<&[u8]>::Null; 256];
+    let statement = PreparedStatementBody {
         db: 0,
         statement: 0,
         schema: Schema::V0,
-        params: Params::from_values(values.into_iter()),
+        params: WireParams::from_values(values.into_iter()),
     };
     let mut out = BytesMut::from(&b"before"[..]);
     let error = Request::Exec(statement.clone()).encode(&mut out).unwrap_err();
     assert_eq!(error, EncodeError::TooManyParams(TooManyParams { count: 256, limit: 255 }));
     assert_eq!(out, &b"before"[..]);
-    Request::Exec(Statement { schema: Schema::V1, ..statement }).encode(&mut out).unwrap();
+    Request::Exec(PreparedStatementBody { schema: Schema::V1, ..statement }).encode(&mut out).unwrap();
 }
 
 #[test]
 fn an_execution_is_encoded_like_the_request_that_it_is() {
     for (count, schema) in [(0, Schema::V0), (1, Schema::V0), (255, Schema::V0), (256, Schema::V1)] {
-        let values = vec![Value::Text(&b"one"[..]); count];
-        let params = Params::from_values(values.iter().copied());
+        let values = vec![WireValue::Text(&b"one"[..]); count];
+        let params = WireParams::from_values(values.iter().copied());
         let mut out = BytesMut::new();
         encode_execution(RequestType::Query, 3, values.into_iter(), &mut out).unwrap();
         assert_eq!(
             out,
-            encode(&Request::Query(Statement { db: 0, statement: 3, schema, params })),
+            encode(&Request::Query(PreparedStatementBody { db: 0, statement: 3, schema, params })),
             "{count}"
         );
     }
@@ -265,20 +276,20 @@ fn recorded_requests_are_understood_and_reproduced() {
         ),
         (
             "03000000 05 00 0000 00000000 00000000 01 03 000000000000 6f6e650000000000",
-            Request::Exec(Statement {
+            Request::Exec(PreparedStatementBody {
                 db: 0,
                 statement: 0,
                 schema: Schema::V0,
-                params: params([Value::Text(b"one")]),
+                params: params([WireValue::Text(b"one")]),
             }),
         ),
         (
             "04000000 06 00 0000 00000000 00000000 02 01 03 0000000000 0100000000000000 6200000000000000",
-            Request::Query(Statement {
+            Request::Query(PreparedStatementBody {
                 db: 0,
                 statement: 0,
                 schema: Schema::V0,
-                params: params([Value::Integer(1), Value::Text(b"b")]),
+                params: params([WireValue::Integer(1), WireValue::Text(b"b")]),
             }),
         ),
         (
@@ -291,13 +302,13 @@ fn recorded_requests_are_understood_and_reproduced() {
                 sql: "SELECT ?,?,?,?,?,?,?".into(),
                 schema: Schema::V0,
                 params: params([
-                    Value::Integer(-5),
-                    Value::Float(2.5),
-                    Value::Text(b"text"),
-                    Value::Blob(&[1, 2, 3]),
-                    Value::Null,
-                    Value::Iso8601(b"2024-05-06 07:08:09"),
-                    Value::Boolean(1),
+                    WireValue::Integer(-5),
+                    WireValue::Float(2.5),
+                    WireValue::Text(b"text"),
+                    WireValue::Blob(&[1, 2, 3]),
+                    WireValue::Null,
+                    WireValue::Iso8601(b"2024-05-06 07:08:09"),
+                    WireValue::Boolean(1),
                 ]),
             }),
         ),
@@ -306,7 +317,7 @@ fn recorded_requests_are_understood_and_reproduced() {
         ("01000000 0f 00 0000 64756d702e646200", Request::Dump { name: "dump.db".into() }),
         (
             "03000000 0b 00 0000 0200000000000000 3132372e302e302e313a313939393200",
-            Request::Connect(Server { id: 2, address: "127.0.0.1:19992".into() }),
+            Request::Connect(ServerIdAndAddress { id: 2, address: "127.0.0.1:19992".into() }),
         ),
     ];
     for (text, request) in recorded {
@@ -324,7 +335,7 @@ proptest::proptest! {
         words in proptest::collection::vec(proptest::array::uniform8(0u8..12), 0..15),
     ) {
         let body: Vec<u8> = words.concat();
-        let header = Header { words: (body.len() / 8) as u32, kind, schema, extra: 0 };
+        let header = FrameHeader { words: (body.len() / 8) as u32, kind, schema, extra: 0 };
         if let Ok(request) = Request::decode(header, body.into()) {
             let mut out = BytesMut::new();
             request.encode(&mut out).unwrap();

@@ -29,14 +29,14 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::batch::{self, StatementResult};
-use super::changes::{self, Changes};
-use super::frame::{self, Header, TooLarge};
+use super::changes::{self, ChangesResponse};
+use super::frame::{self, FrameHeader, TooLarge};
 use super::members;
-use super::options::{ConnectionState, Options};
-use super::outcome::{Outcome, Tracking};
-use super::pages::{self, Committed, Current};
-use super::reads::{ReadIndex, Seen};
-use super::rows::Rows;
+use super::options::{ConnectionState, ProtocolOptions};
+use super::outcome::{OutcomeResponse, Tracking};
+use super::pages::{self, CommittedResponse, VersionResponse};
+use super::reads::{ReadIndex, SeenResponse};
+use super::rows::ReceivedRows;
 use super::tuple::{self, Schema};
 use crate::cluster_id::Lineage;
 use crate::codec::{Reader, Truncated, Writer, pad8};
@@ -335,7 +335,7 @@ pub enum Response {
     /// RESULT: the statement was executed.
     Result(ExecResult),
     /// ROWS: one frame of a query's result.
-    Rows(Rows),
+    Rows(ReceivedRows),
     /// EMPTY: the request has succeeded.
     Empty,
     /// FILES: name and content of each file.
@@ -348,25 +348,25 @@ pub enum Response {
         weight: u64,
     },
     /// CHANGES: committed transactions with their pages.
-    Changes(Changes),
+    Changes(ChangesResponse),
     /// OPTIONS: the optional features that are in force.
-    Options(Options),
+    Options(ProtocolOptions),
     /// STATE: the state of the SQLite connection.
     State(ConnectionState),
     /// VERSION: the newest version of a database, for a page client.
-    Version(Current),
+    Version(VersionResponse),
     /// PAGES: the concatenated contents of the requested pages.
     Pages(Bytes),
     /// SEEN: the log index of the newest state that the connection has shown.
-    Seen(Seen),
+    Seen(SeenResponse),
     /// INDEX: the leader's position, for a follower read.
     Index(ReadIndex),
     /// COMMITTED: a page client's transaction is committed.
-    Committed(Committed),
+    Committed(CommittedResponse),
     /// TRACKING: the values with which the client can ask for the outcome of later requests.
     Tracking(Tracking),
     /// OUTCOME: whether an unanswered request was committed.
-    Outcome(Outcome),
+    Outcome(OutcomeResponse),
     /// RESULTS: the result of each statement of a batch.
     Results(Vec<StatementResult>),
     /// FAILED_AT: the position of the failed statement in a batch, counted from 0.
@@ -390,7 +390,11 @@ pub enum ResponseError {
 impl Response {
     /// Decodes the response in a frame. For SERVERS, `format` must be the format that the request has asked
     /// for. Other responses ignore `format`.
-    pub fn decode(header: Header, body: Bytes, format: ClusterFormat) -> Result<Response, ResponseError> {
+    pub fn decode(
+        header: FrameHeader,
+        body: Bytes,
+        format: ClusterFormat,
+    ) -> Result<Response, ResponseError> {
         let kind =
             ResponseType::from_u8(header.kind).ok_or(ResponseError::UnknownType { kind: header.kind })?;
         let mut body = Reader::new(body);
@@ -421,22 +425,22 @@ impl Response {
                 last_insert_id: body.u64()? as i64,
                 rows_affected: body.u64()?,
             }),
-            ResponseType::Rows => Response::Rows(Rows::decode(body)?),
+            ResponseType::Rows => Response::Rows(ReceivedRows::decode(body)?),
             ResponseType::Empty => body.u64().map(|_| Response::Empty)?,
             ResponseType::Files => Response::Files(decode_files(&mut body)?),
             ResponseType::Metadata => Response::Metadata { failure_domain: body.u64()?, weight: body.u64()? },
             ResponseType::Changes => Response::Changes(changes::decode(&mut body)?),
-            ResponseType::Options => Response::Options(Options::from_bits(body.u64()?)),
+            ResponseType::Options => Response::Options(ProtocolOptions::from_bits(body.u64()?)),
             ResponseType::State => Response::State(ConnectionState::decode(&mut body)?),
             ResponseType::Tracking => Response::Tracking(Tracking::decode(&mut body)?),
-            ResponseType::Outcome => Response::Outcome(Outcome::decode(&mut body)?),
+            ResponseType::Outcome => Response::Outcome(OutcomeResponse::decode(&mut body)?),
             ResponseType::Results => Response::Results(batch::decode_results(&mut body)?),
             ResponseType::FailedAt => Response::FailedAt(body.u64()?),
-            ResponseType::Seen => Response::Seen(Seen::decode(&mut body)?),
+            ResponseType::Seen => Response::Seen(SeenResponse::decode(&mut body)?),
             ResponseType::Index => Response::Index(ReadIndex::decode(&mut body)?),
-            ResponseType::Version => Response::Version(Current::decode(&mut body)?),
+            ResponseType::Version => Response::Version(VersionResponse::decode(&mut body)?),
             ResponseType::Pages => Response::Pages(pages::decode_pages(&mut body)?),
-            ResponseType::Committed => Response::Committed(Committed::decode(&mut body)?),
+            ResponseType::Committed => Response::Committed(CommittedResponse::decode(&mut body)?),
         })
     }
 }

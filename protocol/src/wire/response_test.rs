@@ -1,7 +1,7 @@
 use super::super::failure;
 use super::super::frame::HEADER_SIZE;
 use super::super::rows::{RowsEnd, RowsFrame};
-use super::super::tuple::Value;
+use super::super::tuple::WireValue;
 use super::*;
 
 fn hex(text: &str) -> Vec<u8> {
@@ -16,7 +16,7 @@ fn encoded(encode: impl FnOnce(&mut BytesMut)) -> Bytes {
 }
 
 fn decode(frame: &Bytes) -> Result<Response, ResponseError> {
-    let header = Header::decode(frame[..HEADER_SIZE].try_into().unwrap());
+    let header = FrameHeader::decode(frame[..HEADER_SIZE].try_into().unwrap());
     assert_eq!(header.body_size(), (frame.len() - HEADER_SIZE) as u64, "frame length");
     Response::decode(header, frame.slice(HEADER_SIZE..), ClusterFormat::V1)
 }
@@ -58,8 +58,8 @@ fn recorded_responses_are_reproduced() {
             encoded(|out| {
                 let mut frame = RowsFrame::begin(std::mem::take(out), ["x", "y"]);
                 frame.row(|row| {
-                    row.push(Value::Integer(1));
-                    row.push(Value::Text(b"b"));
+                    row.push(WireValue::Integer(1));
+                    row.push(WireValue::Text(b"b"));
                 });
                 *out = frame.finish(RowsEnd::Done).unwrap();
             }),
@@ -150,7 +150,7 @@ fn samples() -> Vec<Bytes> {
 #[test]
 fn every_prefix_of_a_response_is_an_error_never_a_panic() {
     for frame in samples() {
-        let header = Header::decode(frame[..HEADER_SIZE].try_into().unwrap());
+        let header = FrameHeader::decode(frame[..HEADER_SIZE].try_into().unwrap());
         decode(&frame).unwrap();
         for end in HEADER_SIZE..frame.len() {
             let prefix = frame.slice(HEADER_SIZE..end);
@@ -183,14 +183,14 @@ fn what_the_server_encodes_the_client_reads() {
 fn a_count_that_the_body_cannot_hold_is_refused_without_allocating() {
     for kind in [ResponseType::Servers, ResponseType::Files] {
         let body = [&u64::MAX.to_le_bytes()[..], &[0; 16]].concat();
-        let header = Header { words: 3, kind: kind as u8, schema: 0, extra: 0 };
+        let header = FrameHeader { words: 3, kind: kind as u8, schema: 0, extra: 0 };
         assert!(Response::decode(header, body.into(), ClusterFormat::V1).is_err());
     }
 }
 
 #[test]
 fn an_unknown_response_type_is_an_error() {
-    let header = Header { words: 1, kind: 11, schema: 0, extra: 0 };
+    let header = FrameHeader { words: 1, kind: 11, schema: 0, extra: 0 };
     let error = Response::decode(header, vec![0; 8].into(), ClusterFormat::V1).unwrap_err();
     assert_eq!(error, ResponseError::UnknownType { kind: 11 });
 }
@@ -198,7 +198,7 @@ fn an_unknown_response_type_is_an_error() {
 proptest::proptest! {
     #[test]
     fn random_bodies_never_panic(kind in 0u8..12, body in proptest::collection::vec(0u8..12, 0..120)) {
-        let header = Header { words: (body.len() / 8) as u32, kind, schema: 0, extra: 0 };
+        let header = FrameHeader { words: (body.len() / 8) as u32, kind, schema: 0, extra: 0 };
         if let Ok(Response::Rows(mut rows)) = Response::decode(header, body.into(), ClusterFormat::V1) {
             let mut row = Vec::new();
             while let Ok(super::super::rows::RowsStep::Row) = rows.step(&mut row) {}
@@ -221,7 +221,7 @@ fn a_failure_of_c_after_rows_has_its_own_code_and_text() {
             out.put_u64_le(1555);
             out.put_text(b"UNIQUE constraint failed: t.a");
         });
-        let header = Header::decode(*out.first_chunk().unwrap());
+        let header = FrameHeader::decode(*out.first_chunk().unwrap());
         match Response::decode(header, out.freeze().slice(8..), ClusterFormat::V1).unwrap() {
             Response::Failure { code, message } => {
                 assert_eq!((code, &message[..]), (1555, &b"UNIQUE constraint failed: t.a"[..]));

@@ -24,7 +24,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::frame::{self, HEADER_SIZE};
 use super::response::ResponseType;
-use super::tuple::{self, RowEncoder, Unfit, Value, ValueError};
+use super::tuple::{self, RowEncoder, Unfit, ValueError, WireValue};
 use crate::codec::{Reader, Truncated, Writer, pad8};
 use crate::config::LARGE_ALLOCATION;
 
@@ -182,7 +182,7 @@ fn size_of_equal_names(body: &[u8], names: &[Bytes]) -> Option<usize> {
 
 /// The rows of a received frame, which are decoded one at a time.
 #[derive(Debug, Clone)]
-pub struct Rows {
+pub struct ReceivedRows {
     /// Names of the columns.
     pub columns: Arc<[Bytes]>,
     body: Reader,
@@ -197,27 +197,27 @@ pub enum RowsStep {
     End(RowsEnd),
 }
 
-impl Rows {
+impl ReceivedRows {
     /// Decodes the column names at the start of a frame's body. [`Rows::step`] decodes the rows.
-    pub fn decode(mut body: Reader) -> Result<Rows, Truncated> {
+    pub fn decode(mut body: Reader) -> Result<ReceivedRows, Truncated> {
         let count = body.u64()?;
         // Each name takes at least one word, so a count that does not fit into the body is an error.
         if count > (body.remaining() / 8) as u64 {
             return Err(Truncated { offset: body.offset() });
         }
         let columns = (0..count).map(|_| body.text()).collect::<Result<Vec<_>, _>>()?;
-        Ok(Rows { columns: columns.into(), body })
+        Ok(ReceivedRows { columns: columns.into(), body })
     }
 
     /// Decodes a frame whose column names probably equal `earlier`, those of a previous frame. If they do,
     /// the names are shared instead of being allocated again.
-    pub fn decode_after(mut body: Reader, earlier: &Arc<[Bytes]>) -> Result<Rows, Truncated> {
+    pub fn decode_after(mut body: Reader, earlier: &Arc<[Bytes]>) -> Result<ReceivedRows, Truncated> {
         match size_of_equal_names(body.rest(), earlier) {
             Some(size) => {
                 body.skip(size)?;
-                Ok(Rows { columns: earlier.clone(), body })
+                Ok(ReceivedRows { columns: earlier.clone(), body })
             }
-            None => Rows::decode(body),
+            None => ReceivedRows::decode(body),
         }
     }
 
@@ -233,7 +233,7 @@ impl Rows {
 
     /// Decodes the next row into `row`, or returns the marker at the end of the frame. The marker is not
     /// consumed, so further calls return it again.
-    pub fn step(&mut self, row: &mut Vec<Value<Bytes>>) -> Result<RowsStep, ValueError> {
+    pub fn step(&mut self, row: &mut Vec<WireValue<Bytes>>) -> Result<RowsStep, ValueError> {
         let truncated = Truncated { offset: self.body.offset() };
         let next = self.body.rest().first_chunk().ok_or(truncated)?;
         if let Some(end) = marker(*next) {

@@ -36,25 +36,25 @@ const ANCESTORS_MAX: usize = 64;
 /// A fencing token, which identifies one holder of a lock. The token is not a secret, because a client can
 /// only restrict itself by sending it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Token {
+pub struct FencingToken {
     /// The random number that identifies the holder's `dqlite run` process.
     pub holder: i64,
     /// Name of the locked database. The token fences writes to all databases, not only to this one.
     pub database: Bytes,
 }
 
-impl fmt::Display for Token {
+impl fmt::Display for FencingToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.holder, String::from_utf8_lossy(&self.database))
     }
 }
 
-impl Token {
+impl FencingToken {
     /// Parses the text form `NUMBER:DATABASE`.
-    pub fn parse(text: impl AsRef<[u8]>) -> Option<Token> {
+    pub fn parse(text: impl AsRef<[u8]>) -> Option<FencingToken> {
         let (holder, name) = std::str::from_utf8(text.as_ref()).ok()?.split_once(':')?;
         let is_name = name.len() <= DATABASE_NAME_MAX && !name.contains('\0');
-        is_name.then_some(Token { holder: holder.parse().ok()?, database: name.to_owned().into() })
+        is_name.then_some(FencingToken { holder: holder.parse().ok()?, database: name.to_owned().into() })
     }
 
     /// Returns the token under which the process `pid` runs, if there is one. Fails if `/proc` does not show
@@ -62,8 +62,8 @@ impl Token {
     ///
     /// Many applications clear their environment, or overwrite it with a process title. So if the process has
     /// no token, the token of its ancestor `lock-guard` counts.
-    pub fn of_process(mut pid: u32) -> io::Result<Option<Token>> {
-        let own = Token::in_environment(pid);
+    pub fn of_process(mut pid: u32) -> io::Result<Option<FencingToken>> {
+        let own = FencingToken::in_environment(pid);
         if matches!(own, Ok(Some(_))) {
             return own;
         }
@@ -72,55 +72,55 @@ impl Token {
             let stat = String::from_utf8_lossy(&stat);
             let Some((start, fields)) = stat.rsplit_once(") ") else { break };
             if start.ends_with("(lock-guard") {
-                return Token::in_environment(pid);
+                return FencingToken::in_environment(pid);
             }
             pid = fields.split(' ').nth(1).and_then(|parent| parent.parse().ok()).unwrap_or_default();
         }
         own
     }
 
-    fn in_environment(pid: u32) -> io::Result<Option<Token>> {
+    fn in_environment(pid: u32) -> io::Result<Option<FencingToken>> {
         let environment = fs::read(format!("/proc/{pid}/environ"))?;
         let mut entries = environment.split(|byte| *byte == 0);
         let value =
             entries.find_map(|entry| entry.strip_prefix(TOKEN_VARIABLE.as_bytes())?.strip_prefix(b"="));
-        Ok(value.and_then(Token::parse))
+        Ok(value.and_then(FencingToken::parse))
     }
 
-    pub(super) fn encode(token: Option<&Token>, out: &mut BytesMut) {
+    pub(super) fn encode(token: Option<&FencingToken>, out: &mut BytesMut) {
         let Some(token) = token else { return };
         out.put_slice(&TOKEN_MARK);
         out.put_i64_le(token.holder);
         out.put_text(&token.database);
     }
 
-    pub(super) fn decode(body: &mut Reader) -> Result<Option<Token>, Truncated> {
+    pub(super) fn decode(body: &mut Reader) -> Result<Option<FencingToken>, Truncated> {
         if body.remaining() <= TOKEN_MARK.len() || !body.rest().starts_with(&TOKEN_MARK) {
             return Ok(None);
         }
         body.skip(TOKEN_MARK.len())?;
         let holder = body.u64()? as i64;
         // Copy the name, because a slice would keep the whole request with its pages in memory.
-        Ok(Some(Token { holder, database: Bytes::copy_from_slice(&body.text()?) }))
+        Ok(Some(FencingToken { holder, database: Bytes::copy_from_slice(&body.text()?) }))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::frame::Header;
+    use crate::wire::frame::FrameHeader;
     use crate::wire::keep::Keep;
-    use crate::wire::pages::{Commit, Operation, PageRequest, Version};
+    use crate::wire::pages::{Operation, PageCommit, PageRequest, Version};
     use crate::wire::request::Request;
 
     #[test]
     fn a_token_is_only_further_words_of_its_request() {
-        let token = Token::parse("-7:a:b");
-        assert_eq!(token, Some(Token { holder: -7, database: "a:b".into() }));
-        assert_eq!(["", "7", "x:a", "7:a\0"].map(Token::parse), [None, None, None, None]);
+        let token = FencingToken::parse("-7:a:b");
+        assert_eq!(token, Some(FencingToken { holder: -7, database: "a:b".into() }));
+        assert_eq!(["", "7", "x:a", "7:a\0"].map(FencingToken::parse), [None, None, None, None]);
         let images = vec![1; crate::config::PAGE_SIZE].into();
-        let commit = Commit { base: Version::NONE, id: 1, size: 1, numbers: vec![1], images };
-        let requests = |token: Option<Token>| {
+        let commit = PageCommit { base: Version::NONE, id: 1, size: 1, numbers: vec![1], images };
+        let requests = |token: Option<FencingToken>| {
             let pages = |operation| {
                 Request::Pages(PageRequest {
                     token: token.clone(),
@@ -131,13 +131,13 @@ mod tests {
                 pages(Operation::Lock { held: Version::NONE, wait_us: 0 }),
                 pages(Operation::Commit(commit.clone())),
                 pages(Operation::Part(commit.clone().into())),
-                Request::Keep(Keep { name: "app".into(), versions: vec![], claims_lock: false, token }),
+                Request::Keep(Keep { name: "app".into(), versions: vec![], reserves_lock: false, token }),
             ]
         };
         for (request, plain) in requests(token).into_iter().zip(requests(None)) {
             let mut out = BytesMut::new();
             request.encode(&mut out).unwrap();
-            let header = Header::decode(out[..8].try_into().unwrap());
+            let header = FrameHeader::decode(out[..8].try_into().unwrap());
             let body = out.freeze().slice(8..);
             let decoded = |size| format!("{:?}", Request::decode(header, body.slice(..size)).unwrap());
             assert_eq!(decoded(body.len()), format!("{request:?}"));

@@ -45,7 +45,7 @@ const NULL_BOOLEAN: u8 = 13;
 /// The value of a parameter or of a column. `B` holds the bytes of a text or blob: a slice that SQLite owns
 /// when encoding, and a [`Bytes`] slice of the frame when decoding.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Value<B> {
+pub enum WireValue<B> {
     /// Integer.
     Integer(i64),
     /// Floating-point number. A NaN is a valid parameter here; SQLite converts it to NULL when it is bound.
@@ -65,51 +65,52 @@ pub enum Value<B> {
     /// An integer from a BOOLEAN column, which is sent unchanged. As a parameter, the value is converted to 0
     /// or 1.
     Boolean(i64),
-    /// Text that may contain NULs. The receiver decodes it as [`Value::Text`].
+    /// Text that may contain NULs. The receiver decodes it as [`WireValue::Text`].
     SizedText(B),
     /// NULL from a BOOLEAN column. Not allowed as a parameter.
     NullBoolean,
 }
 
-impl<B: AsRef<[u8]>> Value<B> {
-    /// Returns the value that preserves all bytes of `text`: [`Value::SizedText`] if it contains a NUL, and
-    /// otherwise [`Value::Text`].
-    pub fn exact_text(text: B) -> Value<B> {
-        if text.as_ref().contains(&0) { Value::SizedText(text) } else { Value::Text(text) }
+impl<B: AsRef<[u8]>> WireValue<B> {
+    /// Returns the value that preserves all bytes of `text`: [`WireValue::SizedText`] if it contains a NUL,
+    /// and otherwise [`WireValue::Text`].
+    pub fn exact_text(text: B) -> WireValue<B> {
+        if text.as_ref().contains(&0) { WireValue::SizedText(text) } else { WireValue::Text(text) }
     }
 
     fn code(&self) -> u8 {
         match self {
-            Value::Integer(_) => INTEGER,
-            Value::Float(_) => FLOAT,
-            Value::Text(_) => TEXT,
-            Value::Blob(_) => BLOB,
-            Value::Null => NULL,
-            Value::UnixTime(_) => UNIX_TIME,
-            Value::Iso8601(_) => ISO8601,
-            Value::Boolean(_) => BOOLEAN,
-            Value::SizedText(_) => SIZED_TEXT,
-            Value::NullBoolean => NULL_BOOLEAN,
+            WireValue::Integer(_) => INTEGER,
+            WireValue::Float(_) => FLOAT,
+            WireValue::Text(_) => TEXT,
+            WireValue::Blob(_) => BLOB,
+            WireValue::Null => NULL,
+            WireValue::UnixTime(_) => UNIX_TIME,
+            WireValue::Iso8601(_) => ISO8601,
+            WireValue::Boolean(_) => BOOLEAN,
+            WireValue::SizedText(_) => SIZED_TEXT,
+            WireValue::NullBoolean => NULL_BOOLEAN,
         }
     }
 
     /// Returns the length of a text or a blob in bytes, and 0 for other values.
     fn size(&self) -> usize {
         match self {
-            Value::Text(bytes) | Value::SizedText(bytes) | Value::Iso8601(bytes) | Value::Blob(bytes) => {
-                bytes.as_ref().len()
-            }
+            WireValue::Text(bytes)
+            | WireValue::SizedText(bytes)
+            | WireValue::Iso8601(bytes)
+            | WireValue::Blob(bytes) => bytes.as_ref().len(),
             _ => 0,
         }
     }
 
     fn encode(&self, out: &mut impl Writer) {
         match self {
-            Value::Integer(n) | Value::UnixTime(n) | Value::Boolean(n) => out.put_i64_le(*n),
-            Value::Float(x) => out.put_f64_le(*x),
-            Value::Text(text) | Value::Iso8601(text) => out.put_text(text.as_ref()),
-            Value::Blob(blob) | Value::SizedText(blob) => out.put_blob(blob.as_ref()),
-            Value::Null | Value::NullBoolean => out.put_u64_le(0),
+            WireValue::Integer(n) | WireValue::UnixTime(n) | WireValue::Boolean(n) => out.put_i64_le(*n),
+            WireValue::Float(x) => out.put_f64_le(*x),
+            WireValue::Text(text) | WireValue::Iso8601(text) => out.put_text(text.as_ref()),
+            WireValue::Blob(blob) | WireValue::SizedText(blob) => out.put_blob(blob.as_ref()),
+            WireValue::Null | WireValue::NullBoolean => out.put_u64_le(0),
         }
     }
 }
@@ -128,18 +129,18 @@ pub enum ValueError {
     Truncated(#[from] Truncated),
 }
 
-fn decode(code: u8, values: &mut Reader) -> Result<Value<Bytes>, ValueError> {
+fn decode(code: u8, values: &mut Reader) -> Result<WireValue<Bytes>, ValueError> {
     Ok(match code {
-        INTEGER => Value::Integer(values.u64()? as i64),
-        FLOAT => Value::Float(f64::from_bits(values.u64()?)),
-        TEXT => Value::Text(values.text()?),
-        BLOB => Value::Blob(values.blob()?),
-        NULL => values.u64().map(|_| Value::Null)?,
-        UNIX_TIME => Value::UnixTime(values.u64()? as i64),
-        ISO8601 => Value::Iso8601(values.text()?),
-        BOOLEAN => Value::Boolean(values.u64()? as i64),
-        SIZED_TEXT => Value::Text(values.blob()?),
-        NULL_BOOLEAN => values.u64().map(|_| Value::NullBoolean)?,
+        INTEGER => WireValue::Integer(values.u64()? as i64),
+        FLOAT => WireValue::Float(f64::from_bits(values.u64()?)),
+        TEXT => WireValue::Text(values.text()?),
+        BLOB => WireValue::Blob(values.blob()?),
+        NULL => values.u64().map(|_| WireValue::Null)?,
+        UNIX_TIME => WireValue::UnixTime(values.u64()? as i64),
+        ISO8601 => WireValue::Iso8601(values.text()?),
+        BOOLEAN => WireValue::Boolean(values.u64()? as i64),
+        SIZED_TEXT => WireValue::Text(values.blob()?),
+        NULL_BOOLEAN => values.u64().map(|_| WireValue::NullBoolean)?,
         _ => return Err(ValueError::UnknownType { code }),
     })
 }
@@ -179,24 +180,24 @@ impl Schema {
 ///
 /// After an error, the iterator returns `None`.
 #[derive(Debug, Clone)]
-pub struct Params {
+pub struct WireParams {
     types: Reader,
     values: Reader,
     /// Whether the client has asked for exact values, and so may send `SIZED_TEXT`.
     pub is_exact: bool,
 }
 
-impl Params {
+impl WireParams {
     /// Returns an empty list of parameters.
-    pub fn none() -> Params {
-        Params { types: Reader::new(Bytes::new()), values: Reader::new(Bytes::new()), is_exact: false }
+    pub fn none() -> WireParams {
+        WireParams { types: Reader::new(Bytes::new()), values: Reader::new(Bytes::new()), is_exact: false }
     }
 
     /// Decodes the count and the type codes of the tuple that fills the rest of `body`. If nothing is left of
     /// `body`, there are no parameters.
-    pub fn decode(schema: Schema, body: &mut Reader) -> Result<Params, Truncated> {
+    pub fn decode(schema: Schema, body: &mut Reader) -> Result<WireParams, Truncated> {
         if body.remaining() == 0 {
-            return Ok(Params::none());
+            return Ok(WireParams::none());
         }
         let truncated = Truncated { offset: body.offset() };
         let count = match schema {
@@ -206,18 +207,18 @@ impl Params {
         let types = body.take(count)?;
         let header = schema.count_size() + count;
         body.take(pad8(header) - header)?;
-        Ok(Params { types: Reader::new(types), values: Reader::new(body.take_all()), is_exact: false })
+        Ok(WireParams { types: Reader::new(types), values: Reader::new(body.take_all()), is_exact: false })
     }
 
-    /// Builds a tuple from `values`, to be sent with [`Params::encode`].
-    pub fn from_values<B: AsRef<[u8]>>(values: impl Iterator<Item = Value<B>> + Clone) -> Params {
+    /// Builds a tuple from `values`, to be sent with [`WireParams::encode`].
+    pub fn from_values<B: AsRef<[u8]>>(values: impl Iterator<Item = WireValue<B>> + Clone) -> WireParams {
         let mut types: Vec<u8> = values.clone().map(|value| value.code()).collect();
         let count = types.len();
         for value in values {
             value.encode(&mut types);
         }
         let values = types.split_off(count);
-        Params { types: Reader::new(types.into()), values: Reader::new(values.into()), is_exact: false }
+        WireParams { types: Reader::new(types.into()), values: Reader::new(values.into()), is_exact: false }
     }
 
     /// Appends the tuple to `out`, without the values that the iterator has already returned. Appends nothing
@@ -247,7 +248,7 @@ fn put_count(schema: Schema, count: usize, out: &mut BytesMut) -> Result<(), Too
 /// Appends the tuple of the given parameters to `out`, or nothing if there are none.
 pub(super) fn encode_params<B: AsRef<[u8]>>(
     schema: Schema,
-    params: impl ExactSizeIterator<Item = Value<B>> + Clone,
+    params: impl ExactSizeIterator<Item = WireValue<B>> + Clone,
     out: &mut BytesMut,
 ) -> Result<(), TooManyParams> {
     let count = params.len();
@@ -274,8 +275,8 @@ pub struct TooManyParams {
     pub limit: usize,
 }
 
-impl Iterator for Params {
-    type Item = Result<Value<Bytes>, ValueError>;
+impl Iterator for WireParams {
+    type Item = Result<WireValue<Bytes>, ValueError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let code = self.types.u8().ok()?;
@@ -286,9 +287,9 @@ impl Iterator for Params {
             _ => decode(code, &mut self.values),
         };
         Some(match value {
-            Ok(Value::Boolean(n)) => Ok(Value::Boolean(i64::from(n != 0))),
+            Ok(WireValue::Boolean(n)) => Ok(WireValue::Boolean(i64::from(n != 0))),
             Err(error) => {
-                *self = Params::none();
+                *self = WireParams::none();
                 Err(error)
             }
             other => other,
@@ -300,7 +301,7 @@ impl Iterator for Params {
     }
 }
 
-impl ExactSizeIterator for Params {}
+impl ExactSizeIterator for WireParams {}
 
 const fn row_header_size(columns: usize) -> usize {
     pad8(columns.div_ceil(2))
@@ -354,7 +355,7 @@ impl<'a> RowEncoder<'a> {
 
     /// Appends the value of the next column. If the value does not fit, the error is reported when the frame
     /// is finished.
-    pub fn push(&mut self, value: Value<&[u8]>) {
+    pub fn push(&mut self, value: WireValue<&[u8]>) {
         assert!(self.filled < self.columns, "a row of {} columns got one more value", self.columns);
         let shift = self.filled % 2 * 4;
         self.out[self.header + self.filled / 2] |= value.code() << shift;
@@ -378,7 +379,7 @@ impl<'a> RowEncoder<'a> {
 pub(super) fn decode_row(
     columns: usize,
     body: &mut Reader,
-    row: &mut Vec<Value<Bytes>>,
+    row: &mut Vec<WireValue<Bytes>>,
 ) -> Result<(), ValueError> {
     row.clear();
     row.reserve_exact(columns);

@@ -1,34 +1,34 @@
 use super::*;
 use proptest::prelude::*;
 
-fn encoded(schema: Schema, values: &[Value<&[u8]>]) -> Bytes {
+fn encoded(schema: Schema, values: &[WireValue<&[u8]>]) -> Bytes {
     let mut out = BytesMut::new();
-    Params::from_values(values.iter().copied()).encode(schema, &mut out).unwrap();
+    WireParams::from_values(values.iter().copied()).encode(schema, &mut out).unwrap();
     out.freeze()
 }
 
-fn decoded(schema: Schema, body: impl Into<Bytes>) -> Params {
-    Params::decode(schema, &mut Reader::new(body.into())).unwrap()
+fn decoded(schema: Schema, body: impl Into<Bytes>) -> WireParams {
+    WireParams::decode(schema, &mut Reader::new(body.into())).unwrap()
 }
 
-fn owned(value: &Value<&[u8]>) -> Value<Bytes> {
+fn owned(value: &WireValue<&[u8]>) -> WireValue<Bytes> {
     match *value {
-        Value::Integer(n) => Value::Integer(n),
-        Value::Float(x) => Value::Float(x),
-        Value::Text(text) | Value::SizedText(text) => Value::Text(Bytes::copy_from_slice(text)),
-        Value::Blob(blob) => Value::Blob(Bytes::copy_from_slice(blob)),
-        Value::Null => Value::Null,
-        Value::UnixTime(n) => Value::UnixTime(n),
-        Value::Iso8601(text) => Value::Iso8601(Bytes::copy_from_slice(text)),
-        Value::Boolean(n) => Value::Boolean(n),
-        Value::NullBoolean => Value::NullBoolean,
+        WireValue::Integer(n) => WireValue::Integer(n),
+        WireValue::Float(x) => WireValue::Float(x),
+        WireValue::Text(text) | WireValue::SizedText(text) => WireValue::Text(Bytes::copy_from_slice(text)),
+        WireValue::Blob(blob) => WireValue::Blob(Bytes::copy_from_slice(blob)),
+        WireValue::Null => WireValue::Null,
+        WireValue::UnixTime(n) => WireValue::UnixTime(n),
+        WireValue::Iso8601(text) => WireValue::Iso8601(Bytes::copy_from_slice(text)),
+        WireValue::Boolean(n) => WireValue::Boolean(n),
+        WireValue::NullBoolean => WireValue::NullBoolean,
     }
 }
 
 #[test]
 fn the_header_of_a_parameter_tuple_takes_the_words_of_the_table() {
     let words = |schema, count| {
-        let values = vec![Value::<&[u8]>::Integer(1); count];
+        let values = vec![WireValue::<&[u8]>::Integer(1); count];
         encoded(schema, &values).len() / 8 - count
     };
     for (count, v0, v1) in [
@@ -46,7 +46,7 @@ fn the_header_of_a_parameter_tuple_takes_the_words_of_the_table() {
     }
     assert_eq!(words(Schema::V0, 0), 0);
     assert_eq!(
-        encoded(Schema::V1, &[Value::Integer(1); 5])[..16],
+        encoded(Schema::V1, &[WireValue::Integer(1); 5])[..16],
         *b"\x05\0\0\0\x01\x01\x01\x01\x01\0\0\0\0\0\0\0"
     );
 }
@@ -65,7 +65,7 @@ fn a_value_is_decoded_only_when_it_is_asked_for_and_nothing_follows_a_bad_one() 
         body.extend([7u64, 8, 9].iter().flat_map(|n| n.to_le_bytes()));
         let mut params = decoded(Schema::V0, body);
         assert_eq!(params.len(), 3);
-        assert_eq!(params.next(), Some(Ok(Value::Integer(7))));
+        assert_eq!(params.next(), Some(Ok(WireValue::Integer(7))));
         assert_eq!(params.next(), Some(Err(ValueError::UnknownType { code: bad })));
         assert_eq!(params.next(), None);
     }
@@ -75,7 +75,7 @@ fn a_value_is_decoded_only_when_it_is_asked_for_and_nothing_follows_a_bad_one() 
 fn a_boolean_parameter_is_zero_or_one() {
     for (sent, expected) in [(0u64, 0), (1, 1), (7, 1), (u64::MAX, 1)] {
         let body = [&[1, BOOLEAN, 0, 0, 0, 0, 0, 0], &sent.to_le_bytes()[..]].concat();
-        assert_eq!(decoded(Schema::V0, body).next(), Some(Ok(Value::Boolean(expected))));
+        assert_eq!(decoded(Schema::V0, body).next(), Some(Ok(WireValue::Boolean(expected))));
     }
 }
 
@@ -86,9 +86,9 @@ fn a_null_takes_one_word_whatever_it_holds_and_a_nan_is_passed_on() {
     body.extend(f64::NAN.to_le_bytes());
     body.extend(5u64.to_le_bytes());
     let mut params = decoded(Schema::V0, body);
-    assert_eq!(params.next(), Some(Ok(Value::Null)));
-    assert!(matches!(params.next(), Some(Ok(Value::Float(x))) if x.is_nan()));
-    assert_eq!(params.next(), Some(Ok(Value::Integer(5))));
+    assert_eq!(params.next(), Some(Ok(WireValue::Null)));
+    assert!(matches!(params.next(), Some(Ok(WireValue::Float(x))) if x.is_nan()));
+    assert_eq!(params.next(), Some(Ok(WireValue::Integer(5))));
 }
 
 #[test]
@@ -101,39 +101,39 @@ fn a_blob_length_near_the_end_of_64_bits_is_refused() {
 
 #[test]
 fn parameters_left_over_can_be_encoded_again() {
-    let mut params = Params::from_values([Value::Integer(1), Value::Text(&b"b"[..])].into_iter());
+    let mut params = WireParams::from_values([WireValue::Integer(1), WireValue::Text(&b"b"[..])].into_iter());
     params.next();
     let mut out = BytesMut::new();
     params.encode(Schema::V0, &mut out).unwrap();
-    assert_eq!(out, encoded(Schema::V0, &[Value::Text(b"b")]));
+    assert_eq!(out, encoded(Schema::V0, &[WireValue::Text(b"b")]));
 }
 
-fn value() -> impl Strategy<Value = Value<Vec<u8>>> {
+fn value() -> impl Strategy<Value = WireValue<Vec<u8>>> {
     let text = || proptest::collection::vec(1u8.., 0..20);
     prop_oneof![
-        any::<i64>().prop_map(Value::Integer),
-        any::<f64>().prop_map(Value::Float),
-        text().prop_map(Value::Text),
-        proptest::collection::vec(any::<u8>(), 0..20).prop_map(Value::Blob),
-        Just(Value::Null),
-        any::<i64>().prop_map(Value::UnixTime),
-        text().prop_map(Value::Iso8601),
-        any::<i64>().prop_map(Value::Boolean),
+        any::<i64>().prop_map(WireValue::Integer),
+        any::<f64>().prop_map(WireValue::Float),
+        text().prop_map(WireValue::Text),
+        proptest::collection::vec(any::<u8>(), 0..20).prop_map(WireValue::Blob),
+        Just(WireValue::Null),
+        any::<i64>().prop_map(WireValue::UnixTime),
+        text().prop_map(WireValue::Iso8601),
+        any::<i64>().prop_map(WireValue::Boolean),
     ]
 }
 
-fn borrowed(value: &Value<Vec<u8>>) -> Value<&[u8]> {
+fn borrowed(value: &WireValue<Vec<u8>>) -> WireValue<&[u8]> {
     match value {
-        Value::Integer(n) => Value::Integer(*n),
-        Value::Float(x) => Value::Float(*x),
-        Value::Text(text) => Value::Text(text),
-        Value::Blob(blob) => Value::Blob(blob),
-        Value::Null => Value::Null,
-        Value::UnixTime(n) => Value::UnixTime(*n),
-        Value::Iso8601(text) => Value::Iso8601(text),
-        Value::Boolean(n) => Value::Boolean(*n),
-        Value::SizedText(text) => Value::SizedText(text),
-        Value::NullBoolean => Value::NullBoolean,
+        WireValue::Integer(n) => WireValue::Integer(*n),
+        WireValue::Float(x) => WireValue::Float(*x),
+        WireValue::Text(text) => WireValue::Text(text),
+        WireValue::Blob(blob) => WireValue::Blob(blob),
+        WireValue::Null => WireValue::Null,
+        WireValue::UnixTime(n) => WireValue::UnixTime(*n),
+        WireValue::Iso8601(text) => WireValue::Iso8601(text),
+        WireValue::Boolean(n) => WireValue::Boolean(*n),
+        WireValue::SizedText(text) => WireValue::SizedText(text),
+        WireValue::NullBoolean => WireValue::NullBoolean,
     }
 }
 
@@ -144,8 +144,8 @@ proptest! {
         let values: Vec<_> = values
             .iter()
             .map(borrowed)
-            .filter(|value| !matches!(value, Value::UnixTime(_)))
-            .map(|value| if let Value::Boolean(n) = value { Value::Boolean(n & 1) } else { value })
+            .filter(|value| !matches!(value, WireValue::UnixTime(_)))
+            .map(|value| if let WireValue::Boolean(n) = value { WireValue::Boolean(n & 1) } else { value })
             .collect();
         let read: Vec<_> = decoded(schema, encoded(schema, &values)).map(Result::unwrap).collect();
         prop_assert_eq!(read, values.iter().map(owned).collect::<Vec<_>>());
@@ -169,7 +169,7 @@ proptest! {
     #[test]
     fn random_bytes_never_panic(body in proptest::collection::vec(any::<u8>(), 0..200), v1: bool) {
         let schema = if v1 { Schema::V1 } else { Schema::V0 };
-        if let Ok(params) = Params::decode(schema, &mut Reader::new(body.into())) {
+        if let Ok(params) = WireParams::decode(schema, &mut Reader::new(body.into())) {
             let count = params.len();
             prop_assert!(params.count() <= count);
         }

@@ -15,14 +15,14 @@
 
 use bytes::BytesMut;
 
-use super::progress::Text;
-use super::query::{Columns, Fill, Fits, Query};
-use super::undo_point::Ending;
+use super::progress::RequestText;
+use super::query::{Fill, Fits, Query, ResultColumns};
+use super::statement_savepoint::StatementEnding;
 use super::{DatabaseConnection, bind, proposing};
 use crate::config::{ANSWER_MEMORY_MAX, HELD_ROWS_SIZE_MAX};
-use crate::db::Failure;
-use crate::sqlite::{self, Statement};
-use crate::wire::batch::{self, Batch, BatchStatement};
+use crate::db::RequestFailure;
+use crate::sqlite::{self, SqliteStatement};
+use crate::wire::batch::{self, BatchRequest, BatchStatement};
 use crate::wire::failure;
 use crate::wire::outcome::Receipt;
 use crate::wire::response;
@@ -36,12 +36,12 @@ const COMPILED_TEXT_MAX: usize = 4 << 10;
 pub(super) struct Compiled {
     sql: Box<[u8]>,
     schema_version: u64,
-    statement: Statement,
-    columns: Columns,
+    statement: SqliteStatement,
+    columns: ResultColumns,
 }
 
 /// The reply to a batch while it is being built.
-pub struct BatchAnswer<'a> {
+pub struct BatchReply<'a> {
     /// The session's send buffer, which is empty at the start of the batch.
     pub out: &'a mut BytesMut,
     /// Returns whether the session's memory budget allows a reply of the given size in bytes.
@@ -54,13 +54,17 @@ impl DatabaseConnection {
     /// Executes a batch, and appends a RESULTS frame with the results of all statements to the reply. If a
     /// statement fails, appends a FAILED_AT frame with the statement's position instead, and returns the
     /// error.
-    pub async fn exec_batch(&mut self, batch: Batch, mut answer: BatchAnswer<'_>) -> Result<(), Failure> {
+    pub async fn exec_batch(
+        &mut self,
+        batch: BatchRequest,
+        mut answer: BatchReply<'_>,
+    ) -> Result<(), RequestFailure> {
         let mut statements = batch.peekable();
         let mut may_roll_back = false;
         let mut position = 0;
         let mut outcome = Ok(());
         let start = batch::begin_results(answer.out);
-        self.begin_request(Text::Uncounted(b""));
+        self.begin_request(RequestText::Uncounted(b""));
         while let Some(statement) = statements.next() {
             may_roll_back |= !self.is_in_transaction();
             let next = statements.peek().map_or(&[][..], |next| &next.sql);
@@ -93,8 +97,8 @@ impl DatabaseConnection {
         &mut self,
         BatchStatement { sql, mut params, expected_changes }: BatchStatement,
         next: &[u8],
-        answer: &mut BatchAnswer<'_>,
-    ) -> Result<(), Failure> {
+        answer: &mut BatchReply<'_>,
+    ) -> Result<(), RequestFailure> {
         if self.budget.is_spent() {
             self.pause().await?;
         }
@@ -123,7 +127,7 @@ impl DatabaseConnection {
         let counters = self.state().ok_or(failure::NO_DATABASE)?.counters;
         if let Some(expected) = expected_changes.filter(|expected| *expected != counters.rows_affected) {
             let text = failure::unexpected_changes(counters.rows_affected, expected);
-            return Err(Failure { code: failure::UNEXPECTED_CHANGES.code, text: text.into() });
+            return Err(RequestFailure { code: failure::UNEXPECTED_CHANGES.code, text: text.into() });
         }
         response::result(answer.out, counters);
         // Nothing may fail after the last statement, because that statement may have committed the
@@ -136,8 +140,8 @@ impl DatabaseConnection {
         &mut self,
         query: &mut Query,
         next: &[u8],
-        answer: &mut BatchAnswer<'_>,
-    ) -> Result<(), Failure> {
+        answer: &mut BatchReply<'_>,
+    ) -> Result<(), RequestFailure> {
         query.is_exact = answer.is_exact;
         self.enter(query.writes).await?;
         self.begin_undo_point(query)?;
@@ -150,7 +154,7 @@ impl DatabaseConnection {
                 (Fill::Part, Ok(())) => {}
             }
         };
-        let ending = if filled.is_ok() { Ending::Keep } else { Ending::Undo };
+        let ending = if filled.is_ok() { StatementEnding::Keep } else { StatementEnding::Undo };
         let (ending, ended) = self.reset_query(query, ending);
         let code = if next.is_empty() { proposing::code_of_query(ending, true) } else { Receipt::PART };
         self.propose(|| code);
@@ -159,7 +163,7 @@ impl DatabaseConnection {
 
     /// Takes the statement with this text out of the cache. Compiles the statement if it is not cached or the
     /// schema has changed.
-    async fn compiled(&mut self, sql: &[u8]) -> Result<Compiled, Failure> {
+    async fn compiled(&mut self, sql: &[u8]) -> Result<Compiled, RequestFailure> {
         let schema_version = self.database.vfs.schema_version();
         if let Some(position) = self.compiled.iter().rposition(|compiled| *compiled.sql == *sql) {
             let compiled = self.compiled.remove(position);
@@ -173,9 +177,14 @@ impl DatabaseConnection {
             return Err(failure::NONEMPTY_TAIL.into());
         }
         // A pragma that takes effect during its compilation must be compiled each time, so it is not cached.
-        let is_kept = sql.len() <= COMPILED_TEXT_MAX && !statement.acts();
+        let is_kept = sql.len() <= COMPILED_TEXT_MAX && !statement.acts_when_compiled();
         let sql = if is_kept { sql.into() } else { Box::default() };
-        Ok(Compiled { sql, schema_version, statement: self.acting(statement)?, columns: Columns::default() })
+        Ok(Compiled {
+            sql,
+            schema_version,
+            statement: self.acting(statement)?,
+            columns: ResultColumns::default(),
+        })
     }
 
     fn keep(&mut self, compiled: Compiled) {
@@ -200,9 +209,9 @@ impl DatabaseConnection {
     }
 }
 
-impl BatchAnswer<'_> {
+impl BatchReply<'_> {
     /// Fails if the reply is too large to be buffered until the commit.
-    fn check_size(&mut self) -> Result<(), Failure> {
+    fn check_size(&mut self) -> Result<(), RequestFailure> {
         match self.out.len() {
             size if size > HELD_ROWS_SIZE_MAX => Err(failure::RESULTS_TOO_LARGE.into()),
             size if size > ANSWER_MEMORY_MAX && !(self.fits)(size) => Err(failure::OVER_BUDGET.into()),

@@ -6,7 +6,7 @@
 //! statements on the node.
 //!
 //! So the connection first estimates the size of the statement with those copies inserted. Above
-//! [`LONG_COMPILATION_SIZE`], it waits for one of a few node-wide permits ([`CompilationPlace`]). Ordinary
+//! [`LONG_COMPILATION_SIZE`], it waits for one of a few node-wide permits ([`CompilationPermit`]). Ordinary
 //! statements compile at once.
 //!
 //! Compiling must also have no side effects, because a client may prepare a statement and run it much later,
@@ -17,9 +17,9 @@
 use super::DatabaseConnection;
 use super::wait_pragma::WaitPragma;
 use crate::config::LONG_COMPILATION_SIZE;
-use crate::db::Failure;
-use crate::db::fairness::turns::{CompilationPlace, Stopped};
-use crate::sqlite::Statement;
+use crate::db::RequestFailure;
+use crate::db::fairness::turns::{CompilationPermit, Stopped};
+use crate::sqlite::SqliteStatement;
 use crate::wire::failure;
 
 /// The expanded size of a statement, in bytes, above which a session moves the other sessions of its thread
@@ -30,13 +30,13 @@ const VERY_LONG_COMPILATION_SIZE: usize = 16 * LONG_COMPILATION_SIZE;
 impl DatabaseConnection {
     /// Takes a prepared statement out of its slot in order to execute it. A pragma that takes effect during
     /// compilation is compiled again, so that it takes effect at this point and not when it was prepared.
-    pub(super) fn take_to_run(&mut self, id: u32) -> Result<Statement, Failure> {
+    pub(super) fn take_to_run(&mut self, id: u32) -> Result<SqliteStatement, RequestFailure> {
         let slot = self.statements.get(id as usize).and_then(Option::as_ref);
-        if slot.is_some_and(Statement::acts) {
+        if slot.is_some_and(SqliteStatement::acts_when_compiled) {
             self.show_committed()?;
         }
         let statement = self.take_statement(id)?;
-        match self.budget.end_call(|| statement.acting()) {
+        match self.budget.end_call(|| statement.compile_with_effects()) {
             Ok(acting) => Ok(acting.unwrap_or(statement)),
             Err(error) => {
                 self.statements[id as usize] = Some(statement);
@@ -48,8 +48,12 @@ impl DatabaseConnection {
     /// Returns the statement to execute for a statement that was compiled without side effects. That is the
     /// statement itself, unless it is a pragma that takes effect during compilation. Such a pragma is
     /// compiled again.
-    pub(super) fn acting(&self, statement: Statement) -> Result<Statement, Failure> {
-        let acting = if statement.acts() { self.budget.call(|| statement.acting())?? } else { None };
+    pub(super) fn acting(&self, statement: SqliteStatement) -> Result<SqliteStatement, RequestFailure> {
+        let acting = if statement.acts_when_compiled() {
+            self.budget.call(|| statement.compile_with_effects())??
+        } else {
+            None
+        };
         Ok(acting.unwrap_or(statement))
     }
 
@@ -58,7 +62,10 @@ impl DatabaseConnection {
     /// A session that holds the write lane does not wait, because other writers would wait with it. If the
     /// statement exceeds [`VERY_LONG_COMPILATION_SIZE`] and no write transaction is open, the session
     /// releases the lane and then waits like any other.
-    pub(super) async fn place_to_compile(&mut self, sql: &[u8]) -> Result<CompilationPlace, Failure> {
+    pub(super) async fn compilation_permit(
+        &mut self,
+        sql: &[u8],
+    ) -> Result<CompilationPermit, RequestFailure> {
         if self.definitions.0 != self.database.vfs.schema_version() {
             self.show_committed()?;
             self.definitions = self.database.definitions(self.sqlite()?, self.resources.registry.vfs());
@@ -74,14 +81,14 @@ impl DatabaseConnection {
         if self.lane.is_some() {
             return Ok(None);
         }
-        self.budget.begin_compilation().await.map_err(|Stopped| Failure::interrupted())
+        self.budget.begin_compilation().await.map_err(|Stopped| RequestFailure::interrupted())
     }
 
-    /// Waits for a permit like [`DatabaseConnection::place_to_compile`] if the schema has changed since the
+    /// Waits for a permit like [`DatabaseConnection::compilation_permit`] if the schema has changed since the
     /// statement `id` was prepared. SQLite then compiles the statement again in its first step. The
     /// connection's `Budget` keeps the permit until the statement starts to execute, or the request waits for
     /// something.
-    pub(super) async fn wait_to_compile_again(&mut self, id: u32) -> Result<(), Failure> {
+    pub(super) async fn wait_to_compile_again(&mut self, id: u32) -> Result<(), RequestFailure> {
         let number = id as usize;
         let version = self.database.vfs.schema_version();
         let Some(text) = self.texts.get_mut(number) else { return Ok(()) };
@@ -95,7 +102,7 @@ impl DatabaseConnection {
             // without one.
             self.confirm_read().await?;
         }
-        let place = self.place_to_compile(&sql).await?;
+        let place = self.compilation_permit(&sql).await?;
         self.budget.keep_while_compiling(place);
         Ok(())
     }
@@ -109,8 +116,8 @@ impl DatabaseConnection {
     pub(super) async fn compile_confirmed(
         &mut self,
         sql: &[u8],
-    ) -> Result<(Option<Statement>, usize), Failure> {
-        let _place = self.place_to_compile(sql).await?;
+    ) -> Result<(Option<SqliteStatement>, usize), RequestFailure> {
+        let _place = self.compilation_permit(sql).await?;
         self.compile_or_confirm(sql).await
     }
 
@@ -118,10 +125,10 @@ impl DatabaseConnection {
     pub(super) async fn compile_or_confirm(
         &mut self,
         sql: &[u8],
-    ) -> Result<(Option<Statement>, usize), Failure> {
+    ) -> Result<(Option<SqliteStatement>, usize), RequestFailure> {
         self.show_committed()?;
         let compiled = self.compile_first(sql);
-        let is_refused = |failure: &Failure| *failure == failure::COPY_IS_READ_ONLY.into();
+        let is_refused = |failure: &RequestFailure| *failure == failure::COPY_IS_READ_ONLY.into();
         if compiled.as_ref().err().is_none_or(is_refused) || self.request.is_confirmed || self.lane.is_some()
         {
             return compiled;
@@ -132,7 +139,10 @@ impl DatabaseConnection {
 
     /// Compiles the first statement of `sql` without side effects, skipping blanks, comments and semicolons.
     /// Returns the statement, or `None` if the text contains none, and the offset of the remaining text.
-    pub(super) fn compile_first(&self, sql: &[u8]) -> Result<(Option<Statement>, usize), Failure> {
+    pub(super) fn compile_first(
+        &self,
+        sql: &[u8],
+    ) -> Result<(Option<SqliteStatement>, usize), RequestFailure> {
         if WaitPragma::first_in(sql).is_some() {
             // The session handles `PRAGMA dqlite_wait` only if it is alone in its request. Here it is one of
             // several statements, and SQLite would silently ignore it.

@@ -39,33 +39,33 @@
 //! | `proposing` | sends completed transactions to Raft |
 //! | `query` | encodes the rows of a query |
 //! | `batch` | executes a list of statements in one request |
-//! | `undo_point` | wraps a statement in a savepoint if it may have to be undone |
-//! | `local` | read-only connections that also work on a follower |
+//! | `statement_savepoint` | wraps a statement in a savepoint if it may have to be undone |
+//! | `follower_reads` | read-only connections that also work on a follower |
 //! | `wait_pragma` | parses `PRAGMA dqlite_wait` |
 //! | `state` | reports the counters and the memory use of the connection |
 //! | `progress`, `totals`, `shape` | timing of requests, and statistics for each kind of statement |
 //! | `timeouts` | timeouts that can be changed at run time |
 
 use super::blockers::WriteTransaction;
-use super::connection::progress::{Progress, Stage, Text, shortened};
-use super::connection::query::{Columns, Query};
+use super::connection::progress::{RequestProgress, RequestStage, RequestText, shortened};
+use super::connection::query::{Query, ResultColumns};
+use super::connection::statement_savepoint::{StatementEnding, StatementSavepoint};
 use super::connection::totals::{Totals, WriteLockTime};
-use super::connection::undo_point::{Ending, UndoPoint};
-use super::connection::wait_pragma::{STAND_IN, WaitPragma};
+use super::connection::wait_pragma::{PLACEHOLDER_SQL, WaitPragma};
 use super::fairness::budget::{Budget, ClientWatch};
 use super::fairness::turns::{Stopped, blocking_runtime};
 use super::lane::LaneGuard;
 use super::registry::{ReplicatedDatabase, SchemaDefinitions};
 use super::resources::Resources;
-use super::{Failure, Leadership, Refused};
-use crate::sqlite::{self, Activity, Statement, Step, TransactionState};
+use super::{Leadership, RequestFailure, RequestRefusal};
+use crate::sqlite::{self, HookActivity, SqliteStatement, SqliteStep, SqliteTransactionState};
 use crate::vfs::{DatabaseDefect, VfsConnection, View};
 use crate::wire::access::Access;
 use crate::wire::failure;
 use crate::wire::outcome::Receipt;
 use crate::wire::response::ExecResult;
 use crate::wire::result_code::{CANTOPEN, INTERRUPT};
-use crate::wire::tuple::{Params, Value};
+use crate::wire::tuple::{WireParams, WireValue};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -73,15 +73,15 @@ use tokio::sync::oneshot;
 
 pub mod batch;
 mod compilation;
-mod local;
+mod follower_reads;
 pub mod progress;
 mod proposing;
 pub mod query;
 mod shape;
 mod state;
+mod statement_savepoint;
 pub mod timeouts;
 pub mod totals;
-mod undo_point;
 pub mod wait_pragma;
 mod waiting;
 
@@ -94,7 +94,7 @@ const PROGRESS_OPCODES: i32 = 4000;
 
 /// The reply to a PREPARE request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Prepared {
+pub struct PrepareReply {
     /// The id by which the client names the statement in EXEC, QUERY and FINALIZE requests.
     pub id: u32,
     /// The number of parameters that the statement takes.
@@ -115,12 +115,12 @@ struct CurrentRequest {
     has_released_lane: bool,
     /// Whether an operator asked to end the transaction, but so late that the transaction was proposed
     /// anyway.
-    has_outrun_order: bool,
+    committed_despite_end_request: bool,
 }
 
 /// Conditions that must hold before the response to the current request is sent.
 #[derive(Default)]
-struct AnswerConditions {
+struct ReplyConditions {
     /// The number of the newest speculative transaction at the time when the request entered the speculative
     /// view. The reply may depend on that transaction, so the transaction must be published first.
     base: Option<u64>,
@@ -128,7 +128,7 @@ struct AnswerConditions {
     /// speculative view. The commit of one of the request's own transactions also confirms that.
     unconfirmed: bool,
     /// Receives the result of the newest transaction that this request has proposed.
-    own: Option<oneshot::Receiver<Result<(), Refused>>>,
+    own: Option<oneshot::Receiver<Result<(), RequestRefusal>>>,
     /// The number of transactions that this request has proposed.
     proposals: usize,
     /// Whether the speculative transactions of the database were dropped while this request was writing. The
@@ -148,13 +148,13 @@ struct PreparedText {
     /// The arguments, if the statement is `PRAGMA dqlite_wait`. The session executes that pragma, not SQLite.
     wait: Option<WaitPragma>,
     /// The result columns of the statement's last execution as a query.
-    columns: Columns,
+    columns: ResultColumns,
 }
 
 /// The connection of one SQL client to a database. Its parts must be closed in a certain order, which its
 /// `Drop` implementation explains.
 pub struct DatabaseConnection {
-    statements: Vec<Option<Statement>>,
+    statements: Vec<Option<SqliteStatement>>,
     texts: Vec<PreparedText>,
     /// Compiled statements of earlier batches, with the most recently used statement last.
     compiled: Vec<batch::Compiled>,
@@ -170,10 +170,10 @@ pub struct DatabaseConnection {
     definitions: SchemaDefinitions,
     resources: Arc<Resources>,
     budget: Arc<Budget>,
-    progress: Arc<Progress>,
+    progress: Arc<RequestProgress>,
     /// The value of [`ReplicatedDatabase::void_count`] when the connection took the write lane.
     void_count: u64,
-    conditions: AnswerConditions,
+    conditions: ReplyConditions,
     request: CurrentRequest,
     /// Whether the client must not write.
     is_read_only: bool,
@@ -182,7 +182,7 @@ pub struct DatabaseConnection {
     /// The ids of the requests, if the client wants to be able to ask for the outcome of a lost reply.
     ids: Option<proposing::RequestIds>,
     /// Set if this is a read-only connection that may also run on a follower.
-    local: Option<local::Local>,
+    local: Option<follower_reads::Local>,
 }
 
 impl Drop for DatabaseConnection {
@@ -213,7 +213,7 @@ impl DatabaseConnection {
         resources: &Arc<Resources>,
         name: &Bytes,
         watch: ClientWatch,
-    ) -> Result<DatabaseConnection, Failure> {
+    ) -> Result<DatabaseConnection, RequestFailure> {
         DatabaseConnection::open_in(resources, resources.leadership.clone(), name, watch)
     }
 
@@ -222,7 +222,7 @@ impl DatabaseConnection {
         leadership: Arc<Leadership>,
         name: &Bytes,
         watch: ClientWatch,
-    ) -> Result<DatabaseConnection, Failure> {
+    ) -> Result<DatabaseConnection, RequestFailure> {
         check_name(name)?;
         let database = resources.registry.open(name)?;
         let mut connection = DatabaseConnection {
@@ -238,9 +238,13 @@ impl DatabaseConnection {
             definitions: SchemaDefinitions::default(),
             resources: resources.clone(),
             budget: Arc::new(Budget::new(leadership, resources.turns.clone(), watch)),
-            progress: Arc::new(Progress::new(name, resources.latency.clone(), resources.timeouts.clone())),
+            progress: Arc::new(RequestProgress::new(
+                name,
+                resources.latency.clone(),
+                resources.timeouts.clone(),
+            )),
             void_count: database.void_count(),
-            conditions: AnswerConditions::default(),
+            conditions: ReplyConditions::default(),
             request: CurrentRequest::default(),
             is_read_only: false,
             max_wait: None,
@@ -255,22 +259,22 @@ impl DatabaseConnection {
         budget.interrupter.get_or_init(|| sqlite.interrupter());
         resources.watchdog.add(&budget);
         sqlite.set_progress_hook(PROGRESS_OPCODES, move |activity| match activity {
-            Activity::Executing => transaction.is_ordered_to_end() || budget.check(),
-            Activity::Compiling => budget.must_end(),
+            HookActivity::Executing => transaction.is_end_requested() || budget.check(),
+            HookActivity::Compiling => budget.must_end(),
         });
         connection.sqlite = Some(sqlite);
         Ok(connection)
     }
 
     /// Sets the rights of the client. A new connection has those of [`Access::ReadWrite`].
-    pub fn set_access(&mut self, access: Access) -> Result<(), Failure> {
+    pub fn set_access(&mut self, access: Access) -> Result<(), RequestFailure> {
         self.is_read_only = access < Access::ReadWrite || self.local.is_some();
         Ok(self.sqlite()?.set_may_write_schema(access == Access::Admin)?)
     }
 
     /// Replaces the status table that has the same name as `table`, for this connection only. Sessions use
     /// this to hide rows and columns that their client has no right to see.
-    pub fn replace_table(&self, table: &Arc<sqlite::Table>) -> Result<(), Failure> {
+    pub fn replace_table(&self, table: &Arc<sqlite::VirtualTable>) -> Result<(), RequestFailure> {
         Ok(self.sqlite()?.add_table(table)?)
     }
 
@@ -278,7 +282,7 @@ impl DatabaseConnection {
     /// statement. Must be called when no statement runs until the next request, or until the client has read
     /// the rows sent so far.
     pub fn suspend(&self) {
-        self.progress.enter(Stage::Client);
+        self.progress.enter(RequestStage::Client);
         self.budget.suspend();
         if let Some(lane) = &self.lane {
             lane.wait_for_reader();
@@ -287,7 +291,7 @@ impl DatabaseConnection {
 
     /// Records that a query is executing again after [`DatabaseConnection::suspend`].
     pub fn continue_query(&self) {
-        self.progress.enter(Stage::Execution);
+        self.progress.enter(RequestStage::Execution);
         if let Some(lane) = &self.lane {
             lane.resume();
         }
@@ -299,7 +303,7 @@ impl DatabaseConnection {
     }
 
     /// Returns the timing record of this connection's requests, which the status tables read.
-    pub fn progress(&self) -> &Arc<Progress> {
+    pub fn progress(&self) -> &Arc<RequestProgress> {
         &self.progress
     }
 
@@ -324,22 +328,22 @@ impl DatabaseConnection {
         self.holds_lane() && self.database.lane.waiting() > 0
     }
 
-    fn sqlite(&self) -> Result<&VfsConnection, Failure> {
+    fn sqlite(&self) -> Result<&VfsConnection, RequestFailure> {
         self.sqlite.as_ref().ok_or_else(|| failure::NO_DATABASE.into())
     }
 
     /// Executes PREPARE: compiles the first statement of `sql` and keeps it under an id. If `allow_tail` is
     /// false, fails if the text contains a second statement.
-    pub async fn prepare(&mut self, sql: &[u8], allow_tail: bool) -> Result<Prepared, Failure> {
-        self.begin_request(Text::Uncounted(sql));
+    pub async fn prepare(&mut self, sql: &[u8], allow_tail: bool) -> Result<PrepareReply, RequestFailure> {
+        self.begin_request(RequestText::Uncounted(sql));
         if self.local.is_none() {
             self.confirm_read().await?;
         }
-        let place = self.place_to_compile(sql).await?;
+        let place = self.compilation_permit(sql).await?;
         let schema_version = self.database.vfs.schema_version();
         let wait = WaitPragma::first_in(sql).transpose()?;
         let (statement, tail_offset) =
-            self.compile_or_confirm(if wait.is_some() { STAND_IN } else { sql }).await?;
+            self.compile_or_confirm(if wait.is_some() { PLACEHOLDER_SQL } else { sql }).await?;
         let (wait, tail_offset) = match wait {
             Some((wait, tail)) => (Some(wait), tail),
             None => (None, tail_offset),
@@ -365,19 +369,19 @@ impl DatabaseConnection {
             totals,
             schema_version,
             wait,
-            columns: Columns::default(),
+            columns: ResultColumns::default(),
         };
-        Ok(Prepared { id: id as u32, parameters, tail_offset })
+        Ok(PrepareReply { id: id as u32, parameters, tail_offset })
     }
 
     /// Executes FINALIZE: frees the prepared statement with this id.
-    pub fn finalize(&mut self, id: u32) -> Result<(), Failure> {
+    pub fn finalize(&mut self, id: u32) -> Result<(), RequestFailure> {
         self.take_statement(id)?;
         Ok(())
     }
 
     /// Executes EXEC: runs a prepared statement that returns no rows, and waits for the commit of its writes.
-    pub async fn exec(&mut self, id: u32, mut params: Params) -> Result<ExecResult, Failure> {
+    pub async fn exec(&mut self, id: u32, mut params: WireParams) -> Result<ExecResult, RequestFailure> {
         self.begin_prepared(id);
         self.wait_to_compile_again(id).await?;
         let mut statement = self.take_to_run(id)?;
@@ -388,13 +392,13 @@ impl DatabaseConnection {
 
     /// Executes EXEC_SQL: compiles and runs all statements of the text in order. The statements share one
     /// list of parameters, from which each takes as many as it needs.
-    pub async fn exec_sql(&mut self, sql: Bytes, params: Params) -> Result<ExecResult, Failure> {
-        self.begin_request(Text::Sql(sql.strip_suffix(b"\0").unwrap_or(&sql)));
+    pub async fn exec_sql(&mut self, sql: Bytes, params: WireParams) -> Result<ExecResult, RequestFailure> {
+        self.begin_request(RequestText::Sql(sql.strip_suffix(b"\0").unwrap_or(&sql)));
         let outcome = self.exec_all(&sql, params).await;
         self.finish(outcome).await
     }
 
-    async fn exec_all(&mut self, mut sql: &[u8], mut params: Params) -> Result<(), Failure> {
+    async fn exec_all(&mut self, mut sql: &[u8], mut params: WireParams) -> Result<(), RequestFailure> {
         loop {
             let (statement, tail_offset) = self.compile_confirmed(sql).await?;
             match statement {
@@ -417,20 +421,20 @@ impl DatabaseConnection {
     /// waiting, or if too many transactions are uncommitted. The session must then wait for the commit of its
     /// statements so far. Without the lane it reads the committed view, which would otherwise lack its own
     /// writes.
-    async fn pause(&mut self) -> Result<(), Failure> {
+    async fn pause(&mut self) -> Result<(), RequestFailure> {
         // Without a multi-threaded runtime, as in tests, no other sessions can run.
         if blocking_runtime().is_none() {
             return Ok(());
         }
-        self.budget.pause().await.map_err(|Stopped| Failure::interrupted())?;
+        self.budget.pause().await.map_err(|Stopped| RequestFailure::interrupted())?;
         let had_its_share = self.lane_since.elapsed() >= Duration::from_millis(LANE_SHARE_MS);
         let shares = self.lane.is_some() && had_its_share && self.database.lane.waiting() > 0;
         if shares || self.database.has_backlog() { self.release_lane().await } else { Ok(()) }
     }
 
     /// Releases the lane between two statements of a request, unless a write transaction is open.
-    async fn release_lane(&mut self) -> Result<(), Failure> {
-        if self.sqlite()?.transaction_state() != TransactionState::Write {
+    async fn release_lane(&mut self) -> Result<(), RequestFailure> {
+        if self.sqlite()?.transaction_state() != SqliteTransactionState::Write {
             let wrote = self.conditions.proposals > 0;
             self.request.has_released_lane |= self.lane.is_some();
             self.leave().await?;
@@ -442,7 +446,7 @@ impl DatabaseConnection {
     /// Executes QUERY: starts a prepared statement that returns rows. The caller takes the rows from the
     /// returned [`Query`], and must then call [`DatabaseConnection::end_query`] or
     /// [`DatabaseConnection::undo_query`].
-    pub async fn query(&mut self, id: u32, params: Params) -> Result<Query, Failure> {
+    pub async fn query(&mut self, id: u32, params: WireParams) -> Result<Query, RequestFailure> {
         self.begin_prepared(id);
         self.wait_to_compile_again(id).await?;
         let statement = self.take_to_run(id)?;
@@ -453,8 +457,8 @@ impl DatabaseConnection {
 
     /// Executes QUERY_SQL: like [`DatabaseConnection::query`], but compiles the statement first. The text
     /// must contain exactly one statement.
-    pub async fn query_sql(&mut self, sql: &[u8], params: Params) -> Result<Query, Failure> {
-        self.begin_request(Text::Sql(sql));
+    pub async fn query_sql(&mut self, sql: &[u8], params: WireParams) -> Result<Query, RequestFailure> {
+        self.begin_request(RequestText::Sql(sql));
         let (statement, tail_offset) = self.compile_confirmed(sql).await?;
         let statement = statement.ok_or(failure::EMPTY_STATEMENT)?;
         if sqlite::has_statement(&sql[tail_offset..]) {
@@ -464,7 +468,11 @@ impl DatabaseConnection {
         self.begin_query(query, params).await
     }
 
-    async fn begin_query(&mut self, mut query: Query, mut params: Params) -> Result<Query, Failure> {
+    async fn begin_query(
+        &mut self,
+        mut query: Query,
+        mut params: WireParams,
+    ) -> Result<Query, RequestFailure> {
         let bound = bind(&mut query.statement, &mut params).and_then(|()| match params.len() {
             0 => Ok(()),
             _ => Err(failure::BIND_PARAMETERS.into()),
@@ -483,18 +491,19 @@ impl DatabaseConnection {
         }
     }
 
-    fn begin_undo_point(&self, query: &mut Query) -> Result<(), Failure> {
-        if UndoPoint::is_needed(&query.statement) {
+    fn begin_undo_point(&self, query: &mut Query) -> Result<(), RequestFailure> {
+        if StatementSavepoint::is_needed(&query.statement) {
             let sqlite = self.sqlite()?;
-            query.undo_point = Some(self.budget.call(|| UndoPoint::begin(sqlite, &query.statement))??);
+            query.undo_point =
+                Some(self.budget.call(|| StatementSavepoint::begin(sqlite, &query.statement))??);
         }
         Ok(())
     }
 
     /// Prepares a query for its next chunk of rows. Waits until the speculative state on which the query's
     /// rows depend is committed, and lets other sessions run if the query has used up its time budget.
-    pub async fn resume_query(&mut self) -> Result<(), Failure> {
-        self.settle_base().await?;
+    pub async fn resume_query(&mut self) -> Result<(), RequestFailure> {
+        self.wait_for_base().await?;
         if self.budget.is_spent() {
             tokio::task::yield_now().await;
         }
@@ -503,16 +512,16 @@ impl DatabaseConnection {
     }
 
     /// Ends a query, whether all rows were read or not, and waits for the commit of its writes.
-    pub async fn end_query(&mut self, query: Query) -> Result<(), Failure> {
-        self.close_query(query, Ending::Keep).await
+    pub async fn end_query(&mut self, query: Query) -> Result<(), RequestFailure> {
+        self.close_query(query, StatementEnding::Keep).await
     }
 
     /// Ends a query whose client gets an error, and undoes its writes.
-    pub async fn undo_query(&mut self, query: Query) -> Result<(), Failure> {
-        self.close_query(query, Ending::Undo).await
+    pub async fn undo_query(&mut self, query: Query) -> Result<(), RequestFailure> {
+        self.close_query(query, StatementEnding::Undo).await
     }
 
-    async fn close_query(&mut self, mut query: Query, ending: Ending) -> Result<(), Failure> {
+    async fn close_query(&mut self, mut query: Query, ending: StatementEnding) -> Result<(), RequestFailure> {
         let has_columns = query.statement.column_count() > 0;
         let (ending, ended) = self.reset_query(&mut query, ending);
         if let Some(slot) = query.slot {
@@ -525,11 +534,15 @@ impl DatabaseConnection {
     }
 
     /// Resets the statement of a query and ends its savepoint, if it has one. Returns how the statement has
-    /// really ended, which is [`Ending::Failed`] instead of `ending` if its last step failed, and the result
-    /// of ending the savepoint.
-    fn reset_query(&mut self, query: &mut Query, ending: Ending) -> (Ending, Result<(), Failure>) {
+    /// really ended, which is [`StatementEnding::Failed`] instead of `ending` if its last step failed, and
+    /// the result of ending the savepoint.
+    fn reset_query(
+        &mut self,
+        query: &mut Query,
+        ending: StatementEnding,
+    ) -> (StatementEnding, Result<(), RequestFailure>) {
         let has_failed = !self.budget.end_call(|| query.statement.reset());
-        let ending = if has_failed { Ending::Failed } else { ending };
+        let ending = if has_failed { StatementEnding::Failed } else { ending };
         query.statement.clear_bindings();
         self.progress.count_rows(query.rows);
         let ended = match query.undo_point.take() {
@@ -540,7 +553,11 @@ impl DatabaseConnection {
     }
 
     /// Ends the savepoint of a statement that was reset.
-    fn end_undo_point(&mut self, undo_point: UndoPoint, ending: Ending) -> Result<(), Failure> {
+    fn end_undo_point(
+        &mut self,
+        undo_point: StatementSavepoint,
+        ending: StatementEnding,
+    ) -> Result<(), RequestFailure> {
         let sqlite = self.sqlite()?;
         self.budget.end_call(|| undo_point.end(sqlite, ending)).map_err(|failed| {
             if failed.is_fatal {
@@ -552,13 +569,13 @@ impl DatabaseConnection {
 
     /// Returns a prepared statement to its slot after an execution. The slot is gone if the SQLite connection
     /// had to be closed meanwhile.
-    fn put_back(&mut self, slot: usize, statement: Statement) {
+    fn put_back(&mut self, slot: usize, statement: SqliteStatement) {
         if let Some(slot) = self.statements.get_mut(slot) {
             *slot = Some(statement);
         }
     }
 
-    async fn finish(&mut self, outcome: Result<(), Failure>) -> Result<ExecResult, Failure> {
+    async fn finish(&mut self, outcome: Result<(), RequestFailure>) -> Result<ExecResult, RequestFailure> {
         let result = self.sqlite().map(|sqlite| ExecResult {
             last_insert_id: sqlite.last_insert_rowid(),
             rows_affected: sqlite.changes(),
@@ -569,7 +586,9 @@ impl DatabaseConnection {
             Ok(()) => result,
             // The client would retry the whole request, but earlier statements of the request may have been
             // committed. So report an unknown outcome instead.
-            Err(failure) if wrote && self.is_for_next_leader(&failure) => Err(Refused::LeadershipLost.into()),
+            Err(failure) if wrote && self.is_for_next_leader(&failure) => {
+                Err(RequestRefusal::LeadershipLost.into())
+            }
             Err(failure) => Err(self.explain(failure)),
         }
     }
@@ -577,13 +596,13 @@ impl DatabaseConnection {
     /// Replaces an error of SQLite with an error that names the real cause, if the connection knows that
     /// cause. For example, if a statement was interrupted because the leadership ended, the client gets
     /// `NotLeader`, so that it retries the statement on the new leader.
-    pub fn explain(&self, failure: Failure) -> Failure {
+    pub fn explain(&self, failure: RequestFailure) -> RequestFailure {
         let lost_view = self.sqlite.as_ref().is_some_and(|sqlite| sqlite.take_lost_view());
         match failure.code {
             // SQLite also calls the progress hook after a commit, so an interrupted statement may have
             // committed. The client must not retry the statement.
-            INTERRUPT if self.request.has_outrun_order => Refused::LeadershipLost.into(),
-            INTERRUPT if self.budget.leadership_ended() => Refused::NotLeader.into(),
+            INTERRUPT if self.request.committed_despite_end_request => RequestRefusal::LeadershipLost.into(),
+            INTERRUPT if self.budget.leadership_ended() => RequestRefusal::NotLeader.into(),
             INTERRUPT if self.budget.was_refused() => failure::TOO_MANY_STATEMENTS.into(),
             code if lost_view && code == failure::VIEW_LOST.code => failure::VIEW_LOST.into(),
             _ => self.name_limit(failure),
@@ -591,7 +610,7 @@ impl DatabaseConnection {
     }
 
     /// Whether the client will retry the whole request on another server after this error.
-    fn is_for_next_leader(&self, failure: &Failure) -> bool {
+    fn is_for_next_leader(&self, failure: &RequestFailure) -> bool {
         failure.code == failure::CODE_NOT_LEADER
             || failure.code == INTERRUPT && self.budget.leadership_ended()
     }
@@ -600,16 +619,16 @@ impl DatabaseConnection {
     /// that follows the statement in the request.
     async fn exec_statement(
         &mut self,
-        statement: &mut Statement,
-        params: &mut Params,
+        statement: &mut SqliteStatement,
+        params: &mut WireParams,
         tail: &[u8],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), RequestFailure> {
         bind(statement, params)?;
         if !self.begins_locally(statement) {
             self.enter(statement.writes()).await?;
         }
         let earlier_changes = self.sqlite()?.total_changes();
-        let outcome = match UndoPoint::is_needed(statement) {
+        let outcome = match StatementSavepoint::is_needed(statement) {
             true => self.step_with_undo_point(statement),
             false => self.step_to_done(statement),
         };
@@ -622,39 +641,39 @@ impl DatabaseConnection {
 
     /// Executes a statement inside a savepoint. EXEC fails if its statement returns a row, as
     /// `INSERT ... RETURNING` does, and the savepoint ensures that the failed request changes nothing.
-    fn step_with_undo_point(&mut self, statement: &mut Statement) -> Result<(), Failure> {
+    fn step_with_undo_point(&mut self, statement: &mut SqliteStatement) -> Result<(), RequestFailure> {
         let sqlite = self.sqlite()?;
-        let undo_point = self.budget.call(|| UndoPoint::begin(sqlite, statement))??;
+        let undo_point = self.budget.call(|| StatementSavepoint::begin(sqlite, statement))??;
         let outcome = self.step_to_done(statement);
         let ending = match &outcome {
-            Ok(()) => Ending::Keep,
-            Err(failure) if *failure == failure::ROWS_YIELDED.into() => Ending::Undo,
-            Err(_) => Ending::Failed,
+            Ok(()) => StatementEnding::Keep,
+            Err(failure) if *failure == failure::ROWS_YIELDED.into() => StatementEnding::Undo,
+            Err(_) => StatementEnding::Failed,
         };
         let ended = self.end_undo_point(undo_point, ending);
         outcome.and(ended)
     }
 
-    fn step_to_done(&self, statement: &mut Statement) -> Result<(), Failure> {
+    fn step_to_done(&self, statement: &mut SqliteStatement) -> Result<(), RequestFailure> {
         let stepped = self.budget.call(|| {
             let stepped = statement.step();
             statement.reset();
             stepped
         })?;
         match stepped? {
-            Step::Done => Ok(()),
+            SqliteStep::Done => Ok(()),
             // Many applications start with `PRAGMA journal_mode = WAL`, and most drivers discard the row that
             // it returns.
-            Step::Row if statement.asks_for_wal() => Ok(()),
-            Step::Row => Err(failure::ROWS_YIELDED.into()),
+            SqliteStep::Row if statement.asks_for_wal() => Ok(()),
+            SqliteStep::Row => Err(failure::ROWS_YIELDED.into()),
         }
     }
 
     /// Prepares the connection to execute a statement. If the statement `writes`, waits for the write lane
     /// and switches to the speculative view, unless the connection still holds the lane from an earlier
     /// statement. Otherwise confirms that the committed view may be read.
-    async fn enter(&mut self, writes: bool) -> Result<(), Failure> {
-        if self.transaction.is_ordered_to_end() {
+    async fn enter(&mut self, writes: bool) -> Result<(), RequestFailure> {
+        if self.transaction.is_end_requested() {
             return Err(failure::ENDED_BY_OPERATOR.into());
         }
         if let Some(lane) = &self.lane {
@@ -668,7 +687,7 @@ impl DatabaseConnection {
         let database = self.database.clone();
         let lane = self.wait_for_lane().await?;
         let base = database.proposed();
-        let upgrade = self.sqlite()?.transaction_state() == TransactionState::Read;
+        let upgrade = self.sqlite()?.transaction_state() == SqliteTransactionState::Read;
         // A transaction that has already read the committed view cannot change its view. It may write only
         // when both views are equal, that is, when all earlier transactions are published.
         let may_write = || !database.has_backlog() && (!upgrade || database.published() == base);
@@ -680,14 +699,14 @@ impl DatabaseConnection {
         // Together, these two checks ensure that a connection's transactions are accepted only during the
         // leadership in which the connection was opened.
         if database.void_count() != self.void_count || self.budget.leadership_ended() {
-            return Err(Refused::NotLeader.into());
+            return Err(RequestRefusal::NotLeader.into());
         }
         lane.resume();
         self.lane = Some(lane);
         self.lane_since = Instant::now();
         self.lane_time = self.progress.hold_write_lock(self.lane_since);
         self.transaction.begin();
-        self.progress.enter(Stage::Execution);
+        self.progress.enter(RequestStage::Execution);
         self.budget.restart();
         self.budget.set_urgent(true);
         if upgrade {
@@ -704,12 +723,12 @@ impl DatabaseConnection {
     /// every commit that was ever acknowledged to a client, so this confirms the leadership unless the leader
     /// lease is valid. Inside a read transaction nothing is confirmed, because the transaction already has
     /// its snapshot.
-    async fn confirm_read(&mut self) -> Result<(), Failure> {
+    async fn confirm_read(&mut self) -> Result<(), RequestFailure> {
         self.show_committed()?;
         if self.database.vfs.has(DatabaseDefect::ReadUnconfirmed) {
             return Ok(());
         }
-        let begins = self.sqlite()?.transaction_state() == TransactionState::None;
+        let begins = self.sqlite()?.transaction_state() == SqliteTransactionState::None;
         let must_confirm = begins && !self.request.is_confirmed;
         if must_confirm && self.local.is_some() {
             self.confirm_local().await?;
@@ -723,14 +742,14 @@ impl DatabaseConnection {
     fn begin_prepared(&mut self, id: u32) {
         let now = Instant::now();
         let text = match self.texts.get_mut(id as usize) {
-            Some(PreparedText { shown, totals: Some(totals), .. }) => Text::Prepared(shown, totals),
-            _ => Text::Uncounted(b""),
+            Some(PreparedText { shown, totals: Some(totals), .. }) => RequestText::Prepared(shown, totals),
+            _ => RequestText::Uncounted(b""),
         };
         self.progress.begin(text, now);
         self.restart(now);
     }
 
-    fn begin_request(&mut self, text: Text<'_>) {
+    fn begin_request(&mut self, text: RequestText<'_>) {
         let now = Instant::now();
         self.progress.begin(text, now);
         self.restart(now);
@@ -742,9 +761,9 @@ impl DatabaseConnection {
         self.budget.set_takes_long(false);
     }
 
-    async fn confirm(&mut self) -> Result<(), Failure> {
+    async fn confirm(&mut self) -> Result<(), RequestFailure> {
         self.budget.suspend();
-        let stage = self.progress.enter(Stage::Leadership);
+        let stage = self.progress.enter(RequestStage::Leadership);
         self.resources.confirm_read().await?;
         self.request.is_confirmed = true;
         self.progress.enter(stage);
@@ -754,21 +773,21 @@ impl DatabaseConnection {
 
     /// Releases the write lane after the last statement of a request, unless a write transaction is open.
     /// Then waits until the state on which the reply depends is committed and published.
-    async fn leave(&mut self) -> Result<(), Failure> {
+    async fn leave(&mut self) -> Result<(), RequestFailure> {
         let mut reads = false;
         if self.lane.is_some() {
             let state = self.sqlite.as_ref().map(|sqlite| sqlite.transaction_state());
-            if state != Some(TransactionState::Write) {
+            if state != Some(SqliteTransactionState::Write) {
                 // Outside of a transaction, the connection simply stays in the speculative view.
                 // `show_committed` switches the view before the next read.
                 if let Some(sqlite) = &self.sqlite {
                     sqlite.revoke_permit();
-                    reads = state == Some(TransactionState::Read) && sqlite.view() == View::Speculative;
+                    reads = state == Some(SqliteTransactionState::Read) && sqlite.view() == View::Speculative;
                 }
                 self.pass_lane();
             }
         }
-        let settled = self.settle().await;
+        let settled = self.wait_for_reply_conditions().await;
         // The client of an open transaction cannot send its next request before it has this reply. So the
         // client's pause, which makes other writers give up, starts only after the wait.
         if let Some(lane) = &self.lane {
@@ -784,7 +803,7 @@ impl DatabaseConnection {
     /// changes nothing, such as `CREATE TABLE IF NOT EXISTS`. The client may leave the transaction open
     /// indefinitely. In the speculative view, the transaction would block checkpoints, and would keep this
     /// node from following another leader.
-    fn leave_speculative_view(&mut self, settled: Result<(), Failure>) -> Result<(), Failure> {
+    fn leave_speculative_view(&mut self, settled: Result<(), RequestFailure>) -> Result<(), RequestFailure> {
         let left = settled.and_then(|()| Ok(self.sqlite()?.continue_committed()?));
         if left.is_err() {
             // The transaction sees data that may never be committed, so it must not read again.
@@ -804,10 +823,10 @@ impl DatabaseConnection {
 
     /// Switches to the committed view, unless the connection holds the write lane or SQLite has a transaction
     /// open. Must be called before every read, including a read of the schema.
-    fn show_committed(&mut self) -> Result<(), Failure> {
+    fn show_committed(&mut self) -> Result<(), RequestFailure> {
         let sqlite = self.sqlite()?;
         let keeps = self.lane.is_some() || sqlite.view() == View::Committed;
-        if keeps || sqlite.transaction_state() != TransactionState::None {
+        if keeps || sqlite.transaction_state() != SqliteTransactionState::None {
             return Ok(());
         }
         if let Err(error) = sqlite.set_view(View::Committed) {
@@ -822,8 +841,8 @@ impl DatabaseConnection {
     /// not committed, the end request stays in force. The client may still send statements that were meant
     /// for the transaction, and these must fail.
     fn finish_transaction(&mut self, has_committed: bool) {
-        if has_committed || !self.transaction.is_ordered_to_end() {
-            self.request.has_outrun_order |= self.transaction.finish().is_some();
+        if has_committed || !self.transaction.is_end_requested() {
+            self.request.committed_despite_end_request |= self.transaction.finish().is_some();
         }
     }
 
@@ -837,44 +856,47 @@ impl DatabaseConnection {
         self.lane_time = None;
     }
 
-    /// Waits until all [`AnswerConditions`] hold: the state on which the reply depends is committed and
+    /// Waits until all [`ReplyConditions`] hold: the state on which the reply depends is committed and
     /// published.
-    async fn settle(&mut self) -> Result<(), Failure> {
+    async fn wait_for_reply_conditions(&mut self) -> Result<(), RequestFailure> {
         self.budget.suspend();
         let conditions = std::mem::take(&mut self.conditions);
         let Some(own) = conditions.own else {
             if conditions.is_void {
-                let refused =
-                    if self.request.has_committed { Refused::LeadershipLost } else { Refused::NotLeader };
+                let refused = if self.request.has_committed {
+                    RequestRefusal::LeadershipLost
+                } else {
+                    RequestRefusal::NotLeader
+                };
                 return Err(refused.into());
             }
             self.conditions = conditions;
-            return self.settle_base().await;
+            return self.wait_for_base().await;
         };
-        self.progress.enter(Stage::Commit);
-        let outcome = own.await.unwrap_or(Err(Refused::LeadershipLost));
-        self.progress.enter(Stage::Execution);
+        self.progress.enter(RequestStage::Commit);
+        let outcome = own.await.unwrap_or(Err(RequestRefusal::LeadershipLost));
+        self.progress.enter(RequestStage::Execution);
         match outcome {
-            Ok(()) if conditions.is_void => Err(Refused::LeadershipLost.into()),
+            Ok(()) if conditions.is_void => Err(RequestRefusal::LeadershipLost.into()),
             Ok(()) => Ok(()),
             // An earlier transaction of the same request may have been committed, so the client must not
             // retry.
-            Err(Refused::NotLeader) if conditions.proposals > 1 || self.request.has_committed => {
-                Err(Refused::LeadershipLost.into())
+            Err(RequestRefusal::NotLeader) if conditions.proposals > 1 || self.request.has_committed => {
+                Err(RequestRefusal::LeadershipLost.into())
             }
             Err(refused) => Err(refused.into()),
         }
     }
 
-    async fn settle_base(&mut self) -> Result<(), Failure> {
+    async fn wait_for_base(&mut self) -> Result<(), RequestFailure> {
         if self.database.vfs.has(DatabaseDefect::AnswerIgnoresBase) {
-            self.conditions = AnswerConditions::default();
+            self.conditions = ReplyConditions::default();
         }
         if let Some(base) = self.conditions.base.take() {
-            self.progress.enter(Stage::Commit);
+            self.progress.enter(RequestStage::Commit);
             self.resources.group.end();
             self.database.wait_published(self.void_count, |published| published >= base).await?;
-            self.progress.enter(Stage::Execution);
+            self.progress.enter(RequestStage::Execution);
         }
         // An error, or a write that changed no rows, also reveals something about the database. Such a reply
         // needs the same confirmation as a read.
@@ -884,7 +906,7 @@ impl DatabaseConnection {
         Ok(())
     }
 
-    fn take_statement(&mut self, id: u32) -> Result<Statement, Failure> {
+    fn take_statement(&mut self, id: u32) -> Result<SqliteStatement, RequestFailure> {
         let slot = self.statements.get_mut(id as usize);
         slot.and_then(Option::take).ok_or_else(|| failure::NO_STATEMENT.into())
     }
@@ -893,29 +915,31 @@ impl DatabaseConnection {
 /// Refuses database names that have a special meaning to C dqlite: the names of SQLite's private databases,
 /// and names that look like the WAL or journal of another database. Such a name in the log would stop all C
 /// dqlite servers of the cluster.
-pub(super) fn check_name(name: &[u8]) -> Result<(), Failure> {
+pub(super) fn check_name(name: &[u8]) -> Result<(), RequestFailure> {
     let reserved = name.is_empty() || name == b":memory:";
     if reserved || name.ends_with(b"-wal") || name.ends_with(b"-journal") {
         let text = format!("database name '{}' is reserved: choose another", String::from_utf8_lossy(name));
-        return Err(Failure { code: CANTOPEN, text: text.into() });
+        return Err(RequestFailure { code: CANTOPEN, text: text.into() });
     }
     Ok(())
 }
 
 /// Binds the next parameters of the list to a statement. If the list is too short, the remaining parameters
 /// are NULL.
-fn bind(statement: &mut Statement, params: &mut Params) -> Result<(), Failure> {
+fn bind(statement: &mut SqliteStatement, params: &mut WireParams) -> Result<(), RequestFailure> {
     statement.clear_bindings();
     for (number, value) in (1..=statement.parameter_count()).zip(params) {
         let value = value.map_err(|_| failure::BIND_PARAMETERS)?;
         let bound = match &value {
-            Value::Integer(n) => statement.bind(number, sqlite::Value::Integer(*n)),
-            Value::Float(x) => statement.bind(number, sqlite::Value::Real(*x)),
-            Value::Text(text) | Value::Iso8601(text) => statement.bind(number, sqlite::Value::Text(text)),
-            Value::Blob(blob) => statement.bind(number, sqlite::Value::Blob(blob)),
-            Value::Null => statement.bind(number, sqlite::Value::Null),
-            Value::Boolean(n) => statement.bind(number, sqlite::Value::Integer(i64::from(*n != 0))),
-            Value::UnixTime(_) | Value::SizedText(_) | Value::NullBoolean => {
+            WireValue::Integer(n) => statement.bind(number, sqlite::SqliteValue::Integer(*n)),
+            WireValue::Float(x) => statement.bind(number, sqlite::SqliteValue::Real(*x)),
+            WireValue::Text(text) | WireValue::Iso8601(text) => {
+                statement.bind(number, sqlite::SqliteValue::Text(text))
+            }
+            WireValue::Blob(blob) => statement.bind(number, sqlite::SqliteValue::Blob(blob)),
+            WireValue::Null => statement.bind(number, sqlite::SqliteValue::Null),
+            WireValue::Boolean(n) => statement.bind(number, sqlite::SqliteValue::Integer(i64::from(*n != 0))),
+            WireValue::UnixTime(_) | WireValue::SizedText(_) | WireValue::NullBoolean => {
                 return Err(failure::BIND_PARAMETERS.into());
             }
         };

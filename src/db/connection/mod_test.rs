@@ -41,14 +41,14 @@ impl World {
     }
 
     async fn exec(&mut self, connection: &mut DatabaseConnection, sql: impl Into<Bytes>) {
-        let (done, ()) = tokio::join!(connection.exec_sql(sql.into(), Params::none()), self.commit());
+        let (done, ()) = tokio::join!(connection.exec_sql(sql.into(), WireParams::none()), self.commit());
         done.unwrap();
     }
 }
 
 /// Returns the frames of a response.
 async fn rows(connection: &mut DatabaseConnection, sql: &str) -> BytesMut {
-    let mut query = connection.query_sql(sql.as_bytes(), Params::none()).await.unwrap();
+    let mut query = connection.query_sql(sql.as_bytes(), WireParams::none()).await.unwrap();
     let mut out = BytesMut::new();
     assert!(matches!(query.fill(&mut out, &mut |_| true), Fill::Done));
     connection.end_query(query).await.unwrap();
@@ -69,7 +69,7 @@ async fn who_has_just_written_reads_nothing_that_others_have_not_committed() {
     world.exec(&mut one, "UPDATE t SET n = 2").await;
 
     let pending = "INSERT INTO t VALUES (3); CREATE TABLE more (n INTEGER)";
-    let insert = other.exec_sql(pending.into(), Params::none());
+    let insert = other.exec_sql(pending.into(), WireParams::none());
     tokio::pin!(insert);
     assert!(waits(insert.as_mut()).await, "it waits for its commit");
     assert_eq!(rows(&mut one, COUNT).await, counted);
@@ -96,7 +96,7 @@ async fn a_prepared_query_has_the_columns_of_the_current_schema() {
         ["INSERT INTO t VALUES (2)", "ALTER TABLE t RENAME n TO m", "ALTER TABLE t ADD done BOOLEAN"]
     {
         world.exec(&mut one, change).await;
-        let mut query = other.query(prepared.id, Params::none()).await.unwrap();
+        let mut query = other.query(prepared.id, WireParams::none()).await.unwrap();
         let mut out = BytesMut::new();
         assert!(matches!(query.fill(&mut out, &mut |_| true), Fill::Done));
         other.end_query(query).await.unwrap();
@@ -132,8 +132,8 @@ async fn a_statement_that_takes_long_to_compile_waits_for_its_place_and_delays_n
     for attempt in ["text", "prepared"] {
         let compiles = async {
             let query = match attempt {
-                "text" => other.query_sql(b"SELECT x FROM v0", Params::none()).await,
-                _ => other.query(prepared.id, Params::none()).await,
+                "text" => other.query_sql(b"SELECT x FROM v0", WireParams::none()).await,
+                _ => other.query(prepared.id, WireParams::none()).await,
             };
             let mut query = query.unwrap();
             assert!(matches!(query.fill(&mut BytesMut::new(), &mut |_| true), Fill::Done));
@@ -165,7 +165,7 @@ async fn a_statement_that_was_compiled_again_frees_its_place_when_it_executes() 
         std::iter::from_fn(take).collect::<Vec<_>>().len()
     };
     let before = free_places();
-    let mut insert = pin!(session.exec(prepared.id, Params::none()));
+    let mut insert = pin!(session.exec(prepared.id, WireParams::none()));
     assert!(waits(insert.as_mut()).await, "the statement waits for its commit");
     assert_eq!(free_places(), before);
 }
@@ -179,12 +179,12 @@ async fn a_transaction_after_a_change_of_the_schema_reads_nothing_that_is_not_co
     let count = reader.prepare(COUNT.as_bytes(), false).await.unwrap();
     let insert = writer.prepare(b"INSERT INTO t VALUES (1)", false).await.unwrap();
     let committed = rows(&mut reader, COUNT).await;
-    let mut begin = Box::pin(reader.exec_sql("CREATE TABLE more (n); BEGIN".into(), Params::none()));
-    let mut insert = pin!(writer.exec(insert.id, Params::none()));
+    let mut begin = Box::pin(reader.exec_sql("CREATE TABLE more (n); BEGIN".into(), WireParams::none()));
+    let mut insert = pin!(writer.exec(insert.id, WireParams::none()));
     assert!(waits(begin.as_mut()).await && waits(insert.as_mut()).await);
     world.commit().await;
     begin.await.unwrap();
-    let mut query = reader.query(count.id, Params::none()).await.unwrap();
+    let mut query = reader.query(count.id, WireParams::none()).await.unwrap();
     let mut out = BytesMut::new();
     assert!(matches!(query.fill(&mut out, &mut |_| true), Fill::Done));
     assert_eq!(out, committed);
@@ -195,12 +195,12 @@ async fn a_change_of_the_schema_does_not_fix_the_state_of_a_deferred_transaction
     let mut world = World::new();
     let mut one = world.open();
     let mut other = world.open();
-    one.exec_sql("BEGIN".into(), Params::none()).await.unwrap();
+    one.exec_sql("BEGIN".into(), WireParams::none()).await.unwrap();
     world.exec(&mut other, "CREATE TABLE t (n)").await;
     one.prepare(b"SELECT 1", false).await.unwrap();
     assert_eq!(one.definitions.0, one.database.vfs.schema_version(), "long compilations must be recognised");
     world.exec(&mut other, "INSERT INTO t VALUES (1)").await;
-    one.exec_sql("INSERT INTO t VALUES (2)".into(), Params::none()).await.unwrap();
+    one.exec_sql("INSERT INTO t VALUES (2)".into(), WireParams::none()).await.unwrap();
 }
 
 const COUNT: &str = "SELECT count(*) FROM t";
@@ -263,8 +263,8 @@ impl Leader {
 fn exec<'a>(
     session: &'a mut DatabaseConnection,
     sql: &str,
-) -> impl Future<Output = Result<ExecResult, Failure>> + 'a {
-    session.exec_sql(Bytes::copy_from_slice(sql.as_bytes()), Params::none())
+) -> impl Future<Output = Result<ExecResult, RequestFailure>> + 'a {
+    session.exec_sql(Bytes::copy_from_slice(sql.as_bytes()), WireParams::none())
 }
 
 fn poll<T>(future: Pin<&mut impl Future<Output = T>>) -> Poll<T> {
@@ -272,7 +272,11 @@ fn poll<T>(future: Pin<&mut impl Future<Output = T>>) -> Poll<T> {
 }
 
 /// Executes SQL that writes, and commits it.
-fn write(leader: &mut Leader, session: &mut DatabaseConnection, sql: &str) -> Result<ExecResult, Failure> {
+fn write(
+    leader: &mut Leader,
+    session: &mut DatabaseConnection,
+    sql: &str,
+) -> Result<ExecResult, RequestFailure> {
     let mut written = pin!(exec(session, sql));
     assert!(poll(written.as_mut()).is_pending());
     leader.commit();
@@ -323,7 +327,9 @@ fn a_transaction_that_is_dropped_before_it_is_proposed_is_not_acknowledged() {
         }
         leader.database().void_speculation();
         session.propose(|| Receipt::DONE);
-        let Poll::Ready(Err(failure)) = poll(pin!(session.settle())) else { panic!("nothing has it") };
+        let Poll::Ready(Err(failure)) = poll(pin!(session.wait_for_reply_conditions())) else {
+            panic!("nothing has it")
+        };
         assert_eq!(failure.code, code);
     }
 }
@@ -339,8 +345,8 @@ fn an_error_on_a_base_that_is_dropped_is_not_what_the_client_is_told() {
     assert!(poll(again.as_mut()).is_pending(), "the error depends on what is not committed");
     let Ok(SessionRequest::Propose(lost)) = leader.queue.try_recv() else { panic!("nothing was proposed") };
     leader.database().void_speculation();
-    lost.done.send(Err(Refused::LeadershipLost)).unwrap();
-    let answer = |polled: Poll<Result<ExecResult, Failure>>| match polled {
+    lost.done.send(Err(RequestRefusal::LeadershipLost)).unwrap();
+    let answer = |polled: Poll<Result<ExecResult, RequestFailure>>| match polled {
         Poll::Ready(Err(failure)) => failure.code,
         other => panic!("{other:?}"),
     };
@@ -399,7 +405,9 @@ fn with_long_names(leader: &mut Leader) -> (DatabaseConnection, String) {
 }
 
 fn begin_query(session: &mut DatabaseConnection, sql: &str) -> Query {
-    let Poll::Ready(query) = poll(pin!(session.query_sql(sql.as_bytes(), Params::none()))) else { panic!() };
+    let Poll::Ready(query) = poll(pin!(session.query_sql(sql.as_bytes(), WireParams::none()))) else {
+        panic!()
+    };
     query.unwrap()
 }
 
@@ -531,16 +539,17 @@ async fn a_write_waits_for_the_commit_of_a_large_transaction_as_long_as_for_a_st
     let mut other = world.open();
     world.exec(&mut one, "CREATE TABLE t (n)").await;
     let sql = format!("INSERT INTO t VALUES (zeroblob({PIPELINE_BYTES_MAX}))");
-    let mut large = pin!(other.exec_sql(sql.into(), Params::none()));
+    let mut large = pin!(other.exec_sql(sql.into(), WireParams::none()));
     assert!(poll(large.as_mut()).is_pending());
 
     let small = "INSERT INTO t VALUES (1)";
     let begin = tokio::time::Instant::now();
-    let refused = tokio::time::timeout(Duration::from_secs(60), one.exec_sql(small.into(), Params::none()));
+    let refused =
+        tokio::time::timeout(Duration::from_secs(60), one.exec_sql(small.into(), WireParams::none()));
     assert_eq!(refused.await.unwrap().unwrap_err(), failure::LOCKED_BY_BACKLOG.into());
     assert_eq!(begin.elapsed().as_millis(), crate::db::lane::STALL_MS.into());
 
-    let mut again = pin!(one.exec_sql(small.into(), Params::none()));
+    let mut again = pin!(one.exec_sql(small.into(), WireParams::none()));
     assert!(poll(again.as_mut()).is_pending());
     world.commit().await;
     large.await.unwrap();

@@ -1,17 +1,17 @@
 //! Measures where the requests of a connection spend their time.
 //!
 //! An operator who sees a slow request needs to know whether it waits for other writers, for SQLite, for Raft
-//! or for its own client. So each connection records the [`Stage`] of its current request, and the time spent
-//! in each stage. The status table `dqlite_statements` shows this for the requests that are running. A
-//! finished request is added to the node's latency histograms, and each of its statements to the
+//! or for its own client. So each connection records the [`RequestStage`] of its current request, and the
+//! time spent in each stage. The status table `dqlite_statements` shows this for the requests that are
+//! running. A finished request is added to the node's latency histograms, and each of its statements to the
 //! [per-statement totals](super::totals). Slow requests are also reported one by one.
 //!
-//! Measuring must not slow requests down. Only the task that serves the connection writes its [`Progress`],
-//! so a change of stage costs one clock read and a few relaxed atomic operations. Other threads only read,
-//! and may see values from slightly different moments.
+//! Measuring must not slow requests down. Only the task that serves the connection writes its
+//! [`RequestProgress`], so a change of stage costs one clock read and a few relaxed atomic operations. Other
+//! threads only read, and may see values from slightly different moments.
 
 use super::shape::{SCANNED_SIZE_MAX, shape_of};
-use super::totals::{ClientName, Subject, Totals, TotalsTable, WriteLockTime};
+use super::totals::{ClientName, Totals, TotalsKey, TotalsTable, WriteLockTime};
 use crate::db::Timeouts;
 use crate::histogram::Histogram;
 use bytes::Bytes;
@@ -30,7 +30,7 @@ const RECENT_TEXTS: usize = 32;
 /// The activity of a request at a given moment. A request is always in exactly one stage, so its stage times
 /// add up to its duration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stage {
+pub enum RequestStage {
     /// The request waits for other writers of the database, before it may write.
     Lane,
     /// SQLite is working on the request, or is waiting for a processor.
@@ -43,19 +43,24 @@ pub enum Stage {
     Client,
 }
 
-impl Stage {
+impl RequestStage {
     /// All stages, in the order of their discriminants.
-    pub const ALL: [Stage; 5] =
-        [Stage::Lane, Stage::Execution, Stage::Leadership, Stage::Commit, Stage::Client];
+    pub const ALL: [RequestStage; 5] = [
+        RequestStage::Lane,
+        RequestStage::Execution,
+        RequestStage::Leadership,
+        RequestStage::Commit,
+        RequestStage::Client,
+    ];
 
     /// Returns the name of the stage in status tables and logs.
     pub fn name(self) -> &'static str {
         match self {
-            Stage::Lane => "lane",
-            Stage::Execution => "execution",
-            Stage::Leadership => "leadership",
-            Stage::Commit => "commit",
-            Stage::Client => "client",
+            RequestStage::Lane => "lane",
+            RequestStage::Execution => "execution",
+            RequestStage::Leadership => "leadership",
+            RequestStage::Commit => "commit",
+            RequestStage::Client => "client",
         }
     }
 }
@@ -65,9 +70,9 @@ impl Stage {
 pub struct Latency {
     /// The durations of requests that use a database, from their arrival to the reply.
     pub request: Histogram,
-    /// The time that those requests spent in each stage, indexed by [`Stage`]. A request counts only for the
-    /// stages that it entered.
-    pub stages: [Histogram; Stage::ALL.len()],
+    /// The time that those requests spent in each stage, indexed by [`RequestStage`]. A request counts only
+    /// for the stages that it entered.
+    pub stages: [Histogram; RequestStage::ALL.len()],
     /// The times from the execution of a transaction until a quorum has stored it.
     pub quorum: Histogram,
     /// The times needed to make a committed transaction visible to readers.
@@ -85,17 +90,17 @@ pub struct Latency {
 /// A callback that receives slow requests.
 pub type ReportSlow = Box<dyn Fn(RunningRequest) + Send + Sync>;
 
-/// The value of [`Progress::stage`] between two requests.
-const IDLE: usize = Stage::ALL.len();
+/// The value of [`RequestProgress::stage`] between two requests.
+const IDLE: usize = RequestStage::ALL.len();
 
 /// The stage and the timing of a connection's current request. The session writes it, and status tables read
 /// it.
-pub struct Progress {
+pub struct RequestProgress {
     database: Bytes,
     latency: Arc<Latency>,
     timeouts: Arc<Timeouts>,
     origin: Instant,
-    /// The discriminant of the current [`Stage`], or [`IDLE`].
+    /// The discriminant of the current [`RequestStage`], or [`IDLE`].
     stage: AtomicUsize,
     /// The start of the request. Like all points in time here, it is in nanoseconds after `origin`.
     begun_ns: AtomicU64,
@@ -103,16 +108,16 @@ pub struct Progress {
     entered_ns: AtomicU64,
     /// The time spent in each stage, without the current visit. 0 for a stage that the request has not been
     /// in.
-    spent_ns: [AtomicU64; Stage::ALL.len()],
+    spent_ns: [AtomicU64; RequestStage::ALL.len()],
     /// The numbers of rows and pages that the current statement has handled so far.
     rows: AtomicU64,
     pages: AtomicU64,
-    current: Mutex<Current>,
+    current: Mutex<CurrentStatement>,
 }
 
 /// The statement that is being executed, and the client that sent it.
 #[derive(Default)]
-struct Current {
+struct CurrentStatement {
     /// The start of the SQL text.
     sql: Vec<u8>,
     totals: Option<Arc<Totals>>,
@@ -128,7 +133,7 @@ struct Current {
 }
 
 /// Describes a request: which text operators see, and to which totals the request is added.
-pub enum Text<'a> {
+pub enum RequestText<'a> {
     /// SQL that is executed directly. Its totals are found by its normalized text.
     Sql(&'a [u8]),
     /// The shortened text of a prepared statement, and the totals that were looked up when it was prepared.
@@ -145,11 +150,11 @@ pub struct RunningRequest {
     /// The name of the database that the request uses.
     pub database: Bytes,
     /// The stage that the request is in.
-    pub stage: Stage,
+    pub stage: RequestStage,
     /// The time since the start of the request.
     pub running: Duration,
-    /// The time spent in each stage, in the order of [`Stage::ALL`].
-    pub spent: [Duration; Stage::ALL.len()],
+    /// The time spent in each stage, in the order of [`RequestStage::ALL`].
+    pub spent: [Duration; RequestStage::ALL.len()],
     /// The start of the SQL text. Empty if the node is configured to hide SQL from operators.
     pub sql: Vec<u8>,
     /// The client that sent the request.
@@ -161,10 +166,10 @@ pub fn shortened(sql: &[u8]) -> &[u8] {
     &sql[..sql.len().min(SQL_SHOWN_SIZE_MAX)]
 }
 
-impl Progress {
+impl RequestProgress {
     /// Creates the record for a connection to `database`. Finished requests are added to `latency`.
-    pub fn new(database: &Bytes, latency: Arc<Latency>, timeouts: Arc<Timeouts>) -> Progress {
-        Progress {
+    pub fn new(database: &Bytes, latency: Arc<Latency>, timeouts: Arc<Timeouts>) -> RequestProgress {
+        RequestProgress {
             // The name is copied, because a slice would keep the whole request in memory.
             database: Bytes::copy_from_slice(database),
             latency,
@@ -202,7 +207,12 @@ impl Progress {
         self.find_totals(&mut self.current.lock(), sql, shape_of)
     }
 
-    fn find_totals(&self, current: &mut Current, text: &[u8], shape: fn(&[u8]) -> Vec<u8>) -> Arc<Totals> {
+    fn find_totals(
+        &self,
+        current: &mut CurrentStatement,
+        text: &[u8],
+        shape: fn(&[u8]) -> Vec<u8>,
+    ) -> Arc<Totals> {
         let text = if self.timeouts.hides_sql() { b"" } else { text };
         let hash = XxHash3_64::oneshot(&text[..text.len().min(SCANNED_SIZE_MAX)]);
         current.recent.resize(RECENT_TEXTS, None);
@@ -218,7 +228,7 @@ impl Progress {
         let (_, totals) = match recent {
             Some(recent) if recent.0 == hash => recent,
             _ => {
-                let subject = Subject::new(&self.database, &current.client, shape.unwrap_or_default());
+                let subject = TotalsKey::new(&self.database, &current.client, shape.unwrap_or_default());
                 recent.insert((hash, self.latency.totals.of(Arc::new(subject))))
             }
         };
@@ -226,17 +236,17 @@ impl Progress {
         totals.clone()
     }
 
-    fn set_text(&self, current: &mut Current, text: Text<'_>) {
+    fn set_text(&self, current: &mut CurrentStatement, text: RequestText<'_>) {
         let (sql, totals) = match text {
-            Text::Sql(sql) => (sql, Some(self.find_totals(current, sql, shape_of))),
-            Text::Label(name) => {
+            RequestText::Sql(sql) => (sql, Some(self.find_totals(current, sql, shape_of))),
+            RequestText::Label(name) => {
                 (name.as_bytes(), Some(self.find_totals(current, name.as_bytes(), <[u8]>::to_vec)))
             }
-            Text::Prepared(sql, totals) => {
+            RequestText::Prepared(sql, totals) => {
                 self.latency.totals.refresh(totals);
                 (sql, Some(totals.clone()))
             }
-            Text::Uncounted(sql) => (sql, None),
+            RequestText::Uncounted(sql) => (sql, None),
         };
         current.totals = totals;
         current.sql.clear();
@@ -247,12 +257,12 @@ impl Progress {
 
     /// Records that the request continues with another statement, which is added to its own totals.
     pub fn continue_with(&self, sql: &[u8]) {
-        if let Some(stage) = Stage::ALL.get(self.stage.load(Relaxed)) {
+        if let Some(stage) = RequestStage::ALL.get(self.stage.load(Relaxed)) {
             self.end_stage(*stage, self.now_ns());
         }
         let mut current = self.current.lock();
         self.end_statement(&mut current);
-        self.set_text(&mut current, Text::Sql(sql));
+        self.set_text(&mut current, RequestText::Sql(sql));
     }
 
     /// Adds to the number of rows that the current statement has returned or changed.
@@ -277,11 +287,12 @@ impl Progress {
     }
 
     /// Adds the current statement to its totals. The time of its last stage must already be in `spent_ns`.
-    fn end_statement(&self, current: &mut Current) {
+    fn end_statement(&self, current: &mut CurrentStatement) {
         let Some(totals) = current.totals.take() else { return };
-        let spent_ns = |stage: Stage| self.spent_ns[stage as usize].load(Relaxed);
-        let all_ns = Stage::ALL.into_iter().map(spent_ns).sum::<u64>() - spent_ns(Stage::Client);
-        let execution_ns = spent_ns(Stage::Execution);
+        let spent_ns = |stage: RequestStage| self.spent_ns[stage as usize].load(Relaxed);
+        let all_ns =
+            RequestStage::ALL.into_iter().map(spent_ns).sum::<u64>() - spent_ns(RequestStage::Client);
+        let execution_ns = spent_ns(RequestStage::Execution);
         let earlier_ns = std::mem::replace(&mut current.counted_ns, (all_ns, execution_ns));
         totals.calls.fetch_add(1, Relaxed);
         totals.total_ns.fetch_add(all_ns - earlier_ns.0, Relaxed);
@@ -297,8 +308,8 @@ impl Progress {
         }
     }
 
-    /// Records that a request starts at `now`, in [`Stage::Execution`].
-    pub fn begin(&self, text: Text<'_>, now: Instant) {
+    /// Records that a request starts at `now`, in [`RequestStage::Execution`].
+    pub fn begin(&self, text: RequestText<'_>, now: Instant) {
         let mut current = self.current.lock();
         current.counted_ns = (0, 0);
         self.set_text(&mut current, text);
@@ -309,13 +320,13 @@ impl Progress {
         }
         self.begun_ns.store(now, Relaxed);
         self.entered_ns.store(now, Relaxed);
-        self.stage.store(Stage::Execution as usize, Relaxed);
+        self.stage.store(RequestStage::Execution as usize, Relaxed);
     }
 
     /// Switches the current request to `stage`, and returns the previous stage. Does nothing between
     /// requests.
-    pub fn enter(&self, stage: Stage) -> Stage {
-        let Some(before) = Stage::ALL.get(self.stage.load(Relaxed)) else { return stage };
+    pub fn enter(&self, stage: RequestStage) -> RequestStage {
+        let Some(before) = RequestStage::ALL.get(self.stage.load(Relaxed)) else { return stage };
         if *before != stage {
             self.end_stage(*before, self.now_ns());
             self.stage.store(stage as usize, Relaxed);
@@ -323,7 +334,7 @@ impl Progress {
         *before
     }
 
-    fn end_stage(&self, stage: Stage, now_ns: u64) {
+    fn end_stage(&self, stage: RequestStage, now_ns: u64) {
         let spent = &self.spent_ns[stage as usize];
         // Count at least 1 ns, because 0 means that the request was never in this stage.
         let took = now_ns.saturating_sub(self.entered_ns.load(Relaxed)).max(1);
@@ -334,7 +345,7 @@ impl Progress {
     /// Records that the reply is complete, or that there will be no reply, and adds the request to the
     /// statistics.
     pub fn end(&self) {
-        let Some(stage) = Stage::ALL.get(self.stage.load(Relaxed)) else { return };
+        let Some(stage) = RequestStage::ALL.get(self.stage.load(Relaxed)) else { return };
         let now = self.now_ns();
         self.end_stage(*stage, now);
         self.end_statement(&mut self.current.lock());
@@ -347,7 +358,7 @@ impl Progress {
             "a request has ended"
         );
         // A client that pauses while it reads rows does not make its request slow.
-        let client_ns = self.spent_ns[Stage::Client as usize].load(Relaxed);
+        let client_ns = self.spent_ns[RequestStage::Client as usize].load(Relaxed);
         if self.timeouts.is_slow(Duration::from_nanos(took_ns.saturating_sub(client_ns))) {
             self.report_slow();
         }
@@ -371,7 +382,7 @@ impl Progress {
     /// Returns a snapshot of the current request, or `None` between requests. The session keeps running
     /// meanwhile, so the fields may be from slightly different moments.
     pub fn running(&self) -> Option<RunningRequest> {
-        let stage = *Stage::ALL.get(self.stage.load(Relaxed))?;
+        let stage = *RequestStage::ALL.get(self.stage.load(Relaxed))?;
         let now = self.now_ns();
         let current = self.current.lock();
         let sql = current.sql.clone();
@@ -394,20 +405,20 @@ mod tests {
     #[test]
     fn the_stages_of_a_request_make_up_its_duration() {
         let latency = Arc::new(Latency::default());
-        let progress = Progress::new(&"test.db".into(), latency.clone(), Arc::default());
+        let progress = RequestProgress::new(&"test.db".into(), latency.clone(), Arc::default());
         assert_eq!(progress.running(), None);
-        progress.begin(Text::Sql(&[b'x'; 2 * SQL_SHOWN_SIZE_MAX]), Instant::now());
-        for stage in [Stage::Lane, Stage::Execution, Stage::Commit] {
+        progress.begin(RequestText::Sql(&[b'x'; 2 * SQL_SHOWN_SIZE_MAX]), Instant::now());
+        for stage in [RequestStage::Lane, RequestStage::Execution, RequestStage::Commit] {
             progress.enter(stage);
             std::thread::sleep(PAUSE);
         }
-        assert_eq!(progress.enter(Stage::Execution), Stage::Commit);
+        assert_eq!(progress.enter(RequestStage::Execution), RequestStage::Commit);
         let running = progress.running().unwrap();
-        assert_eq!((running.stage, running.sql.len()), (Stage::Execution, SQL_SHOWN_SIZE_MAX));
-        assert!(running.spent[Stage::Commit as usize] >= PAUSE && running.running >= 3 * PAUSE);
+        assert_eq!((running.stage, running.sql.len()), (RequestStage::Execution, SQL_SHOWN_SIZE_MAX));
+        assert!(running.spent[RequestStage::Commit as usize] >= PAUSE && running.running >= 3 * PAUSE);
         progress.end();
         progress.end();
-        assert_eq!((progress.running(), progress.enter(Stage::Client)), (None, Stage::Client));
+        assert_eq!((progress.running(), progress.enter(RequestStage::Client)), (None, RequestStage::Client));
         let request = latency.request.distribution();
         let stages = latency.stages.each_ref().map(Histogram::distribution);
         assert_eq!((request.count, stages.each_ref().map(|stage| stage.count)), (1, [1, 1, 0, 1, 0]));
@@ -418,17 +429,17 @@ mod tests {
     fn only_requests_that_reach_the_threshold_without_their_client_are_slow() {
         let latency = Arc::new(Latency::default());
         let timeouts = Arc::new(Timeouts::default());
-        let progress = Progress::new(&"test.db".into(), latency.clone(), timeouts.clone());
+        let progress = RequestProgress::new(&"test.db".into(), latency.clone(), timeouts.clone());
         let slow = |slow_ms, stage| {
             timeouts.set_slow_ms(slow_ms);
-            progress.begin(Text::Sql(b""), Instant::now());
+            progress.begin(RequestText::Sql(b""), Instant::now());
             progress.enter(stage);
             std::thread::sleep(PAUSE);
             progress.end();
             latency.slow.load(Relaxed)
         };
-        assert_eq!(slow(0, Stage::Commit), 0, "0 turns the report off");
-        assert_eq!(slow(60_000, Stage::Commit), 0);
-        assert_eq!(slow(1, Stage::Commit), 1);
+        assert_eq!(slow(0, RequestStage::Commit), 0, "0 turns the report off");
+        assert_eq!(slow(60_000, RequestStage::Commit), 0);
+        assert_eq!(slow(1, RequestStage::Commit), 1);
     }
 }

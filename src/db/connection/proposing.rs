@@ -12,12 +12,12 @@
 //! happened. [`crate::db::outcomes`] implements that lookup.
 
 use super::DatabaseConnection;
-use super::undo_point::Ending;
-use crate::db::outcomes::Registration;
-use crate::db::replication::command::{Additions, Mark};
-use crate::db::{Failure, Proposal};
-use crate::sqlite::{self, TransactionState};
-use crate::vfs::{Transaction, VfsConnection};
+use super::statement_savepoint::StatementEnding;
+use crate::db::outcomes::TrackedRegistration;
+use crate::db::replication::command::{Additions, CommitTag};
+use crate::db::{Proposal, RequestFailure};
+use crate::sqlite::{self, SqliteTransactionState};
+use crate::vfs::{ExecutedTransaction, VfsConnection};
 use crate::wire::outcome::{Receipt, Tracking};
 use crate::wire::result_code::CONSTRAINT;
 use crate::wire::rights::Rights;
@@ -30,7 +30,7 @@ pub(super) struct RequestIds {
     first: u64,
     /// The id of the current request.
     current: u64,
-    registration: Option<Arc<Registration>>,
+    registration: Option<Arc<TrackedRegistration>>,
 }
 
 impl DatabaseConnection {
@@ -81,26 +81,26 @@ impl DatabaseConnection {
         // One step may complete several transactions: `PRAGMA optimize` commits after each table.
         let mut next = self.database.vfs.take_transaction();
         let has_committed = next.is_some();
-        let writes = |sqlite: &VfsConnection| sqlite.transaction_state() == TransactionState::Write;
+        let writes = |sqlite: &VfsConnection| sqlite.transaction_state() == SqliteTransactionState::Write;
         if has_committed || !self.sqlite.as_ref().is_some_and(writes) {
             self.finish_transaction(has_committed);
         }
         while let Some(transaction) = next {
             next = self.database.vfs.take_transaction();
-            let mark = self.mark(|| if next.is_some() { Receipt::PART } else { code() });
+            let mark = self.commit_tag(|| if next.is_some() { Receipt::PART } else { code() });
             self.send_proposal(transaction, mark);
         }
         self.conditions.is_void |= self.database.void_count() != self.void_count;
     }
 
     /// Returns the id and the receipt of the current request, or `None` if the requests have no ids.
-    fn mark(&self, code: impl FnOnce() -> u16) -> Option<Mark> {
+    fn commit_tag(&self, code: impl FnOnce() -> u16) -> Option<CommitTag> {
         let id = self.ids.as_ref()?.current;
         let receipt = self.state().map_or(Receipt::NONE, |state| Receipt::new(state.counters, code()));
-        Some(Mark { id, receipt })
+        Some(CommitTag { id, receipt })
     }
 
-    fn send_proposal(&mut self, transaction: Transaction, mark: Option<Mark>) {
+    fn send_proposal(&mut self, transaction: ExecutedTransaction, mark: Option<CommitTag>) {
         let additions = Additions {
             id: mark.map_or(0, |mark| mark.id),
             receipt: mark.map(|mark| mark.receipt),
@@ -121,15 +121,15 @@ impl DatabaseConnection {
 
     /// If a transaction has failed because it exceeded one of our size limits, replaces SQLite's generic
     /// message with a message that names the limit and the remedy.
-    pub(super) fn name_limit(&self, failure: Failure) -> Failure {
+    pub(super) fn name_limit(&self, failure: RequestFailure) -> RequestFailure {
         let limit = self.sqlite.as_ref().and_then(VfsConnection::take_exceeded_limit);
-        limit.map(Failure::from).filter(|named| named.code == failure.code).unwrap_or(failure)
+        limit.map(RequestFailure::from).filter(|named| named.code == failure.code).unwrap_or(failure)
     }
 }
 
 /// Returns the result code for the receipt of a statement in EXEC or EXEC_SQL. `tail` is the SQL that follows
 /// the statement in the request.
-pub(super) fn code_of_exec(outcome: &Result<(), Failure>, tail: &[u8]) -> u16 {
+pub(super) fn code_of_exec(outcome: &Result<(), RequestFailure>, tail: &[u8]) -> u16 {
     match outcome {
         Ok(()) if sqlite::has_statement(tail) => Receipt::PART,
         Ok(()) => Receipt::DONE,
@@ -138,13 +138,13 @@ pub(super) fn code_of_exec(outcome: &Result<(), Failure>, tail: &[u8]) -> u16 {
 }
 
 /// Returns the result code for the receipt of a query that has written.
-pub(super) fn code_of_query(ending: Ending, has_columns: bool) -> u16 {
+pub(super) fn code_of_query(ending: StatementEnding, has_columns: bool) -> u16 {
     match ending {
-        Ending::Keep if has_columns => Receipt::ROWS,
-        Ending::Keep => Receipt::DONE,
+        StatementEnding::Keep if has_columns => Receipt::ROWS,
+        StatementEnding::Keep => Receipt::DONE,
         // A failed statement has something to commit only after a constraint violation with `OR FAIL`. After
         // other failures, SQLite keeps no changes.
-        Ending::Failed => CONSTRAINT as u16,
-        Ending::Undo => Receipt::PART,
+        StatementEnding::Failed => CONSTRAINT as u16,
+        StatementEnding::Undo => Receipt::PART,
     }
 }

@@ -8,61 +8,63 @@
 //! Besides SQLite's five value types, that encoding has types for dates and booleans. This module uses them
 //! for columns that are declared as DATE, DATETIME, TIMESTAMP or BOOLEAN.
 
-use super::undo_point::UndoPoint;
+use super::statement_savepoint::StatementSavepoint;
 use crate::config::{ANSWER_MEMORY_MAX, COLUMN_NAMES_SIZE_MAX, ROWS_CHUNK_SIZE};
-use crate::db::Failure;
+use crate::db::RequestFailure;
 use crate::db::fairness::budget::Budget;
-use crate::sqlite::{self, Run, Statement, Step};
+use crate::sqlite::{self, LockedStatement, SqliteStatement, SqliteStep};
 use crate::wire::failure;
 use crate::wire::rows::{RowsEnd, RowsFrame};
-use crate::wire::tuple::{Unfit, Value};
+use crate::wire::tuple::{Unfit, WireValue};
 use bytes::BytesMut;
 use std::sync::Arc;
 
 /// The declared type of a column, as far as it changes the encoding of the column's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Declared {
+enum DeclaredType {
     Date,
     Boolean,
     Other,
 }
 
-impl Declared {
-    fn of(decltype: Option<Vec<u8>>) -> Declared {
+impl DeclaredType {
+    fn of(decltype: Option<Vec<u8>>) -> DeclaredType {
         let is = |name: &str| decltype.as_ref().is_some_and(|d| d.eq_ignore_ascii_case(name.as_bytes()));
         if is("DATETIME") || is("DATE") || is("TIMESTAMP") {
-            Declared::Date
+            DeclaredType::Date
         } else if is("BOOLEAN") {
-            Declared::Boolean
+            DeclaredType::Boolean
         } else {
-            Declared::Other
+            DeclaredType::Other
         }
     }
 
     /// Converts a value of this column for the wire. A value that does not fit the declared type keeps its
     /// SQLite type, which is possible because each row encodes the types of its values.
-    fn value(self, value: sqlite::Value<'_>) -> Value<&[u8]> {
+    fn value(self, value: sqlite::SqliteValue<'_>) -> WireValue<&[u8]> {
         match (self, value) {
-            (Declared::Date, sqlite::Value::Integer(n)) => Value::UnixTime(n),
-            (Declared::Date, sqlite::Value::Text(text)) => Value::Iso8601(text),
-            (Declared::Date, sqlite::Value::Null) => Value::Iso8601(b""),
-            (Declared::Boolean, sqlite::Value::Integer(n)) => Value::Boolean(n),
-            (Declared::Boolean, sqlite::Value::Null) => Value::Boolean(0),
-            (_, sqlite::Value::Integer(n)) => Value::Integer(n),
-            (_, sqlite::Value::Real(x)) => Value::Float(x),
-            (_, sqlite::Value::Text(text)) => Value::Text(text),
-            (_, sqlite::Value::Blob(blob)) => Value::Blob(blob),
-            (_, sqlite::Value::Null) => Value::Null,
+            (DeclaredType::Date, sqlite::SqliteValue::Integer(n)) => WireValue::UnixTime(n),
+            (DeclaredType::Date, sqlite::SqliteValue::Text(text)) => WireValue::Iso8601(text),
+            (DeclaredType::Date, sqlite::SqliteValue::Null) => WireValue::Iso8601(b""),
+            (DeclaredType::Boolean, sqlite::SqliteValue::Integer(n)) => WireValue::Boolean(n),
+            (DeclaredType::Boolean, sqlite::SqliteValue::Null) => WireValue::Boolean(0),
+            (_, sqlite::SqliteValue::Integer(n)) => WireValue::Integer(n),
+            (_, sqlite::SqliteValue::Real(x)) => WireValue::Float(x),
+            (_, sqlite::SqliteValue::Text(text)) => WireValue::Text(text),
+            (_, sqlite::SqliteValue::Blob(blob)) => WireValue::Blob(blob),
+            (_, sqlite::SqliteValue::Null) => WireValue::Null,
         }
     }
 
-    /// Like [`Declared::value`], but preserves three things that C dqlite's protocol loses: the rest of a
+    /// Like [`DeclaredType::value`], but preserves three things that C dqlite's protocol loses: the rest of a
     /// text after a NUL, an empty text in a date column (which looks like NULL), and NULL in a BOOLEAN column
     /// (which looks like false).
-    fn exact_value(self, value: sqlite::Value<'_>) -> Value<&[u8]> {
+    fn exact_value(self, value: sqlite::SqliteValue<'_>) -> WireValue<&[u8]> {
         match (self, value) {
-            (_, sqlite::Value::Text(text)) if text.is_empty() || text.contains(&0) => Value::exact_text(text),
-            (Declared::Boolean, sqlite::Value::Null) => Value::NullBoolean,
+            (_, sqlite::SqliteValue::Text(text)) if text.is_empty() || text.contains(&0) => {
+                WireValue::exact_text(text)
+            }
+            (DeclaredType::Boolean, sqlite::SqliteValue::Null) => WireValue::NullBoolean,
             (_, value) => self.value(value),
         }
     }
@@ -71,16 +73,17 @@ impl Declared {
 /// The names and declared types of a statement's result columns. Asking SQLite for them costs as much as
 /// reading a row, so they are cached with a prepared statement.
 #[derive(Default)]
-pub struct Columns {
-    /// The value of [`Statement::recompilations`] for which the cached columns are valid.
+pub struct ResultColumns {
+    /// The value of [`SqliteStatement::recompilations`] for which the cached columns are valid.
     recompilations: Option<u32>,
     names: Vec<Vec<u8>>,
-    declared: Vec<Declared>,
+    declared: Vec<DeclaredType>,
 }
 
-impl Columns {
-    fn of(statement: &Statement) -> Result<Columns, Failure> {
-        let mut columns = Columns { recompilations: Some(statement.recompilations()), ..Columns::default() };
+impl ResultColumns {
+    fn of(statement: &SqliteStatement) -> Result<ResultColumns, RequestFailure> {
+        let mut columns =
+            ResultColumns { recompilations: Some(statement.recompilations()), ..ResultColumns::default() };
         let mut size = 0;
         for column in 0..statement.column_count() {
             let name = statement.column_name(column)?;
@@ -89,7 +92,7 @@ impl Columns {
                 return Err(failure::ROW_TOO_LARGE.into());
             }
             columns.names.push(name);
-            columns.declared.push(Declared::of(statement.column_decltype(column)?));
+            columns.declared.push(DeclaredType::of(statement.column_decltype(column)?));
         }
         Ok(columns)
     }
@@ -107,13 +110,13 @@ pub enum Fill {
     Part,
     /// The statement failed. The buffer contains all complete frames, and not the frame that was under
     /// construction.
-    Failed(Failure),
+    Failed(RequestFailure),
 }
 
 /// A running statement that returns rows.
 pub struct Query {
     /// The statement, with its parameters bound. Only [`Query::fill`] may step it.
-    pub statement: Statement,
+    pub statement: SqliteStatement,
     /// For a prepared statement, the slot of the connection to which the statement is returned when the query
     /// ends.
     pub slot: Option<usize>,
@@ -122,21 +125,21 @@ pub struct Query {
     /// Whether the client has asked for exact values, without the lossy conversions of C dqlite's protocol.
     pub is_exact: bool,
     /// The savepoint around the statement, if its writes may have to be undone.
-    pub undo_point: Option<UndoPoint>,
+    pub undo_point: Option<StatementSavepoint>,
     /// The columns of the result. Before the first step, these are the cached columns of an earlier
     /// execution.
-    pub columns: Columns,
+    pub columns: ResultColumns,
     /// The number of rows that were produced so far.
     pub rows: u64,
     /// The result of a step that was made ahead of the next frame, and whose row is not encoded yet. `None`
     /// before the first step.
-    stepped: Option<Step>,
+    stepped: Option<SqliteStep>,
     budget: Arc<Budget>,
 }
 
 impl Query {
     /// Creates a query. The statement's parameters must be bound before the first call of [`Query::fill`].
-    pub fn new(statement: Statement, slot: Option<usize>, budget: Arc<Budget>) -> Query {
+    pub fn new(statement: SqliteStatement, slot: Option<usize>, budget: Arc<Budget>) -> Query {
         let writes = statement.writes();
         Query {
             statement,
@@ -144,7 +147,7 @@ impl Query {
             writes,
             is_exact: false,
             undo_point: None,
-            columns: Columns::default(),
+            columns: ResultColumns::default(),
             rows: 0,
             stepped: None,
             budget,
@@ -173,7 +176,7 @@ impl Query {
                 // If there are no more rows, add the last frame at once. The query can then end before the
                 // client has read its rows.
                 Ok(RowsEnd::Part)
-                    if out.len() - begin >= ROWS_CHUNK_SIZE && self.stepped != Some(Step::Done) =>
+                    if out.len() - begin >= ROWS_CHUNK_SIZE && self.stepped != Some(SqliteStep::Done) =>
                 {
                     return Fill::Part;
                 }
@@ -183,7 +186,7 @@ impl Query {
         }
     }
 
-    fn fill_frame(&mut self, out: &mut BytesMut, fits: &mut Fits<'_>) -> Result<RowsEnd, Failure> {
+    fn fill_frame(&mut self, out: &mut BytesMut, fits: &mut Fits<'_>) -> Result<RowsEnd, RequestFailure> {
         // The columns are known only after the first step, because the schema may have changed since the
         // statement was compiled.
         let mut step = match self.stepped.take() {
@@ -194,8 +197,8 @@ impl Query {
         let mut run = self.statement.run();
         let end = loop {
             match step {
-                Step::Done => break Ok(RowsEnd::Done),
-                Step::Row => {
+                SqliteStep::Done => break Ok(RowsEnd::Done),
+                SqliteStep::Row => {
                     self.rows += 1;
                     if let Err(error) =
                         encode_row(&run, &self.columns.declared, self.is_exact, &mut frame, fits)
@@ -216,10 +219,10 @@ impl Query {
         self.close_frame(frame, end, out)
     }
 
-    fn first_step(&mut self) -> Result<Step, Failure> {
+    fn first_step(&mut self) -> Result<SqliteStep, RequestFailure> {
         let step = self.statement.step()?;
         if self.columns.recompilations != Some(self.statement.recompilations()) {
-            self.columns = Columns::of(&self.statement)?;
+            self.columns = ResultColumns::of(&self.statement)?;
         }
         Ok(step)
     }
@@ -229,7 +232,7 @@ impl Query {
         frame: RowsFrame,
         end: Result<RowsEnd, sqlite::Error>,
         out: &mut BytesMut,
-    ) -> Result<RowsEnd, Failure> {
+    ) -> Result<RowsEnd, RequestFailure> {
         let end = match end {
             Ok(end) => end,
             Err(error) => {
@@ -256,8 +259,8 @@ impl Query {
 }
 
 fn encode_row(
-    run: &Run<'_>,
-    declared: &[Declared],
+    run: &LockedStatement<'_>,
+    declared: &[DeclaredType],
     is_exact: bool,
     frame: &mut RowsFrame,
     fits: &mut Fits<'_>,
@@ -267,7 +270,7 @@ fn encode_row(
     // Many columns of a row can share one large value inside SQLite, so SQLite's heap limit does not bound
     // the size of the encoded row.
     let mut admit = |value| {
-        if let sqlite::Value::Text(bytes) | sqlite::Value::Blob(bytes) = value {
+        if let sqlite::SqliteValue::Text(bytes) | sqlite::SqliteValue::Blob(bytes) = value {
             size = size.saturating_add(bytes.len());
         }
         if size > ANSWER_MEMORY_MAX && !fits(size) {
@@ -279,7 +282,7 @@ fn encode_row(
         for (i, declared) in declared.iter().enumerate() {
             let value = run.value(i).and_then(&mut admit).unwrap_or_else(|error| {
                 outcome = Err(error);
-                sqlite::Value::Null
+                sqlite::SqliteValue::Null
             });
             row.push(if is_exact { declared.exact_value(value) } else { declared.value(value) });
         }

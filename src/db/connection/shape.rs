@@ -8,7 +8,7 @@
 //! length does not matter. For example, `SELECT a FROM t WHERE b IN (1, 2, 3) AND c =
 //! 'x'` has the shape `SELECT a FROM t WHERE b IN (?, ...) AND c = ?`.
 
-use crate::sql_tokens::{Token, is_one_of, next_token};
+use crate::sql_tokens::{SqlToken, is_one_of, next_token};
 
 /// How much of a SQL text is examined, in bytes.
 pub const SCANNED_SIZE_MAX: usize = 16 << 10;
@@ -25,7 +25,7 @@ const BEFORE_INTO: [&str; 6] = ["INSERT", "REPLACE", "IGNORE", "ABORT", "FAIL", 
 pub fn shape_of(sql: &[u8]) -> Vec<u8> {
     let mut shape = Vec::with_capacity(sql.len().min(SHAPE_SIZE_MAX));
     let mut rest = sql;
-    let mut names = Names::default();
+    let mut names = IdentifierDetector::default();
     while shape.len() < SHAPE_SIZE_MAX && sql.len() - rest.len() < SCANNED_SIZE_MAX {
         let before = rest;
         let Some(token) = next_token(&mut rest) else { return shape };
@@ -40,7 +40,7 @@ pub fn shape_of(sql: &[u8]) -> Vec<u8> {
                 push_value(&mut shape);
             }
             // Drop the `x` of a blob literal. The quoted part is the next token, and becomes `?`.
-            (Token::Word(b"x" | b"X"), [_, b'\'', ..]) => {}
+            (SqlToken::Word(b"x" | b"X"), [_, b'\'', ..]) => {}
             (_, [b'\'' | b'?' | b':' | b'@' | b'$', ..]) => push_value(&mut shape),
             (_, [b'"', ..]) if !is_name => push_value(&mut shape),
             (_, [b')', ..]) => close_row(&mut shape),
@@ -56,7 +56,7 @@ pub fn shape_of(sql: &[u8]) -> Vec<u8> {
 /// literal, which must not appear in a shape. So the word is kept only in positions where nothing but an
 /// identifier can stand.
 #[derive(Default)]
-struct Names<'a> {
+struct IdentifierDetector<'a> {
     /// The last two tokens, oldest first.
     earlier: [&'a [u8]; 2],
     /// Whether the current tokens are the table name or the column list of an INSERT.
@@ -64,7 +64,7 @@ struct Names<'a> {
     has_set: bool,
 }
 
-impl<'a> Names<'a> {
+impl<'a> IdentifierDetector<'a> {
     /// Consumes the next token, which is followed by the text `rest`. Returns whether the token is in double
     /// quotes and certainly an identifier.
     fn take(&mut self, token: &'a [u8], mut rest: &[u8]) -> bool {

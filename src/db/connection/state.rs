@@ -10,7 +10,7 @@
 //! of a connection, and shrinks the connection's page caches when memory is short.
 
 use super::DatabaseConnection;
-use crate::db::Failure;
+use crate::db::RequestFailure;
 use crate::wire::options::ConnectionState;
 use crate::wire::response::ExecResult;
 
@@ -32,14 +32,15 @@ impl DatabaseConnection {
     }
 
     /// Estimates the memory of the SQLite connection in bytes. See
-    /// [`crate::sqlite::Connection::estimate_memory`] for the arguments, and for when the result is `None`.
+    /// [`crate::sqlite::SqliteConnection::estimate_memory`] for the arguments, and for when the result is
+    /// `None`.
     pub fn estimate_memory(&self, heap_size: &mut u64, step: u64) -> Option<u64> {
         self.sqlite.as_ref()?.estimate_memory(heap_size, step)
     }
 
     /// Sets the value that `last_insert_rowid()` returns, so that a client can carry it over from an earlier
     /// connection.
-    pub fn set_last_insert_id(&self, id: i64) -> Result<(), Failure> {
+    pub fn set_last_insert_id(&self, id: i64) -> Result<(), RequestFailure> {
         self.sqlite()?.set_last_insert_rowid(id);
         Ok(())
     }

@@ -57,7 +57,7 @@ impl fmt::Display for ClientName {
 /// The key of one row. It contains no port or process id, so all connections and processes of a program on
 /// one machine share a row.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Subject {
+pub struct TotalsKey {
     /// The name of the database that the statement uses.
     pub database: Bytes,
     /// The name of the client program. Empty if the client has not reported one.
@@ -70,9 +70,9 @@ pub struct Subject {
     pub shape: Vec<u8>,
 }
 
-impl Subject {
-    pub(super) fn new(database: &Bytes, client: &ClientName, shape: Vec<u8>) -> Subject {
-        Subject {
+impl TotalsKey {
+    pub(super) fn new(database: &Bytes, client: &ClientName, shape: Vec<u8>) -> TotalsKey {
+        TotalsKey {
             database: database.clone(),
             program: client.program.map(|program| program.name().to_vec()).unwrap_or_default(),
             host: client.address.rsplit_once(':').map_or("", |(host, _)| host).into(),
@@ -86,7 +86,7 @@ impl Subject {
 #[derive(Debug)]
 pub struct Totals {
     /// The statement and the client program that this row describes.
-    pub subject: Arc<Subject>,
+    pub subject: Arc<TotalsKey>,
     /// The number of executions.
     pub calls: AtomicU64,
     /// The total time of the executions, without the time spent waiting for the client to read rows.
@@ -123,7 +123,7 @@ impl Drop for WriteLockTime {
 
 /// All rows of a node's statement statistics.
 #[derive(Default)]
-pub struct TotalsTable(Mutex<HashMap<Arc<Subject>, Kept>>);
+pub struct TotalsTable(Mutex<HashMap<Arc<TotalsKey>, Kept>>);
 
 struct Kept {
     totals: Arc<Totals>,
@@ -136,12 +136,12 @@ struct Kept {
 
 impl TotalsTable {
     /// Returns the row for `subject`. Creates the row with all counters at zero if it does not exist.
-    pub(super) fn of(&self, subject: Arc<Subject>) -> Arc<Totals> {
+    pub(super) fn of(&self, subject: Arc<TotalsKey>) -> Arc<Totals> {
         let mut all = self.0.lock();
         if all.len() >= TOTALS_MAX && !all.contains_key(&subject) {
             evict(&mut all);
         }
-        let new = |subject: &Arc<Subject>| {
+        let new = |subject: &Arc<TotalsKey>| {
             let totals = Arc::new(Totals {
                 subject: subject.clone(),
                 calls: AtomicU64::default(),
@@ -174,7 +174,7 @@ impl TotalsTable {
     }
 }
 
-fn evict(all: &mut HashMap<Arc<Subject>, Kept>) {
+fn evict(all: &mut HashMap<Arc<TotalsKey>, Kept>) {
     for kept in all.values_mut() {
         let time_ns =
             kept.totals.total_ns.load(Relaxed).wrapping_add(kept.totals.write_lock_ns.load(Relaxed));
@@ -197,7 +197,7 @@ mod tests {
     fn a_flood_of_statements_leaves_the_costly_ones_and_an_evicted_one_returns() {
         let table = TotalsTable::default();
         let run = |number: usize, ns| {
-            let subject = Subject::new(&"db".into(), &ClientName::default(), number.to_string().into());
+            let subject = TotalsKey::new(&"db".into(), &ClientName::default(), number.to_string().into());
             let totals = table.of(Arc::new(subject));
             totals.calls.fetch_add(1, Relaxed);
             totals.total_ns.fetch_add(ns, Relaxed);

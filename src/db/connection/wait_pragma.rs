@@ -22,13 +22,13 @@ use std::time::Duration;
 use super::DatabaseConnection;
 use crate::config::COMMIT_WAIT_MAX_MS;
 use crate::db::registry::ReplicatedDatabase;
-use crate::sql_tokens::{Token, next_token};
+use crate::sql_tokens::{SqlToken, next_token};
 use crate::sqlite::has_statement;
 use crate::wire::failure::{self, Failure};
 
 /// The placeholder statement that SQLite compiles when a client prepares the pragma, so that the pragma gets
 /// an id like any other prepared statement.
-pub(super) const STAND_IN: &[u8] = b"SELECT 0";
+pub(super) const PLACEHOLDER_SQL: &[u8] = b"SELECT 0";
 
 /// The arguments of `PRAGMA dqlite_wait`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl WaitPragma {
     /// `None` if the text starts with another statement.
     pub(super) fn first_in(sql: &[u8]) -> Option<Result<(WaitPragma, usize), Failure>> {
         let mut rest = sql;
-        let is = |token: Token, name: &str| token.name().eq_ignore_ascii_case(name.as_bytes());
+        let is = |token: SqlToken, name: &str| token.name().eq_ignore_ascii_case(name.as_bytes());
         let first = std::iter::from_fn(|| next_token(&mut rest)).find(|token| token.text() != b";")?;
         if !first.text().eq_ignore_ascii_case(b"PRAGMA") {
             return None;
@@ -61,9 +61,9 @@ impl WaitPragma {
         // The longest valid form has six more tokens. Taking seven is enough to detect a text that is too
         // long.
         let tokens = std::iter::from_fn(|| next_token(&mut rest)).take_while(|token| token.text() != b";");
-        let tokens: Vec<Token> = tokens.take(7).collect();
+        let tokens: Vec<SqlToken> = tokens.take(7).collect();
         let (is_of_main, name, arguments) = match &tokens[..] {
-            [schema, Token::Other(b"."), name, arguments @ ..] => (is(*schema, "main"), *name, arguments),
+            [schema, SqlToken::Other(b"."), name, arguments @ ..] => (is(*schema, "main"), *name, arguments),
             [name, arguments @ ..] => (true, *name, arguments),
             [] => return None,
         };
@@ -73,16 +73,17 @@ impl WaitPragma {
         let pragma = match arguments {
             _ if !is_of_main => None,
             [] => Some(WaitPragma { seen: None, limit: Duration::ZERO }),
-            [Token::Other(b"=" | b"=="), value] | [Token::Other(b"("), value, Token::Other(b")")] => {
-                WaitPragma::of_argument(*value)
-            }
+            [SqlToken::Other(b"=" | b"=="), value]
+            | [SqlToken::Other(b"("), value, SqlToken::Other(b")")] => WaitPragma::of_argument(*value),
             _ => None,
         };
         Some(pragma.map(|pragma| (pragma, sql.len() - rest.len())).ok_or(failure::WAIT_ARGUMENT))
     }
 
-    fn of_argument(argument: Token) -> Option<WaitPragma> {
-        if matches!(argument, Token::Other([open, .., close]) if open != close && [*open, *close] != *b"[]") {
+    fn of_argument(argument: SqlToken) -> Option<WaitPragma> {
+        if matches!(argument, SqlToken::Other([open, .., close])
+            if open != close && [*open, *close] != *b"[]")
+        {
             return None;
         }
         // `str::parse` would accept a leading plus sign.

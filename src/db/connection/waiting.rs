@@ -15,8 +15,8 @@
 
 use super::DatabaseConnection;
 use crate::db::lane::{Busy, LaneGuard, LaneRequest};
-use crate::db::writing::enter_lane;
-use crate::db::{Failure, Refused};
+use crate::db::write_admission::enter_lane;
+use crate::db::{RequestFailure, RequestRefusal};
 use crate::wire::failure;
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ impl DatabaseConnection {
 
     /// Waits for the write lane and returns its guard. Also checks that the node can still accept this
     /// connection's write.
-    pub(super) async fn wait_for_lane(&mut self) -> Result<LaneGuard, Failure> {
+    pub(super) async fn wait_for_lane(&mut self) -> Result<LaneGuard, RequestFailure> {
         let DatabaseConnection { resources, database, progress, budget, .. } = &*self;
         budget.suspend();
         let max_wait = self.max_wait;
@@ -47,10 +47,10 @@ impl DatabaseConnection {
             if budget.leadership_ended() {
                 // This node may be the leader again, but a connection from an earlier leadership must not
                 // write. The client has to open a new connection.
-                return Err(Refused::NotLeader.into());
+                return Err(RequestRefusal::NotLeader.into());
             }
             // The client may have given up during the wait.
-            if budget.must_end() { Err(Failure::interrupted()) } else { Ok(()) }
+            if budget.must_end() { Err(RequestFailure::interrupted()) } else { Ok(()) }
         };
         let entered = enter_lane(resources, database, progress, acquire, still_wanted).await?;
         self.void_count = entered.void_count;
@@ -64,7 +64,7 @@ impl DatabaseConnection {
         &mut self,
         lane: &LaneGuard,
         is_enough: impl Fn() -> bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), RequestFailure> {
         self.resources.group.end();
         loop {
             let before = self.database.published();

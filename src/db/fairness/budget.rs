@@ -19,10 +19,10 @@
 //! statements of a request share one budget. When that budget is used up, [`Budget::pause`] yields to other
 //! tasks between two statements.
 
-use super::turns::{CompilationPlace, Place, Stopped, TimeSlice, Turns, blocking_runtime};
+use super::turns::{CompilationPermit, Stopped, ThreadPermit, TimeSlice, Turns, blocking_runtime};
 use crate::config::{CLIENT_CHECK_INTERVAL_MS, STATEMENT_BUDGET_US, STATEMENT_STACK_SIZE};
 use crate::db::replication::leadership::Leadership;
-use crate::sqlite::Interrupter;
+use crate::sqlite::StatementInterrupter;
 use crate::wire::failure;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -87,16 +87,16 @@ pub struct Budget {
     /// The value of [`Leadership::current_period`] when the connection was opened.
     period: u64,
     watch: ClientWatch,
-    call: Mutex<Call>,
+    call: Mutex<SqliteCallState>,
     /// Interrupts the connection's statement from another thread. It is set once the SQLite connection is
     /// open.
-    pub interrupter: OnceLock<Interrupter>,
+    pub interrupter: OnceLock<StatementInterrupter>,
 }
 
 /// Whether a connection is inside a call to SQLite, for the [watchdog](super::watchdog). A call is `New`
 /// until the watchdog has found it once, and `Seen` after that.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Call {
+enum SqliteCallState {
     None,
     New,
     Seen,
@@ -112,9 +112,9 @@ struct BudgetState {
     /// The turn that a long statement holds while it runs.
     turn: Option<TimeSlice>,
     /// The permit of a long statement to occupy a thread.
-    place: Option<Place>,
+    place: Option<ThreadPermit>,
     /// The compilation permit of a prepared statement that SQLite will compile again in its first step.
-    compilation: CompilationPlace,
+    compilation: CompilationPermit,
     /// Whether the statement was interrupted because it could not get a thread of its own.
     refused: bool,
 }
@@ -155,7 +155,7 @@ impl Budget {
             takes_long: AtomicBool::new(false),
             period,
             watch,
-            call: Mutex::new(Call::None),
+            call: Mutex::new(SqliteCallState::None),
             interrupter: OnceLock::new(),
         }
     }
@@ -205,7 +205,7 @@ impl Budget {
     }
 
     /// Waits for a permit to run a slow compilation. Fails if the request must end.
-    pub async fn begin_compilation(&self) -> Result<CompilationPlace, Stopped> {
+    pub async fn begin_compilation(&self) -> Result<CompilationPermit, Stopped> {
         self.suspend();
         let place = self.turns.begin_compilation(|| self.must_end()).await;
         self.restart();
@@ -213,7 +213,7 @@ impl Budget {
     }
 
     /// Keeps a compilation permit until the statement starts to execute, or the request waits for something.
-    pub fn keep_while_compiling(&self, place: CompilationPlace) {
+    pub fn keep_while_compiling(&self, place: CompilationPermit) {
         self.state.lock().compilation = place;
     }
 
@@ -226,15 +226,15 @@ impl Budget {
         if takes_long || self.turns.reserve.is_in_use() {
             let mut state = self.state.lock();
             if state.place.is_none() {
-                state.place = self.turns.place();
+                state.place = self.turns.thread_permit();
             }
             if state.place.is_none() {
                 return Err(failure::TOO_MANY_STATEMENTS);
             }
         }
-        *self.call.lock() = Call::New;
+        *self.call.lock() = SqliteCallState::New;
         let result = self.turns.reserve.call(takes_long, call);
-        *self.call.lock() = Call::None;
+        *self.call.lock() = SqliteCallState::None;
         Ok(result)
     }
 
@@ -245,13 +245,13 @@ impl Budget {
         // socket while `must_end` inspects it, and the interrupt cannot hit a later call.
         let mut call = self.call.lock();
         match *call {
-            Call::New => *call = Call::Seen,
-            Call::Seen if self.must_end() => {
+            SqliteCallState::New => *call = SqliteCallState::Seen,
+            SqliteCallState::Seen if self.must_end() => {
                 if let Some(interrupter) = self.interrupter.get() {
                     interrupter.interrupt();
                 }
             }
-            Call::Seen | Call::None => {}
+            SqliteCallState::Seen | SqliteCallState::None => {}
         }
     }
 
@@ -311,7 +311,7 @@ impl Budget {
         state.next_hand_over = now + HAND_OVER_INTERVAL;
         let turn = state.turn.take();
         if state.place.is_none() {
-            state.place = self.turns.place();
+            state.place = self.turns.thread_permit();
         }
         state.refused = state.place.is_none();
         if state.refused {

@@ -12,8 +12,8 @@
 //! can be undone without privileges.
 //!
 //! The module watches only the calls that start while all regular worker threads of the node are stuck. Only
-//! in that state does [`super::reserve`] give every new call a thread of its own, so that stuck threads can
-//! pile up.
+//! in that state does [`super::spare_worker`] give every new call a thread of its own, so that stuck threads
+//! can pile up.
 //!
 //! Nothing is confined if the process runs under a seccomp filter. The filter might kill the process for
 //! calling `sched_setaffinity`, as systemd's `SystemCallFilter=~@resources` does.

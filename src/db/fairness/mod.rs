@@ -12,12 +12,12 @@
 //! Both rely on SQLite's progress callback. SQLite does not call it during a single slow bytecode
 //! instruction, or while it compiles a statement. Three more modules cover those cases:
 //!
-//! * [`reserve`] keeps a spare worker that takes over when all other workers are stuck.
+//! * [`spare_worker`] keeps a spare worker that takes over when all other workers are stuck.
 //! * `confinement` keeps stuck threads off one processor.
 //! * [`watchdog`] interrupts a stuck statement whose result nobody needs any more.
 
 pub mod budget;
 mod confinement;
-pub mod reserve;
+pub mod spare_worker;
 pub mod turns;
 pub mod watchdog;

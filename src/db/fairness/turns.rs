@@ -17,7 +17,7 @@
 //! a thread even while it waits for its turn. The second limits how many statements that are slow to compile
 //! are compiled at once, because SQLite cannot pause a compilation to pass a turn on.
 
-use super::reserve::Reserve;
+use super::spare_worker::Reserve;
 use crate::config::{CLIENT_CHECK_INTERVAL_MS, LONG_STATEMENTS_MAX};
 use crate::sqlite;
 use parking_lot::Mutex;
@@ -67,7 +67,7 @@ pub struct TimeSlice {
 }
 
 /// A permit for a long statement to occupy a thread. There are [`LONG_STATEMENTS_MAX`] permits.
-pub type Place = OwnedSemaphorePermit;
+pub type ThreadPermit = OwnedSemaphorePermit;
 
 impl Default for Turns {
     fn default() -> Turns {
@@ -102,7 +102,7 @@ impl Turns {
     }
 
     /// Returns a permit for a long statement to occupy a thread, or `None` if all permits are taken.
-    pub fn place(&self) -> Option<Place> {
+    pub fn thread_permit(&self) -> Option<ThreadPermit> {
         self.places.clone().try_acquire_owned().ok()
     }
 
@@ -157,7 +157,7 @@ impl Turns {
 
     /// Waits until a slow compilation may start. `stop` is called periodically, and the wait fails if it
     /// returns true.
-    pub async fn begin_compilation(&self, stop: impl Fn() -> bool) -> Result<CompilationPlace, Stopped> {
+    pub async fn begin_compilation(&self, stop: impl Fn() -> bool) -> Result<CompilationPermit, Stopped> {
         if let Ok(place) = self.compilations.clone().try_acquire_owned() {
             *self.compilation_began.lock() = Some(tokio::time::Instant::now());
             return Ok(Some(place));
@@ -196,7 +196,7 @@ impl Turns {
 
 /// The permit of a slow compilation. `None` if the compilation needs no permit, or starts without one because
 /// the previous compilation takes too long.
-pub type CompilationPlace = Option<OwnedSemaphorePermit>;
+pub type CompilationPermit = Option<OwnedSemaphorePermit>;
 
 /// Returns how often a waiting statement checks whether its client has left. The interval grows with the
 /// number of `waiting` statements, so that the checks do not take much processor time.
@@ -319,11 +319,11 @@ mod tests {
     #[test]
     fn there_are_so_many_places_for_long_statements_and_they_are_given_back() {
         let turns = Turns::of(1, 2);
-        let first = turns.place();
-        let second = turns.place();
-        assert!(first.is_some() && second.is_some() && turns.place().is_none());
+        let first = turns.thread_permit();
+        let second = turns.thread_permit();
+        assert!(first.is_some() && second.is_some() && turns.thread_permit().is_none());
         drop(first);
-        assert!(turns.place().is_some());
+        assert!(turns.thread_permit().is_some());
     }
 
     #[tokio::test(start_paused = true)]

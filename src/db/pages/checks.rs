@@ -12,35 +12,38 @@
 //! SQL do not apply to it. For these reasons, a client may commit pages only if it has the access right
 //! `write-pages`, which is separate from the right to write with SQL.
 
-use super::upload::Upload;
+use super::upload::CommitUpload;
 use crate::config::{PAGE_SIZE, TRANSACTION_PAGES_MAX};
-use crate::db::Failure;
-use crate::vfs::{Head, declared_size, is_wal_page1};
+use crate::db::RequestFailure;
+use crate::vfs::{CurrentVersion, declared_size, is_wal_page1};
 use crate::wire::failure;
-use crate::wire::pages::{Commit, LOCK_BYTE_PAGE};
+use crate::wire::pages::{LOCK_BYTE_PAGE, PageCommit};
 use crate::wire::result_code::CORRUPT;
 
 /// The highest schema format number that SQLite defines. The number is in bytes 44 to 47 of page 1.
 const SCHEMA_FORMAT_MAX: u32 = 4;
 
 /// Returns the `SQLITE_CORRUPT` error with which a commit is refused because of its pages.
-pub(super) fn malformed(reason: &str) -> Failure {
-    Failure { code: CORRUPT, text: format!("the pages of the transaction are refused: {reason}").into() }
+pub(super) fn malformed(reason: &str) -> RequestFailure {
+    RequestFailure {
+        code: CORRUPT,
+        text: format!("the pages of the transaction are refused: {reason}").into(),
+    }
 }
 
-fn require(condition: bool, reason: &str) -> Result<(), Failure> {
+fn require(condition: bool, reason: &str) -> Result<(), RequestFailure> {
     if condition { Ok(()) } else { Err(malformed(reason)) }
 }
 
 /// Returns page 1 if the commit has it.
-fn first_page(commit: &Commit) -> Option<&[u8; PAGE_SIZE]> {
+fn first_page(commit: &PageCommit) -> Option<&[u8; PAGE_SIZE]> {
     if commit.numbers.first() == Some(&1) { commit.images.first_chunk() } else { None }
 }
 
 /// Checks those properties of a commit, or of one part of it, that do not depend on the current state of the
 /// database.
-pub(super) fn check_form(commit: &Commit) -> Result<(), Failure> {
-    let Commit { id, size, numbers, images, .. } = commit;
+pub(super) fn check_form(commit: &PageCommit) -> Result<(), RequestFailure> {
+    let PageCommit { id, size, numbers, images, .. } = commit;
     if numbers.len() > TRANSACTION_PAGES_MAX as usize {
         return Err(failure::TOO_MANY_PAGES.into());
     }
@@ -64,7 +67,7 @@ pub(super) fn check_form(commit: &Commit) -> Result<(), Failure> {
 /// Checks that a commit's pages fit the state `before` the commit. A change of the size must come with page
 /// 1, because servers take the size from that page. All new pages must be present, because C dqlite cannot
 /// store a database with a gap.
-pub(super) fn check_growth(commit: &Upload, before: Head) -> Result<(), Failure> {
+pub(super) fn check_growth(commit: &CommitUpload, before: CurrentVersion) -> Result<(), RequestFailure> {
     let keeps_size = before.exists && commit.size == before.size;
     require(keeps_size || commit.first_page().is_some(), "the size changes without page 1")?;
     let added = commit.numbers.len() - commit.numbers.partition_point(|number| *number <= before.size);

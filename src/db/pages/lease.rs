@@ -31,14 +31,14 @@
 //! Safety does not depend on the idle lock. The client has the newest state because of the lease, and the
 //! leader checks its commit for conflicts like any other.
 
-use super::upload::Upload;
-use super::{PageConnection, Writing};
+use super::upload::CommitUpload;
+use super::{PageConnection, PageWriteLock};
 use crate::config::LEASE_MS_MAX;
-use crate::db::read_leases::{Promise, ReadLease};
-use crate::db::{Failure, Stage};
+use crate::db::read_leases::{PendingGuarantee, ReadLease};
+use crate::db::{RequestFailure, RequestStage};
 use crate::vfs::DatabaseDefect;
 use crate::wire::commit_parts::CommitPart;
-use crate::wire::pages::{Committed, Current, Operation, Version, Wants};
+use crate::wire::pages::{CommittedResponse, Operation, Version, VersionResponse, Wants};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -52,7 +52,7 @@ const LATE_LOCK_WAIT: Duration = Duration::from_secs(10);
 /// relying on it.
 pub struct PageLease {
     read: ReadLease,
-    idle_lock: Option<Writing>,
+    idle_lock: Option<PageWriteLock>,
     /// When the idle lock ends, if it is firm.
     firm_until: Option<Instant>,
 }
@@ -113,10 +113,13 @@ impl PageLease {
 impl PageConnection {
     /// Executes a VERSION request that asks for a lease. A lease is granted only if that needs no wait for
     /// other transactions. Its duration counts from this call or from a later time.
-    pub async fn version_with_lease(&self, held: Version) -> Result<(Current, Option<PageLease>), Failure> {
-        let stage = self.progress.enter(Stage::Leadership);
+    pub async fn version_with_lease(
+        &self,
+        held: Version,
+    ) -> Result<(VersionResponse, Option<PageLease>), RequestFailure> {
+        let stage = self.progress.enter(RequestStage::Leadership);
         let mut read = None;
-        match Promise::for_reader(&self.resources, &self.database) {
+        match PendingGuarantee::for_reader(&self.resources, &self.database) {
             // The Raft core's reply also confirms the leadership, even if no lease results from it.
             Some(promise) => read = ReadLease::grant(&self.resources, &self.database, promise.given().await?),
             None => self.confirm().await?,
@@ -130,13 +133,17 @@ impl PageConnection {
         }
         let lease = read.map(|read| PageLease { read, idle_lock: None, firm_until: None });
         let lease_us = lease.as_ref().map_or(0, PageLease::duration_us);
-        Ok((Current { lease_us, ..self.current(held) }, lease))
+        Ok((VersionResponse { lease_us, ..self.current(held) }, lease))
     }
 
     /// Executes WATCH: like VERSION with a lease, but waits briefly for uncommitted transactions so that a
     /// lease can be granted, and may grant an idle lock. The duration of the lease counts from this call.
-    pub async fn watch(&self, held: Version, wants: Wants) -> Result<(Current, Option<PageLease>), Failure> {
-        let stage = self.progress.enter(Stage::Leadership);
+    pub async fn watch(
+        &self,
+        held: Version,
+        wants: Wants,
+    ) -> Result<(VersionResponse, Option<PageLease>), RequestFailure> {
+        let stage = self.progress.enter(RequestStage::Leadership);
         let read = ReadLease::request(&self.resources, &self.database).await?;
         self.progress.enter(stage);
         let Some(read) = read else { return Ok((self.version(held).await?, None)) };
@@ -156,14 +163,16 @@ impl PageConnection {
     pub async fn commit(
         &mut self,
         commit: impl Into<CommitPart>,
-    ) -> Result<(Committed, Option<PageLease>), Failure> {
+    ) -> Result<(CommittedResponse, Option<PageLease>), RequestFailure> {
         self.return_continued_lease();
         self.is_evicted = false;
         let wants = std::mem::take(&mut self.wants);
         let keeps_lock = wants.kept_lock && self.holds_lane();
-        let promise = if wants.lease { Promise::try_ask(&self.resources) } else { None };
+        let promise = if wants.lease { PendingGuarantee::try_ask(&self.resources) } else { None };
         let mut committed = self.commit_pages(commit.into(), keeps_lock).await?;
-        let Some(mut promise) = promise.and_then(Promise::if_given) else { return Ok((committed, None)) };
+        let Some(mut promise) = promise.and_then(PendingGuarantee::if_given) else {
+            return Ok((committed, None));
+        };
         if wants.idle_lock && self.database.vfs.has(DatabaseDefect::IdleLockOutlivesLeader) {
             promise.end += Duration::from_millis(LEASE_MS_MAX);
         }
@@ -215,7 +224,7 @@ impl PageConnection {
 
     /// Takes the write lane as an idle lock until `end`. Returns `None` if another writer wants the lane, or
     /// if the client's next write would fail anyway.
-    fn idle_lock(&self, end: Instant) -> Option<Writing> {
+    fn idle_lock(&self, end: Instant) -> Option<PageWriteLock> {
         let database = &self.database;
         if database.pollers.are_active()
             || self.resources.disk_space.is_low()
@@ -227,11 +236,11 @@ impl PageConnection {
         let lane = database.lane.try_keep(end)?;
         let void_count = database.begin_writing().ok()?;
         let transaction = self.transaction.clone();
-        let writing = Writing {
+        let writing = PageWriteLock {
             database: database.clone(),
             void_count,
             granted: None,
-            upload: Upload::default(),
+            upload: CommitUpload::default(),
             transaction,
             lane,
             time: None,

@@ -57,7 +57,7 @@
 //!    database is unchanged, so the commit succeeds. If P1 had committed first, P2 would get a conflict and
 //!    would have to repeat its transaction.
 //!
-//! The documentation of [`Writing`] lists all states and rules of the lock.
+//! The documentation of [`PageWriteLock`] lists all states and rules of the lock.
 //!
 //! # Submodules
 //!
@@ -68,52 +68,54 @@
 //! | `lease` | lets a client skip VERSION, and keep the write lock between transactions |
 //! | `pollers` | keeps clients that retry LOCK without waiting from starving |
 //! | `failover`, `reservation` | help a client whose lock was lost with the previous leader |
-//! | `ending` | takes the lock from a client that hangs |
-//! | `first_pages` | sends the schema's pages to a client whose cache is empty |
+//! | `forced_end` | takes the lock from a client that hangs |
+//! | `schema_prefetch` | sends the schema's pages to a client whose cache is empty |
 
 mod checks;
-mod ending;
 mod failover;
-mod first_pages;
+mod forced_end;
 mod lease;
 mod pollers;
 mod reservation;
 mod schema;
+mod schema_prefetch;
 mod upload;
 
 use super::blockers::WriteTransaction;
 use super::connection::check_name;
-use super::connection::progress::{Progress, Stage};
+use super::connection::progress::{RequestProgress, RequestStage};
 use super::connection::totals::WriteLockTime;
 use super::fairness::budget::ClientWatch;
-use super::fencing::Admission;
+use super::fencing::TokenAdmission;
 use super::lane::{Busy, LaneGuard, LaneRequest, STALL_MS};
 use super::read_leases::ReadLease;
 use super::replication::command::Additions;
-use super::replication::commit_ids::Found;
+use super::replication::commit_ids::IdLookup;
 use super::replication::page_locks::CountedLock;
-use super::writing::enter_lane;
-use super::{Failure, Proposal, Refused, ReplicatedDatabase, Resources};
+use super::write_admission::enter_lane;
+use super::{Proposal, ReplicatedDatabase, RequestFailure, RequestRefusal, Resources};
 use crate::config::{ANSWER_MEMORY_MAX, PAGE_SIZE};
-use crate::vfs::{DatabaseDefect, Head, HistoryClient};
+use crate::vfs::{CurrentVersion, DatabaseDefect, HistoryClient};
 use crate::wire::commit_parts::CommitPart;
 use crate::wire::failure;
-use crate::wire::pages::{Changed, Committed, Current, READ_PAGES_MAX, Version, Wants, pages_head};
+use crate::wire::pages::{
+    Changed, CommittedResponse, READ_PAGES_MAX, Version, VersionResponse, Wants, pages_head,
+};
 use crate::wire::result_code::BUSY;
-use crate::wire::token::Token;
+use crate::wire::token::FencingToken;
 use bytes::{Bytes, BytesMut};
 pub(super) use failover::FailoverGrace;
 pub use lease::PageLease;
-use pollers::Poller;
+use pollers::LockPoller;
 pub(super) use pollers::Pollers;
-pub use reservation::LockClaim;
-pub(super) use reservation::Reservation;
+pub use reservation::LockReservation;
+pub(super) use reservation::LockReservations;
 pub use schema::is_schema_loadable;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
-use upload::Upload;
+use upload::CommitUpload;
 
 /// The longest time that a LOCK request waits for the write lane, whatever the client asks for.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -172,11 +174,11 @@ pub struct PageCommits {
 ///    the SQLite extension, it also yields for up to 60 s to a transaction on the same machine that lost the
 ///    lock with the previous leader. On the FUSE file system, the transaction instead *renews* its lock with
 ///    another LOCK, which succeeds unless rule 7 has ended the transaction.
-/// 6. **Exclusive locking mode** (`reservation`, and the client's `Session::keep_lock`). The lock stays held
-///    at the end of a transaction, unless the COMMIT fails or the leader is about to change. A client on the
-///    FUSE file system also reserves the lock on all servers. If it loses the lock, other writers are kept
-///    out for up to 3 s, so that it can renew the lock.
-/// 7. **Blocking transactions** (`ending`). The leader frees a held lock if the client is silent for the
+/// 6. **Exclusive locking mode** (`reservation`, and the client's `PageSession::keep_lock`). The lock stays
+///    held at the end of a transaction, unless the COMMIT fails or the leader is about to change. A client on
+///    the FUSE file system also reserves the lock on all servers. If it loses the lock, other writers are
+///    kept out for up to 3 s, so that it can renew the lock.
+/// 7. **Blocking transactions** (`forced_end`). The leader frees a held lock if the client is silent for the
 ///    configured transaction timeout, or if an operator asks for it. In the operator's case, the leader also
 ///    makes the transaction's base version obsolete.
 /// 8. **Fencing** (`db::fencing`). An idle or held lock is freed when its application has lost the lock of
@@ -185,7 +187,7 @@ pub struct PageCommits {
 /// For example, client P1 sends LOCK and holds the lock (rule 1). Nobody is waiting when P1 commits, so the
 /// reply grants P1 the idle lock that it has asked for (rule 2). Client P2 then sends a LOCK that may wait
 /// for 5 s. The leader asks P1 to return the idle lock. P1 returns it, and P2 holds the lock.
-struct Writing {
+struct PageWriteLock {
     database: Arc<ReplicatedDatabase>,
     /// The value of [`ReplicatedDatabase::void_count`] when the client got the lane.
     void_count: u64,
@@ -193,7 +195,7 @@ struct Writing {
     /// value at the time of the drop means that an open transaction has lost the lock.
     granted: Option<Version>,
     /// The parts of a large commit that have arrived so far.
-    upload: Upload,
+    upload: CommitUpload,
     lane: LaneGuard,
     transaction: Arc<WriteTransaction>,
     /// Measures for the statistics how long the lock has been held since LOCK.
@@ -201,7 +203,7 @@ struct Writing {
     _counted: CountedLock,
 }
 
-impl Drop for Writing {
+impl Drop for PageWriteLock {
     fn drop(&mut self) {
         if self.granted.is_some() {
             self.database.failover_grace.end();
@@ -216,12 +218,12 @@ impl Drop for Writing {
 pub struct PageConnection {
     database: Arc<ReplicatedDatabase>,
     resources: Arc<Resources>,
-    progress: Arc<Progress>,
+    progress: Arc<RequestProgress>,
     /// The value of `Leadership::current_period` when the connection was opened.
     period: u64,
-    writing: Option<Writing>,
+    writing: Option<PageWriteLock>,
     /// Set while the client is polling: its last LOCK did not want to wait, and was refused.
-    poller: Option<Poller>,
+    poller: Option<LockPoller>,
     /// The options of the last LOCK. They also apply to the COMMIT that follows.
     wants: Wants,
     /// The read lease that came with an idle lock which LOCK has since turned into a held lock. COMMIT and
@@ -234,7 +236,7 @@ pub struct PageConnection {
     /// timeout. The transaction must then not renew the lock.
     is_evicted: bool,
     /// The registration for the fencing token of the last LOCK, COMMIT or PART, if that request had a token.
-    admission: Option<Arc<Admission>>,
+    admission: Option<Arc<TokenAdmission>>,
     schema: schema::SchemaCheck,
     _history: HistoryClient,
 }
@@ -251,7 +253,7 @@ impl PageConnection {
     /// Opens a connection to the database `name`, which need not exist. While the connection is open, the
     /// database records its recent versions, so that clients can read them and learn which pages have
     /// changed.
-    pub fn open(resources: &Arc<Resources>, name: &Bytes) -> Result<PageConnection, Failure> {
+    pub fn open(resources: &Arc<Resources>, name: &Bytes) -> Result<PageConnection, RequestFailure> {
         check_name(name)?;
         let period = resources.leadership.current_period();
         let database = resources.registry.open(name)?;
@@ -263,7 +265,11 @@ impl PageConnection {
             admission: None,
             database,
             resources: resources.clone(),
-            progress: Arc::new(Progress::new(name, resources.latency.clone(), resources.timeouts.clone())),
+            progress: Arc::new(RequestProgress::new(
+                name,
+                resources.latency.clone(),
+                resources.timeouts.clone(),
+            )),
             period,
             writing: None,
             poller: None,
@@ -292,7 +298,7 @@ impl PageConnection {
 
     /// Returns the timing record of this connection's requests. The caller must record the start and the end
     /// of each request in it.
-    pub fn progress(&self) -> &Arc<Progress> {
+    pub fn progress(&self) -> &Arc<RequestProgress> {
         &self.progress
     }
 
@@ -308,31 +314,31 @@ impl PageConnection {
 
     /// Executes VERSION: confirms the leadership, and returns the current version and the pages that have
     /// changed since `held`, the version in the client's cache.
-    pub async fn version(&self, held: Version) -> Result<Current, Failure> {
+    pub async fn version(&self, held: Version) -> Result<VersionResponse, RequestFailure> {
         self.confirm().await?;
         Ok(self.current(held))
     }
 
     /// Like [`PageConnection::version`], but without confirming that this node is still the leader.
-    pub fn current(&self, held: Version) -> Current {
+    pub fn current(&self, held: Version) -> VersionResponse {
         // Read the index before the state. A later entry may change the database at any moment, and its index
         // must not be paired with an older digest.
         let applied = self.resources.registry.applied();
         let (head, changed) = self.database.vfs.changes_since(held.index, held.digest);
-        Current {
+        VersionResponse {
             version: Version { index: applied.max(head.last_change), digest: head.digest },
             size: head.size,
             changed: changed.map_or(Changed::All, Changed::Pages),
             may_write: true,
             exists: head.exists,
-            ..Current::default()
+            ..VersionResponse::default()
         }
     }
 
     /// Adds the content of the changed pages to a reply, which saves the client a READ. Adds nothing if there
     /// are more pages than the client wants, or if a page cannot be read. The client's READ then fetches the
     /// pages, or gets the error.
-    pub fn add_images(&self, current: &mut Current, wants: Wants) {
+    pub fn add_images(&self, current: &mut VersionResponse, wants: Wants) {
         let Changed::Pages(numbers) = &current.changed else { return };
         if numbers.is_empty() || numbers.len() > IMAGES_MAX.min(wants.images_max as usize) {
             return;
@@ -364,7 +370,7 @@ impl PageConnection {
         first: u32,
         count: u32,
         out: &mut BytesMut,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), RequestFailure> {
         if first == 0 {
             return Err(failure::INVALID_PARAMETER.into());
         }
@@ -379,10 +385,10 @@ impl PageConnection {
             None if vfs.has(DatabaseDefect::LaggingServerSendsPages) => {
                 let head = vfs.head();
                 let pages = vfs.pages_at(head.last_change, head.digest, first, count);
-                pages.filter(|pages| pages.len() == count as usize).ok_or(Refused::NotLeader)?
+                pages.filter(|pages| pages.len() == count as usize).ok_or(RequestRefusal::NotLeader)?
             }
             // A follower that has not reached this version cannot tell whether the leader has it.
-            None if vfs.head().last_change <= version.index => return Err(Refused::NotLeader.into()),
+            None if vfs.head().last_change <= version.index => return Err(RequestRefusal::NotLeader.into()),
             None => find().ok_or(failure::VERSION_LOST)?,
         };
         let start = out.len();
@@ -406,7 +412,11 @@ impl PageConnection {
     ///
     /// If the token belongs to a former holder of its lock, this releases the write lane. It then returns
     /// `false` only when no earlier request with that token can commit any more.
-    pub async fn admit(&mut self, token: Option<&Token>, client: ClientWatch) -> Result<bool, Failure> {
+    pub async fn admit(
+        &mut self,
+        token: Option<&FencingToken>,
+        client: ClientWatch,
+    ) -> Result<bool, RequestFailure> {
         self.admission.take_if(|admission| Some(&admission.token) != token);
         let Some(token) = token else { return Ok(true) };
         if !self.resources.leadership.is_ready() {
@@ -429,7 +439,7 @@ impl PageConnection {
     /// Replies to a COMMIT, or to the last PART of a commit, that [`PageConnection::admit`] has refused. An
     /// earlier attempt of the same commit may have succeeded before the token was fenced, and the reply then
     /// reports that success.
-    pub async fn fenced_outcome(&mut self, last: &CommitPart) -> Result<Committed, Failure> {
+    pub async fn fenced_outcome(&mut self, last: &CommitPart) -> Result<CommittedResponse, RequestFailure> {
         match self.earlier_outcome(last.commit.base, last.commit.id).await {
             Err(refusal) if refusal == failure::VERSION_OLD.into() => Err(failure::FENCED.into()),
             outcome => outcome,
@@ -438,7 +448,12 @@ impl PageConnection {
 
     /// Executes LOCK: takes the write lock, waiting at most for `wait`, and returns the current version. If
     /// `wait` is zero, fails if another writer is active or if the client's version `held` is out of date.
-    pub async fn lock(&mut self, held: Version, wait: Duration, wants: Wants) -> Result<Current, Failure> {
+    pub async fn lock(
+        &mut self,
+        held: Version,
+        wait: Duration,
+        wants: Wants,
+    ) -> Result<VersionResponse, RequestFailure> {
         if wants.is_renewal && self.is_evicted {
             return Err(failure::VERSION_OLD.into());
         }
@@ -446,20 +461,20 @@ impl PageConnection {
         let locked = self.try_lock(held, wait).await;
         let refusals = [failure::DATABASE_LOCKED, failure::VERSION_OLD];
         if wait.is_zero() && refusals.iter().any(|refusal| locked == Err((*refusal).into())) {
-            self.poller.get_or_insert_with(|| Poller::new(&self.database)).note_refusal();
+            self.poller.get_or_insert_with(|| LockPoller::new(&self.database)).note_refusal();
         } else {
             self.poller = None;
         }
         match locked {
             Err(refusal) if refusal.code == BUSY && wants.version_if_busy => {
-                Ok(Current { is_lock_refused: true, ..self.version(held).await? })
+                Ok(VersionResponse { is_lock_refused: true, ..self.version(held).await? })
             }
             locked => locked,
         }
     }
 
-    async fn try_lock(&mut self, held: Version, wait: Duration) -> Result<Current, Failure> {
-        let is_old = |head: Head| wait.is_zero() && head.digest != held.digest;
+    async fn try_lock(&mut self, held: Version, wait: Duration) -> Result<VersionResponse, RequestFailure> {
+        let is_old = |head: CurrentVersion| wait.is_zero() && head.digest != held.digest;
         if !self.resources.leadership.is_ready() {
             // A new leader must first apply the entries of earlier terms. Until then, the client's version
             // may be newer than the leader's state.
@@ -498,7 +513,7 @@ impl PageConnection {
     /// Takes the write lane for a LOCK request. If the leadership is about to be transferred, waits for the
     /// result even if `wait` is zero. A refusal would fail the application's transaction, because SQLite
     /// calls no busy handler for a transaction that has already read.
-    async fn take_lane_for_lock(&self, wait: Duration) -> Result<Writing, Failure> {
+    async fn take_lane_for_lock(&self, wait: Duration) -> Result<PageWriteLock, RequestFailure> {
         let locks = &self.resources.leadership.page_locks;
         let deadline = tokio::time::Instant::now() + wait;
         loop {
@@ -508,7 +523,7 @@ impl PageConnection {
                 return Ok(writing);
             }
             drop(writing);
-            self.progress.enter(Stage::Leadership);
+            self.progress.enter(RequestStage::Leadership);
             locks.resumed().await;
             self.check_period()?;
         }
@@ -521,7 +536,7 @@ impl PageConnection {
 
     /// Executes a PART that is not the last part of its commit: takes the write lock if necessary, and stores
     /// the pages. Releases the lock if it fails.
-    pub async fn add_part(&mut self, part: CommitPart) -> Result<(), Failure> {
+    pub async fn add_part(&mut self, part: CommitPart) -> Result<(), RequestFailure> {
         self.return_continued_lease();
         let held = self.take_writing();
         checks::check_form(&part.commit).inspect_err(|_| self.count(|commits| &commits.malformed))?;
@@ -545,7 +560,11 @@ impl PageConnection {
 
     /// Executes a COMMIT, or the last PART of a commit, and waits until Raft has committed it. Releases the
     /// write lock, unless the commit succeeds and `keeps_lock` is true.
-    async fn commit_pages(&mut self, last: CommitPart, keeps_lock: bool) -> Result<Committed, Failure> {
+    async fn commit_pages(
+        &mut self,
+        last: CommitPart,
+        keeps_lock: bool,
+    ) -> Result<CommittedResponse, RequestFailure> {
         let held = self.take_writing();
         let base = last.commit.base;
         let id = last.commit.id;
@@ -563,8 +582,8 @@ impl PageConnection {
         };
         let head = self.database.vfs.head();
         // A database that does not exist seems to change whenever any other database is deleted (see
-        // `Head::last_change`). If the client has held the lock since it got `base`, this database has not
-        // really changed.
+        // `CurrentVersion::last_change`). If the client has held the lock since it got `base`, this database
+        // has not really changed.
         let is_still_absent = writing.granted.take() == Some(base) && !head.exists;
         if !is_still_absent && !self.accepts(head, base, id) {
             drop(writing);
@@ -577,22 +596,22 @@ impl PageConnection {
         // A transfer of the leadership must also wait until the proposal has reached the log.
         let _counted = self.resources.leadership.page_locks.count();
         let kept = (keeps_lock && !self.resources.leadership.page_locks.is_paused()).then_some(writing);
-        self.progress.enter(Stage::Commit);
-        outcome.await.unwrap_or(Err(Refused::LeadershipLost))?;
+        self.progress.enter(RequestStage::Commit);
+        outcome.await.unwrap_or(Err(RequestRefusal::LeadershipLost))?;
         self.count(|commits| &commits.committed);
         self.writing = kept;
         match self.resources.registry.ids().find(&self.database.name, id, base.index) {
-            Found::At(index) => Ok(self.committed_at(index)),
-            Found::No | Found::Forgotten => Err(Refused::LeadershipLost.into()),
+            IdLookup::At(index) => Ok(self.committed_at(index)),
+            IdLookup::No | IdLookup::Forgotten => Err(RequestRefusal::LeadershipLost.into()),
         }
     }
 
     /// Whether a transaction that has read the version `base` may be committed on top of the committed state
     /// `head`. That requires that the database has not changed since `base`.
-    fn accepts(&self, head: Head, base: Version, id: u64) -> bool {
+    fn accepts(&self, head: CurrentVersion, base: Version, id: u64) -> bool {
         let vfs = &self.database.vfs;
         let registry = &self.resources.registry;
-        let is_retry = || matches!(registry.ids().find(&self.database.name, id, base.index), Found::At(_));
+        let is_retry = || matches!(registry.ids().find(&self.database.name, id, base.index), IdLookup::At(_));
         let is_current =
             head.digest == base.digest && (head.last_change..=registry.vfs().index()).contains(&base.index);
         is_current
@@ -602,28 +621,28 @@ impl PageConnection {
 
     /// Replies to a commit whose base version is obsolete. The reply is a success if an earlier attempt with
     /// the same `id` was committed, and otherwise a refusal.
-    async fn earlier_outcome(&mut self, base: Version, id: u64) -> Result<Committed, Failure> {
+    async fn earlier_outcome(&mut self, base: Version, id: u64) -> Result<CommittedResponse, RequestFailure> {
         // Another leader may have committed an earlier attempt, so this node's state must be current.
         self.confirm().await?;
         let refusal = match self.resources.registry.ids().find(&self.database.name, id, base.index) {
-            Found::At(index) => {
+            IdLookup::At(index) => {
                 self.count(|commits| &commits.retried);
                 return Ok(self.committed_at(index));
             }
-            Found::No if std::mem::take(&mut self.was_ended) => failure::ENDED_BY_OPERATOR,
-            Found::No => failure::VERSION_OLD,
-            Found::Forgotten => failure::FORGOTTEN,
+            IdLookup::No if std::mem::take(&mut self.was_ended) => failure::ENDED_BY_OPERATOR,
+            IdLookup::No => failure::VERSION_OLD,
+            IdLookup::Forgotten => failure::FORGOTTEN,
         };
         self.count(|commits| &commits.conflicts);
         Err(refusal.into())
     }
 
-    fn committed_at(&self, index: u64) -> Committed {
+    fn committed_at(&self, index: u64) -> CommittedResponse {
         let vfs = &self.database.vfs;
         let head = vfs.show_head();
         let is_newest = head.exists && head.last_change == index;
         let digest = if is_newest { Some(head.digest) } else { vfs.past_digest(index) };
-        Committed { index, digest, ..Committed::default() }
+        CommittedResponse { index, digest, ..CommittedResponse::default() }
     }
 
     /// Checks the pages of a commit, adds them to the database as a speculative transaction, and sends that
@@ -633,11 +652,11 @@ impl PageConnection {
     /// speculative and never be published.
     fn propose(
         &self,
-        mut commit: Upload,
+        mut commit: CommitUpload,
         last: CommitPart,
-        head: Head,
-        writing: &Writing,
-    ) -> Result<oneshot::Receiver<Result<(), Refused>>, Failure> {
+        head: CurrentVersion,
+        writing: &PageWriteLock,
+    ) -> Result<oneshot::Receiver<Result<(), RequestRefusal>>, RequestFailure> {
         let vfs = &self.database.vfs;
         self.check_size_limit(last.commit.size, head)?;
         commit.add(last, self.resources.registry.vfs())?;
@@ -654,7 +673,7 @@ impl PageConnection {
     }
 
     /// Fails if growing the database to `size` pages would exceed its size limit.
-    fn check_size_limit(&self, size: u32, head: Head) -> Result<(), Failure> {
+    fn check_size_limit(&self, size: u32, head: CurrentVersion) -> Result<(), RequestFailure> {
         if size > head.size && size > self.resources.registry.size_limit_pages(&self.database.name)? {
             return Err(failure::OVER_SIZE_LIMIT.into());
         }
@@ -663,7 +682,7 @@ impl PageConnection {
 
     /// Takes the write lock out of the connection. If the database's speculative transactions were dropped
     /// since the client got the lock, the lock is no longer valid: it is released, and the result is `None`.
-    fn take_writing(&mut self) -> Option<Writing> {
+    fn take_writing(&mut self) -> Option<PageWriteLock> {
         self.writing.take().filter(|writing| writing.void_count == self.database.void_count())
     }
 
@@ -672,7 +691,7 @@ impl PageConnection {
     /// `wait` limits the wait for the lane. With `None`, the limits are those of a SQL writer. The lane
     /// regards the new holder as executing a statement, so SQL writers wait for it instead of failing after a
     /// short pause.
-    async fn take_lane(&self, wait: Option<Duration>) -> Result<Writing, Failure> {
+    async fn take_lane(&self, wait: Option<Duration>) -> Result<PageWriteLock, RequestFailure> {
         let database = &self.database;
         let acquire = || async move {
             match wait {
@@ -688,11 +707,11 @@ impl PageConnection {
             }
         };
         let entered = enter_lane(&self.resources, database, &self.progress, acquire, || Ok(())).await?;
-        let writing = Writing {
+        let writing = PageWriteLock {
             database: database.clone(),
             void_count: entered.void_count,
             granted: None,
-            upload: Upload::default(),
+            upload: CommitUpload::default(),
             lane: entered.lane,
             transaction: self.transaction.clone(),
             time: None,
@@ -708,12 +727,12 @@ impl PageConnection {
             let drained = tokio::time::timeout(Duration::from_millis(STALL_MS), drained).await;
             drained.map_err(|_| failure::LOCKED_BY_BACKLOG)??;
         }
-        self.progress.enter(Stage::Execution);
+        self.progress.enter(RequestStage::Execution);
         Ok(writing)
     }
 
     async fn wait_for_lane(&self, wait: Option<Duration>) -> Result<LaneGuard, failure::Failure> {
-        if let Some(reserved) = self.poller.as_ref().and_then(Poller::take_reserved) {
+        if let Some(reserved) = self.poller.as_ref().and_then(LockPoller::take_reserved) {
             return Ok(reserved);
         }
         let lane = &self.database.lane;
@@ -731,21 +750,21 @@ impl PageConnection {
 
     /// Confirms that the leadership in which this connection was opened still lasts, and that the committed
     /// state contains every commit that was ever acknowledged to a client.
-    async fn confirm(&self) -> Result<(), Refused> {
+    async fn confirm(&self) -> Result<(), RequestRefusal> {
         let is_skipped = self.database.vfs.has(DatabaseDefect::ReadUnconfirmed);
         if !self.resources.leadership.has_lease() && !is_skipped {
-            let stage = self.progress.enter(Stage::Leadership);
+            let stage = self.progress.enter(RequestStage::Leadership);
             self.resources.confirm_read().await?;
             self.progress.enter(stage);
         }
         self.check_period()
     }
 
-    fn check_period(&self) -> Result<(), Refused> {
+    fn check_period(&self) -> Result<(), RequestRefusal> {
         if self.resources.leadership.current_period() == self.period {
             Ok(())
         } else {
-            Err(Refused::NotLeader)
+            Err(RequestRefusal::NotLeader)
         }
     }
 

@@ -56,7 +56,7 @@ impl Streak {
 }
 
 #[derive(Default)]
-struct State {
+struct PollersState {
     /// The current series of each poller, by the poller's number.
     streaks: BTreeMap<u64, Streak>,
     last_number: u64,
@@ -67,7 +67,7 @@ struct State {
     paused_until: Option<Instant>,
 }
 
-impl State {
+impl PollersState {
     /// Returns the series of the starving poller that has been trying for longest.
     fn longest_starving(&self) -> Option<&Streak> {
         let now = Instant::now();
@@ -78,23 +78,23 @@ impl State {
 /// The polling clients of one database, and the write lane while it is reserved for them.
 #[derive(Default)]
 pub(in crate::db) struct Pollers {
-    state: Mutex<State>,
+    state: Mutex<PollersState>,
     /// Wakes the background task when a poller has taken the reserved lane, or no poller is left to take it.
     reservation_ended: Notify,
 }
 
 /// Represents a connection whose last LOCK did not want to wait and was refused. Dropping it ends the
 /// connection's series of refusals.
-pub(super) struct Poller {
+pub(super) struct LockPoller {
     database: Arc<ReplicatedDatabase>,
     number: u64,
 }
 
-impl Poller {
-    pub(super) fn new(database: &Arc<ReplicatedDatabase>) -> Poller {
+impl LockPoller {
+    pub(super) fn new(database: &Arc<ReplicatedDatabase>) -> LockPoller {
         let mut state = database.pollers.state.lock();
         state.last_number += 1;
-        Poller { database: database.clone(), number: state.last_number }
+        LockPoller { database: database.clone(), number: state.last_number }
     }
 
     /// Records a refusal. If this poller is starving, starts the background task that queues for the lane,
@@ -134,7 +134,7 @@ impl Poller {
     }
 }
 
-impl Drop for Poller {
+impl Drop for LockPoller {
     fn drop(&mut self) {
         let pollers = &self.database.pollers;
         let mut state = pollers.state.lock();
@@ -183,12 +183,12 @@ impl Pollers {
 /// nobody writes.
 pub(super) async fn take_unless_written(
     database: &ReplicatedDatabase,
-    poller: Option<&Poller>,
+    poller: Option<&LockPoller>,
 ) -> Option<LaneGuard> {
     // If a reservation lasts longer than this, the background task is still waiting for a writer's commit.
     let deadline = Instant::now() + 2 * POLL_GAP_MAX;
     loop {
-        let lane = poller.and_then(Poller::take_reserved).or_else(|| database.lane.try_acquire());
+        let lane = poller.and_then(LockPoller::take_reserved).or_else(|| database.lane.try_acquire());
         if lane.is_none() && database.lane.is_kept() {
             return database.lane.acquire(Duration::ZERO, LaneRequest::Within(Duration::ZERO)).await.ok();
         }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::db::Registry;
+use crate::db::DatabaseRegistry;
 use crate::vfs::Vfs;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -17,7 +17,7 @@ struct Crowded {
 
 impl Crowded {
     async fn new() -> Crowded {
-        let registry = Registry::new(Arc::new(Vfs::register(u32::MAX).unwrap()));
+        let registry = DatabaseRegistry::new(Arc::new(Vfs::register(u32::MAX).unwrap()));
         let crowded = Crowded { database: registry.open(&"db".into()).unwrap(), written: Arc::default() };
         for _ in 0..WRITERS {
             let lane = crowded.database.lane.clone();
@@ -35,7 +35,7 @@ impl Crowded {
     }
 
     /// Polls on these connections in turn. Returns whether one of at most `attempts` has got the lane.
-    async fn poll(&self, connections: &[Poller], gap: Duration, attempts: usize) -> bool {
+    async fn poll(&self, connections: &[LockPoller], gap: Duration, attempts: usize) -> bool {
         for poller in connections.iter().cycle().take(attempts) {
             if poller.take_reserved().or_else(|| self.database.lane.try_acquire()).is_some() {
                 return true;
@@ -46,8 +46,8 @@ impl Crowded {
         false
     }
 
-    fn connections(&self, count: usize) -> Vec<Poller> {
-        (0..count).map(|_| Poller::new(&self.database)).collect()
+    fn connections(&self, count: usize) -> Vec<LockPoller> {
+        (0..count).map(|_| LockPoller::new(&self.database)).collect()
     }
 
     /// Returns the time since `begin` in which the writers in the queue have not had the lane.
@@ -95,7 +95,7 @@ async fn a_poller_that_gives_up_delays_others_once_and_one_that_disconnects_not_
 async fn a_poller_that_never_takes_its_turn_costs_at_most_a_fifth_of_the_time() {
     let begin = Instant::now();
     let crowded = Crowded::new().await;
-    let outdated = Poller::new(&crowded.database);
+    let outdated = LockPoller::new(&crowded.database);
     for _ in 0..300 {
         outdated.note_refusal();
         sleep(200 * MS).await;
@@ -106,10 +106,10 @@ async fn a_poller_that_never_takes_its_turn_costs_at_most_a_fifth_of_the_time() 
 
 #[tokio::test(start_paused = true)]
 async fn a_reservation_that_nobody_takes_refuses_no_other_writer() {
-    let registry = Registry::new(Arc::new(Vfs::register(u32::MAX).unwrap()));
+    let registry = DatabaseRegistry::new(Arc::new(Vfs::register(u32::MAX).unwrap()));
     let database = registry.open(&"db".into()).unwrap();
     let writer = database.lane.try_acquire();
-    let gone = Poller::new(&database);
+    let gone = LockPoller::new(&database);
     for _ in 0..STARVING_REFUSALS {
         assert!(take_unless_written(&database, Some(&gone)).await.is_none());
         gone.note_refusal();

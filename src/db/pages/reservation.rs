@@ -7,8 +7,8 @@
 //! leader changes. Another writer that is already waiting would then get the lock first, and the
 //! application's next commit would fail with a conflict.
 //!
-//! So the client also registers a *reservation* ([`LockClaim`]) on every server, because any of them may be
-//! the next leader. The reservation is a flag in KEEP, a request that the client sends to each server
+//! So the client also registers a *reservation* ([`LockReservation`]) on every server, because any of them
+//! may be the next leader. The reservation is a flag in KEEP, a request that the client sends to each server
 //! periodically. If a leader has a reservation for a lock that is free, it keeps other writers out for
 //! [`GRACE`] (3 s). In that time the client reconnects and *renews* its lock: it sends a lock request that is
 //! marked as a renewal, and reservations do not hold such requests back.
@@ -28,9 +28,9 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::db::lane::LaneGuard;
-use crate::db::{Registry, ReplicatedDatabase};
+use crate::db::{DatabaseRegistry, ReplicatedDatabase};
 use crate::wire::failure::{DATABASE_LOCKED, Failure};
-use crate::wire::token::Token;
+use crate::wire::token::FencingToken;
 
 /// The longest time for which a reservation delays other writers, counted from the arrival of the first such
 /// writer. A reservation also outlives its connection by this long.
@@ -40,52 +40,56 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// The reservations of one database's write lock.
 #[derive(Debug, Default)]
-pub struct Reservation {
+pub struct LockReservations {
     /// Whether `claims` may contain a reservation. If not, writers skip the mutex.
     is_used: AtomicBool,
-    claims: Mutex<Claims>,
+    list: Mutex<ReservationList>,
 }
 
 #[derive(Debug, Default)]
-struct Claims {
+struct ReservationList {
     /// One element for each reservation: the fencing token of its client, if the client has one.
-    tokens: Vec<Option<Token>>,
+    tokens: Vec<Option<FencingToken>>,
     /// The last reservation whose connection has ended: the time until which it still counts, and its token.
-    lost: Option<(Instant, Option<Token>)>,
+    lost: Option<(Instant, Option<FencingToken>)>,
     /// The time until which other writers are kept out. It is set when the first such writer arrives, or to
     /// the present when the exclusive client releases the lock. `None` means that the whole grace period is
     /// still available.
     grace_end: Option<Instant>,
 }
 
-impl Claims {
+impl ReservationList {
     fn exist(&self, now: Instant) -> bool {
         !self.tokens.is_empty() || self.lost.as_ref().is_some_and(|(until, _)| now < *until)
     }
 }
 
-/// The reservation that one connection has made. If it is dropped without [`LockClaim::withdraw`], as when
-/// the connection breaks, it remains in force for [`GRACE`].
-pub struct LockClaim {
+/// The reservation that one connection has made. If it is dropped without [`LockReservation::withdraw`], as
+/// when the connection breaks, it remains in force for [`GRACE`].
+pub struct LockReservation {
     database: Arc<ReplicatedDatabase>,
-    token: Option<Token>,
+    token: Option<FencingToken>,
     is_withdrawn: bool,
 }
 
-impl LockClaim {
+impl LockReservation {
     /// Reserves the write lock of `database`. On the leader, the first reservation takes effect only after
     /// the client's next renewal. The client may have released the lock meanwhile, with an UNLOCK that
     /// overtook this KEEP.
-    pub fn new(database: Arc<ReplicatedDatabase>, token: Option<Token>, is_leading: bool) -> LockClaim {
+    pub fn new(
+        database: Arc<ReplicatedDatabase>,
+        token: Option<FencingToken>,
+        is_leading: bool,
+    ) -> LockReservation {
         let now = Instant::now();
-        let mut claims = database.reservation.claims.lock();
+        let mut claims = database.reservation.list.lock();
         if !claims.exist(now) {
             claims.grace_end = is_leading.then_some(now);
         }
         claims.tokens.push(token.clone());
         database.reservation.is_used.store(true, Ordering::Release);
         drop(claims);
-        LockClaim { database, token, is_withdrawn: false }
+        LockReservation { database, token, is_withdrawn: false }
     }
 
     /// Ends the reservation at once, without a grace period.
@@ -94,22 +98,22 @@ impl LockClaim {
     }
 }
 
-impl Drop for LockClaim {
+impl Drop for LockReservation {
     fn drop(&mut self) {
-        let mut claims = self.database.reservation.claims.lock();
+        let mut claims = self.database.reservation.list.lock();
         let Some(position) = claims.tokens.iter().position(|token| *token == self.token) else { return };
         let token = claims.tokens.swap_remove(position);
         claims.lost = (!self.is_withdrawn).then(|| (Instant::now() + GRACE, token));
     }
 }
 
-impl Reservation {
-    fn with_claims<T: Default>(&self, use_claims: impl FnOnce(&mut Claims, Instant) -> T) -> T {
+impl LockReservations {
+    fn with_list<T: Default>(&self, use_claims: impl FnOnce(&mut ReservationList, Instant) -> T) -> T {
         if !self.is_used.load(Ordering::Acquire) {
             return T::default();
         }
         let now = Instant::now();
-        let mut claims = self.claims.lock();
+        let mut claims = self.list.lock();
         if !claims.exist(now) {
             self.is_used.store(false, Ordering::Release);
             return T::default();
@@ -120,28 +124,28 @@ impl Reservation {
     /// Records that the exclusive client has renewed the lock, so that its next loss of the lock gets the
     /// whole grace period.
     pub(super) fn renew(&self) {
-        self.with_claims(|claims, _| claims.grace_end = None);
+        self.with_list(|claims, _| claims.grace_end = None);
     }
 
     /// Lets other writers in until the exclusive client next renews the lock.
     pub(super) fn release(&self) {
-        self.with_claims(|claims, now| claims.grace_end = Some(now));
+        self.with_list(|claims, now| claims.grace_end = Some(now));
     }
 
     /// Whether another writer that has just got the write lane must release it again. The first such call
     /// starts the grace period.
     pub(super) fn keeps_out(&self) -> bool {
-        self.with_claims(|claims, now| now < *claims.grace_end.get_or_insert(now + GRACE))
+        self.with_list(|claims, now| now < *claims.grace_end.get_or_insert(now + GRACE))
     }
 
     /// Removes the reservations whose tokens are fenced. A reservation whose token cannot be checked stays.
-    fn end_fenced_claims(&self, registry: &Registry) {
-        let tokens: Vec<Token> = self.with_claims(|claims, _| {
+    fn remove_fenced(&self, registry: &DatabaseRegistry) {
+        let tokens: Vec<FencingToken> = self.with_list(|claims, _| {
             let lost = claims.lost.iter().map(|(_, token)| token);
             claims.tokens.iter().chain(lost).flatten().cloned().collect()
         });
         for fenced in tokens.iter().filter(|token| registry.is_fenced(token).unwrap_or(false)) {
-            let mut claims = self.claims.lock();
+            let mut claims = self.list.lock();
             claims.tokens.retain(|token| token.as_ref() != Some(fenced));
             claims.lost.take_if(|(_, token)| token.as_ref() == Some(fenced));
         }
@@ -152,7 +156,7 @@ impl Reservation {
     /// `max_wait`.
     pub async fn pass<F: Future<Output = Result<LaneGuard, Failure>>>(
         &self,
-        registry: &Registry,
+        registry: &DatabaseRegistry,
         max_wait: Option<Duration>,
         acquire: impl Fn() -> F,
     ) -> Result<LaneGuard, Failure> {
@@ -161,7 +165,7 @@ impl Reservation {
             let lane = acquire().await?;
             // A reservation does not count if its application has lost the lock of `dqlite run --lock`, and
             // so was replaced by another instance. See `db::fencing`.
-            self.end_fenced_claims(registry);
+            self.remove_fenced(registry);
             if !self.keeps_out() {
                 return Ok(lane);
             }

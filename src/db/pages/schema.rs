@@ -18,11 +18,11 @@
 //! than this module does.
 
 use super::checks::malformed;
-use super::upload::Upload;
+use super::upload::CommitUpload;
 use crate::config::PAGE_SIZE;
-use crate::db::Failure;
+use crate::db::RequestFailure;
 use crate::sqlite::{check_definitions, is_loadable};
-use crate::vfs::{Head, VfsDatabase, schema_cookie};
+use crate::vfs::{CurrentVersion, VfsDatabase, schema_cookie};
 use crate::wire::failure;
 use parking_lot::Mutex;
 use std::collections::HashSet;
@@ -48,7 +48,7 @@ pub(super) struct SchemaCheck {
 /// again.
 struct Passed {
     /// A state of the database that has this schema.
-    head: Head,
+    head: CurrentVersion,
     first_page: Box<[u8; PAGE_SIZE]>,
     /// The numbers of the pages of `sqlite_schema`, other than page 1.
     pages: HashSet<u32>,
@@ -57,7 +57,7 @@ struct Passed {
 impl Passed {
     /// Whether the database still has this schema after `commit`. `first` is page 1 as it is after the
     /// commit.
-    fn covers(&self, commit: &Upload, first: &[u8; PAGE_SIZE], database: &VfsDatabase) -> bool {
+    fn covers(&self, commit: &CommitUpload, first: &[u8; PAGE_SIZE], database: &VfsDatabase) -> bool {
         let old = &*self.first_page;
         let (head, changed) = database.changes_since(self.head.last_change, self.head.digest);
         // The database has changed, but has the same digest. Forged pages can cause that, and `changes_since`
@@ -66,7 +66,7 @@ impl Passed {
             return false;
         }
         let is_spared = |numbers: &[u32]| !numbers.iter().any(|number| self.pages.contains(number));
-        Format::of(old) == Format::of(first)
+        PageFormat::of(old) == PageFormat::of(first)
             && old[HEADER_SIZE..] == first[HEADER_SIZE..]
             && self.pages.iter().all(|number| *number <= commit.size)
             && is_spared(&commit.numbers)
@@ -77,7 +77,7 @@ impl Passed {
 impl SchemaCheck {
     /// Fails if `commit` would give the database a schema that is nested too deeply, or that cannot be
     /// checked.
-    pub fn check(&self, commit: &Upload, database: &VfsDatabase) -> Result<(), Failure> {
+    pub fn check(&self, commit: &CommitUpload, database: &VfsDatabase) -> Result<(), RequestFailure> {
         let head = database.head();
         let read = |number| page_after(commit, database, head, number);
         if !self.is_strict {
@@ -122,12 +122,17 @@ pub(super) fn read_schema(mut read: impl FnMut(u32) -> Option<[u8; PAGE_SIZE]>) 
     }
 }
 
-fn check_nesting(statements: impl Iterator<Item = Vec<u8>>) -> Result<(), Failure> {
+fn check_nesting(statements: impl Iterator<Item = Vec<u8>>) -> Result<(), RequestFailure> {
     check_definitions(statements).map_err(|error| malformed(&error.message))
 }
 
 /// Returns the page `number` as it will be after `commit` is applied to the state `head`.
-fn page_after(commit: &Upload, database: &VfsDatabase, head: Head, number: u32) -> Option<[u8; PAGE_SIZE]> {
+fn page_after(
+    commit: &CommitUpload,
+    database: &VfsDatabase,
+    head: CurrentVersion,
+    number: u32,
+) -> Option<[u8; PAGE_SIZE]> {
     match commit.page(number) {
         Some(page) => page.read(&mut [0; PAGE_SIZE]).ok().copied(),
         None if number == 0 || number > commit.size => None,
@@ -140,16 +145,16 @@ fn page_after(commit: &Upload, database: &VfsDatabase, head: Head, number: u32) 
 
 /// The fields of the database header that determine how a table is decoded.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Format {
+struct PageFormat {
     /// The usable size of a page: the page size minus the reserved bytes at its end.
     usable: usize,
     /// The text encoding: 1 is UTF-8, 2 is UTF-16 little-endian, and 3 is UTF-16 big-endian.
     encoding: u8,
 }
 
-impl Format {
-    fn of(first_page: &[u8; PAGE_SIZE]) -> Format {
-        Format { usable: PAGE_SIZE - usize::from(first_page[20]), encoding: first_page[59] & 3 }
+impl PageFormat {
+    fn of(first_page: &[u8; PAGE_SIZE]) -> PageFormat {
+        PageFormat { usable: PAGE_SIZE - usize::from(first_page[20]), encoding: first_page[59] & 3 }
     }
 }
 
@@ -157,7 +162,7 @@ impl Format {
 /// so a forged b-tree with a cycle cannot make it loop.
 struct SchemaTable<R> {
     read: R,
-    format: Format,
+    format: PageFormat,
     seen: HashSet<u32>,
     /// The root pages of the tables and indexes that were found so far.
     roots: Vec<u32>,
@@ -173,7 +178,7 @@ impl<R: FnMut(u32) -> Option<[u8; PAGE_SIZE]>> SchemaTable<R> {
     fn new(header: &[u8; PAGE_SIZE], read: R) -> SchemaTable<R> {
         SchemaTable {
             read,
-            format: Format::of(header),
+            format: PageFormat::of(header),
             seen: HashSet::new(),
             roots: Vec::new(),
             is_damaged: false,

@@ -2,13 +2,14 @@
 //! replicate.
 //!
 //! A *page client* runs its own SQLite and commits by sending the changed pages. A large commit arrives in
-//! several requests, called *parts*. [`Upload`] checks that each part continues the previous part, and
+//! several requests, called *parts*. [`CommitUpload`] checks that each part continues the previous part, and
 //! applies the limits for size and memory from the first part on, so that an oversized commit fails early.
 //!
 //! A commit can be very large, so the leader holds at most two copies of its pages at any time. While the
-//! commit arrives, the copies are the request's buffer and the `Upload`. Afterwards they are the transaction,
-//! which takes over the pages of the `Upload`, and the encoded log entry. The request's buffer must have been
-//! freed by then. It is reference-counted, so no code may keep a slice of it, not even the database name.
+//! commit arrives, the copies are the request's buffer and the `CommitUpload`. Afterwards they are the
+//! transaction, which takes over the pages of the `CommitUpload`, and the encoded log entry. The request's
+//! buffer must have been freed by then. It is reference-counted, so no code may keep a slice of it, not even
+//! the database name.
 //!
 //! In *disk mode*, the setting for databases that are larger than memory, the pages of a large commit are
 //! written to a temporary file as they arrive.
@@ -17,31 +18,31 @@ use super::SMALL_COMMIT_PAGES_MAX;
 use super::checks::malformed;
 use crate::config::PAGE_SIZE;
 use crate::db::replication::command;
-use crate::db::{Failure, Refused, ReplicatedDatabase};
+use crate::db::{ReplicatedDatabase, RequestFailure, RequestRefusal};
 use crate::memory_budget::Charge;
-use crate::vfs::{Limit, Page, Transaction, Vfs, fits_in_file};
+use crate::vfs::{ExecutedTransaction, Limit, Vfs, VfsPage, fits_in_file};
 use crate::wire::commit_parts::CommitPart;
 use crate::wire::failure;
 
 /// The part of a page client's commit that has arrived so far.
 #[derive(Default)]
-pub(super) struct Upload {
+pub(super) struct CommitUpload {
     pub id: u64,
     /// The size of the database after the commit, in pages.
     pub size: u32,
     /// The numbers of the pages that have arrived, in ascending order.
     pub numbers: Vec<u32>,
-    pages: Vec<(u32, Page)>,
+    pages: Vec<(u32, VfsPage)>,
     charge: Option<Charge>,
 }
 
-impl Upload {
+impl CommitUpload {
     /// Adds the next part, which must have passed `check_form`. Each part states the total number of pages,
     /// so the limits apply to the whole commit from its first part on. May wait for the disk.
-    pub fn add(&mut self, part: CommitPart, vfs: &Vfs) -> Result<(), Failure> {
+    pub fn add(&mut self, part: CommitPart, vfs: &Vfs) -> Result<(), RequestFailure> {
         let CommitPart { offset, total, commit } = part;
         if offset == 0 {
-            *self = Upload { id: commit.id, size: commit.size, ..Upload::default() };
+            *self = CommitUpload { id: commit.id, size: commit.size, ..CommitUpload::default() };
         } else if self.numbers.is_empty() {
             // The earlier parts were dropped when the client lost the write lock, so the client must start
             // again.
@@ -60,7 +61,7 @@ impl Upload {
         // A failed allocation of a page would abort the process. So first test, with a fallible allocation,
         // that there is memory for all pages.
         drop(std::hint::black_box(allocate(commit.images.len())?));
-        self.pages.extend(commit.pages().map(|(number, image)| (number, Page::copy_of(image))));
+        self.pages.extend(commit.pages().map(|(number, image)| (number, VfsPage::copy_of(image))));
         self.numbers.extend(commit.numbers);
         if vfs.transaction_limits().is_large(total) {
             vfs.page_store().take_numbered(&mut self.pages[start..]).map_err(|_| Limit::Disk)?;
@@ -68,7 +69,7 @@ impl Upload {
         Ok(())
     }
 
-    fn check_limits(&mut self, total: u32, vfs: &Vfs) -> Result<(), Failure> {
+    fn check_limits(&mut self, total: u32, vfs: &Vfs) -> Result<(), RequestFailure> {
         let limits = vfs.transaction_limits();
         let is_on_disk = vfs.page_store().is_on_disk();
         if !fits_in_file(total as usize) {
@@ -84,7 +85,7 @@ impl Upload {
     }
 
     /// Returns a page if the commit has it.
-    pub fn page(&self, number: u32) -> Option<&Page> {
+    pub fn page(&self, number: u32) -> Option<&VfsPage> {
         self.numbers.binary_search(&number).ok().map(|position| &self.pages[position].1)
     }
 
@@ -95,12 +96,16 @@ impl Upload {
 
     /// Adds the pages of a checked commit to the database as a speculative transaction. The caller must
     /// propose that transaction, or it would block all later transactions.
-    pub fn into_transaction(self, database: &ReplicatedDatabase, vfs: &Vfs) -> Result<Transaction, Failure> {
+    pub fn into_transaction(
+        self,
+        database: &ReplicatedDatabase,
+        vfs: &Vfs,
+    ) -> Result<ExecutedTransaction, RequestFailure> {
         let count = self.pages.len();
         let is_large = vfs.transaction_limits().is_large(count as u32);
         let room = allocate(if is_large { 0 } else { command::frames_size(&database.name, count) })?;
         let added = database.vfs.add_transaction(self.pages, self.size, self.charge);
-        Ok(Transaction { room, ..added.map_err(|_| Refused::NotLeader)? })
+        Ok(ExecutedTransaction { room, ..added.map_err(|_| RequestRefusal::NotLeader)? })
     }
 }
 

@@ -50,7 +50,7 @@
 use crate::codec::{Reader, Truncated, Writer, pad8};
 use crate::config::{DATABASE_NAME_MAX, PAGE_SIZE};
 use crate::raft::STAGED_COMMIT_HEAD;
-use crate::vfs::{Page, PageRef, is_wal_page1};
+use crate::vfs::{PageRef, VfsPage, is_wal_page1};
 use crate::wire::failure::{self, Failure};
 use crate::wire::outcome::Receipt;
 use bytes::{BufMut, Bytes};
@@ -71,7 +71,7 @@ const HAS_PAGE_CLIENTS: u8 = 1;
 
 /// The decoded payload of a log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Command {
+pub enum LogCommand {
     /// A whole transaction.
     Frames(Frames),
     /// One piece of a staged transaction. The number is the count of pages in the earlier pieces.
@@ -108,7 +108,7 @@ pub struct Frames {
 
 /// The tag by which a log entry is found when a client asks for the outcome of its request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Mark {
+pub struct CommitTag {
     /// The id of the request or commit. It is never 0.
     pub id: u64,
     /// The result that is reported to the client.
@@ -176,7 +176,7 @@ pub fn frames_size(database: &[u8], pages: usize) -> usize {
 
 /// Reads the id and the receipt of a command without decoding its pages. Returns `None` if the command has no
 /// id.
-pub fn mark(payload: &[u8]) -> Option<Mark> {
+pub fn mark(payload: &[u8]) -> Option<CommitTag> {
     let rest = match payload {
         [FORMAT, FRAMES, _, _, _, _, _, _, rest @ ..] => rest,
         _ if payload.starts_with(&STAGED_COMMIT_HEAD) => payload.get(STAGING_HEAD_SIZE..)?,
@@ -188,7 +188,7 @@ pub fn mark(payload: &[u8]) -> Option<Mark> {
     let pages = u32::from_le_bytes(*fields.get(16..)?.first_chunk()?) as usize;
     let after_pages = pages.checked_mul(8 + PAGE_SIZE).and_then(|size| fields.get(24..)?.get(size..));
     let receipt = after_pages.and_then(<[u8]>::first_chunk).map_or(Receipt::NONE, Receipt::from_bytes);
-    Some(Mark { id, receipt })
+    Some(CommitTag { id, receipt })
 }
 
 /// Encodes a transaction as a FRAMES command, copying each page once. `out` must be empty. Its allocation is
@@ -205,20 +205,24 @@ pub fn encode(database: &[u8], additions: Additions, pages: &[(u32, PageRef)], m
 
 /// Like [`encode`], for a large transaction. Its pages may have to be read from the scratch file of disk
 /// mode, and the command may not fit into memory. Both can make this function fail.
-pub fn encode_large(database: &[u8], additions: Additions, pages: &[(u32, Page)]) -> Result<Bytes, Failure> {
+pub fn encode_large(
+    database: &[u8],
+    additions: Additions,
+    pages: &[(u32, VfsPage)],
+) -> Result<Bytes, Failure> {
     read_into_command(&FRAMES_HEAD, database, additions, pages)
 }
 
 /// Encodes one piece of a staged transaction. `offset` is the number of pages in the earlier pieces. In disk
 /// mode, this may wait for reads of the scratch file.
-pub fn encode_piece(database: &[u8], offset: usize, pages: &[(u32, Page)]) -> Result<Bytes, Failure> {
+pub fn encode_piece(database: &[u8], offset: usize, pages: &[(u32, VfsPage)]) -> Result<Bytes, Failure> {
     read_into_command(&piece_head(offset), database, Additions::default(), pages)
 }
 
 /// Encodes the command that drops all staged pieces of a database.
 pub fn encode_discard(database: &[u8]) -> Bytes {
     let mut out = piece_head(0);
-    put_fields::<Page>(database, Additions::default(), &[], &mut out);
+    put_fields::<VfsPage>(database, Additions::default(), &[], &mut out);
     out.into()
 }
 
@@ -226,7 +230,7 @@ pub fn encode_discard(database: &[u8]) -> Bytes {
 /// and `pages` is the number of pages in all pieces.
 pub fn encode_staged_commit(database: &[u8], additions: Additions, first_index: u64, pages: usize) -> Bytes {
     let mut out = [STAGED_COMMIT_HEAD, first_index.to_le_bytes(), (pages as u64).to_le_bytes()].concat();
-    put_fields::<Page>(database, additions, &[], &mut out);
+    put_fields::<VfsPage>(database, additions, &[], &mut out);
     with_receipt(additions, out)
 }
 
@@ -238,7 +242,7 @@ fn read_into_command(
     head: &[u8],
     database: &[u8],
     additions: Additions,
-    pages: &[(u32, Page)],
+    pages: &[(u32, VfsPage)],
 ) -> Result<Bytes, Failure> {
     let size = head.len() + frames_size(database, pages.len()) + additions.receipt_size();
     let mut out = Vec::new();
@@ -276,7 +280,7 @@ fn put_fields<P>(database: &[u8], additions: Additions, pages: &[(u32, P)], out:
 }
 
 /// Decodes the payload of a log entry. The page images are slices of the payload.
-pub fn decode(payload: Bytes) -> Result<Command, CommandError> {
+pub fn decode(payload: Bytes) -> Result<LogCommand, CommandError> {
     let is_staged_commit = payload.starts_with(&STAGED_COMMIT_HEAD);
     let mut r = Reader::new(payload);
     let format = r.u8()?;
@@ -286,17 +290,17 @@ pub fn decode(payload: Bytes) -> Result<Command, CommandError> {
     let kind = r.u8()?;
     r.take(6)?;
     match kind {
-        FRAMES => decode_frames(r).map(Command::Frames),
-        OPEN | CHECKPOINT => r.text().map(|_| Command::Inert).map_err(CommandError::from),
+        FRAMES => decode_frames(r).map(LogCommand::Frames),
+        OPEN | CHECKPOINT => r.text().map(|_| LogCommand::Inert).map_err(CommandError::from),
         UNDO => match r.u64()?.to_le_bytes() {
-            PIECE_ID => Ok(Command::Piece(page_count(&mut r)?, decode_frames(r)?)),
-            _ => Ok(Command::Inert),
+            PIECE_ID => Ok(LogCommand::Piece(page_count(&mut r)?, decode_frames(r)?)),
+            _ => Ok(LogCommand::Inert),
         },
         _ if is_staged_commit => {
             let first_index = r.u64()?;
             let pages = page_count(&mut r)?;
             let Frames { database, has_page_clients, .. } = decode_frames(r)?;
-            Ok(Command::StagedCommit(StagedCommit { database, first_index, pages, has_page_clients }))
+            Ok(LogCommand::StagedCommit(StagedCommit { database, first_index, pages, has_page_clients }))
         }
         other => Err(CommandError::Type(other)),
     }
@@ -306,7 +310,7 @@ pub fn decode(payload: Bytes) -> Result<Command, CommandError> {
 /// page 1, also checks that this is the first page of a supported database. A snapshot with any other first
 /// page could not be restored.
 pub fn check(payload: &Bytes) -> Result<(), CommandError> {
-    let (Command::Frames(frames) | Command::Piece(_, frames)) = decode(payload.clone())? else {
+    let (LogCommand::Frames(frames) | LogCommand::Piece(_, frames)) = decode(payload.clone())? else {
         return Ok(());
     };
     let mut first_pages = frames.pages.iter().filter(|(number, _)| *number == 1);
@@ -389,7 +393,7 @@ mod tests {
 
     #[test]
     fn what_is_encoded_is_decoded() {
-        let Command::Frames(frames) =
+        let LogCommand::Frames(frames) =
             decode(encode_frames(b"a.db", &[(9, page(1)), (2, page(2)), (9, page(3))], Vec::new())).unwrap()
         else {
             panic!("not frames");
@@ -402,7 +406,7 @@ mod tests {
     #[test]
     fn a_mark_is_found_in_its_command_and_changes_no_page() {
         let counters = crate::wire::response::ExecResult { last_insert_id: -2, rows_affected: 3 };
-        let marked = Mark { id: 7, receipt: Receipt::new(counters, Receipt::DONE) };
+        let marked = CommitTag { id: 7, receipt: Receipt::new(counters, Receipt::DONE) };
         let pages = [(2, page(1))];
         let plain = encode_frames(b"eight.db", &pages, Vec::new());
         let additions = Additions { id: marked.id, receipt: Some(marked.receipt), has_page_clients: false };
@@ -441,7 +445,7 @@ mod tests {
 
     #[test]
     fn a_piece_is_an_undo_to_others_and_only_the_staged_commit_has_the_mark() {
-        let piece = encode_piece(b"db", 5, &[(9, Page::new(page(1)))]).unwrap();
+        let piece = encode_piece(b"db", 5, &[(9, VfsPage::new(page(1)))]).unwrap();
         let additions = Additions { id: 7, receipt: Some(Receipt::NONE), has_page_clients: true };
         let commit = encode_staged_commit(b"db", additions, 40, 6);
         assert_eq!(piece[..2], [FORMAT, UNDO]);
@@ -449,10 +453,10 @@ mod tests {
         for len in 0..56 {
             assert!(decode(piece.slice(..len)).is_err() && decode(commit.slice(..len)).is_err(), "{len}");
         }
-        assert!(matches!(decode(piece), Ok(Command::Piece(5, frames)) if frames.pages[0].0 == 9));
+        assert!(matches!(decode(piece), Ok(LogCommand::Piece(5, frames)) if frames.pages[0].0 == 9));
         let expected =
             StagedCommit { database: "db".into(), first_index: 40, pages: 6, has_page_clients: true };
-        assert_eq!(decode(commit), Ok(Command::StagedCommit(expected)));
+        assert_eq!(decode(commit), Ok(LogCommand::StagedCommit(expected)));
     }
 
     #[test]
@@ -460,7 +464,7 @@ mod tests {
         for (kind, body) in [(OPEN, &b"test.db\0"[..]), (UNDO, &[0; 8]), (CHECKPOINT, b"test.db\0")] {
             let mut bytes = vec![1, kind, 0, 0, 0, 0, 0, 0];
             bytes.extend_from_slice(body);
-            assert_eq!(decode(bytes.into()), Ok(Command::Inert));
+            assert_eq!(decode(bytes.into()), Ok(LogCommand::Inert));
         }
     }
 }

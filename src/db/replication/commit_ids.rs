@@ -14,8 +14,8 @@
 //! database also keeps its last [`OLDER_IDS_MAX`] ids that have left the main list. [`CommitIds::find`]
 //! searches those too, so a client of a quiet database gets its answer even after a long outage.
 
-use super::command::Mark;
-use crate::wire::outcome::Outcome;
+use super::command::CommitTag;
+use crate::wire::outcome::OutcomeResponse;
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use twox_hash::XxHash3_64;
@@ -31,7 +31,7 @@ const OLDER_DATABASES_MAX: usize = 2048;
 
 /// The result of a search for an id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Found {
+pub enum IdLookup {
     /// The log entry with this index has the id.
     At(u64),
     /// No applied entry after the given index has the id.
@@ -40,35 +40,35 @@ pub enum Found {
     Forgotten,
 }
 
-impl Found {
+impl IdLookup {
     /// Returns the index of the entry that has the id, if one was found.
     pub fn index(self) -> Option<u64> {
-        if let Found::At(index) = self { Some(index) } else { None }
+        if let IdLookup::At(index) = self { Some(index) } else { None }
     }
 }
 
 /// The ids of the most recently applied log entries that have an id. Only the Raft thread changes the list.
 #[derive(Debug, Default)]
 pub struct CommitIds {
-    list: Mutex<List>,
+    list: Mutex<CommitIdList>,
 }
 
 #[derive(Debug, Default)]
-struct List {
+struct CommitIdList {
     /// The main list, oldest first.
-    entries: VecDeque<Entry>,
+    entries: VecDeque<CommitIdEntry>,
     /// The main list contains all entries with an id after this log index.
     complete_after: u64,
     /// For each database, by [`name_digest`], its newest entries that have left the main list, oldest first.
-    older: HashMap<u64, VecDeque<Entry>>,
+    older: HashMap<u64, VecDeque<CommitIdEntry>>,
     /// Every entry after this log index that has left the main list was added to `older`.
     older_after: u64,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct CommitIdEntry {
     index: u64,
-    mark: Mark,
+    mark: CommitTag,
     /// The [`name_digest`] of the entry's database.
     database: u64,
 }
@@ -78,8 +78,8 @@ pub fn name_digest(name: &[u8]) -> u64 {
     XxHash3_64::oneshot(name)
 }
 
-impl List {
-    fn newest(&self, id: u64, after: u64) -> Option<&Entry> {
+impl CommitIdList {
+    fn newest(&self, id: u64, after: u64) -> Option<&CommitIdEntry> {
         self.entries.iter().rev().take_while(|entry| entry.index > after).find(|entry| entry.mark.id == id)
     }
 
@@ -98,42 +98,43 @@ impl List {
         older.push_back(oldest);
     }
 
-    fn find_older(&self, database: &[u8], id: u64, after: u64) -> Found {
+    fn find_older(&self, database: &[u8], id: u64, after: u64) -> IdLookup {
         let none = VecDeque::new();
         let older = self.older.get(&name_digest(database)).unwrap_or(&none);
         let complete_after = if older.len() == OLDER_IDS_MAX { older[0].index } else { self.older_after };
         match older.iter().find(|entry| entry.index > after && entry.mark.id == id) {
-            Some(entry) => Found::At(entry.index),
-            None if complete_after <= after => Found::No,
-            None => Found::Forgotten,
+            Some(entry) => IdLookup::At(entry.index),
+            None if complete_after <= after => IdLookup::No,
+            None => IdLookup::Forgotten,
         }
     }
 }
 
 impl CommitIds {
     /// Records the id of the committed entry at `index`, if the entry has an id.
-    pub fn add(&self, index: u64, database: &[u8], mark: Option<Mark>) {
+    pub fn add(&self, index: u64, database: &[u8], mark: Option<CommitTag>) {
         let Some(mark) = mark else { return };
         let list = &mut *self.list.lock();
         if list.entries.len() == COMMIT_IDS_MAX {
             list.make_room();
         }
-        list.entries.push_back(Entry { index, mark, database: name_digest(database) });
+        list.entries.push_back(CommitIdEntry { index, mark, database: name_digest(database) });
     }
 
     /// Empties the list, because a snapshot up to `index` has replaced the databases. Snapshots contain no
     /// ids.
     pub fn restart(&self, index: u64) {
-        *self.list.lock() = List { complete_after: index, older_after: index, ..List::default() };
+        *self.list.lock() =
+            CommitIdList { complete_after: index, older_after: index, ..CommitIdList::default() };
     }
 
     /// Searches the entries after the index `after` for a page client's commit with this id. Also searches
     /// the older ids of `database`.
-    pub fn find(&self, database: &[u8], id: u64, after: u64) -> Found {
+    pub fn find(&self, database: &[u8], id: u64, after: u64) -> IdLookup {
         let list = self.list.lock();
         match list.newest(id, after) {
-            Some(entry) => Found::At(entry.index),
-            None if list.complete_after <= after => Found::No,
+            Some(entry) => IdLookup::At(entry.index),
+            None if list.complete_after <= after => IdLookup::No,
             None => list.find_older(database, id, after),
         }
     }
@@ -141,12 +142,12 @@ impl CommitIds {
     /// Searches the main list for a request with this id after the index `after`. A SQL request may have
     /// several entries, and the result has the receipt of the newest entry. If the request is committed, also
     /// returns the [`name_digest`] of its database.
-    pub fn search(&self, id: u64, after: u64) -> (Outcome, Option<u64>) {
+    pub fn search(&self, id: u64, after: u64) -> (OutcomeResponse, Option<u64>) {
         let list = self.list.lock();
         match list.newest(id, after) {
-            Some(entry) => (Outcome::Committed(entry.mark.receipt), Some(entry.database)),
-            None if list.complete_after <= after => (Outcome::NotCommitted, None),
-            None => (Outcome::Forgotten, None),
+            Some(entry) => (OutcomeResponse::Committed(entry.mark.receipt), Some(entry.database)),
+            None if list.complete_after <= after => (OutcomeResponse::NotCommitted, None),
+            None => (OutcomeResponse::Forgotten, None),
         }
     }
 
@@ -165,33 +166,33 @@ mod tests {
     #[test]
     fn the_answer_is_no_only_where_the_list_is_complete() {
         let ids = CommitIds::default();
-        let mark = |id| Some(Mark { id, receipt: Receipt::NONE });
-        assert_eq!(ids.find(b"db", 7, 0), Found::No);
+        let mark = |id| Some(CommitTag { id, receipt: Receipt::NONE });
+        assert_eq!(ids.find(b"db", 7, 0), IdLookup::No);
         ids.restart(10);
         ids.add(11, b"db", None);
         ids.add(12, b"db", mark(7));
         assert_eq!(
             [9, 11, 12].map(|after| ids.find(b"db", 7, after)),
-            [Found::At(12), Found::At(12), Found::No]
+            [IdLookup::At(12), IdLookup::At(12), IdLookup::No]
         );
-        assert_eq!([9, 10].map(|after| ids.find(b"db", 8, after)), [Found::Forgotten, Found::No]);
+        assert_eq!([9, 10].map(|after| ids.find(b"db", 8, after)), [IdLookup::Forgotten, IdLookup::No]);
     }
 
     #[test]
     fn a_database_keeps_its_last_ids_however_much_another_one_commits() {
         let ids = CommitIds::default();
-        let add = |id, name: &[u8]| ids.add(id, name, Some(Mark { id, receipt: Receipt::NONE }));
+        let add = |id, name: &[u8]| ids.add(id, name, Some(CommitTag { id, receipt: Receipt::NONE }));
         let most = COMMIT_IDS_MAX as u64;
         ids.restart(10);
         add(12, b"db");
         (20..=most + 1000).for_each(|id| add(id, b"busy"));
         assert_eq!(ids.extent(), (COMMIT_IDS_MAX, 1000));
-        assert_eq!(ids.find(b"db", 12, 11), Found::At(12));
-        assert_eq!([9, 10].map(|after| ids.find(b"db", 8, after)), [Found::Forgotten, Found::No]);
-        assert_eq!([936, 937].map(|id| ids.find(b"busy", id, 935)), [Found::Forgotten, Found::At(937)]);
-        assert_eq!(ids.find(b"busy", 8, 937), Found::No);
+        assert_eq!(ids.find(b"db", 12, 11), IdLookup::At(12));
+        assert_eq!([9, 10].map(|after| ids.find(b"db", 8, after)), [IdLookup::Forgotten, IdLookup::No]);
+        assert_eq!([936, 937].map(|id| ids.find(b"busy", id, 935)), [IdLookup::Forgotten, IdLookup::At(937)]);
+        assert_eq!(ids.find(b"busy", 8, 937), IdLookup::No);
 
         (2 * most..3 * most + OLDER_DATABASES_MAX as u64).for_each(|id| add(id, &id.to_le_bytes()));
-        assert_eq!(ids.find(b"db", 12, 11), Found::Forgotten);
+        assert_eq!(ids.find(b"db", 12, 11), IdLookup::Forgotten);
     }
 }

@@ -6,9 +6,9 @@
 //! follower sends a short hash of each of its pages, and the leader replies with the pages whose hashes
 //! differ. The follower assembles the leader's snapshot from its own pages and the received pages.
 //!
-//! [`Source`] is the leader's side, and [`Assembly`] is the follower's side. Neither uses sockets, files or a
-//! clock, so tests can run them in a simulated cluster. In a real node, both run on the background thread
-//! named `dqlite/restore`. `raft::difference` decides when to use this kind of transfer, and
+//! [`DifferenceSource`] is the leader's side, and [`Assembly`] is the follower's side. Neither uses sockets,
+//! files or a clock, so tests can run them in a simulated cluster. In a real node, both run on the background
+//! thread named `dqlite/restore`. `raft::difference` decides when to use this kind of transfer, and
 //! `net::difference` carries the messages.
 //!
 //! # Example
@@ -25,9 +25,9 @@
 //!
 //! # Why it is safe
 //!
-//! 1. **Raft sees an ordinary snapshot.** The [`Source`] is an immutable capture of committed state. The
-//!    [`Assembly`] writes the same bytes that the leader would have written for that state, and the
-//!    follower's Raft state machine receives them as an InstallSnapshot message. The follower's log and
+//! 1. **Raft sees an ordinary snapshot.** The [`DifferenceSource`] is an immutable capture of committed
+//!    state. The [`Assembly`] writes the same bytes that the leader would have written for that state, and
+//!    the follower's Raft state machine receives them as an InstallSnapshot message. The follower's log and
 //!    databases do not change before that, so a failure or a crash leaves only a temporary file.
 //! 2. **Nothing is assumed about the follower.** Its databases are only a supply of pages. They may be old,
 //!    damaged, or unrelated to the leader's. Names, sizes and order come only from the leader's catalog, so
@@ -67,8 +67,8 @@
 use super::snapshot::{HEAD_SIZE, Snapshot, SnapshotError, database_head, head};
 use crate::codec::{Reader, Truncated, Writer};
 use crate::config::{DATABASE_NAME_MAX, PAGE_SIZE};
-use crate::db::Registry;
-use crate::vfs::{DatabaseDefect, Image, Page, PageStore, Vfs, page_from};
+use crate::db::DatabaseRegistry;
+use crate::vfs::{DatabaseDefect, DatabaseImage, PageStore, Vfs, VfsPage, page_from};
 use blake3::{Hash, Hasher, KEY_LEN, OUT_LEN, keyed_hash};
 use bytes::{BufMut, Bytes};
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -90,11 +90,11 @@ const MORE_CATALOG: [u8; 1] = [0];
 
 /// The key for the page hashes of one transfer. The clients that have written the pages must not know it, or
 /// they could craft pages with equal fingerprints.
-pub type Key = [u8; KEY_LEN];
+pub type DifferenceKey = [u8; KEY_LEN];
 
 /// The reason why a catch-up by difference has failed.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum DifferenceError {
     /// The other server has sent a message that violates the format.
     #[error("the other server has sent {0}")]
     Malformed(&'static str),
@@ -109,30 +109,30 @@ pub enum Error {
     Io(#[from] io::Error),
 }
 
-impl From<Truncated> for Error {
-    fn from(_: Truncated) -> Error {
-        Error::Malformed("a catalog that is cut off")
+impl From<Truncated> for DifferenceError {
+    fn from(_: Truncated) -> DifferenceError {
+        DifferenceError::Malformed("a catalog that is cut off")
     }
 }
 
 /// The position of a page in the sequence of all pages: the index of its database in the catalog, and its
 /// index within that database.
 #[derive(Clone, Copy, Default)]
-struct Place {
+struct PagePosition {
     database: usize,
     position: usize,
 }
 
-impl Place {
+impl PagePosition {
     /// Returns the positions of the batch that starts here, and advances `self` past the batch. `size_of`
     /// returns the number of pages of the database with the given index, or `None` after the last database.
-    fn take_batch(&mut self, size_of: impl Fn(usize) -> Option<usize>) -> Vec<Place> {
+    fn take_batch(&mut self, size_of: impl Fn(usize) -> Option<usize>) -> Vec<PagePosition> {
         let mut batch = Vec::new();
         while let Some(size) = size_of(self.database).filter(|_| batch.len() < BATCH_LENGTH) {
             batch.push(*self);
             self.position += 1;
             if self.position == size {
-                *self = Place { database: self.database + 1, position: 0 };
+                *self = PagePosition { database: self.database + 1, position: 0 };
             }
         }
         batch
@@ -144,21 +144,27 @@ fn fingerprint(hash: &Hash) -> &[u8] {
 }
 
 /// The leader's side of a transfer, which replies to the requests of one follower.
-pub struct Source {
+pub struct DifferenceSource {
     snapshot: Snapshot,
     /// The key that the follower has chosen. `None` before the follower's first request.
-    key: Option<Key>,
+    key: Option<DifferenceKey>,
     /// The running hash over the catalog and the page hashes that the replies so far have covered.
     described: Hasher,
     /// The number of databases that the catalog has listed so far.
     listed: usize,
-    next: Place,
+    next: PagePosition,
 }
 
-impl Source {
+impl DifferenceSource {
     /// Creates the leader's side for a transfer of `snapshot`.
-    pub fn new(snapshot: Snapshot) -> Source {
-        Source { snapshot, key: None, described: Hasher::new(), listed: 0, next: Place::default() }
+    pub fn new(snapshot: Snapshot) -> DifferenceSource {
+        DifferenceSource {
+            snapshot,
+            key: None,
+            described: Hasher::new(),
+            listed: 0,
+            next: PagePosition::default(),
+        }
     }
 
     /// Whether the reply for the last batch has been produced.
@@ -167,15 +173,17 @@ impl Source {
     }
 
     /// Returns the reply to the follower's next request. In disk mode, this may wait for the disk.
-    pub fn answer(&mut self, request: &[u8]) -> Result<Vec<u8>, Error> {
+    pub fn answer(&mut self, request: &[u8]) -> Result<Vec<u8>, DifferenceError> {
         let body = match self.key {
             None => {
-                self.key = Some(request.try_into().map_err(|_| Error::Malformed("a key of another size"))?);
+                self.key = Some(
+                    request.try_into().map_err(|_| DifferenceError::Malformed("a key of another size"))?,
+                );
                 self.list()
             }
             Some(key) if self.listed == self.snapshot.databases.len() => self.compare(&key, request)?,
             Some(_) if request == MORE_CATALOG => self.list(),
-            Some(_) => return Err(Error::Malformed("hashes before the end of the catalog")),
+            Some(_) => return Err(DifferenceError::Malformed("hashes before the end of the catalog")),
         };
         Ok([self.described.finalize().as_bytes(), &lz4_flex::block::compress(&body)[..]].concat())
     }
@@ -194,11 +202,11 @@ impl Source {
 
     /// Compares the follower's fingerprints for the next batch with those of the leader's pages. Returns the
     /// body of the reply, with the pages that differ.
-    fn compare(&mut self, key: &Key, fingerprints: &[u8]) -> Result<Vec<u8>, Error> {
+    fn compare(&mut self, key: &DifferenceKey, fingerprints: &[u8]) -> Result<Vec<u8>, DifferenceError> {
         let databases = &self.snapshot.databases;
         let batch = self.next.take_batch(|database| Some(databases.get(database)?.1.pages.len()));
         if fingerprints.len() != batch.len() * FINGERPRINT_SIZE {
-            return Err(Error::Malformed("hashes for another number of pages"));
+            return Err(DifferenceError::Malformed("hashes for another number of pages"));
         }
         let mut body = vec![0; batch.len()];
         let mut room = [0; PAGE_SIZE];
@@ -217,7 +225,7 @@ impl Source {
 
 /// Statistics about a catch-up by difference, for the follower's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Figures {
+pub struct DifferenceStats {
     /// The number of pages in the assembled snapshot.
     pub pages: u64,
     /// The number of those pages that the leader had to send.
@@ -226,13 +234,13 @@ pub struct Figures {
     pub received_bytes: u64,
 }
 
-impl fmt::Display for Figures {
+impl fmt::Display for DifferenceStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "received {} of {} pages in {} bytes", self.received_pages, self.pages, self.received_bytes)
     }
 }
 
-impl Registry {
+impl DatabaseRegistry {
     /// Captures this node's databases as the base of an [`Assembly`]. Any thread may call this. The base is
     /// only a supply of pages, so it need not be a consistent state at one log index.
     pub fn capture_base(&self) -> Snapshot {
@@ -242,47 +250,47 @@ impl Registry {
 }
 
 /// A database in the leader's catalog.
-struct Listed {
+struct CatalogEntry {
     name: Bytes,
     pages: usize,
     /// The follower's own database with this name, if it has one.
-    own: Option<Image>,
+    own: Option<DatabaseImage>,
 }
 
 /// One page of a batch that was requested and is not answered yet.
 struct Requested {
-    place: Place,
+    place: PagePosition,
     /// The follower's own page at this position with its hash, if it has one.
-    own: Option<(Page, Hash)>,
+    own: Option<(VfsPage, Hash)>,
 }
 
 /// The follower's side of a transfer, which builds the leader's snapshot. Unchanged pages are shared with the
 /// base, so only the received pages take additional memory. After any error, the `Assembly` must be dropped.
 pub struct Assembly {
-    key: Key,
-    base: HashMap<Bytes, Image>,
+    key: DifferenceKey,
+    base: HashMap<Bytes, DatabaseImage>,
     store: PageStore,
-    catalog: Vec<Listed>,
+    catalog: Vec<CatalogEntry>,
     names: HashSet<Bytes>,
     /// The part of the snapshot's size that the catalog has not accounted for yet, in bytes. `None` once the
     /// catalog is complete.
     unlisted_bytes: Option<u64>,
     /// The running hash over the catalog and the page hashes of the result so far.
     assembled: Hasher,
-    next: Place,
+    next: PagePosition,
     requested: VecDeque<Vec<Requested>>,
     /// The databases of the result that are complete.
-    databases: Vec<(Bytes, Image)>,
+    databases: Vec<(Bytes, DatabaseImage)>,
     /// The pages so far of the database that is being assembled.
-    pages: Vec<Page>,
-    figures: Figures,
+    pages: Vec<VfsPage>,
+    figures: DifferenceStats,
     wrongly_skips: bool,
 }
 
 impl Assembly {
     /// Starts to assemble a snapshot of `size` bytes from the pages in `base`. The new pages are stored for
     /// `vfs`. The caller must send `key` to the leader as the first request.
-    pub fn new(base: Snapshot, size: u64, key: Key, vfs: &Vfs) -> Assembly {
+    pub fn new(base: Snapshot, size: u64, key: DifferenceKey, vfs: &Vfs) -> Assembly {
         Assembly {
             key,
             base: base.databases.into_iter().collect(),
@@ -291,11 +299,11 @@ impl Assembly {
             names: HashSet::new(),
             unlisted_bytes: Some(size),
             assembled: Hasher::new(),
-            next: Place::default(),
+            next: PagePosition::default(),
             requested: VecDeque::new(),
             databases: Vec::new(),
             pages: Vec::new(),
-            figures: Figures::default(),
+            figures: DifferenceStats::default(),
             wrongly_skips: vfs.has(DatabaseDefect::CatchUpSkipsChangedRange),
         }
     }
@@ -303,18 +311,19 @@ impl Assembly {
     /// Processes the leader's reply to the oldest unanswered request, and writes the next bytes of the
     /// snapshot to `out`. Returns the requests that must be sent next. The snapshot is complete when all
     /// requests are answered.
-    pub fn accept(&mut self, answer: &[u8], out: &mut dyn Write) -> Result<Vec<Vec<u8>>, Error> {
+    pub fn accept(&mut self, answer: &[u8], out: &mut dyn Write) -> Result<Vec<Vec<u8>>, DifferenceError> {
         self.figures.received_bytes += answer.len() as u64;
-        let (described, block) =
-            answer.split_first_chunk::<OUT_LEN>().ok_or(Error::Malformed("an answer without a hash"))?;
+        let (described, block) = answer
+            .split_first_chunk::<OUT_LEN>()
+            .ok_or(DifferenceError::Malformed("an answer without a hash"))?;
         let body = lz4_flex::block::decompress(block, BODY_SIZE_MAX);
-        let body = body.map_err(|_| Error::Malformed("a block that is damaged or too large"))?;
+        let body = body.map_err(|_| DifferenceError::Malformed("a block that is damaged or too large"))?;
         match self.unlisted_bytes {
             Some(unlisted_bytes) => self.accept_catalog(body, unlisted_bytes, out)?,
             None => self.accept_batch(&body, out)?,
         }
         if self.assembled.finalize() != *described {
-            return Err(Error::Mismatch);
+            return Err(DifferenceError::Mismatch);
         }
         if self.unlisted_bytes.is_some() {
             return Ok(vec![MORE_CATALOG.to_vec()]);
@@ -328,19 +337,24 @@ impl Assembly {
 
     /// Returns the assembled snapshot and the statistics of the transfer. Fails if replies are missing, or
     /// the snapshot cannot be restored.
-    pub fn finish(self) -> Result<(Snapshot, Figures), Error> {
+    pub fn finish(self) -> Result<(Snapshot, DifferenceStats), DifferenceError> {
         if self.unlisted_bytes.is_some() || self.databases.len() < self.catalog.len() {
-            return Err(Error::Malformed("too few answers"));
+            return Err(DifferenceError::Malformed("too few answers"));
         }
         let snapshot = Snapshot { databases: self.databases };
         snapshot.check()?;
         Ok((snapshot, self.figures))
     }
 
-    fn accept_catalog(&mut self, body: Vec<u8>, mut unlisted: u64, out: &mut dyn Write) -> Result<(), Error> {
+    fn accept_catalog(
+        &mut self,
+        body: Vec<u8>,
+        mut unlisted: u64,
+        out: &mut dyn Write,
+    ) -> Result<(), DifferenceError> {
         const OTHER_SIZE: &str = "a catalog of another size than its snapshot";
         if body.is_empty() && unlisted != HEAD_SIZE {
-            return Err(Error::Malformed(OTHER_SIZE));
+            return Err(DifferenceError::Malformed(OTHER_SIZE));
         }
         self.assembled.update(&body);
         let mut body = Reader::new(body.into());
@@ -348,14 +362,14 @@ impl Assembly {
             // Copy the name. A slice would keep the whole body in memory for the life of the database.
             let name = Bytes::copy_from_slice(&body.text()?);
             if name.len() > DATABASE_NAME_MAX || !self.names.insert(name.clone()) {
-                return Err(Error::Malformed("a name that is too long or comes twice"));
+                return Err(DifferenceError::Malformed("a name that is too long or comes twice"));
             }
             let pages = u32::try_from(body.u64()?).ok().filter(|pages| *pages > 0);
-            let pages = pages.ok_or(Error::Malformed("a database of an impossible size"))? as usize;
+            let pages = pages.ok_or(DifferenceError::Malformed("a database of an impossible size"))? as usize;
             let size = database_head(&name, pages).len() as u64 + pages as u64 * PAGE_SIZE as u64;
-            unlisted = unlisted.checked_sub(size).ok_or(Error::Malformed(OTHER_SIZE))?;
+            unlisted = unlisted.checked_sub(size).ok_or(DifferenceError::Malformed(OTHER_SIZE))?;
             let own = self.base.remove(&name);
-            self.catalog.push(Listed { name, pages, own });
+            self.catalog.push(CatalogEntry { name, pages, own });
         }
         self.unlisted_bytes = (unlisted != HEAD_SIZE).then_some(unlisted);
         if self.unlisted_bytes.is_none() {
@@ -387,39 +401,41 @@ impl Assembly {
         request
     }
 
-    fn accept_batch(&mut self, body: &[u8], out: &mut dyn Write) -> Result<(), Error> {
+    fn accept_batch(&mut self, body: &[u8], out: &mut dyn Write) -> Result<(), DifferenceError> {
         const OTHER_PAGES: &str = "other pages than were requested";
-        let batch = self.requested.pop_front().ok_or(Error::Malformed("too many answers"))?;
-        let (flags, sent) = body.split_at_checked(batch.len()).ok_or(Error::Malformed(OTHER_PAGES))?;
+        let batch = self.requested.pop_front().ok_or(DifferenceError::Malformed("too many answers"))?;
+        let (flags, sent) =
+            body.split_at_checked(batch.len()).ok_or(DifferenceError::Malformed(OTHER_PAGES))?;
         let mut sent = sent.chunks(PAGE_SIZE);
         let mut room = [0; PAGE_SIZE];
         for (Requested { place, own }, flag) in batch.into_iter().zip(flags) {
             let (page, hash) = match (flag, own) {
                 (0, Some(own)) => own,
                 (1, own) => {
-                    let content = sent.next().and_then(page_from).ok_or(Error::Malformed(OTHER_PAGES))?;
+                    let content =
+                        sent.next().and_then(page_from).ok_or(DifferenceError::Malformed(OTHER_PAGES))?;
                     let hash = keyed_hash(&self.key, &content[..]);
                     self.figures.received_pages += 1;
                     let stale = own.filter(|_| self.wrongly_skips && (1..4).contains(&place.position));
-                    (stale.map_or_else(|| Page::new(content), |(page, _)| page), hash)
+                    (stale.map_or_else(|| VfsPage::new(content), |(page, _)| page), hash)
                 }
-                _ => return Err(Error::Malformed(OTHER_PAGES)),
+                _ => return Err(DifferenceError::Malformed(OTHER_PAGES)),
             };
             self.assembled.update(hash.as_bytes());
             self.append(place, page, &mut room, out)?;
         }
-        if sent.next().is_some() { Err(Error::Malformed(OTHER_PAGES)) } else { Ok(()) }
+        if sent.next().is_some() { Err(DifferenceError::Malformed(OTHER_PAGES)) } else { Ok(()) }
     }
 
     /// Adds a page to the result and to `out`.
     fn append(
         &mut self,
-        place: Place,
-        page: Page,
+        place: PagePosition,
+        page: VfsPage,
         room: &mut [u8; PAGE_SIZE],
         out: &mut dyn Write,
-    ) -> Result<(), Error> {
-        let Listed { name, pages: size, .. } = &self.catalog[place.database];
+    ) -> Result<(), DifferenceError> {
+        let CatalogEntry { name, pages: size, .. } = &self.catalog[place.database];
         if place.position == 0 {
             out.write_all(&database_head(name, *size))?;
         }
@@ -435,7 +451,7 @@ impl Assembly {
             stored.map_err(|error| SnapshotError::NoPlace(error.to_string()))?;
         }
         if is_last {
-            self.databases.push((name.clone(), Image::new(std::mem::take(&mut self.pages))));
+            self.databases.push((name.clone(), DatabaseImage::new(std::mem::take(&mut self.pages))));
         }
         Ok(())
     }

@@ -2,7 +2,7 @@ use super::*;
 use proptest::prelude::*;
 use std::sync::Arc;
 
-const KEY: Key = [7; KEY_LEN];
+const KEY: DifferenceKey = [7; KEY_LEN];
 
 fn new_vfs() -> Vfs {
     Vfs::register(u32::MAX).unwrap()
@@ -12,8 +12,8 @@ fn new_vfs() -> Vfs {
 fn databases<N: ToString>(all: impl IntoIterator<Item = (N, Vec<u8>)>) -> Snapshot {
     let first = new_vfs().create_database("any").unwrap().capture().pages[0].clone();
     let database = |(name, fills): (N, Vec<u8>)| {
-        let others = fills.into_iter().map(|fill| Page::new(Arc::new([fill; PAGE_SIZE])));
-        (name.to_string().into(), Image::new([first.clone()].into_iter().chain(others).collect()))
+        let others = fills.into_iter().map(|fill| VfsPage::new(Arc::new([fill; PAGE_SIZE])));
+        (name.to_string().into(), DatabaseImage::new([first.clone()].into_iter().chain(others).collect()))
     };
     Snapshot { databases: all.into_iter().map(database).collect() }
 }
@@ -29,9 +29,9 @@ fn catch_up_with(
     base: &Snapshot,
     leader: &Snapshot,
     vfs: &Vfs,
-    mut exchange: impl FnMut(usize, &mut Source, Vec<u8>) -> Result<Vec<u8>, Error>,
-) -> Result<(Snapshot, Figures), Error> {
-    let mut source = Source::new(leader.clone());
+    mut exchange: impl FnMut(usize, &mut DifferenceSource, Vec<u8>) -> Result<Vec<u8>, DifferenceError>,
+) -> Result<(Snapshot, DifferenceStats), DifferenceError> {
+    let mut source = DifferenceSource::new(leader.clone());
     let mut assembly = Assembly::new(base.clone(), leader.size(), KEY, vfs);
     let mut requests = VecDeque::from([KEY.to_vec()]);
     let mut file = Vec::new();
@@ -46,7 +46,7 @@ fn catch_up_with(
     Ok((result, figures))
 }
 
-fn catch_up(base: &Snapshot, leader: &Snapshot, vfs: &Vfs) -> (Snapshot, Figures) {
+fn catch_up(base: &Snapshot, leader: &Snapshot, vfs: &Vfs) -> (Snapshot, DifferenceStats) {
     catch_up_with(base, leader, vfs, |_, source, request| source.answer(&request)).unwrap()
 }
 
@@ -112,12 +112,12 @@ fn a_page_in_damaged_memory_is_replaced_on_a_follower_and_not_sent_by_a_leader()
     let damaged = Snapshot { databases: vec![("a".into(), database.capture())] };
     assert_eq!(catch_up(&damaged, &sound, &vfs).1.received_pages, 1);
     let sent = catch_up_with(&sound, &damaged, &vfs, |_, source, request| source.answer(&request));
-    assert!(matches!(sent, Err(Error::Io(_))));
+    assert!(matches!(sent, Err(DifferenceError::Io(_))));
 }
 
 #[test]
 fn a_changed_page_that_is_skipped_because_fingerprints_collide_fails_the_verification() {
-    let collide = |number, source: &mut Source, mut request: Vec<u8>| {
+    let collide = |number, source: &mut DifferenceSource, mut request: Vec<u8>| {
         if number == 1 {
             request[FINGERPRINT_SIZE..].copy_from_slice(fingerprint(&keyed_hash(&KEY, &[2; PAGE_SIZE])));
         }
@@ -125,7 +125,7 @@ fn a_changed_page_that_is_skipped_because_fingerprints_collide_fails_the_verific
     };
     let result =
         catch_up_with(&databases([("a", vec![1])]), &databases([("a", vec![2])]), &new_vfs(), collide);
-    assert!(matches!(result, Err(Error::Mismatch)));
+    assert!(matches!(result, Err(DifferenceError::Mismatch)));
 }
 
 #[test]
@@ -186,14 +186,14 @@ fn a_request_of_another_size_is_refused() {
             request.extend((number == target).then_some(0));
             source.answer(&request)
         });
-        assert!(matches!(result, Err(Error::Malformed(_))), "request {target}");
+        assert!(matches!(result, Err(DifferenceError::Malformed(_))), "request {target}");
     }
 }
 
 #[test]
 fn pages_that_are_no_database_are_refused() {
-    let image = Image::new(vec![Page::new(Arc::new([1; PAGE_SIZE]))]);
+    let image = DatabaseImage::new(vec![VfsPage::new(Arc::new([1; PAGE_SIZE]))]);
     let leader = Snapshot { databases: vec![("a".into(), image)] };
     let result = catch_up_with(&leader, &leader, &new_vfs(), |_, source, request| source.answer(&request));
-    assert!(matches!(result, Err(Error::Snapshot(SnapshotError::NotADatabase { .. }))));
+    assert!(matches!(result, Err(DifferenceError::Snapshot(SnapshotError::NotADatabase { .. }))));
 }

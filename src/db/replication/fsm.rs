@@ -15,21 +15,21 @@
 //! index before the first piece. A server that starts from that snapshot finds all pieces in the log after
 //! it.
 
-use super::command::{self, Command, CommandError, Frames, StagedCommit};
+use super::command::{self, CommandError, Frames, LogCommand, StagedCommit};
 use super::snapshot::Snapshot;
-use crate::db::registry::Registry;
+use crate::db::registry::DatabaseRegistry;
 use crate::db::{Effect, Proposal};
-use crate::vfs::{self, DatabaseDefect, Page};
+use crate::vfs::{self, DatabaseDefect, VfsPage};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-type Pages = Vec<(u32, Page)>;
+type Pages = Vec<(u32, VfsPage)>;
 
 /// The reason why a committed entry or a snapshot cannot be applied. Except after [`Error::Busy`], the node
 /// must stop, because skipping an entry would make its databases differ from those of other servers.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum FsmError {
     /// The command cannot be decoded.
     #[error(transparent)]
     Command(#[from] CommandError),
@@ -61,38 +61,38 @@ pub enum Error {
     },
 }
 
-impl Error {
-    fn of(database: &Bytes, source: vfs::Error) -> Error {
+impl FsmError {
+    fn of(database: &Bytes, source: vfs::Error) -> FsmError {
         let database = String::from_utf8_lossy(database).into_owned();
         match source {
-            vfs::Error::Busy => Error::Busy { database },
-            source => Error::Vfs { database, source },
+            vfs::Error::Busy => FsmError::Busy { database },
+            source => FsmError::Vfs { database, source },
         }
     }
 }
 
 /// The state machine that consists of all databases of a node.
 pub struct Fsm {
-    registry: Arc<Registry>,
+    registry: Arc<DatabaseRegistry>,
     /// While any pieces are set aside: the last log index at which there were none, and the state of the
     /// databases at that index. Snapshots use this state.
-    settled: Mutex<Option<(u64, Snapshot)>>,
+    before_staging: Mutex<Option<(u64, Snapshot)>>,
 }
 
 impl Fsm {
     /// Creates the state machine for the databases of `registry`.
-    pub fn new(registry: Arc<Registry>) -> Fsm {
-        Fsm { registry, settled: Mutex::default() }
+    pub fn new(registry: Arc<DatabaseRegistry>) -> Fsm {
+        Fsm { registry, before_staging: Mutex::default() }
     }
 
     /// Applies a committed command that this node has not executed itself. The command comes from another
     /// leader, or from the log on disk.
-    pub fn apply(&self, payload: Bytes) -> Result<(), Error> {
+    pub fn apply(&self, payload: Bytes) -> Result<(), FsmError> {
         let mark = command::mark(&payload);
         let vfs = self.registry.vfs();
         let name = match command::decode(payload)? {
-            Command::Inert => return Ok(()),
-            Command::Frames(frames) => {
+            LogCommand::Inert => return Ok(()),
+            LogCommand::Frames(frames) => {
                 let pages = pages_of(&frames);
                 self.append(&frames.database, frames.has_page_clients, |left| {
                     if vfs.has(DatabaseDefect::PiecesSurviveRollback) {
@@ -103,17 +103,17 @@ impl Fsm {
                 })?;
                 frames.database
             }
-            Command::Piece(offset, frames) => {
+            LogCommand::Piece(offset, frames) => {
                 if offset > 0 && !vfs.staged().has_room(&vfs.page_store()) {
-                    return Err(Error::of(&frames.database, vfs::Error::Busy));
+                    return Err(FsmError::of(&frames.database, vfs::Error::Busy));
                 }
                 self.stage(&frames.database, offset, pages_of(&frames));
                 frames.database
             }
-            Command::StagedCommit(StagedCommit { database, pages, has_page_clients, .. }) => {
+            LogCommand::StagedCommit(StagedCommit { database, pages, has_page_clients, .. }) => {
                 if vfs.staged().count(&database) != pages {
                     let database = String::from_utf8_lossy(&database).into_owned();
-                    return Err(Error::PiecesMissing { database });
+                    return Err(FsmError::PiecesMissing { database });
                 }
                 self.append(&database, has_page_clients, |staged| staged)?;
                 database
@@ -131,7 +131,7 @@ impl Fsm {
         name: &Bytes,
         has_page_clients: bool,
         pages: impl FnOnce(Pages) -> Pages,
-    ) -> Result<(), Error> {
+    ) -> Result<(), FsmError> {
         self.on_database(name, |database| {
             if has_page_clients {
                 database.follow_page_clients();
@@ -151,10 +151,10 @@ impl Fsm {
         vfs.staged().add(name, vfs.index(), offset, pages);
         vfs.page_store().request_move();
         if vfs.staged().is_empty() {
-            *self.settled.lock() = None;
+            *self.before_staging.lock() = None;
         } else if self.staging_after().is_none() {
             let state = self.capture();
-            *self.settled.lock() = Some((vfs.index().saturating_sub(1), state));
+            *self.before_staging.lock() = Some((vfs.index().saturating_sub(1), state));
         }
     }
 
@@ -163,7 +163,7 @@ impl Fsm {
         let staged = self.registry.vfs().staged();
         let pages = staged.take(name);
         if !pages.is_empty() && staged.is_empty() {
-            *self.settled.lock() = None;
+            *self.before_staging.lock() = None;
         }
         pages
     }
@@ -183,7 +183,7 @@ impl Fsm {
     /// While any pieces are set aside, returns the last log index at which there were none. A snapshot must
     /// not go beyond that index.
     pub fn staging_after(&self) -> Option<u64> {
-        self.settled.lock().as_ref().map(|(index, _)| *index)
+        self.before_staging.lock().as_ref().map(|(index, _)| *index)
     }
 
     /// Carries out a committed entry that this node has proposed. For a transaction, that makes its changes
@@ -217,7 +217,7 @@ impl Fsm {
     /// database. Databases that were only opened are also left out, because they are not in the log, and
     /// other servers do not have them.
     pub fn capture(&self) -> Snapshot {
-        if let Some((_, settled)) = &*self.settled.lock() {
+        if let Some((_, settled)) = &*self.before_staging.lock() {
             return settled.clone();
         }
         let live = self.registry.all().into_iter().filter(|d| d.vfs.exists());
@@ -226,12 +226,12 @@ impl Fsm {
 
     /// Replaces all databases with those of a snapshot, in one step. Databases that are not in the snapshot
     /// are deleted. After [`Error::Busy`], nothing has changed, and the caller must try again.
-    pub fn replace(&self, snapshot: &Snapshot) -> Result<(), Error> {
+    pub fn replace(&self, snapshot: &Snapshot) -> Result<(), FsmError> {
         let restored = self.registry.restore(&snapshot.databases);
-        restored.map_err(|(name, source)| Error::of(&name, source))?;
+        restored.map_err(|(name, source)| FsmError::of(&name, source))?;
         self.registry.vfs().note_restored();
         self.registry.vfs().staged().clear();
-        *self.settled.lock() = None;
+        *self.before_staging.lock() = None;
         self.registry.ids().restart(self.registry.vfs().index());
         self.registry.note_applied();
         Ok(())
@@ -241,18 +241,18 @@ impl Fsm {
         &self,
         name: &Bytes,
         change: impl FnOnce(&vfs::VfsDatabase) -> Result<(), vfs::Error>,
-    ) -> Result<(), Error> {
+    ) -> Result<(), FsmError> {
         self.registry
             .with_database(name, |database| change(&database.vfs))
             .and_then(|r| r)
-            .map_err(|source| Error::of(name, source))
+            .map_err(|source| FsmError::of(name, source))
     }
 }
 
 /// Copies the pages out of their log entry. If they were slices, a single page could keep a large entry in
 /// memory.
 fn pages_of(frames: &Frames) -> Pages {
-    frames.pages.iter().map(|(number, image)| (*number, Page::copy_of(image))).collect()
+    frames.pages.iter().map(|(number, image)| (*number, VfsPage::copy_of(image))).collect()
 }
 
 #[cfg(test)]

@@ -1,15 +1,15 @@
 use super::*;
 use crate::db::ReplicatedDatabase;
-use crate::sqlite::{self, Step, Value};
+use crate::sqlite::{self, SqliteStep, SqliteValue};
 use crate::vfs::{Vfs, VfsConnection, View};
 
 /// Databases of one node.
 struct Node {
-    registry: Arc<Registry>,
+    registry: Arc<DatabaseRegistry>,
     fsm: Fsm,
 }
 
-fn restore(fsm: &Fsm, content: Bytes) -> Result<(), Error> {
+fn restore(fsm: &Fsm, content: Bytes) -> Result<(), FsmError> {
     fsm.replace(&Snapshot::read_from(&mut &content[..]).unwrap())
 }
 
@@ -17,7 +17,7 @@ fn restore(fsm: &Fsm, content: Bytes) -> Result<(), Error> {
 struct Session {
     sqlite: Option<VfsConnection>,
     database: Arc<ReplicatedDatabase>,
-    registry: Arc<Registry>,
+    registry: Arc<DatabaseRegistry>,
 }
 
 impl Drop for Session {
@@ -48,8 +48,10 @@ impl Session {
 
     fn value(&self, sql: &str) -> i64 {
         let mut statement = self.sqlite().prepare(sql.as_bytes()).unwrap().statement.unwrap();
-        assert_eq!(statement.step().unwrap(), Step::Row);
-        let Value::Integer(value) = statement.value(0).unwrap() else { panic!("not an integer: {sql}") };
+        assert_eq!(statement.step().unwrap(), SqliteStep::Row);
+        let SqliteValue::Integer(value) = statement.value(0).unwrap() else {
+            panic!("not an integer: {sql}")
+        };
         value
     }
 
@@ -62,7 +64,7 @@ impl Node {
     fn new() -> Node {
         sqlite::initialize().unwrap();
         let vfs = Arc::new(Vfs::register(1000).unwrap());
-        let registry = Arc::new(Registry::new(vfs));
+        let registry = Arc::new(DatabaseRegistry::new(vfs));
         Node { fsm: Fsm::new(registry.clone()), registry }
     }
 
@@ -149,8 +151,8 @@ fn sessions_that_are_open_find_the_new_content() {
     assert_eq!(session.sum(), 20);
     restore(&node.fsm, snapshot()).unwrap();
     assert_eq!(session.sum(), 2);
-    assert_eq!(statement.step().unwrap(), Step::Row);
-    assert_eq!(statement.value(0).unwrap(), Value::Integer(2));
+    assert_eq!(statement.step().unwrap(), SqliteStep::Row);
+    assert_eq!(statement.value(0).unwrap(), SqliteValue::Integer(2));
     drop(statement);
     assert_eq!(session.value("SELECT count(*) FROM more"), 0);
     assert!(Arc::ptr_eq(&session.database, &node.registry.get(b"two").unwrap()), "the same database");
@@ -193,7 +195,7 @@ fn a_reader_makes_all_databases_busy_and_nothing_changes_until_it_ends() {
         reader.execute("BEGIN");
         let seen = reader.sum();
         let busy = restore(&node.fsm, leader.content()).unwrap_err();
-        assert!(matches!(&busy, Error::Busy { database } if database == name), "{busy}");
+        assert!(matches!(&busy, FsmError::Busy { database } if database == name), "{busy}");
         assert_eq!(node.content(), before, "nothing was replaced, and nothing created");
         assert!(node.registry.get(b"new").is_none());
         assert_eq!(reader.sum(), seen);
@@ -211,7 +213,7 @@ fn a_writer_of_an_earlier_leadership_makes_a_database_busy_until_it_rolls_back()
     let writer = node.open("two");
     writer.sqlite().set_view(View::Speculative).unwrap();
     writer.execute("BEGIN IMMEDIATE; INSERT INTO t VALUES(5)");
-    assert!(matches!(restore(&node.fsm, snapshot()), Err(Error::Busy { database }) if database == "two"));
+    assert!(matches!(restore(&node.fsm, snapshot()), Err(FsmError::Busy { database }) if database == "two"));
     drop(writer);
     restore(&node.fsm, snapshot()).unwrap();
     assert_eq!(node.open("two").sum(), 2);
@@ -229,7 +231,7 @@ fn what_was_speculative_is_void_after_a_restore() {
     assert!(session.database.vfs.drained());
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let waited = runtime.block_on(session.database.wait_published(void_count, |_| true));
-    assert_eq!(waited, Err(crate::db::Refused::NotLeader));
+    assert_eq!(waited, Err(crate::db::RequestRefusal::NotLeader));
     // The next session must not wait for a transaction that will never be published.
     let now = session.database.void_count();
     let proposed = session.database.proposed();

@@ -220,7 +220,7 @@ mod tests {
     use crate::db::lane::LaneRequest;
     use crate::db::{ClientState, DatabaseConnection, Resources};
     use crate::vfs::Vfs;
-    use crate::wire::tuple::Params;
+    use crate::wire::tuple::WireParams;
     use std::pin::{Pin, pin};
     use tokio::sync::oneshot;
     use tokio::task::JoinHandle;
@@ -258,7 +258,7 @@ mod tests {
             let mut first = self.open();
             let lane = self.resources.registry.get(b"db").unwrap().lane.clone();
             let holder = lane.acquire(Duration::ZERO, LaneRequest::First).await.unwrap();
-            let mut write = pin!(first.exec_sql("CREATE TABLE t (n)".into(), Params::none()));
+            let mut write = pin!(first.exec_sql("CREATE TABLE t (n)".into(), WireParams::none()));
             assert!(waits(write.as_mut()).await);
             let writers = self.queue_up(requests).await;
             drop(holder);
@@ -272,7 +272,7 @@ mod tests {
             let before = lane.waiting();
             let begin = |&sql: &&'static str| {
                 let mut writer = self.open();
-                tokio::spawn(async move { drop(writer.exec_sql(sql.into(), Params::none()).await) })
+                tokio::spawn(async move { drop(writer.exec_sql(sql.into(), WireParams::none()).await) })
             };
             let writers = requests.iter().map(begin).collect();
             while lane.waiting() < before + requests.len() {
@@ -339,9 +339,9 @@ mod tests {
     async fn an_explicit_transaction_is_proposed_at_once() {
         let mut leader = Leader::new();
         let mut first = leader.open();
-        first.exec_sql("BEGIN IMMEDIATE; CREATE TABLE t (n)".into(), Params::none()).await.unwrap();
+        first.exec_sql("BEGIN IMMEDIATE; CREATE TABLE t (n)".into(), WireParams::none()).await.unwrap();
         leader.queue_up(&[WRITE; GROUP_WRITERS_MIN]).await;
-        assert!(waits(pin!(first.exec_sql("COMMIT".into(), Params::none()))).await);
+        assert!(waits(pin!(first.exec_sql("COMMIT".into(), WireParams::none()))).await);
         assert_eq!(leader.take_ready(), 1);
     }
 
@@ -384,7 +384,7 @@ mod tests {
         let mut leader = Leader::new();
         leader.write_before(&[WRITE; GROUP_WRITERS_MIN]).await;
         let done = oneshot::channel().0;
-        let place = leader.resources.read_place().await;
+        let place = leader.resources.read_permit().await;
         leader.resources.send(SessionRequest::Read { done, place });
         assert!(matches!(leader.requests.try_next(), Some(SessionRequest::Propose(_))));
         assert!(matches!(leader.requests.try_next(), Some(SessionRequest::Read { .. })));

@@ -26,7 +26,7 @@
 
 use crate::codec::{Truncated, Writer};
 use crate::config::{DATABASE_NAME_MAX, MOVED_PAGES_MAX, PAGE_SIZE};
-use crate::vfs::{DamagedPage, Image, Page, PageRef, PageStore};
+use crate::vfs::{DamagedPage, DatabaseImage, PageRef, PageStore, VfsPage};
 use bytes::{BufMut, Bytes};
 use std::collections::{HashMap, HashSet};
 use std::io::{self, Read, Write};
@@ -50,7 +50,7 @@ const RESTART: &str = "Restart this node: it then loads its databases from its d
 #[derive(Clone)]
 pub struct Snapshot {
     /// The name and the pages of each database, in the order of creation.
-    pub databases: Vec<(Bytes, Image)>,
+    pub databases: Vec<(Bytes, DatabaseImage)>,
 }
 
 /// The reason why a snapshot cannot be restored.
@@ -129,7 +129,7 @@ impl Snapshot {
     /// Returns the size of the encoded content in bytes.
     pub fn size(&self) -> u64 {
         let head = |name: &Bytes| (crate::codec::pad8(name.len() + 1) + 16) as u64;
-        let pages = |image: &Image| image.pages.len() as u64 * PAGE_SIZE as u64;
+        let pages = |image: &DatabaseImage| image.pages.len() as u64 * PAGE_SIZE as u64;
         HEAD_SIZE + self.databases.iter().map(|(name, image)| head(name) + pages(image)).sum::<u64>()
     }
 
@@ -161,19 +161,23 @@ impl Snapshot {
     /// into `store`. Reads `content` to its end. In disk mode, only a few pages at a time are in memory
     /// before they move to the scratch file.
     pub fn read_into(store: &PageStore, content: &mut dyn Read) -> Result<Snapshot, SnapshotError> {
-        Snapshot::read(Content { inner: content, offset: 0, store, placeholder: None })
+        Snapshot::read(SnapshotDecoder { inner: content, offset: 0, store, placeholder: None })
     }
 
     /// Reads `content` to its end, and fails if the snapshot could not be restored. Keeps only the first page
     /// of each database in memory.
     pub fn verify(content: &mut dyn Read) -> Result<(), String> {
         let placeholder = Some(Arc::new([0; PAGE_SIZE]));
-        let read =
-            Snapshot::read(Content { inner: content, offset: 0, store: &PageStore::default(), placeholder });
+        let read = Snapshot::read(SnapshotDecoder {
+            inner: content,
+            offset: 0,
+            store: &PageStore::default(),
+            placeholder,
+        });
         read.and_then(|snapshot| snapshot.check()).map_err(|error| error.to_string())
     }
 
-    fn read(mut content: Content<'_>) -> Result<Snapshot, SnapshotError> {
+    fn read(mut content: SnapshotDecoder<'_>) -> Result<Snapshot, SnapshotError> {
         let format = content.u64()?;
         if format != FORMAT {
             return Err(SnapshotError::Format(format));
@@ -203,7 +207,7 @@ impl Snapshot {
 }
 
 /// Decodes the fields of a snapshot from a stream.
-struct Content<'a> {
+struct SnapshotDecoder<'a> {
     inner: &'a mut dyn Read,
     offset: usize,
     store: &'a PageStore,
@@ -212,7 +216,7 @@ struct Content<'a> {
     placeholder: Option<PageRef>,
 }
 
-impl Content<'_> {
+impl SnapshotDecoder<'_> {
     fn fill(&mut self, out: &mut [u8]) -> Result<(), SnapshotError> {
         self.inner.read_exact(out).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => Truncated { offset: self.offset }.into(),
@@ -259,11 +263,11 @@ impl Content<'_> {
 
     /// In disk mode, moves `pages` to the scratch file. The caller must not pass the first page of a
     /// database, which has to stay in memory.
-    fn store(&self, pages: &mut [Page]) -> Result<(), SnapshotError> {
+    fn store(&self, pages: &mut [VfsPage]) -> Result<(), SnapshotError> {
         self.store.take(pages).map_err(|error| SnapshotError::NoPlace(error.to_string()))
     }
 
-    fn database(&mut self) -> Result<(Bytes, Image), SnapshotError> {
+    fn database(&mut self) -> Result<(Bytes, DatabaseImage), SnapshotError> {
         let name = self.name()?;
         let main_size = self.u64()?;
         let wal_size = self.u64()?;
@@ -280,7 +284,7 @@ impl Content<'_> {
         let count = main_size / PAGE_SIZE as u64;
         let mut pages = Vec::with_capacity(count.min(PAGES_EXPECTED_MAX) as usize);
         for _ in 0..count {
-            pages.push(Page::new(self.page(pages.is_empty())?));
+            pages.push(VfsPage::new(self.page(pages.is_empty())?));
             if pages.len() % MOVED_PAGES_MAX == 0 {
                 let begin = pages.len() - MOVED_PAGES_MAX;
                 self.store(&mut pages[begin.max(1)..])?;
@@ -294,13 +298,18 @@ impl Content<'_> {
         if pages.is_empty() {
             return Err(SnapshotError::MissingPage { database: database(), page: 1 });
         }
-        Ok((name, Image::new(pages)))
+        Ok((name, DatabaseImage::new(pages)))
     }
 
     /// Reads `frames` frames of a WAL, and merges them into the pages of the main part. A frame header starts
     /// with two big-endian numbers: the page number, and then the size of the database in pages for a commit
     /// frame, or 0 for other frames (SQLite file format, section 4.1).
-    fn merge_wal(&mut self, main: Vec<Page>, frames: u64, name: &[u8]) -> Result<Vec<Page>, SnapshotError> {
+    fn merge_wal(
+        &mut self,
+        main: Vec<VfsPage>,
+        frames: u64,
+        name: &[u8],
+    ) -> Result<Vec<VfsPage>, SnapshotError> {
         let mut size = main.len() as u32;
         let mut newer = HashMap::new();
         for _ in 0..frames {
@@ -309,7 +318,7 @@ impl Content<'_> {
             let [n0, n1, n2, n3, s0, s1, s2, s3, ..] = header;
             size = u32::from_be_bytes([s0, s1, s2, s3]);
             let number = u32::from_be_bytes([n0, n1, n2, n3]);
-            newer.insert(number, Page::new(self.page(number == 1)?));
+            newer.insert(number, VfsPage::new(self.page(number == 1)?));
         }
         let mut main = main.into_iter();
         let page = |page: u32| {
@@ -331,7 +340,7 @@ mod tests {
     }
 
     fn encoded(databases: &[(&str, &[u8])]) -> Vec<u8> {
-        let image = |fills: &[u8]| Image::new(fills.iter().map(|f| Page::new(page(*f))).collect());
+        let image = |fills: &[u8]| DatabaseImage::new(fills.iter().map(|f| VfsPage::new(page(*f))).collect());
         let databases = databases.iter().map(|(n, p)| (Bytes::from(n.to_string()), image(p))).collect();
         let snapshot = Snapshot { databases };
         let mut out = Vec::new();

@@ -34,8 +34,8 @@
 //!    ([`StagedPages`](crate::vfs::StagedPages)). The staged commit applies them as one ordinary transaction.
 //!    Until the staged commit is proposed, any failure means "not committed".
 //! 2. **Order.** Earlier transactions of the same database were proposed before the first piece. Later
-//!    transactions wait in a queue ([`Line`]) until the staged commit is proposed. So the database does not
-//!    change between the pieces and their commit.
+//!    transactions wait in a queue ([`StagingLine`]) until the staged commit is proposed. So the database
+//!    does not change between the pieces and their commit.
 //! 3. **Pieces of different transactions never mix.** Once an entry of a staging is refused, or the
 //!    leadership ends, the leader appends no further entry of that staging. On every server, a first piece
 //!    drops all earlier pieces of its database, and each further piece must continue the previous piece. A
@@ -60,8 +60,8 @@
 
 use super::command::{self, Additions};
 use crate::config::{DISK_FULL_RETRY_MS, PAGE_SIZE, TRANSACTION_PAGES_MAX};
-use crate::db::{Effect, Proposal, Refused, ReplicatedDatabase, Resources, SessionRequest};
-use crate::vfs::{Followers, Page, Transaction, TransactionId, free_in_background};
+use crate::db::{Effect, Proposal, ReplicatedDatabase, RequestRefusal, Resources, SessionRequest};
+use crate::vfs::{ExecutedTransaction, FollowerSupport, TransactionId, VfsPage, free_in_background};
 use crate::wire::failure;
 use bytes::Bytes;
 use dqlite_protocol::system_memory;
@@ -81,7 +81,7 @@ const TURN_PIECES: usize = 4;
 /// The largest number of transactions that are staged at the same time.
 const STAGINGS_MAX: usize = 16;
 
-type Outcome = oneshot::Receiver<Result<(), Refused>>;
+type ProposalResult = oneshot::Receiver<Result<(), RequestRefusal>>;
 
 /// A callback that finds out whether the disks of a quorum have room for the given number of pages.
 pub type AskForRoom = Box<dyn Fn(u64) -> Pin<Box<dyn Future<Output = bool> + Send>> + Send + Sync>;
@@ -90,7 +90,7 @@ pub type AskForRoom = Box<dyn Fn(u64) -> Pin<Box<dyn Future<Output = bool> + Sen
 /// wait for them. [`Resources::stage_transactions_asking`] creates that task.
 #[derive(Default)]
 pub struct StagingQueue {
-    lines: Mutex<Vec<Line>>,
+    lines: Mutex<Vec<StagingLine>>,
     /// Whether `lines` is not empty. If it is empty, an ordinary writer skips the mutex.
     is_in_use: AtomicBool,
     work: Notify,
@@ -98,20 +98,20 @@ pub struct StagingQueue {
 
 /// The queue of one database's transactions that must not be proposed yet, because a large transaction
 /// precedes them. The database's limit on uncommitted transactions bounds the length.
-struct Line {
+struct StagingLine {
     database: Arc<ReplicatedDatabase>,
     /// The transactions in the order of their execution. Unless a transaction of the database is being
     /// staged, the first transaction is large.
     waiting: VecDeque<Queued>,
 }
 
-/// A transaction that waits in a [`Line`], or is being staged.
+/// A transaction that waits in a [`StagingLine`], or is being staged.
 struct Queued {
     /// The proposal that will commit the transaction. For a large transaction, its command is still empty.
     proposal: Proposal,
     additions: Additions,
     /// The pages of a large transaction. Empty for an ordinary transaction.
-    pages: Vec<(u32, Page)>,
+    pages: Vec<(u32, VfsPage)>,
     /// The number of pages that were already proposed as pieces.
     sent: usize,
     /// The number of the database's previous transaction.
@@ -144,11 +144,11 @@ impl Resources {
     pub(in crate::db) fn propose(
         &self,
         mut proposal: Proposal,
-        transaction: Transaction,
+        transaction: ExecutedTransaction,
         additions: Additions,
         writers: usize,
     ) {
-        let Transaction { id, pages, large_pages, room } = transaction;
+        let ExecutedTransaction { id, pages, large_pages, room } = transaction;
         if large_pages.is_empty() {
             proposal.command = command::encode(&proposal.database.name, additions, &pages, room);
         }
@@ -156,9 +156,9 @@ impl Resources {
         proposal.database.note_proposed(id);
         if !large_pages.is_empty() || self.staging.is_in_use.load(Ordering::Acquire) {
             let mut lines = self.staging.lines.lock();
-            let is_own = |line: &Line| Arc::ptr_eq(&line.database, &proposal.database);
+            let is_own = |line: &StagingLine| Arc::ptr_eq(&line.database, &proposal.database);
             if !large_pages.is_empty() && !lines.iter().any(is_own) {
-                lines.push(Line { database: proposal.database.clone(), waiting: VecDeque::new() });
+                lines.push(StagingLine { database: proposal.database.clone(), waiting: VecDeque::new() });
                 self.staging.is_in_use.store(true, Ordering::Release);
             }
             if let Some(line) = lines.iter_mut().find(|line| is_own(line)) {
@@ -209,7 +209,7 @@ impl Resources {
 ///   changes when an entry is refused or the leadership ends, and an entry with an outdated count is not
 ///   appended (rule 3).
 /// * An older implementation could not start from a log that contains a staged commit (rule 6). So a node
-///   that may be downgraded avoids staging (`node/raft_thread/way_back.rs`). Nodes that are started through
+///   that may be downgraded avoids staging (`node/raft_thread/downgrade.rs`). Nodes that are started through
 ///   the C API do so by default, unless they have a memory budget.
 struct Stager {
     resources: Arc<Resources>,
@@ -283,11 +283,12 @@ impl Stager {
             staging.needs_pieces = Some(pages > TRANSACTION_PAGES_MAX as usize || lacks_memory());
             let begun = self.stagings.iter().filter(|other| other.needs_pieces.is_some());
             let all_pages = pages + begun.map(Queued::pages_left).sum::<usize>();
-            let can_tell = self.resources.registry.vfs().transaction_limits().followers() != Followers::Old;
+            let can_tell =
+                self.resources.registry.vfs().transaction_limits().followers() != FollowerSupport::Old;
             if !can_tell || (self.has_room)(all_pages as u64).await {
                 self.stagings.insert(position, staging);
             } else {
-                self.finish(staging, Err(Refused::GivenUp(failure::FOLLOWERS_FULL))).await;
+                self.finish(staging, Err(RequestRefusal::GivenUp(failure::FOLLOWERS_FULL))).await;
             }
         }
     }
@@ -321,17 +322,17 @@ impl Stager {
 
     fn may_stage(&self, staging: &Queued) -> bool {
         match self.resources.registry.vfs().transaction_limits().followers() {
-            Followers::Current => staging.pages.len() > self.small_pages_max,
+            FollowerSupport::Current => staging.pages.len() > self.small_pages_max,
             // A follower that does not respond may run C dqlite. After a staged commit it would need a
             // snapshot, and C dqlite accepts none above 500 MiB. So stage only if there is no other way.
-            Followers::Unknown => staging.needs_pieces == Some(true),
-            Followers::Old => false,
+            FollowerSupport::Unknown => staging.needs_pieces == Some(true),
+            FollowerSupport::Old => false,
         }
     }
 
     /// Proposes up to `count` further pages as pieces, and returns the receivers of their results. Proposes
     /// nothing if the transaction must be replicated as a single entry.
-    fn send_pieces(&self, staging: &mut Queued, count: usize) -> Result<Vec<Outcome>, Refused> {
+    fn send_pieces(&self, staging: &mut Queued, count: usize) -> Result<Vec<ProposalResult>, RequestRefusal> {
         let Proposal { ref database, transaction, void_count, .. } = staging.proposal;
         let mut outcomes = Vec::new();
         if !self.may_stage(staging) {
@@ -343,7 +344,8 @@ impl Stager {
         for pages in staging.pages[staging.sent..end].chunks(self.piece_pages()) {
             let offset = staging.sent;
             let (mut piece, outcome) = Proposal::new(database, transaction, void_count);
-            piece.command = command::encode_piece(&database.name, offset, pages).map_err(Refused::GivenUp)?;
+            piece.command =
+                command::encode_piece(&database.name, offset, pages).map_err(RequestRefusal::GivenUp)?;
             piece.effect = Effect::Piece { offset, pages: pages.to_vec() };
             self.resources.send(SessionRequest::Propose(piece));
             outcomes.push(outcome);
@@ -354,27 +356,27 @@ impl Stager {
 
     /// Returns the command that commits a transaction. That is a staged commit if all pieces are committed
     /// and staging is still allowed, and otherwise a single FRAMES command with all pages.
-    fn last_command(&self, staging: &Queued) -> Result<Bytes, Refused> {
+    fn last_command(&self, staging: &Queued) -> Result<Bytes, RequestRefusal> {
         let Queued { proposal, additions, pages, .. } = staging;
         let name = &proposal.database.name;
         if proposal.is_void() {
-            return Err(Refused::NotLeader);
+            return Err(RequestRefusal::NotLeader);
         }
         if staging.pages_left() == 0 && self.may_stage(staging) {
             let first_index = self.resources.registry.vfs().staged().first_index(name);
-            let first_index = first_index.ok_or(Refused::NotLeader)?;
+            let first_index = first_index.ok_or(RequestRefusal::NotLeader)?;
             return Ok(command::encode_staged_commit(name, *additions, first_index, pages.len()));
         }
         if pages.len() > TRANSACTION_PAGES_MAX as usize {
-            return Err(Refused::GivenUp(failure::TOO_LARGE_FOR_OLD_SERVER));
+            return Err(RequestRefusal::GivenUp(failure::TOO_LARGE_FOR_OLD_SERVER));
         }
         let encode = || command::encode_large(name, *additions, pages);
-        self.resources.turns.reserve.call(true, encode).map_err(Refused::GivenUp)
+        self.resources.turns.reserve.call(true, encode).map_err(RequestRefusal::GivenUp)
     }
 
     /// Proposes `command`, which commits the transaction, or gives the transaction up if `command` is an
     /// error. Then lets the transactions that are waiting in the database's line proceed.
-    async fn finish(&self, staging: Queued, command: Result<Bytes, Refused>) {
+    async fn finish(&self, staging: Queued, command: Result<Bytes, RequestRefusal>) {
         let Queued { proposal, pages, previous, .. } = staging;
         let database = proposal.database.clone();
         let void_count = proposal.void_count;
@@ -403,7 +405,7 @@ impl Stager {
 
     /// Proposes the waiting transactions of a database, up to its next large transaction. If a transaction
     /// was given up with `refusal`, the transactions that were built on it get the same refusal.
-    fn advance_line(&self, database: &Arc<ReplicatedDatabase>, refusal: Option<Refused>) {
+    fn advance_line(&self, database: &Arc<ReplicatedDatabase>, refusal: Option<RequestRefusal>) {
         let mut lines = self.resources.staging.lines.lock();
         let position = lines.iter().position(|line| Arc::ptr_eq(&line.database, database));
         let mut line = lines.remove(position.expect("a line lasts as long as its staging"));
@@ -423,13 +425,13 @@ impl Stager {
 }
 
 /// Waits until all these pieces are committed.
-async fn all_committed(outcomes: Vec<Outcome>) -> Result<(), Refused> {
+async fn all_committed(outcomes: Vec<ProposalResult>) -> Result<(), RequestRefusal> {
     for outcome in outcomes {
         match outcome.await {
             Ok(Ok(())) => {}
             // The piece may still be committed, but its transaction never will be. So the client may safely
             // retry.
-            Ok(Err(Refused::LeadershipLost)) | Err(_) => return Err(Refused::NotLeader),
+            Ok(Err(RequestRefusal::LeadershipLost)) | Err(_) => return Err(RequestRefusal::NotLeader),
             Ok(Err(refused)) => return Err(refused),
         }
     }

@@ -18,7 +18,7 @@ use super::{Node, NodeError, on_thread};
 use crate::config::{NODE_BUSY_TIMEOUT_MS, NODE_STANDBYS};
 use crate::member::start::Setup;
 use crate::net::connect::Connect;
-use crate::node::{Access, AutoRecovery, Obstacle, Rights};
+use crate::node::{Access, AutoRecovery, Rights, StartObstacle};
 
 /// The cap for timeouts, which in practice means no timeout. Adding a much longer duration to an `Instant`
 /// would overflow.
@@ -113,7 +113,7 @@ impl NodeBuilder {
 
     /// Sets how long the first start tries to bootstrap or join the cluster. The default is 30 s.
     pub fn join_timeout(mut self, timeout: Duration) -> NodeBuilder {
-        self.member.founding_timeout = timeout.min(LONGEST_TIMEOUT);
+        self.member.bootstrap_timeout = timeout.min(LONGEST_TIMEOUT);
         self
     }
 
@@ -368,9 +368,9 @@ impl NodeBuilder {
         self.start_explained().await.map_err(|(error, _)| error)
     }
 
-    /// Like [`NodeBuilder::start`], but also returns the `Obstacle` if the failure has one of a few common
-    /// causes. The `dqlite` command uses this.
-    pub(crate) async fn start_explained(self) -> Result<Node, (NodeError, Option<Obstacle>)> {
+    /// Like [`NodeBuilder::start`], but also returns the `StartObstacle` if the failure has one of a few
+    /// common causes. The `dqlite` command uses this.
+    pub(crate) async fn start_explained(self) -> Result<Node, (NodeError, Option<StartObstacle>)> {
         let canceller = Canceller::default();
         let is_cancelled = canceller.0.clone();
         let start = move || {

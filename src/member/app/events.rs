@@ -14,7 +14,7 @@ use std::task::{Context, Poll, ready};
 use futures_core::Stream;
 
 use crate::client::Server;
-use crate::node::{Observer, Status};
+use crate::node::{ObservedStatus, Observer};
 
 /// A change in the state of a node or of its cluster. See [`Node::events`](super::Node::events).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,19 +49,19 @@ pub enum Event {
 pub struct Events {
     id: u64,
     observer: Observer,
-    seen: Status,
+    seen: ObservedStatus,
     next: VecDeque<Event>,
     /// The pending wait for the next change of status. It is stored here so that it survives when the future
     /// of [`Events::next`] is dropped.
-    change: Option<Change>,
+    change: Option<StatusChangeFuture>,
 }
 
 /// A future that completes when the node's status changes. Its output is false if the node has stopped.
-type Change = Pin<Box<dyn Future<Output = bool> + Send + Sync>>;
+type StatusChangeFuture = Pin<Box<dyn Future<Output = bool> + Send + Sync>>;
 
 impl Events {
     pub(super) fn new(id: u64, observer: Observer) -> Events {
-        Events { id, observer, seen: Status::default(), next: VecDeque::new(), change: None }
+        Events { id, observer, seen: ObservedStatus::default(), next: VecDeque::new(), change: None }
     }
 
     /// Waits for the next event. Returns `None` after the node has stopped.
@@ -98,11 +98,11 @@ impl Stream for Events {
 }
 
 /// Returns the events that describe the change from `old` to `new`, for the server `id`.
-fn differences(id: u64, old: &Status, new: &Status) -> Vec<Event> {
-    let leads = |status: &Status| {
+fn differences(id: u64, old: &ObservedStatus, new: &ObservedStatus) -> Vec<Event> {
+    let leads = |status: &ObservedStatus| {
         status.fault.is_none() && status.leader.as_ref().is_some_and(|leader| leader.id.0 == id)
     };
-    let address = |status: &Status| status.leader.as_ref().map(|leader| leader.address.clone());
+    let address = |status: &ObservedStatus| status.leader.as_ref().map(|leader| leader.address.clone());
     let mut events = Vec::new();
     if new.servers != old.servers {
         events.push(Event::ServersChanged(new.servers.iter().cloned().map(Server::from).collect()));
@@ -130,16 +130,16 @@ fn differences(id: u64, old: &Status, new: &Status) -> Vec<Event> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::{self, Peer, ServerId};
+    use crate::raft::{self, PeerIdentity, ServerId};
 
-    fn led_by(id: u64) -> Status {
-        let leader = Peer { id: ServerId(id), address: format!("s{id}") };
-        Status { leader: Some(leader), ..Status::default() }
+    fn led_by(id: u64) -> ObservedStatus {
+        let leader = PeerIdentity { id: ServerId(id), address: format!("s{id}") };
+        ObservedStatus { leader: Some(leader), ..ObservedStatus::default() }
     }
 
     #[test]
     fn leadership_is_told_in_the_order_in_which_it_moves() {
-        let none = Status::default();
+        let none = ObservedStatus::default();
         let changed = |id: u64| Event::LeaderChanged(Some(format!("s{id}")));
         assert_eq!(differences(1, &none, &led_by(1)), [changed(1), Event::LeadershipGained]);
         assert_eq!(differences(1, &led_by(1), &led_by(2)), [Event::LeadershipLost, changed(2)]);
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_fault_ends_the_leadership_and_is_told_once() {
-        let broken = Status { fault: Some("disk".into()), ..led_by(1) };
+        let broken = ObservedStatus { fault: Some("disk".into()), ..led_by(1) };
         let expected = [Event::LeadershipLost, Event::Fault("disk".into())];
         assert_eq!(differences(1, &led_by(1), &broken), expected);
         assert_eq!(differences(1, &broken, &broken), []);
@@ -157,11 +157,16 @@ mod tests {
 
     #[test]
     fn space_and_servers_are_told_when_they_change() {
-        let servers = vec![raft::Server { id: ServerId(1), address: "s1".into(), role: raft::Role::Voter }];
-        let low = Status { is_space_low: true, servers: servers.clone(), ..Status::default() };
+        let servers = vec![raft::ConfiguredServer {
+            id: ServerId(1),
+            address: "s1".into(),
+            role: raft::RaftRole::Voter,
+        }];
+        let low =
+            ObservedStatus { is_space_low: true, servers: servers.clone(), ..ObservedStatus::default() };
         let told = Event::ServersChanged(servers.iter().cloned().map(Server::from).collect());
-        assert_eq!(differences(1, &Status::default(), &low), [told, Event::DiskSpaceLow]);
-        let back = Status { is_space_low: false, ..low.clone() };
+        assert_eq!(differences(1, &ObservedStatus::default(), &low), [told, Event::DiskSpaceLow]);
+        let back = ObservedStatus { is_space_low: false, ..low.clone() };
         assert_eq!(differences(1, &low, &back), [Event::DiskSpaceBack]);
     }
 }

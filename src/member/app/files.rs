@@ -28,23 +28,23 @@ use crate::client::server_list::yaml;
 use crate::client::{Role, Server, ServerStore};
 use crate::config::BOOTSTRAP_IDS;
 use crate::member::identity::{self, CLUSTER, INFO, JOIN};
-use crate::member::start::Identity;
+use crate::member::start::MemberIdentity;
 use crate::net::advertised::is_wildcard;
 use crate::node::generate_node_id;
 
 /// Access to `info.yaml`, `cluster.yaml` and `join` in one data directory.
 #[derive(Debug, Clone)]
-pub struct Files {
+pub struct AppFiles {
     directory: PathBuf,
 }
 
-impl Files {
+impl AppFiles {
     /// Returns the accessor for `directory`, and creates the directory if it does not exist.
-    pub fn create(directory: &Path) -> Result<Files, FileError> {
+    pub fn create(directory: &Path) -> Result<AppFiles, FileError> {
         // Use an absolute path, because the application may change its working directory later.
         let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
         fs::create_dir_all(&directory).map_err(|error| FileError::Io { path: directory.clone(), error })?;
-        Ok(Files { directory })
+        Ok(AppFiles { directory })
     }
 
     /// Returns the absolute path of the data directory.
@@ -61,10 +61,10 @@ impl Files {
     /// If a forced recovery has left a list of servers that contains `address`, the identity comes from that
     /// list. Otherwise it comes from `info.yaml`. At the first start a new identity is chosen: if `join` is
     /// empty the server gets the id that bootstraps a cluster, and otherwise a random id.
-    pub fn identity(&self, address: &str, join: &[String]) -> Result<Identity, NodeError> {
+    pub fn identity(&self, address: &str, join: &[String]) -> Result<MemberIdentity, NodeError> {
         let recovered = identity::recovered(&self.directory)?;
         if let Some(own) = recovered.iter().find(|server| server.address == address).cloned() {
-            return Ok(Identity {
+            return Ok(MemberIdentity {
                 own,
                 known: recovered,
                 is_new: false,
@@ -110,7 +110,7 @@ impl Files {
         }
         let must_join = self.path(JOIN).exists();
         let known = known.unwrap_or_default();
-        Ok(Identity { own, known, is_new: false, must_join, former_address, has_lost_list })
+        Ok(MemberIdentity { own, known, is_new: false, must_join, former_address, has_lost_list })
     }
 
     /// Replaces `info.yaml` with the id and the address of `own`.
@@ -120,11 +120,11 @@ impl Files {
 
     /// Writes all files for a new identity. `join` lists the servers through which this server joins, and is
     /// empty if this server has bootstrapped its cluster.
-    pub fn write_identity(&self, identity: &Identity, join: &[String]) -> Result<(), FileError> {
+    pub fn write_identity(&self, identity: &MemberIdentity, join: &[String]) -> Result<(), FileError> {
         if identity.must_join {
             files::replace(&self.path(JOIN), "", 0o600)?;
         } else {
-            self.note_joined()?;
+            self.record_joined()?;
         }
         self.write_info(&identity.own)?;
         let own = [identity.own.address.clone()];
@@ -132,17 +132,17 @@ impl Files {
     }
 
     /// Stores the identity and the list of servers that were agreed with the other servers (see
-    /// `member::founding`), before the node starts. The file `join` exists until both are written, so that a
+    /// `member::bootstrap`), before the node starts. The file `join` exists until both are written, so that a
     /// start after a crash asks the other servers again.
-    pub fn write_place(&self, identity: &Identity) -> Result<(), FileError> {
+    pub fn write_place(&self, identity: &MemberIdentity) -> Result<(), FileError> {
         files::replace(&self.path(JOIN), "", 0o600)?;
         self.write_info(&identity.own)?;
         self.write_servers(&identity.known)?;
-        if identity.must_join { Ok(()) } else { self.note_joined() }
+        if identity.must_join { Ok(()) } else { self.record_joined() }
     }
 
     /// Records that the cluster has accepted this server, by removing the file `join`.
-    pub fn note_joined(&self) -> Result<(), FileError> {
+    pub fn record_joined(&self) -> Result<(), FileError> {
         identity::remove(&self.path(JOIN))
     }
 
@@ -153,21 +153,21 @@ impl Files {
 }
 
 /// The cluster's list of servers, held in memory and mirrored in `cluster.yaml`. Both the node's client and
-/// the thread of `member::contact` update the list.
+/// the thread of `member::membership_thread` update the list.
 #[derive(Clone)]
-pub struct ServerList {
-    files: Files,
+pub struct StoredServerList {
+    files: AppFiles,
     servers: Arc<Mutex<Vec<Server>>>,
 }
 
-impl ServerList {
+impl StoredServerList {
     /// Creates the list. `servers` is the current content of the file.
-    pub fn new(files: Files, servers: Vec<Server>) -> ServerList {
-        ServerList { files, servers: Arc::new(Mutex::new(servers)) }
+    pub fn new(files: AppFiles, servers: Vec<Server>) -> StoredServerList {
+        StoredServerList { files, servers: Arc::new(Mutex::new(servers)) }
     }
 
     /// Returns the accessor for the data directory.
-    pub fn files(&self) -> &Files {
+    pub fn files(&self) -> &AppFiles {
         &self.files
     }
 
@@ -185,7 +185,7 @@ impl ServerList {
     }
 }
 
-impl ServerStore for ServerList {
+impl ServerStore for StoredServerList {
     fn load(&self) -> io::Result<Vec<Server>> {
         Ok(self.servers())
     }
@@ -215,13 +215,13 @@ fn check_address(address: &str) -> Result<(), NodeError> {
     Ok(())
 }
 
-fn new_identity(address: &str, join: &[String]) -> Result<Identity, NodeError> {
+fn new_identity(address: &str, join: &[String]) -> Result<MemberIdentity, NodeError> {
     check_address(address)?;
     let must_join = !join.is_empty();
-    let [_, founder] = BOOTSTRAP_IDS;
-    let id = if must_join { generate_node_id(address.as_bytes()) } else { founder };
+    let [_, bootstrap_id] = BOOTSTRAP_IDS;
+    let id = if must_join { generate_node_id(address.as_bytes()) } else { bootstrap_id };
     let own = Server { id, address: address.to_owned(), role: Role::Voter };
-    Ok(Identity {
+    Ok(MemberIdentity {
         own,
         known: Vec::new(),
         is_new: true,
@@ -238,13 +238,13 @@ mod tests {
 
     const FOUNDER: u64 = 3_297_041_220_608_546_238;
 
-    fn files() -> (TempDir, Files) {
+    fn files() -> (TempDir, AppFiles) {
         let directory = TempDir::new().unwrap();
-        let files = Files::create(&directory.path().join("a/b")).unwrap();
+        let files = AppFiles::create(&directory.path().join("a/b")).unwrap();
         (directory, files)
     }
 
-    fn text(files: &Files, name: &str) -> String {
+    fn text(files: &AppFiles, name: &str) -> String {
         fs::read_to_string(files.path(name)).unwrap()
     }
 
@@ -274,8 +274,8 @@ mod tests {
         let again = files.identity("127.0.0.1:9002", &[]).unwrap();
         assert_eq!((again.own.id, again.must_join), (joiner.own.id, true));
         assert_eq!(again.known[0].address, join[0]);
-        files.note_joined().unwrap();
-        files.note_joined().unwrap();
+        files.record_joined().unwrap();
+        files.record_joined().unwrap();
         assert!(!files.identity("127.0.0.1:9002", &join).unwrap().must_join);
     }
 
@@ -290,7 +290,7 @@ mod tests {
         fs::remove_file(files.path(INFO)).unwrap();
         let lost = files.identity("127.0.0.1:9001", &[]).unwrap_err();
         assert!(matches!(lost, NodeError::Directory(_)), "{lost}");
-        assert!(Files::create(&files.path(CLUSTER)).is_err());
+        assert!(AppFiles::create(&files.path(CLUSTER)).is_err());
         assert!(matches!(new_identity("a\nb", &[]), Err(NodeError::Setting(_))));
     }
 

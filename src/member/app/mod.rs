@@ -18,8 +18,8 @@
 //! * [`files`] stores the server's id and the list of servers, in the format of go-dqlite (Canonical's Go
 //!   library).
 //! * `events` reports changes of the leader and of the cluster to the application.
-//! * [`contact`](crate::member::contact), which the C API uses too, joins the cluster and refreshes the list
-//!   of servers.
+//! * [`contact`](crate::member::membership_thread), which the C API uses too, joins the cluster and refreshes
+//!   the list of servers.
 
 mod builder;
 mod events;
@@ -37,12 +37,12 @@ use tokio::sync::oneshot;
 use crate::client::server_list::files::FileError;
 use crate::client::{Client, Database, Server};
 use crate::config::STOP_TIMEOUT_MS;
-use crate::member::contact::RunningContact;
-use crate::node::{self, Observer, Status};
+use crate::member::membership_thread::MembershipThreadHandle;
+use crate::node::{self, ObservedStatus, Observer};
 use crate::raft;
 pub use builder::NodeBuilder;
 pub use events::{Event, Events};
-use files::ServerList;
+use files::StoredServerList;
 
 /// A server of a dqlite cluster that runs inside this process, and gives it access to replicated SQLite
 /// databases.
@@ -72,7 +72,7 @@ use files::ServerList;
 /// if this server was the leader, the other servers must first notice that it is gone, and the data directory
 /// cannot be used again until the node has finished stopping.
 pub struct Node {
-    running: Option<Arc<Running>>,
+    running: Option<Arc<RunningAppNode>>,
 }
 
 /// An error from starting or stopping a [`Node`].
@@ -110,16 +110,16 @@ impl From<FileError> for NodeError {
 }
 
 /// A started node, with its client and the thread that keeps its list of servers current.
-struct Running {
+struct RunningAppNode {
     id: u64,
     address: String,
     metrics: Option<SocketAddr>,
-    servers: ServerList,
+    servers: StoredServerList,
     node: node::RawNode,
     observer: Observer,
     client: Client,
     /// The thread that keeps the list of servers current. `None` once the node has been stopped.
-    contact: Mutex<Option<RunningContact>>,
+    contact: Mutex<Option<MembershipThreadHandle>>,
 }
 
 impl Node {
@@ -138,7 +138,7 @@ impl Node {
         NodeBuilder::new(directory.as_ref(), address.to_string())
     }
 
-    fn running(&self) -> &Running {
+    fn running(&self) -> &RunningAppNode {
         self.running.as_ref().expect("only dropping a node takes this")
     }
 
@@ -215,7 +215,7 @@ impl Node {
         self.running().observer.why_not_ready()
     }
 
-    fn status(&self) -> Status {
+    fn status(&self) -> ObservedStatus {
         self.running().observer.clone().status()
     }
 
@@ -247,10 +247,10 @@ impl Node {
     }
 }
 
-impl Running {
+impl RunningAppNode {
     fn servers(&self) -> Vec<Server> {
         let servers = self.observer.clone().status().servers;
-        let receives_log = servers.iter().any(|own| own.id.0 == self.id && own.role != raft::Role::Spare);
+        let receives_log = servers.iter().any(|own| own.id.0 == self.id && own.role != raft::RaftRole::Spare);
         if receives_log { servers.into_iter().map(Server::from).collect() } else { self.servers.servers() }
     }
 
@@ -284,14 +284,14 @@ impl Running {
     /// * some server has a lower role than this server, and so can take over its role.
     ///
     /// In all other cases a handover would only wait for servers that may be stopping too.
-    fn has_duties(&self, status: &Status) -> bool {
+    fn has_duties(&self, status: &ObservedStatus) -> bool {
         let own = status.servers.iter().find(|server| server.id.0 == self.id);
         let leads = status.leader.as_ref().is_some_and(|leader| leader.id.0 == self.id);
-        let is_below = |other: &raft::Server| {
+        let is_below = |other: &raft::ConfiguredServer| {
             own.is_some_and(|own| other.role.steps_below_voter() > own.role.steps_below_voter())
         };
-        let voters = status.servers.iter().filter(|server| server.role == raft::Role::Voter).count();
-        let is_one_of_two = voters == 2 && own.is_some_and(|own| own.role == raft::Role::Voter);
+        let voters = status.servers.iter().filter(|server| server.role == raft::RaftRole::Voter).count();
+        let is_one_of_two = voters == 2 && own.is_some_and(|own| own.role == raft::RaftRole::Voter);
         status.servers.len() > 1 && (leads || is_one_of_two || status.servers.iter().any(is_below))
     }
 }

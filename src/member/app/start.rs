@@ -13,20 +13,20 @@ use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 
-use super::files::{Files, ServerList};
-use super::{Node, NodeBuilder, NodeError, Running};
+use super::files::{AppFiles, StoredServerList};
+use super::{Node, NodeBuilder, NodeError, RunningAppNode};
 use crate::client::server_list::files::FileError;
 use crate::client::{Client, Dialer};
-use crate::member::founding;
-use crate::member::identity::Form;
+use crate::member::bootstrap;
+use crate::member::identity::IdentityFormat;
 use crate::member::scrub::OwnFiles;
-use crate::member::start::{self, Home, Identity, Started};
+use crate::member::start::{self, MemberDirectory, MemberIdentity, Started};
 use crate::net::advertised::{canonical, resolve};
-use crate::node::Obstacle;
+use crate::node::StartObstacle;
 
 /// Adapts the files and settings of the Rust API to the shared startup procedure.
 struct AppHome<'a> {
-    files: &'a Files,
+    files: &'a AppFiles,
     bind_address: Option<&'a str>,
     /// Whether the application has given this server's address with port 0.
     has_open_port: bool,
@@ -34,8 +34,8 @@ struct AppHome<'a> {
     others: &'a [String],
 }
 
-impl Home for AppHome<'_> {
-    const FORM: Form = Form::Yaml;
+impl MemberDirectory for AppHome<'_> {
+    const FORM: IdentityFormat = IdentityFormat::Yaml;
 
     fn directory(&self) -> &Path {
         self.files.directory()
@@ -62,12 +62,12 @@ impl Home for AppHome<'_> {
         &[]
     }
 
-    fn write_place(&self, identity: &mut Identity) -> Result<(), FileError> {
+    fn write_place(&self, identity: &mut MemberIdentity) -> Result<(), FileError> {
         identity.is_new = false;
         self.files.write_place(identity)
     }
 
-    fn write_address(&self, identity: &Identity) -> Result<(), FileError> {
+    fn write_address(&self, identity: &MemberIdentity) -> Result<(), FileError> {
         self.files.write_info(&identity.own)
     }
 
@@ -75,26 +75,31 @@ impl Home for AppHome<'_> {
         self.others.to_vec()
     }
 
-    fn write_identity(&self, identity: &Identity) -> Result<(), FileError> {
+    fn write_identity(&self, identity: &MemberIdentity) -> Result<(), FileError> {
         self.files.write_identity(identity, self.others)
     }
 }
 
-impl From<start::Error> for NodeError {
-    fn from(error: start::Error) -> NodeError {
+impl From<start::MemberStartError> for NodeError {
+    fn from(error: start::MemberStartError) -> NodeError {
         match error {
-            start::Error::Address(text) => NodeError::Setting(text),
-            start::Error::Certificate(error) => NodeError::Directory(error.message),
-            start::Error::Node(error) | start::Error::Founding(founding::Error::Node(error)) => error.into(),
-            start::Error::File(error) => error.into(),
-            start::Error::Founding(founding::Error::Timeout(text)) => NodeError::Join(text),
-            start::Error::Founding(founding::Error::System(text)) => NodeError::Node(text),
-            start::Error::Founding(error) => NodeError::Directory(error.to_string()),
-            start::Error::ForeignDirectory(text) => {
+            start::MemberStartError::Address(text) => NodeError::Setting(text),
+            start::MemberStartError::Certificate(error) => NodeError::Directory(error.message),
+            start::MemberStartError::Node(error)
+            | start::MemberStartError::Bootstrap(bootstrap::BootstrapError::Node(error)) => error.into(),
+            start::MemberStartError::File(error) => error.into(),
+            start::MemberStartError::Bootstrap(bootstrap::BootstrapError::Timeout(text)) => {
+                NodeError::Join(text)
+            }
+            start::MemberStartError::Bootstrap(bootstrap::BootstrapError::System(text)) => {
+                NodeError::Node(text)
+            }
+            start::MemberStartError::Bootstrap(error) => NodeError::Directory(error.to_string()),
+            start::MemberStartError::ForeignDirectory(text) => {
                 NodeError::Directory(format!("not a new directory: {text}"))
             }
-            start::Error::Copy(text) => NodeError::Directory(text),
-            start::Error::OtherCluster(other) => has_own_cluster(&other, "cluster"),
+            start::MemberStartError::PossibleClone(text) => NodeError::Directory(text),
+            start::MemberStartError::OtherCluster(other) => has_own_cluster(&other, "cluster"),
         }
     }
 }
@@ -113,11 +118,11 @@ impl NodeBuilder {
     pub(super) fn start_unless(
         mut self,
         is_cancelled: &AtomicBool,
-        obstacle: &mut Option<Obstacle>,
+        obstacle: &mut Option<StartObstacle>,
     ) -> Result<Node, NodeError> {
         let _signal = crate::node::FileSizeSignalBlock::begin();
         let others = self.others()?;
-        let files = Files::create(&self.directory)?;
+        let files = AppFiles::create(&self.directory)?;
         let identity = files.identity(&self.address, &others)?;
         if let Some(latency) = self.network_latency {
             let latency_ms = u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);
@@ -127,11 +132,13 @@ impl NodeBuilder {
         let has_open_port = self.address.ends_with(":0");
         let home = AppHome { files: &files, bind_address, has_open_port, others: &others };
         let started = self.member.start(&home, identity, is_cancelled).inspect_err(|error| {
-            if let start::Error::Node(error) | start::Error::Founding(founding::Error::Node(error)) = error {
+            if let start::MemberStartError::Node(error)
+            | start::MemberStartError::Bootstrap(bootstrap::BootstrapError::Node(error)) = error
+            {
                 *obstacle = error.obstacle;
             }
         })?;
-        let Identity { known, is_new, must_join, .. } = &started.identity;
+        let MemberIdentity { known, is_new, must_join, .. } = &started.identity;
         // Refuse `join` only if this server bootstrapped a cluster that has never had another server. A
         // server that is alone because the others were removed, or after a forced recovery, may keep its old
         // `join` setting.
@@ -141,24 +148,32 @@ impl NodeBuilder {
                 return Err(has_own_cluster(other, "join"));
             }
         }
-        let servers = ServerList::new(files, known.clone());
+        let servers = StoredServerList::new(files, known.clone());
         let client = self.client(&started, &others, &servers);
         let list = servers.clone();
         let store = Box::new(move |servers: &[_]| list.replace(servers));
-        let files = OwnFiles::new(&started, servers.files().directory(), Form::Yaml, store);
-        let join_timeout = must_join.then_some(self.member.founding_timeout);
+        let files = OwnFiles::new(&started, servers.files().directory(), IdentityFormat::Yaml, store);
+        let join_timeout = must_join.then_some(self.member.bootstrap_timeout);
         let voters = self.member.live.manages_roles.then(|| self.member.voters(&self.address));
         let contact = started.contact(files, others, join_timeout, voters).map_err(|error| {
             *obstacle = error.obstacle;
             NodeError::Join(error.message)
         })?;
         if *must_join {
-            servers.files().note_joined()?;
+            servers.files().record_joined()?;
         }
-        let Started { node, observer, identity: Identity { own, .. }, metrics, .. } = started;
+        let Started { node, observer, identity: MemberIdentity { own, .. }, metrics, .. } = started;
         let contact = Mutex::new(Some(contact));
-        let running =
-            Running { id: own.id, address: own.address, metrics, servers, node, observer, client, contact };
+        let running = RunningAppNode {
+            id: own.id,
+            address: own.address,
+            metrics,
+            servers,
+            node,
+            observer,
+            client,
+            contact,
+        };
         Ok(Node { running: Some(Arc::new(running)) })
     }
 
@@ -180,7 +195,7 @@ impl NodeBuilder {
 
     /// Creates the client for `Node::database`. The client asks the local node first, which usually knows the
     /// leader.
-    fn client(&self, started: &Started, others: &[String], servers: &ServerList) -> Client {
+    fn client(&self, started: &Started, others: &[String], servers: &StoredServerList) -> Client {
         let node = &started.node;
         let own = started.node.address();
         let listening = started.listening.map(|address| address.to_string()).or_else(|| node.bind_address());

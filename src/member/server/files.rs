@@ -53,14 +53,14 @@ pub fn node_store_text(servers: &[Server]) -> String {
 
 /// Access to `server-info` and `node-store` in one data directory.
 #[derive(Debug, Clone)]
-pub struct Files {
+pub struct ManagedServerFiles {
     directory: PathBuf,
 }
 
-impl Files {
+impl ManagedServerFiles {
     /// Returns the accessor for `directory`, without reading anything.
-    pub fn new(directory: &Path) -> Files {
-        Files { directory: directory.to_owned() }
+    pub fn new(directory: &Path) -> ManagedServerFiles {
+        ManagedServerFiles { directory: directory.to_owned() }
     }
 
     /// Reads `server-info`. Returns `None` if the file is missing or empty, as before the first start.

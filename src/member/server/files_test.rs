@@ -9,9 +9,9 @@ const C_INFO: &str = "v1\n127.0.0.1:19112\n17746577199845382994\n";
 const C_STORE: &str = "v1\n127.0.0.1:19111\n3297041220608546238\nvoter\n\
                        127.0.0.1:19112\n17746577199845382994\nspare\n";
 
-fn files() -> (TempDir, Files) {
+fn files() -> (TempDir, ManagedServerFiles) {
     let directory = TempDir::new().unwrap();
-    let files = Files::new(directory.path());
+    let files = ManagedServerFiles::new(directory.path());
     (directory, files)
 }
 

@@ -14,8 +14,8 @@
 //! ```
 //!
 //! [`files`] reads and writes the two files. If the application supplies the addresses of all servers, the
-//! first start polls those servers to learn whether a cluster exists and which id to use ([`founding`]).
-//! [`contact`](super::contact) joins the cluster and keeps `node-store` current.
+//! first start polls those servers to learn whether a cluster exists and which id to use ([`bootstrap`]).
+//! [`contact`](super::membership_thread) joins the cluster and keeps `node-store` current.
 
 pub mod files;
 
@@ -26,11 +26,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::contact::RunningContact;
-use super::founding;
-use super::identity::{self, Form};
+use super::bootstrap;
+use super::identity::{self, IdentityFormat};
+use super::membership_thread::MembershipThreadHandle;
 use super::scrub::OwnFiles;
-use super::start::{self, Home, Identity, Setup};
+use super::start::{self, MemberDirectory, MemberIdentity, Setup};
 use crate::client::server_list::files::FileError;
 use crate::client::{self, Role};
 use crate::config::{BOOTSTRAP_IDS, SERVER_JOIN_TIMEOUT_MS, STOP_TIMEOUT_MS};
@@ -38,22 +38,22 @@ use crate::net::addr::BindAddress;
 use crate::net::advertised::{canonical, is_own, is_wildcard, resolve};
 use crate::net::connect::Connect;
 use crate::node::{self, ConnectFunc, RawNode, Rights, connect_with, generate_node_id};
-use files::{Files, ServerInfo, is_line};
+use files::{ManagedServerFiles, ServerInfo, is_line};
 
 /// A server that manages its own cluster membership. All methods may be called from any thread.
-pub struct Server {
+pub struct ManagedServer {
     path: PathBuf,
-    settings: Mutex<Settings>,
+    settings: Mutex<ManagedServerSettings>,
     /// The server's id, or 0 until a start has determined it. It is kept outside `running`, because that lock
     /// is held during the whole start.
     id: AtomicU64,
     /// The id of the process that started the server, or 0. Used to detect calls in a forked child.
     process: AtomicU32,
-    running: Mutex<Option<Running>>,
+    running: Mutex<Option<RunningManagedServer>>,
 }
 
 #[derive(Clone)]
-struct Settings {
+struct ManagedServerSettings {
     address: Option<String>,
     bind_address: Option<String>,
     auto_bootstrap: bool,
@@ -62,14 +62,14 @@ struct Settings {
     member: Setup,
 }
 
-struct Running {
+struct RunningManagedServer {
     node: Arc<RawNode>,
-    contact: RunningContact,
+    contact: MembershipThreadHandle,
 }
 
 /// An error from starting, stopping or handing over a [`Server`].
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub enum ManagedServerError {
     /// The server is already running.
     #[error("the server runs already")]
     Running,
@@ -113,7 +113,7 @@ pub enum Error {
     Join(String),
     /// The server could neither bootstrap nor join a cluster with the servers in its list.
     #[error("cannot found or join the cluster: {0}")]
-    Founding(#[from] founding::Error),
+    Bootstrap(#[from] bootstrap::BootstrapError),
     /// The server has bootstrapped a cluster of its own earlier, but the listed server at this address
     /// belongs to another cluster.
     #[error(
@@ -125,18 +125,18 @@ pub enum Error {
     /// The server was started with a new address, but the directory may be a clone of a server that still
     /// runs at the old address.
     #[error("{0}")]
-    Copy(String),
+    PossibleClone(String),
 }
 
-impl Server {
+impl ManagedServer {
     /// Creates a server that will store its files in the existing directory `path`. Does not access the
     /// directory yet.
-    pub fn new(path: &Path) -> Server {
+    pub fn new(path: &Path) -> ManagedServer {
         let mut member = Setup::new(Connect::TcpWithNames);
         // A start must reach a leader within its timeout, which is too short for an election timeout followed
         // by a split vote. So campaign early.
         member.settings.campaigns_at_start = true;
-        let settings = Settings {
+        let settings = ManagedServerSettings {
             address: None,
             bind_address: None,
             auto_bootstrap: false,
@@ -144,7 +144,7 @@ impl Server {
             join_timeout: Duration::from_millis(SERVER_JOIN_TIMEOUT_MS),
             member,
         };
-        Server {
+        ManagedServer {
             path: absolute(path),
             settings: Mutex::new(settings),
             id: AtomicU64::new(0),
@@ -181,7 +181,7 @@ impl Server {
     }
 
     /// Sets the list of all servers, with which the first start bootstraps or joins the cluster (see
-    /// [`founding`]). An empty list turns the setting off.
+    /// [`bootstrap`]). An empty list turns the setting off.
     pub fn set_cluster(&self, addresses: Vec<String>) {
         self.settings.lock().member.cluster = addresses;
     }
@@ -236,11 +236,11 @@ impl Server {
 
     /// Starts the node and joins the cluster. After a failure the server is not running, but its identity may
     /// already be stored in the directory for the next start.
-    pub fn start(&self) -> Result<(), Error> {
+    pub fn start(&self) -> Result<(), ManagedServerError> {
         let _signal = crate::node::FileSizeSignalBlock::begin();
         let mut running = self.running.lock();
         if running.is_some() {
-            return Err(Error::Running);
+            return Err(ManagedServerError::Running);
         }
         let settings = self.settings.lock().clone();
         settings.check()?;
@@ -253,38 +253,40 @@ impl Server {
         let home = ServerHome { server: self, settings: &settings };
         let started = settings.member.start(&home, identity, &AtomicBool::new(false));
         let started = started.map_err(|error| self.error(error))?;
-        let files = Files::new(&self.path);
+        let files = ManagedServerFiles::new(&self.path);
         let store = Box::new(move |servers: &[_]| files.write_node_store(servers));
-        let files = OwnFiles::new(&started, &self.path, Form::Lines, store);
+        let files = OwnFiles::new(&started, &self.path, IdentityFormat::Lines, store);
         // Allow twice the time after an address change. Servers whose addresses have changed must find each
         // other before they can elect a leader.
         let attempts = if started.identity.former_address.is_some() { 2 } else { 1 };
         let join_timeout = Some(attempts * settings.join_timeout);
         // If joining fails, `started` is dropped, which stops the node.
         let contact = started.contact(files, settings.auto_join, join_timeout, None);
-        let contact = contact.map_err(|error| Error::Join(error.message))?;
+        let contact = contact.map_err(|error| ManagedServerError::Join(error.message))?;
         self.process.store(std::process::id(), Ordering::Relaxed);
-        *running = Some(Running { node: Arc::new(started.node), contact });
+        *running = Some(RunningManagedServer { node: Arc::new(started.node), contact });
         Ok(())
     }
 
     /// Returns the identity that is stored in the directory, or a new identity at the first start. Writes
     /// nothing.
-    fn identity(&self, settings: &Settings) -> Result<Identity, Error> {
+    fn identity(&self, settings: &ManagedServerSettings) -> Result<MemberIdentity, ManagedServerError> {
         let (stored, known) = identity::of_server(&self.path, settings.address.as_deref())?;
         let is_new = stored.is_none();
         let ServerInfo { id, address } = match stored {
             Some(own) => own,
-            None if known.is_some() => return Err(Error::OwnInfoLost { path: self.path.clone() }),
+            None if known.is_some() => {
+                return Err(ManagedServerError::OwnInfoLost { path: self.path.clone() });
+            }
             None => new_server(settings)?,
         };
-        let (address, former_address) = match settings.moved_from(&address) {
+        let (address, former_address) = match settings.changed_address(&address) {
             Some(new) => (new.to_owned(), Some(address)),
             None => (address, None),
         };
         let own = client::Server { id, address, role: Role::Voter };
         // These files do not record whether the server has joined, so every start asks the leader.
-        Ok(Identity {
+        Ok(MemberIdentity {
             own,
             known: known.unwrap_or_default(),
             is_new,
@@ -294,57 +296,59 @@ impl Server {
         })
     }
 
-    fn error(&self, error: start::Error) -> Error {
+    fn error(&self, error: start::MemberStartError) -> ManagedServerError {
         match error {
-            start::Error::Address(text) => Error::Address(text),
-            start::Error::Certificate(error) | start::Error::Node(error) => error.into(),
-            start::Error::File(error) => error.into(),
-            start::Error::Founding(error) => error.into(),
-            start::Error::ForeignDirectory(reason) => {
-                Error::ForeignDirectory { path: self.path.clone(), reason }
+            start::MemberStartError::Address(text) => ManagedServerError::Address(text),
+            start::MemberStartError::Certificate(error) | start::MemberStartError::Node(error) => {
+                error.into()
             }
-            start::Error::Copy(text) => Error::Copy(text),
-            start::Error::OtherCluster(other) => Error::OtherCluster(other),
+            start::MemberStartError::File(error) => error.into(),
+            start::MemberStartError::Bootstrap(error) => error.into(),
+            start::MemberStartError::ForeignDirectory(reason) => {
+                ManagedServerError::ForeignDirectory { path: self.path.clone(), reason }
+            }
+            start::MemberStartError::PossibleClone(text) => ManagedServerError::PossibleClone(text),
+            start::MemberStartError::OtherCluster(other) => ManagedServerError::OtherCluster(other),
         }
     }
 
     /// Hands the leadership and this server's role to other servers. See [`RawNode::handover`].
-    pub fn handover(&self) -> Result<(), Error> {
+    pub fn handover(&self) -> Result<(), ManagedServerError> {
         // Release the lock before the handover, so that another thread can stop the server meanwhile.
         let node = self.running.lock().as_ref().map(|running| running.node.clone());
-        Ok(node.ok_or(Error::NotRunning)?.handover()?)
+        Ok(node.ok_or(ManagedServerError::NotRunning)?.handover()?)
     }
 
     /// Fails if this process is a fork of the process that started the server. See
     /// [`RawNode::check_process`].
-    pub fn check_process(&self) -> Result<(), Error> {
+    pub fn check_process(&self) -> Result<(), ManagedServerError> {
         match self.process.load(Ordering::Relaxed) {
             0 => Ok(()),
             process if process == std::process::id() => Ok(()),
-            _ => Err(Error::Forked),
+            _ => Err(ManagedServerError::Forked),
         }
     }
 
     /// Stops the server, which can be started again afterwards. If several threads call this at once, one
     /// stops the server and the others get [`Error::NotRunning`].
-    pub fn stop(&self) -> Result<(), Error> {
+    pub fn stop(&self) -> Result<(), ManagedServerError> {
         self.check_process()?;
         let mut running = self.running.lock();
-        let Running { node, contact } = running.take().ok_or(Error::NotRunning)?;
+        let RunningManagedServer { node, contact } = running.take().ok_or(ManagedServerError::NotRunning)?;
         let contact = contact.stop(Duration::from_millis(STOP_TIMEOUT_MS));
         node.stop()?;
-        contact.map_err(|_| Error::NotGone)
+        contact.map_err(|_| ManagedServerError::NotGone)
     }
 }
 
 /// Adapts the files and settings of a [`Server`] to the shared startup procedure.
 struct ServerHome<'a> {
-    server: &'a Server,
-    settings: &'a Settings,
+    server: &'a ManagedServer,
+    settings: &'a ManagedServerSettings,
 }
 
-impl Home for ServerHome<'_> {
-    const FORM: Form = Form::Lines;
+impl MemberDirectory for ServerHome<'_> {
+    const FORM: IdentityFormat = IdentityFormat::Lines;
 
     fn directory(&self) -> &Path {
         &self.server.path
@@ -366,14 +370,14 @@ impl Home for ServerHome<'_> {
         &self.settings.member.cluster
     }
 
-    fn write_place(&self, identity: &mut Identity) -> Result<(), FileError> {
+    fn write_place(&self, identity: &mut MemberIdentity) -> Result<(), FileError> {
         self.write_identity(identity)?;
-        Files::new(self.directory()).write_node_store(&identity.known)?;
+        ManagedServerFiles::new(self.directory()).write_node_store(&identity.known)?;
         self.server.id.store(identity.own.id, Ordering::Relaxed);
         Ok(())
     }
 
-    fn write_address(&self, identity: &Identity) -> Result<(), FileError> {
+    fn write_address(&self, identity: &MemberIdentity) -> Result<(), FileError> {
         self.write_identity(identity)
     }
 
@@ -381,13 +385,13 @@ impl Home for ServerHome<'_> {
         [&self.settings.member.cluster[..], &self.settings.auto_join].concat()
     }
 
-    fn write_identity(&self, identity: &Identity) -> Result<(), FileError> {
+    fn write_identity(&self, identity: &MemberIdentity) -> Result<(), FileError> {
         let own = ServerInfo { id: identity.own.id, address: identity.own.address.clone() };
-        Files::new(self.directory()).write_server_info(&own)
+        ManagedServerFiles::new(self.directory()).write_server_info(&own)
     }
 }
 
-impl Settings {
+impl ManagedServerSettings {
     /// Returns the configured address if it should replace the `stored` address.
     ///
     /// C dqlite ignores a configured address that differs from the stored one, and applications may rely on
@@ -397,7 +401,7 @@ impl Settings {
     /// * the list of all servers has the new address but not the stored one, or
     /// * the stored address does not belong to this machine, and no custom connect function could give it
     ///   another meaning.
-    fn moved_from(&self, stored: &str) -> Option<&str> {
+    fn changed_address(&self, stored: &str) -> Option<&str> {
         let new =
             self.address.as_deref().filter(|new| *new != stored && is_line(new) && !is_wildcard(new))?;
         let is_listed = |address| self.member.cluster.iter().any(|listed| listed == address);
@@ -409,15 +413,19 @@ impl Settings {
 
     /// Validates the settings. Fails if more than one way to obtain a cluster is configured, if client rights
     /// are set without TLS, or if a listed address is malformed and so could never answer.
-    fn check(&self) -> Result<(), Error> {
+    fn check(&self) -> Result<(), ManagedServerError> {
         if self.auto_bootstrap && !self.auto_join.is_empty() {
-            return Err(Error::Settings("auto-bootstrap and auto-join exclude each other"));
+            return Err(ManagedServerError::Settings("auto-bootstrap and auto-join exclude each other"));
         }
         if !self.member.cluster.is_empty() && (self.auto_bootstrap || !self.auto_join.is_empty()) {
-            return Err(Error::Settings("dqlite_server_set_cluster excludes auto-bootstrap and auto-join"));
+            return Err(ManagedServerError::Settings(
+                "dqlite_server_set_cluster excludes auto-bootstrap and auto-join",
+            ));
         }
         if self.member.tls.is_none() && !self.member.access.is_empty() {
-            return Err(Error::Settings("dqlite_server_set_tls_access needs dqlite_server_set_tls"));
+            return Err(ManagedServerError::Settings(
+                "dqlite_server_set_tls_access needs dqlite_server_set_tls",
+            ));
         }
         for address in self.member.addresses_to_check() {
             let problem = match address.parse() {
@@ -427,14 +435,14 @@ impl Settings {
             };
             if let Some(why) = problem {
                 let text = format!("{address:?} in dqlite_server_set_cluster is not HOST:PORT: {why}");
-                return Err(Error::Address(text));
+                return Err(ManagedServerError::Address(text));
             }
         }
         Ok(())
     }
 }
 
-impl Drop for Server {
+impl Drop for ManagedServer {
     fn drop(&mut self) {
         if self.check_process().is_err() {
             // This process is a fork. The server's threads do not exist here, so they cannot be joined.
@@ -453,11 +461,12 @@ fn absolute(path: &Path) -> PathBuf {
 
 /// Chooses the identity for a first start: the well-known bootstrap id with auto-bootstrap, and otherwise a
 /// random id.
-fn new_server(settings: &Settings) -> Result<ServerInfo, Error> {
+fn new_server(settings: &ManagedServerSettings) -> Result<ServerInfo, ManagedServerError> {
     let address = settings.address.as_ref().filter(|address| is_line(address));
-    let address = address.ok_or(Error::Settings("no address set: call dqlite_server_set_address first"))?;
+    let address = address
+        .ok_or(ManagedServerError::Settings("no address set: call dqlite_server_set_address first"))?;
     if !settings.auto_bootstrap && settings.auto_join.is_empty() && settings.member.cluster.is_empty() {
-        return Err(Error::Settings(
+        return Err(ManagedServerError::Settings(
             "the first start needs a cluster: call dqlite_server_set_cluster with all its servers, or \
              dqlite_server_set_auto_bootstrap to found one, or dqlite_server_set_auto_join to join one",
         ));

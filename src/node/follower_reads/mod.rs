@@ -5,11 +5,11 @@
 //! applied the log that far itself. [`LocalCopy`](crate::db::LocalCopy) implements this rule, but does no
 //! I/O. The two submodules supply its inputs:
 //!
-//! * [`Asker`] sends the requests to the leader and passes the responses on.
+//! * [`ReadIndexTask`] sends the requests to the leader and passes the responses on.
 //! * [`Publisher`] reports how far this node has applied the log.
 
-mod asker;
 mod publisher;
+mod read_index;
 
-pub(super) use asker::Asker;
 pub use publisher::Publisher;
+pub(super) use read_index::ReadIndexTask;

@@ -15,8 +15,8 @@ use crate::db::LocalCopy;
 use crate::node::raft_thread::applier::Applier;
 use crate::node::replica::Replica;
 use crate::node::session::log_reader::position;
-use crate::raft::{Index, Raft, Role, Term, Time};
-use crate::store::Committed;
+use crate::raft::{Index, Raft, RaftRole, Term, Time};
+use crate::store::CommitPosition;
 use std::sync::Arc;
 
 /// Shortest interval between two writes of the applied position to disk, in milliseconds.
@@ -63,7 +63,7 @@ impl Publisher {
         let core = replica.core();
         let applied = replica.applied();
         let own = core.status().configuration.get(core.id());
-        let current = (applied, own.is_some_and(|own| own.role != Role::Spare));
+        let current = (applied, own.is_some_and(|own| own.role != RaftRole::Spare));
         if std::mem::replace(&mut self.published, current) != current {
             self.copy.set_applied(position(applied, core.term_at(applied).unwrap_or(Term(0))), current.1);
         }
@@ -72,7 +72,7 @@ impl Publisher {
     /// Returns the position that the caller should save on disk, if the position has advanced and
     /// `STORE_PERIOD_MS` has passed since the last save. The position never exceeds the durable part of the
     /// log.
-    pub fn take_to_store(&mut self, replica: &Replica<Applier>, now: Time) -> Option<Committed> {
+    pub fn take_to_store(&mut self, replica: &Replica<Applier>, now: Time) -> Option<CommitPosition> {
         if now < self.next_store {
             return None;
         }
@@ -90,19 +90,19 @@ impl Publisher {
 
     /// Makes all further local queries fail. Returns the position that the caller should save before it
     /// closes the log.
-    pub fn close(&mut self, replica: &Replica<Applier>) -> Option<Committed> {
+    pub fn close(&mut self, replica: &Replica<Applier>) -> Option<CommitPosition> {
         self.copy.close();
         // Stay within the durable part of the log. A stop does write the entries that are still queued for
         // the disk, but a failure or a full disk may prevent that.
         self.take_newer(replica.core(), replica.applied().min(replica.core().status().persisted_index))
     }
 
-    fn take_newer(&mut self, core: &Raft, index: Index) -> Option<Committed> {
+    fn take_newer(&mut self, core: &Raft, index: Index) -> Option<CommitPosition> {
         if index <= self.stored {
             return None;
         }
         self.stored = index;
-        core.term_at(index).map(|term| Committed { index, term, is_sole_voter: is_sole_voter(core) })
+        core.term_at(index).map(|term| CommitPosition { index, term, is_sole_voter: is_sole_voter(core) })
     }
 }
 

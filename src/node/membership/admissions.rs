@@ -10,8 +10,8 @@
 //! * **Read.** The connection is read at once if the server has the id and address that the Raft
 //!   configuration lists, or if the server has passed a check before.
 //! * **Check.** If the server uses another address, or is not in the configuration, its connection waits. A
-//!   background task ([`super::moves`]) meanwhile asks the node at the stated address who it is. For a
-//!   member, the task also asks whether another node still runs as that member at the listed address.
+//!   background task ([`super::address_changes`]) meanwhile asks the node at the stated address who it is.
+//!   For a member, the task also asks whether another node still runs as that member at the listed address.
 //!
 //! In the code, an *address claim* is a server's unconfirmed statement that it runs at an address. An
 //! *admission* is the permission to use that address, which a successful check grants.
@@ -28,10 +28,10 @@ use tokio::time::Instant;
 
 use super::identity::holder;
 use super::planted::IdentityDefect;
-use crate::cluster_id::Kinship;
+use crate::cluster_id::ClusterMatch;
 use crate::cluster_id::record::{IdRecord, between_servers};
 use crate::config::INBOUND_CONNECTIONS_MAX;
-use crate::raft::{Configuration, Peer, ServerId};
+use crate::raft::{Configuration, PeerIdentity, ServerId};
 
 /// Time for which an address claim is checked, and for which its connection waits for the result.
 pub const CLAIM_LIFETIME: Duration = Duration::from_secs(5);
@@ -41,23 +41,23 @@ const CLAIMS_MAX: usize = 32;
 
 /// Whether this node may take part in its cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Standing {
+pub enum Participation {
     /// The node takes part normally.
     #[default]
     Cleared,
     /// The node is on hold: it has a new address and may be a clone. It neither reads messages nor campaigns
     /// while it checks whether its original still runs.
-    Held,
+    OnHold,
     /// The node is a clone, because another node runs as this server. The text explains that to the operator.
-    Copy(String),
+    Cloned(String),
 }
 
 /// Reason why a server is accepted at an address that the configuration does not list for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ground {
+pub enum AdmissionReason {
     /// The server has changed its address. Messages are sent to the new address, and no other address is
     /// accepted for the server.
-    Moved,
+    AddressChanged,
     /// The listed address and the new address lead to the same node.
     Alias,
     /// No evidence speaks against the server, but its identity is not confirmed, for example because it runs
@@ -67,23 +67,24 @@ pub enum Ground {
 
 /// Permission for a server to use an address that the configuration does not list for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Admission {
+pub struct AddressAdmission {
     /// Id of the server, and the accepted address.
-    pub server: Peer,
+    pub server: PeerIdentity,
     /// Address that the configuration lists for the server, or `None` if the configuration lacks the server.
     /// The admission ends when this changes.
     pub listed: Option<String>,
     /// Reason for the admission.
-    pub ground: Ground,
+    pub ground: AdmissionReason,
 }
 
 /// Everything that determines whose messages a node reads.
 ///
-/// The tasks of [`super::id_task`] and [`super::moves`] make the decisions, and the Raft thread applies them.
+/// The tasks of [`super::id_task`] and [`super::address_changes`] make the decisions, and the Raft thread
+/// applies them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Decisions {
     /// Whether this node may take part itself.
-    pub standing: Standing,
+    pub standing: Participation,
     /// Whether this node is on hold and may be a clone that was made for a separate cluster. The node then
     /// names no servers to its clients, which would otherwise go on to the cluster from which it was cloned.
     pub may_be_outside: bool,
@@ -94,10 +95,10 @@ pub struct Decisions {
     /// a forced recovery.
     pub has_started_as_last_voter: bool,
     /// Admissions of other servers, oldest first.
-    pub admitted: Vec<Admission>,
+    pub admitted: Vec<AddressAdmission>,
     /// Voters at new addresses whose messages are ignored while the leader commits their address change. Each
     /// may be an outdated clone, so it must not help to commit its own change.
-    pub barred: Vec<Peer>,
+    pub barred: Vec<PeerIdentity>,
     /// This node's record of the cluster id, as stored on disk.
     pub record: Option<IdRecord>,
     /// Deliberate bug that the simulator has switched on.
@@ -106,19 +107,19 @@ pub struct Decisions {
 
 /// A server that has opened a connection to this node, as it describes itself.
 #[derive(Debug, Clone, Copy)]
-pub struct Visitor<'a> {
+pub struct ConnectingServer<'a> {
     /// Id and address that the server has sent.
-    pub server: &'a Peer,
+    pub server: &'a PeerIdentity,
     /// The server's record of its cluster id, if it has sent one.
     pub record: Option<&'a IdRecord>,
 }
 
 /// Decision about a new connection, made before any of its messages is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Gate {
+pub enum ConnectionVerdict {
     /// The connection's messages are read.
     Read,
-    /// The connection waits while [`super::moves`] checks its server.
+    /// The connection waits while [`super::address_changes`] checks its server.
     Check,
     /// The connection is closed, because its server belongs to another cluster.
     Refuse,
@@ -128,7 +129,7 @@ pub enum Gate {
 #[derive(Debug, Clone)]
 pub struct AddressClaim {
     /// Id of the server, and the claimed address.
-    pub server: Peer,
+    pub server: PeerIdentity,
     /// Whether a connection with this id and address waits for the result. Otherwise the claim is only
     /// hearsay.
     pub has_connection: bool,
@@ -151,15 +152,15 @@ pub fn is_placeholder(address: &str) -> bool {
 
 impl Decisions {
     /// Returns the admissions of the servers that have changed their address.
-    pub fn moved(&self) -> impl Iterator<Item = &Admission> {
-        self.admitted.iter().filter(|admission| admission.ground == Ground::Moved)
+    pub fn moved(&self) -> impl Iterator<Item = &AddressAdmission> {
+        self.admitted.iter().filter(|admission| admission.ground == AdmissionReason::AddressChanged)
     }
 
     /// Returns the address to which messages for the server `id` are sent: its admitted new address, or else
     /// the address in `configuration`. Returns `None` if `configuration` lacks the server.
     pub fn address_of<'a>(&'a self, id: ServerId, configuration: &'a Configuration) -> Option<&'a str> {
         let listed = &configuration.get(id)?.address;
-        let is_current = |one: &&Admission| one.server.id == id && one.listed.as_ref() == Some(listed);
+        let is_current = |one: &&AddressAdmission| one.server.id == id && one.listed.as_ref() == Some(listed);
         Some(self.moved().find(is_current).map_or(listed, |moved| &moved.server.address))
     }
 
@@ -176,28 +177,32 @@ impl Decisions {
     /// compares the two servers' member lists instead. C dqlite never has a cluster id.
     pub fn gate(
         &self,
-        own: &Peer,
-        visitor: Visitor,
+        own: &PeerIdentity,
+        visitor: ConnectingServer,
         configuration: &Configuration,
         has_leader: bool,
-    ) -> Gate {
+    ) -> ConnectionVerdict {
         let ours = IdRecord::settled(self.record.as_ref());
         let doubts_strangers =
             match between_servers(holder(own, ours), holder(visitor.server, visitor.record)) {
                 _ if !has_leader && self.has(IdentityDefect::NoCheckWithoutLeader) => false,
-                Kinship::Different => return Gate::Refuse,
-                Kinship::Same => has_leader,
-                Kinship::Unknown => has_leader || ours.is_some() || visitor.record.is_some(),
+                ClusterMatch::Different => return ConnectionVerdict::Refuse,
+                ClusterMatch::Same => has_leader,
+                ClusterMatch::Unknown => has_leader || ours.is_some() || visitor.record.is_some(),
             };
         let is_last_voter = self.has_started_as_last_voter && configuration.is_sole_voter(own.id);
         let doubts_strangers = is_last_voter || doubts_strangers && configuration.servers.len() > 1;
-        if self.admit(visitor.server, configuration, doubts_strangers) { Gate::Read } else { Gate::Check }
+        if self.admit(visitor.server, configuration, doubts_strangers) {
+            ConnectionVerdict::Read
+        } else {
+            ConnectionVerdict::Check
+        }
     }
 
     /// Whether messages from the server `from` may be read. With `doubts_strangers`, a server outside
     /// `configuration` needs an admission; otherwise it needs none.
-    pub fn admit(&self, from: &Peer, configuration: &Configuration, doubts_strangers: bool) -> bool {
-        if self.standing != Standing::Cleared || self.barred.contains(from) {
+    pub fn admit(&self, from: &PeerIdentity, configuration: &Configuration, doubts_strangers: bool) -> bool {
+        if self.standing != Participation::Cleared || self.barred.contains(from) {
             return false;
         }
         let is_admitted = || self.admitted.iter().any(|admission| admission.server == *from);
@@ -208,24 +213,27 @@ impl Decisions {
         }
     }
 
-    /// Adds an admission. An address change ([`Ground::Moved`]) replaces all other admissions of that server.
-    /// If the list is full, the oldest admission is dropped, preferably one that is not an address change.
-    pub fn accept(&mut self, server: Peer, ground: Ground, configuration: &Configuration) {
+    /// Adds an admission. An address change ([`AdmissionReason::AddressChanged`]) replaces all other
+    /// admissions of that server. If the list is full, the oldest admission is dropped, preferably one that
+    /// is not an address change.
+    pub fn accept(&mut self, server: PeerIdentity, ground: AdmissionReason, configuration: &Configuration) {
         let listed = configuration.get(server.id).map(|listed| listed.address.clone());
-        let is_replaced = |old: &Peer| *old == server || ground == Ground::Moved && old.id == server.id;
+        let is_replaced = |old: &PeerIdentity| {
+            *old == server || ground == AdmissionReason::AddressChanged && old.id == server.id
+        };
         self.admitted.retain(|old| !is_replaced(&old.server));
         if self.admitted.len() >= INBOUND_CONNECTIONS_MAX {
-            let oldest = self.admitted.iter().position(|old| old.ground != Ground::Moved);
+            let oldest = self.admitted.iter().position(|old| old.ground != AdmissionReason::AddressChanged);
             self.admitted.remove(oldest.unwrap_or(0));
         }
         if listed.as_ref() != Some(&server.address) {
-            self.admitted.push(Admission { server, listed, ground });
+            self.admitted.push(AddressAdmission { server, listed, ground });
         }
     }
 
-    /// Removes the admission of `server` if its ground is [`Ground::Unverified`].
-    pub fn revoke_unverified(&mut self, server: &Peer) {
-        self.admitted.retain(|old| old.server != *server || old.ground != Ground::Unverified);
+    /// Removes the admission of `server` if its ground is [`AdmissionReason::Unverified`].
+    pub fn revoke_unverified(&mut self, server: &PeerIdentity) {
+        self.admitted.retain(|old| old.server != *server || old.ground != AdmissionReason::Unverified);
     }
 
     /// Removes the admissions of the servers whose listed address has changed in the new `configuration`.
@@ -259,8 +267,8 @@ impl Admissions {
     /// known to be a clone.
     pub fn clear(&self) {
         self.decide(|decisions| {
-            if decisions.standing == Standing::Held {
-                decisions.standing = Standing::Cleared;
+            if decisions.standing == Participation::OnHold {
+                decisions.standing = Participation::Cleared;
                 decisions.may_be_outside = false;
             }
         });
@@ -270,7 +278,7 @@ impl Admissions {
     ///
     /// If the queue is full, the claim of a server in the configuration (`is_member`) replaces the oldest
     /// claim, and any other claim is dropped.
-    pub fn claim(&self, server: Peer, has_connection: bool, is_member: bool) -> bool {
+    pub fn claim(&self, server: PeerIdentity, has_connection: bool, is_member: bool) -> bool {
         let mut claims = self.claims.lock();
         claims.retain(|(_, made_at)| made_at.elapsed() < CLAIM_LIFETIME);
         if let Some((known, made_at)) = claims.iter_mut().find(|(claim, _)| claim.server == server) {
@@ -297,7 +305,7 @@ impl Admissions {
     }
 
     /// Removes a claim that needs no further check.
-    pub fn settle(&self, server: &Peer) {
+    pub fn remove_claim(&self, server: &PeerIdentity) {
         self.claims.lock().retain(|(claim, _)| claim.server != *server);
     }
 

@@ -54,24 +54,24 @@
 //! ids.
 
 use super::admissions::Decisions;
-use super::identity::Identity;
+use super::identity::NodeIdentity;
 use super::planted::IdentityDefect;
-use super::probe::{Answer, Answers};
+use super::probe::{ProbeResult, ProbeResults};
 use crate::cluster_id::record::IdRecord;
-use crate::cluster_id::{ClusterId, Kinship};
-use crate::raft::{Configuration, Peer, Server};
+use crate::cluster_id::{ClusterId, ClusterMatch};
+use crate::raft::{Configuration, ConfiguredServer, PeerIdentity};
 
 /// Whether a cluster is new, as far as this node has seen since its start. A new cluster cannot have had an
 /// earlier cluster id.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Origin {
+pub enum ClusterOrigin {
     /// The cluster may have had a cluster id before.
     #[default]
     Existing,
     /// This node has just bootstrapped the cluster together with the other servers.
-    Founded,
-    /// This node has [bootstrapped alone](super::founder) and has written nothing since. It may still turn
-    /// out to belong to an existing cluster, so it settles no id.
+    Bootstrapped,
+    /// This node has [bootstrapped alone](super::split_brain) and has written nothing since. It may still
+    /// turn out to belong to an existing cluster, so it settles no id.
     Blank,
 }
 
@@ -101,29 +101,29 @@ pub enum IdStep {
 /// servers. After an upgrade, a majority may then settle a second id while all servers with the first id are
 /// down or still run 0.1.0. These servers must not be refused when they return.
 ///
-/// So a settled record also lists the servers that have not yet been seen with its id (`IdRecord::unheard`).
-/// If a listed server has an older id, it is not refused but treated like a server without an id, and it
-/// adopts the newer id when it learns of it. A forced recovery from a lost quorum gives the cluster a new id,
-/// and lists the surviving servers in the same way. The list only shrinks. In a cluster that has just been
-/// bootstrapped, it is empty from the start.
+/// So a settled record also lists the servers that have not yet been seen with its id
+/// (`IdRecord::unconfirmed_servers`). If a listed server has an older id, it is not refused but treated like
+/// a server without an id, and it adopts the newer id when it learns of it. A forced recovery from a lost
+/// quorum gives the cluster a new id, and lists the surviving servers in the same way. The list only shrinks.
+/// In a cluster that has just been bootstrapped, it is empty from the start.
 pub struct Agreement<'a> {
     /// Identity of the node, including its record, taken before the round of polling.
-    pub node: &'a Identity,
+    pub node: &'a NodeIdentity,
     /// The node's leader, if it knows one.
-    pub leader: Option<&'a Peer>,
+    pub leader: Option<&'a PeerIdentity>,
     /// The node's admissions, which give the current addresses of the other servers.
     pub decisions: &'a Decisions,
     /// Whether the node's cluster is new.
-    pub origin: Origin,
+    pub origin: ClusterOrigin,
 }
 
 impl Agreement<'_> {
     /// Whether the node can stop polling until another server prompts it. That is so if its id is settled and
-    /// every server has been seen with that id, or if the node is [`Origin::Blank`] and has its provisional
-    /// record.
+    /// every server has been seen with that id, or if the node is [`ClusterOrigin::Blank`] and has its
+    /// provisional record.
     pub fn is_complete(&self) -> bool {
         let Some(record) = &self.node.record else { return false };
-        self.origin == Origin::Blank || record.is_settled && record.unheard.is_empty()
+        self.origin == ClusterOrigin::Blank || record.is_settled && record.unconfirmed_servers.is_empty()
     }
 
     /// Returns the addresses to poll in this round.
@@ -138,18 +138,18 @@ impl Agreement<'_> {
             None if self.node.cluster.is_voter(own.id) => Vec::new(),
             _ => self.others().map(|server| self.address_of(server)).collect(),
         };
-        let unheard = self.node.record.iter().flat_map(|record| &record.unheard);
+        let unheard = self.node.record.iter().flat_map(|record| &record.unconfirmed_servers);
         addresses.extend(unheard.map(|(_, address)| address.as_str()));
         addresses.into_iter().filter(|address| *address != own.address).map(String::from).collect()
     }
 
     /// Decides what to store, given the replies to a round. `fresh` is a random id, which is used only if the
     /// node must draw one.
-    pub fn decide(&self, answers: &Answers, fresh: ClusterId) -> IdStep {
+    pub fn decide(&self, answers: &ProbeResults, fresh: ClusterId) -> IdStep {
         let own = self.node.record.as_ref();
         let offered: Vec<&IdRecord> = self.sources(answers).filter_map(|node| node.record.as_ref()).collect();
         let settled = offered.iter().copied().filter(|record| record.is_settled);
-        let newest = settled.chain(IdRecord::settled(own)).max_by_key(|record| record.age());
+        let newest = settled.chain(IdRecord::settled(own)).max_by_key(|record| record.ordering_key());
         let record = match newest {
             Some(newest) => self.completed(newest, answers),
             None if self.node.leads => return self.lead(&offered, answers, fresh),
@@ -163,17 +163,17 @@ impl Agreement<'_> {
 
     /// Decides for a leader that knows no settled id: makes a proposal, waits, or settles its proposal.
     /// `offered` holds the records of the other servers.
-    fn lead(&self, offered: &[&IdRecord], answers: &Answers, fresh: ClusterId) -> IdStep {
+    fn lead(&self, offered: &[&IdRecord], answers: &ProbeResults, fresh: ClusterId) -> IdStep {
         let own = self.node.record.as_ref();
         let term = self.node.term.0;
         if let Some(proposal) = own.filter(|own| own.term >= term) {
             if proposal.term > term || !self.has_majority(answers, |node| node.record.as_ref() == own) {
                 return IdStep::Keep;
             }
-            let is_unheard = |server: &&Server| {
+            let is_unheard = |server: &&ConfiguredServer| {
                 let is_heard =
                     self.member(server, answers).is_some_and(|node| lacks_other_id(node, proposal));
-                self.origin == Origin::Existing && !is_heard
+                self.origin == ClusterOrigin::Existing && !is_heard
             };
             let mut record = proposal.clone();
             record.settle(self.others().filter(is_unheard).map(|one| (one.id.0, self.address_of(one))));
@@ -187,7 +187,7 @@ impl Agreement<'_> {
         // A server without a configuration may have lost its data directory, and with it a record that it had
         // stored. So its reply does not count.
         let is_informed = self.has_majority(answers, |node| !node.cluster.servers.is_empty());
-        if is_informed && self.origin != Origin::Blank {
+        if is_informed && self.origin != ClusterOrigin::Blank {
             IdStep::Store(IdRecord::proposed(id, term))
         } else if own.is_none() {
             IdStep::Store(IdRecord::proposed(id, 0))
@@ -199,7 +199,7 @@ impl Agreement<'_> {
     /// Returns the settled record `newest`, merged with what this node and the polled servers know. The merge
     /// adds their former cluster ids, and removes from `unheard` each server that is known to have no earlier
     /// id.
-    fn completed(&self, newest: &IdRecord, answers: &Answers) -> IdRecord {
+    fn completed(&self, newest: &IdRecord, answers: &ProbeResults) -> IdRecord {
         let mut record = newest.clone();
         if let Some(own) = IdRecord::settled(self.node.record.as_ref()) {
             // Start from the node's own record, which keeps the order of the former ids. So the file is not
@@ -209,26 +209,26 @@ impl Agreement<'_> {
             }
             record.inherit(&own.lineage);
         }
-        let is = |node: &Identity, server: &(u64, String)| node.holder().0 == (server.0, &server.1);
-        record.unheard.retain(|server| !is(self.node, server));
+        let is = |node: &NodeIdentity, server: &(u64, String)| node.holder().0 == (server.0, &server.1);
+        record.unconfirmed_servers.retain(|server| !is(self.node, server));
         for node in nodes(answers).filter(|node| lacks_other_id(node, newest)) {
-            record.unheard.retain(|server| !is(node, server));
+            record.unconfirmed_servers.retain(|server| !is(node, server));
             if let Some(theirs) = IdRecord::settled(node.record.as_ref()) {
-                record.unheard.retain(|server| theirs.unheard.contains(server));
+                record.unconfirmed_servers.retain(|server| theirs.unconfirmed_servers.contains(server));
                 record.inherit(&theirs.lineage);
             }
         }
         if self.node.leads {
-            record.unheard.retain(|(id, _)| self.others().any(|server| server.id.0 == *id));
+            record.unconfirmed_servers.retain(|(id, _)| self.others().any(|server| server.id.0 == *id));
         }
         record
     }
 
     /// Returns the polled nodes whose records this node may adopt. For a leader, these are the servers of its
     /// configuration. For any other node, only its leader counts.
-    fn sources<'a>(&'a self, answers: &'a Answers) -> impl Iterator<Item = &'a Identity> {
+    fn sources<'a>(&'a self, answers: &'a ProbeResults) -> impl Iterator<Item = &'a NodeIdentity> {
         nodes(answers).filter(move |node| match self.leader {
-            _ if self.node.kinship(node) == Kinship::Different => false,
+            _ if self.node.kinship(node) == ClusterMatch::Different => false,
             _ if self.node.leads && self.is_left_out_by(node) => false,
             _ if self.node.leads => self.others().any(|server| self.member(server, answers) == Some(node)),
             Some(leader) => node.leads && node.own == *leader && node.term == self.node.term,
@@ -238,7 +238,7 @@ impl Agreement<'_> {
 
     /// Whether `other` has an id that was settled in a later term than this node's current term, and a
     /// configuration without this node. That is the case after a forced recovery that has left this node out.
-    fn is_left_out_by(&self, other: &Identity) -> bool {
+    fn is_left_out_by(&self, other: &NodeIdentity) -> bool {
         let is_later = IdRecord::settled(other.record.as_ref()).is_some_and(|id| id.term > self.node.term.0);
         is_later && !other.cluster.contains(self.node.own.id)
     }
@@ -247,39 +247,39 @@ impl Agreement<'_> {
         &self.node.cluster
     }
 
-    fn others(&self) -> impl Iterator<Item = &Server> {
+    fn others(&self) -> impl Iterator<Item = &ConfiguredServer> {
         self.cluster().servers.iter().filter(|server| server.id != self.node.own.id)
     }
 
-    fn address_of<'a>(&'a self, server: &'a Server) -> &'a str {
+    fn address_of<'a>(&'a self, server: &'a ConfiguredServer) -> &'a str {
         self.decisions.address_of(server.id, self.cluster()).unwrap_or(&server.address)
     }
 
     /// Returns the identity of `server`, if the right node has replied at its address and runs a release that
     /// supports cluster ids.
-    fn member<'a>(&self, server: &Server, answers: &'a Answers) -> Option<&'a Identity> {
+    fn member<'a>(&self, server: &ConfiguredServer, answers: &'a ProbeResults) -> Option<&'a NodeIdentity> {
         match answers.get(self.address_of(server))? {
-            Answer::Node(node) if node.knows_ids && node.is_server(server.id, self.node) => Some(node),
+            ProbeResult::Node(node) if node.knows_ids && node.is_server(server.id, self.node) => Some(node),
             _ => None,
         }
     }
 
     /// Whether a majority of the voters satisfies `counts`. This node itself always counts.
-    fn has_majority(&self, answers: &Answers, counts: impl Fn(&Identity) -> bool) -> bool {
-        let is_counted = |voter: &&Server| {
+    fn has_majority(&self, answers: &ProbeResults, counts: impl Fn(&NodeIdentity) -> bool) -> bool {
+        let is_counted = |voter: &&ConfiguredServer| {
             voter.id == self.node.own.id || self.member(voter, answers).is_some_and(&counts)
         };
         self.cluster().voters().filter(is_counted).count() >= self.cluster().quorum()
     }
 }
 
-fn nodes(answers: &Answers) -> impl Iterator<Item = &Identity> {
-    answers.values().filter_map(Answer::node)
+fn nodes(answers: &ProbeResults) -> impl Iterator<Item = &NodeIdentity> {
+    answers.values().filter_map(ProbeResult::node)
 }
 
 /// Whether `node` is known to have no other id than that of `record`, and cannot get an earlier id from its
 /// directory. Either the node has the same id, or it has neither a record nor a configuration and so is new.
-fn lacks_other_id(node: &Identity, record: &IdRecord) -> bool {
+fn lacks_other_id(node: &NodeIdentity, record: &IdRecord) -> bool {
     match &node.record {
         Some(theirs) => theirs.lineage.id == record.lineage.id,
         None => node.knows_ids && node.cluster.servers.is_empty(),

@@ -1,7 +1,7 @@
 //! Tests of the agreement on the id, in a cluster of three voters at "s1:1", "s2:1" and "s3:1" in term 5.
 
 use super::*;
-use crate::raft::{Role, ServerId, Term};
+use crate::raft::{RaftRole, ServerId, Term};
 
 const FRESH: u128 = 99;
 
@@ -15,35 +15,36 @@ fn proposed(number: u128, term: u64) -> IdRecord {
 
 fn settled(number: u128, term: u64, unheard: &[u64]) -> IdRecord {
     let unheard = unheard.iter().map(|server| (*server, format!("s{server}:1"))).collect();
-    IdRecord { is_settled: true, unheard, ..proposed(number, term) }
+    IdRecord { is_settled: true, unconfirmed_servers: unheard, ..proposed(number, term) }
 }
 
 /// Returns a node. Server 1 leads.
-fn node(server: u64, record: Option<IdRecord>) -> Identity {
-    let voter = |id| Server { id: ServerId(id), address: format!("s{id}:1"), role: Role::Voter };
-    let own = Peer { id: ServerId(server), address: voter(server).address };
+fn node(server: u64, record: Option<IdRecord>) -> NodeIdentity {
+    let voter =
+        |id| ConfiguredServer { id: ServerId(id), address: format!("s{id}:1"), role: RaftRole::Voter };
+    let own = PeerIdentity { id: ServerId(server), address: voter(server).address };
     let cluster = Configuration { servers: (1..=3).map(voter).collect() };
-    Identity { term: Term(5), leads: server == 1, ..Identity::at_rest(own, cluster, record) }
+    NodeIdentity { term: Term(5), leads: server == 1, ..NodeIdentity::at_rest(own, cluster, record) }
 }
 
-fn of_earlier_release(server: u64) -> Identity {
-    Identity { knows_ids: false, ..node(server, None) }
+fn of_earlier_release(server: u64) -> NodeIdentity {
+    NodeIdentity { knows_ids: false, ..node(server, None) }
 }
 
-fn decide_in(origin: Origin, own: &Identity, others: &[Identity]) -> IdStep {
-    let answer = |other: &Identity| (other.own.address.clone(), Answer::Node(other.clone()));
+fn decide_in(origin: ClusterOrigin, own: &NodeIdentity, others: &[NodeIdentity]) -> IdStep {
+    let answer = |other: &NodeIdentity| (other.own.address.clone(), ProbeResult::Node(other.clone()));
     let leader = node(1, None).own;
     let agreement = Agreement { node: own, leader: Some(&leader), decisions: &Decisions::default(), origin };
     agreement.decide(&others.iter().map(answer).collect(), id(FRESH))
 }
 
-fn decide(own: &Identity, others: &[Identity]) -> IdStep {
-    decide_in(Origin::Existing, own, others)
+fn decide(own: &NodeIdentity, others: &[NodeIdentity]) -> IdStep {
+    decide_in(ClusterOrigin::Existing, own, others)
 }
 
 #[test]
 fn a_leader_draws_only_if_a_majority_knows_of_no_id() {
-    let emptied = Identity { cluster: Configuration::default(), ..node(2, None) };
+    let emptied = NodeIdentity { cluster: Configuration::default(), ..node(2, None) };
     for (others, expected) in [
         (vec![node(2, None)], proposed(FRESH, 5)),
         (vec![node(2, Some(proposed(7, 3))), node(3, Some(proposed(8, 2)))], proposed(7, 5)),
@@ -62,16 +63,16 @@ fn an_id_is_settled_when_a_majority_has_the_proposal_of_this_term() {
     assert_eq!(decide(&leader, &[node(2, Some(proposed(7, 4))), node(3, None)]), IdStep::Keep);
     let others = [node(2, Some(proposed(7, 5))), of_earlier_release(3)];
     assert_eq!(decide(&leader, &others), IdStep::Settle(settled(7, 5, &[3])));
-    assert_eq!(decide_in(Origin::Founded, &leader, &others), IdStep::Settle(settled(7, 5, &[])));
+    assert_eq!(decide_in(ClusterOrigin::Bootstrapped, &leader, &others), IdStep::Settle(settled(7, 5, &[])));
 }
 
 #[test]
 fn a_founder_that_has_written_nothing_settles_nothing() {
     let mut founder = node(1, None);
     founder.cluster.servers.truncate(1);
-    assert_eq!(decide_in(Origin::Blank, &founder, &[]), IdStep::Store(proposed(FRESH, 0)));
+    assert_eq!(decide_in(ClusterOrigin::Blank, &founder, &[]), IdStep::Store(proposed(FRESH, 0)));
     founder.record = Some(proposed(7, 0));
-    assert_eq!(decide_in(Origin::Blank, &founder, &[]), IdStep::Keep);
+    assert_eq!(decide_in(ClusterOrigin::Blank, &founder, &[]), IdStep::Keep);
     assert_eq!(decide(&founder, &[]), IdStep::Store(proposed(7, 5)));
 }
 

@@ -19,9 +19,9 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::agreement::{Agreement, IdStep};
-use super::probe::{Answer, probe_all};
+use super::probe::{ProbeResult, probe_all};
 use crate::cluster_id::record::IdRecord;
-use crate::node::shared::Shared;
+use crate::node::shared::NodeHandles;
 use crate::store::{ID_FILE, IdFile, draw_cluster_id};
 
 /// Initial backoff between rounds that change nothing. It grows up to `BACKOFF_MAX`, because a server that
@@ -39,7 +39,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Background task that obtains and stores the cluster id.
 pub struct IdTask {
     /// Handles to the rest of the node.
-    pub shared: Shared,
+    pub shared: NodeHandles,
     /// The file `cluster-id` in the data directory.
     pub file: IdFile,
     /// Time within which damage to the file is found. Zero disables that check.
@@ -47,7 +47,7 @@ pub struct IdTask {
 }
 
 /// State that the task keeps between rounds.
-struct Memory {
+struct IdTaskState {
     /// Whether this node has started, or has stored a new record, since another node last replied to it. Its
     /// next requests then name this node, which prompts the recipients to poll in turn.
     has_news: bool,
@@ -84,7 +84,7 @@ impl IdTask {
     /// a prompt, a membership change or the backoff.
     async fn agree(&self, writing: &Mutex<()>) {
         let mut changes = self.shared.membership.changes();
-        let mut memory = Memory { has_news: true, is_prompted: false, is_mixed: false };
+        let mut memory = IdTaskState { has_news: true, is_prompted: false, is_mixed: false };
         let mut backoff = BACKOFF_MIN;
         let mut has_warned = false;
         loop {
@@ -92,7 +92,7 @@ impl IdTask {
             let outcome = self.round(&mut memory).await;
             drop(turn);
             match &outcome {
-                Ok(Progress::Stored) => {
+                Ok(IdRoundOutcome::Stored) => {
                     memory.has_news = true;
                     memory.is_prompted = true;
                     backoff = BACKOFF_MIN;
@@ -110,7 +110,7 @@ impl IdTask {
             let is_due = async {
                 tokio::select! {
                     () = changes.next() => backoff = shortest,
-                    () = sleep(backoff), if outcome != Ok(Progress::Idle) => {
+                    () = sleep(backoff), if outcome != Ok(IdRoundOutcome::Idle) => {
                         backoff = (backoff * 2).clamp(shortest, BACKOFF_MAX);
                     }
                 }
@@ -129,7 +129,7 @@ impl IdTask {
     }
 
     /// Polls the other servers if that is needed, and stores the record that the rules choose.
-    async fn round(&self, memory: &mut Memory) -> Result<Progress, String> {
+    async fn round(&self, memory: &mut IdTaskState) -> Result<IdRoundOutcome, String> {
         let node = self.shared.identity();
         let leader = self.shared.membership.known_leader();
         let decisions = self.shared.membership.admissions.decisions().clone();
@@ -137,17 +137,17 @@ impl IdTask {
         let agreement = Agreement { node: &node, leader: leader.as_ref(), decisions: &decisions, origin };
         let is_needed = std::mem::take(&mut memory.is_prompted) || !agreement.is_complete();
         if !is_needed || !node.is_cleared {
-            return Ok(Progress::Idle);
+            return Ok(IdRoundOutcome::Idle);
         }
         let addresses = agreement.addresses().into_iter().collect();
         let answers = probe_all(&self.shared.connect, addresses, memory.has_news.then_some(&node.own)).await;
         memory.has_news &= answers.values().all(|answer| answer.node().is_none());
         // A server with an outdated id considers its record complete, and does not poll unless it is
         // prompted.
-        memory.has_news |= answers.values().filter_map(Answer::node).any(|other| node.supersedes(other));
+        memory.has_news |= answers.values().filter_map(ProbeResult::node).any(|other| node.supersedes(other));
         memory.is_mixed = answers.values().any(|answer| match answer {
-            Answer::Node(node) => !node.knows_ids,
-            answer => matches!(answer, Answer::Anonymous(_)),
+            ProbeResult::Node(node) => !node.knows_ids,
+            answer => matches!(answer, ProbeResult::Anonymous(_)),
         });
         let fresh = draw_cluster_id().map_err(|error| format!("getrandom: {error}"))?;
         match agreement.decide(&answers, fresh) {
@@ -155,8 +155,8 @@ impl IdTask {
             IdStep::Settle(record) if self.leads_in(record.term).await => {
                 self.store(record, node.record.as_ref()).await
             }
-            IdStep::Keep if agreement.is_complete() => Ok(Progress::Idle),
-            IdStep::Keep | IdStep::Settle(_) => Ok(Progress::Waiting),
+            IdStep::Keep if agreement.is_complete() => Ok(IdRoundOutcome::Idle),
+            IdStep::Keep | IdStep::Settle(_) => Ok(IdRoundOutcome::Waiting),
         }
     }
 
@@ -167,7 +167,7 @@ impl IdTask {
     }
 
     /// Writes `record` durably, and only then publishes it. `old` is the previous record.
-    async fn store(&self, record: IdRecord, old: Option<&IdRecord>) -> Result<Progress, String> {
+    async fn store(&self, record: IdRecord, old: Option<&IdRecord>) -> Result<IdRoundOutcome, String> {
         let file = self.file.clone();
         let writing = tokio::task::spawn_blocking(move || file.write(&record).map(|()| record));
         let record = writing.await.map_err(|error| error.to_string())??;
@@ -176,13 +176,13 @@ impl IdTask {
             self.shared.records.journal.info(format!("the cluster has the id {id}"));
         }
         self.shared.membership.set_record(Some(record));
-        Ok(Progress::Stored)
+        Ok(IdRoundOutcome::Stored)
     }
 }
 
 /// Result of a round.
 #[derive(Debug, PartialEq, Eq)]
-enum Progress {
+enum IdRoundOutcome {
     /// No round is needed until something changes.
     Idle,
     /// The node waits for other servers, so the round must be repeated after the backoff.

@@ -2,7 +2,7 @@
 //!
 //! Raft's messages do not say enough to tell whether the node at some address is the expected member, a clone
 //! that runs on a copy of that member's disk, or a server of another cluster. So a server can send the
-//! request IDENTIFY to any address, and the node there replies with its [`Identity`]: its server id and
+//! request IDENTIFY to any address, and the node there replies with its [`NodeIdentity`]: its server id and
 //! address, its Raft state, the servers of its cluster, and its *cluster id*, the random number that
 //! identifies that cluster. This module builds, encodes, decodes and compares such identities.
 //!
@@ -33,13 +33,13 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::Membership;
-use super::admissions::Standing;
-use crate::cluster_id::record::{Holder, IdRecord, between_servers};
-use crate::cluster_id::{Kinship, lists_agree};
+use super::admissions::Participation;
+use crate::cluster_id::record::{IdRecord, ServerWithIdRecord, between_servers};
+use crate::cluster_id::{ClusterMatch, lists_agree};
 use crate::codec::{Reader, Writer};
 use crate::db::clock_ms;
-use crate::node::report::Records;
-use crate::raft::{CampaignObstacle, Configuration, Peer, ServerId, ServerState, Term, Time};
+use crate::node::report::NodeRecords;
+use crate::raft::{CampaignObstacle, Configuration, PeerIdentity, ServerId, ServerState, Term, Time};
 use crate::wire::response::{self, FileEntry};
 
 const IDENTITY_FILE: &[u8] = b"identity";
@@ -52,9 +52,9 @@ const SILENCE_MIN_MS: u64 = 1000;
 
 /// A node's description of itself, as sent in response to IDENTIFY.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Identity {
+pub struct NodeIdentity {
     /// Id and address with which the node runs. The id is 0 if the node has found out that it is a clone.
-    pub own: Peer,
+    pub own: PeerIdentity,
     /// The node's current Raft term.
     pub term: Term,
     /// Whether the node takes part in its cluster. Either it has not changed its address, or it has checked
@@ -75,19 +75,19 @@ pub struct Identity {
     pub record: Option<IdRecord>,
 }
 
-impl Identity {
+impl NodeIdentity {
     /// Returns the current identity of this running node.
-    pub fn of(membership: &Membership, records: &Records) -> Identity {
+    pub fn of(membership: &Membership, records: &NodeRecords) -> NodeIdentity {
         let view = records.view();
         let standing = membership.admissions.decisions().standing.clone();
         let mut own = membership.own().clone();
-        if matches!(standing, Standing::Copy(_)) {
+        if matches!(standing, Participation::Cloned(_)) {
             own.id = ServerId(0);
         }
-        Identity {
+        NodeIdentity {
             own,
             term: view.term,
-            is_cleared: standing == Standing::Cleared,
+            is_cleared: standing == Participation::Cleared,
             leads: view.state == ServerState::Leader,
             hears_leader: view.hears_leader(Time(clock_ms()), view.election_timeout_ms.max(SILENCE_MIN_MS)),
             cluster: membership.last_known(),
@@ -98,8 +98,8 @@ impl Identity {
     }
 
     /// Returns the identity of a node that has not started yet, and so has no Raft state.
-    pub fn at_rest(own: Peer, cluster: Configuration, record: Option<IdRecord>) -> Identity {
-        Identity {
+    pub fn at_rest(own: PeerIdentity, cluster: Configuration, record: Option<IdRecord>) -> NodeIdentity {
+        NodeIdentity {
             own,
             term: Term(0),
             is_cleared: false,
@@ -140,7 +140,7 @@ impl Identity {
     }
 
     /// Decodes the named entries of a response to IDENTIFY. Returns `None` if they are malformed.
-    pub fn decode(files: &[(Bytes, Bytes)]) -> Option<Identity> {
+    pub fn decode(files: &[(Bytes, Bytes)]) -> Option<NodeIdentity> {
         let open = |name| files.iter().find(|file| file.0 == name).map(|file| Reader::new(file.1.clone()));
         let mut reader = open(IDENTITY_FILE)?;
         let id = ServerId(reader.u64().ok()?);
@@ -151,8 +151,8 @@ impl Identity {
             Some(mut file) => Some(IdRecord::parse(&file.text().ok()?)?),
             None => None,
         };
-        Some(Identity {
-            own: Peer { id, address },
+        Some(NodeIdentity {
+            own: PeerIdentity { id, address },
             term,
             is_cleared: flags & 1 != 0,
             leads: flags & 2 != 0,
@@ -165,30 +165,30 @@ impl Identity {
     }
 
     /// Whether this node's configuration contains `server`, with the same id and address.
-    pub fn lists(&self, server: &Peer) -> bool {
+    pub fn lists(&self, server: &PeerIdentity) -> bool {
         self.cluster.get(server.id).is_some_and(|listed| listed.address == server.address)
     }
 
     /// Returns this node's id, address and cluster id record, in the form that [`between_servers`] takes.
-    pub fn holder(&self) -> Holder<'_> {
+    pub fn holder(&self) -> ServerWithIdRecord<'_> {
         holder(&self.own, self.record.as_ref())
     }
 
     /// Compares the cluster ids of this node and `other`.
-    pub fn kinship(&self, other: &Identity) -> Kinship {
+    pub fn kinship(&self, other: &NodeIdentity) -> ClusterMatch {
         between_servers(self.holder(), other.holder())
     }
 
     /// Whether `other` belongs to this node's cluster. The cluster ids decide if they can, and otherwise the
     /// server lists do.
-    pub fn is_related(&self, other: &Identity) -> bool {
+    pub fn is_related(&self, other: &NodeIdentity) -> bool {
         self.kinship(other).is_same_or(|| self.agrees_with(&other.cluster))
     }
 
     /// Whether `other` has an outdated id of this node's cluster, and should adopt this node's id.
-    pub fn supersedes(&self, other: &Identity) -> bool {
+    pub fn supersedes(&self, other: &NodeIdentity) -> bool {
         let both = IdRecord::settled(self.record.as_ref()).zip(IdRecord::settled(other.record.as_ref()));
-        self.kinship(other) == Kinship::Unknown
+        self.kinship(other) == ClusterMatch::Unknown
             && both.is_some_and(|(ours, theirs)| ours.is_newer_than(theirs))
     }
 
@@ -199,7 +199,7 @@ impl Identity {
 
     /// Whether this node is the server `id` of the cluster to which `asker` belongs. If this node knows no
     /// cluster at all, a matching server id is enough.
-    pub fn is_server(&self, id: ServerId, asker: &Identity) -> bool {
+    pub fn is_server(&self, id: ServerId, asker: &NodeIdentity) -> bool {
         let guess = || self.cluster.servers.is_empty() || asker.agrees_with(&self.cluster);
         self.own.id == id && self.kinship(asker).is_same_or(guess)
     }
@@ -212,6 +212,6 @@ pub fn decode_room_pages(files: &[(Bytes, Bytes)]) -> Option<u64> {
 }
 
 /// Combines a server and its cluster id record into the form that [`between_servers`] takes.
-pub fn holder<'a>(server: &'a Peer, record: Option<&'a IdRecord>) -> Holder<'a> {
+pub fn holder<'a>(server: &'a PeerIdentity, record: Option<&'a IdRecord>) -> ServerWithIdRecord<'a> {
     ((server.id.0, &server.address), record)
 }

@@ -9,38 +9,41 @@
 //! |---|---|
 //! | [`agreement`], [`id_task`] | agree on the *cluster id*, a random number that identifies the cluster |
 //! | [`admissions`] | decides whether the messages of a connecting server may be read |
-//! | [`moves`] | tells a server that has changed its address from a clone of its disk |
-//! | [`founder`] | detects that a server with an emptied disk has created its cluster a second time |
-//! | [`lookout`] | finds the leader for a server that gets no Raft messages |
+//! | [`address_changes`] | tells a server that has changed its address from a clone of its disk |
+//! | [`split_brain`] | detects that a server with an emptied disk has created its cluster a second time |
+//! | [`leader_polling`] | finds the leader for a server that gets no Raft messages |
 //! | [`space`] | asks the voters whether their disks have room for a large transaction |
 //! | [`probe`], [`identity`] | ask the node at an address who it is, for all of the modules above |
 //! | [`planted`] | has deliberate bugs which simulation tests must find |
 //!
-//! The rules in `agreement`, `admissions` and `moves::rules` are pure functions, so simulation tests run the
-//! same code as a real node.
+//! The rules in `agreement`, `admissions` and `address_changes::rules` are pure functions, so simulation
+//! tests run the same code as a real node.
 //!
 //! This file defines [`Membership`], the state that the submodules share. The thread that runs Raft publishes
 //! the current configuration and leader there, and the tasks that serve clients read both.
 
+pub mod address_changes;
 pub mod admissions;
 pub mod agreement;
-pub mod founder;
 pub mod id_task;
 pub mod identity;
-pub mod lookout;
-pub mod moves;
+pub mod leader_polling;
 pub mod planted;
 pub mod probe;
 pub mod space;
+pub mod split_brain;
 
 use super::Warning;
 use crate::cluster_id::Lineage;
 use crate::cluster_id::record::IdRecord;
 use crate::config::SERVERS_NAMED_MAX;
-use crate::raft::{Configuration, Peer, Role, Server, ServerId, Term};
-use admissions::{Admissions, CLAIM_LIFETIME, Decisions, Gate, Ground, Standing, Visitor, is_placeholder};
-use agreement::Origin;
-use lookout::Hints;
+use crate::raft::{Configuration, ConfiguredServer, PeerIdentity, RaftRole, ServerId, Term};
+use admissions::{
+    AdmissionReason, Admissions, CLAIM_LIFETIME, ConnectingServer, ConnectionVerdict, Decisions,
+    Participation, is_placeholder,
+};
+use agreement::ClusterOrigin;
+use leader_polling::Hints;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
@@ -51,11 +54,11 @@ const ARRIVAL: Duration = Duration::from_secs(3);
 /// A node's knowledge of its cluster. The Raft thread and the tasks of this module update it, and all
 /// sessions read it.
 pub struct Membership {
-    own: Peer,
-    view: watch::Sender<View>,
+    own: PeerIdentity,
+    view: watch::Sender<MembershipView>,
     /// Whether the startup grace period of a bootstrap node is running. Clients then wait, because this
-    /// server may belong to another cluster: see [`founder`].
-    is_on_probation: watch::Sender<bool>,
+    /// server may belong to another cluster: see [`split_brain`].
+    is_in_grace_period: watch::Sender<bool>,
     hints: Hints,
     /// Decisions on which servers are accepted at which addresses, and on whether this node may take part
     /// itself.
@@ -66,15 +69,15 @@ pub struct Membership {
     leading_term: AtomicU64,
 }
 
-/// Subscription to the changes of a [`Membership`]: of its [`View`], of the server list in its [`Hints`], and
-/// of its [`Decisions`].
-pub struct Changes {
-    view: watch::Receiver<View>,
+/// Subscription to the changes of a [`Membership`]: of its [`MembershipView`], of the server list in its
+/// [`Hints`], and of its [`Decisions`].
+pub struct MembershipUpdates {
+    view: watch::Receiver<MembershipView>,
     known: watch::Receiver<Configuration>,
     decisions: watch::Receiver<Decisions>,
 }
 
-impl Changes {
+impl MembershipUpdates {
     /// Waits until something has changed since the last call. The [`Membership`] must outlive the call.
     pub async fn next(&mut self) {
         let _ = tokio::select! {
@@ -87,26 +90,26 @@ impl Changes {
 
 /// Configuration and leader as the Raft thread last published them, and facts about the node's start.
 #[derive(Debug, Clone, Default)]
-pub struct View {
+pub struct MembershipView {
     /// Current configuration.
     pub configuration: Configuration,
     /// Leader with its current address, if this server knows one.
-    pub leader: Option<Peer>,
+    pub leader: Option<PeerIdentity>,
     /// Whether, when the node started, its cluster had never had any server but this one.
     pub has_started_alone: bool,
     /// Whether the cluster is new, or may have had a cluster id before.
-    pub origin: Origin,
-    /// Whether `origin` has been anything but [`Origin::Existing`] since the start, that is, whether the node
-    /// started in a new cluster.
+    pub origin: ClusterOrigin,
+    /// Whether `origin` has been anything but [`ClusterOrigin::Existing`] since the start, that is, whether
+    /// the node started in a new cluster.
     has_started_new: bool,
     /// Time at which this server began to take part in its cluster at a new address.
     pub arrived_at: Option<Instant>,
 }
 
-impl View {
+impl MembershipView {
     /// Gives the server `current.id` in `servers` the address `current.address`. Does nothing if the
     /// configuration already contains that address, because clients expect each address only once.
-    fn correct(&self, current: &Peer, servers: &mut [Server]) {
+    fn correct(&self, current: &PeerIdentity, servers: &mut [ConfiguredServer]) {
         if self.configuration.by_address(&current.address).is_some() {
             return;
         }
@@ -118,11 +121,11 @@ impl View {
 
 impl Membership {
     /// Creates the state for the server that was started as `own`. The configuration is empty at first.
-    pub fn new(own: Peer) -> Membership {
+    pub fn new(own: PeerIdentity) -> Membership {
         Membership {
             own,
             view: watch::Sender::default(),
-            is_on_probation: watch::Sender::default(),
+            is_in_grace_period: watch::Sender::default(),
             hints: Hints::default(),
             admissions: Admissions::default(),
             id_news: Notify::new(),
@@ -147,10 +150,10 @@ impl Membership {
     }
 
     /// Publishes whether the cluster is new, or may have had a cluster id before.
-    pub fn set_origin(&self, origin: Origin) {
+    pub fn set_origin(&self, origin: ClusterOrigin) {
         self.view.send_modify(|view| {
             view.origin = origin;
-            view.has_started_new |= origin != Origin::Existing;
+            view.has_started_new |= origin != ClusterOrigin::Existing;
         });
     }
 
@@ -162,7 +165,7 @@ impl Membership {
         let view = self.view.borrow();
         let is_alone = view.configuration.servers.len() == 1;
         view.leader.as_ref().is_some_and(|leader| leader.id == self.own.id)
-            && (view.origin == Origin::Founded || view.has_started_new && is_alone)
+            && (view.origin == ClusterOrigin::Bootstrapped || view.has_started_new && is_alone)
     }
 
     /// Wakes the [`id_task`], because another server may know more about the cluster id.
@@ -187,7 +190,7 @@ impl Membership {
     }
 
     /// Returns the id and the address with which this server was started.
-    pub fn own(&self) -> &Peer {
+    pub fn own(&self) -> &PeerIdentity {
         &self.own
     }
 
@@ -203,7 +206,7 @@ impl Membership {
     pub fn last_known(&self) -> Configuration {
         let configuration = self.configuration();
         let known = self.hints.known().borrow().clone();
-        let is_informed = configuration.get(self.own.id).is_some_and(|own| own.role != Role::Spare);
+        let is_informed = configuration.get(self.own.id).is_some_and(|own| own.role != RaftRole::Spare);
         if is_informed || !known.contains(self.own.id) { configuration } else { known }
     }
 
@@ -223,14 +226,15 @@ impl Membership {
         listed.filter(|address| *address != own.address && !is_placeholder(address)).collect()
     }
 
-    /// Puts this node on hold ([`Standing::Held`]) if it runs at another address than its cluster has for it.
-    /// The node then takes no part in Raft until [`moves`] has found that it is not a clone.
-    pub fn hold_if_moved(&self) {
+    /// Puts this node on hold ([`Participation::OnHold`]) if it runs at another address than its cluster has
+    /// for it. The node then takes no part in Raft until [`address_changes`] has found that it is not a
+    /// clone.
+    pub fn hold_if_address_changed(&self) {
         let is_listed = self.last_known().get(self.own.id).is_some_and(|own| own.address == self.own.address);
         if !is_listed && !self.former_addresses().is_empty() {
             let has_list = !self.hints.named().cluster.is_empty();
             self.admissions.decide(|decisions| {
-                decisions.standing = Standing::Held;
+                decisions.standing = Participation::OnHold;
                 decisions.may_be_outside = has_list;
             });
         }
@@ -245,18 +249,18 @@ impl Membership {
     /// leader has had no time to reach it. Such a server should not serve reads, because its data may be
     /// seconds older than that of the other servers.
     pub fn is_arriving(&self) -> bool {
-        let is_held = self.admissions.decisions().standing == Standing::Held;
+        let is_held = self.admissions.decisions().standing == Participation::OnHold;
         let view = self.view.borrow();
         is_held || view.leader.is_none() && view.arrived_at.is_some_and(|at| at.elapsed() < ARRIVAL)
     }
 
     /// Whether a message from the server `from` may be passed to the Raft core.
-    pub fn admits(&self, from: &Peer) -> bool {
+    pub fn admits(&self, from: &PeerIdentity) -> bool {
         self.admissions.decisions().admit(from, &self.view.borrow().configuration, false)
     }
 
     /// Applies [`Decisions::gate`] to a new connection, with the current configuration and leader.
-    fn gate(&self, visitor: Visitor) -> Gate {
+    fn gate(&self, visitor: ConnectingServer) -> ConnectionVerdict {
         let decisions = self.admissions.decisions();
         let view = self.view.borrow();
         decisions.gate(&self.own, visitor, &view.configuration, view.leader.is_some())
@@ -264,10 +268,10 @@ impl Membership {
 
     /// Returns the reason to refuse a connection if the connecting server has a different cluster id. If the
     /// ids differ but the server may just have an outdated id, wakes the [`id_task`] instead.
-    pub fn refusal(&self, visitor: Visitor) -> Option<String> {
+    pub fn refusal(&self, visitor: ConnectingServer) -> Option<String> {
         let theirs = visitor.record?.lineage.id;
         let ours = self.lineage()?.id;
-        if self.gate(visitor) == Gate::Refuse {
+        if self.gate(visitor) == ConnectionVerdict::Refuse {
             return Some(format!(
                 "it belongs to the cluster {theirs}, and this server to the cluster {ours}"
             ));
@@ -281,7 +285,7 @@ impl Membership {
     /// Waits until the server behind an open connection turns out to belong to another cluster, and returns
     /// the reason. That can happen later than at connection time, because this node may learn its own cluster
     /// id only afterwards.
-    pub async fn await_refusal(&self, visitor: Visitor<'_>) -> String {
+    pub async fn await_refusal(&self, visitor: ConnectingServer<'_>) -> String {
         let mut decisions = self.admissions.subscribe();
         loop {
             if let Some(reason) = self.refusal(visitor) {
@@ -294,7 +298,7 @@ impl Membership {
 
     /// Waits until the messages of a new connection may be read. Returns false if that is not decided within
     /// [`CLAIM_LIFETIME`].
-    pub async fn await_admission(&self, visitor: Visitor<'_>) -> bool {
+    pub async fn await_admission(&self, visitor: ConnectingServer<'_>) -> bool {
         let mut changes = self.changes();
         let admitted = async {
             while !self.admits_or_claims(visitor) {
@@ -305,30 +309,30 @@ impl Membership {
     }
 
     /// Whether the connection may be read now. If its server must be checked first, queues an address claim
-    /// for [`moves`].
-    fn admits_or_claims(&self, visitor: Visitor) -> bool {
+    /// for [`address_changes`].
+    fn admits_or_claims(&self, visitor: ConnectingServer) -> bool {
         let from = visitor.server;
         match self.gate(visitor) {
-            Gate::Refuse => false,
+            ConnectionVerdict::Refuse => false,
             // The connection has this server's own id. Let it pass, so that its first message is refused with
             // an explanation.
-            Gate::Check if from.id == self.own.id => true,
-            Gate::Check => {
+            ConnectionVerdict::Check if from.id == self.own.id => true,
+            ConnectionVerdict::Check => {
                 let is_member = self.role_of(from.id).is_some();
                 !self.admissions.claim(from.clone(), true, is_member) && self.admits(from)
             }
-            Gate::Read => true,
+            ConnectionVerdict::Read => true,
         }
     }
 
     /// Records that a server is said to run at a certain address. If that address is news, queues an address
-    /// claim, so that [`moves`] checks it.
-    pub fn note_sighting(&self, server: Peer) {
+    /// claim, so that [`address_changes`] checks it.
+    pub fn note_sighting(&self, server: PeerIdentity) {
         let decisions = self.admissions.decisions();
         let view = self.view.borrow();
         let Some(current) = decisions.address_of(server.id, &view.configuration) else { return };
         let is_alias =
-            decisions.admitted.iter().any(|one| one.server == server && one.ground == Ground::Alias);
+            decisions.admitted.iter().any(|one| one.server == server && one.ground == AdmissionReason::Alias);
         let is_news = if server.id == self.own.id { server != self.own } else { current != server.address };
         if is_news && !is_alias && !is_placeholder(current) && !is_placeholder(&server.address) {
             self.admissions.claim(server, false, true);
@@ -336,8 +340,12 @@ impl Membership {
     }
 
     /// Subscribes to all changes that can affect the addresses or the admission of servers.
-    pub fn changes(&self) -> Changes {
-        Changes { view: self.subscribe(), known: self.hints.known(), decisions: self.admissions.subscribe() }
+    pub fn changes(&self) -> MembershipUpdates {
+        MembershipUpdates {
+            view: self.subscribe(),
+            known: self.hints.known(),
+            decisions: self.admissions.subscribe(),
+        }
     }
 
     /// Returns the id of this server.
@@ -352,7 +360,7 @@ impl Membership {
     /// After a server has changed its address, the configuration has the old address until a leader commits
     /// the change, but clients need the new address. A node knows two addresses to be current: its own, and
     /// the leader's, which the leader sends when it connects.
-    pub fn servers(&self) -> Vec<Server> {
+    pub fn servers(&self) -> Vec<ConfiguredServer> {
         if self.admissions.decisions().may_be_outside {
             return Vec::new();
         }
@@ -366,20 +374,20 @@ impl Membership {
 
     /// Returns the leader to name to clients, with its current address. As in C dqlite, only a voter names a
     /// leader; stand-bys and spares return `None`.
-    pub fn leader(&self) -> Option<Peer> {
+    pub fn leader(&self) -> Option<PeerIdentity> {
         let view = self.view.borrow();
-        view.configuration.get(self.own.id).filter(|own| own.role == Role::Voter)?;
+        view.configuration.get(self.own.id).filter(|own| own.role == RaftRole::Voter)?;
         view.leader.clone()
     }
 
     /// Returns the role of a server in the current configuration.
-    pub fn role_of(&self, id: ServerId) -> Option<Role> {
+    pub fn role_of(&self, id: ServerId) -> Option<RaftRole> {
         self.view.borrow().configuration.get(id).map(|server| server.role)
     }
 
     /// Returns the leader if this server knows it, whatever this server's role. A spare usually knows none,
     /// because leaders do not contact spares.
-    pub fn known_leader(&self) -> Option<Peer> {
+    pub fn known_leader(&self) -> Option<PeerIdentity> {
         self.view.borrow().leader.clone()
     }
 
@@ -387,7 +395,7 @@ impl Membership {
     /// another address, or does not have it at all. Neither is an error, because the server may have changed
     /// its address or been removed.
     pub fn warning(&self, Configuration { servers }: &Configuration) -> Option<Warning> {
-        let Peer { id, address } = &self.own;
+        let PeerIdentity { id, address } = &self.own;
         match servers.iter().find(|server| server.id == *id) {
             _ if servers.is_empty() => None,
             Some(own) if own.address == *address => None,
@@ -437,7 +445,7 @@ impl Membership {
     }
 
     /// Publishes a new leader, or that there is none.
-    pub fn set_leader(&self, leader: Option<Peer>) {
+    pub fn set_leader(&self, leader: Option<PeerIdentity>) {
         self.view.send_modify(|view| view.leader = leader);
     }
 
@@ -447,20 +455,20 @@ impl Membership {
     }
 
     /// Starts or ends the startup grace period of a bootstrap node, during which clients wait. See
-    /// [`founder`].
-    pub fn set_probation(&self, is_on_probation: bool) {
-        self.is_on_probation.send_replace(is_on_probation);
+    /// [`split_brain`].
+    pub fn set_grace_period(&self, is_in_grace_period: bool) {
+        self.is_in_grace_period.send_replace(is_in_grace_period);
     }
 
     /// Waits for the end of the startup grace period of a bootstrap node, which has a time limit. Returns at
     /// once on all other servers.
-    pub async fn probation_ended(&self) {
+    pub async fn grace_period_ended(&self) {
         // Waiting fails only if the sender was dropped, and `self` owns the sender.
-        let _ = self.is_on_probation.subscribe().wait_for(|is_on_probation| !is_on_probation).await;
+        let _ = self.is_in_grace_period.subscribe().wait_for(|is_in_grace_period| !is_in_grace_period).await;
     }
 
-    /// Returns a receiver that is notified whenever the [`View`] changes.
-    pub fn subscribe(&self) -> watch::Receiver<View> {
+    /// Returns a receiver that is notified whenever the [`MembershipView`] changes.
+    pub fn subscribe(&self) -> watch::Receiver<MembershipView> {
         self.view.subscribe()
     }
 }
@@ -469,18 +477,18 @@ impl Membership {
 mod tests {
     use super::*;
 
-    fn peer(id: u64, address: &str) -> Peer {
-        Peer { id: ServerId(id), address: address.into() }
+    fn peer(id: u64, address: &str) -> PeerIdentity {
+        PeerIdentity { id: ServerId(id), address: address.into() }
     }
 
-    fn server(id: u64, address: &str, role: Role) -> Server {
-        Server { id: ServerId(id), address: address.into(), role }
+    fn server(id: u64, address: &str, role: RaftRole) -> ConfiguredServer {
+        ConfiguredServer { id: ServerId(id), address: address.into(), role }
     }
 
     /// Server 1, started at "one", in a cluster with another voter at "b" and a spare at "c".
-    fn membership(configured: &str, role: Role) -> Membership {
+    fn membership(configured: &str, role: RaftRole) -> Membership {
         let membership = Membership::new(peer(1, "one"));
-        let others = [server(2, "b", Role::Voter), server(3, "c", Role::Spare)];
+        let others = [server(2, "b", RaftRole::Voter), server(3, "c", RaftRole::Spare)];
         let servers = [server(1, configured, role)].into_iter().chain(others).collect();
         membership.set_configuration(Configuration { servers });
         membership
@@ -492,7 +500,7 @@ mod tests {
 
     #[test]
     fn this_server_and_the_leader_are_named_where_they_run() {
-        let membership = membership("a", Role::Voter);
+        let membership = membership("a", RaftRole::Voter);
         assert_eq!((membership.leader(), addresses(&membership)), (None, strings(["one", "b", "c"])));
         membership.set_leader(Some(peer(2, "two")));
         assert_eq!(membership.leader(), Some(peer(2, "two")));
@@ -507,7 +515,7 @@ mod tests {
 
     #[test]
     fn no_address_is_told_twice() {
-        let membership = membership("a", Role::Voter);
+        let membership = membership("a", RaftRole::Voter);
         membership.set_leader(Some(peer(2, "c")));
         assert_eq!(
             (membership.leader(), addresses(&membership)),
@@ -520,7 +528,7 @@ mod tests {
 
     #[test]
     fn a_leader_that_the_configuration_does_not_have_yet_is_named() {
-        let membership = membership("one", Role::Voter);
+        let membership = membership("one", RaftRole::Voter);
         membership.set_leader(Some(peer(9, "nine")));
         assert_eq!(
             (membership.leader(), addresses(&membership)),
@@ -530,26 +538,26 @@ mod tests {
 
     #[test]
     fn a_server_that_is_no_voter_names_nobody() {
-        for role in [Role::Standby, Role::Spare] {
+        for role in [RaftRole::Standby, RaftRole::Spare] {
             let membership = membership("a", role);
             membership.set_leader(Some(peer(2, "b")));
             assert_eq!((membership.leader(), membership.known_leader()), (None, Some(peer(2, "b"))));
         }
         let removed = Membership::new(peer(7, "seven"));
-        removed.set_configuration(membership("a", Role::Voter).view.borrow().configuration.clone());
+        removed.set_configuration(membership("a", RaftRole::Voter).view.borrow().configuration.clone());
         removed.set_leader(Some(peer(2, "b")));
         assert_eq!(removed.leader(), None);
     }
 
     fn configuration(ids: &[u64]) -> Configuration {
-        let servers = ids.iter().map(|id| server(*id, &format!("s{id}"), Role::Voter)).collect();
+        let servers = ids.iter().map(|id| server(*id, &format!("s{id}"), RaftRole::Voter)).collect();
         Configuration { servers }
     }
 
     #[test]
     fn a_start_with_another_id_or_address_than_the_directory_has_is_told() {
         let warning =
-            |own: Peer, configured: &[u64]| Membership::new(own).warning(&configuration(configured));
+            |own: PeerIdentity, configured: &[u64]| Membership::new(own).warning(&configuration(configured));
         assert_eq!(warning(peer(1, "s1"), &[1, 2]), None);
         assert_eq!(warning(peer(7, "s1"), &[]), None);
         let Warning { text, is_urgent } = warning(peer(1, "new"), &[1, 2]).unwrap();
@@ -562,7 +570,7 @@ mod tests {
 
     #[test]
     fn a_snapshot_must_have_to_do_with_this_server() {
-        let membership = membership("a", Role::Voter);
+        let membership = membership("a", RaftRole::Voter);
         let check = |from, theirs: &[u64]| membership.check_snapshot(ServerId(from), &configuration(theirs));
         // The leader is in our configuration, or this server is in that of the snapshot.
         assert_eq!(check(2, &[7, 8]), Ok(()));

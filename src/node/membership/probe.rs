@@ -5,10 +5,10 @@
 //! node could catch up. The functions here connect as an ordinary client, and run on the caller's async
 //! runtime.
 //!
-//! [`probe`] and [`probe_all`] ask for a node's identity, and also classify failures as an [`Answer`]. The
-//! classes matter for safety. A refused connection shows that no node runs at an address. But a timeout does
-//! not, because the node may only be paused or cut off by the network. [`Probe`] is an open connection, for
-//! callers that send individual requests.
+//! [`probe`] and [`probe_all`] ask for a node's identity, and also classify failures as an [`ProbeResult`].
+//! The classes matter for safety. A refused connection shows that no node runs at an address. But a timeout
+//! does not, because the node may only be paused or cut off by the network. [`Probe`] is an open connection,
+//! for callers that send individual requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,17 +18,17 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use super::identity::{Identity, decode_room_pages};
-use crate::cluster_id::{Kinship, Lineage, compare};
+use super::identity::{NodeIdentity, decode_room_pages};
+use crate::cluster_id::{ClusterMatch, Lineage, compare};
 use crate::config::LEADER_ANSWER_TIMEOUT_MS;
-use crate::net::caller::{CallError, Caller};
+use crate::net::caller::{ServerCallError, ServerCaller};
 use crate::net::connect::{Connect, ConnectError};
 use crate::net::stream::Stream;
 use crate::node::roles::health::server;
-use crate::raft::{Configuration, Peer, ServerId};
+use crate::raft::{Configuration, PeerIdentity, ServerId};
+use crate::wire::address_change::MoveAction;
 use crate::wire::failure::CODE_NOT_LEADER;
-use crate::wire::moves::MoveAction;
-use crate::wire::request::{Request, Server};
+use crate::wire::request::{Request, ServerIdAndAddress};
 use crate::wire::response::Response;
 
 /// Timeout for connecting, which is long enough for the retransmission of one lost packet. Every round of
@@ -42,9 +42,9 @@ const PROBES_MAX: usize = 32;
 
 /// Result of asking who runs at an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum ProbeResult {
     /// A node of this library runs there, and has identified itself.
-    Node(Identity),
+    Node(NodeIdentity),
     /// A node of C dqlite or of an early 0.1.0 runs there. Such a node lists its cluster's servers, but
     /// cannot say which of them it is.
     Anonymous(Configuration),
@@ -59,24 +59,28 @@ pub enum Answer {
     Vacant,
 }
 
-impl Answer {
+impl ProbeResult {
     /// Returns the identity of the node, if it has sent one.
-    pub fn node(&self) -> Option<&Identity> {
+    pub fn node(&self) -> Option<&NodeIdentity> {
         match self {
-            Answer::Node(node) => Some(node),
+            ProbeResult::Node(node) => Some(node),
             _ => None,
         }
     }
 }
 
 /// Result for each polled address.
-pub type Answers = BTreeMap<String, Answer>;
+pub type ProbeResults = BTreeMap<String, ProbeResult>;
 
 /// Calls [`probe`] for all `addresses` concurrently.
-pub async fn probe_all(connect: &Connect, addresses: BTreeSet<String>, sighted: Option<&Peer>) -> Answers {
+pub async fn probe_all(
+    connect: &Connect,
+    addresses: BTreeSet<String>,
+    sighted: Option<&PeerIdentity>,
+) -> ProbeResults {
     let mut waiting = addresses.into_iter();
     let mut probes = JoinSet::new();
-    let mut answers = Answers::new();
+    let mut answers = ProbeResults::new();
     loop {
         for address in waiting.by_ref().take(PROBES_MAX - probes.len()) {
             let connect = connect.clone();
@@ -90,7 +94,7 @@ pub async fn probe_all(connect: &Connect, addresses: BTreeSet<String>, sighted: 
 
 /// Asks who runs at `address`. If `sighted` is given, the request also tells the node there at which address
 /// that server runs.
-pub async fn probe(connect: &Connect, address: &str, sighted: Option<&Peer>) -> Answer {
+pub async fn probe(connect: &Connect, address: &str, sighted: Option<&PeerIdentity>) -> ProbeResult {
     // A paused node accepts the TCP connection, but does not complete the TLS handshake. The two steps are
     // separate here, so that such a node counts as stalled and not as unreachable.
     let (plain, tls) = match connect {
@@ -101,80 +105,87 @@ pub async fn probe(connect: &Connect, address: &str, sighted: Option<&Peer>) -> 
     let stream = match timeout_at(Instant::now() + CONNECT_TIMEOUT, plain.connect(address)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return not_connected(error, plain.is_built_in()),
-        Err(_) => return Answer::Silent,
+        Err(_) => return ProbeResult::Silent,
     };
     let deadline = Instant::now() + ANSWER_TIMEOUT;
     let asking = async {
         let stream = match (stream, tls) {
             (Stream::Tcp(socket), Some(tls)) => tls.connect(socket, address).await?,
-            (_, Some(_)) => return Err(CallError::Unexpected),
+            (_, Some(_)) => return Err(ServerCallError::Unexpected),
             (stream, None) => stream,
         };
-        Probe(Caller::over(stream, deadline).await?).answer(sighted).await
+        Probe(ServerCaller::over(stream, deadline).await?).answer(sighted).await
     };
     match timeout_at(deadline, asking).await {
         Ok(Ok(answer)) => answer,
-        Ok(Err(CallError::Timeout)) | Err(_) => Answer::Stalled,
+        Ok(Err(ServerCallError::Timeout)) | Err(_) => ProbeResult::Stalled,
         // The address has another program, a node with another certificate, or a proxy that reaches nothing.
-        Ok(Err(_)) => Answer::Silent,
+        Ok(Err(_)) => ProbeResult::Silent,
     }
 }
 
 /// Classifies a failure to connect. `is_built_in` is false if the host application's connect function was
 /// used.
-fn not_connected(error: ConnectError, is_built_in: bool) -> Answer {
-    match CallError::from(error) {
-        error if error.is_own_shortage() && !is_unroutable(&error) => Answer::Stalled,
-        CallError::Connect(ConnectError::Io(error)) => match error.kind() {
-            io::ErrorKind::ConnectionRefused => Answer::Vacant,
-            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => Answer::Silent,
+fn not_connected(error: ConnectError, is_built_in: bool) -> ProbeResult {
+    match ServerCallError::from(error) {
+        error if error.is_own_shortage() && !is_unroutable(&error) => ProbeResult::Stalled,
+        ServerCallError::Connect(ConnectError::Io(error)) => match error.kind() {
+            io::ErrorKind::ConnectionRefused => ProbeResult::Vacant,
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => ProbeResult::Silent,
             // The host application's connect function does not report why it has failed.
-            _ if !is_built_in => Answer::Vacant,
-            _ => Answer::Silent,
+            _ if !is_built_in => ProbeResult::Vacant,
+            _ => ProbeResult::Silent,
         },
-        _ => Answer::Silent,
+        _ => ProbeResult::Silent,
     }
 }
 
 /// Whether this machine has no local address from which to reach the target, for example an IPv6 target after
 /// the machine has changed to IPv4.
-fn is_unroutable(error: &CallError) -> bool {
-    matches!(error, CallError::Connect(ConnectError::Io(e)) if e.kind() == io::ErrorKind::AddrNotAvailable)
+fn is_unroutable(error: &ServerCallError) -> bool {
+    match error {
+        ServerCallError::Connect(ConnectError::Io(e)) => e.kind() == io::ErrorKind::AddrNotAvailable,
+        _ => false,
+    }
 }
 
 /// Opens a client connection to `address`. If the caller's cluster has the id `own`, fails if the server
 /// there has a different cluster id, so that no request reaches another cluster.
-pub async fn connect_within(
+pub async fn connect_in_cluster(
     own: Option<Lineage>,
     connect: &Connect,
     address: &str,
     deadline: Instant,
-) -> Result<Caller, CallError> {
-    let mut caller = Caller::connect(connect, address, deadline).await?;
+) -> Result<ServerCaller, ServerCallError> {
+    let mut caller = ServerCaller::connect(connect, address, deadline).await?;
     let Some(own) = own else { return Ok(caller) };
     match caller.call(&Request::Members).await? {
-        Response::Members(_, Some(met)) if compare(Some(own.id), Some(&met)) == Kinship::Different => {
+        Response::Members(_, Some(met)) if compare(Some(own.id), Some(&met)) == ClusterMatch::Different => {
             let message = format!("{address} belongs to another cluster, {}", met.id);
-            Err(CallError::Refused { code: CODE_NOT_LEADER, message })
+            Err(ServerCallError::Refused { code: CODE_NOT_LEADER, message })
         }
         _ => Ok(caller),
     }
 }
 
 /// Client connection on which a node is asked about itself and its cluster.
-pub struct Probe(Caller);
+pub struct Probe(ServerCaller);
 
 impl Probe {
     /// Connects to `address`. Connecting and all requests together must finish within
     /// [`LEADER_ANSWER_TIMEOUT_MS`].
-    pub async fn open(connect: &Connect, address: &str) -> Result<Probe, CallError> {
+    pub async fn open(connect: &Connect, address: &str) -> Result<Probe, ServerCallError> {
         Probe::open_within(Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS), connect, address).await
     }
 
     /// Connects like [`Probe::open`], but with the time limit `time`.
-    pub async fn open_within(time: Duration, connect: &Connect, address: &str) -> Result<Probe, CallError> {
+    pub async fn open_within(
+        time: Duration,
+        connect: &Connect,
+        address: &str,
+    ) -> Result<Probe, ServerCallError> {
         connect.await_name(address).await;
-        Caller::connect(connect, address, Instant::now() + time).await.map(Probe)
+        ServerCaller::connect(connect, address, Instant::now() + time).await.map(Probe)
     }
 
     /// Restarts the time limit, so that the next requests have [`LEADER_ANSWER_TIMEOUT_MS`] again.
@@ -185,23 +196,28 @@ impl Probe {
     /// Sends IDENTIFY and returns the node's identity. Returns `None` for C dqlite and early 0.1.0, which do
     /// not have that request. If `sighted` is given, the request also tells the node at which address that
     /// server runs.
-    pub async fn identity(&mut self, sighted: Option<&Peer>) -> Result<Option<Identity>, CallError> {
+    pub async fn identity(
+        &mut self,
+        sighted: Option<&PeerIdentity>,
+    ) -> Result<Option<NodeIdentity>, ServerCallError> {
         let (id, address) = sighted.map_or((0, ""), |server| (server.id.0, &server.address));
-        let sighted = Server { id, address: Bytes::copy_from_slice(address.as_bytes()) };
+        let sighted = ServerIdAndAddress { id, address: Bytes::copy_from_slice(address.as_bytes()) };
         match self.0.call(&Request::Moves(MoveAction::Identify, sighted)).await {
-            Ok(Response::Files(files)) => Identity::decode(&files).map(Some).ok_or(CallError::Unexpected),
-            Err(waits @ CallError::Refused { code: CODE_NOT_LEADER, .. }) => Err(waits),
+            Ok(Response::Files(files)) => {
+                NodeIdentity::decode(&files).map(Some).ok_or(ServerCallError::Unexpected)
+            }
+            Err(waits @ ServerCallError::Refused { code: CODE_NOT_LEADER, .. }) => Err(waits),
             // IDENTIFY is encoded as a format of the request CLUSTER. C dqlite 1.11 does not refuse an
             // unknown format, but replies as if it were one of its own.
-            Ok(_) | Err(CallError::Refused { .. } | CallError::Response(_)) => Ok(None),
+            Ok(_) | Err(ServerCallError::Refused { .. } | ServerCallError::Response(_)) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
     /// Returns the number of pages of the largest transaction that fits on the node's disk, if the node
     /// reports it.
-    pub async fn room_pages(&mut self) -> Result<Option<u64>, CallError> {
-        let nobody = Server { id: 0, address: Bytes::new() };
+    pub async fn room_pages(&mut self) -> Result<Option<u64>, ServerCallError> {
+        let nobody = ServerIdAndAddress { id: 0, address: Bytes::new() };
         match self.0.call(&Request::Moves(MoveAction::Identify, nobody)).await? {
             Response::Files(files) => Ok(decode_room_pages(&files)),
             _ => Ok(None),
@@ -209,39 +225,39 @@ impl Probe {
     }
 
     /// Sends LEADER, and returns the leader that the node names, if any.
-    pub async fn leader(&mut self) -> Result<Option<Peer>, CallError> {
+    pub async fn leader(&mut self) -> Result<Option<PeerIdentity>, ServerCallError> {
         match self.0.call(&Request::Leader).await? {
             Response::Server { id: 0, .. } => Ok(None),
             Response::Server { id, address } => {
-                Ok(Some(Peer { id: ServerId(id), address: String::from_utf8_lossy(&address).into() }))
+                Ok(Some(PeerIdentity { id: ServerId(id), address: String::from_utf8_lossy(&address).into() }))
             }
-            _ => Err(CallError::Unexpected),
+            _ => Err(ServerCallError::Unexpected),
         }
     }
 
     /// Sends CLUSTER, and returns the servers that the node lists, with their roles.
-    pub async fn servers(&mut self) -> Result<Configuration, CallError> {
+    pub async fn servers(&mut self) -> Result<Configuration, ServerCallError> {
         self.list(1).await
     }
 
     /// Sends CLUSTER with the given `format`, which must be one whose response includes roles. Returns the
     /// listed servers.
-    pub async fn list(&mut self, format: u64) -> Result<Configuration, CallError> {
+    pub async fn list(&mut self, format: u64) -> Result<Configuration, ServerCallError> {
         match self.0.call(&Request::Cluster { format }).await? {
             Response::Servers(entries) => {
                 Ok(Configuration { servers: entries.into_iter().filter_map(server).collect() })
             }
-            _ => Err(CallError::Unexpected),
+            _ => Err(ServerCallError::Unexpected),
         }
     }
 
-    async fn answer(mut self, sighted: Option<&Peer>) -> Result<Answer, CallError> {
+    async fn answer(mut self, sighted: Option<&PeerIdentity>) -> Result<ProbeResult, ServerCallError> {
         match self.identity(sighted).await {
-            Ok(Some(node)) if node.own.id == ServerId(0) => Ok(Answer::Vacant),
-            Ok(Some(node)) => Ok(Answer::Node(node)),
-            Ok(None) => self.servers().await.map(Answer::Anonymous),
+            Ok(Some(node)) if node.own.id == ServerId(0) => Ok(ProbeResult::Vacant),
+            Ok(Some(node)) => Ok(ProbeResult::Node(node)),
+            Ok(None) => self.servers().await.map(ProbeResult::Anonymous),
             // The server has a new directory, and still waits for its cluster.
-            Err(CallError::Refused { .. }) => Ok(Answer::Vacant),
+            Err(ServerCallError::Refused { .. }) => Ok(ProbeResult::Vacant),
             Err(error) => Err(error),
         }
     }

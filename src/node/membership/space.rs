@@ -10,7 +10,7 @@
 //! and never merely because voters do not reply within a second.
 
 use super::probe::Probe;
-use crate::node::shared::Shared;
+use crate::node::shared::NodeHandles;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
@@ -20,7 +20,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether a transaction of `pages` pages may be replicated. Returns false only if some voter reports too
 /// little room, and no quorum is known to have enough. The leader counts itself as having room.
-pub async fn quorum_has_room(shared: Shared, pages: u64) -> bool {
+pub async fn quorum_has_room(shared: NodeHandles, pages: u64) -> bool {
     let configuration = shared.membership.configuration();
     let own = shared.membership.own_id();
     let mut questions = JoinSet::new();

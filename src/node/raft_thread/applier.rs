@@ -16,12 +16,12 @@
 
 use crate::config::PAGE_SIZE;
 use crate::db::{
-    self, DiskSpace, Effect, Fsm, Latency, Leadership, Proposal, Refused, Registry, Resources, Snapshot,
-    StagingQueue,
+    self, DatabaseRegistry, DiskSpace, Effect, Fsm, Latency, Leadership, Proposal, RequestRefusal, Resources,
+    Snapshot, StagingQueue,
 };
-use crate::node::replica::{Fault, StateMachine, refused};
-use crate::raft::{Index, Refusal, Time};
-use crate::vfs::{DatabaseDefect, Followers};
+use crate::node::replica::{ReplicaFault, StateMachine, refused};
+use crate::raft::{Index, RaftRefusal, Time};
+use crate::vfs::{DatabaseDefect, FollowerSupport};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -36,7 +36,7 @@ const LONG_LOG_PART: u64 = 4;
 
 /// The databases of a node, as the state machine of Raft.
 pub struct Applier {
-    registry: Arc<Registry>,
+    registry: Arc<DatabaseRegistry>,
     leadership: Arc<Leadership>,
     disk_space: Arc<DiskSpace>,
     latency: Arc<Latency>,
@@ -47,11 +47,11 @@ pub struct Applier {
 /// Channel on which the Raft thread sends the result of a request that is not a proposal.
 pub enum ReplyTo {
     /// A session waits for the confirmation of a linearizable read.
-    Read(oneshot::Sender<Result<(), Refused>>),
+    Read(oneshot::Sender<Result<(), RequestRefusal>>),
     /// A session waits for a read lease, and gets its duration.
-    ReadLease(oneshot::Sender<Result<Duration, Refused>>),
+    ReadLease(oneshot::Sender<Result<Duration, RequestRefusal>>),
     /// A task or session waits for a configuration change or a leadership transfer.
-    Order(oneshot::Sender<Result<(), Refusal>>),
+    Admin(oneshot::Sender<Result<(), RaftRefusal>>),
 }
 
 impl Applier {
@@ -72,11 +72,11 @@ impl Applier {
 
 /// Converts the result of applying an entry or a snapshot. Returns `Ok(false)` if a session blocks the
 /// database, so that the caller must retry.
-fn unless_busy(result: Result<(), db::FsmError>) -> Result<bool, Fault> {
+fn unless_busy(result: Result<(), db::FsmError>) -> Result<bool, ReplicaFault> {
     match result {
         Ok(()) => Ok(true),
         Err(db::FsmError::Busy { .. }) => Ok(false),
-        Err(error) => Err(Fault(error.to_string())),
+        Err(error) => Err(ReplicaFault(error.to_string())),
     }
 }
 
@@ -99,14 +99,14 @@ impl StateMachine for Applier {
             && !self.has(DatabaseDefect::CommitIgnoresHolders)
     }
 
-    fn publish(&mut self, proposal: Proposal) -> Result<(), Fault> {
+    fn publish(&mut self, proposal: Proposal) -> Result<(), ReplicaFault> {
         let committed_at = Instant::now();
         let published = self.fsm.publish(&proposal);
         let Proposal { executed_at, done, .. } = proposal;
         self.latency.quorum.add(committed_at.saturating_duration_since(executed_at));
         self.latency.publishing.add(committed_at.elapsed());
         let published = if self.has(DatabaseDefect::PublishAtAppend) { Ok(()) } else { published };
-        published.map_err(|error| Fault(error.to_string()))?;
+        published.map_err(|error| ReplicaFault(error.to_string()))?;
         // Sending fails if the session has closed. Its transaction is committed nevertheless.
         let _ = done.send(Ok(()));
         Ok(())
@@ -118,15 +118,15 @@ impl StateMachine for Applier {
         }
     }
 
-    fn refuse(&mut self, proposal: Proposal, why: Refused) {
+    fn refuse(&mut self, proposal: Proposal, why: RequestRefusal) {
         let _ = proposal.done.send(Err(why));
     }
 
-    fn apply(&mut self, command: &Bytes) -> Result<bool, Fault> {
+    fn apply(&mut self, command: &Bytes) -> Result<bool, ReplicaFault> {
         unless_busy(self.fsm.apply(command.clone()))
     }
 
-    fn answer(&mut self, reply_to: ReplyTo, result: Result<(), Refusal>) {
+    fn answer(&mut self, reply_to: ReplyTo, result: Result<(), RaftRefusal>) {
         match reply_to {
             ReplyTo::Read(done) => {
                 let _ = done.send(result.map_err(refused));
@@ -134,7 +134,7 @@ impl StateMachine for Applier {
             ReplyTo::ReadLease(done) => {
                 let _ = done.send(result.map(|()| Duration::ZERO).map_err(refused));
             }
-            ReplyTo::Order(done) => {
+            ReplyTo::Admin(done) => {
                 let _ = done.send(result);
             }
         }
@@ -169,9 +169,9 @@ impl StateMachine for Applier {
 
     fn set_may_stage(&mut self, may_stage: Option<bool>) {
         self.registry.vfs().transaction_limits().set_followers(match may_stage {
-            Some(true) => Followers::Current,
-            Some(false) => Followers::Old,
-            None => Followers::Unknown,
+            Some(true) => FollowerSupport::Current,
+            Some(false) => FollowerSupport::Old,
+            None => FollowerSupport::Unknown,
         });
     }
 
@@ -190,7 +190,7 @@ impl StateMachine for Applier {
             || (log_pages >= pages / SHORT_LOG_PART && written.sum::<u64>() <= log_pages / 2)
     }
 
-    fn restore(&mut self, snapshot: &Snapshot) -> Result<bool, Fault> {
+    fn restore(&mut self, snapshot: &Snapshot) -> Result<bool, ReplicaFault> {
         unless_busy(self.fsm.replace(snapshot))
     }
 
@@ -202,9 +202,9 @@ impl StateMachine for Applier {
     fn end_leading(&mut self, unfinished: impl Iterator<Item = Proposal>) {
         self.leadership.end();
         let lost = if self.has(DatabaseDefect::LostIsNotLeader) {
-            Refused::NotLeader
+            RequestRefusal::NotLeader
         } else {
-            Refused::LeadershipLost
+            RequestRefusal::LeadershipLost
         };
         for proposal in unfinished {
             self.refuse(proposal, lost);
@@ -267,7 +267,7 @@ mod tests {
     use crate::config::CHECKPOINT_THRESHOLD_FRAMES;
     use crate::db::{ClientState, DatabaseConnection};
     use crate::vfs::Vfs;
-    use crate::wire::tuple::Params;
+    use crate::wire::tuple::WireParams;
     use tokio::sync::mpsc;
 
     /// State machine of a leader, and a session whose transactions the test takes from `proposed`.
@@ -293,7 +293,8 @@ mod tests {
     #[tokio::test]
     async fn the_end_of_leadership_answers_every_unfinished_transaction_and_drops_it() {
         let (mut applier, mut session, mut proposed) = leader();
-        let write = session.exec_sql("CREATE TABLE t (n); INSERT INTO t VALUES (1)".into(), Params::none());
+        let write =
+            session.exec_sql("CREATE TABLE t (n); INSERT INTO t VALUES (1)".into(), WireParams::none());
         let end = async {
             let first = next(&mut proposed).await;
             let second = next(&mut proposed).await;
@@ -301,7 +302,7 @@ mod tests {
             applier.end_leading([second].into_iter());
         };
         let (written, ()) = tokio::join!(write, end);
-        assert_eq!(written.unwrap_err(), Refused::LeadershipLost.into());
+        assert_eq!(written.unwrap_err(), RequestRefusal::LeadershipLost.into());
         assert!(!applier.leadership.is_leading());
         assert!(applier.registry.get(b"test").unwrap().vfs.drained(), "it is still in the speculative view");
     }
@@ -309,7 +310,7 @@ mod tests {
     #[tokio::test]
     async fn an_entry_waits_until_the_transaction_of_an_earlier_leadership_is_rolled_back() {
         let (mut applier, mut session, mut proposed) = leader();
-        let write = session.exec_sql("CREATE TABLE t (n)".into(), Params::none());
+        let write = session.exec_sql("CREATE TABLE t (n)".into(), WireParams::none());
         let refuse = async {
             let proposal = next(&mut proposed).await;
             let command = proposal.command.clone();
@@ -319,7 +320,7 @@ mod tests {
         let (_, command) = tokio::join!(write, refuse);
         drop(session);
         let (mut other, mut session, _proposed) = leader();
-        session.exec_sql("BEGIN IMMEDIATE".into(), Params::none()).await.unwrap();
+        session.exec_sql("BEGIN IMMEDIATE".into(), WireParams::none()).await.unwrap();
         other.end_leading(std::iter::empty());
         assert_eq!(other.apply(&command), Ok(false));
         drop(session);

@@ -20,11 +20,11 @@
 //! 5. The result ([`Assembled`]) is installed like any other snapshot. Its pages are already in memory, so
 //!    the file need not be read back.
 
-use super::inbound::Received;
-use crate::db::difference::{Assembly, Figures, Key, Source};
-use crate::db::{Registry, Snapshot};
-use crate::net::difference::{Answerer, Asker};
-use crate::net::receive::{Preparing, Spool, SpoolSource};
+use super::inbound::InboundEvent;
+use crate::db::difference::{Assembly, DifferenceKey, DifferenceSource, DifferenceStats};
+use crate::db::{DatabaseRegistry, Snapshot};
+use crate::net::difference::{DifferenceRequester, DifferenceResponder};
+use crate::net::receive::{Preparing, SnapshotSpool, SpoolSource};
 use crate::raft::message::InstallSnapshot;
 use crate::raft::{Index, ServerId, SnapshotData, SnapshotSource, Term};
 use std::io::{self, Read, Write};
@@ -40,7 +40,7 @@ const APPLY_STALL_MAX: Duration = Duration::from_secs(5);
 
 /// Request from a connection's task to the Raft thread, to accept another server's offer of a catch-up by
 /// difference.
-pub struct Offer {
+pub struct DifferenceOffer {
     /// Server that has made the offer.
     pub from: ServerId,
     /// Raft term of that server.
@@ -55,7 +55,7 @@ pub struct Offer {
 /// The follower's databases, against which the leader's snapshot is compared.
 pub struct Base {
     /// Registry of all local databases.
-    pub registry: Arc<Registry>,
+    pub registry: Arc<DatabaseRegistry>,
     /// The applied index if committed entries remain to be applied, and `None` once all are applied.
     pub applying: Option<Index>,
 }
@@ -69,20 +69,20 @@ pub struct ConnectionSpools {
     pub from: ServerId,
     /// Queue to the Raft thread. The connection's messages use the same queue, so the Raft thread handles an
     /// offer after all earlier messages.
-    pub received_by: mpsc::Sender<Received>,
+    pub received_by: mpsc::Sender<InboundEvent>,
 }
 
 impl ConnectionSpools {
     /// Returns the local databases once they contain every entry that this server knows to be committed, or
     /// once applying has stalled for `APPLY_STALL_MAX`. Fails if the Raft thread refuses the offer.
-    async fn applied_databases(&self, term: Term, last_index: Index) -> io::Result<Arc<Registry>> {
+    async fn applied_databases(&self, term: Term, last_index: Index) -> io::Result<Arc<DatabaseRegistry>> {
         let mut last_applied = None;
         let mut applied_at = Instant::now();
         loop {
             let (reply, base) = oneshot::channel();
-            let offer = Offer { from: self.from, term, last_index, reply };
+            let offer = DifferenceOffer { from: self.from, term, last_index, reply };
             // If the node is stopping, the offer is dropped, which has the same effect as a refusal.
-            let _ = self.received_by.send(Received::Offer(offer)).await;
+            let _ = self.received_by.send(InboundEvent::Offer(offer)).await;
             let base = base.await.map_err(|_| io::Error::other("its sender is not the leader"))?;
             if std::mem::replace(&mut last_applied, base.applying) != base.applying {
                 applied_at = Instant::now();
@@ -96,21 +96,27 @@ impl ConnectionSpools {
 }
 
 impl SpoolSource for ConnectionSpools {
-    fn begin(&self, size: u64) -> io::Result<Box<dyn Spool>> {
+    fn begin(&self, size: u64) -> io::Result<Box<dyn SnapshotSpool>> {
         self.spools.begin(size)
     }
 
-    fn prepare_difference(&self, offer: &InstallSnapshot, size: u64, spool: Box<dyn Spool>) -> Preparing<'_> {
+    fn prepare_difference(
+        &self,
+        offer: &InstallSnapshot,
+        size: u64,
+        spool: Box<dyn SnapshotSpool>,
+    ) -> Preparing<'_> {
         let applied = self.applied_databases(offer.term, offer.last_index);
         Box::pin(async move {
             let registry = applied.await?;
             let prepare = move || {
                 let base = registry.capture_base();
-                let mut key = Key::default();
+                let mut key = DifferenceKey::default();
                 // `getrandom` fills a buffer of up to 256 bytes either completely or not at all.
                 rustix::rand::getrandom(&mut key, rustix::rand::GetRandomFlags::empty())?;
                 let assembly = Assembly::new(base, size, key, registry.vfs());
-                Ok(Box::new(Receiving { key, assembly, file: SpoolWriter(spool) }) as Box<dyn Asker>)
+                Ok(Box::new(Receiving { key, assembly, file: SpoolWriter(spool) })
+                    as Box<dyn DifferenceRequester>)
             };
             tokio::task::spawn_blocking(prepare).await.map_err(io::Error::other)?
         })
@@ -119,12 +125,12 @@ impl SpoolSource for ConnectionSpools {
 
 /// Snapshot that a follower is assembling from local and received pages, both in memory and in a file.
 struct Receiving {
-    key: Key,
+    key: DifferenceKey,
     assembly: Assembly,
     file: SpoolWriter,
 }
 
-impl Asker for Receiving {
+impl DifferenceRequester for Receiving {
     fn first_request(&self) -> Vec<u8> {
         self.key.to_vec()
     }
@@ -139,7 +145,7 @@ impl Asker for Receiving {
     }
 }
 
-struct SpoolWriter(Box<dyn Spool>);
+struct SpoolWriter(Box<dyn SnapshotSpool>);
 
 impl Write for SpoolWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -159,7 +165,7 @@ pub struct Assembled {
     /// The databases of the snapshot, with the same content as `file`.
     pub snapshot: Snapshot,
     /// Statistics of the transfer, for the log.
-    pub figures: Figures,
+    pub figures: DifferenceStats,
 }
 
 impl SnapshotSource for Assembled {
@@ -172,12 +178,12 @@ impl SnapshotSource for Assembled {
     }
 }
 
-impl Answerer for Source {
+impl DifferenceResponder for DifferenceSource {
     fn answer(&mut self, request: &[u8]) -> io::Result<Vec<u8>> {
-        Source::answer(self, request).map_err(io::Error::other)
+        DifferenceSource::answer(self, request).map_err(io::Error::other)
     }
 
     fn is_complete(&self) -> bool {
-        Source::is_complete(self)
+        DifferenceSource::is_complete(self)
     }
 }

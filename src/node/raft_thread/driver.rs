@@ -13,24 +13,24 @@
 //! disconnects from the other servers first, so that they can elect a new leader at once, and then closes the
 //! log.
 
+use super::admin_requests::AdminRequest;
 use super::applier::{Applier, ReplyTo};
-use super::differences::{Base, Offer};
-use super::inbound::{Inbound, Received, Receivers};
-use super::orders::Order;
+use super::differences::{Base, DifferenceOffer};
+use super::downgrade::{DowngradeWatch, store_last_snapshot};
+use super::inbound::{Inbound, InboundEvent, Receivers};
 use super::ports::{NodeEvent, NodePorts, request};
-use super::way_back::{WayBack, store_last_snapshot};
 use crate::config::{APPLY_RETRY_MS, LEASE_MS_MAX, START_CAMPAIGN_DELAY_MS};
-use crate::db::{Registry, Resources, Snapshot, clock_ms};
+use crate::db::{DatabaseRegistry, Resources, Snapshot, clock_ms};
 use crate::net::peer::PeerEvent;
-use crate::node::fault::Fence;
+use crate::node::fault::FailStop;
 use crate::node::follower_reads::Publisher;
-use crate::node::membership::admissions::{Admission, Standing};
-use crate::node::membership::agreement::Origin;
-use crate::node::membership::founder::{Finding, FounderCheck};
-use crate::node::replica::{Awaited, Event, Fault, Ports, Replica};
-use crate::node::session::log_reader::{LogSource, Question};
-use crate::node::settings::{Bootstrap, Settings};
-use crate::raft::{Index, Peer, Raft, Start, Term, Time};
+use crate::node::membership::admissions::{AddressAdmission, Participation};
+use crate::node::membership::agreement::ClusterOrigin;
+use crate::node::membership::split_brain::{SplitBrainCheck, SplitBrainFinding};
+use crate::node::replica::{AcceptedEvents, Ports, Replica, ReplicaEvent, ReplicaFault};
+use crate::node::session::log_reader::{LogRequest, LogSource};
+use crate::node::settings::{Bootstrap, NodeSettings};
+use crate::raft::{Index, PeerIdentity, Raft, Start, Term, Time};
 use crate::store;
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
@@ -48,27 +48,27 @@ const REFUSALS_MAX: usize = 64;
 pub struct Driver {
     replica: Replica<Applier>,
     pub(super) ports: NodePorts,
-    pub(super) sources: Sources,
+    pub(super) sources: EventSources,
     publisher: Publisher,
-    registry: Arc<Registry>,
-    fence: Arc<Fence>,
+    registry: Arc<DatabaseRegistry>,
+    fence: Arc<FailStop>,
     /// Marker file which says that read leases may still be valid. A clean stop removes it.
     lease_mark: store::LeaseMark,
     /// Whether this node is on hold because it has a new address and may be a clone. The Raft core then gets
     /// no ticks, and so does not campaign.
-    is_held: bool,
+    is_on_hold: bool,
     /// Whether this node has bootstrapped a cluster alone, and has written nothing since.
     is_blank: bool,
     /// Texts of the refusals that are already in the journal.
     refusals: BTreeSet<String>,
-    way_back: WayBack,
+    downgrade: DowngradeWatch,
 }
 
 /// Queues from which the Raft thread takes its events. The queue of session requests is in [`NodePorts`]
 /// instead, because the replica also takes requests from it directly.
-pub struct Sources {
+pub struct EventSources {
     /// Events of the store, such as finished writes.
-    pub store: mpsc::UnboundedReceiver<store::Event>,
+    pub store: mpsc::UnboundedReceiver<store::StoreEvent>,
     /// Events of the outgoing connections to other servers.
     pub peers: mpsc::UnboundedReceiver<PeerEvent>,
     /// Results of reading snapshots and log entries for the replica, and the timer event for the first
@@ -77,7 +77,7 @@ pub struct Sources {
     /// New connections from other servers.
     pub inbound: mpsc::Receiver<Inbound>,
     /// Requests to change the configuration or to transfer the leadership.
-    pub orders: mpsc::Receiver<Order>,
+    pub orders: mpsc::Receiver<AdminRequest>,
     /// Requests of sessions and tasks that concern the log, for example to read committed entries.
     pub log: LogSource,
     /// Stops the driver when it receives a value, or when its sender is dropped.
@@ -85,16 +85,16 @@ pub struct Sources {
     /// Open connections from other servers, which deliver their messages.
     pub receivers: Receivers,
     /// Results of checking whether another cluster counts this bootstrap node as a member.
-    pub founder: FounderCheck,
+    pub split_brain: SplitBrainCheck,
 }
 
 /// Reason why the Raft thread has stopped waiting.
-enum Woken {
+enum DriverWakeup {
     Event(NodeEvent),
     Inbound(Inbound),
-    Received(Received),
-    Question(Question),
-    Finding(Finding),
+    Received(InboundEvent),
+    Question(LogRequest),
+    Finding(SplitBrainFinding),
     /// The published view of the Raft state is due for an update.
     View,
     Stop,
@@ -105,9 +105,9 @@ impl Driver {
     pub fn new(
         core: Raft,
         ports: NodePorts,
-        sources: Sources,
+        sources: EventSources,
         resources: &Resources,
-        fence: Arc<Fence>,
+        fence: Arc<FailStop>,
         lease_mark: store::LeaseMark,
     ) -> Driver {
         Driver {
@@ -118,17 +118,21 @@ impl Driver {
             registry: resources.registry.clone(),
             fence,
             lease_mark,
-            is_held: false,
+            is_on_hold: false,
             is_blank: false,
             refusals: BTreeSet::new(),
-            way_back: WayBack::default(),
+            downgrade: DowngradeWatch::default(),
         }
     }
 
     /// Restores the databases from the loaded snapshot, and starts the Raft core. A server that has always
     /// been the only voter is the leader when this returns. The connections to other servers will run on
     /// `runtime`.
-    pub fn start(&mut self, runtime: Handle, loaded: store::Loaded<Snapshot>) -> Result<(), Fault> {
+    pub fn start(
+        &mut self,
+        runtime: Handle,
+        loaded: store::LoadedState<Snapshot>,
+    ) -> Result<(), ReplicaFault> {
         self.ports.peers.run_on(runtime);
         let snapshot_bytes = loaded.snapshot.as_ref().map_or(0, |snapshot| snapshot.stored_bytes);
         self.registry.vfs().transaction_limits().set_snapshot_bytes(snapshot_bytes);
@@ -142,7 +146,7 @@ impl Driver {
             has_amnesia: loaded.has_amnesia,
             has_losses: loaded.has_losses,
             has_lease_mark: self.lease_mark.may_exist(),
-            recollection: self.ports.store.recollection(),
+            recorded_commits: self.ports.store.recollection(),
         };
         // Read leases from the previous run may still be valid, and nothing may be committed until they
         // expire. The Raft core would wait for that in the background. But host applications expect a single
@@ -163,42 +167,42 @@ impl Driver {
     /// Puts the node on hold if it has a new address. Starts the grace period if the node is a bootstrap node
     /// that is still alone. Triggers an early election if there is no reason to wait for the election
     /// timeout. Fails if another cluster has claimed this server during an earlier run.
-    pub fn begin(&mut self, runtime: &Handle, settings: &Settings) -> Result<(), Fault> {
+    pub fn begin(&mut self, runtime: &Handle, settings: &NodeSettings) -> Result<(), ReplicaFault> {
         let is_founded = matches!(settings.bootstrap, Bootstrap::With(_));
-        self.sources.founder.check_mark().map_err(Fault)?;
-        self.ports.membership.hold_if_moved();
-        self.is_held = self.ports.membership.admissions.decisions().standing == Standing::Held;
+        self.sources.split_brain.check_mark().map_err(ReplicaFault)?;
+        self.ports.membership.hold_if_address_changed();
+        self.is_on_hold = self.ports.membership.admissions.decisions().standing == Participation::OnHold;
         if is_founded {
-            self.ports.membership.set_origin(Origin::Founded);
+            self.ports.membership.set_origin(ClusterOrigin::Bootstrapped);
         }
         let membership = &self.ports.membership;
         let is_sole_voter = membership.configuration().is_sole_voter(membership.own_id());
-        if is_sole_voter && !self.replica.core().is_lone_founder() {
+        if is_sole_voter && !self.replica.core().is_lone_bootstrap_node() {
             membership.admissions.decide(|decisions| decisions.has_started_as_last_voter = true);
         }
-        if self.is_lone_founder() {
+        if self.is_lone_bootstrap_node() {
             let has_written = self.has_written();
             if !has_written {
                 self.is_blank = true;
-                self.ports.membership.set_origin(Origin::Blank);
+                self.ports.membership.set_origin(ClusterOrigin::Blank);
             }
             self.ports.membership.set_started_alone();
-            self.sources.founder.begin(has_written);
+            self.sources.split_brain.begin(has_written);
         }
-        if settings.campaigns_at_start && !self.is_held {
+        if settings.campaigns_at_start && !self.is_on_hold {
             let events = self.ports.reads.clone();
             runtime.spawn(async move {
                 tokio::time::sleep(Duration::from_millis(START_CAMPAIGN_DELAY_MS)).await;
-                let _ = events.send(Event::Founded);
+                let _ = events.send(ReplicaEvent::CampaignEarly);
             });
         }
-        if is_founded { self.handle(Event::Founded) } else { Ok(()) }
+        if is_founded { self.handle(ReplicaEvent::CampaignEarly) } else { Ok(()) }
     }
 
     /// Whether this server is a bootstrap node whose cluster has never had another server, and has not begun
     /// to rejoin another cluster.
-    fn is_lone_founder(&self) -> bool {
-        self.replica.core().is_lone_founder() && !self.replica.core().has_amnesia()
+    fn is_lone_bootstrap_node(&self) -> bool {
+        self.replica.core().is_lone_bootstrap_node() && !self.replica.core().has_amnesia()
     }
 
     /// Whether the log has any entry after the bootstrap configuration.
@@ -222,38 +226,42 @@ impl Driver {
         self.sources.receivers.follow_admissions();
         let fault = loop {
             let happened = match self.select().await {
-                Woken::Stop => break None,
-                Woken::Event(event) => self.handle(event),
-                Woken::Inbound(inbound) => {
+                DriverWakeup::Stop => break None,
+                DriverWakeup::Event(event) => self.handle(event),
+                DriverWakeup::Inbound(inbound) => {
                     self.on_inbound(inbound);
                     Ok(())
                 }
-                Woken::Received(received) => self.on_received(received),
-                Woken::Question(Question::Committed(at)) => {
-                    self.handle(Event::Committed { index: Index(at.index), term: Term(at.term) })
+                DriverWakeup::Received(received) => self.on_received(received),
+                DriverWakeup::Question(LogRequest::Committed(at)) => {
+                    self.handle(ReplicaEvent::Committed { index: Index(at.index), term: Term(at.term) })
                 }
-                Woken::Question(Question::Snapshot { index, answer }) => {
+                DriverWakeup::Question(LogRequest::Snapshot { index, answer }) => {
                     let is_there = self.replica.core().status().snapshot_index >= index;
                     let _ = answer.send(is_there);
-                    if is_there { Ok(()) } else { self.handle(Event::Disk(store::Event::SnapshotUrgent)) }
+                    if is_there {
+                        Ok(())
+                    } else {
+                        self.handle(ReplicaEvent::Disk(store::StoreEvent::SnapshotUrgent))
+                    }
                 }
-                Woken::Question(question @ Question::Entries { after, .. }) => {
+                DriverWakeup::Question(question @ LogRequest::Entries { after, .. }) => {
                     self.sources.log.answer(question, &self.replica, &self.ports.store);
-                    self.handle(Event::LogFollowed { after })
+                    self.handle(ReplicaEvent::LogFollowed { after })
                 }
-                Woken::Question(question) => {
+                DriverWakeup::Question(question) => {
                     self.sources.log.answer(question, &self.replica, &self.ports.store);
                     Ok(())
                 }
-                Woken::Finding(finding) => self.on_finding(finding),
-                Woken::View => Ok(()),
+                DriverWakeup::Finding(finding) => self.on_finding(finding),
+                DriverWakeup::View => Ok(()),
             };
             if let Err(fault) = happened {
                 break Some(fault);
             }
-            if self.is_blank && (self.has_written() || !self.is_lone_founder()) {
+            if self.is_blank && (self.has_written() || !self.is_lone_bootstrap_node()) {
                 self.is_blank = false;
-                self.ports.membership.set_origin(Origin::Existing);
+                self.ports.membership.set_origin(ClusterOrigin::Existing);
             }
         };
         if let Some(fault) = fault {
@@ -294,7 +302,7 @@ impl Driver {
         if let Some(committed) = self.publisher.close(&self.replica) {
             self.ports.store.note_committed(committed);
         }
-        self.ports.membership.set_probation(false);
+        self.ports.membership.set_grace_period(false);
         self.ports.peers.keep(None);
         self.ports.peers.set_members(BTreeSet::new());
         self.sources.receivers.abort();
@@ -314,8 +322,9 @@ impl Driver {
 
     /// Publishes the state after the previous event, and waits for the next event. If several events are
     /// ready, the order of the `select!` branches is their priority.
-    async fn select(&mut self) -> Woken {
-        let Awaited { deadline, retry, messages, requests } = self.replica.awaits(self.ports.disk_has_room());
+    async fn select(&mut self) -> DriverWakeup {
+        let AcceptedEvents { deadline, retry, messages, requests } =
+            self.replica.awaits(self.ports.disk_has_room());
         let Time(now_ms) = self.now();
         self.sources.log.note_applied(self.replica.applied(), Time(now_ms));
         self.publisher.publish(&self.replica);
@@ -325,54 +334,56 @@ impl Driver {
         if let Some(took_ms) = self.ports.store.take_slow_write_ms() {
             self.ports.watcher.observe_slow_write(took_ms, Time(now_ms));
         }
-        self.way_back.review(self.replica.core(), &self.ports, Time(now_ms));
-        if self.way_back.is_waiting || self.publisher.has_unstored(&self.replica) {
+        self.downgrade.review(self.replica.core(), &self.ports, Time(now_ms));
+        if self.downgrade.is_waiting || self.publisher.has_unstored(&self.replica) {
             self.ports.watcher.wake_soon();
         }
         self.ports.watcher.refresh(self.replica.core(), Time(now_ms), &self.ports.peers, &self.sources.log);
-        if self.is_held {
+        if self.is_on_hold {
             self.ports.watcher.forget_deadline();
         }
-        let deadline = if self.is_held { None } else { deadline };
+        let deadline = if self.is_on_hold { None } else { deadline };
         let deadline = deadline.map(|Time(ms)| Duration::from_millis(ms.saturating_sub(now_ms)));
         let retry = retry.then_some(Duration::from_millis(APPLY_RETRY_MS));
         let sources = &mut self.sources;
-        let is_checking = sources.founder.is_active();
-        Woken::Event(tokio::select! {
+        let is_checking = sources.split_brain.is_active();
+        DriverWakeup::Event(tokio::select! {
             biased;
-            _ = &mut sources.stop => return Woken::Stop,
-            () = sleep(deadline) => Event::Deadline,
+            _ = &mut sources.stop => return DriverWakeup::Stop,
+            () = sleep(deadline) => ReplicaEvent::Deadline,
             Some(event) = sources.store.recv() => {
                 self.ports.watcher.observe_store(&event);
-                if let store::Event::SnapshotStored { log_bytes_due: file_bytes, .. } = event {
+                if let store::StoreEvent::SnapshotStored { log_bytes_due: file_bytes, .. } = event {
                     self.registry.vfs().transaction_limits().set_snapshot_bytes(file_bytes);
                 }
-                Event::Disk(event)
+                ReplicaEvent::Disk(event)
             }
             Some(event) = sources.peers.recv() => match event {
                 PeerEvent::SnapshotDamaged => {
                     self.ports.store.scrub_soon();
-                    Event::SnapshotDamaged
+                    ReplicaEvent::SnapshotDamaged
                 }
-                PeerEvent::Accepting { id } => Event::Contact { id },
-                PeerEvent::Unreachable { id } => Event::Unreachable { id },
-                PeerEvent::SnapshotSent { to, ok } => Event::SnapshotSent { to, ok },
+                PeerEvent::Accepting { id } => ReplicaEvent::Contact { id },
+                PeerEvent::Unreachable { id } => ReplicaEvent::Unreachable { id },
+                PeerEvent::SnapshotSent { to, ok } => ReplicaEvent::SnapshotSent { to, ok },
             },
             Some(event) = sources.reads.recv() => event,
-            finding = sources.founder.next(), if is_checking => return Woken::Finding(finding),
-            received = sources.receivers.next(), if messages => return Woken::Received(received),
-            Some(inbound) = sources.inbound.recv() => return Woken::Inbound(inbound),
-            Some(Order { kind, done }) = sources.orders.recv() => Event::Order(kind, ReplyTo::Order(done)),
+            finding = sources.split_brain.next(), if is_checking => return DriverWakeup::Finding(finding),
+            received = sources.receivers.next(), if messages => return DriverWakeup::Received(received),
+            Some(inbound) = sources.inbound.recv() => return DriverWakeup::Inbound(inbound),
+            Some(AdminRequest { kind, done }) = sources.orders.recv() => {
+                ReplicaEvent::Admin(kind, ReplyTo::Admin(done))
+            }
             // This branch must come before the session requests, whose queue is never empty while clients
             // write continuously.
-            Some(question) = sources.log.next() => return Woken::Question(question),
-            Some(asked) = self.ports.requests.next(), if requests => Event::Request(request(asked)),
-            () = sleep(retry) => Event::Retry,
-            () = self.ports.watcher.delayed() => return Woken::View,
+            Some(question) = sources.log.next() => return DriverWakeup::Question(question),
+            Some(asked) = self.ports.requests.next(), if requests => ReplicaEvent::Request(request(asked)),
+            () = sleep(retry) => ReplicaEvent::Retry,
+            () = self.ports.watcher.delayed() => return DriverWakeup::View,
         })
     }
 
-    fn handle(&mut self, event: NodeEvent) -> Result<(), Fault> {
+    fn handle(&mut self, event: NodeEvent) -> Result<(), ReplicaFault> {
         let now = self.now();
         self.ports.watcher.begin_event(now);
         self.replica.handle(&mut self.ports, now, event)
@@ -386,9 +397,9 @@ impl Driver {
     /// * This node leads a cluster that certainly never had the connecting server. The connection then waits
     ///   for the result.
     fn on_inbound(&mut self, inbound: Inbound) {
-        let free = match self.is_lone_founder() {
+        let free = match self.is_lone_bootstrap_node() {
             false if !self.replica.core().is_outsider(inbound.peer.id) => Some(inbound),
-            is_alone => self.sources.founder.ask(inbound, !is_alone),
+            is_alone => self.sources.split_brain.ask(inbound, !is_alone),
         };
         if let Some(inbound) = free {
             self.add_inbound(inbound);
@@ -401,14 +412,14 @@ impl Driver {
         if let Some(reason) = self.ports.membership.refusal(inbound.visitor()) {
             return self.report_refusal(&inbound.peer, reason);
         }
-        self.ports.peers.note_contact(inbound.peer.id);
+        self.ports.peers.record_contact(inbound.peer.id);
         self.ports.watcher.connected(&inbound.peer);
         self.sources.receivers.add(inbound);
     }
 
     /// Reports that a server of another cluster was refused. Each refusal goes into the journal only once,
     /// because the server reconnects every second.
-    fn report_refusal(&mut self, server: &Peer, reason: String) {
+    fn report_refusal(&mut self, server: &PeerIdentity, reason: String) {
         let text = format!("server {} at {} is refused: {reason}", server.id, server.address.escape_debug());
         if self.refusals.len() < REFUSALS_MAX && self.refusals.insert(text.clone()) {
             self.ports.watcher.warn(text);
@@ -421,54 +432,61 @@ impl Driver {
     /// Handles the result of asking a connecting server for its configuration. If that server's cluster lists
     /// this node, the node rejoins that cluster. If the node cannot rejoin, because it has its own history or
     /// another server id, it halts.
-    fn on_finding(&mut self, Finding { claim, held }: Finding) -> Result<(), Fault> {
-        let Some(claim) = claim.filter(|claim| self.sources.founder.is_meant(claim)) else {
+    fn on_finding(
+        &mut self,
+        SplitBrainFinding { claim, held }: SplitBrainFinding,
+    ) -> Result<(), ReplicaFault> {
+        let Some(claim) = claim.filter(|claim| self.sources.split_brain.concerns_this_server(claim)) else {
             if let Some(inbound) = held {
                 self.add_inbound(inbound);
             }
             return Ok(());
         };
         let core = self.replica.core();
-        let has_other_id = core.is_lone_founder() && claim.id != core.id();
-        let has_own_history = held.is_some() || self.is_lone_founder() && self.has_written();
+        let has_other_id = core.is_lone_bootstrap_node() && claim.id != core.id();
+        let has_own_history = held.is_some() || self.is_lone_bootstrap_node() && self.has_written();
         if !has_other_id && !has_own_history {
-            return self.handle(Event::ClaimedByOtherCluster);
+            return self.handle(ReplicaEvent::ClaimedByOtherCluster);
         }
         self.ports.membership.set_leader(None);
         self.disconnect();
-        Err(Fault(self.sources.founder.give_up(&claim, has_own_history)))
+        Err(ReplicaFault(self.sources.split_brain.give_up(&claim, has_own_history)))
     }
 
     /// Applies a change of the admissions: halts if this node is a clone, starts or ends its hold, and
     /// redirects messages to the new addresses of other servers.
     ///
     /// If that makes servers reachable again, an election may start without waiting for the election timeout.
-    fn on_admissions(&mut self) -> Result<(), Fault> {
+    fn on_admissions(&mut self) -> Result<(), ReplicaFault> {
         let decisions = self.ports.membership.admissions.decisions().clone();
-        if let Standing::Copy(reason) = decisions.standing {
+        if let Participation::Cloned(reason) = decisions.standing {
             self.ports.membership.set_leader(None);
-            return Err(Fault(reason));
+            return Err(ReplicaFault(reason));
         }
         self.ports.peers.introduce(self.ports.membership.own(), decisions.record.as_ref());
-        let was_held = std::mem::replace(&mut self.is_held, decisions.standing == Standing::Held);
-        if was_held && !self.is_held {
+        let was_held = std::mem::replace(&mut self.is_on_hold, decisions.standing == Participation::OnHold);
+        if was_held && !self.is_on_hold {
             self.ports.membership.set_arrived();
         }
         let route =
-            |one: &Admission| Some((one.server.id, (one.listed.clone()?, one.server.address.clone())));
+            |one: &AddressAdmission| Some((one.server.id, (one.listed.clone()?, one.server.address.clone())));
         let has_changed = self.ports.peers.set_moved(decisions.moved().filter_map(route).collect());
-        if (has_changed || was_held) && !self.is_held { self.handle(Event::Founded) } else { Ok(()) }
+        if (has_changed || was_held) && !self.is_on_hold {
+            self.handle(ReplicaEvent::CampaignEarly)
+        } else {
+            Ok(())
+        }
     }
 
     /// Answers an offer of a catch-up by difference. The offer is dropped if it has another term, or if
     /// another server is known to lead, so that only the leader can compare its pages with this server's.
-    fn on_offer(&mut self, offer: Offer) -> Result<(), Fault> {
+    fn on_offer(&mut self, offer: DifferenceOffer) -> Result<(), ReplicaFault> {
         let status = self.replica.core().status();
         if offer.term != status.term || status.leader.is_some_and(|leader| leader != offer.from) {
             return Ok(());
         }
         if let Some((index, term)) = self.replica.core().commit_before_difference(offer.last_index) {
-            self.handle(Event::Committed { index, term })?;
+            self.handle(ReplicaEvent::Committed { index, term })?;
         }
         let applied = self.replica.applied();
         let applying = (applied < self.replica.core().status().commit_index).then_some(applied);
@@ -477,28 +495,28 @@ impl Driver {
         Ok(())
     }
 
-    fn on_received(&mut self, received: Received) -> Result<(), Fault> {
+    fn on_received(&mut self, received: InboundEvent) -> Result<(), ReplicaFault> {
         match received {
-            Received::Admissions => self.on_admissions(),
-            Received::Message(from, _) if !self.ports.membership.admits(&from) => {
+            InboundEvent::Admissions => self.on_admissions(),
+            InboundEvent::Message(from, _) if !self.ports.membership.admits(&from) => {
                 self.sources.receivers.close(&from);
                 Ok(())
             }
-            Received::Message(from, message) => {
-                self.ports.peers.note_contact(from.id);
+            InboundEvent::Message(from, message) => {
+                self.ports.peers.record_contact(from.id);
                 self.ports.watcher.received(from.id, &message, self.now());
                 if !self.replica.core().accepts_term(message.term()) {
                     self.sources.receivers.warn_unusable(&from, "its term leaves no room for elections");
                     return Ok(());
                 }
-                self.handle(Event::Received { from, message })
+                self.handle(ReplicaEvent::Received { from, message })
             }
-            Received::Offer(offer) => self.on_offer(offer),
-            Received::Part(id) => {
-                self.ports.peers.note_contact(id);
-                self.handle(Event::Contact { id })
+            InboundEvent::Offer(offer) => self.on_offer(offer),
+            InboundEvent::Part(id) => {
+                self.ports.peers.record_contact(id);
+                self.handle(ReplicaEvent::Contact { id })
             }
-            Received::Closed(number, peer, problem) => {
+            InboundEvent::Closed(number, peer, problem) => {
                 let leader = peer.id;
                 if let Some(problem) = problem {
                     self.sources.receivers.warn_unusable(&peer, &problem);
@@ -507,7 +525,7 @@ impl Driver {
                 match self.sources.receivers.remove(number, &peer) {
                     true => {
                         self.ports.watcher.disconnected(leader);
-                        self.handle(Event::ConnectionLost { leader })
+                        self.handle(ReplicaEvent::ConnectionLost { leader })
                     }
                     false => Ok(()),
                 }
@@ -526,12 +544,12 @@ async fn sleep(duration: Option<Duration>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::raft_thread::orders::OrderError;
-    use crate::node::replica::OrderKind;
+    use crate::node::raft_thread::admin_requests::AdminRequestError;
+    use crate::node::replica::AdminAction;
     use crate::node::testing::{Controls, raft_thread};
     use crate::raft::Seq;
     use crate::wire::failure::CODE_LEADERSHIP_LOST;
-    use crate::wire::tuple::Params;
+    use crate::wire::tuple::WireParams;
     use std::path::Path;
 
     fn start(path: &Path) -> (Driver, Controls) {
@@ -548,7 +566,7 @@ mod tests {
             let running = tokio::spawn(driver.run());
             let mut session = controls.open();
             let sql = "CREATE TABLE IF NOT EXISTS t (n); INSERT INTO t VALUES (1)";
-            let inserted = session.exec_sql(sql.into(), Params::none()).await.unwrap();
+            let inserted = session.exec_sql(sql.into(), WireParams::none()).await.unwrap();
             assert_eq!(inserted.last_insert_id, rows);
             controls.stop.send(()).unwrap();
             running.await.unwrap();
@@ -561,12 +579,12 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (driver, controls) = start(directory.path());
         let mut session = controls.open();
-        controls.store_events.send(store::Event::Persisted { seq: Seq(99) }).unwrap();
-        let write = session.exec_sql("CREATE TABLE t (n)".into(), Params::none());
-        let order = controls.orders.execute(OrderKind::Transfer(None));
+        controls.store_events.send(store::StoreEvent::Persisted { seq: Seq(99) }).unwrap();
+        let write = session.exec_sql("CREATE TABLE t (n)".into(), WireParams::none());
+        let order = controls.orders.execute(AdminAction::Transfer(None));
         let (written, ordered, ()) = tokio::join!(write, order, driver.run());
         assert_eq!(written.unwrap_err().code, CODE_LEADERSHIP_LOST);
-        assert_eq!(ordered, Err(OrderError::Stopping));
+        assert_eq!(ordered, Err(AdminRequestError::Stopping));
         assert!(controls.fence.reason().unwrap().contains("disk request 99 was never made"));
         assert!(!controls.resources.leadership.is_leading());
     }

@@ -27,16 +27,16 @@
 //! and its connection is closed. Messages from servers outside the Raft configuration are dropped first, so
 //! that such servers cannot displace the messages of members.
 
-use super::differences::{ConnectionSpools, Offer};
+use super::differences::{ConnectionSpools, DifferenceOffer};
 use crate::cluster_id::record::IdRecord;
 use crate::config::{INBOUND_CONNECTIONS_MAX, INBOUND_MESSAGES_MAX, INBOUND_PER_SERVER_MAX};
 use crate::db::check_command;
-use crate::net::receive::{Ended, NotTaken, SpoolSource, receive};
+use crate::net::receive::{NotTaken, ReceiveEnd, SpoolSource, receive};
 use crate::net::stream::Detached;
 use crate::node::membership::Membership;
-use crate::node::membership::admissions::Visitor;
+use crate::node::membership::admissions::ConnectingServer;
 use crate::raft::message::Message;
-use crate::raft::{Configuration, Entry, EntryKind, Peer, ServerId};
+use crate::raft::{Configuration, Entry, EntryKind, PeerIdentity, ServerId};
 use bytes::BytesMut;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -56,7 +56,7 @@ const UNUSABLE_MESSAGE_REPORT_MS: u64 = 1000;
 /// New connection from another server, which has introduced itself.
 pub struct Inbound {
     /// Id and address that the server has sent.
-    pub peer: Peer,
+    pub peer: PeerIdentity,
     /// The server's record of its cluster id, if it has sent one.
     pub record: Option<IdRecord>,
     /// Socket of the connection.
@@ -69,21 +69,21 @@ pub struct Inbound {
 
 impl Inbound {
     /// Returns the id, address and cluster id that the server has sent.
-    pub fn visitor(&self) -> Visitor<'_> {
-        Visitor { server: &self.peer, record: self.record.as_ref() }
+    pub fn visitor(&self) -> ConnectingServer<'_> {
+        ConnectingServer { server: &self.peer, record: self.record.as_ref() }
     }
 }
 
 /// Event that [`Receivers`] delivers to the Raft thread.
-pub enum Received {
+pub enum InboundEvent {
     /// A complete message has arrived from this server.
-    Message(Peer, Message),
+    Message(PeerIdentity, Message),
     /// Part of a long message has arrived from this server, which shows that the server is alive.
     Part(ServerId),
     /// A server offers a catch-up by difference.
-    Offer(Offer),
+    Offer(DifferenceOffer),
     /// A connection has closed. If the cause was an unusable message, the text describes the problem.
-    Closed(ConnectionNumber, Peer, Option<String>),
+    Closed(ConnectionNumber, PeerIdentity, Option<String>),
     /// The [admissions](crate::node::membership::admissions) have changed.
     Admissions,
 }
@@ -91,9 +91,10 @@ pub enum Received {
 /// Sequence number of a connection. An older connection has a lower number.
 type ConnectionNumber = u64;
 
-/// Handle of an open connection. Dropping it makes the connection's task send [`Received::Closed`] and exit.
-struct Open {
-    peer: Peer,
+/// Handle of an open connection. Dropping it makes the connection's task send [`InboundEvent::Closed`] and
+/// exit.
+struct OpenInbound {
+    peer: PeerIdentity,
     _keep_open: oneshot::Sender<()>,
 }
 
@@ -164,14 +165,14 @@ impl LargeMessages {
 /// accepted, because a lagging follower may not know its leader yet.
 pub struct Receivers {
     membership: Arc<Membership>,
-    open: BTreeMap<ConnectionNumber, Open>,
+    open: BTreeMap<ConnectionNumber, OpenInbound>,
     count: ConnectionNumber,
     large: Arc<LargeMessages>,
     /// Snapshots that are arriving. They are tracked apart from `large`, because they go to a file and take
     /// no memory.
     snapshots: Arc<LargeMessages>,
     tasks: JoinSet<()>,
-    received: (mpsc::Sender<Received>, mpsc::Receiver<Received>),
+    received: (mpsc::Sender<InboundEvent>, mpsc::Receiver<InboundEvent>),
     /// Time of the last log line about an unusable message.
     warned_at: Option<Instant>,
 }
@@ -199,8 +200,8 @@ impl Receivers {
         self.make_room_for(peer.id);
         self.count += 1;
         let (keep_open, closing) = oneshot::channel();
-        self.open.insert(self.count, Open { peer, _keep_open: keep_open });
-        let connection = Connection {
+        self.open.insert(self.count, OpenInbound { peer, _keep_open: keep_open });
+        let connection = InboundTask {
             number: self.count,
             membership: self.membership.clone(),
             large: self.large.clone(),
@@ -211,18 +212,20 @@ impl Receivers {
         self.tasks.spawn(receive_all(inbound, connection));
     }
 
-    /// Spawns a task that sends [`Received::Admissions`] once at first, and then after each change of the
+    /// Spawns a task that sends [`InboundEvent::Admissions`] once at first, and then after each change of the
     /// admissions. Must be called inside a runtime.
     pub fn follow_admissions(&mut self) {
         let mut decisions = self.membership.admissions.subscribe();
         let received_by = self.received.0.clone();
         self.tasks.spawn(async move {
-            while received_by.send(Received::Admissions).await.is_ok() && decisions.changed().await.is_ok() {}
+            while received_by.send(InboundEvent::Admissions).await.is_ok()
+                && decisions.changed().await.is_ok()
+            {}
         });
     }
 
     /// Closes all connections whose server has this id and address.
-    pub fn close(&mut self, peer: &Peer) {
+    pub fn close(&mut self, peer: &PeerIdentity) {
         self.open.retain(|_, open| open.peer != *peer);
     }
 
@@ -233,31 +236,31 @@ impl Receivers {
     /// closes the oldest, preferring one from a server outside the configuration.
     fn make_room_for(&mut self, id: ServerId) {
         let servers = self.membership.servers();
-        let is_unknown = |open: &Open| servers.iter().all(|server| server.id != open.peer.id);
-        let oldest = |is_one: &dyn Fn(&Open) -> bool| {
+        let is_unknown = |open: &OpenInbound| servers.iter().all(|server| server.id != open.peer.id);
+        let oldest = |is_one: &dyn Fn(&OpenInbound) -> bool| {
             self.open.iter().find(|(_, open)| is_one(open)).map(|(number, _)| *number)
         };
         let of_server = self.open.values().filter(|open| open.peer.id == id).count();
         let ending = if of_server >= INBOUND_PER_SERVER_MAX {
-            let is_waiting = |open: &Open| open.peer.id == id && !self.membership.admits(&open.peer);
+            let is_waiting = |open: &OpenInbound| open.peer.id == id && !self.membership.admits(&open.peer);
             oldest(&is_waiting).or_else(|| oldest(&|open| open.peer.id == id))
         } else if self.open.len() >= INBOUND_CONNECTIONS_MAX {
             oldest(&is_unknown).or_else(|| oldest(&|_| true))
         } else {
             None
         };
-        if let Some(Open { peer, .. }) = ending.and_then(|number| self.open.remove(&number)) {
+        if let Some(OpenInbound { peer, .. }) = ending.and_then(|number| self.open.remove(&number)) {
             tracing::debug!(peer = %peer.id, "too many connections, closed the oldest one of this server");
         }
     }
 
     /// Waits for the next event of any connection.
-    pub async fn next(&mut self) -> Received {
+    pub async fn next(&mut self) -> InboundEvent {
         self.received.1.recv().await.expect("a sender is kept beside the receiver")
     }
 
     /// Forgets a connection that has closed. Returns true if its server has no admitted connection left.
-    pub fn remove(&mut self, number: ConnectionNumber, peer: &Peer) -> bool {
+    pub fn remove(&mut self, number: ConnectionNumber, peer: &PeerIdentity) -> bool {
         self.open.remove(&number);
         if self.open.values().all(|open| open.peer != *peer) {
             self.membership.admissions.decide(|decisions| decisions.revoke_unverified(peer));
@@ -267,7 +270,7 @@ impl Receivers {
 
     /// Logs why a server's message cannot be used, at most once every [`UNUSABLE_MESSAGE_REPORT_MS`]. Returns
     /// whether a line was logged.
-    pub fn warn_unusable(&mut self, Peer { id, address }: &Peer, why: &str) -> bool {
+    pub fn warn_unusable(&mut self, PeerIdentity { id, address }: &PeerIdentity, why: &str) -> bool {
         let silence = Duration::from_millis(UNUSABLE_MESSAGE_REPORT_MS);
         let is_due = self.warned_at.is_none_or(|at| at.elapsed() >= silence);
         if is_due {
@@ -284,28 +287,28 @@ impl Receivers {
 }
 
 /// State of [`Receivers`] that the task of one connection needs.
-struct Connection {
+struct InboundTask {
     number: ConnectionNumber,
     membership: Arc<Membership>,
     large: Arc<LargeMessages>,
     snapshots: Arc<LargeMessages>,
-    received_by: mpsc::Sender<Received>,
+    received_by: mpsc::Sender<InboundEvent>,
     /// Resolves when the connection must be closed.
     closing: oneshot::Receiver<()>,
 }
 
 /// Waits until the connection is admitted, and then reads its messages and queues them for
 /// [`Receivers::next`], until the connection closes.
-async fn receive_all(inbound: Inbound, connection: Connection) {
+async fn receive_all(inbound: Inbound, connection: InboundTask) {
     let Inbound { peer, record, stream, received, spools } = inbound;
-    let visitor = Visitor { server: &peer, record: record.as_ref() };
-    let Connection { number, membership, large, snapshots, received_by, closing } = connection;
+    let visitor = ConnectingServer { server: &peer, record: record.as_ref() };
+    let InboundTask { number, membership, large, snapshots, received_by, closing } = connection;
     let spools: Arc<dyn SpoolSource> =
         Arc::new(ConnectionSpools { spools, from: peer.id, received_by: received_by.clone() });
     let ending = Arc::new(Notify::new());
     let receiving = async {
         if !membership.await_admission(visitor).await {
-            return Ok(Ended::Closed);
+            return Ok(ReceiveEnd::Closed);
         }
         let stream = stream.attach()?;
         let incomplete =
@@ -320,7 +323,7 @@ async fn receive_all(inbound: Inbound, connection: Connection) {
         let hold = |size| large.add(incomplete(size), &membership);
         let deliver = |message| async {
             snapshots.remove(number);
-            let sent = received_by.send(Received::Message(peer.clone(), message)).await;
+            let sent = received_by.send(InboundEvent::Message(peer.clone(), message)).await;
             // Release the reservation only here, because a message that waits for the channel still occupies
             // its memory.
             large.remove(number);
@@ -328,23 +331,24 @@ async fn receive_all(inbound: Inbound, connection: Connection) {
         };
         // If the channel is full, this report is dropped. The next part of the message causes another one.
         let arriving = || {
-            let _ = received_by.try_send(Received::Part(peer.id));
+            let _ = received_by.try_send(InboundEvent::Part(peer.id));
         };
         Ok::<_, std::io::Error>(receive(&stream, received, &spools, check, hold, arriving, deliver).await)
     };
     let ended = tokio::select! {
-        why = membership.await_refusal(visitor) => Ended::Refused(why),
-        ended = receiving => ended.unwrap_or_else(Ended::from),
-        _ = closing => Ended::Closed,
-        () = ending.notified() => Ended::Refused("a more important message needs its place".into()),
+        why = membership.await_refusal(visitor) => ReceiveEnd::Refused(why),
+        ended = receiving => ended.unwrap_or_else(ReceiveEnd::from),
+        _ = closing => ReceiveEnd::Closed,
+        () = ending.notified() => ReceiveEnd::Refused("a more important message needs its place".into()),
     };
     large.remove(number);
     snapshots.remove(number);
     tracing::debug!(peer = %peer.id, %ended, "connection of another server ended");
-    let is_problem = matches!(&ended, Ended::NotStored { .. } | Ended::Malformed(_) | Ended::Refused(_));
+    let is_problem =
+        matches!(&ended, ReceiveEnd::NotStored { .. } | ReceiveEnd::Malformed(_) | ReceiveEnd::Refused(_));
     let problem = is_problem.then(|| ended.to_string());
     // Sending fails only after the node has stopped.
-    let _ = received_by.send(Received::Closed(number, peer, problem)).await;
+    let _ = received_by.send(InboundEvent::Closed(number, peer, problem)).await;
 }
 
 fn check_entry(entry: &Entry) -> Result<(), String> {
@@ -360,7 +364,7 @@ fn check_entry(entry: &Entry) -> Result<(), String> {
 /// Snapshots need a check of their own because a snapshot replaces even applied entries, which no other
 /// message does. Apart from this function, the node also refuses terms and indexes near the end of their
 /// range; see [`PEER_TERM_MAX`](crate::config::PEER_TERM_MAX).
-fn check(membership: &Membership, from: &Peer, message: &Message) -> Result<(), String> {
+fn check(membership: &Membership, from: &PeerIdentity, message: &Message) -> Result<(), String> {
     if from.id == membership.own_id() {
         return Err(
             "it has the id of this server: two servers have the same id, or one has the address of the other"
@@ -379,10 +383,10 @@ fn check(membership: &Membership, from: &Peer, message: &Message) -> Result<(), 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::membership::admissions::Ground;
+    use crate::node::membership::admissions::AdmissionReason;
     use crate::node::testing::{NoSpools, configuration, max_wait, peer};
     use crate::raft::message::{AppendEntries, InstallSnapshot, SnapshotData, TimeoutNow};
-    use crate::raft::{Index, Role, Stamp, Term};
+    use crate::raft::{Index, RaftRole, Stamp, Term};
     use crate::wire::raft::encode;
     use bytes::Bytes;
     use std::io::{Read, Write};
@@ -392,7 +396,7 @@ mod tests {
     /// Creates the receivers of server 1 in a cluster of two.
     fn receivers() -> Receivers {
         let membership = Membership::new(peer(1));
-        membership.set_configuration(configuration(&[Role::Voter; 2]));
+        membership.set_configuration(configuration(&[RaftRole::Voter; 2]));
         Receivers::new(Arc::new(membership))
     }
 
@@ -420,14 +424,14 @@ mod tests {
     async fn next(receivers: &mut Receivers) -> (u64, Result<u64, bool>) {
         loop {
             match timeout(max_wait(), receivers.next()).await.expect("an event") {
-                Received::Message(from, message) => return (from.id.0, Ok(message.term().0)),
+                InboundEvent::Message(from, message) => return (from.id.0, Ok(message.term().0)),
                 // On a busy machine, any message can take so long that its parts are reported.
-                Received::Part(_) => {}
-                Received::Closed(number, peer, _) => {
+                InboundEvent::Part(_) => {}
+                InboundEvent::Closed(number, peer, _) => {
                     return (peer.id.0, Err(receivers.remove(number, &peer)));
                 }
-                Received::Offer(_) => unreachable!("no difference is sent"),
-                Received::Admissions => unreachable!("the admissions are not followed"),
+                InboundEvent::Offer(_) => unreachable!("no difference is sent"),
+                InboundEvent::Admissions => unreachable!("the admissions are not followed"),
             }
         }
     }
@@ -475,7 +479,7 @@ mod tests {
     struct Taken;
 
     impl SpoolSource for Taken {
-        fn begin(&self, _: u64) -> std::io::Result<Box<dyn crate::net::receive::Spool>> {
+        fn begin(&self, _: u64) -> std::io::Result<Box<dyn crate::net::receive::SnapshotSpool>> {
             Err(std::io::ErrorKind::WouldBlock.into())
         }
     }
@@ -487,14 +491,17 @@ mod tests {
         // No task checks the strangers.
         let cluster = receivers.membership.configuration();
         for id in 7..=9 {
-            receivers.membership.admissions.decide(|all| all.accept(peer(id), Ground::Unverified, &cluster));
+            receivers
+                .membership
+                .admissions
+                .decide(|all| all.accept(peer(id), AdmissionReason::Unverified, &cluster));
         }
         let snapshot = encode(Message::InstallSnapshot(InstallSnapshot {
             term: Term(1),
             last_index: Index(1),
             last_term: Term(1),
             configuration_index: Index(1),
-            configuration: configuration(&[Role::Voter; 2]),
+            configuration: configuration(&[RaftRole::Voter; 2]),
             data: SnapshotData::new(Bytes::from_static(&[0; 64])),
         }));
         let send =
@@ -574,7 +581,7 @@ mod tests {
         let mut receivers = receivers();
         for number in 1..=INBOUND_CONNECTIONS_MAX as u64 {
             // The oldest connection belongs to server 2, and each stranger has one.
-            let open = Open { peer: peer(number + 1), _keep_open: oneshot::channel().0 };
+            let open = OpenInbound { peer: peer(number + 1), _keep_open: oneshot::channel().0 };
             receivers.open.insert(number, open);
         }
         receivers.make_room_for(ServerId(1000));

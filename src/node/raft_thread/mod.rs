@@ -12,16 +12,16 @@
 //! | `applier` | applies committed entries to the SQLite databases |
 //! | `ports` | passes disk writes and outgoing messages to the threads and sockets that handle them |
 //! | `inbound` | reads and validates the messages of other servers |
-//! | `orders` | queues requests to change the configuration or to transfer the leadership |
+//! | `admin_requests` | queues requests to change the configuration or to transfer the leadership |
 //! | `spools` | writes incoming snapshots to temporary files |
 //! | `differences` | lets a follower fetch only the pages of a snapshot that differ from its own |
-//! | `way_back` | keeps the log usable after a downgrade to an older dqlite |
+//! | `downgrade` | keeps the log usable after a downgrade to an older dqlite |
 
+pub(super) mod admin_requests;
 pub mod applier;
 mod differences;
+mod downgrade;
 pub(super) mod driver;
 pub(super) mod inbound;
-pub(super) mod orders;
 pub(super) mod ports;
 pub(super) mod spools;
-mod way_back;

@@ -12,13 +12,13 @@
 use super::applier::{Applier, ReplyTo};
 use super::differences::Assembled;
 use crate::config::DISK_QUEUE_BYTES_MAX;
-use crate::db::difference::Source;
+use crate::db::difference::DifferenceSource;
 use crate::db::{self, Snapshot};
 use crate::net::peer::{Peers, Recipient};
 use crate::node::membership::Membership;
-use crate::node::membership::founder;
+use crate::node::membership::split_brain;
 use crate::node::replica::{
-    Event, Fault, HeldMessages, Ports, Replica, ReplicaRequest, SnapshotOpened, SnapshotRead,
+    HeldMessages, Ports, Replica, ReplicaEvent, ReplicaFault, ReplicaRequest, SnapshotOpened, SnapshotRead,
 };
 use crate::node::report::Watcher;
 use crate::raft::message::InstallSnapshot;
@@ -36,10 +36,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::mpsc;
 
 /// Event type of the replica on a real node.
-pub type NodeEvent = Event<Applier, Arc<Spooled>>;
+pub type NodeEvent = ReplicaEvent<Applier, Arc<Spooled>>;
 
 /// Encoded message that must not be sent until a disk write is durable, with its destination.
-pub struct Held {
+pub struct HeldMessage {
     to: ServerId,
     address: String,
     /// Connection to the destination at the time when the message was prepared.
@@ -47,13 +47,13 @@ pub struct Held {
     encoded: Encoded,
 }
 
-impl Held {
+impl HeldMessage {
     /// Sends the message without blocking. May be called on any thread. Returns the message if its connection
     /// has been removed in the meantime.
-    pub fn send(self) -> Option<Held> {
-        let Held { to, address, recipient, encoded } = self;
+    pub fn send(self) -> Option<HeldMessage> {
+        let HeldMessage { to, address, recipient, encoded } = self;
         let refused = recipient.send_now(encoded).err();
-        refused.map(|encoded| Held { to, address, recipient, encoded })
+        refused.map(|encoded| HeldMessage { to, address, recipient, encoded })
     }
 }
 
@@ -62,7 +62,7 @@ pub struct NodePorts {
     /// Log, metadata and snapshots on disk, with the threads that access them.
     pub store: Store,
     /// Messages that wait for disk writes. The disk thread sends them.
-    pub held: Arc<HeldMessages<Held>>,
+    pub held: Arc<HeldMessages<HeldMessage>>,
     /// Outgoing connections to other servers.
     pub peers: Peers,
     /// Place where the leader and the configuration are published for sessions.
@@ -111,13 +111,13 @@ impl NodePorts {
                 tracing::warn!(%to, %first, %error, "old entries of the log cannot be read");
                 Vec::new()
             });
-            let _ = reads.send(Event::EntriesRead { to, entries });
+            let _ = reads.send(ReplicaEvent::EntriesRead { to, entries });
         })
     }
 }
 
 impl Ports<Applier> for NodePorts {
-    type Held = Held;
+    type Held = HeldMessage;
     type Spooled = Arc<Spooled>;
 
     fn disk_has_room(&self) -> bool {
@@ -164,25 +164,25 @@ impl Ports<Applier> for NodePorts {
         self.peers.send(to, address, message);
     }
 
-    fn prepare(&mut self, to: ServerId, address: String, message: Message) -> Held {
+    fn prepare(&mut self, to: ServerId, address: String, message: Message) -> HeldMessage {
         let recipient = self.peers.recipient(to, &address);
-        Held { to, address, recipient, encoded: encode(message) }
+        HeldMessage { to, address, recipient, encoded: encode(message) }
     }
 
-    fn held(&self) -> &HeldMessages<Held> {
+    fn held(&self) -> &HeldMessages<HeldMessage> {
         &self.held
     }
 
-    fn send_held(&self, message: Held) -> Option<Held> {
+    fn send_held(&self, message: HeldMessage) -> Option<HeldMessage> {
         message.send()
     }
 
-    fn send_again(&mut self, Held { to, address, encoded, .. }: Held) {
+    fn send_again(&mut self, HeldMessage { to, address, encoded, .. }: HeldMessage) {
         self.peers.send_encoded(to, &address, encoded);
     }
 
     fn store_snapshot(&mut self, point: SnapshotPoint, content: Snapshot) {
-        let content = Box::new(Content(content));
+        let content = Box::new(StorableSnapshot(content));
         let compression = store::Compression::when(self.compression.load(Ordering::Relaxed));
         let trailing = self.trailing;
         self.store.store_snapshot(store::SnapshotRequest { point, content, trailing, compression });
@@ -195,7 +195,8 @@ impl Ports<Applier> for NodePorts {
         let reply = move |opened: Result<StoredSnapshot, store::Error>| {
             let found = opened.map(|stored| (stored.point, SnapshotData::new(stored.content)));
             let found = found.map_err(|error| error.to_string());
-            let _ = reads.send(Event::SnapshotOpened(SnapshotOpened { to, address, term, index, found }));
+            let _ =
+                reads.send(ReplicaEvent::SnapshotOpened(SnapshotOpened { to, address, term, index, found }));
         };
         self.store.open_snapshot(index, Box::new(reply));
     }
@@ -206,18 +207,18 @@ impl Ports<Applier> for NodePorts {
 
     fn send_difference(&mut self, to: ServerId, address: &str, offer: InstallSnapshot, state: Snapshot) {
         let head = encode_difference(&offer, state.size());
-        self.peers.send_difference(to, address, head, Box::new(Source::new(state)));
+        self.peers.send_difference(to, address, head, Box::new(DifferenceSource::new(state)));
     }
 
-    fn read_snapshot(&mut self, point: SnapshotPoint, data: SnapshotData) -> Result<(), Fault> {
+    fn read_snapshot(&mut self, point: SnapshotPoint, data: SnapshotData) -> Result<(), ReplicaFault> {
         let assembled = data.clone().downcast::<Assembled>();
         let content =
             assembled.as_ref().map_or(data, |assembled| assembled.file.clone()).downcast::<Spooled>();
-        let content = content.ok_or_else(|| Fault("a snapshot came from nowhere".into()))?;
+        let content = content.ok_or_else(|| ReplicaFault("a snapshot came from nowhere".into()))?;
         if let Some(assembled) = assembled {
             self.watcher.info(format!("caught up by difference: {}", assembled.figures));
             let snapshot = Ok(assembled.snapshot.clone());
-            let _ = self.reads.send(Event::SnapshotRead(SnapshotRead { point, content, snapshot }));
+            let _ = self.reads.send(ReplicaEvent::SnapshotRead(SnapshotRead { point, content, snapshot }));
             return Ok(());
         }
         let reads = self.reads.clone();
@@ -233,7 +234,7 @@ impl Ports<Applier> for NodePorts {
             };
             let snapshot = catch_unwind(AssertUnwindSafe(read));
             let snapshot = snapshot.unwrap_or_else(|_| Err("the thread that read it panicked".into()));
-            let _ = reads.send(Event::SnapshotRead(SnapshotRead { point, content, snapshot }));
+            let _ = reads.send(ReplicaEvent::SnapshotRead(SnapshotRead { point, content, snapshot }));
         });
         Ok(())
     }
@@ -266,7 +267,8 @@ impl Ports<Applier> for NodePorts {
             }
             Output::ConfigurationChanged { configuration } => {
                 self.peers.set_members(configuration.servers.iter().map(|server| server.id).collect());
-                self.peers.keep(founder::to_keep(configuration, self.membership.own_id()));
+                self.peers
+                    .keep(split_brain::bootstrap_node_to_watch(configuration, self.membership.own_id()));
                 self.membership.set_configuration(configuration.clone());
             }
             _ => {}
@@ -290,9 +292,9 @@ impl<R: Read> Read for WhileRunning<R> {
 }
 
 /// Adapter that lets the store write a [`Snapshot`] of the databases to a file.
-struct Content(Snapshot);
+struct StorableSnapshot(Snapshot);
 
-impl store::SnapshotContent for Content {
+impl store::SnapshotContent for StorableSnapshot {
     fn size(&self) -> u64 {
         self.0.size()
     }
@@ -307,7 +309,7 @@ mod tests {
     use super::*;
     use crate::node::raft_thread::driver::Driver;
     use crate::node::testing::{configuration, raft_thread};
-    use crate::raft::Role;
+    use crate::raft::RaftRole;
 
     /// Receives a snapshot with this content on a new node. Returns the size that it has when it was read.
     async fn read(content: &[u8], is_stopped: bool) -> Result<u64, String> {
@@ -317,13 +319,15 @@ mod tests {
         let mut spool = ports.store.spools().begin(content.len() as u64, store::Compression::Off).unwrap();
         spool.write(content).unwrap();
         let data = SnapshotData::new(spool.finish().unwrap());
-        let configuration = configuration(&[Role::Voter]);
+        let configuration = configuration(&[RaftRole::Voter]);
         let index = Index(1);
         let term = Term(1);
         let configuration_index = Index(1);
         let point = SnapshotPoint { index, term, configuration, configuration_index };
         ports.read_snapshot(point, data).unwrap();
-        let Some(Event::SnapshotRead(read)) = sources.reads.recv().await else { panic!("another event") };
+        let Some(ReplicaEvent::SnapshotRead(read)) = sources.reads.recv().await else {
+            panic!("another event")
+        };
         read.snapshot.map(|snapshot| snapshot.size())
     }
 

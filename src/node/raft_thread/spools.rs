@@ -28,17 +28,17 @@ impl NodeSpools {
 }
 
 impl receive::SpoolSource for NodeSpools {
-    fn begin(&self, size: u64) -> io::Result<Box<dyn receive::Spool>> {
+    fn begin(&self, size: u64) -> io::Result<Box<dyn receive::SnapshotSpool>> {
         Ok(Box::new(self.store.begin(size, Compression::when(self.compression.load(Ordering::Relaxed)))?))
     }
 }
 
-impl receive::Spool for store::Spool {
+impl receive::SnapshotSpool for store::UnfinishedSpool {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        store::Spool::write(self, bytes)
+        store::UnfinishedSpool::write(self, bytes)
     }
 
     fn finish(self: Box<Self>) -> io::Result<SnapshotData> {
-        store::Spool::finish(*self).map(SnapshotData::new)
+        store::UnfinishedSpool::finish(*self).map(SnapshotData::new)
     }
 }

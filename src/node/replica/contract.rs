@@ -4,18 +4,19 @@
 //! A replica does no I/O and knows nothing of SQLite, so that the same code runs on a real node and in our
 //! deterministic test simulators. Its caller supplies the rest through the items in this module:
 //!
-//! * [`Event`] is everything that the caller can pass in, such as a timeout, a message from another server, a
-//!   finished disk write or a client's request. [`Awaited`] says which events the replica currently accepts.
+//! * [`ReplicaEvent`] is everything that the caller can pass in, such as a timeout, a message from another
+//!   server, a finished disk write or a client's request. [`AcceptedEvents`] says which events the replica
+//!   currently accepts.
 //! * [`StateMachine`] is the replicated data, to which committed entries are applied. On a real node, these
 //!   are the SQLite databases.
 //! * [`Ports`] is the replica's access to the disk, to the other servers, and to the queue of client
 //!   requests.
 
 use super::{HeldMessages, Replica};
-use crate::db::Refused;
+use crate::db::RequestRefusal;
 use crate::raft::message::InstallSnapshot;
 use crate::raft::{
-    Entry, Index, MembershipChange, Message, Output, Peer, Refusal, Seq, ServerId, SnapshotData,
+    Entry, Index, MembershipChange, Message, Output, PeerIdentity, RaftRefusal, Seq, ServerId, SnapshotData,
     SnapshotPoint, Term, Time, Token,
 };
 use crate::store;
@@ -24,7 +25,7 @@ use bytes::Bytes;
 /// Fatal error after which the node must halt, with a description of the cause.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Fault(pub String);
+pub struct ReplicaFault(pub String);
 
 /// The replicated data, to which committed log entries are applied.
 ///
@@ -53,17 +54,17 @@ pub trait StateMachine {
         false
     }
     /// Makes the effects of a committed proposal visible, and reports success to its recipient.
-    fn publish(&mut self, proposal: Self::Proposal) -> Result<(), Fault>;
+    fn publish(&mut self, proposal: Self::Proposal) -> Result<(), ReplicaFault>;
     /// Drops the effects of a proposal, and of all proposals that were executed on top of it.
     /// [`StateMachine::refuse`] is called next.
     fn void(&mut self, proposal: &Self::Proposal);
     /// Reports to the recipient of a proposal that the proposal was refused.
-    fn refuse(&mut self, proposal: Self::Proposal, why: Refused);
+    fn refuse(&mut self, proposal: Self::Proposal, why: RequestRefusal);
     /// Applies a committed command for which this server has no proposal. Returns false if a session blocks
     /// that, and the replica then retries later.
-    fn apply(&mut self, command: &Bytes) -> Result<bool, Fault>;
+    fn apply(&mut self, command: &Bytes) -> Result<bool, ReplicaFault>;
     /// Reports the result of a read, a configuration change or a leadership transfer.
-    fn answer(&mut self, reply_to: Self::ReplyTo, result: Result<(), Refusal>);
+    fn answer(&mut self, reply_to: Self::ReplyTo, result: Result<(), RaftRefusal>);
     /// Reports the success of a [`ReplicaRequest::ReadLease`]: the read is confirmed, and no other server or
     /// process will commit anything for the given number of milliseconds. The default only confirms the read,
     /// which is enough for a state machine that grants no leases.
@@ -100,7 +101,7 @@ pub trait StateMachine {
     }
     /// Replaces the state by `snapshot`. Returns false if a session blocks that, and the replica then retries
     /// later.
-    fn restore(&mut self, snapshot: &Self::Snapshot) -> Result<bool, Fault>;
+    fn restore(&mut self, snapshot: &Self::Snapshot) -> Result<bool, ReplicaFault>;
 
     /// Called when this server has become the leader.
     fn begin_leading(&mut self);
@@ -129,8 +130,8 @@ pub trait StateMachine {
 
 /// The replica's access to the disk, to the other servers and to the queue of requests.
 ///
-/// No method may block. The result of a longer operation arrives later as an [`Event`]. Each disk request has
-/// a sequence number `seq`, with which the store reports that the request is durable.
+/// No method may block. The result of a longer operation arrives later as an [`ReplicaEvent`]. Each disk
+/// request has a sequence number `seq`, with which the store reports that the request is durable.
 pub trait Ports<M: StateMachine> {
     /// A message that waits until a disk request is durable, together with its connection.
     type Held;
@@ -138,7 +139,7 @@ pub trait Ports<M: StateMachine> {
     type Spooled;
 
     /// Whether the backlog of disk requests is within its limit. If not, messages and session requests must
-    /// wait; see [`Awaited`].
+    /// wait; see [`AcceptedEvents`].
     fn disk_has_room(&self) -> bool;
     /// Writes the term and the vote durably.
     fn persist_vote(&mut self, term: Term, voted_for: Option<ServerId>, seq: Seq);
@@ -149,10 +150,10 @@ pub trait Ports<M: StateMachine> {
     fn append(&mut self, first_index: Index, entries: Vec<Entry>, seq: Seq);
     /// Removes the entry `from` and all later entries from the log on disk.
     fn truncate(&mut self, from: Index, seq: Seq);
-    /// Makes the store accept appends again after it has reported [`store::Event::Full`].
+    /// Makes the store accept appends again after it has reported [`store::StoreEvent::Full`].
     fn resume_appends(&mut self);
     /// Reads the entries `first` to `last` from the disk, for the server `to`. The result arrives as
-    /// [`Event::EntriesRead`].
+    /// [`ReplicaEvent::EntriesRead`].
     fn read_entries(&mut self, to: ServerId, first: Index, last: Index);
     /// Reads entries like [`Ports::read_entries`], but for this server, `own`, to apply. The result therefore
     /// need not fit into one message.
@@ -173,22 +174,23 @@ pub trait Ports<M: StateMachine> {
     /// has been removed.
     fn send_again(&mut self, message: Self::Held);
 
-    /// Writes a snapshot of this server's state to disk. The result arrives as [`Event::Disk`].
+    /// Writes a snapshot of this server's state to disk. The result arrives as [`ReplicaEvent::Disk`].
     fn store_snapshot(&mut self, point: SnapshotPoint, content: M::Snapshot);
     /// Opens the stored snapshot at `index`, in order to send it to a follower. The result arrives as
-    /// [`Event::SnapshotOpened`].
+    /// [`ReplicaEvent::SnapshotOpened`].
     fn open_snapshot(&mut self, to: ServerId, address: String, term: Term, index: Index);
-    /// Sends a whole snapshot. The result arrives as [`Event::SnapshotSent`].
+    /// Sends a whole snapshot. The result arrives as [`ReplicaEvent::SnapshotSent`].
     fn send_snapshot(&mut self, to: ServerId, address: &str, message: InstallSnapshot);
     /// Offers a state for a catch-up by difference, which transfers only the differing pages. The message
-    /// itself has no data. The result arrives as [`Event::SnapshotSent`]. This method is called only if the
-    /// Raft core was created [with differences](crate::raft::Raft::with_differences).
+    /// itself has no data. The result arrives as [`ReplicaEvent::SnapshotSent`]. This method is called only
+    /// if the Raft core was created [with differences](crate::raft::Raft::with_differences).
     fn send_difference(&mut self, _: ServerId, _address: &str, _: InstallSnapshot, _: M::Snapshot) {
         unreachable!("the owner of these ports has not turned differences on");
     }
-    /// Loads a snapshot that was received from the leader. The result arrives as [`Event::SnapshotRead`].
-    fn read_snapshot(&mut self, point: SnapshotPoint, data: SnapshotData) -> Result<(), Fault>;
-    /// Replaces the log on disk by a snapshot from the leader. The result arrives as [`Event::Disk`].
+    /// Loads a snapshot that was received from the leader. The result arrives as
+    /// [`ReplicaEvent::SnapshotRead`].
+    fn read_snapshot(&mut self, point: SnapshotPoint, data: SnapshotData) -> Result<(), ReplicaFault>;
+    /// Replaces the log on disk by a snapshot from the leader. The result arrives as [`ReplicaEvent::Disk`].
     fn install_snapshot(&mut self, point: SnapshotPoint, content: Self::Spooled);
 
     /// Takes the next session request from the queue without waiting, so that the replica can batch it with
@@ -213,7 +215,7 @@ pub enum ReplicaRequest<M: StateMachine> {
 
 /// Administrative request that the leader carries out.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum OrderKind {
+pub enum AdminAction {
     /// Changes the configuration.
     Change(MembershipChange),
     /// Transfers the leadership to the given server. With `None`, the Raft core chooses the server.
@@ -221,18 +223,18 @@ pub enum OrderKind {
 }
 
 /// Event that a replica handles.
-pub enum Event<M: StateMachine, S> {
-    /// The deadline in [`Awaited`] has passed.
+pub enum ReplicaEvent<M: StateMachine, S> {
+    /// The deadline in [`AcceptedEvents`] has passed.
     Deadline,
     /// The replica should retry what it could not do before: apply an entry or a snapshot that a session has
     /// blocked, read committed entries from the disk, or commit entries that read leases hold back.
     Retry,
     /// The store reports the result of a request, or a change of the disk's state.
-    Disk(store::Event),
+    Disk(store::StoreEvent),
     /// A message has arrived from another server.
     Received {
         /// Id and address of the sender.
-        from: Peer,
+        from: PeerIdentity,
         /// The decoded message.
         message: Message,
     },
@@ -250,7 +252,7 @@ pub enum Event<M: StateMachine, S> {
     /// The cluster probably has no leader, so an election need not wait for the election timeout. That is the
     /// case if the servers have just bootstrapped the cluster, if they have found each other after address
     /// changes, or if this server has just started.
-    Founded,
+    CampaignEarly,
     /// Another cluster counts this bootstrap node as a member, so the node should rejoin that cluster.
     ClaimedByOtherCluster,
     /// Messages to a server may have been lost, because its connection failed or its queue was full.
@@ -295,7 +297,7 @@ pub enum Event<M: StateMachine, S> {
     /// A session sends a proposal or a read.
     Request(ReplicaRequest<M>),
     /// A configuration change or a leadership transfer is requested. The second field receives the result.
-    Order(OrderKind, M::ReplyTo),
+    Admin(AdminAction, M::ReplyTo),
 }
 
 /// Result of [`Ports::open_snapshot`].
@@ -325,10 +327,10 @@ pub struct SnapshotRead<M: StateMachine, S> {
 /// The events that a replica currently accepts. The caller must get a fresh value from [`Replica::awaits`]
 /// before each wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Awaited {
-    /// Time at which the caller must pass [`Event::Deadline`].
+pub struct AcceptedEvents {
+    /// Time at which the caller must pass [`ReplicaEvent::Deadline`].
     pub deadline: Option<Time>,
-    /// Whether the caller must pass [`Event::Retry`] after a short delay.
+    /// Whether the caller must pass [`ReplicaEvent::Retry`] after a short delay.
     pub retry: bool,
     /// Whether messages from other servers are accepted. While the disk has a backlog, messages stay in their
     /// connections, which applies backpressure to the senders.
@@ -341,9 +343,9 @@ pub struct Awaited {
 
 /// Counter that generates the tokens by which the Raft core identifies requests.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Tokens(u64);
+pub(super) struct TokenCounter(u64);
 
-impl Tokens {
+impl TokenCounter {
     pub(super) fn next(&mut self) -> Token {
         self.0 += 1;
         Token(self.0)

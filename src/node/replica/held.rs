@@ -17,7 +17,7 @@
 
 use crate::lock_order::{HELD_MESSAGES, Ordered};
 use crate::raft::Seq;
-use crate::store::Event;
+use crate::store::StoreEvent;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 
@@ -76,14 +76,14 @@ impl<M: Clone> Clone for HeldMessages<M> {
 impl<M> HeldMessages<M> {
     /// Handles an event of the store on the disk thread, and sends the messages that the event releases.
     /// Returns whether the event must be passed to the Raft thread, which wakes that thread.
-    pub fn report(&self, event: &Event, send: impl FnMut(M) -> Option<M>) -> bool {
+    pub fn report(&self, event: &StoreEvent, send: impl FnMut(M) -> Option<M>) -> bool {
         let mut state = self.0.lock();
         match event {
-            Event::Persisted { seq } if !state.in_doubt => {
+            StoreEvent::Persisted { seq } if !state.in_doubt => {
                 state.release(*seq, send);
                 !state.is_quiet || !state.undelivered.is_empty()
             }
-            Event::Full { .. } => {
+            StoreEvent::Full { .. } => {
                 state.in_doubt = true;
                 true
             }
@@ -177,12 +177,12 @@ mod tests {
         (held, left)
     }
 
-    fn persisted(seq: u64) -> Event {
-        Event::Persisted { seq: Seq(seq) }
+    fn persisted(seq: u64) -> StoreEvent {
+        StoreEvent::Persisted { seq: Seq(seq) }
     }
 
-    fn full(seq: u64) -> Event {
-        Event::Full { seq: Seq(seq), stored: Index(0), error: Error::NoSpace(String::new()) }
+    fn full(seq: u64) -> StoreEvent {
+        StoreEvent::Full { seq: Seq(seq), stored: Index(0), error: Error::NoSpace(String::new()) }
     }
 
     #[test]

@@ -6,7 +6,7 @@
 //! carries out the outputs, applies committed entries to a [`StateMachine`], and reports the applied index
 //! back to the core.
 //!
-//! A replica has no clock, threads, files or sockets. Its own caller passes in one [`Event`] at a time
+//! A replica has no clock, threads, files or sockets. Its own caller passes in one [`ReplicaEvent`] at a time
 //! together with the current time, and provides all I/O through the trait [`Ports`]. So a real node and our
 //! deterministic test simulators run the same code.
 //!
@@ -25,7 +25,8 @@
 //!   backlog or a leadership transfer is in progress, the replica leaves new requests in their queue.
 //! * **A received snapshot replaces the data** only once the snapshot is on disk and no open transaction
 //!   holds a lock that prevents the replacement.
-//! * **A fatal error is final.** After a [`Fault`], all events return the same fault and have no effect.
+//! * **A fatal error is final.** After a [`ReplicaFault`], all events return the same fault and have no
+//!   effect.
 //!
 //! # Submodules
 //!
@@ -44,7 +45,8 @@ mod proposals;
 mod read_back;
 
 pub use contract::{
-    Awaited, Event, Fault, OrderKind, Ports, ReplicaRequest, SnapshotOpened, SnapshotRead, StateMachine,
+    AcceptedEvents, AdminAction, Ports, ReplicaEvent, ReplicaFault, ReplicaRequest, SnapshotOpened,
+    SnapshotRead, StateMachine,
 };
 pub use held::{DiskReports, HeldMessages};
 #[doc(hidden)]
@@ -54,13 +56,13 @@ pub use proposals::refused;
 use crate::config::APPEND_BYTES_MAX;
 use crate::raft::message::InstallSnapshot;
 use crate::raft::{
-    EntryKind, Gap, Index, Input, Message, Output, Outputs, Peer, Raft, Seq, ServerState, SnapshotData,
-    SnapshotPoint, Start, Term, Time, Token,
+    EntryKind, Index, Input, LogGap, Message, Output, Outputs, PeerIdentity, Raft, Seq, ServerState,
+    SnapshotData, SnapshotPoint, Start, Term, Time, Token,
 };
 use crate::store;
-use contract::Tokens;
+use contract::TokenCounter;
 use proposals::Proposals;
-use read_back::ReadBack;
+use read_back::ApplyReadBack;
 use std::collections::BTreeMap;
 
 /// The Raft core of one server together with its state machine. See the [module documentation](self).
@@ -79,16 +81,16 @@ pub struct Replica<M: StateMachine> {
     /// Whether a session blocks the application of the next entry or of a snapshot, so that the replica must
     /// retry later.
     is_blocked: bool,
-    read_back: ReadBack,
+    read_back: ApplyReadBack,
     proposals: Proposals<M::Proposal>,
-    tokens: Tokens,
+    tokens: TokenCounter,
     /// Recipients of the results of pending reads, configuration changes and leadership transfers. The
     /// recipients for proposals are in `proposals`.
     waiting: BTreeMap<Token, M::ReplyTo>,
     /// Whether the state machine was last told that a leadership transfer is in progress.
     is_transferring: bool,
     installing: Option<Installing<M::Snapshot>>,
-    fault: Option<Fault>,
+    fault: Option<ReplicaFault>,
     defect: Option<planted::ReplicaDefect>,
 }
 
@@ -113,9 +115,9 @@ impl<M: StateMachine> Replica<M> {
             committed: Index(0),
             reported: Index(0),
             is_blocked: false,
-            read_back: ReadBack::default(),
+            read_back: ApplyReadBack::default(),
             proposals: Proposals::default(),
-            tokens: Tokens::default(),
+            tokens: TokenCounter::default(),
             waiting: BTreeMap::new(),
             is_transferring: false,
             installing: None,
@@ -165,11 +167,11 @@ impl<M: StateMachine> Replica<M> {
 
     /// Returns which kinds of event the caller should wait for next. `disk_has_room` is the result of
     /// [`Ports::disk_has_room`].
-    pub fn awaits(&self, disk_has_room: bool) -> Awaited {
+    pub fn awaits(&self, disk_has_room: bool) -> AcceptedEvents {
         let messages = disk_has_room || self.has(ReplicaDefect::DiskQueueGrows);
         let is_transferring =
             self.core.is_transferring() && !self.has(ReplicaDefect::TransferRefusesRequests);
-        Awaited {
+        AcceptedEvents {
             deadline: self.core.deadline(),
             retry: self.is_blocked || self.read_back.must_retry() || self.core.delayed_commit().is_some(),
             messages,
@@ -186,11 +188,11 @@ impl<M: StateMachine> Replica<M> {
         now: Time,
         start: Start,
         snapshot: Option<M::Snapshot>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), ReplicaFault> {
         if let Some(SnapshotPoint { index, .. }) = start.snapshot {
-            let snapshot = snapshot.ok_or_else(|| Fault("snapshot without content".into()))?;
+            let snapshot = snapshot.ok_or_else(|| ReplicaFault("snapshot without content".into()))?;
             if !self.restore(index, &snapshot)? {
-                return Err(Fault(format!("restore snapshot {index}: a database is in use")));
+                return Err(ReplicaFault(format!("restore snapshot {index}: a database is in use")));
             }
             self.reported = index;
         }
@@ -203,8 +205,8 @@ impl<M: StateMachine> Replica<M> {
         &mut self,
         ports: &mut P,
         now: Time,
-        event: Event<M, P::Spooled>,
-    ) -> Result<(), Fault> {
+        event: ReplicaEvent<M, P::Spooled>,
+    ) -> Result<(), ReplicaFault> {
         if let Some(fault) = &self.fault {
             return Err(fault.clone());
         }
@@ -224,37 +226,41 @@ impl<M: StateMachine> Replica<M> {
         &mut self,
         ports: &mut P,
         now: Time,
-        event: Event<M, P::Spooled>,
-    ) -> Result<(), Fault> {
+        event: ReplicaEvent<M, P::Spooled>,
+    ) -> Result<(), ReplicaFault> {
         let input = match event {
-            Event::Deadline => Input::Tick,
-            Event::Retry => return self.settle(ports, now),
-            Event::Disk(event) => return self.on_disk_event(ports, now, event),
-            Event::Received { from, message } => return self.on_message(ports, now, from, message),
-            Event::Contact { id } => Input::Contact { id },
-            Event::ConnectionLost { leader } => Input::ConnectionLost { leader },
-            Event::Founded => Input::Founded,
-            Event::ClaimedByOtherCluster => Input::ClaimedByOtherCluster,
-            Event::Unreachable { id } => Input::PeerUnreachable { id },
-            Event::SnapshotSent { to, ok } => Input::SnapshotSent { to, ok },
-            Event::SnapshotDamaged => Input::RetrySnapshot,
-            Event::Committed { index, term } => Input::Committed { index, term },
-            Event::LogFollowed { after } => Input::LogFollowed { after },
-            Event::SnapshotOpened(opened) => return self.on_snapshot_opened(ports, now, opened),
-            Event::SnapshotRead(read) => return self.on_snapshot_read(ports, now, read),
-            Event::EntriesRead { to, entries } if to == self.core.id() => {
+            ReplicaEvent::Deadline => Input::Tick,
+            ReplicaEvent::Retry => return self.finish_event(ports, now),
+            ReplicaEvent::Disk(event) => return self.on_disk_event(ports, now, event),
+            ReplicaEvent::Received { from, message } => return self.on_message(ports, now, from, message),
+            ReplicaEvent::Contact { id } => Input::Contact { id },
+            ReplicaEvent::ConnectionLost { leader } => Input::ConnectionLost { leader },
+            ReplicaEvent::CampaignEarly => Input::CampaignEarly,
+            ReplicaEvent::ClaimedByOtherCluster => Input::ClaimedByOtherCluster,
+            ReplicaEvent::Unreachable { id } => Input::PeerUnreachable { id },
+            ReplicaEvent::SnapshotSent { to, ok } => Input::SnapshotSent { to, ok },
+            ReplicaEvent::SnapshotDamaged => Input::RetrySnapshot,
+            ReplicaEvent::Committed { index, term } => Input::Committed { index, term },
+            ReplicaEvent::LogFollowed { after } => Input::LogFollowed { after },
+            ReplicaEvent::SnapshotOpened(opened) => return self.on_snapshot_opened(ports, now, opened),
+            ReplicaEvent::SnapshotRead(read) => return self.on_snapshot_read(ports, now, read),
+            ReplicaEvent::EntriesRead { to, entries } if to == self.core.id() => {
                 return self.on_own_entries_read(ports, now, entries);
             }
-            Event::EntriesRead { to, entries } => Input::EntriesRead { to, entries },
-            Event::Request(ReplicaRequest::Propose(proposal)) => return self.propose(ports, now, proposal),
-            Event::Request(ReplicaRequest::Read(reply_to)) => Input::Read { token: self.register(reply_to) },
-            Event::Request(ReplicaRequest::ReadLease(reply_to)) => {
+            ReplicaEvent::EntriesRead { to, entries } => Input::EntriesRead { to, entries },
+            ReplicaEvent::Request(ReplicaRequest::Propose(proposal)) => {
+                return self.propose(ports, now, proposal);
+            }
+            ReplicaEvent::Request(ReplicaRequest::Read(reply_to)) => {
+                Input::Read { token: self.register(reply_to) }
+            }
+            ReplicaEvent::Request(ReplicaRequest::ReadLease(reply_to)) => {
                 Input::ReadLease { token: self.register(reply_to) }
             }
-            Event::Order(OrderKind::Change(change), reply_to) => {
+            ReplicaEvent::Admin(AdminAction::Change(change), reply_to) => {
                 Input::Change { token: self.register(reply_to), change }
             }
-            Event::Order(OrderKind::Transfer(to), reply_to) => {
+            ReplicaEvent::Admin(AdminAction::Transfer(to), reply_to) => {
                 Input::Transfer { token: self.register(reply_to), to }
             }
         };
@@ -267,15 +273,15 @@ impl<M: StateMachine> Replica<M> {
         &mut self,
         ports: &mut impl Ports<M>,
         now: Time,
-        from: Peer,
+        from: PeerIdentity,
         message: Message,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), ReplicaFault> {
         let id = from.id;
         self.step(ports, now, Input::Receive { from, message })?;
         let by_difference = match self.core.gap(id) {
             None => return Ok(()),
-            Some(Gap::BeyondLog) => true,
-            Some(Gap::InLog { after, log_bytes }) => self.machine.is_difference_cheaper(after, log_bytes),
+            Some(LogGap::BeyondLog) => true,
+            Some(LogGap::InLog { after, log_bytes }) => self.machine.is_difference_cheaper(after, log_bytes),
         };
         self.step(ports, now, Input::CloseGap { id, by_difference })
     }
@@ -284,61 +290,61 @@ impl<M: StateMachine> Replica<M> {
         &mut self,
         ports: &mut P,
         now: Time,
-        event: store::Event,
-    ) -> Result<(), Fault> {
+        event: store::StoreEvent,
+    ) -> Result<(), ReplicaFault> {
         let input = match event {
-            store::Event::Persisted { seq } => {
+            store::StoreEvent::Persisted { seq } => {
                 // `handle_durable` may already have handled this write.
                 let is_new = ports.held().release(seq, |message| ports.send_held(message));
                 if is_new {
                     self.persisted(ports, now, seq)?;
                 }
-                return self.settle(ports, now);
+                return self.finish_event(ports, now);
             }
-            store::Event::Failed { seq, error } => {
+            store::StoreEvent::Failed { seq, error } => {
                 // After a failed write or sync, the state of the disk is unknown, so the node must halt. An
                 // error from the Raft core is ignored: it only means that no write was pending, for example
                 // if the failure came from closing a full segment.
                 let _ = self.step(ports, now, Input::DiskFailed { seq });
-                return Err(Fault(format!("writing the log failed: {error}")));
+                return Err(ReplicaFault(format!("writing the log failed: {error}")));
             }
-            store::Event::Full { seq, stored, .. } => {
+            store::StoreEvent::Full { seq, stored, .. } => {
                 ports.held().drop_from(self.first_lost(seq));
                 // The disk thread drops all appends until this call. The call must precede `DiskFull`,
                 // because the appends that the Raft core requests after that input must be carried out.
                 ports.resume_appends();
                 Input::DiskFull { seq, stored }
             }
-            store::Event::SpaceLow { error } => {
+            store::StoreEvent::SpaceLow { error } => {
                 tracing::warn!(%error, "no space for more log: writes are refused, reads go on");
                 self.machine.set_space_low(true);
                 // A small snapshot may still fit on the disk, and would allow the log before it to be
                 // removed.
                 Input::Space { is_low: true }
             }
-            store::Event::SpaceBack => {
+            store::StoreEvent::SpaceBack => {
                 tracing::info!("there is space for the log again: writes go on");
                 self.machine.set_space_low(self.has(ReplicaDefect::SpaceStaysLow));
                 Input::Space { is_low: false }
             }
-            store::Event::SnapshotStored { index, size_bytes, log_bytes_due } => {
+            store::StoreEvent::SnapshotStored { index, size_bytes, log_bytes_due } => {
                 Input::SnapshotTaken { index, size_bytes, log_bytes_due }
             }
-            store::Event::SnapshotFailed { index, error } => {
+            store::StoreEvent::SnapshotFailed { index, error } => {
                 tracing::warn!(%index, %error, "snapshot failed, the log keeps growing until one succeeds");
                 Input::SnapshotFailed { index }
             }
-            store::Event::SnapshotUrgent | store::Event::SnapshotSpaceBack => Input::RetrySnapshot,
-            store::Event::SnapshotNeeded { through } => Input::RenewSnapshot { through },
-            store::Event::Replaced { through } => Input::LogRemoved { through },
-            store::Event::Damaged { .. } | store::Event::Scrubbed => return Ok(()),
-            store::Event::SnapshotInstalled { index } => {
+            store::StoreEvent::SnapshotUrgent | store::StoreEvent::SnapshotSpaceBack => Input::RetrySnapshot,
+            store::StoreEvent::SnapshotNeeded { through } => Input::RenewSnapshot { through },
+            store::StoreEvent::Replaced { through } => Input::LogRemoved { through },
+            store::StoreEvent::Damaged { .. } | store::StoreEvent::Scrubbed => return Ok(()),
+            store::StoreEvent::SnapshotInstalled { index } => {
                 if let Some(installing) = self.installing.as_mut().filter(|i| i.index == index) {
                     installing.is_stored = true;
                 }
-                return self.settle(ports, now);
+                return self.finish_event(ports, now);
             }
-            store::Event::SnapshotInstallFailed { index, error } => {
+            store::StoreEvent::SnapshotInstallFailed { index, error } => {
                 tracing::warn!(%index, %error, "the leader's snapshot could not be stored");
                 self.installing = None;
                 Input::SnapshotInstalled { index, ok: false }
@@ -358,7 +364,12 @@ impl<M: StateMachine> Replica<M> {
     /// Proposes `first` together with the proposals that follow it in the queue, up to [`APPEND_BYTES_MAX`]
     /// or up to the next read. The commands of such a batch share one disk write and one message to each
     /// follower.
-    fn propose<P: Ports<M>>(&mut self, ports: &mut P, now: Time, first: M::Proposal) -> Result<(), Fault> {
+    fn propose<P: Ports<M>>(
+        &mut self,
+        ports: &mut P,
+        now: Time,
+        first: M::Proposal,
+    ) -> Result<(), ReplicaFault> {
         let mut size = M::command(&first).len();
         let mut read = None;
         self.proposals.gather(first, &mut self.machine);
@@ -380,11 +391,11 @@ impl<M: StateMachine> Replica<M> {
             if self.core.held_from().is_none_or(|held| held > first) {
                 self.hold_commits(ports, now, first, Index(0))?;
             }
-            self.settle(ports, now)?;
+            self.finish_event(ports, now)?;
             self.proposals.refuse_rest(&mut self.machine);
         }
         match read {
-            Some(read) => self.handle_event(ports, now, Event::Request(read)),
+            Some(read) => self.handle_event(ports, now, ReplicaEvent::Request(read)),
             None => Ok(()),
         }
     }
@@ -398,7 +409,7 @@ impl<M: StateMachine> Replica<M> {
         now: Time,
         first: Index,
         stored: Index,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), ReplicaFault> {
         let from = self.proposals.first_held(first, stored, &self.machine);
         if from == self.core.held_from() {
             return Ok(());
@@ -406,25 +417,25 @@ impl<M: StateMachine> Replica<M> {
         self.step_once(ports, now, Input::HoldCommits { from })
     }
 
-    /// Passes an input to the Raft core, carries out the outputs, and then calls [`Replica::settle`].
-    fn step(&mut self, ports: &mut impl Ports<M>, now: Time, input: Input) -> Result<(), Fault> {
+    /// Passes an input to the Raft core, carries out the outputs, and then calls [`Replica::finish_event`].
+    fn step(&mut self, ports: &mut impl Ports<M>, now: Time, input: Input) -> Result<(), ReplicaFault> {
         self.step_once(ports, now, input)?;
-        self.settle(ports, now)
+        self.finish_event(ports, now)
     }
 
     /// Passes an input to the Raft core and carries out the outputs.
-    fn step_once(&mut self, ports: &mut impl Ports<M>, now: Time, input: Input) -> Result<(), Fault> {
+    fn step_once(&mut self, ports: &mut impl Ports<M>, now: Time, input: Input) -> Result<(), ReplicaFault> {
         let outputs = self.step_core(now, input)?;
         self.carry_out_all(ports, outputs)
     }
 
-    fn step_core(&mut self, now: Time, input: Input) -> Result<Outputs, Fault> {
+    fn step_core(&mut self, now: Time, input: Input) -> Result<Outputs, ReplicaFault> {
         let mut outputs = Outputs::new();
-        self.core.step(now, input, &mut outputs).map_err(|e| Fault(e.to_string()))?;
+        self.core.step(now, input, &mut outputs).map_err(|e| ReplicaFault(e.to_string()))?;
         Ok(outputs)
     }
 
-    fn carry_out_all(&mut self, ports: &mut impl Ports<M>, outputs: Outputs) -> Result<(), Fault> {
+    fn carry_out_all(&mut self, ports: &mut impl Ports<M>, outputs: Outputs) -> Result<(), ReplicaFault> {
         for output in outputs {
             self.carry_out(ports, output)?;
         }
@@ -434,7 +445,7 @@ impl<M: StateMachine> Replica<M> {
     /// Completes the handling of an event. Restores a snapshot whose installation has finished, applies
     /// committed entries and reports them to the Raft core, and passes the current leadership state to the
     /// state machine.
-    fn settle(&mut self, ports: &mut impl Ports<M>, now: Time) -> Result<(), Fault> {
+    fn finish_event(&mut self, ports: &mut impl Ports<M>, now: Time) -> Result<(), ReplicaFault> {
         self.is_blocked &= self.has(ReplicaDefect::BlockedForEver);
         self.restore_installed(ports, now)?;
         loop {
@@ -464,7 +475,7 @@ impl<M: StateMachine> Replica<M> {
             self.machine.set_transferring(self.is_transferring);
         }
         match self.machine.fault() {
-            Some(fault) => Err(Fault(fault)),
+            Some(fault) => Err(ReplicaFault(fault)),
             None => Ok(()),
         }
     }
@@ -473,7 +484,7 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// The Raft core requests snapshots at the applied index that it knows, so it must know the current index
     /// before its next input.
-    fn report_applied(&mut self, ports: &mut impl Ports<M>, now: Time) -> Result<bool, Fault> {
+    fn report_applied(&mut self, ports: &mut impl Ports<M>, now: Time) -> Result<bool, ReplicaFault> {
         let is_new = self.reported != self.applied_to_report();
         if is_new {
             self.reported = self.applied_to_report();
@@ -490,7 +501,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Handles the disk writes that have become durable without waking the Raft thread.
-    fn handle_durable(&mut self, ports: &mut impl Ports<M>, now: Time) -> Result<(), Fault> {
+    fn handle_durable(&mut self, ports: &mut impl Ports<M>, now: Time) -> Result<(), ReplicaFault> {
         let DiskReports { durable, undelivered } = self.reports(ports.held().take_reports());
         for message in undelivered {
             ports.send_again(message);
@@ -506,7 +517,7 @@ impl<M: StateMachine> Replica<M> {
     /// The Raft thread is woken for a durable write only if the Raft core was waiting for the disk. In all
     /// other cases this call may come late, so the core must not produce an urgent output. The assertion
     /// checks that.
-    fn persisted(&mut self, ports: &mut impl Ports<M>, now: Time, seq: Seq) -> Result<(), Fault> {
+    fn persisted(&mut self, ports: &mut impl Ports<M>, now: Time, seq: Seq) -> Result<(), ReplicaFault> {
         let is_awaited = self.core.awaits_disk();
         let outputs = self.step_core(now, Input::Persisted { seq })?;
         let can_wait = |output: &Output| matches!(output, Output::TakeSnapshot { .. });
@@ -521,7 +532,7 @@ impl<M: StateMachine> Replica<M> {
         Ok(())
     }
 
-    fn carry_out(&mut self, ports: &mut impl Ports<M>, output: Output) -> Result<(), Fault> {
+    fn carry_out(&mut self, ports: &mut impl Ports<M>, output: Output) -> Result<(), ReplicaFault> {
         if matches!(output, Output::RoleChanged { state: ServerState::Leader, .. }) {
             // This must precede `observe`, which publishes the new leader. A client that learns of this
             // leader sends its request at once.
@@ -599,7 +610,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Applies committed entries in log order, until an entry must first be read from the disk or is blocked
     /// by a session. A command that was executed on this server is only published.
-    fn apply_committed(&mut self) -> Result<(), Fault> {
+    fn apply_committed(&mut self) -> Result<(), ReplicaFault> {
         while self.applied < self.committed && !self.is_blocked && self.installing.is_none() {
             let index = self.applied.next();
             let Some(entry) = self.core.entry(index).or_else(|| self.read_back.get(index)) else {
@@ -609,7 +620,7 @@ impl<M: StateMachine> Replica<M> {
                 }
                 break;
             };
-            let at = |Fault(fault)| Fault(format!("apply entry {index}: {fault}"));
+            let at = |ReplicaFault(fault)| ReplicaFault(format!("apply entry {index}: {fault}"));
             self.machine.set_index(index);
             if let Some(own) = self.proposals.take_own(index, entry) {
                 self.machine.publish(own).map_err(at)?;
@@ -628,10 +639,12 @@ impl<M: StateMachine> Replica<M> {
 
     /// Replaces the state machine's content by `snapshot`, which ends at `index`. Returns false if a session
     /// blocks that.
-    fn restore(&mut self, index: Index, snapshot: &M::Snapshot) -> Result<bool, Fault> {
+    fn restore(&mut self, index: Index, snapshot: &M::Snapshot) -> Result<bool, ReplicaFault> {
         self.machine.set_index(index);
         let restored = self.machine.restore(snapshot);
-        if restored.map_err(|Fault(fault)| Fault(format!("restore snapshot {index}: {fault}")))? {
+        if restored
+            .map_err(|ReplicaFault(fault)| ReplicaFault(format!("restore snapshot {index}: {fault}")))?
+        {
             self.applied = index;
             self.committed = index.max(self.committed);
             self.read_back.forget_through(index);
@@ -647,7 +660,7 @@ impl<M: StateMachine> Replica<M> {
         ports: &mut impl Ports<M>,
         now: Time,
         opened: SnapshotOpened,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), ReplicaFault> {
         let SnapshotOpened { to, address, term, index, found } = opened;
         match found {
             Ok((point, data)) => {
@@ -670,7 +683,7 @@ impl<M: StateMachine> Replica<M> {
         ports: &mut P,
         now: Time,
         read: SnapshotRead<M, P::Spooled>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), ReplicaFault> {
         let SnapshotRead { point, content, snapshot } = read;
         let index = point.index;
         match (snapshot, &mut self.installing) {
@@ -690,7 +703,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Restores the state machine from the leader's snapshot, once that snapshot is installed on disk. If a
     /// session blocks the restore, a later call retries it.
-    fn restore_installed(&mut self, ports: &mut impl Ports<M>, now: Time) -> Result<(), Fault> {
+    fn restore_installed(&mut self, ports: &mut impl Ports<M>, now: Time) -> Result<(), ReplicaFault> {
         let ready = {
             let needs_disk = !self.has(ReplicaDefect::RestoredBeforeStored);
             self.installing.take_if(|i| (i.is_stored || !needs_disk) && i.snapshot.is_some())

@@ -2,19 +2,19 @@
 
 use super::*;
 use crate::config::{APPLY_READ_ATTEMPTS_MAX, APPLY_READ_RETRY_MS};
-use crate::db::Refused;
+use crate::db::RequestRefusal;
 use crate::node::testing::core_options;
 use crate::raft::message::{AppendEntries, Message};
 use crate::raft::{
-    Configuration, Entry, Options, Peer, Refusal, Role, Server, ServerId, SnapshotData, Stamp, StoredLog,
-    Term,
+    Configuration, ConfiguredServer, Entry, PeerIdentity, RaftOptions, RaftRefusal, RaftRole, ServerId,
+    SnapshotData, Stamp, StoredLog, Term,
 };
 use bytes::Bytes;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 
 /// Number of a proposal, read or order, and its result.
-type Answer = (u64, Result<(), Refused>);
+type Answer = (u64, Result<(), RequestRefusal>);
 
 /// State machine whose commands and proposals are numbers. Proposal 13 is void.
 #[derive(Default)]
@@ -40,7 +40,7 @@ impl StateMachine for List {
         *proposal == 13
     }
 
-    fn publish(&mut self, proposal: u64) -> Result<(), Fault> {
+    fn publish(&mut self, proposal: u64) -> Result<(), ReplicaFault> {
         self.values.push(proposal);
         self.answers.push((proposal, Ok(())));
         Ok(())
@@ -48,18 +48,18 @@ impl StateMachine for List {
 
     fn void(&mut self, _: &u64) {}
 
-    fn refuse(&mut self, proposal: u64, why: Refused) {
+    fn refuse(&mut self, proposal: u64, why: RequestRefusal) {
         self.answers.push((proposal, Err(why)));
     }
 
-    fn apply(&mut self, command: &Bytes) -> Result<bool, Fault> {
+    fn apply(&mut self, command: &Bytes) -> Result<bool, ReplicaFault> {
         if !self.is_busy {
             self.values.push(u64::from_le_bytes(command[..].try_into().expect("eight bytes")));
         }
         Ok(!self.is_busy)
     }
 
-    fn answer(&mut self, reply_to: u64, result: Result<(), Refusal>) {
+    fn answer(&mut self, reply_to: u64, result: Result<(), RaftRefusal>) {
         self.answers.push((reply_to, result.map_err(refused)));
     }
 
@@ -67,7 +67,7 @@ impl StateMachine for List {
         self.values.clone()
     }
 
-    fn restore(&mut self, snapshot: &Vec<u64>) -> Result<bool, Fault> {
+    fn restore(&mut self, snapshot: &Vec<u64>) -> Result<bool, ReplicaFault> {
         if !self.is_busy {
             self.values.clone_from(snapshot);
         }
@@ -80,7 +80,7 @@ impl StateMachine for List {
 
     fn end_leading(&mut self, unfinished: impl Iterator<Item = u64>) {
         self.leads = false;
-        self.answers.extend(unfinished.map(|proposal| (proposal, Err(Refused::LeadershipLost))));
+        self.answers.extend(unfinished.map(|proposal| (proposal, Err(RequestRefusal::LeadershipLost))));
     }
 
     fn set_ready(&mut self, is_ready: bool, _: Option<Time>) {
@@ -192,7 +192,7 @@ impl Ports<List> for Recorder {
         self.asked.push(Asked::Send(to, Message::InstallSnapshot(message)));
     }
 
-    fn read_snapshot(&mut self, point: SnapshotPoint, _: SnapshotData) -> Result<(), Fault> {
+    fn read_snapshot(&mut self, point: SnapshotPoint, _: SnapshotData) -> Result<(), ReplicaFault> {
         self.asked.push(Asked::Read(point));
         Ok(())
     }
@@ -224,7 +224,7 @@ impl Scene {
 
     fn with_log(log: StoredLog) -> Scene {
         // Snapshots are taken on demand only, and from the third entry on.
-        let options = Options {
+        let options = RaftOptions {
             address: "s1".into(),
             log_memory_bytes: 1 << 20,
             snapshot_threshold: 3,
@@ -241,7 +241,7 @@ impl Scene {
             has_amnesia: false,
             has_losses: false,
             has_lease_mark: false,
-            recollection: Default::default(),
+            recorded_commits: Default::default(),
         };
         let mut scene = Scene {
             replica: Replica::new(Raft::new(options, 1), List::default()),
@@ -251,16 +251,16 @@ impl Scene {
         scene
     }
 
-    fn handle(&mut self, event: Event<List, ()>) {
+    fn handle(&mut self, event: ReplicaEvent<List, ()>) {
         self.replica.handle(&mut self.ports, Time(0), event).expect("no fault");
     }
 
     /// Reports an event like the disk thread. Returns whether the Raft thread is woken for it.
-    fn disk_reports(&mut self, event: store::Event) -> bool {
+    fn disk_reports(&mut self, event: store::StoreEvent) -> bool {
         let ports = &self.ports;
         let is_woken = ports.held.report(&event, |message| ports.send_held(message));
         if is_woken {
-            self.handle(Event::Disk(event));
+            self.handle(ReplicaEvent::Disk(event));
         }
         is_woken
     }
@@ -272,7 +272,7 @@ impl Scene {
             _ => None,
         };
         if let Some(seq) = self.ports.asked.iter().filter_map(seq).max() {
-            self.disk_reports(store::Event::Persisted { seq });
+            self.disk_reports(store::StoreEvent::Persisted { seq });
         }
     }
 
@@ -288,7 +288,10 @@ impl Scene {
             entries: commands.iter().map(entry).collect(),
             stamp: Stamp(0),
         });
-        self.handle(Event::Received { from: Peer { id: ServerId(2), address: "s2".into() }, message });
+        self.handle(ReplicaEvent::Received {
+            from: PeerIdentity { id: ServerId(2), address: "s2".into() },
+            message,
+        });
     }
 
     fn answers(&mut self) -> Vec<Answer> {
@@ -318,7 +321,7 @@ fn bootstrap_entry(voters: u64) -> Entry {
 }
 
 fn configuration(voters: u64) -> Configuration {
-    let server = |id| Server { id: ServerId(id), address: format!("s{id}"), role: Role::Voter };
+    let server = |id| ConfiguredServer { id: ServerId(id), address: format!("s{id}"), role: RaftRole::Voter };
     Configuration { servers: (1..=voters).map(server).collect() }
 }
 
@@ -336,11 +339,11 @@ fn commands_that_wait_together_share_one_disk_request_and_are_answered_in_order(
         ReplicaRequest::Read(50),
     ]);
     scene.ports.requests.push_back(ReplicaRequest::Propose(9));
-    scene.handle(Event::Request(ReplicaRequest::Propose(7)));
+    scene.handle(ReplicaEvent::Request(ReplicaRequest::Propose(7)));
     let [Asked::Append(commands, _)] = &scene.ports.asked[..] else { panic!("{:?}", scene.ports.asked) };
     assert_eq!(*commands, [7, 8]);
     assert_eq!(scene.ports.requests.len(), 1, "the proposal after a read is not handled with the others");
-    assert_eq!(scene.answers(), [(13, Err(Refused::NotLeader)), (50, Ok(()))], "nothing is durable");
+    assert_eq!(scene.answers(), [(13, Err(RequestRefusal::NotLeader)), (50, Ok(()))], "nothing is durable");
     scene.disk_is_done();
     assert_eq!(scene.answers(), [(7, Ok(())), (8, Ok(()))]);
     assert_eq!(scene.replica.machine().values, [7, 8]);
@@ -353,7 +356,10 @@ fn the_disk_thread_sends_an_acknowledgement_and_the_replica_learns_of_it_later()
     assert_eq!(scene.left(), 0, "nothing is durable");
     assert!(!scene.ports.asked.iter().any(|asked| matches!(asked, Asked::Send(..))));
     let Some(Asked::Append(_, seq)) = scene.asked().pop() else { panic!("no append") };
-    assert!(!scene.disk_reports(store::Event::Persisted { seq }), "the Raft thread is not woken for that");
+    assert!(
+        !scene.disk_reports(store::StoreEvent::Persisted { seq }),
+        "the Raft thread is not woken for that"
+    );
     assert_eq!(scene.left(), 1);
     assert_eq!(scene.replica.core().status().persisted_index, Index(1));
     scene.receive_entries(&[5], 2);
@@ -375,21 +381,21 @@ fn entries_that_a_full_disk_dropped_are_never_acknowledged() {
     let mut scene = Scene::new(2);
     scene.receive_entries(&[5], 1);
     let Some(Asked::Append(_, seq)) = scene.asked().pop() else { panic!("no append") };
-    scene.disk_reports(store::Event::Full { seq, stored: Index(1), error: no_space() });
+    scene.disk_reports(store::StoreEvent::Full { seq, stored: Index(1), error: no_space() });
     assert_eq!(scene.asked()[0], Asked::Resume);
     // A later request, such as a vote, is durable.
     let ports = &scene.ports;
-    ports.held.report(&store::Event::Persisted { seq: seq.next() }, |message| ports.send_held(message));
+    ports.held.report(&store::StoreEvent::Persisted { seq: seq.next() }, |message| ports.send_held(message));
     assert_eq!(scene.left(), 0);
 }
 
 #[test]
 fn sessions_are_told_that_a_full_disk_took_nothing() {
     let mut scene = Scene::new(1);
-    scene.handle(Event::Request(ReplicaRequest::Propose(7)));
+    scene.handle(ReplicaEvent::Request(ReplicaRequest::Propose(7)));
     let Some(Asked::Append(_, seq)) = scene.asked().pop() else { panic!("no append") };
-    scene.disk_reports(store::Event::Full { seq, stored: Index(1), error: no_space() });
-    assert_eq!(scene.answers(), [(7, Err(Refused::DiskFull))]);
+    scene.disk_reports(store::StoreEvent::Full { seq, stored: Index(1), error: no_space() });
+    assert_eq!(scene.answers(), [(7, Err(RequestRefusal::DiskFull))]);
 }
 
 #[test]
@@ -400,9 +406,9 @@ fn a_refusal_reaches_proposals_behind_others_that_wait_to_be_applied() {
         proposals.gather(number, &mut machine);
         proposals.accept(Token(number), Index(number), Term(1));
     }
-    proposals.end(Token(2), Err(Refusal::DiskFull), &mut machine);
-    proposals.end(Token(3), Err(Refusal::DiskFull), &mut machine);
-    assert_eq!(machine.answers, [(2, Err(Refused::DiskFull)), (3, Err(Refused::DiskFull))]);
+    proposals.end(Token(2), Err(RaftRefusal::DiskFull), &mut machine);
+    proposals.end(Token(3), Err(RaftRefusal::DiskFull), &mut machine);
+    assert_eq!(machine.answers, [(2, Err(RequestRefusal::DiskFull)), (3, Err(RequestRefusal::DiskFull))]);
     // The next proposal gets the index of the refused one.
     let entry = Entry { term: Term(1), kind: EntryKind::Command, payload: List::command(&4) };
     assert_eq!(proposals.take_own(Index(1), &entry), Some(1));
@@ -419,7 +425,7 @@ fn entries_that_a_session_blocks_are_applied_later_and_not_reported_before() {
     assert_eq!(scene.replica.core().status().applied_index, Index(1));
     assert!(scene.replica.awaits(true).retry);
     scene.replica.machine_mut().is_busy = false;
-    scene.handle(Event::Retry);
+    scene.handle(ReplicaEvent::Retry);
     assert_eq!(scene.replica.machine().values, [5, 6]);
     assert_eq!(scene.replica.core().status().applied_index, Index(3));
     assert!(!scene.replica.awaits(true).retry);
@@ -428,11 +434,11 @@ fn entries_that_a_session_blocks_are_applied_later_and_not_reported_before() {
 #[test]
 fn messages_wait_for_the_disk_and_requests_for_a_transfer_too() {
     let mut scene = Scene::new(1);
-    let Awaited { messages, requests, .. } = scene.replica.awaits(false);
+    let AcceptedEvents { messages, requests, .. } = scene.replica.awaits(false);
     assert!(!messages && !requests);
     // No other voter exists, so the transfer fails at once, and requests are accepted again.
-    scene.handle(Event::Order(OrderKind::Transfer(None), 70));
-    assert_eq!(scene.answers(), [(70, Err(Refused::LeadershipLost))]);
+    scene.handle(ReplicaEvent::Admin(AdminAction::Transfer(None), 70));
+    assert_eq!(scene.answers(), [(70, Err(RequestRefusal::LeadershipLost))]);
     assert!(scene.replica.awaits(true).requests);
 }
 
@@ -453,19 +459,22 @@ fn a_snapshot_is_in_memory_then_on_disk_then_in_the_state_machine() {
         configuration: point.configuration.clone(),
         data: SnapshotData::new(Bytes::new()),
     });
-    scene.handle(Event::Received { from: Peer { id: ServerId(2), address: "s2".into() }, message });
+    scene.handle(ReplicaEvent::Received {
+        from: PeerIdentity { id: ServerId(2), address: "s2".into() },
+        message,
+    });
     scene.disk_is_done();
     assert!(scene.asked().contains(&Asked::Read(point.clone())));
     let content = ();
     let snapshot = Ok(vec![1, 2]);
-    scene.handle(Event::SnapshotRead(SnapshotRead { point: point.clone(), content, snapshot }));
+    scene.handle(ReplicaEvent::SnapshotRead(SnapshotRead { point: point.clone(), content, snapshot }));
     assert_eq!(scene.asked(), [Asked::Install(point.clone())]);
     assert!(scene.replica.machine().values.is_empty(), "the snapshot is stored on disk first");
     scene.replica.machine_mut().is_busy = true;
-    scene.disk_reports(store::Event::SnapshotInstalled { index: point.index });
+    scene.disk_reports(store::StoreEvent::SnapshotInstalled { index: point.index });
     assert!(scene.replica.is_installing() && scene.replica.awaits(true).retry);
     scene.replica.machine_mut().is_busy = false;
-    scene.handle(Event::Retry);
+    scene.handle(ReplicaEvent::Retry);
     assert_eq!(scene.replica.machine().values, [1, 2]);
     assert_eq!(scene.replica.core().status().applied_index, point.index);
 }
@@ -474,42 +483,42 @@ fn a_snapshot_is_in_memory_then_on_disk_then_in_the_state_machine() {
 fn a_snapshot_on_demand_contains_what_the_disk_has_just_committed() {
     let mut scene = Scene::new(1);
     for value in [5, 6] {
-        scene.handle(Event::Request(ReplicaRequest::Propose(value)));
+        scene.handle(ReplicaEvent::Request(ReplicaRequest::Propose(value)));
         scene.disk_is_done();
     }
-    scene.handle(Event::Request(ReplicaRequest::Propose(7)));
+    scene.handle(ReplicaEvent::Request(ReplicaRequest::Propose(7)));
     let Some(Asked::Append(_, seq)) = scene.asked().pop() else { panic!("no append") };
     // The disk thread has recorded that the entries are durable, but its report comes after the next event.
-    assert!(scene.ports.held.report(&store::Event::Persisted { seq }, Some));
-    scene.handle(Event::SnapshotDamaged);
+    assert!(scene.ports.held.report(&store::StoreEvent::Persisted { seq }, Some));
+    scene.handle(ReplicaEvent::SnapshotDamaged);
     assert_eq!(scene.asked(), [Asked::Store(Index(4), vec![5, 6, 7])]);
 }
 
 #[test]
 fn sessions_that_wait_when_leadership_ends_are_told_that_the_outcome_is_unknown() {
     let mut scene = Scene::new(1);
-    scene.handle(Event::Request(ReplicaRequest::Propose(7)));
+    scene.handle(ReplicaEvent::Request(ReplicaRequest::Propose(7)));
     scene.replica.end();
-    assert_eq!(scene.answers(), [(7, Err(Refused::LeadershipLost))]);
+    assert_eq!(scene.answers(), [(7, Err(RequestRefusal::LeadershipLost))]);
 }
 
 #[test]
 fn a_server_that_does_not_lead_refuses_proposals_and_keeps_none() {
     let mut scene = Scene::new(2);
-    scene.handle(Event::Request(ReplicaRequest::Propose(7)));
-    assert_eq!(scene.answers(), [(7, Err(Refused::NotLeader))]);
-    scene.handle(Event::Request(ReplicaRequest::Propose(8)));
-    assert_eq!(scene.answers(), [(8, Err(Refused::NotLeader))]);
+    scene.handle(ReplicaEvent::Request(ReplicaRequest::Propose(7)));
+    assert_eq!(scene.answers(), [(7, Err(RequestRefusal::NotLeader))]);
+    scene.handle(ReplicaEvent::Request(ReplicaRequest::Propose(8)));
+    assert_eq!(scene.answers(), [(8, Err(RequestRefusal::NotLeader))]);
 }
 
 #[test]
 fn nothing_happens_after_a_fault() {
     let mut scene = Scene::new(1);
     scene.replica.machine_mut().fault = Some("broken".into());
-    let fault = Err(Fault("broken".into()));
+    let fault = Err(ReplicaFault("broken".into()));
     let mut handle = |event| scene.replica.handle(&mut scene.ports, Time(0), event);
-    assert_eq!(handle(Event::Deadline), fault);
-    assert_eq!(handle(Event::Request(ReplicaRequest::Propose(7))), fault);
+    assert_eq!(handle(ReplicaEvent::Deadline), fault);
+    assert_eq!(handle(ReplicaEvent::Request(ReplicaRequest::Propose(7))), fault);
     assert_eq!(scene.asked().len(), 0);
 }
 
@@ -523,8 +532,8 @@ fn start_with_long_log() -> (Scene, Vec<Entry>) {
     (Scene::with_log(log), entries)
 }
 
-fn own_entries(entries: &[Entry]) -> Event<List, ()> {
-    Event::EntriesRead { to: ServerId(1), entries: entries.to_vec() }
+fn own_entries(entries: &[Entry]) -> ReplicaEvent<List, ()> {
+    ReplicaEvent::EntriesRead { to: ServerId(1), entries: entries.to_vec() }
 }
 
 #[test]
@@ -539,11 +548,11 @@ fn committed_entries_that_are_not_in_memory_are_read_in_pieces_and_applied_in_or
     scene.handle(own_entries(&entries[3..4]));
     assert_eq!(scene.reads(), [5]);
     scene.handle(own_entries(&entries[4..5]));
-    scene.handle(Event::Retry);
+    scene.handle(ReplicaEvent::Retry);
     assert_eq!(scene.replica.machine().values, [2, 3], "a session blocks the databases");
     assert_eq!(scene.reads(), [0; 0], "one piece waits already");
     scene.replica.machine_mut().is_busy = false;
-    scene.handle(Event::Retry);
+    scene.handle(ReplicaEvent::Retry);
     assert_eq!(scene.replica.machine().values, [2, 3, 4, 5, 6]);
     assert!(scene.replica.machine().is_ready);
     assert_eq!(scene.reads(), [0; 0]);
@@ -559,16 +568,16 @@ fn a_read_that_fails_or_returns_other_entries_is_retried_until_the_node_gives_up
         assert!(scene.replica.awaits(true).retry);
         assert_eq!(scene.reads(), [0; 0], "too early");
         let later = Time(attempt * APPLY_READ_RETRY_MS);
-        scene.replica.handle(&mut scene.ports, later, Event::Retry).expect("no fault");
+        scene.replica.handle(&mut scene.ports, later, ReplicaEvent::Retry).expect("no fault");
         assert!(!scene.replica.awaits(true).retry);
     }
     let mut now = Time(3 * APPLY_READ_RETRY_MS);
     for _ in 3..APPLY_READ_ATTEMPTS_MAX {
         scene.replica.handle(&mut scene.ports, now, own_entries(&[])).expect("no fault");
         now = Time(now.0 + APPLY_READ_RETRY_MS);
-        scene.replica.handle(&mut scene.ports, now, Event::Retry).expect("no fault");
+        scene.replica.handle(&mut scene.ports, now, ReplicaEvent::Retry).expect("no fault");
     }
-    let Fault(fault) = scene.replica.handle(&mut scene.ports, now, own_entries(&[])).unwrap_err();
+    let ReplicaFault(fault) = scene.replica.handle(&mut scene.ports, now, own_entries(&[])).unwrap_err();
     assert_eq!(fault, "committed entry 1 cannot be read from the disk");
     assert_eq!(scene.replica.machine().values, [0; 0]);
 }
@@ -602,9 +611,9 @@ fn a_leader_keeps_more_of_its_log_in_memory_while_a_client_follows_it() {
     for is_followed in [false, true] {
         let mut scene = Scene::new(1);
         if is_followed {
-            scene.handle(Event::LogFollowed { after: Index(1) });
+            scene.handle(ReplicaEvent::LogFollowed { after: Index(1) });
         }
-        (100..3000).for_each(|number| scene.handle(Event::Request(ReplicaRequest::Propose(number))));
+        (100..3000).for_each(|number| scene.handle(ReplicaEvent::Request(ReplicaRequest::Propose(number))));
         scene.disk_is_done();
         assert_eq!(scene.replica.core().entry(Index(5)).is_some(), is_followed);
     }

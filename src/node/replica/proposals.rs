@@ -17,14 +17,14 @@
 
 use super::StateMachine;
 use crate::config::IDLE_PROPOSALS_CAPACITY;
-use crate::db::Refused;
-use crate::raft::{Entry, Index, Refusal, Term, Token};
+use crate::db::RequestRefusal;
+use crate::raft::{Entry, Index, RaftRefusal, Term, Token};
 use bytes::Bytes;
 use std::collections::VecDeque;
 
 /// Proposal whose entry is in the log, but not applied yet.
 #[derive(Clone)]
-struct Pending<P> {
+struct PendingProposal<P> {
     /// Identifies the batch in which the proposal was passed to the Raft core.
     token: Token,
     index: Index,
@@ -37,15 +37,15 @@ struct Pending<P> {
 pub(super) struct Proposals<P> {
     /// Batch that will be passed to the Raft core next. [`Proposals::accept`] moves it to `pending`.
     gathered: Vec<P>,
-    pending: VecDeque<Pending<P>>,
+    pending: VecDeque<PendingProposal<P>>,
     /// Reason for the latest refusal. Proposals that build on a refused proposal are refused for the same
     /// reason.
-    voided_by: Refused,
+    voided_by: RequestRefusal,
 }
 
 impl<P> Default for Proposals<P> {
     fn default() -> Proposals<P> {
-        Proposals { gathered: Vec::new(), pending: VecDeque::new(), voided_by: Refused::NotLeader }
+        Proposals { gathered: Vec::new(), pending: VecDeque::new(), voided_by: RequestRefusal::NotLeader }
     }
 }
 
@@ -67,7 +67,12 @@ impl<P> Proposals<P> {
     /// at `first_index`.
     pub(super) fn accept(&mut self, token: Token, first_index: Index, term: Term) {
         let accepted = (first_index.0..).map(Index).zip(self.gathered.drain(..));
-        self.pending.extend(accepted.map(|(index, proposal)| Pending { token, index, term, proposal }));
+        self.pending.extend(accepted.map(|(index, proposal)| PendingProposal {
+            token,
+            index,
+            term,
+            proposal,
+        }));
     }
 
     /// Refuses the proposals that are still gathered after the batch was passed to the Raft core, which means
@@ -75,7 +80,7 @@ impl<P> Proposals<P> {
     pub(super) fn refuse_rest<M: StateMachine<Proposal = P>>(&mut self, machine: &mut M) {
         for refused in self.gathered.drain(..) {
             machine.void(&refused);
-            machine.refuse(refused, Refused::NotLeader);
+            machine.refuse(refused, RequestRefusal::NotLeader);
         }
     }
 
@@ -108,7 +113,7 @@ impl<P> Proposals<P> {
     pub(super) fn end<M: StateMachine<Proposal = P>>(
         &mut self,
         token: Token,
-        result: Result<Index, Refusal>,
+        result: Result<Index, RaftRefusal>,
         machine: &mut M,
     ) {
         let Err(refusal) = result else { return };
@@ -143,17 +148,17 @@ impl<P> Proposals<P> {
 
     /// Hands all pending proposals back to the state machine, because this server has stopped leading.
     pub(super) fn end_leading<M: StateMachine<Proposal = P>>(&mut self, machine: &mut M) {
-        self.voided_by = Refused::NotLeader;
+        self.voided_by = RequestRefusal::NotLeader;
         machine.end_leading(self.pending.drain(..).map(|own| own.proposal));
     }
 }
 
 /// Converts a refusal of the Raft core to the error that a session gets. Any reason but "not the leader" and
 /// "disk full" is reported as an unknown outcome.
-pub fn refused(refusal: Refusal) -> Refused {
+pub fn refused(refusal: RaftRefusal) -> RequestRefusal {
     match refusal {
-        Refusal::NotLeader => Refused::NotLeader,
-        Refusal::DiskFull => Refused::DiskFull,
-        _ => Refused::LeadershipLost,
+        RaftRefusal::NotLeader => RequestRefusal::NotLeader,
+        RaftRefusal::DiskFull => RequestRefusal::DiskFull,
+        _ => RequestRefusal::LeadershipLost,
     }
 }

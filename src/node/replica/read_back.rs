@@ -9,14 +9,14 @@
 //! the disk is applied only if it matches these values. A failed read is retried every 50 ms. After about a
 //! minute of failures the node halts, because it must not skip a committed entry.
 
-use super::{Fault, Ports, Replica, ReplicaDefect, StateMachine};
+use super::{Ports, Replica, ReplicaDefect, ReplicaFault, StateMachine};
 use crate::config::{APPLY_READ_ATTEMPTS_MAX, APPLY_READ_RETRY_MS};
 use crate::raft::{Entry, Index, Time};
 use std::collections::VecDeque;
 
 /// Entries that were read from the disk, and the state of the request for the next entries.
 #[derive(Clone, Default)]
-pub(super) struct ReadBack {
+pub(super) struct ApplyReadBack {
     /// First index of the read that is in progress, if there is one.
     requested: Option<Index>,
     /// Entries that were read but not applied yet, with their indexes.
@@ -27,7 +27,7 @@ pub(super) struct ReadBack {
     next_attempt: Time,
 }
 
-impl ReadBack {
+impl ApplyReadBack {
     /// Returns the entry at `index`, if it is the oldest entry that was read and not applied yet.
     pub(super) fn get(&self, index: Index) -> Option<&Entry> {
         self.entries.front().filter(|(oldest, _)| *oldest == index).map(|(_, entry)| entry)
@@ -82,11 +82,11 @@ impl<M: StateMachine> Replica<M> {
         ports: &mut impl Ports<M>,
         now: Time,
         entries: Vec<Entry>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), ReplicaFault> {
         let requested = self.read_back.requested.take();
         let Some(first) = requested.filter(|first| *first == self.next_to_read()) else {
             // A snapshot from the leader has made these entries unnecessary.
-            return self.settle(ports, now);
+            return self.finish_event(ports, now);
         };
         let as_expected =
             self.core.has_entries(first, &entries) || self.has(ReplicaDefect::ReadBackUnchecked);
@@ -94,9 +94,9 @@ impl<M: StateMachine> Replica<M> {
             self.read_back.failures += 1;
             self.read_back.next_attempt = Time(now.0 + APPLY_READ_RETRY_MS);
             if self.read_back.failures > APPLY_READ_ATTEMPTS_MAX {
-                return Err(Fault(format!("committed entry {first} cannot be read from the disk")));
+                return Err(ReplicaFault(format!("committed entry {first} cannot be read from the disk")));
             }
-            return self.settle(ports, now);
+            return self.finish_event(ports, now);
         }
         self.read_back.failures = 0;
         let is_next = self.read_back.entries.is_empty();
@@ -104,6 +104,6 @@ impl<M: StateMachine> Replica<M> {
         if is_next {
             self.read_next(ports, now);
         }
-        self.settle(ports, now)
+        self.finish_event(ports, now)
     }
 }

@@ -27,7 +27,7 @@ const REPLACE: &str = "Remove this server, stop it, rename its directory, and le
                        then gets the right data";
 
 /// A digest that a database had on one server, with the range of log indexes for which the digest was valid.
-pub struct Period {
+pub struct ReportedDigest {
     /// First index of the range.
     pub first_index: i64,
     /// Last index of the range, inclusive.
@@ -47,10 +47,10 @@ pub struct Comparison {
 }
 
 /// Reported digests, by database name and then by server address.
-pub type Periods<'a> = BTreeMap<String, BTreeMap<&'a str, Vec<Period>>>;
+pub type ReportedDigests<'a> = BTreeMap<String, BTreeMap<&'a str, Vec<ReportedDigest>>>;
 
 /// Returns the address and the digest of each server that has reported a digest for `index`.
-fn digests_at<'a>(servers: &'a BTreeMap<&str, Vec<Period>>, index: i64) -> Vec<(&'a str, &'a str)> {
+fn digests_at<'a>(servers: &'a BTreeMap<&str, Vec<ReportedDigest>>, index: i64) -> Vec<(&'a str, &'a str)> {
     let mut digests = Vec::new();
     for (address, periods) in servers {
         let known = periods.iter().find(|known| (known.first_index..=known.last_index).contains(&index));
@@ -62,7 +62,7 @@ fn digests_at<'a>(servers: &'a BTreeMap<&str, Vec<Period>>, index: i64) -> Vec<(
 /// Compares the digests of each database at every index that ends a reported range and is known to at least
 /// two servers. If the servers differ at several indexes, reports the index that the most servers know, and
 /// among these the newest.
-pub fn compare_all(databases: &Periods) -> Comparison {
+pub fn compare_all(databases: &ReportedDigests) -> Comparison {
     let mut comparison = Comparison::default();
     for (database, servers) in databases {
         let mut difference = (0, Vec::new());
@@ -124,7 +124,7 @@ mod tests {
 
     fn compared(servers: &[(&'static str, &[Known])]) -> Comparison {
         let periods = |known: &[Known]| {
-            let period = |(first_index, last_index, digest): &Known| Period {
+            let period = |(first_index, last_index, digest): &Known| ReportedDigest {
                 first_index: *first_index,
                 last_index: *last_index,
                 digest: (*digest).to_owned(),

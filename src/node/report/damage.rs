@@ -3,8 +3,8 @@
 //!
 //! Damage is found at startup, or by the *scrub*, a background check that rereads the stored files. The node
 //! usually repairs the damage by itself, from memory or from the leader, so the operator might never notice
-//! it. But a disk that has damaged one file is likely to damage more. So [`Damage`] keeps reporting each file
-//! for a day after it was replaced. It also records when the scrub last finished a pass.
+//! it. But a disk that has damaged one file is likely to damage more. So [`DamageHistory`] keeps reporting
+//! each file for a day after it was replaced. It also records when the scrub last finished a pass.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -18,14 +18,14 @@ const FINDINGS_MAX: usize = 1000;
 
 /// The damaged files that one node has found recently.
 #[derive(Default)]
-pub struct Damage {
-    findings: Mutex<VecDeque<Finding>>,
+pub struct DamageHistory {
+    findings: Mutex<VecDeque<DamagedFileRecord>>,
     scrubbed_at: Mutex<Option<Instant>>,
 }
 
 /// State of the repair of a damaged file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum RepairState {
     /// The file will be replaced by a snapshot, which is not written yet.
     Waiting,
     /// Nothing is lost: the file's content is in other files, or comes from the leader.
@@ -38,39 +38,39 @@ pub enum Fate {
     Lost,
 }
 
-struct Finding {
+struct DamagedFileRecord {
     text: String,
-    fate: Fate,
+    fate: RepairState,
     /// Time at which `fate` was last set.
     since: Instant,
 }
 
-impl Damage {
+impl DamageHistory {
     /// Records a damaged file, which `text` describes.
-    pub fn note(&self, text: String, fate: Fate) {
+    pub fn note(&self, text: String, fate: RepairState) {
         let mut findings = self.findings.lock();
-        findings.retain(|finding| finding.fate != Fate::Unwritten || finding.text != text);
+        findings.retain(|finding| finding.fate != RepairState::Unwritten || finding.text != text);
         if findings.len() == FINDINGS_MAX {
             findings.pop_front();
         }
-        findings.push_back(Finding { text, fate, since: Instant::now() });
+        findings.push_back(DamagedFileRecord { text, fate, since: Instant::now() });
     }
 
-    /// Marks all findings in the state [`Fate::Waiting`] as replaced. Returns whether there were any.
+    /// Marks all findings in the state [`RepairState::Waiting`] as replaced. Returns whether there were any.
     pub fn note_replaced(&self) -> bool {
-        self.replace(Fate::Waiting)
+        self.replace(RepairState::Waiting)
     }
 
-    /// Marks all findings in the state [`Fate::Missing`] as replaced, because a leader has sent the missing
-    /// entries.
+    /// Marks all findings in the state [`RepairState::Missing`] as replaced, because a leader has sent the
+    /// missing entries.
     pub fn note_caught_up(&self) {
-        self.replace(Fate::Missing);
+        self.replace(RepairState::Missing);
     }
 
-    fn replace(&self, fate: Fate) -> bool {
+    fn replace(&self, fate: RepairState) -> bool {
         let mut has_any = false;
         for finding in self.findings.lock().iter_mut().filter(|finding| finding.fate == fate) {
-            finding.fate = Fate::Replaced;
+            finding.fate = RepairState::Replaced;
             finding.since = Instant::now();
             has_any = true;
         }
@@ -87,21 +87,22 @@ impl Damage {
         self.scrubbed_at.lock().map(|at| at.elapsed())
     }
 
-    /// Returns how many of the files in the latest [summary](Damage::summary) are not replaced.
+    /// Returns how many of the files in the latest [summary](DamageHistory::summary) are not replaced.
     pub fn unreplaced(&self) -> usize {
-        self.findings.lock().iter().filter(|finding| finding.fate != Fate::Replaced).count()
+        self.findings.lock().iter().filter(|finding| finding.fate != RepairState::Replaced).count()
     }
 
     /// Drops the expired findings, and returns the number of remaining files with a description of one of
     /// them. The description is of the latest file that is not replaced, or else of the latest file.
     pub fn summary(&self) -> (usize, Option<String>) {
         let mut findings = self.findings.lock();
-        findings.retain(|finding| finding.fate == Fate::Waiting || finding.since.elapsed() < REPORTED_FOR);
-        let last = findings.iter().rfind(|finding| finding.fate != Fate::Replaced).or(findings.back());
-        let describe = |Finding { text, fate, .. }: &Finding| match fate {
-            Fate::Waiting | Fate::Unwritten => format!("not replaced yet: {text}"),
-            Fate::Replaced => format!("replaced: {text}"),
-            Fate::Missing | Fate::Lost => {
+        findings
+            .retain(|finding| finding.fate == RepairState::Waiting || finding.since.elapsed() < REPORTED_FOR);
+        let last = findings.iter().rfind(|finding| finding.fate != RepairState::Replaced).or(findings.back());
+        let describe = |DamagedFileRecord { text, fate, .. }: &DamagedFileRecord| match fate {
+            RepairState::Waiting | RepairState::Unwritten => format!("not replaced yet: {text}"),
+            RepairState::Replaced => format!("replaced: {text}"),
+            RepairState::Missing | RepairState::Lost => {
                 format!("lost, and acknowledged writes may be lost with it: {text}")
             }
         };

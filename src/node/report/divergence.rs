@@ -8,16 +8,16 @@
 //! The alarm appears in the log, in the status tables and in the metrics. It ends once each server that
 //! differed has been found equal again, or no longer replicates the log.
 
-use super::comparison::{Period, Periods, compare_all};
+use super::comparison::{ReportedDigest, ReportedDigests, compare_all};
 use super::names::distinct;
 use super::tables::digest_rows;
-use crate::node::shared::Shared;
-use crate::raft::Role;
-use crate::sqlite::Cell;
+use crate::node::shared::NodeHandles;
+use crate::raft::RaftRole;
+use crate::sqlite::TableCell;
 use crate::wire::request::{Request, STATUS_FORMAT, STATUS_TABLES};
 use crate::wire::response::Response;
 use crate::wire::rows::{RowsEnd, RowsStep};
-use crate::wire::tuple::Value;
+use crate::wire::tuple::WireValue;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -31,17 +31,17 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// `period` disables the check.
 ///
 /// `period` is the period of the node's background check of its files, which is 24 hours by default.
-pub async fn compare_replicas(shared: Shared, period: Duration) {
+pub async fn compare_replicas(shared: NodeHandles, period: Duration) {
     let own = shared.membership.own();
     let mut wrong: Vec<String> = Vec::new();
     while !period.is_zero() {
         sleep(if wrong.is_empty() { period / 2 } else { ALARM_PERIOD.min(period / 2) }).await;
         let mut servers = shared.membership.servers();
-        servers.retain(|server| server.role != Role::Spare);
+        servers.retain(|server| server.role != RaftRole::Spare);
         if servers.iter().all(|server| server.id != own.id) {
             servers.clear();
         }
-        let mut periods = Periods::new();
+        let mut periods = ReportedDigests::new();
         for server in &servers {
             let rows = if server.id == own.id {
                 Some(own_rows(&shared))
@@ -68,11 +68,14 @@ pub async fn compare_replicas(shared: Shared, period: Duration) {
     }
 }
 
-fn own_rows(shared: &Shared) -> Vec<(String, Period)> {
-    let decode = |row: &Vec<Cell>| match &row[..] {
-        [Cell::Text(name), Cell::Integer(first), Cell::Integer(last), Cell::Text(digest)] => {
-            Some((distinct(name, |_| true), period(*first, *last, digest)))
-        }
+fn own_rows(shared: &NodeHandles) -> Vec<(String, ReportedDigest)> {
+    let decode = |row: &Vec<TableCell>| match &row[..] {
+        [
+            TableCell::Text(name),
+            TableCell::Integer(first),
+            TableCell::Integer(last),
+            TableCell::Text(digest),
+        ] => Some((distinct(name, |_| true), period(*first, *last, digest))),
         _ => None,
     };
     digest_rows(&shared.records, &shared.resources.registry).iter().filter_map(decode).collect()
@@ -80,7 +83,7 @@ fn own_rows(shared: &Shared) -> Vec<(String, Period)> {
 
 /// Fetches the table `dqlite_digests` from the server at `address`. Returns `None` if that fails, as it does
 /// with C dqlite, which has no such table.
-async fn ask(shared: &Shared, address: &str) -> Option<Vec<(String, Period)>> {
+async fn ask(shared: &NodeHandles, address: &str) -> Option<Vec<(String, ReportedDigest)>> {
     let number = STATUS_TABLES.iter().position(|name| *name == "dqlite_digests")?;
     let mut caller = shared.call(address, Instant::now() + ANSWER_TIMEOUT).await.ok()?;
     caller.send(&Request::Cluster { format: STATUS_FORMAT + number as u64 }).await.ok()?;
@@ -89,8 +92,13 @@ async fn ask(shared: &Shared, address: &str) -> Option<Vec<(String, Period)>> {
     loop {
         let Response::Rows(mut rows) = caller.receive().await.ok()? else { return None };
         while rows.step(&mut row).ok()? == RowsStep::Row {
-            if let [Value::Text(name), Value::Integer(first), Value::Integer(last), Value::Text(digest), ..] =
-                &row[..]
+            if let [
+                WireValue::Text(name),
+                WireValue::Integer(first),
+                WireValue::Integer(last),
+                WireValue::Text(digest),
+                ..,
+            ] = &row[..]
             {
                 periods.push((String::from_utf8_lossy(name).into(), period(*first, *last, digest)));
             }
@@ -101,6 +109,6 @@ async fn ask(shared: &Shared, address: &str) -> Option<Vec<(String, Period)>> {
     }
 }
 
-fn period(first_index: i64, last_index: i64, digest: &[u8]) -> Period {
-    Period { first_index, last_index, digest: String::from_utf8_lossy(digest).into() }
+fn period(first_index: i64, last_index: i64, digest: &[u8]) -> ReportedDigest {
+    ReportedDigest { first_index, last_index, digest: String::from_utf8_lossy(digest).into() }
 }

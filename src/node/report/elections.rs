@@ -18,7 +18,7 @@ pub struct Elections {
     /// This server's latest election or pre-vote.
     pub campaign: Option<Campaign>,
     /// The latest vote request that this server has refused.
-    pub refused: Option<Refused>,
+    pub refused: Option<RefusedVote>,
     /// For each server, why its last message could not be used. A usable message from that server clears the
     /// entry.
     pub problems: BTreeMap<ServerId, String>,
@@ -36,12 +36,12 @@ pub struct Campaign {
     pub term: Term,
     is_pre_vote: bool,
     /// The servers that were asked, each with its reply if one has arrived.
-    pub asked: BTreeMap<ServerId, Option<Answer>>,
+    pub asked: BTreeMap<ServerId, Option<VoteReply>>,
 }
 
 /// Another server's reply to a vote request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Answer {
+pub struct VoteReply {
     /// Whether the vote was granted.
     pub is_granted: bool,
     /// Term of the replying server.
@@ -50,7 +50,7 @@ pub struct Answer {
 
 /// A vote request that this server has refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Refused {
+pub struct RefusedVote {
     /// Time of the refusal.
     pub at: Time,
     /// Server that asked for the vote.
@@ -77,7 +77,7 @@ impl Elections {
             return;
         }
         if let Some(answer) = campaign.asked.get_mut(&from) {
-            *answer = Some(Answer { is_granted: result.granted, term: result.term });
+            *answer = Some(VoteReply { is_granted: result.granted, term: result.term });
         }
     }
 
@@ -115,7 +115,7 @@ impl Elections {
     fn note_refusal(&mut self, core: &Raft, candidate: ServerId, now: Time) {
         let request = self.request.take_if(|request| request.candidate == candidate);
         let why = request.and_then(|request| core.vote_obstacle(&request));
-        self.refused = Some(Refused { at: now, candidate, why });
+        self.refused = Some(RefusedVote { at: now, candidate, why });
     }
 
     /// Records why a message from the server `id` could not be used. The text is cut to [`PROBLEM_SIZE_MAX`]

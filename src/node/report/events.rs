@@ -8,7 +8,7 @@
 
 use super::Journal;
 use crate::config::SERVERS_NAMED_MAX;
-use crate::raft::{Configuration, Output, Peer, ServerState};
+use crate::raft::{Configuration, Output, PeerIdentity, ServerState};
 use crate::store;
 
 /// Logs an output of the Raft core and adds it to the journal, if the output matters to operators.
@@ -17,7 +17,9 @@ pub fn note_output(journal: &Journal, output: &Output) {
     match output {
         Output::RoleChanged { state, term, leader } => journal.info(match (state, leader) {
             (ServerState::Leader, _) => format!("this server leads in term {term}"),
-            (_, Some(Peer { id, address })) => format!("server {id} at {address} leads in term {term}"),
+            (_, Some(PeerIdentity { id, address })) => {
+                format!("server {id} at {address} leads in term {term}")
+            }
             (ServerState::Candidate, None) => format!("this server asks for votes after term {term}"),
             (ServerState::Follower, None) => format!("no leader is known in term {term}"),
         }),
@@ -53,30 +55,33 @@ fn members(configuration: &Configuration) -> String {
 
 /// Adds an event of the store to the journal, if the event matters to operators. Problems are not logged
 /// here, because the replica has already logged them.
-pub fn note_store(journal: &Journal, event: &store::Event) {
-    use store::Event;
+pub fn note_store(journal: &Journal, event: &store::StoreEvent) {
+    use store::StoreEvent;
     match event {
-        Event::Persisted { .. } | Event::SnapshotUrgent | Event::SnapshotSpaceBack => {}
-        Event::Damaged { .. } | Event::SnapshotNeeded { .. } | Event::Replaced { .. } | Event::Scrubbed => {}
-        Event::SnapshotStored { index, size_bytes, .. } => {
+        StoreEvent::Persisted { .. } | StoreEvent::SnapshotUrgent | StoreEvent::SnapshotSpaceBack => {}
+        StoreEvent::Damaged { .. }
+        | StoreEvent::SnapshotNeeded { .. }
+        | StoreEvent::Replaced { .. }
+        | StoreEvent::Scrubbed => {}
+        StoreEvent::SnapshotStored { index, size_bytes, .. } => {
             journal.info(format!("snapshot of entry {index} stored, with {size_bytes} bytes of databases"));
         }
-        Event::SnapshotInstalled { index } => {
+        StoreEvent::SnapshotInstalled { index } => {
             journal.info(format!("the leader's snapshot of entry {index} is stored"));
         }
-        Event::Full { error, .. } => journal.keep("warning", format!("no space for the log: {error}")),
-        Event::SpaceLow { error } => {
+        StoreEvent::Full { error, .. } => journal.keep("warning", format!("no space for the log: {error}")),
+        StoreEvent::SpaceLow { error } => {
             journal.keep("warning", format!("the disk is full, and writes are refused: {error}"));
         }
-        Event::SpaceBack => journal.keep("info", "there is space again, and writes go on".into()),
-        Event::SnapshotFailed { index, error } => {
+        StoreEvent::SpaceBack => journal.keep("info", "there is space again, and writes go on".into()),
+        StoreEvent::SnapshotFailed { index, error } => {
             journal.keep("warning", format!("snapshot of entry {index} failed: {error}"));
         }
-        Event::SnapshotInstallFailed { index, error } => {
+        StoreEvent::SnapshotInstallFailed { index, error } => {
             journal
                 .keep("warning", format!("the leader's snapshot of entry {index} cannot be stored: {error}"));
         }
-        Event::Failed { error, .. } => journal.keep("error", format!("the disk has failed: {error}")),
+        StoreEvent::Failed { error, .. } => journal.keep("error", format!("the disk has failed: {error}")),
     }
 }
 
@@ -84,16 +89,16 @@ pub fn note_store(journal: &Journal, event: &store::Event) {
 mod tests {
     use super::*;
     use crate::node::testing::configuration;
-    use crate::raft::{Role, Term};
+    use crate::raft::{RaftRole, Term};
 
     #[test]
     fn roles_and_members_are_told_in_sentences() {
         let journal = Journal::default();
-        let leader = Peer { id: crate::raft::ServerId(2), address: "b:1".into() };
+        let leader = PeerIdentity { id: crate::raft::ServerId(2), address: "b:1".into() };
         for (state, leader) in [(ServerState::Follower, Some(leader)), (ServerState::Leader, None)] {
             note_output(&journal, &Output::RoleChanged { state, term: Term(7), leader });
         }
-        let configuration = configuration(&[Role::Voter; SERVERS_NAMED_MAX + 1]);
+        let configuration = configuration(&[RaftRole::Voter; SERVERS_NAMED_MAX + 1]);
         note_output(&journal, &Output::ConfigurationChanged { configuration });
         let texts: Vec<_> = journal.events().iter().map(|event| event.text.clone()).collect();
         assert_eq!(texts[..2], ["server 2 at b:1 leads in term 7", "this server leads in term 7"]);

@@ -10,13 +10,13 @@
 //! 4. when it last heard from each server;
 //! 5. what it is waiting for.
 //!
-//! The text is computed from a copy of the node's Raft state ([`View`]). It appears in the table
+//! The text is computed from a copy of the node's Raft state ([`RaftView`]). It appears in the table
 //! `dqlite_status`, and is logged once the node has had no leader for 10 s.
 
-use super::View;
-use super::elections::{Answer, Campaign};
+use super::RaftView;
+use super::elections::{Campaign, VoteReply};
 use crate::config::SERVERS_NAMED_MAX;
-use crate::raft::{CampaignObstacle, Role, Server, ServerId, ServerState, Time, VoteObstacle};
+use crate::raft::{CampaignObstacle, ConfiguredServer, RaftRole, ServerId, ServerState, Time, VoteObstacle};
 
 /// Time after a server's last message for which the network from that server counts as working, in
 /// milliseconds.
@@ -25,7 +25,7 @@ const HEARD_LATELY_MS: u64 = 5000;
 /// The inputs from which a node's state is explained.
 pub struct Facts<'a> {
     /// Published state of the Raft thread.
-    pub view: &'a View,
+    pub view: &'a RaftView,
     /// Reason why the node has halted, if it has.
     pub fault: Option<String>,
     /// Current time.
@@ -34,7 +34,7 @@ pub struct Facts<'a> {
 
 /// The five parts of an explanation. While there is a leader, only `belief` is set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Explanation {
+pub struct LeaderExplanation {
     /// Says which server is believed to lead, or since when there has been no leader.
     pub belief: String,
     /// Says which servers this server has asked for votes, or why it has asked none.
@@ -49,10 +49,10 @@ pub struct Explanation {
 
 const SPARE: &str = "This server is a spare, which leaders do not contact.";
 
-impl Explanation {
+impl LeaderExplanation {
     /// Returns the explanation for a spare, which takes no part in elections.
-    pub fn of_spare() -> Explanation {
-        Explanation { belief: SPARE.into(), ..Explanation::default() }
+    pub fn of_spare() -> LeaderExplanation {
+        LeaderExplanation { belief: SPARE.into(), ..LeaderExplanation::default() }
     }
 
     /// Returns the whole explanation as one text.
@@ -65,15 +65,15 @@ impl Explanation {
 
 impl Facts<'_> {
     /// Explains the state of the node.
-    pub fn explain(&self) -> Explanation {
+    pub fn explain(&self) -> LeaderExplanation {
         let (belief, has_leader) = self.belief();
         if has_leader {
-            return Explanation { belief, ..Explanation::default() };
+            return LeaderExplanation { belief, ..LeaderExplanation::default() };
         }
         let moved = self.view.moved.get(&self.view.own).map(|address| {
             format!(" This server runs with the address {address}, which the cluster does not know.")
         });
-        Explanation {
+        LeaderExplanation {
             belief: belief + &moved.unwrap_or_default(),
             asked: Some(self.asked()),
             answers: self.answers(),
@@ -87,11 +87,11 @@ impl Facts<'_> {
         format!("{}.{} s", ms / 1000, ms % 1000 / 100)
     }
 
-    fn servers(&self) -> &[Server] {
+    fn servers(&self) -> &[ConfiguredServer] {
         &self.view.configuration.servers
     }
 
-    fn own_role(&self) -> Option<Role> {
+    fn own_role(&self) -> Option<RaftRole> {
         self.view.configuration.get(self.view.own).map(|server| server.role)
     }
 
@@ -103,7 +103,7 @@ impl Facts<'_> {
 
     /// Names the servers for which `is_named` is true, but at most [`SERVERS_NAMED_MAX`], so that the list
     /// fits into a log line.
-    fn list(&self, is_named: impl Fn(&Server) -> bool) -> String {
+    fn list(&self, is_named: impl Fn(&ConfiguredServer) -> bool) -> String {
         let all: Vec<_> = self.servers().iter().filter(|server| is_named(server)).collect();
         let named: Vec<_> = all.iter().take(SERVERS_NAMED_MAX).map(|server| self.name(server.id)).collect();
         format!("{}{}", named.join(", "), if all.len() > named.len() { ", ..." } else { "" })
@@ -130,7 +130,7 @@ impl Facts<'_> {
         if self.servers().is_empty() {
             return ("This server is in no cluster: no leader has contacted it yet.".into(), false);
         }
-        if self.own_role() == Some(Role::Spare) {
+        if self.own_role() == Some(RaftRole::Spare) {
             return (SPARE.into(), true);
         }
         if self.own_role().is_none() {
@@ -173,7 +173,7 @@ impl Facts<'_> {
         let reason = match self.view.campaign_obstacle {
             _ if self.fault.is_some() => "it has stopped working",
             Some(CampaignObstacle::NoVoter) => {
-                let voters = self.list(|server| server.role == Role::Voter);
+                let voters = self.list(|server| server.role == RaftRole::Voter);
                 return format!("It asked nobody for votes, because it is no voter. Voters: {voters}.");
             }
             Some(CampaignObstacle::Amnesia) => {
@@ -210,7 +210,7 @@ impl Facts<'_> {
         (!texts.is_empty()).then(|| texts.join(" "))
     }
 
-    fn answer(&self, campaign: &Campaign, id: ServerId, answer: Option<Answer>) -> String {
+    fn answer(&self, campaign: &Campaign, id: ServerId, answer: Option<VoteReply>) -> String {
         let name = format!("Server {id}");
         let heard = self.view.heard.get(&id);
         let is_heard = heard.is_some_and(|Time(ms)| self.now.0.saturating_sub(*ms) < HEARD_LATELY_MS);
@@ -218,8 +218,8 @@ impl Facts<'_> {
         // but "unreachable" would be less informative.
         let problem = self.view.elections.problems.get(&id).or_else(|| self.view.unreachable.get(&id));
         match (answer, problem) {
-            (Some(Answer { is_granted: true, .. }), _) => format!("{name} agreed."),
-            (Some(Answer { term, .. }), _) if term > campaign.term => {
+            (Some(VoteReply { is_granted: true, .. }), _) => format!("{name} agreed."),
+            (Some(VoteReply { term, .. }), _) if term > campaign.term => {
                 format!("{name} refused: it knows of the newer term {term}.")
             }
             (Some(_), _) => format!(
@@ -262,7 +262,7 @@ impl Facts<'_> {
         let campaign = self.view.elections.campaign.as_ref();
         match (self.own_role(), self.view.next_campaign) {
             (None, _) => "It waits for a leader that adds it.".into(),
-            (Some(Role::Voter), Some(next)) => {
+            (Some(RaftRole::Voter), Some(next)) => {
                 let granted = campaign.map_or(0, |campaign| {
                     campaign.asked.values().flatten().filter(|answer| answer.is_granted).count()
                 });

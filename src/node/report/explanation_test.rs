@@ -1,7 +1,7 @@
 //! Each cause of a missing leader, as the explanation must name it.
 
 use super::*;
-use crate::node::report::elections::{Elections, Refused};
+use crate::node::report::elections::{Elections, RefusedVote};
 use crate::node::testing::{configuration, core_options};
 use crate::raft::message::{Message, RequestVote, RequestVoteResult};
 use crate::raft::{Index, Output, Raft, Term};
@@ -10,14 +10,14 @@ use std::sync::Arc;
 const NOW: Time = Time(100_000);
 
 /// Returns the view of server 1 in a cluster with these roles, which has had no leader for 20 seconds.
-fn leaderless(roles: &[Role]) -> View {
-    View {
+fn leaderless(roles: &[RaftRole]) -> RaftView {
+    RaftView {
         own: ServerId(1),
         term: Term(4),
         configuration: Arc::new(configuration(roles)),
         leaderless_since: Time(80_000),
         next_campaign: Some(Time(101_500)),
-        ..View::default()
+        ..RaftView::default()
     }
 }
 
@@ -61,7 +61,7 @@ fn answer(elections: &mut Elections, from: u64, granted: bool, term: u64) {
 }
 
 #[track_caller]
-fn assert_says(view: &View, fault: Option<&str>, expected: &[&str]) {
+fn assert_says(view: &RaftView, fault: Option<&str>, expected: &[&str]) {
     let text = Facts { view, fault: fault.map(str::to_owned), now: NOW }.explain().text();
     for part in expected {
         assert!(text.contains(part), "{part:?} is not in: {text}");
@@ -70,7 +70,7 @@ fn assert_says(view: &View, fault: Option<&str>, expected: &[&str]) {
 
 #[test]
 fn dead_servers_and_wrong_addresses_are_named_with_the_error_of_the_connection() {
-    let mut view = leaderless(&[Role::Voter; 3]);
+    let mut view = leaderless(&[RaftRole::Voter; 3]);
     view.elections = asked();
     view.unreachable.insert(ServerId(2), "no connection to b:1: Connection refused".into());
     view.unreachable.insert(ServerId(3), "no connection to c:1: unknown host".into());
@@ -91,7 +91,7 @@ fn dead_servers_and_wrong_addresses_are_named_with_the_error_of_the_connection()
 
 #[test]
 fn a_network_that_is_cut_in_one_direction_is_recognised_by_the_messages_that_arrive() {
-    let mut view = leaderless(&[Role::Voter; 3]);
+    let mut view = leaderless(&[RaftRole::Voter; 3]);
     view.elections = asked();
     view.heard.insert(ServerId(2), Time(99_900));
     assert_says(
@@ -103,7 +103,7 @@ fn a_network_that_is_cut_in_one_direction_is_recognised_by_the_messages_that_arr
 
 #[test]
 fn refusals_have_their_reason_as_far_as_it_is_known() {
-    let mut view = leaderless(&[Role::Voter; 3]);
+    let mut view = leaderless(&[RaftRole::Voter; 3]);
     view.elections = asked();
     answer(&mut view.elections, 2, false, 9);
     answer(&mut view.elections, 3, true, 5);
@@ -122,14 +122,14 @@ fn refusals_have_their_reason_as_far_as_it_is_known() {
     ] {
         let at = Time(99_000);
         let candidate = ServerId(3);
-        view.elections.refused = Some(Refused { at, candidate, why: Some(why) });
+        view.elections.refused = Some(RefusedVote { at, candidate, why: Some(why) });
         assert_says(&view, None, &["It refused its own vote to server 3 1.0 s ago", expected]);
     }
 }
 
 #[test]
 fn messages_of_another_release_that_cannot_be_read_are_a_reason() {
-    let mut view = leaderless(&[Role::Voter; 3]);
+    let mut view = leaderless(&[RaftRole::Voter; 3]);
     view.elections = asked();
     view.elections.note_problem(ServerId(2), "unknown type 99 of a message".into());
     assert_says(&view, None, &["Server 2 did not answer: unknown type 99 of a message."]);
@@ -137,10 +137,10 @@ fn messages_of_another_release_that_cannot_be_read_are_a_reason() {
 
 #[test]
 fn a_server_that_may_not_lead_says_why() {
-    let mut view = leaderless(&[Role::Standby, Role::Voter]);
+    let mut view = leaderless(&[RaftRole::Standby, RaftRole::Voter]);
     view.campaign_obstacle = Some(CampaignObstacle::NoVoter);
     assert_says(&view, None, &["because it is no voter. Voters: server 2", "It waits for a leader."]);
-    let mut view = leaderless(&[Role::Voter; 3]);
+    let mut view = leaderless(&[RaftRole::Voter; 3]);
     view.campaign_obstacle = Some(CampaignObstacle::Amnesia);
     assert_says(&view, None, &["its directory is new, damaged or replaced"]);
     view.own = ServerId(7);
@@ -150,7 +150,7 @@ fn a_server_that_may_not_lead_says_why() {
 
 #[test]
 fn problems_of_the_own_machine_are_told_first() {
-    let mut view = leaderless(&[Role::Voter; 3]);
+    let mut view = leaderless(&[RaftRole::Voter; 3]);
     assert_says(
         &view,
         Some("sync log: I/O error"),
@@ -164,16 +164,16 @@ fn problems_of_the_own_machine_are_told_first() {
 
 #[test]
 fn a_server_with_an_active_leader_says_only_that() {
-    let mut view = leaderless(&[Role::Voter; 3]);
+    let mut view = leaderless(&[RaftRole::Voter; 3]);
     view.leader = Some(ServerId(2));
     view.heard.insert(ServerId(2), Time(99_000));
-    let explain = |view: &View| Facts { view, fault: None, now: NOW }.explain();
+    let explain = |view: &RaftView| Facts { view, fault: None, now: NOW }.explain();
     assert!(explain(&view).text().starts_with("Server 2 at "), "{:?}", explain(&view));
     view.heard.insert(ServerId(2), Time(90_000));
     assert_says(&view, None, &["led in term 4, but has sent nothing for 10.0 s."]);
     view.state = ServerState::Leader;
     view.is_transferring = true;
     assert_eq!(explain(&view).text(), "This server leads in term 4 and hands the leadership over.");
-    let spare = explain(&leaderless(&[Role::Spare, Role::Voter]));
+    let spare = explain(&leaderless(&[RaftRole::Spare, RaftRole::Voter]));
     assert_eq!(spare.text(), "This server is a spare, which leaders do not contact.");
 }

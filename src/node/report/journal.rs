@@ -25,7 +25,7 @@ const REPEATED_EVENT_LINES_MAX: u32 = 5;
 
 /// One entry of the journal.
 #[derive(Debug)]
-pub struct Event {
+pub struct JournalEvent {
     /// Sequence number since the start of the node, beginning at 1. A gap shows that events were dropped or
     /// replaced.
     pub number: u64,
@@ -43,7 +43,7 @@ pub struct Event {
 
 /// List of the latest [`EVENTS_KEPT`] events.
 #[derive(Default)]
-pub struct Journal(Mutex<VecDeque<Arc<Event>>>);
+pub struct Journal(Mutex<VecDeque<Arc<JournalEvent>>>);
 
 impl Journal {
     /// Logs and keeps an event that is part of normal operation.
@@ -101,7 +101,7 @@ impl Journal {
         let at = Instant::now();
         let mut events = self.0.lock();
         let number = events.back().map_or(1, |last| last.number + 1);
-        let is_new = |event: &&Arc<Event>| at - event.at < Duration::from_millis(REPEATED_EVENT_MS);
+        let is_new = |event: &&Arc<JournalEvent>| at - event.at < Duration::from_millis(REPEATED_EVENT_MS);
         let same = events.iter().rev().take_while(is_new).position(|event| event.text == text);
         let mut repetitions = 0;
         if let Some(distance) = same {
@@ -110,12 +110,12 @@ impl Journal {
         } else if events.len() == EVENTS_KEPT {
             events.pop_front();
         }
-        events.push_back(Arc::new(Event { number, at, repetitions, time, level, text }));
+        events.push_back(Arc::new(JournalEvent { number, at, repetitions, time, level, text }));
         repetitions
     }
 
     /// Returns the events, oldest first.
-    pub fn events(&self) -> Vec<Arc<Event>> {
+    pub fn events(&self) -> Vec<Arc<JournalEvent>> {
         self.0.lock().iter().cloned().collect()
     }
 }

@@ -11,11 +11,11 @@
 //! crates keep a registry of values that the program updates, and that registry would have to be refilled for
 //! each request.
 
-use super::Sources;
+use super::ReportSources;
 use super::names::distinct;
 use super::tables::stages;
-use crate::net::http::Answer;
-use crate::sqlite::{Cell, Rows, Table};
+use crate::net::http::HttpResponse;
+use crate::sqlite::{TableCell, TableRows, VirtualTable};
 use crate::wire::request::STATUS_TABLES;
 use dqlite_protocol::lock_database::is_lock_database;
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ use std::sync::atomic::Ordering;
 
 /// Rule by which a metric is computed from the rows of a table. The strings are column names.
 #[derive(Clone, Copy)]
-enum Value {
+enum MetricRule {
     /// One sample for each row: the number in the column.
     Number(&'static str),
     /// One sample for each row: the milliseconds in the column, converted to seconds.
@@ -47,7 +47,7 @@ enum Value {
     /// One sample for each row: 1 if the column is not NULL, and 0 otherwise.
     IsSet(&'static str),
 }
-use Value::{
+use MetricRule::{
     Count, IsSet, LongestSeconds, Names, Number, Seconds, ShortestSecondsBy, Sum, Total, TotalSeconds,
 };
 
@@ -59,7 +59,7 @@ const METRICS_ROWS_MAX: usize = 1000;
 /// row, and the name, rule and help text of each metric.
 ///
 /// The names of metrics must never change, because dashboards and alerts rely on them.
-type Metrics = (&'static str, &'static [&'static str], &'static [(&'static str, Value, &'static str)]);
+type Metrics = (&'static str, &'static [&'static str], &'static [(&'static str, MetricRule, &'static str)]);
 
 const METRICS: [Metrics; 7] = [
     (
@@ -223,26 +223,26 @@ const METRICS: [Metrics; 7] = [
 /// Computes the responses of the node's HTTP endpoint.
 pub struct Monitor {
     /// The parts of the node that are reported on.
-    pub sources: Sources,
+    pub sources: ReportSources,
     /// The node's status tables, in the order of [`STATUS_TABLES`].
-    pub tables: Vec<Arc<Table>>,
+    pub tables: Vec<Arc<VirtualTable>>,
 }
 
 impl Monitor {
     /// Returns the response to an HTTP request for `path`.
-    pub fn answer(&self, path: &str) -> Answer {
+    pub fn answer(&self, path: &str) -> HttpResponse {
         let state = |problem: Option<String>| match problem {
-            None => Answer::line(200, "ok"),
-            Some(problem) => Answer::line(503, &problem),
+            None => HttpResponse::line(200, "ok"),
+            Some(problem) => HttpResponse::line(503, &problem),
         };
         match path {
             "/metrics" => {
                 let content_type = "text/plain; version=0.0.4; charset=utf-8";
-                Answer { status: 200, content_type, body: self.metrics() }
+                HttpResponse { status: 200, content_type, body: self.metrics() }
             }
             "/healthz" => state(self.sources.fence.reason()),
             "/readyz" => state(self.sources.fence.reason().or_else(|| self.sources.records.why_not_ready())),
-            _ => Answer::line(404, "there are /metrics, /healthz and /readyz"),
+            _ => HttpResponse::line(404, "there are /metrics, /healthz and /readyz"),
         }
     }
 
@@ -250,7 +250,7 @@ impl Monitor {
         let mut out = String::new();
         for (table, labels, metrics) in METRICS {
             let Some(table) = STATUS_TABLES.iter().position(|name| *name == table) else { continue };
-            let content = Content::of(&self.tables[table], labels);
+            let content = MetricsTable::of(&self.tables[table], labels);
             for (name, value, description) in metrics {
                 content.write(&mut out, name, *value, description);
             }
@@ -276,22 +276,23 @@ impl Monitor {
 }
 
 /// The rows of one status table, computed once for all its metrics.
-struct Content {
+struct MetricsTable {
     columns: Vec<&'static str>,
-    rows: Rows,
+    rows: TableRows,
     /// Encoded labels of each row.
     labels: Vec<String>,
 }
 
-impl Content {
-    fn of(table: &Table, labels: &[&str]) -> Content {
+impl MetricsTable {
+    fn of(table: &VirtualTable, labels: &[&str]) -> MetricsTable {
         let mut content =
-            Content { columns: table.columns().collect(), rows: table.rows(), labels: Vec::new() };
+            MetricsTable { columns: table.columns().collect(), rows: table.rows(), labels: Vec::new() };
         if labels == ["name"] {
             // Leave out the internal databases that hold the locks of `dqlite run`, unless they are damaged.
             // They have no backups, and nothing else about them is worth an alert.
             let rows = std::mem::take(&mut content.rows).into_iter().filter(|row| {
-                let is_lock = matches!(content.cell(row, "name"), Cell::Text(name) if is_lock_database(name));
+                let is_lock =
+                    matches!(content.cell(row, "name"), TableCell::Text(name) if is_lock_database(name));
                 !is_lock || content.number(row, "damaged_page").is_some()
             });
             content.rows = rows.collect();
@@ -301,27 +302,27 @@ impl Content {
         content
     }
 
-    fn cell<'a>(&self, row: &'a [Cell], column: &str) -> &'a Cell {
+    fn cell<'a>(&self, row: &'a [TableCell], column: &str) -> &'a TableCell {
         let number = self.columns.iter().position(|name| *name == column);
-        number.and_then(|number| row.get(number)).unwrap_or(&Cell::Null)
+        number.and_then(|number| row.get(number)).unwrap_or(&TableCell::Null)
     }
 
-    fn number(&self, row: &[Cell], column: &str) -> Option<f64> {
+    fn number(&self, row: &[TableCell], column: &str) -> Option<f64> {
         match self.cell(row, column) {
-            Cell::Integer(number) => Some(*number as f64),
-            Cell::Null | Cell::Text(_) => None,
+            TableCell::Integer(number) => Some(*number as f64),
+            TableCell::Null | TableCell::Text(_) => None,
         }
     }
 
     /// Formats these columns of `row` as Prometheus labels. The values must be escaped, because they may be
     /// names that clients have chosen.
-    fn encode_labels(&self, row: &[Cell], columns: &[&str]) -> String {
+    fn encode_labels(&self, row: &[TableCell], columns: &[&str]) -> String {
         let label = |column: &&str| {
             let value = match self.cell(row, column) {
-                Cell::Null => String::new(),
-                Cell::Integer(number) => number.to_string(),
+                TableCell::Null => String::new(),
+                TableCell::Integer(number) => number.to_string(),
                 // The format has an escape sequence for a newline, but none for other control characters.
-                Cell::Text(text) => distinct(text, |c| c == '\n' || !c.is_control()),
+                TableCell::Text(text) => distinct(text, |c| c == '\n' || !c.is_control()),
             };
             let value = value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
             format!("{column}=\"{value}\"")
@@ -341,7 +342,7 @@ impl Content {
         }
     }
 
-    fn write(&self, out: &mut String, name: &str, value: Value, description: &str) {
+    fn write(&self, out: &mut String, name: &str, value: MetricRule, description: &str) {
         let kind = if matches!(value, Total(_) | TotalSeconds(_)) { "counter" } else { "gauge" };
         begin(out, name, kind, description);
         let all = |column| self.rows.iter().filter_map(move |row| self.number(row, column));
@@ -368,8 +369,10 @@ impl Content {
                         line(out, name, labels, ms / 1000.0);
                     }
                 }
-                IsSet(column) => line(out, name, labels, f64::from(*self.cell(row, column) != Cell::Null)),
-                Names(columns) if columns.iter().all(|column| *self.cell(row, column) != Cell::Null) => {
+                IsSet(column) => {
+                    line(out, name, labels, f64::from(*self.cell(row, column) != TableCell::Null))
+                }
+                Names(columns) if columns.iter().all(|column| *self.cell(row, column) != TableCell::Null) => {
                     line(out, name, &self.encode_labels(row, columns), 1.0);
                 }
                 _ => {}
@@ -396,14 +399,19 @@ mod tests {
     #[test]
     fn the_sum_of_no_rows_has_no_sign() {
         let mut out = String::new();
-        Content::of(&Table::new("t", &[("n", "INTEGER")], Vec::new), &[]).write(&mut out, "m", Sum("n"), "");
+        MetricsTable::of(&VirtualTable::new("t", &[("n", "INTEGER")], Vec::new), &[]).write(
+            &mut out,
+            "m",
+            Sum("n"),
+            "",
+        );
         assert!(out.ends_with("\nm 0\n"), "{out}");
     }
 
     #[test]
     fn names_of_clients_cannot_forge_metrics() {
-        let table = Table::new("t", &[("name", "TEXT")], || vec![vec!["a\"} 1\nb \\".into()]]);
-        let content = Content::of(&table, &["name"]);
+        let table = VirtualTable::new("t", &[("name", "TEXT")], || vec![vec!["a\"} 1\nb \\".into()]]);
+        let content = MetricsTable::of(&table, &["name"]);
         assert_eq!(content.labels, [r#"name="a\"} 1\nb \\""#]);
     }
 }

@@ -3,8 +3,8 @@
 //!
 //! An operator needs this information most when the cluster is in trouble, so reading it must not depend on a
 //! leader, and must not wait for the thread that runs Raft. That thread therefore publishes a copy of its
-//! state from time to time (a [`View`]). All other facts are recorded in [`Records`] by the thread on which
-//! they occur. The tables are computed from both whenever somebody reads them.
+//! state from time to time (a [`RaftView`]). All other facts are recorded in [`NodeRecords`] by the thread on
+//! which they occur. The tables are computed from both whenever somebody reads them.
 //!
 //! A client reads the tables of the leader with SQL, and those of any server with an extension of the
 //! protocol request CLUSTER (`wire/request.rs`). `docs/status.md` describes the columns.
@@ -40,22 +40,22 @@ mod tables;
 mod view;
 mod watcher;
 
-pub use damage::Fate;
+pub use damage::RepairState;
 pub use divergence::compare_replicas;
 pub use journal::Journal;
 pub use metrics::Monitor;
-pub use sessions::{Entry as SessionEntry, Sessions};
+pub use sessions::{SessionEntry, Sessions};
 pub use slow::SlowRequests;
-pub use tables::{Sources, answer, tables};
-pub use view::{Sighting, View};
+pub use tables::{ReportSources, answer, tables};
+pub use view::{PolledCluster, RaftView};
 pub use watcher::Watcher;
 
 use crate::config::HANDOVER_WAIT_MS;
-use crate::memory_budget::Pool;
+use crate::memory_budget::MemoryPool;
 use crate::net::stream::ShownCertificate;
 use crate::net::tls::Tls;
 use backups::Backups;
-use damage::Damage;
+use damage::DamageHistory;
 use loss_alarm::LossAlarm;
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock};
@@ -63,13 +63,13 @@ use std::time::{Duration, Instant};
 
 /// Facts that the threads of a node record for its status tables.
 #[derive(Default)]
-pub struct Records {
+pub struct NodeRecords {
     /// Recent events.
     pub journal: Journal,
     /// Alarm about committed entries that a leader did not have.
     pub loss_alarm: LossAlarm,
     /// Damaged files that were found in the data directory.
-    pub damage: Damage,
+    pub damage: DamageHistory,
     /// Open client connections.
     pub sessions: Arc<Sessions>,
     /// Age of the newest backup of each database.
@@ -78,12 +78,12 @@ pub struct Records {
     pub tls: OnceLock<Arc<Tls>>,
     /// Description of a difference between the servers' databases, as long as that alarm lasts.
     divergence: Mutex<Option<String>>,
-    view: Mutex<Arc<View>>,
-    sighting: Mutex<Option<Arc<Sighting>>>,
+    view: Mutex<Arc<RaftView>>,
+    sighting: Mutex<Option<Arc<PolledCluster>>>,
     leaving_since: Mutex<Option<Instant>>,
 }
 
-impl Records {
+impl NodeRecords {
     /// Registers the session of a client with this address and certificate. The session is listed until the
     /// result is dropped.
     pub fn begin_session(&self, address: &str, mut certificate: Option<ShownCertificate>) -> SessionEntry {
@@ -95,9 +95,9 @@ impl Records {
 
     /// Records in the journal that a session is evicted because of its memory use. Call this before the
     /// session frees its memory, because the event states the amount.
-    pub fn note_eviction(&self, activity: &sessions::Activity) {
+    pub fn note_eviction(&self, activity: &sessions::SessionActivity) {
         if activity.account.get().is_some_and(|account| account.note_eviction()) {
-            let kibibytes = (activity.memory(Pool::Heap) + activity.memory(Pool::Buffers)) >> 10;
+            let kibibytes = (activity.memory(MemoryPool::Heap) + activity.memory(MemoryPool::Buffers)) >> 10;
             let database = slow::printable(&activity.state().database.unwrap_or_default());
             let client = activity.client();
             self.journal.warn(format!(
@@ -111,7 +111,7 @@ impl Records {
     pub fn note_damage(&self, reason: String, is_replaced: bool) {
         let outcome = if is_replaced { "it was written again" } else { "a snapshot replaces it" };
         self.journal.alert(format!("a file of the data directory is damaged, and {outcome}: {reason}"));
-        self.damage.note(reason, if is_replaced { Fate::Replaced } else { Fate::Waiting });
+        self.damage.note(reason, if is_replaced { RepairState::Replaced } else { RepairState::Waiting });
     }
 
     /// Records a damaged file that the running node has tried to rewrite, with the result of that attempt,
@@ -120,22 +120,22 @@ impl Records {
         let Err(error) = written else { return self.note_damage(reason, true) };
         self.journal
             .alert(format!("a file of the data directory is damaged: {reason}; cannot write {error}"));
-        self.damage.note(reason, Fate::Unwritten);
+        self.damage.note(reason, RepairState::Unwritten);
     }
 
     /// Returns the state that the Raft thread has last published.
-    pub fn view(&self) -> Arc<View> {
+    pub fn view(&self) -> Arc<RaftView> {
         self.view.lock().clone()
     }
 
     /// Returns the leader and the servers that this server has found by polling. Returns `None` unless this
     /// server is a spare.
-    pub fn sighting(&self) -> Option<Arc<Sighting>> {
+    pub fn sighting(&self) -> Option<Arc<PolledCluster>> {
         self.sighting.lock().clone()
     }
 
     /// Stores the result of a spare's latest poll.
-    pub fn set_sighting(&self, sighting: Option<Sighting>) {
+    pub fn set_sighting(&self, sighting: Option<PolledCluster>) {
         *self.sighting.lock() = sighting.map(Arc::new);
     }
 
@@ -153,7 +153,7 @@ impl Records {
     }
 
     /// Replaces the published state of the Raft thread.
-    fn publish(&self, view: View) {
+    fn publish(&self, view: RaftView) {
         let view = Arc::new(view);
         let before = std::mem::replace(&mut *self.view.lock(), view);
         // Free the old view only after the lock has been released.

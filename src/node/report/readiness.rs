@@ -8,12 +8,12 @@
 //! A *spare* is a member that neither votes nor replicates the log, and only redirects clients. It is ready
 //! if it has recently found a leader by polling the other servers.
 
-use super::{Records, Sighting, View};
+use super::{NodeRecords, PolledCluster, RaftView};
 use crate::config::{READY_LAG_MAX, READY_SILENCE_MS};
 use crate::db::clock_ms;
-use crate::raft::{Arrears, Time};
+use crate::raft::{FollowerLag, Time};
 
-impl Records {
+impl NodeRecords {
     /// Returns why this server is not ready, or `None` if it is ready. The caller must check separately
     /// whether the node has halted.
     pub fn why_not_ready(&self) -> Option<String> {
@@ -21,9 +21,9 @@ impl Records {
     }
 }
 
-fn obstacle(view: &View, sighting: Option<&Sighting>, now: Time) -> Option<String> {
+fn obstacle(view: &RaftView, sighting: Option<&PolledCluster>, now: Time) -> Option<String> {
     // A spare has no data that could be stale. It only needs to know a leader to which it can send clients.
-    if let Some(Sighting { leader, at, .. }) = sighting {
+    if let Some(PolledCluster { leader, at, .. }) = sighting {
         let is_led = leader.is_some() && now.0.saturating_sub(at.0) <= READY_SILENCE_MS;
         return (!is_led).then(|| "this server is a spare and finds no leader".into());
     }
@@ -35,22 +35,24 @@ fn obstacle(view: &View, sighting: Option<&Sighting>, now: Time) -> Option<Strin
     }
     let known = view.commit_index.max(view.leader_commit);
     let lag = known.0.saturating_sub(view.applied_index.0);
-    if lag > READY_LAG_MAX && view.arrears != Some(Arrears::Diverged) {
+    if lag > READY_LAG_MAX && view.lag != Some(FollowerLag::Diverged) {
         return Some(format!("this server lacks {lag} entries"));
     }
-    let reason = match view.arrears? {
-        Arrears::Diverged => {
+    let reason = match view.lag? {
+        FollowerLag::Diverged => {
             "this server has applied entries that the leader lacks, and cannot follow it: restart it. If \
              that does not help, rename its directory and start it with a new one"
         }
-        Arrears::Behind => "this server has not received all data of the cluster yet",
-        Arrears::Amnesia => "this server gives no votes yet, because its directory is new or was replaced",
+        FollowerLag::Behind => "this server has not received all data of the cluster yet",
+        FollowerLag::Amnesia => {
+            "this server gives no votes yet, because its directory is new or was replaced"
+        }
     };
     Some(reason.into())
 }
 
 /// Returns the text for a server that knows no leader, with the cause if `view` shows one.
-fn without_leader(view: &View) -> String {
+fn without_leader(view: &RaftView) -> String {
     let text = "this server knows no leader";
     if !view.configuration.servers.is_empty() && !view.configuration.contains(view.own) {
         return format!("{text}: it was removed from its cluster, or has not joined yet");
@@ -68,7 +70,7 @@ mod tests {
 
     #[test]
     fn a_server_is_ready_with_a_leader_and_with_nearly_all_that_the_leader_has_committed() {
-        let mut view = View::default();
+        let mut view = RaftView::default();
         let now = Time(100_000);
         assert!(obstacle(&view, None, now).unwrap().contains("no leader"));
         view.leader = Some(ServerId(2));
@@ -90,19 +92,19 @@ mod tests {
 
     #[test]
     fn a_server_without_a_leader_tells_a_refusal_or_its_removal() {
-        let mut view = View { own: ServerId(3), ..View::default() };
+        let mut view = RaftView { own: ServerId(3), ..RaftView::default() };
         view.elections.note_problem(ServerId(2), "it belongs to the cluster 1".into());
         assert!(without_leader(&view).ends_with("refused server 2: it belongs to the cluster 1"));
-        view.configuration = crate::node::testing::configuration(&[crate::raft::Role::Voter; 2]).into();
+        view.configuration = crate::node::testing::configuration(&[crate::raft::RaftRole::Voter; 2]).into();
         assert!(without_leader(&view).contains("removed"));
     }
 
     #[test]
     fn a_spare_is_ready_while_it_finds_a_leader() {
-        let view = View::default();
+        let view = RaftView::default();
         let at = Time(100_000);
-        let leader = Some(crate::raft::Peer { id: ServerId(2), address: "b".into() });
-        let mut sighting = Sighting { leader, servers: Vec::new(), at };
+        let leader = Some(crate::raft::PeerIdentity { id: ServerId(2), address: "b".into() });
+        let mut sighting = PolledCluster { leader, servers: Vec::new(), at };
         assert_eq!(obstacle(&view, Some(&sighting), at), None);
         assert!(obstacle(&view, Some(&sighting), Time(at.0 + READY_SILENCE_MS + 1)).is_some());
         sighting.leader = None;
@@ -112,12 +114,14 @@ mod tests {
     #[test]
     fn a_server_without_its_data_or_its_vote_is_not_ready() {
         let now = Time(100_000);
-        let mut view = View { leader: Some(ServerId(2)), ..View::default() };
+        let mut view = RaftView { leader: Some(ServerId(2)), ..RaftView::default() };
         view.heard.insert(ServerId(2), now);
-        for (arrears, expected) in
-            [(Arrears::Behind, "all data"), (Arrears::Amnesia, "no votes"), (Arrears::Diverged, "restart it")]
-        {
-            view.arrears = Some(arrears);
+        for (lag, expected) in [
+            (FollowerLag::Behind, "all data"),
+            (FollowerLag::Amnesia, "no votes"),
+            (FollowerLag::Diverged, "restart it"),
+        ] {
+            view.lag = Some(lag);
             assert!(obstacle(&view, None, now).unwrap().contains(expected));
         }
     }

@@ -4,13 +4,15 @@
 //! request. The table `dqlite_blockers` lists the transactions that keep other writers waiting. Both are
 //! computed from the list in [`Sessions`], where a *session* is the task that serves one connection.
 //!
-//! Tracking must not slow requests down. So each session has its own [`Activity`], and what changes with each
-//! request is stored there in atomic variables, which costs a few nanoseconds. The shared list is locked only
-//! when a connection opens or closes, and when somebody reads the list.
+//! Tracking must not slow requests down. So each session has its own [`SessionActivity`], and what changes
+//! with each request is stored there in atomic variables, which costs a few nanoseconds. The shared list is
+//! locked only when a connection opens or closes, and when somebody reads the list.
 
 use super::slow::printable;
-use crate::db::{Blocker, ClientName, Progress, RunningRequest, WatchedClient, WriteTransaction};
-use crate::memory_budget::{Account, Pool};
+use crate::db::{
+    BlockerReport, ClientName, RequestProgress, RunningRequest, WatchedClient, WriteTransaction,
+};
+use crate::memory_budget::{Account, MemoryPool};
 use crate::net::stream::ShownCertificate;
 use crate::wire::program::Program;
 use bytes::Bytes;
@@ -24,12 +26,12 @@ use std::time::{Duration, Instant};
 /// The open sessions of a node, by session number. The numbers increase, and are never reused.
 #[derive(Default)]
 pub struct Sessions {
-    open: Mutex<BTreeMap<u64, Arc<Activity>>>,
+    open: Mutex<BTreeMap<u64, Arc<SessionActivity>>>,
     count: AtomicU64,
 }
 
 /// Current state of one session. Only that session writes to it, and any thread may read it.
-pub struct Activity {
+pub struct SessionActivity {
     /// Address of the client, or an empty string for a Unix socket.
     pub address: String,
     /// Certificate of the client, if the connection is encrypted.
@@ -47,7 +49,7 @@ pub struct Activity {
     /// Name of the database that was opened last.
     database: Mutex<Bytes>,
     /// Progress of the current request on that database.
-    progress: Mutex<Option<Arc<Progress>>>,
+    progress: Mutex<Option<Arc<RequestProgress>>>,
     /// Whether that database is still open. It is closed when this node loses the leadership.
     has_database: AtomicBool,
     /// Whether the client has opened a database as a page client.
@@ -86,16 +88,16 @@ pub struct SessionBlocker {
     /// Number of the session.
     pub number: u64,
     /// State of the session.
-    pub activity: Arc<Activity>,
+    pub activity: Arc<SessionActivity>,
     /// Handle with which an operator's request can end the transaction.
     pub transaction: Arc<WriteTransaction>,
     /// Id, database and age of the transaction.
-    pub blocker: Blocker,
+    pub blocker: BlockerReport,
 }
 
 impl fmt::Display for SessionBlocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Blocker { id, database, blocking, .. } = &self.blocker;
+        let BlockerReport { id, database, blocking, .. } = &self.blocker;
         let database = printable(database);
         let client = self.activity.client();
         let seconds = blocking.as_secs();
@@ -104,21 +106,21 @@ impl fmt::Display for SessionBlocker {
 }
 
 /// A session's entry in [`Sessions`]. Dropping this value removes the session from the list.
-pub struct Entry {
+pub struct SessionEntry {
     sessions: Arc<Sessions>,
     number: u64,
-    activity: Arc<Activity>,
+    activity: Arc<SessionActivity>,
 }
 
-impl std::ops::Deref for Entry {
-    type Target = Activity;
+impl std::ops::Deref for SessionEntry {
+    type Target = SessionActivity;
 
-    fn deref(&self) -> &Activity {
+    fn deref(&self) -> &SessionActivity {
         &self.activity
     }
 }
 
-impl Drop for Entry {
+impl Drop for SessionEntry {
     fn drop(&mut self) {
         self.sessions.open.lock().remove(&self.number);
         tracing::debug!(connection = self.number, client = %self.address, "a client has left");
@@ -127,8 +129,12 @@ impl Drop for Entry {
 
 impl Sessions {
     /// Adds a session for a client with this address and certificate.
-    pub fn begin(self: &Arc<Sessions>, address: String, certificate: Option<ShownCertificate>) -> Entry {
-        let activity = Arc::new(Activity {
+    pub fn begin(
+        self: &Arc<Sessions>,
+        address: String,
+        certificate: Option<ShownCertificate>,
+    ) -> SessionEntry {
+        let activity = Arc::new(SessionActivity {
             address,
             certificate,
             account: OnceLock::new(),
@@ -149,11 +155,11 @@ impl Sessions {
         let number = self.count.fetch_add(1, Ordering::Relaxed) + 1;
         self.open.lock().insert(number, activity.clone());
         tracing::debug!(connection = number, client = %activity.address, "a client has connected");
-        Entry { sessions: self.clone(), number, activity }
+        SessionEntry { sessions: self.clone(), number, activity }
     }
 
     /// Returns the open sessions with their numbers, oldest first.
-    pub fn all(&self) -> Vec<(u64, Arc<Activity>)> {
+    pub fn all(&self) -> Vec<(u64, Arc<SessionActivity>)> {
         self.open.lock().iter().map(|(number, activity)| (*number, activity.clone())).collect()
     }
 
@@ -172,7 +178,7 @@ impl Sessions {
     }
 }
 
-impl Activity {
+impl SessionActivity {
     /// Records that a request has arrived.
     pub fn begin_request(&self, now: Instant) {
         let ms = now.saturating_duration_since(self.since).as_millis();
@@ -209,17 +215,22 @@ impl Activity {
     }
 
     /// Returns how many bytes of the memory pool `pool` the session holds.
-    pub fn memory(&self, pool: Pool) -> u64 {
+    pub fn memory(&self, pool: MemoryPool) -> u64 {
         self.account.get().map_or(0, |account| account.size(pool))
     }
 
     /// Records that the client has opened the database `name` for SQL.
-    pub fn open_sql(&self, name: &Bytes, progress: &Arc<Progress>, transaction: &Arc<WriteTransaction>) {
+    pub fn open_sql(
+        &self,
+        name: &Bytes,
+        progress: &Arc<RequestProgress>,
+        transaction: &Arc<WriteTransaction>,
+    ) {
         self.transactions.lock()[0] = Arc::downgrade(transaction);
         self.open_database(name, progress);
     }
 
-    fn open_database(&self, name: &Bytes, progress: &Arc<Progress>) {
+    fn open_database(&self, name: &Bytes, progress: &Arc<RequestProgress>) {
         progress.set_client(self.client(), &self.write_lock_ns);
         *self.progress.lock() = Some(progress.clone());
         // Copy the name, because a slice of the request would keep the whole request in memory.
@@ -228,7 +239,12 @@ impl Activity {
     }
 
     /// Records that the client has opened the database `name` as a page client.
-    pub fn open_pages(&self, name: &Bytes, progress: &Arc<Progress>, transaction: &Arc<WriteTransaction>) {
+    pub fn open_pages(
+        &self,
+        name: &Bytes,
+        progress: &Arc<RequestProgress>,
+        transaction: &Arc<WriteTransaction>,
+    ) {
         self.transactions.lock()[1] = Arc::downgrade(transaction);
         self.uses_pages.store(true, Ordering::Relaxed);
         self.open_database(name, progress);

@@ -5,8 +5,8 @@
 //! push all other events out of the table. So the first slow request is reported at once. After that, only
 //! the slowest request of each 10 s interval is reported, together with the number of other slow requests.
 
-use super::Records;
-use crate::db::{RunningRequest, Stage};
+use super::NodeRecords;
+use crate::db::{RequestStage, RunningRequest};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const SLOW_REQUEST_REPORT_MS: u64 = 10_000;
 /// Rate-limited reporter of slow requests. It reports the first request at once, and then the slowest request
 /// of each [`SLOW_REQUEST_REPORT_MS`].
 pub struct SlowRequests {
-    records: Arc<Records>,
+    records: Arc<NodeRecords>,
     /// The slow requests since the last report. `None` while no interval is running, so that the next slow
     /// request is reported at once.
     interval: Mutex<Option<Interval>>,
@@ -31,7 +31,7 @@ struct Interval {
 
 impl SlowRequests {
     /// Creates a reporter that writes to the journal of `records`.
-    pub fn new(records: Arc<Records>) -> Arc<SlowRequests> {
+    pub fn new(records: Arc<NodeRecords>) -> Arc<SlowRequests> {
         Arc::new(SlowRequests { records, interval: Mutex::default() })
     }
 
@@ -71,22 +71,22 @@ impl SlowRequests {
 
 /// Returns the duration of a request, without the time spent waiting for the client to read the response.
 fn own_time(request: &RunningRequest) -> Duration {
-    request.running.saturating_sub(request.spent[Stage::Client as usize])
+    request.running.saturating_sub(request.spent[RequestStage::Client as usize])
 }
 
 fn describe(request: &RunningRequest) -> String {
-    let part = |(stage, spent): (Stage, &Duration)| {
+    let part = |(stage, spent): (RequestStage, &Duration)| {
         let purpose = match stage {
-            Stage::Lane => "waiting for other writers",
-            Stage::Execution => "in SQLite",
-            Stage::Leadership => "confirming the leadership",
-            Stage::Commit => "for the commit",
-            Stage::Client => "waiting for the client",
+            RequestStage::Lane => "waiting for other writers",
+            RequestStage::Execution => "in SQLite",
+            RequestStage::Leadership => "confirming the leadership",
+            RequestStage::Commit => "for the commit",
+            RequestStage::Client => "waiting for the client",
         };
         let ms = spent.as_millis();
         (ms > 0).then(|| format!("{ms} ms {purpose}"))
     };
-    let parts: Vec<_> = Stage::ALL.into_iter().zip(&request.spent).filter_map(part).collect();
+    let parts: Vec<_> = RequestStage::ALL.into_iter().zip(&request.spent).filter_map(part).collect();
     let database = printable(&request.database);
     let text = format!(
         "slow request to {database}: {} ms, {}, from {}",
@@ -113,7 +113,7 @@ mod tests {
     fn request(sql: &str, ms: u64) -> RunningRequest {
         RunningRequest {
             database: "test.db".into(),
-            stage: Stage::Execution,
+            stage: RequestStage::Execution,
             running: Duration::from_millis(ms),
             spent: [1000, 300, 0, 200, 0].map(Duration::from_millis),
             sql: sql.into(),
@@ -127,7 +127,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_first_slow_request_is_told_at_once_and_then_the_slowest_of_each_interval() {
-        let records = Arc::<Records>::default();
+        let records = Arc::<NodeRecords>::default();
         let reporter = SlowRequests::new(records.clone());
         for (sql, ms) in [("SELECT\n1\u{1b}[2J", 1500), ("", 1600), ("", 1900), ("", 1700)] {
             reporter.report(request(sql, ms));

@@ -9,22 +9,24 @@
 //!
 //! `docs/status.md` describes every column.
 
-use super::Records;
-use super::explanation::{Explanation, Facts};
+use super::NodeRecords;
+use super::explanation::{Facts, LeaderExplanation};
 use super::names::distinct;
-use super::sessions::{Activity, SessionBlocker};
+use super::sessions::{SessionActivity, SessionBlocker};
 use crate::config::PAGE_SIZE;
-use crate::db::{DiskSpace, Latency, LeaseFigures, PageCommits, Registry, Stage, Timeouts, Totals, clock_ms};
+use crate::db::{
+    DatabaseRegistry, DiskSpace, Latency, LeaseStats, PageCommits, RequestStage, Timeouts, Totals, clock_ms,
+};
 use crate::histogram::Histogram;
-use crate::memory_budget::Pool;
-use crate::node::fault::Fence;
+use crate::memory_budget::MemoryPool;
+use crate::node::fault::FailStop;
 use crate::node::membership::Membership;
-use crate::raft::{CatchUp, Peer, Server, ServerId, ServerState, Time};
-use crate::sqlite::{self, Cell, Rows, Table};
+use crate::raft::{CatchUp, ConfiguredServer, PeerIdentity, ServerId, ServerState, Time};
+use crate::sqlite::{self, TableCell, TableRows, VirtualTable};
 use crate::wire::failure::{self, Failure};
 use crate::wire::request::STATUS_TABLES;
 use crate::wire::rows::{RowsEnd, RowsFrame};
-use crate::wire::tuple::Value;
+use crate::wire::tuple::WireValue;
 use bytes::BytesMut;
 use dqlite_protocol::lock_database::is_lock_database;
 use std::collections::HashMap;
@@ -34,17 +36,17 @@ use std::time::{Duration, Instant, SystemTime};
 
 /// The parts of a node from which its status tables are computed.
 #[derive(Clone)]
-pub struct Sources {
+pub struct ReportSources {
     /// Time at which the node started.
     pub started: Instant,
     /// Facts that the threads of the node have recorded.
-    pub records: Arc<Records>,
+    pub records: Arc<NodeRecords>,
     /// Configuration, leader and id of the cluster.
     pub membership: Arc<Membership>,
     /// Supplies the applied index and the ids of recent transactions. The databases must be read through
     /// `registry.vfs()`, because a table is computed while an SQLite connection is locked, and the registry's
     /// own lock must not be taken then.
-    pub registry: Arc<Registry>,
+    pub registry: Arc<DatabaseRegistry>,
     /// Counters of the commits of page clients.
     pub page_commits: Arc<PageCommits>,
     /// Whether the disk is nearly full.
@@ -54,9 +56,9 @@ pub struct Sources {
     /// Settings that can change while the node runs.
     pub timeouts: Arc<Timeouts>,
     /// Counters about read leases.
-    pub leases: Arc<LeaseFigures>,
+    pub leases: Arc<LeaseStats>,
     /// Holds the reason why the node has halted, if it has.
-    pub fence: Arc<Fence>,
+    pub fence: Arc<FailStop>,
 }
 
 const STATUS: &[(&str, &str)] = &[
@@ -228,8 +230,8 @@ const DIGESTS: &[(&str, &str)] =
     &[("database", "TEXT"), ("first_index", "INTEGER"), ("last_index", "INTEGER"), ("digest", "TEXT")];
 
 /// Creates the status tables of a node, in the order of [`STATUS_TABLES`].
-pub fn tables(sources: &Sources) -> Vec<Arc<Table>> {
-    type Compute = fn(&Sources) -> Rows;
+pub fn tables(sources: &ReportSources) -> Vec<Arc<VirtualTable>> {
+    type Compute = fn(&ReportSources) -> TableRows;
     let contents: [(_, Compute); STATUS_TABLES.len()] = [
         (STATUS, status),
         (SERVERS, servers),
@@ -244,22 +246,22 @@ pub fn tables(sources: &Sources) -> Vec<Arc<Table>> {
     ];
     let tables = STATUS_TABLES.into_iter().zip(contents).map(|(name, (columns, compute))| {
         let sources = sources.clone();
-        Arc::new(Table::new(name, columns, move || compute(&sources)))
+        Arc::new(VirtualTable::new(name, columns, move || compute(&sources)))
     });
     tables.collect()
 }
 
-fn milliseconds(duration: Duration) -> Cell {
-    Cell::Integer(duration.as_millis().try_into().unwrap_or(i64::MAX))
+fn milliseconds(duration: Duration) -> TableCell {
+    TableCell::Integer(duration.as_millis().try_into().unwrap_or(i64::MAX))
 }
 
 /// Returns the number of milliseconds until the time `until`, or 0 if that time has passed.
-fn remaining(until: SystemTime) -> Cell {
+fn remaining(until: SystemTime) -> TableCell {
     milliseconds(until.duration_since(SystemTime::now()).unwrap_or_default())
 }
 
-fn limit_cell(limit: u64) -> Cell {
-    i64::try_from(limit).map_or(Cell::Null, Cell::Integer)
+fn limit_cell(limit: u64) -> TableCell {
+    i64::try_from(limit).map_or(TableCell::Null, TableCell::Integer)
 }
 
 fn sqlite_version() -> String {
@@ -267,12 +269,12 @@ fn sqlite_version() -> String {
     format!("{}.{}.{}", version / 1_000_000, version / 1000 % 1000, version % 1000)
 }
 
-fn text_or_null(text: &[u8]) -> Cell {
-    if text.is_empty() { Cell::Null } else { Cell::Text(text.into()) }
+fn text_or_null(text: &[u8]) -> TableCell {
+    if text.is_empty() { TableCell::Null } else { TableCell::Text(text.into()) }
 }
 
 /// Returns the cells of the columns `certificate`, `program` and `pid` for one session.
-fn identity(activity: &Activity) -> [Cell; 3] {
+fn identity(activity: &SessionActivity) -> [TableCell; 3] {
     let names = activity.certificate.as_ref().map(|certificate| certificate.names.join(","));
     let program = activity.program();
     [
@@ -284,13 +286,13 @@ fn identity(activity: &Activity) -> [Cell; 3] {
 
 /// Converts a server id to a cell. An id above `i64::MAX` becomes text, because it would be negative as an
 /// SQLite integer.
-fn id_cell(id: ServerId) -> Cell {
-    i64::try_from(id.0).map_or_else(|_| id.to_string().into(), Cell::Integer)
+fn id_cell(id: ServerId) -> TableCell {
+    i64::try_from(id.0).map_or_else(|_| id.to_string().into(), TableCell::Integer)
 }
 
 /// Returns the servers of the cluster and their leader. A spare receives no log, so it uses the result of
 /// polling the other servers.
-fn cluster(sources: &Sources) -> (Vec<Server>, Option<Peer>) {
+fn cluster(sources: &ReportSources) -> (Vec<ConfiguredServer>, Option<PeerIdentity>) {
     match sources.records.sighting() {
         Some(sighting) => (sighting.servers.clone(), sighting.leader.clone()),
         None => (sources.membership.servers(), sources.membership.known_leader()),
@@ -301,11 +303,11 @@ fn cluster(sources: &Sources) -> (Vec<Server>, Option<Peer>) {
 ///
 /// The published view of the Raft thread is not enough, because it may be older. A client that reads the
 /// index after its own commit would then get an index from before that commit.
-fn applied_index(records: &Records, registry: &Registry) -> u64 {
+fn applied_index(records: &NodeRecords, registry: &DatabaseRegistry) -> u64 {
     records.view().applied_index.0.max(registry.applied())
 }
 
-fn status(sources: &Sources) -> Rows {
+fn status(sources: &ReportSources) -> TableRows {
     let own = sources.membership.own();
     let applied = applied_index(&sources.records, &sources.registry);
     let view = sources.records.view();
@@ -314,8 +316,8 @@ fn status(sources: &Sources) -> Rows {
     let leader_id = leader.as_ref().map(|leader| leader.id);
     let fault = sources.fence.reason();
     let facts = Facts { view: &view, fault: fault.clone(), now: Time(clock_ms()) };
-    let Explanation { belief, asked, answers, heard, waits_for } = match sources.records.sighting() {
-        Some(_) if fault.is_none() => Explanation::of_spare(),
+    let LeaderExplanation { belief, asked, answers, heard, waits_for } = match sources.records.sighting() {
+        Some(_) if fault.is_none() => LeaderExplanation::of_spare(),
         _ => facts.explain(),
     };
     let (ids, ids_after) = sources.registry.ids().extent();
@@ -375,10 +377,10 @@ fn status(sources: &Sources) -> Rows {
         sentences(&rights.problems).into(),
         sentences(&rights.warnings).into(),
         sources.registry.vfs().histories().old_pages().size().into(),
-        budget.used(Pool::Heap).into(),
-        limit_cell(budget.limit_of(Pool::Heap)),
-        budget.used(Pool::Buffers).into(),
-        limit_cell(budget.limit_of(Pool::Buffers)),
+        budget.used(MemoryPool::Heap).into(),
+        limit_cell(budget.limit_of(MemoryPool::Heap)),
+        budget.used(MemoryPool::Buffers).into(),
+        limit_cell(budget.limit_of(MemoryPool::Buffers)),
         budget.refusals.load(Relaxed).into(),
         budget.evictions.load(Relaxed).into(),
         (damaged_files as u64).into(),
@@ -399,12 +401,12 @@ fn state_name(state: ServerState) -> &'static str {
     }
 }
 
-fn servers(sources: &Sources) -> Rows {
+fn servers(sources: &ReportSources) -> TableRows {
     let view = sources.records.view();
     let now = clock_ms();
     let (servers, leader) = cluster(sources);
     let leader = leader.map(|leader| leader.id);
-    let row = |Server { id, address, role }: Server| {
+    let row = |ConfiguredServer { id, address, role }: ConfiguredServer| {
         let is_own = id == sources.membership.own_id();
         let replication = view.replication.iter().find(|replication| replication.id == id);
         let own_index = (is_own && view.state == ServerState::Leader).then_some(view.stored_index);
@@ -433,7 +435,7 @@ fn servers(sources: &Sources) -> Rows {
     servers.into_iter().map(row).collect()
 }
 
-fn connections(sources: &Sources) -> Rows {
+fn connections(sources: &ReportSources) -> TableRows {
     let sessions = sources.records.sessions.all();
     let rows = sessions.iter().map(|(number, activity)| {
         let state = activity.state();
@@ -441,7 +443,7 @@ fn connections(sources: &Sources) -> Rows {
         vec![
             (*number).into(),
             activity.address.as_str().into(),
-            state.database.map(|name| Cell::Text(name.into())).into(),
+            state.database.map(|name| TableCell::Text(name.into())).into(),
             milliseconds(state.connected),
             state.requests.into(),
             state.last_request.map(milliseconds).into(),
@@ -452,20 +454,20 @@ fn connections(sources: &Sources) -> Rows {
             program,
             pid,
             activity.certificate.as_ref().map(|certificate| remaining(certificate.expires_at)).into(),
-            activity.memory(Pool::Heap).into(),
-            activity.memory(Pool::Buffers).into(),
+            activity.memory(MemoryPool::Heap).into(),
+            activity.memory(MemoryPool::Buffers).into(),
             milliseconds(state.write_lock),
         ]
     });
     rows.collect()
 }
 
-fn blockers(sources: &Sources) -> Rows {
+fn blockers(sources: &ReportSources) -> TableRows {
     let row = |SessionBlocker { number, activity, blocker, .. }| {
         let [certificate, program, pid] = identity(&activity);
         vec![
             format!("{:016x}", blocker.id).into(),
-            Cell::Text(blocker.database.into()),
+            TableCell::Text(blocker.database.into()),
             milliseconds(blocker.age),
             milliseconds(blocker.blocking),
             (!activity.state().is_busy).into(),
@@ -481,12 +483,12 @@ fn blockers(sources: &Sources) -> Rows {
 
 /// Returns the rows of `dqlite_databases`, with the committed sizes. The databases are read from the VFS,
 /// because the registry's lock must not be taken while an SQLite connection is locked.
-fn databases(sources: &Sources) -> Rows {
-    let bytes = |pages: u32| Cell::from(u64::from(pages) * PAGE_SIZE as u64);
+fn databases(sources: &ReportSources) -> TableRows {
+    let bytes = |pages: u32| TableCell::from(u64::from(pages) * PAGE_SIZE as u64);
     let databases = sources.registry.vfs().databases();
     let mut client_memory = HashMap::<_, u64>::new();
     for (_, activity) in sources.records.sessions.all() {
-        let size = activity.memory(Pool::Heap) + activity.memory(Pool::Buffers);
+        let size = activity.memory(MemoryPool::Heap) + activity.memory(MemoryPool::Buffers);
         *client_memory.entry(activity.state().database.unwrap_or_default()).or_default() += size;
     }
     let rows = databases.iter().filter(|database| database.exists()).map(|database| {
@@ -494,7 +496,7 @@ fn databases(sources: &Sources) -> Rows {
         let pipeline = database.pipeline();
         let (page_clients, history_size) = database.history_usage();
         vec![
-            Cell::Text(database.name().into()),
+            TableCell::Text(database.name().into()),
             bytes(pages),
             bytes(frames),
             (pipeline.count as u64).into(),
@@ -511,39 +513,39 @@ fn databases(sources: &Sources) -> Rows {
     rows.collect()
 }
 
-fn events(sources: &Sources) -> Rows {
+fn events(sources: &ReportSources) -> TableRows {
     let events = sources.records.journal.events();
-    let row = |event: &Arc<super::journal::Event>| {
+    let row = |event: &Arc<super::journal::JournalEvent>| {
         vec![event.number.into(), event.time.as_str().into(), event.level.into(), event.text.as_str().into()]
     };
     events.iter().map(row).collect()
 }
 
-fn statements(sources: &Sources) -> Rows {
-    let mut rows = Rows::new();
+fn statements(sources: &ReportSources) -> TableRows {
+    let mut rows = TableRows::new();
     for (number, activity) in sources.records.sessions.all() {
         let Some(request) = activity.running() else { continue };
-        let spent = |stage: Stage| milliseconds(request.spent[stage as usize]);
+        let spent = |stage: RequestStage| milliseconds(request.spent[stage as usize]);
         rows.push(vec![
             number.into(),
-            Cell::Text(request.database.into()),
+            TableCell::Text(request.database.into()),
             milliseconds(request.running),
-            (request.stage != Stage::Execution).then(|| request.stage.name()).into(),
-            spent(Stage::Lane),
-            spent(Stage::Execution),
-            spent(Stage::Commit),
-            (!request.sql.is_empty()).then_some(Cell::Text(request.sql)).into(),
+            (request.stage != RequestStage::Execution).then(|| request.stage.name()).into(),
+            spent(RequestStage::Lane),
+            spent(RequestStage::Execution),
+            spent(RequestStage::Commit),
+            (!request.sql.is_empty()).then_some(TableCell::Text(request.sql)).into(),
         ]);
     }
     rows
 }
 
-fn totals(sources: &Sources) -> Rows {
+fn totals(sources: &ReportSources) -> TableRows {
     let ms = |ns: &AtomicU64| milliseconds(Duration::from_nanos(ns.load(Relaxed)));
     let row = |totals: Arc<Totals>| {
         let subject = &totals.subject;
         vec![
-            Cell::Text(subject.database.to_vec()),
+            TableCell::Text(subject.database.to_vec()),
             text_or_null(&subject.program),
             text_or_null(subject.host.as_bytes()),
             subject.certificate.clone().into(),
@@ -563,14 +565,14 @@ fn totals(sources: &Sources) -> Rows {
 
 /// Returns the latency histogram of each measured stage of a request, with the stage's name.
 pub fn stages(latency: &Latency) -> Vec<(&'static str, &Histogram)> {
-    let of_requests = Stage::ALL.into_iter().map(Stage::name).zip(&latency.stages);
+    let of_requests = RequestStage::ALL.into_iter().map(RequestStage::name).zip(&latency.stages);
     let mut stages: Vec<_> = [("request", &latency.request)].into_iter().chain(of_requests).collect();
     stages.extend(latency.disk.get().map(|disk| ("disk", &**disk)));
     stages.extend([("quorum", &latency.quorum), ("publishing", &latency.publishing)]);
     stages
 }
 
-fn latency(sources: &Sources) -> Rows {
+fn latency(sources: &ReportSources) -> TableRows {
     let microseconds = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
     let row = |(name, histogram): (&str, &Histogram)| {
         let found = histogram.distribution();
@@ -589,14 +591,14 @@ fn latency(sources: &Sources) -> Rows {
 }
 
 /// Returns the rows of the table `dqlite_digests`.
-pub fn digest_rows(records: &Records, registry: &Registry) -> Rows {
+pub fn digest_rows(records: &NodeRecords, registry: &DatabaseRegistry) -> TableRows {
     // The index must be read before the digests, because later entries may change a database at any moment.
     let applied = applied_index(records, registry);
-    let mut rows = Rows::new();
+    let mut rows = TableRows::new();
     for database in registry.vfs().databases() {
         rows.extend(database.digests(applied).into_iter().map(|period| {
             vec![
-                Cell::Text(database.name().into()),
+                TableCell::Text(database.name().into()),
                 period.first_index.into(),
                 period.last_index.into(),
                 format!("{:016x}", period.digest).into(),
@@ -607,8 +609,8 @@ pub fn digest_rows(records: &Records, registry: &Registry) -> Rows {
 }
 
 /// Appends the rows of `table` to `out`, as the response to a CLUSTER request for that table.
-pub fn answer(table: &Table, out: &mut BytesMut) -> Result<(), Failure> {
-    let convert = |row: Vec<Cell>| table.columns().zip(row).map(for_programs).collect::<Vec<_>>();
+pub fn answer(table: &VirtualTable, out: &mut BytesMut) -> Result<(), Failure> {
+    let convert = |row: Vec<TableCell>| table.columns().zip(row).map(for_programs).collect::<Vec<_>>();
     let mut rows = table.rows().into_iter().map(convert).peekable();
     loop {
         let mut frame = RowsFrame::begin(std::mem::take(out), table.columns());
@@ -636,8 +638,8 @@ pub fn answer(table: &Table, out: &mut BytesMut) -> Result<(), Failure> {
 
 /// Converts a cell for the response to CLUSTER. Readers of that response expect a server id as a 64-bit
 /// integer, even above `i64::MAX`, and expect all text to be valid UTF-8.
-fn for_programs((column, cell): (&str, Cell)) -> Cell {
-    let Cell::Text(text) = cell else { return cell };
+fn for_programs((column, cell): (&str, TableCell)) -> TableCell {
+    let TableCell::Text(text) = cell else { return cell };
     let text = distinct(&text, |_| true);
     match text.parse::<u64>() {
         Ok(id) if matches!(column, "id" | "leader_id") => id.into(),
@@ -645,10 +647,10 @@ fn for_programs((column, cell): (&str, Cell)) -> Cell {
     }
 }
 
-fn value(cell: &Cell) -> Value<&[u8]> {
+fn value(cell: &TableCell) -> WireValue<&[u8]> {
     match cell {
-        Cell::Null => Value::Null,
-        Cell::Integer(number) => Value::Integer(*number),
-        Cell::Text(text) => Value::Text(text),
+        TableCell::Null => WireValue::Null,
+        TableCell::Integer(number) => WireValue::Integer(*number),
+        TableCell::Text(text) => WireValue::Text(text),
     }
 }

@@ -1,23 +1,23 @@
 //! Defines the copy of a node's Raft state that other threads can read.
 //!
 //! The Raft state belongs to one thread and has no locks, so other threads cannot look at it, and asking that
-//! thread could mean waiting. The Raft thread therefore publishes a [`View`] from time to time, from which
-//! the status tables and the readiness check are computed. A view may be up to half a second old.
+//! thread could mean waiting. The Raft thread therefore publishes a [`RaftView`] from time to time, from
+//! which the status tables and the readiness check are computed. A view may be up to half a second old.
 //!
 //! A *spare*, a member that neither votes nor replicates the log, gets no Raft messages, so its view says
-//! little. A spare polls the other servers instead, and stores the result as a [`Sighting`].
+//! little. A spare polls the other servers instead, and stores the result as a [`PolledCluster`].
 
 use super::elections::Elections;
 use crate::raft::{
-    Arrears, CampaignObstacle, Configuration, Index, Peer, Replication, Server, ServerId, ServerState, Term,
-    Time,
+    CampaignObstacle, Configuration, ConfiguredServer, FollowerLag, Index, PeerIdentity, Replication,
+    ServerId, ServerState, Term, Time,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Copy of the Raft thread's state at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct View {
+pub struct RaftView {
     /// Id of this server.
     pub own: ServerId,
     /// Whether this server is a follower, a candidate or the leader.
@@ -57,7 +57,7 @@ pub struct View {
     /// the pause in milliseconds.
     pub paused: Option<(Time, u64)>,
     /// Reason why this server is not yet a fully usable member, for example because it is still catching up.
-    pub arrears: Option<Arrears>,
+    pub lag: Option<FollowerLag>,
     /// Reason why this server does not campaign.
     pub campaign_obstacle: Option<CampaignObstacle>,
     /// Time of this server's next campaign, while there is no leader.
@@ -75,21 +75,21 @@ pub struct View {
 
 /// The leader and the servers of the cluster, as a spare has found them by polling.
 #[derive(Debug, Clone)]
-pub struct Sighting {
+pub struct PolledCluster {
     /// The leader, or `None` if the latest poll has found none.
-    pub leader: Option<Peer>,
+    pub leader: Option<PeerIdentity>,
     /// Servers of the cluster, as listed by the last leader that was found.
-    pub servers: Vec<Server>,
+    pub servers: Vec<ConfiguredServer>,
     /// Time at which that list was received.
     pub at: Time,
 }
 
-impl View {
+impl RaftView {
     /// Whether this server has amnesia: it does not vote, because its data directory is new, damaged or
     /// replaced.
     pub fn has_amnesia(&self) -> bool {
         match self.leader {
-            Some(_) => self.arrears == Some(Arrears::Amnesia),
+            Some(_) => self.lag == Some(FollowerLag::Amnesia),
             None => self.campaign_obstacle == Some(CampaignObstacle::Amnesia),
         }
     }

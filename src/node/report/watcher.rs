@@ -3,7 +3,7 @@
 //!
 //! Only the Raft thread may read the Raft state, and copying that state after every event would be too
 //! expensive. So the Raft thread calls [`Watcher::refresh`] before it waits for its next event, and that
-//! method decides whether to publish a new [`View`]:
+//! method decides whether to publish a new [`RaftView`]:
 //!
 //! * It publishes at once after an important change, such as a new leader, a new configuration, a change of
 //!   readiness or a new snapshot.
@@ -16,12 +16,12 @@
 //! and writes notable events to the node's list of recent events.
 
 use super::explanation::Facts;
-use super::{Records, View, events};
+use super::{NodeRecords, RaftView, events};
 use crate::config::{PEERS_MAX, PROBLEM_SIZE_MAX};
 use crate::net::peer::Peers;
 use crate::node::session::log_reader::LogSource;
 use crate::raft::message::Message;
-use crate::raft::{CatchUp, Output, Peer, Raft, Replication, Server, ServerId, Time};
+use crate::raft::{CatchUp, ConfiguredServer, Output, PeerIdentity, Raft, Replication, ServerId, Time};
 use crate::store;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -45,10 +45,10 @@ const SLOW_DISK_REPORT_MS: u64 = 60_000;
 /// The Raft thread owns this value.
 #[derive(Default)]
 pub struct Watcher {
-    records: Arc<Records>,
+    records: Arc<NodeRecords>,
     /// The next view to publish. Events update some of its fields, and the other fields are copied from the
     /// Raft core at publication.
-    view: View,
+    view: RaftView,
     now: Time,
     published_at: Time,
     /// Whether the next publication must not be delayed.
@@ -67,7 +67,7 @@ pub struct Watcher {
 
 impl Watcher {
     /// Creates a watcher that publishes to `records`.
-    pub fn new(records: Arc<Records>) -> Watcher {
+    pub fn new(records: Arc<NodeRecords>) -> Watcher {
         Watcher { records, ..Watcher::default() }
     }
 
@@ -96,8 +96,8 @@ impl Watcher {
     ///
     /// Servers outside the configuration are ignored, because they could flood the journal. The event names
     /// the address from the configuration, because the other side could state a new address each time.
-    pub fn connected(&mut self, peer: &Peer) {
-        let Some(Server { id, address, .. }) = self.view.configuration.get(peer.id) else { return };
+    pub fn connected(&mut self, peer: &PeerIdentity) {
+        let Some(ConfiguredServer { id, address, .. }) = self.view.configuration.get(peer.id) else { return };
         self.records.journal.info(format!("server {id} at {address} has connected to this one"));
         if peer.address == *address {
             self.view.moved.remove(id);
@@ -164,11 +164,11 @@ impl Watcher {
         events::note_output(&self.records.journal, output);
         self.view.elections.sent(core, output, self.now);
         match output {
-            Output::PersistAmnesia { has_amnesia: false, .. } if core.was_put_back() => {
+            Output::PersistAmnesia { has_amnesia: false, .. } if core.may_have_lost_commits() => {
                 let text = "too many voters were put back or damaged, so the cluster goes on with the most \
                             complete log that any of them has";
                 self.alert(format!("acknowledged writes may be lost: {text}"));
-                self.records.damage.note(text.into(), super::Fate::Lost);
+                self.records.damage.note(text.into(), super::RepairState::Lost);
             }
             Output::PersistAmnesia { has_amnesia: false, .. } => self.records.damage.note_caught_up(),
             Output::RoleChanged { leader, .. } => {
@@ -196,18 +196,20 @@ impl Watcher {
     }
 
     /// Updates the view, the journal and the list of damaged files for one event of the store.
-    pub fn observe_store(&mut self, event: &store::Event) {
+    pub fn observe_store(&mut self, event: &store::StoreEvent) {
         events::note_store(&self.records.journal, event);
         match event {
-            store::Event::SpaceLow { .. } | store::Event::Full { .. } => self.view.is_disk_full = true,
-            store::Event::SpaceBack => self.view.is_disk_full = false,
-            store::Event::Damaged { reason, is_replaced } => {
+            store::StoreEvent::SpaceLow { .. } | store::StoreEvent::Full { .. } => {
+                self.view.is_disk_full = true
+            }
+            store::StoreEvent::SpaceBack => self.view.is_disk_full = false,
+            store::StoreEvent::Damaged { reason, is_replaced } => {
                 self.records.note_damage(reason.clone(), *is_replaced)
             }
-            store::Event::Replaced { .. } if self.records.damage.note_replaced() => {
+            store::StoreEvent::Replaced { .. } if self.records.damage.note_replaced() => {
                 self.info("a snapshot has replaced the damaged files".into());
             }
-            store::Event::Scrubbed => self.records.damage.note_scrubbed(),
+            store::StoreEvent::Scrubbed => self.records.damage.note_scrubbed(),
             _ => {}
         }
     }
@@ -227,7 +229,7 @@ impl Watcher {
     /// thread waits for an event. The thread must then wait for [`Watcher::delayed`] too.
     pub fn refresh(&mut self, core: &Raft, now: Time, peers: &Peers, log: &LogSource) {
         self.core_deadline = core.deadline();
-        self.is_urgent |= self.view.arrears != core.arrears();
+        self.is_urgent |= self.view.lag != core.follower_lag();
         // Publish a new snapshot index at once. If the log lacks an entry after the published snapshot index,
         // a backup client concludes that the cluster has another history.
         self.is_urgent |= self.view.snapshot_index != core.status().snapshot_index;
@@ -269,7 +271,7 @@ impl Watcher {
         view.replication = core.replication();
         let since = |other: &Replication| Some((other.id, log.applied_at(other.match_index.next())?));
         view.behind_since = view.replication.iter().filter_map(since).collect();
-        view.arrears = core.arrears();
+        view.lag = core.follower_lag();
         view.campaign_obstacle = core.campaign_obstacle();
         view.next_campaign = view.leader.is_none().then(|| core.deadline()).flatten();
     }
@@ -309,7 +311,7 @@ mod tests {
     use super::*;
     use crate::node::testing::configuration;
     use crate::raft::message::{AppendEntries, TimeoutNow};
-    use crate::raft::{Index, Role, Term};
+    use crate::raft::{Index, RaftRole, Term};
 
     #[test]
     fn a_slow_disk_and_a_pause_of_the_process_are_events_and_not_too_many() {
@@ -345,7 +347,7 @@ mod tests {
     #[test]
     fn strangers_cannot_fill_the_memory_with_their_ids() {
         let mut watcher = Watcher::default();
-        watcher.view.configuration = Arc::new(configuration(&[Role::Voter; 2]));
+        watcher.view.configuration = Arc::new(configuration(&[RaftRole::Voter; 2]));
         let message = TimeoutNow { term: Term(1), last_index: Index(1), last_term: Term(1) };
         let message = Message::TimeoutNow(message);
         let strangers = (0..2 * PEERS_MAX as u64).map(|n| ServerId(1000 + n));

@@ -22,18 +22,18 @@
 //! The handover runs as an async task. While this server leads, the task sends its changes to the local Raft
 //! thread. Afterwards it sends them to the new leader, as a client does.
 
-use super::health::{Poller, server};
+use super::health::{HealthChecker, server};
 use super::manager::RoleSettings;
 use super::rules;
 use crate::config::{
     CHANGE_RETRY_MS, HANDOVER_TIMEOUT_MS, LEADER_ANSWER_TIMEOUT_MS, SERVER_ANSWER_TIMEOUT_MS,
 };
-use crate::net::caller::CallError;
-use crate::node::membership::admissions::Standing;
-use crate::node::raft_thread::orders::OrderError;
-use crate::node::replica::OrderKind;
-use crate::node::shared::Shared;
-use crate::raft::{MembershipChange, Refusal, Role, Server, ServerId};
+use crate::net::caller::ServerCallError;
+use crate::node::membership::admissions::Participation;
+use crate::node::raft_thread::admin_requests::AdminRequestError;
+use crate::node::replica::AdminAction;
+use crate::node::shared::NodeHandles;
+use crate::raft::{ConfiguredServer, MembershipChange, RaftRefusal, RaftRole, ServerId};
 use crate::wire::failure::{BAD_SERVER_ROLE, CHANGE_IN_PROGRESS, CODE_LEADERSHIP_LOST, CODE_NOT_LEADER};
 use crate::wire::request::Request;
 use crate::wire::response::Response;
@@ -46,13 +46,13 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 /// Everything that a server needs to hand over its leadership and role.
 pub struct Handover {
     /// Handles to the rest of the node.
-    pub shared: Shared,
+    pub shared: NodeHandles,
     /// Id of this server.
     pub id: ServerId,
     /// Settings of role management. A handover disables role management on this server.
     pub settings: Arc<RoleSettings>,
     /// Checks which other servers are online.
-    pub poller: Arc<Poller>,
+    pub poller: Arc<HealthChecker>,
     /// Held while a handover runs, so that a second handover fails at once.
     pub running: Mutex<()>,
 }
@@ -83,7 +83,7 @@ impl Handover {
         let Ok(_guard) = self.running.try_lock() else {
             return Err("a handover is already running".into());
         };
-        if self.shared.membership.admissions.decisions().standing != Standing::Cleared {
+        if self.shared.membership.admissions.decisions().standing != Participation::Cleared {
             // This node may be a clone. The leadership and the role would then belong to its original, and
             // must not be given away.
             return Ok(());
@@ -96,7 +96,7 @@ impl Handover {
         let servers = self.shared.membership.servers();
         match servers.iter().find(|server| server.id == self.id) {
             None => return Err("this server is not in the configuration of its cluster".into()),
-            Some(own) if own.role == Role::Spare => return Ok(()),
+            Some(own) if own.role == RaftRole::Spare => return Ok(()),
             Some(_) => {}
         }
         let partner = if is_managed { self.partner(&servers) } else { None };
@@ -107,22 +107,23 @@ impl Handover {
         if !leadership.is_leading() {
             return self.give_up_role(is_managed, deadline).await;
         }
-        let is_other_voter = |server: &Server| server.id != self.id && server.role == Role::Voter;
+        let is_other_voter =
+            |server: &ConfiguredServer| server.id != self.id && server.role == RaftRole::Voter;
         if servers.iter().any(is_other_voter) {
             self.check_quorum(&servers).await?;
             self.transfer(None, deadline).await?;
             let given_up = self.give_up_role(is_managed, deadline).await;
             return given_up.map_err(|e| format!("leadership was given up, but {e}"));
         }
-        let successor = self.promote_successor(&servers, Role::Voter, deadline).await?;
+        let successor = self.promote_successor(&servers, RaftRole::Voter, deadline).await?;
         self.shared.records.begin_leaving();
         self.transfer(Some(successor), deadline).await?;
         self.become_spare(successor, deadline).await
     }
 
     /// Returns the other voter if this server is one of exactly two voters.
-    fn partner<'a>(&self, servers: &'a [Server]) -> Option<&'a Server> {
-        match servers.iter().filter(|server| server.role == Role::Voter).collect::<Vec<_>>()[..] {
+    fn partner<'a>(&self, servers: &'a [ConfiguredServer]) -> Option<&'a ConfiguredServer> {
+        match servers.iter().filter(|server| server.role == RaftRole::Voter).collect::<Vec<_>>()[..] {
             [own, other] | [other, own] if own.id == self.id => Some(other),
             _ => None,
         }
@@ -131,7 +132,7 @@ impl Handover {
     /// Fails if `partner`, the only other voter, is offline or is stopping too, because no change can be
     /// committed without it. If the health check does not finish in time, the partner's state is unknown and
     /// the handover goes ahead.
-    async fn check_partner(&self, partner: &Server) -> Result<(), String> {
+    async fn check_partner(&self, partner: &ConfiguredServer) -> Result<(), String> {
         let soon = Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
         match timeout(soon, self.poller.poll(std::slice::from_ref(partner))).await {
             Ok(Ok(members)) if members.iter().all(|member| member.online.is_none()) => Err(format!(
@@ -147,10 +148,10 @@ impl Handover {
     /// This happens when a whole cluster is stopped, and the last server should not wait in vain for the
     /// other servers. If the health check does not finish in time, their state is unknown and the transfer is
     /// tried.
-    async fn check_quorum(&self, servers: &[Server]) -> Result<(), String> {
+    async fn check_quorum(&self, servers: &[ConfiguredServer]) -> Result<(), String> {
         let soon = Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
         let Ok(Ok(members)) = timeout(soon, self.poller.poll(servers)).await else { return Ok(()) };
-        let voters = members.iter().filter(|member| member.role == Role::Voter);
+        let voters = members.iter().filter(|member| member.role == RaftRole::Voter);
         let online = voters.clone().filter(|voter| voter.online.is_some()).count();
         let all = voters.count();
         if online > all / 2 {
@@ -165,7 +166,7 @@ impl Handover {
     /// the server `to`, or to any voter for `None`.
     async fn transfer(&self, to: Option<ServerId>, deadline: Instant) -> Result<(), String> {
         let _pause = self.shared.resources.leadership.page_locks.drain().await;
-        match self.order(OrderKind::Transfer(to), deadline).await {
+        match self.order(AdminAction::Transfer(to), deadline).await {
             Ok(()) => Ok(()),
             // The transfer has failed, but this server has lost the leadership anyway, which is all that was
             // needed.
@@ -184,7 +185,7 @@ impl Handover {
         let servers = retry(soon, || self.servers(soon)).await;
         let servers = servers.map_err(|e| format!("this server keeps its role: {e}"))?;
         match servers.iter().find(|server| server.id == self.id).map(|own| own.role) {
-            None | Some(Role::Spare) => Ok(()),
+            None | Some(RaftRole::Spare) => Ok(()),
             Some(role) => {
                 let kept = match self.promote_successor(&servers, role, deadline).await {
                     Ok(successor) => return self.become_spare(successor, deadline).await,
@@ -194,7 +195,7 @@ impl Handover {
                     return Err(kept);
                 }
                 self.shared.records.begin_leaving();
-                let assigned = self.assign(self.id, Role::Standby, deadline).await;
+                let assigned = self.assign(self.id, RaftRole::Standby, deadline).await;
                 assigned.map_err(|e| format!("{kept}, and the other voter cannot go on alone: {e}"))
             }
         }
@@ -204,8 +205,8 @@ impl Handover {
     /// [`rules::successors`].
     async fn promote_successor(
         &self,
-        servers: &[Server],
-        role: Role,
+        servers: &[ConfiguredServer],
+        role: RaftRole,
         deadline: Instant,
     ) -> Result<ServerId, String> {
         let keeps = |why| format!("this server keeps its role of a {}: {why}", role.name());
@@ -228,12 +229,12 @@ impl Handover {
     }
 
     async fn become_spare(&self, successor: ServerId, deadline: Instant) -> Result<(), String> {
-        let assigned = self.assign(self.id, Role::Spare, deadline).await;
+        let assigned = self.assign(self.id, RaftRole::Spare, deadline).await;
         assigned.map_err(|e| format!("server {successor} has taken over, but this one is no spare yet: {e}"))
     }
 
     /// Assigns a role through the current leader. Retries this after temporary errors until `deadline`.
-    async fn assign(&self, id: ServerId, role: Role, deadline: Instant) -> Result<(), String> {
+    async fn assign(&self, id: ServerId, role: RaftRole, deadline: Instant) -> Result<(), String> {
         retry(deadline, || async move {
             // An earlier attempt may have succeeded although its response was lost.
             let servers = self.servers(deadline).await?;
@@ -243,7 +244,9 @@ impl Handover {
                 Some(_) => {}
             }
             if self.shared.resources.leadership.is_leading() {
-                return self.order(OrderKind::Change(MembershipChange::Assign { id, role }), deadline).await;
+                return self
+                    .order(AdminAction::Change(MembershipChange::Assign { id, role }), deadline)
+                    .await;
             }
             self.ask_leader(&Request::Assign { id: id.0, role: Some(WireRole::from(role) as u64) }, deadline)
                 .await
@@ -253,7 +256,7 @@ impl Handover {
     }
 
     /// Returns the servers of the leader's configuration.
-    async fn servers(&self, deadline: Instant) -> Result<Vec<Server>, AttemptError> {
+    async fn servers(&self, deadline: Instant) -> Result<Vec<ConfiguredServer>, AttemptError> {
         if self.shared.resources.leadership.is_leading() {
             return Ok(self.shared.membership.servers());
         }
@@ -271,21 +274,23 @@ impl Handover {
         answer.await.map_err(|error| {
             let text = format!("the leader, server {}: {error}", leader.id);
             match error {
-                CallError::Refused { code, message } if !is_temporary(code, &message) => Permanent(text),
+                ServerCallError::Refused { code, message } if !is_temporary(code, &message) => {
+                    Permanent(text)
+                }
                 _ => Temporary(text),
             }
         })
     }
 
     /// Sends a request to the local Raft thread, which carries it out if this server is the leader.
-    async fn order(&self, kind: OrderKind, deadline: Instant) -> Result<(), AttemptError> {
+    async fn order(&self, kind: AdminAction, deadline: Instant) -> Result<(), AttemptError> {
         match timeout_at(deadline, self.shared.orders.execute(kind)).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(OrderError::Refused(
-                refusal @ (Refusal::CantChange
-                | Refusal::AlreadyInRole(_)
-                | Refusal::NotLeader
-                | Refusal::LeadershipLost),
+            Ok(Err(AdminRequestError::Refused(
+                refusal @ (RaftRefusal::CantChange
+                | RaftRefusal::AlreadyInRole(_)
+                | RaftRefusal::NotLeader
+                | RaftRefusal::LeadershipLost),
             ))) => Err(Temporary(refusal.to_string())),
             Ok(Err(error)) => Err(Permanent(error.to_string())),
             Err(_) => Err(Permanent("the time limit was reached".into())),
@@ -321,12 +326,12 @@ fn is_temporary(code: u64, message: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::testing::Cluster;
-    use Role::{Spare, Standby, Voter};
+    use crate::node::testing::FakeCluster;
+    use RaftRole::{Spare, Standby, Voter};
 
     /// Runs [`hand_over_with`] for a server without role management.
     async fn hand_over(
-        roles: &[Role],
+        roles: &[RaftRole],
         leader: u64,
         offline: u64,
         refused: u64,
@@ -338,17 +343,17 @@ mod tests {
     /// changes of the cluster.
     async fn hand_over_with(
         settings: Arc<RoleSettings>,
-        roles: &[Role],
+        roles: &[RaftRole],
         leader: u64,
         offline: u64,
         refused: u64,
     ) -> (Result<(), String>, Vec<String>) {
-        let cluster = Cluster::new(roles, leader, offline, refused);
+        let cluster = FakeCluster::new(roles, leader, offline, refused);
         let handover = Handover {
             id: ServerId(1),
             settings,
             shared: cluster.shared(),
-            poller: Arc::new(Poller::new(ServerId(1), cluster.connect(), Arc::default())),
+            poller: Arc::new(HealthChecker::new(ServerId(1), cluster.connect(), Arc::default())),
             running: Mutex::default(),
         };
         (handover.run().await, cluster.take_steps())

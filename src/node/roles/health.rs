@@ -1,23 +1,23 @@
 //! Checks which servers of the cluster are online, so that only running servers are chosen as voters.
 //!
 //! Raft's heartbeats are not enough for this, because the leader sends none to *spares*, the members that
-//! neither vote nor replicate the log. Yet a spare may be needed to replace a failed voter. So [`Poller`]
-//! connects to every server as a client and sends the request DESCRIBE. A server that replies within 5 s is
-//! online.
+//! neither vote nor replicate the log. Yet a spare may be needed to replace a failed voter. So
+//! [`HealthChecker`] connects to every server as a client and sends the request DESCRIBE. A server that
+//! replies within 5 s is online.
 //!
 //! The reply contains two numbers that the operator can set to rank the candidates for a role: a *failure
 //! domain*, which servers share if they are likely to fail together, and a *weight*, of which lower values
 //! are preferred. The checks run on the tokio runtime that serves clients, so they never delay the Raft
 //! thread.
 
-use super::rules::{Member, Metadata};
+use super::rules::{CheckedServer, RoleMetadata};
 use crate::cluster_id::Lineage;
 use crate::config::{POLLED_SERVERS_MAX, SERVER_ANSWER_TIMEOUT_MS};
-use crate::net::caller::CallError;
+use crate::net::caller::ServerCallError;
 use crate::net::connect::Connect;
 use crate::node::membership::Membership;
-use crate::node::membership::probe::connect_within;
-use crate::raft::{Server, ServerId};
+use crate::node::membership::probe::connect_in_cluster;
+use crate::raft::{ConfiguredServer, ServerId};
 use crate::wire::request::Request;
 use crate::wire::response::{Response, ServerEntry};
 use crate::wire::role::Role as WireRole;
@@ -30,12 +30,12 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// Checks the health of the cluster's servers, for role management and for handovers.
-pub struct Poller {
+pub struct HealthChecker {
     /// Id of this server, which needs no connection to check itself.
     id: ServerId,
     connect: Connect,
     /// Failure domain and weight of this server.
-    own: Arc<parking_lot::Mutex<Metadata>>,
+    own: Arc<parking_lot::Mutex<RoleMetadata>>,
     /// Lock that limits this node to one round of checks at a time.
     round: Mutex<()>,
     /// Supplies the cluster id. A node with a different cluster id counts as offline.
@@ -46,22 +46,22 @@ pub struct Poller {
 /// The state of the other servers is then unknown, so they must not be taken for offline.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot check the other servers: {0}")]
-pub struct Shortage(CallError);
+pub struct ResourceShortage(ServerCallError);
 
-impl Poller {
+impl HealthChecker {
     /// Creates the poller of the server `id`, whose own failure domain and weight are `own`.
-    pub fn new(id: ServerId, connect: Connect, own: Arc<parking_lot::Mutex<Metadata>>) -> Poller {
-        Poller { id, connect, own, round: Mutex::default(), membership: None }
+    pub fn new(id: ServerId, connect: Connect, own: Arc<parking_lot::Mutex<RoleMetadata>>) -> HealthChecker {
+        HealthChecker { id, connect, own, round: Mutex::default(), membership: None }
     }
 
     /// Makes the poller treat a node as offline if its cluster id differs from the id in `membership`.
-    pub fn within(self, membership: Arc<Membership>) -> Poller {
-        Poller { membership: Some(membership), ..self }
+    pub fn within(self, membership: Arc<Membership>) -> HealthChecker {
+        HealthChecker { membership: Some(membership), ..self }
     }
 
     /// Checks all `servers`, at most [`POLLED_SERVERS_MAX`] at the same time. A server that does not reply
     /// within [`SERVER_ANSWER_TIMEOUT_MS`] is offline in the result. This method is cancel safe.
-    pub async fn poll(&self, servers: &[Server]) -> Result<Vec<Member>, Shortage> {
+    pub async fn poll(&self, servers: &[ConfiguredServer]) -> Result<Vec<CheckedServer>, ResourceShortage> {
         let _guard = self.round.lock().await;
         let mut answers = HashMap::from([(self.id, *self.own.lock())]);
         let mut checks = JoinSet::new();
@@ -80,44 +80,52 @@ impl Poller {
                 Some(Ok((id, Ok(metadata)))) => {
                     answers.insert(id, metadata);
                 }
-                Some(Ok((_, Err(error)))) if error.is_own_shortage() => return Err(Shortage(error)),
+                Some(Ok((_, Err(error)))) if error.is_own_shortage() => return Err(ResourceShortage(error)),
                 Some(Ok((id, Err(error)))) => tracing::debug!(%id, %error, "server does not answer"),
                 Some(Err(error)) => tracing::warn!(%error, "internal error while checking a server"),
             }
         }
-        let member = |s: &Server| Member { id: s.id, role: s.role, online: answers.get(&s.id).copied() };
+        let member = |s: &ConfiguredServer| CheckedServer {
+            id: s.id,
+            role: s.role,
+            online: answers.get(&s.id).copied(),
+        };
         Ok(servers.iter().map(member).collect())
     }
 }
 
-async fn describe(cluster: Option<Lineage>, connect: &Connect, address: &str) -> Result<Metadata, CallError> {
+async fn describe(
+    cluster: Option<Lineage>,
+    connect: &Connect,
+    address: &str,
+) -> Result<RoleMetadata, ServerCallError> {
     connect.await_name(address).await;
     let deadline = Instant::now() + Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS);
-    let mut caller = connect_within(cluster, connect, address, deadline).await?;
+    let mut caller = connect_in_cluster(cluster, connect, address, deadline).await?;
     match caller.call(&Request::Describe { format: 0 }).await? {
-        Response::Metadata { failure_domain, weight } => Ok(Metadata { failure_domain, weight }),
-        _ => Err(CallError::Unexpected),
+        Response::Metadata { failure_domain, weight } => Ok(RoleMetadata { failure_domain, weight }),
+        _ => Err(ServerCallError::Unexpected),
     }
 }
 
-/// Converts an entry of a CLUSTER response to a [`Server`]. Returns `None` if the address is not UTF-8 or the
-/// role is unknown.
-pub fn server(entry: ServerEntry<Bytes>) -> Option<Server> {
+/// Converts an entry of a CLUSTER response to a [`ConfiguredServer`]. Returns `None` if the address is not
+/// UTF-8 or the role is unknown.
+pub fn server(entry: ServerEntry<Bytes>) -> Option<ConfiguredServer> {
     let address = String::from_utf8(entry.address.to_vec()).ok()?;
-    Some(Server { id: ServerId(entry.id), address, role: WireRole::from_u64(entry.role)?.into() })
+    Some(ConfiguredServer { id: ServerId(entry.id), address, role: WireRole::from_u64(entry.role)?.into() })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::net::connect::Connector;
-    use crate::raft::Role;
+    use crate::raft::RaftRole;
     use std::io;
     use std::os::fd::OwnedFd;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    fn server(id: u64, address: &str) -> Server {
-        Server { id: ServerId(id), address: address.into(), role: Role::Spare }
+    fn server(id: u64, address: &str) -> ConfiguredServer {
+        ConfiguredServer { id: ServerId(id), address: address.into(), role: RaftRole::Spare }
     }
 
     /// Connector that refuses every connection and counts the attempts at the same time.
@@ -142,10 +150,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_server_is_online_for_itself_and_servers_that_refuse_are_offline() {
-        let own = Metadata { failure_domain: 3, weight: 4 };
+        let own = RoleMetadata { failure_domain: 3, weight: 4 };
         let refuses = Arc::new(Refuses::default());
-        let poller = Poller::new(ServerId(1), Connect::Custom(refuses.clone()), Arc::new(own.into()));
-        let servers: Vec<Server> = (1..=100).map(|id| server(id, "x")).collect();
+        let poller = HealthChecker::new(ServerId(1), Connect::Custom(refuses.clone()), Arc::new(own.into()));
+        let servers: Vec<ConfiguredServer> = (1..=100).map(|id| server(id, "x")).collect();
         let members = poller.poll(&servers).await.unwrap();
         assert_eq!(members.len(), 100);
         assert_eq!(members[0].online, Some(own));
@@ -155,7 +163,8 @@ mod tests {
 
     #[tokio::test]
     async fn without_descriptors_no_server_is_reported_offline() {
-        let poller = Poller::new(ServerId(1), Connect::Custom(Arc::new(Refuses::default())), Arc::default());
+        let poller =
+            HealthChecker::new(ServerId(1), Connect::Custom(Arc::new(Refuses::default())), Arc::default());
         let servers = [server(1, "own"), server(2, "short")];
         assert!(poller.poll(&servers).await.is_err());
     }

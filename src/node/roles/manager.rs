@@ -21,13 +21,13 @@
 //!
 //! When S3 returns, it remains a spare, because both targets are met.
 
-use super::health::Poller;
+use super::health::HealthChecker;
 use super::rules::{self, RoleChange, Targets};
 use crate::config::ROLE_MANAGEMENT_PERIOD_MS;
-use crate::node::raft_thread::orders::OrderError;
-use crate::node::replica::OrderKind;
-use crate::node::shared::Shared;
-use crate::raft::{MembershipChange, Refusal};
+use crate::node::raft_thread::admin_requests::AdminRequestError;
+use crate::node::replica::AdminAction;
+use crate::node::shared::NodeHandles;
+use crate::raft::{MembershipChange, RaftRefusal};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::Duration;
@@ -82,11 +82,11 @@ impl RoleSettings {
 /// Background task that promotes and demotes servers while this node leads.
 pub struct RoleManagement {
     /// Handles to the rest of the node.
-    pub shared: Shared,
+    pub shared: NodeHandles,
     /// Whether role management is enabled, and its targets.
     pub settings: Arc<RoleSettings>,
     /// Checks which other servers are online.
-    pub poller: Arc<Poller>,
+    pub poller: Arc<HealthChecker>,
 }
 
 impl RoleManagement {
@@ -138,17 +138,17 @@ impl RoleManagement {
             let change =
                 rules::next_change(&members, self.settings.targets(), self.shared.membership.own_id());
             let Some(RoleChange { id, role }) = change else { return };
-            let kind = OrderKind::Change(MembershipChange::Assign { id, role });
+            let kind = AdminAction::Change(MembershipChange::Assign { id, role });
             match self.shared.orders.execute(kind).await {
                 Ok(()) => tracing::info!(%id, role = role.name(), "role changed by role management"),
-                Err(OrderError::Refused(refusal)) => {
+                Err(AdminRequestError::Refused(refusal)) => {
                     tracing::info!(%id, role = role.name(), %refusal, "role not changed");
-                    if refusal != Refusal::NoConnection {
+                    if refusal != RaftRefusal::NoConnection {
                         return;
                     }
                     unfit.push(id);
                 }
-                Err(OrderError::Stopping) => return,
+                Err(AdminRequestError::Stopping) => return,
             }
         }
     }
@@ -157,14 +157,14 @@ impl RoleManagement {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::testing::{Cluster, pass, set_leader};
-    use crate::raft::Role::{Spare, Voter};
+    use crate::node::testing::{FakeCluster, pass, set_leader};
+    use crate::raft::RaftRole::{Spare, Voter};
     use crate::raft::ServerId;
 
     /// Starts role management on server 1.
-    fn manage(cluster: &Arc<Cluster>) -> Arc<RoleSettings> {
+    fn manage(cluster: &Arc<FakeCluster>) -> Arc<RoleSettings> {
         let settings = Arc::<RoleSettings>::default();
-        let poller = Arc::new(Poller::new(ServerId(1), cluster.connect(), Arc::default()));
+        let poller = Arc::new(HealthChecker::new(ServerId(1), cluster.connect(), Arc::default()));
         let management = RoleManagement { shared: cluster.shared(), settings: settings.clone(), poller };
         tokio::spawn(management.run());
         settings
@@ -180,7 +180,7 @@ mod tests {
     #[tokio::test]
     async fn a_successor_that_cannot_catch_up_does_not_keep_others_from_their_roles() {
         // Server 4 cannot be promoted, and server 3 is offline.
-        let cluster = Cluster::new(&[Voter, Voter, Voter, Spare, Spare], 1, 3, 4);
+        let cluster = FakeCluster::new(&[Voter, Voter, Voter, Spare, Spare], 1, 3, 4);
         manage(&cluster).enable();
         assert_eq!(cluster.next_step().await, "server 5: voter");
         assert_eq!(cluster.next_step().await, "server 3: spare");
@@ -189,7 +189,7 @@ mod tests {
     #[tokio::test]
     async fn the_servers_are_checked_again_after_each_change() {
         // While server 4 takes the place of server 3, this one returns, and server 2 fails.
-        let cluster = Cluster::new(&[Voter, Voter, Voter, Spare], 1, 3, 0);
+        let cluster = FakeCluster::new(&[Voter, Voter, Voter, Spare], 1, 3, 0);
         cluster.fail_with_next_change(2);
         manage(&cluster).enable();
         assert_eq!(cluster.next_step().await, "server 4: voter");
@@ -198,7 +198,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_leader_assigns_roles_and_only_while_this_is_enabled() {
-        let cluster = Cluster::new(&[Voter, Spare, Spare, Spare, Spare], 3, 2, 0);
+        let cluster = FakeCluster::new(&[Voter, Spare, Spare, Spare, Spare], 3, 2, 0);
         let settings = manage(&cluster);
         settings.set_target_voters(1);
         settings.set_target_standbys(1);

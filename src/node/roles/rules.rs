@@ -46,11 +46,11 @@
 //! majority of the voters online, nothing is changed. In that case the fault may be the leader's own network
 //! connection, and the leader must not demote voters that are in fact running.
 
-use crate::raft::{Role, ServerId};
+use crate::raft::{RaftRole, ServerId};
 
 /// Properties by which a server is ranked for a role. The server sends them in response to DESCRIBE.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Metadata {
+pub struct RoleMetadata {
     /// Number of the failure domain. Servers with the same number are likely to fail together.
     pub failure_domain: u64,
     /// Preference for this server. A lower weight is preferred.
@@ -59,13 +59,13 @@ pub struct Metadata {
 
 /// A server of the configuration, with the result of its health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
+pub struct CheckedServer {
     /// Id of the server.
     pub id: ServerId,
     /// Current role.
-    pub role: Role,
+    pub role: RaftRole,
     /// Properties that the server has reported, or `None` if the server is offline.
-    pub online: Option<Metadata>,
+    pub online: Option<RoleMetadata>,
 }
 
 /// Numbers of voters and stand-bys that the cluster should have.
@@ -83,15 +83,16 @@ pub struct RoleChange {
     /// Id of the server.
     pub id: ServerId,
     /// New role.
-    pub role: Role,
+    pub role: RaftRole,
 }
 
 /// Returns the next change that `leader` should make, or `None` if no change is needed or safe.
-pub fn next_change(members: &[Member], targets: Targets, leader: ServerId) -> Option<RoleChange> {
-    let is_voter = |member: &&Member| member.role == Role::Voter;
+pub fn next_change(members: &[CheckedServer], targets: Targets, leader: ServerId) -> Option<RoleChange> {
+    let is_voter = |member: &&CheckedServer| member.role == RaftRole::Voter;
     let voters = members.iter().filter(is_voter).count();
     let online = members.iter().filter(is_voter).filter(|voter| voter.online.is_some()).count();
-    let leader_votes = members.iter().any(|m| m.id == leader && m.role == Role::Voter && m.online.is_some());
+    let leader_votes =
+        members.iter().any(|m| m.id == leader && m.role == RaftRole::Voter && m.online.is_some());
     if !leader_votes || online < voters / 2 + 1 {
         return None;
     }
@@ -102,11 +103,11 @@ pub fn next_change(members: &[Member], targets: Targets, leader: ServerId) -> Op
 }
 
 /// Returns the online servers that can take over `role` from the server `leaving`, best first.
-pub fn successors(members: &[Member], leaving: ServerId, role: Role) -> Vec<ServerId> {
-    let mut plan = Plan::new(members);
+pub fn successors(members: &[CheckedServer], leaving: ServerId, role: RaftRole) -> Vec<ServerId> {
+    let mut plan = RolePlan::new(members);
     for (planned, member) in plan.roles.iter_mut().zip(members) {
         if member.id == leaving {
-            *planned = Role::Spare;
+            *planned = RaftRole::Spare;
         }
     }
     let mut successors: Vec<usize> =
@@ -122,20 +123,20 @@ pub fn successors(members: &[Member], leaving: ServerId, role: Role) -> Vec<Serv
 /// with an additional online voter. If an offline voter were demoted before its successor is promoted, and a
 /// second voter failed in between, the return of the first voter would not restore the quorum. Offline voters
 /// are demoted next, because they raise the size of the quorum without contributing to it.
-fn urgency(member: &Member, planned: Role) -> u8 {
+fn urgency(member: &CheckedServer, planned: RaftRole) -> u8 {
     match (member.role, planned) {
-        (_, Role::Voter) => 0,
-        (Role::Voter, _) if member.online.is_none() => 1,
+        (_, RaftRole::Voter) => 0,
+        (RaftRole::Voter, _) if member.online.is_none() => 1,
         (_, _) if member.online.is_none() => 2,
-        (Role::Voter, _) => 3,
+        (RaftRole::Voter, _) => 3,
         _ => 4,
     }
 }
 
 /// Returns the role that each server should finally have, in the order of `members`.
-fn plan(members: &[Member], targets: Targets, leader: ServerId) -> Vec<Role> {
-    let mut plan = Plan::new(members);
-    for (role, target) in [(Role::Voter, targets.voters), (Role::Standby, targets.standbys)] {
+fn plan(members: &[CheckedServer], targets: Targets, leader: ServerId) -> Vec<RaftRole> {
+    let mut plan = RolePlan::new(members);
+    for (role, target) in [(RaftRole::Voter, targets.voters), (RaftRole::Standby, targets.standbys)] {
         plan.grow(role, target);
         plan.shrink(role, target, leader);
     }
@@ -144,29 +145,29 @@ fn plan(members: &[Member], targets: Targets, leader: ServerId) -> Vec<Role> {
 }
 
 /// Role plan under construction. `roles[i]` is the planned role of `members[i]`.
-struct Plan<'a> {
-    members: &'a [Member],
-    roles: Vec<Role>,
+struct RolePlan<'a> {
+    members: &'a [CheckedServer],
+    roles: Vec<RaftRole>,
 }
 
-impl Plan<'_> {
+impl RolePlan<'_> {
     /// Creates a plan in which offline servers are spares, and online servers keep their roles.
-    fn new(members: &[Member]) -> Plan<'_> {
-        let role = |member: &Member| member.online.map_or(Role::Spare, |_| member.role);
-        Plan { members, roles: members.iter().map(role).collect() }
+    fn new(members: &[CheckedServer]) -> RolePlan<'_> {
+        let role = |member: &CheckedServer| member.online.map_or(RaftRole::Spare, |_| member.role);
+        RolePlan { members, roles: members.iter().map(role).collect() }
     }
 
-    fn holders(&self, role: Role) -> impl Iterator<Item = usize> {
+    fn holders(&self, role: RaftRole) -> impl Iterator<Item = usize> {
         (0..self.members.len()).filter(move |&position| self.roles[position] == role)
     }
 
     /// Returns the positions of the online members whose planned role is lower than `role`.
-    fn candidates(&self, role: Role) -> impl Iterator<Item = usize> {
+    fn candidates(&self, role: RaftRole) -> impl Iterator<Item = usize> {
         (0..self.members.len()).filter(move |&position| {
             let has_less = match role {
-                Role::Voter => self.roles[position] != Role::Voter,
-                Role::Standby => self.roles[position] == Role::Spare,
-                Role::Spare => false,
+                RaftRole::Voter => self.roles[position] != RaftRole::Voter,
+                RaftRole::Standby => self.roles[position] == RaftRole::Spare,
+                RaftRole::Spare => false,
             };
             has_less && self.members[position].online.is_some()
         })
@@ -174,14 +175,14 @@ impl Plan<'_> {
 
     /// Returns the rank for `role` of the member at `position`, by the criteria in the module documentation.
     /// A lower rank is better.
-    fn rank(&self, position: usize, role: Role) -> (usize, u64, u8, usize) {
+    fn rank(&self, position: usize, role: RaftRole) -> (usize, u64, u8, usize) {
         let metadata = |position: usize| self.members[position].online.unwrap_or_default();
-        let Metadata { failure_domain, weight } = metadata(position);
+        let RoleMetadata { failure_domain, weight } = metadata(position);
         let near = self.holders(role).filter(|&other| metadata(other).failure_domain == failure_domain);
         (near.count(), weight, self.members[position].role.steps_below_voter(), position)
     }
 
-    fn grow(&mut self, role: Role, target: usize) {
+    fn grow(&mut self, role: RaftRole, target: usize) {
         while self.holders(role).count() < target {
             let best = self.candidates(role).min_by_key(|&position| self.rank(position, role));
             let Some(best) = best else { return };
@@ -191,20 +192,20 @@ impl Plan<'_> {
 
     /// Keeps one offline voter if the planned voters are fewer than `target` and an even number.
     fn keep_odd(&mut self, target: usize) {
-        let voters = self.holders(Role::Voter).count();
-        let mut offline = self.members.iter().map(|m| m.role == Role::Voter && m.online.is_none());
+        let voters = self.holders(RaftRole::Voter).count();
+        let mut offline = self.members.iter().map(|m| m.role == RaftRole::Voter && m.online.is_none());
         if voters < target && voters % 2 == 0 {
             if let Some(position) = offline.position(|is_kept| is_kept) {
-                self.roles[position] = Role::Voter;
+                self.roles[position] = RaftRole::Voter;
             }
         }
     }
 
-    fn shrink(&mut self, role: Role, target: usize, leader: ServerId) {
+    fn shrink(&mut self, role: RaftRole, target: usize, leader: ServerId) {
         while self.holders(role).count() > target {
             let others = self.holders(role).filter(|&position| self.members[position].id != leader);
             let Some(worst) = others.max_by_key(|&position| self.rank(position, role)) else { return };
-            self.roles[worst] = Role::Spare;
+            self.roles[worst] = RaftRole::Spare;
         }
     }
 }

@@ -1,20 +1,20 @@
 use super::*;
 
 const LEADER: ServerId = ServerId(1);
-const ROLES: [Role; 3] = [Role::Voter, Role::Standby, Role::Spare];
+const ROLES: [RaftRole; 3] = [RaftRole::Voter, RaftRole::Standby, RaftRole::Spare];
 const SIZE_MAX: usize = 7;
 
 /// Returns an online member in failure domain 0.
-fn member(id: u64, role: Role) -> Member {
-    Member { id: ServerId(id), role, online: Some(Metadata::default()) }
+fn member(id: u64, role: RaftRole) -> CheckedServer {
+    CheckedServer { id: ServerId(id), role, online: Some(RoleMetadata::default()) }
 }
 
-fn offline(id: u64, role: Role) -> Member {
-    Member { online: None, ..member(id, role) }
+fn offline(id: u64, role: RaftRole) -> CheckedServer {
+    CheckedServer { online: None, ..member(id, role) }
 }
 
-fn placed(id: u64, role: Role, failure_domain: u64, weight: u64) -> Member {
-    Member { online: Some(Metadata { failure_domain, weight }), ..member(id, role) }
+fn placed(id: u64, role: RaftRole, failure_domain: u64, weight: u64) -> CheckedServer {
+    CheckedServer { online: Some(RoleMetadata { failure_domain, weight }), ..member(id, role) }
 }
 
 fn targets(voters: usize, standbys: usize) -> Targets {
@@ -22,7 +22,7 @@ fn targets(voters: usize, standbys: usize) -> Targets {
 }
 
 /// Makes changes until none is left, and returns them.
-fn changes(members: &[Member], targets: Targets) -> Vec<(u64, Role)> {
+fn changes(members: &[CheckedServer], targets: Targets) -> Vec<(u64, RaftRole)> {
     let mut members = members.to_vec();
     let mut changes = Vec::new();
     while let Some(RoleChange { id, role }) = next_change(&members, targets, LEADER) {
@@ -35,17 +35,17 @@ fn changes(members: &[Member], targets: Targets) -> Vec<(u64, Role)> {
     changes
 }
 
-fn online_voters(members: &[Member]) -> usize {
-    members.iter().filter(|m| m.role == Role::Voter && m.online.is_some()).count()
+fn online_voters(members: &[CheckedServer]) -> usize {
+    members.iter().filter(|m| m.role == RaftRole::Voter && m.online.is_some()).count()
 }
 
-fn has_quorum(members: &[Member]) -> bool {
-    online_voters(members) > members.iter().filter(|m| m.role == Role::Voter).count() / 2
+fn has_quorum(members: &[CheckedServer]) -> bool {
+    online_voters(members) > members.iter().filter(|m| m.role == RaftRole::Voter).count() / 2
 }
 
 /// Returns all clusters of this size, except those that differ only in the order of their servers. The leader
 /// is an online voter and comes first. The others have any role, and are online or offline.
-fn clusters(size: usize) -> Vec<Vec<Member>> {
+fn clusters(size: usize) -> Vec<Vec<CheckedServer>> {
     let mut all = vec![vec![(0, 0)]];
     for _ in 1..size {
         all = all
@@ -72,13 +72,14 @@ fn clusters(size: usize) -> Vec<Vec<Member>> {
 }
 
 /// Calls `check` for every cluster, with several distributions over failure domains and weights.
-fn for_every_cluster(check: impl Fn(&[Member], Targets)) {
+fn for_every_cluster(check: impl Fn(&[CheckedServer], Targets)) {
     let mut count = 0;
     for size in 1..=SIZE_MAX {
         for mut members in clusters(size) {
             for (domains, weights) in [(1, 1), (2, 3), (3, 2), (7, 1)] {
                 for (member, position) in members.iter_mut().zip(0u64..) {
-                    let place = Metadata { failure_domain: position % domains, weight: position % weights };
+                    let place =
+                        RoleMetadata { failure_domain: position % domains, weight: position % weights };
                     member.online = member.online.map(|_| place);
                 }
                 for (voters, standbys) in [(0, 0), (1, 2), (2, 0), (3, 0), (3, 3), (4, 1), (5, 2), (9, 9)] {
@@ -130,11 +131,11 @@ fn targets_are_met_as_far_as_servers_answer_and_the_others_become_spares() {
         let online = members.iter().filter(|member| member.online.is_some()).count();
         let voters = targets.voters.clamp(1, online);
         assert_eq!(online_voters(&end), voters, "{end:?}");
-        let standbys = end.iter().filter(|member| member.role == Role::Standby).count();
+        let standbys = end.iter().filter(|member| member.role == RaftRole::Standby).count();
         assert_eq!(standbys, targets.standbys.min(online - voters), "{end:?}");
         let offline = end.iter().filter(|member| member.online.is_none());
-        let kept = offline.filter(|member| member.role != Role::Spare).count();
-        let was_voter = |member: &Member| member.online.is_none() && member.role == Role::Voter;
+        let kept = offline.filter(|member| member.role != RaftRole::Spare).count();
+        let was_voter = |member: &CheckedServer| member.online.is_none() && member.role == RaftRole::Voter;
         let may_stay = voters < targets.voters && voters % 2 == 0 && members.iter().any(was_voter);
         assert_eq!(kept, usize::from(may_stay), "{end:?} of {members:?}");
     });
@@ -142,13 +143,13 @@ fn targets_are_met_as_far_as_servers_answer_and_the_others_become_spares() {
 
 #[test]
 fn a_voter_without_a_successor_keeps_its_role_unless_the_others_are_safer_without_it() {
-    let [one, two, three] = [1, 2, 3].map(|id| member(id, Role::Voter));
-    let [four, five] = [4, 5].map(|id| offline(id, Role::Voter));
+    let [one, two, three] = [1, 2, 3].map(|id| member(id, RaftRole::Voter));
+    let [four, five] = [4, 5].map(|id| offline(id, RaftRole::Voter));
     // Two servers alone would both be needed. With the third voter, any two of them are enough.
     assert_eq!(changes(&[one.clone(), two.clone(), four.clone()], targets(3, 0)), []);
     // Of five voters all three that are left would be needed, and of three voters only two.
     let changes = changes(&[one, two, three, four, five], targets(5, 0));
-    assert_eq!(changes, [(4, Role::Spare), (5, Role::Spare)]);
+    assert_eq!(changes, [(4, RaftRole::Spare), (5, RaftRole::Spare)]);
 }
 
 #[test]
@@ -156,13 +157,13 @@ fn voters_are_spread_over_as_many_failure_domains_as_there_are() {
     // All other servers have joined as spares, with different orders of domains.
     for domains in 1..=4u64 {
         for shift in 0..domains {
-            let mut members: Vec<Member> =
-                (1..=7).map(|id| placed(id, Role::Spare, (id / 2 + shift) % domains, 0)).collect();
-            members[0].role = Role::Voter;
+            let mut members: Vec<CheckedServer> =
+                (1..=7).map(|id| placed(id, RaftRole::Spare, (id / 2 + shift) % domains, 0)).collect();
+            members[0].role = RaftRole::Voter;
             for (id, role) in changes(&members, targets(3, 0)) {
                 members.iter_mut().find(|member| member.id.0 == id).unwrap().role = role;
             }
-            let voters = members.iter().filter(|member| member.role == Role::Voter);
+            let voters = members.iter().filter(|member| member.role == RaftRole::Voter);
             let used: std::collections::BTreeSet<u64> =
                 voters.map(|voter| voter.online.unwrap().failure_domain).collect();
             assert_eq!(used.len() as u64, domains.min(3), "{members:?}");
@@ -172,9 +173,9 @@ fn voters_are_spread_over_as_many_failure_domains_as_there_are() {
 
 #[test]
 fn a_new_voter_comes_from_another_failure_domain_then_weighs_less_then_has_the_log_then_was_first() {
-    use Role::{Spare, Standby, Voter};
+    use RaftRole::{Spare, Standby, Voter};
     let leader = placed(1, Voter, 5, 0);
-    let chosen = |others: [Member; 2]| {
+    let chosen = |others: [CheckedServer; 2]| {
         changes(&[&[leader.clone()][..], &others].concat(), targets(2, 9)).first().copied()
     };
     let to_voter = |id| Some((id, Voter));
@@ -189,12 +190,12 @@ fn a_new_voter_comes_from_another_failure_domain_then_weighs_less_then_has_the_l
 
 #[test]
 fn the_voter_to_give_up_shares_its_domain_then_weighs_more_then_was_last() {
-    use Role::Voter;
-    let given_up = |others: [Member; 3]| {
+    use RaftRole::Voter;
+    let given_up = |others: [CheckedServer; 3]| {
         let leader = placed(1, Voter, 1, 99);
         changes(&[&[leader][..], &others].concat(), targets(3, 0))
     };
-    let to_spare = |id| vec![(id, Role::Spare)];
+    let to_spare = |id| vec![(id, RaftRole::Spare)];
     assert_eq!(
         given_up([placed(2, Voter, 1, 0), placed(3, Voter, 2, 9), placed(4, Voter, 3, 9)]),
         to_spare(2)
@@ -211,36 +212,40 @@ fn the_voter_to_give_up_shares_its_domain_then_weighs_more_then_was_last() {
 
 #[test]
 fn a_surplus_voter_becomes_a_missing_stand_by_in_one_step() {
-    let members = [member(1, Role::Voter), member(2, Role::Voter), member(3, Role::Spare)];
-    assert_eq!(changes(&members, targets(1, 1)), [(2, Role::Standby)]);
+    let members = [member(1, RaftRole::Voter), member(2, RaftRole::Voter), member(3, RaftRole::Spare)];
+    assert_eq!(changes(&members, targets(1, 1)), [(2, RaftRole::Standby)]);
 }
 
 #[test]
 fn an_unreachable_voter_goes_when_its_successor_has_come() {
     let members = [
-        member(1, Role::Voter),
-        member(2, Role::Spare),
-        member(3, Role::Standby),
-        offline(4, Role::Standby),
-        offline(5, Role::Voter),
-        member(6, Role::Voter),
+        member(1, RaftRole::Voter),
+        member(2, RaftRole::Spare),
+        member(3, RaftRole::Standby),
+        offline(4, RaftRole::Standby),
+        offline(5, RaftRole::Voter),
+        member(6, RaftRole::Voter),
     ];
-    let expected = [(3, Role::Voter), (5, Role::Spare), (4, Role::Spare), (2, Role::Standby)];
+    let expected = [(3, RaftRole::Voter), (5, RaftRole::Spare), (4, RaftRole::Spare), (2, RaftRole::Standby)];
     assert_eq!(changes(&members, targets(3, 1)), expected);
 }
 
 #[test]
 fn a_leader_that_a_majority_does_not_answer_changes_nothing() {
-    let two = [member(1, Role::Voter), offline(2, Role::Voter), member(3, Role::Spare)];
+    let two = [member(1, RaftRole::Voter), offline(2, RaftRole::Voter), member(3, RaftRole::Spare)];
     assert_eq!(changes(&two, targets(3, 0)), []);
-    let four =
-        [member(1, Role::Voter), member(2, Role::Voter), offline(3, Role::Voter), offline(4, Role::Voter)];
+    let four = [
+        member(1, RaftRole::Voter),
+        member(2, RaftRole::Voter),
+        offline(3, RaftRole::Voter),
+        offline(4, RaftRole::Voter),
+    ];
     assert_eq!(changes(&four, targets(3, 0)), []);
 }
 
 #[test]
 fn a_leader_that_is_no_voter_any_more_changes_nothing() {
-    let members = [member(1, Role::Spare), member(2, Role::Voter), member(3, Role::Spare)];
+    let members = [member(1, RaftRole::Spare), member(2, RaftRole::Voter), member(3, RaftRole::Spare)];
     assert_eq!(next_change(&members, targets(3, 0), LEADER), None);
     assert_eq!(next_change(&members[1..], targets(3, 0), LEADER), None);
     assert_eq!(next_change(&[], targets(3, 0), LEADER), None);
@@ -248,7 +253,7 @@ fn a_leader_that_is_no_voter_any_more_changes_nothing() {
 
 #[test]
 fn successors_are_online_have_less_than_the_role_and_come_best_first() {
-    use Role::{Spare, Standby, Voter};
+    use RaftRole::{Spare, Standby, Voter};
     let members = [
         placed(1, Voter, 1, 0),
         placed(2, Voter, 2, 0),

@@ -9,13 +9,13 @@
 //! The Raft thread keeps no cursor or buffer for a session. A slow client therefore costs only the one batch
 //! of entries that its session holds, and at most [`LOG_READERS_MAX`] sessions hold a batch at a time.
 
-use crate::config::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, LOG_READERS_MAX, ORDERS_MAX};
+use crate::config::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, LOG_READERS_MAX, RAFT_REQUESTS_MAX};
 use crate::db::ReplicatedDatabase;
 use crate::node::raft_thread::applier::Applier;
 use crate::node::replica::Replica;
 use crate::raft::{Entry, Index, Term, Time};
 use crate::store::{self, Store};
-use crate::vfs::Image;
+use crate::vfs::DatabaseImage;
 use crate::wire::changes::Position;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ const SNAPSHOT_POLL_PERIOD: Duration = Duration::from_millis(500);
 /// be committed.
 #[derive(Clone)]
 pub struct LogReader {
-    questions: mpsc::Sender<Question>,
+    questions: mpsc::Sender<LogRequest>,
     /// Notifies waiting sessions that entries were applied.
     news: Arc<watch::Sender<()>>,
     places: Arc<Semaphore>,
@@ -51,22 +51,22 @@ pub struct LogReader {
 
 /// The Raft thread's end of the queue, which answers the sessions' requests.
 pub struct LogSource {
-    questions: mpsc::Receiver<Question>,
+    questions: mpsc::Receiver<LogRequest>,
     news: Arc<watch::Sender<()>>,
     applied: Index,
     times: CommitTimes,
 }
 
 /// Request from a session or task to the Raft thread.
-pub enum Question {
+pub enum LogRequest {
     /// Asks for the committed entries that follow the index `after`. If `term` is given, the entry at `after`
     /// must have that term.
-    Entries { after: Index, term: Option<Term>, answer: oneshot::Sender<Found> },
+    Entries { after: Index, term: Option<Term>, answer: oneshot::Sender<EntriesReply> },
     /// Asks for the committed state of a database, together with its log position.
     Copy {
         database: Arc<ReplicatedDatabase>,
         next_copy: OwnedMutexGuard<Instant>,
-        answer: oneshot::Sender<Copied>,
+        answer: oneshot::Sender<CommittedCopy>,
     },
     /// Reports that the entry at this position is committed. There is no reply.
     Committed(Position),
@@ -76,7 +76,7 @@ pub enum Question {
 }
 
 /// Reply to a request for entries.
-pub enum Found {
+pub enum EntriesReply {
     /// The committed entries that follow the requested position.
     Entries(CommittedEntries),
     /// This server has applied no entry after the requested position.
@@ -98,11 +98,11 @@ pub struct CommittedEntries {
 }
 
 /// Copy of the committed state of a database.
-pub struct Copied {
+pub struct CommittedCopy {
     /// Position of the last log entry that the copy includes.
     pub position: Position,
     /// Pages of the database.
-    pub image: Image,
+    pub image: DatabaseImage,
     /// The copy must be dropped once the database's count of written pages exceeds this limit. See
     /// [`capture_for_client`](crate::vfs::VfsDatabase::capture_for_client).
     pub written_max: u64,
@@ -119,7 +119,7 @@ struct CommitTimes {
 impl LogReader {
     /// Creates the queue, and returns the sessions' end and the Raft thread's end.
     pub fn new() -> (LogReader, LogSource) {
-        let (questions, asked) = mpsc::channel(ORDERS_MAX);
+        let (questions, asked) = mpsc::channel(RAFT_REQUESTS_MAX);
         let news = Arc::new(watch::Sender::new(()));
         let places = Arc::new(Semaphore::new(LOG_READERS_MAX));
         let source = LogSource {
@@ -150,19 +150,19 @@ impl LogReader {
 
     /// Returns a batch of the committed entries that follow the position `after`. Returns `None` if the node
     /// is stopping.
-    pub async fn entries(&self, after: Position) -> Option<Found> {
+    pub async fn entries(&self, after: Position) -> Option<EntriesReply> {
         self.ask_for_entries(Index(after.index), Some(Term(after.term))).await
     }
 
     /// Returns entries like [`LogReader::entries`], but without checking a term. The entry at `index` must be
     /// known to be committed.
-    pub async fn entries_after(&self, index: u64) -> Option<Found> {
+    pub async fn entries_after(&self, index: u64) -> Option<EntriesReply> {
         self.ask_for_entries(Index(index), None).await
     }
 
-    async fn ask_for_entries(&self, after: Index, term: Option<Term>) -> Option<Found> {
+    async fn ask_for_entries(&self, after: Index, term: Option<Term>) -> Option<EntriesReply> {
         let (answer, found) = oneshot::channel();
-        self.questions.send(Question::Entries { after, term, answer }).await.ok()?;
+        self.questions.send(LogRequest::Entries { after, term, answer }).await.ok()?;
         found.await.ok()
     }
 
@@ -171,7 +171,7 @@ impl LogReader {
     pub async fn snapshot_with(&self, index: u64) -> Option<()> {
         loop {
             let (answer, is_there) = oneshot::channel();
-            self.questions.send(Question::Snapshot { index: Index(index), answer }).await.ok()?;
+            self.questions.send(LogRequest::Snapshot { index: Index(index), answer }).await.ok()?;
             if is_there.await.ok()? {
                 return Some(());
             }
@@ -183,18 +183,18 @@ impl LogReader {
     /// the log up to that entry, as soon as the log has it.
     pub async fn announce(&self, committed: Position) {
         // Sending fails only if the node is stopping.
-        let _ = self.questions.send(Question::Committed(committed)).await;
+        let _ = self.questions.send(LogRequest::Committed(committed)).await;
     }
 
     /// Returns a copy of the committed state of a database. Returns `None` if the node is stopping.
     ///
     /// The Raft thread needs a few milliseconds for each gigabyte. So sessions take turns, and each copy is
     /// followed by a pause.
-    pub async fn copy(&self, database: Arc<ReplicatedDatabase>) -> Option<Copied> {
+    pub async fn copy(&self, database: Arc<ReplicatedDatabase>) -> Option<CommittedCopy> {
         let next_copy = self.next_copy.clone().lock_owned().await;
         tokio::time::sleep_until(*next_copy).await;
         let (answer, copied) = oneshot::channel();
-        self.questions.send(Question::Copy { database, next_copy, answer }).await.ok()?;
+        self.questions.send(LogRequest::Copy { database, next_copy, answer }).await.ok()?;
         copied.await.ok()
     }
 }
@@ -214,7 +214,7 @@ impl CommittedEntries {
 
 impl LogSource {
     /// Waits for the next request.
-    pub async fn next(&mut self) -> Option<Question> {
+    pub async fn next(&mut self) -> Option<LogRequest> {
         self.questions.recv().await
     }
 
@@ -239,31 +239,31 @@ impl LogSource {
 
     /// Answers a request for entries or for a copy, without blocking. If the entries are only on disk, the
     /// store answers instead.
-    pub fn answer(&self, question: Question, replica: &Replica<Applier>, store: &Store) {
+    pub fn answer(&self, question: LogRequest, replica: &Replica<Applier>, store: &Store) {
         match question {
-            Question::Entries { after, term, answer } if !answer.is_closed() => {
+            LogRequest::Entries { after, term, answer } if !answer.is_closed() => {
                 let term = term.or_else(|| replica.core().term_at(after));
                 let after = position(after, term.unwrap_or(Term(0)));
                 self.answer_entries(after, answer, replica, store);
             }
-            Question::Copy { database, mut next_copy, answer } if !answer.is_closed() => {
+            LogRequest::Copy { database, mut next_copy, answer } if !answer.is_closed() => {
                 let begin = Instant::now();
                 let applied = replica.applied();
                 let term = replica.core().term_at(applied).unwrap_or(Term(0));
                 let (image, written_max) = database.vfs.capture_for_client();
                 *next_copy = Instant::now() + begin.elapsed() * COPY_PAUSE_FACTOR;
-                let _ = answer.send(Copied { position: position(applied, term), image, written_max });
+                let _ = answer.send(CommittedCopy { position: position(applied, term), image, written_max });
             }
             // The session has closed, so nobody waits for the reply.
-            Question::Entries { .. } | Question::Copy { .. } => {}
-            Question::Committed(_) | Question::Snapshot { .. } => unreachable!("an event of the replica"),
+            LogRequest::Entries { .. } | LogRequest::Copy { .. } => {}
+            LogRequest::Committed(_) | LogRequest::Snapshot { .. } => unreachable!("an event of the replica"),
         }
     }
 
     fn answer_entries(
         &self,
         after: Position,
-        answer: oneshot::Sender<Found>,
+        answer: oneshot::Sender<EntriesReply>,
         replica: &Replica<Applier>,
         store: &Store,
     ) {
@@ -277,24 +277,25 @@ impl LogSource {
         let may_follow = index > applied && !(core.is_ready_to_execute() && index > status.last_index);
         let first = Index(after.index.saturating_add(1));
         let found = if may_follow {
-            Found::NothingNew
+            EntriesReply::NothingNew
         } else if core.term_at(index) != Some(Term(after.term)) {
-            Found::PositionUnknown
+            EntriesReply::PositionUnknown
         } else if index == applied {
-            Found::NothingNew
+            EntriesReply::NothingNew
         } else if core.entry(first).is_none() {
             let last = applied.min(status.persisted_index);
             let times = self.times.between(first, last);
             let is_in_snapshot = first <= status.snapshot_index;
             let reply = move |read: Result<Vec<Entry>, store::Error>| {
-                let found = read.map(|entries| Found::Entries(CommittedEntries { first, entries, times }));
+                let found =
+                    read.map(|entries| EntriesReply::Entries(CommittedEntries { first, entries, times }));
                 let _ = answer.send(found.unwrap_or_else(|error| {
                     tracing::warn!(%first, %error, "old entries cannot be read for a client");
                     // When the disk is full, the store keeps no entries before the snapshot, although the
                     // Raft core still knows their terms.
                     match error {
-                        store::Error::Disk(_) if is_in_snapshot => Found::PositionUnknown,
-                        _ => Found::Unreadable,
+                        store::Error::Disk(_) if is_in_snapshot => EntriesReply::PositionUnknown,
+                        _ => EntriesReply::Unreadable,
                     }
                 }));
             };
@@ -302,7 +303,7 @@ impl LogSource {
         } else {
             let entries = take_piece((first.0..=applied.0).map_while(|index| core.entry(Index(index))));
             let last = Index(after.index + entries.len() as u64);
-            Found::Entries(CommittedEntries { first, entries, times: self.times.between(first, last) })
+            EntriesReply::Entries(CommittedEntries { first, entries, times: self.times.between(first, last) })
         };
         let _ = answer.send(found);
     }
@@ -351,14 +352,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_raft_thread_gets_one_copy_at_a_time_and_a_pause_after_it() {
         let vfs = crate::vfs::Vfs::register(crate::config::CHECKPOINT_THRESHOLD_FRAMES).unwrap();
-        let registry = crate::db::Registry::new(Arc::new(vfs));
+        let registry = crate::db::DatabaseRegistry::new(Arc::new(vfs));
         let (reader, mut source) = LogReader::new();
         for _ in 0..2 {
             let reader = reader.clone();
             let database = registry.open(&"test.db".into()).unwrap();
             tokio::spawn(async move { reader.copy(database).await.is_some() });
         }
-        let Some(Question::Copy { mut next_copy, .. }) = source.next().await else { panic!("no copy") };
+        let Some(LogRequest::Copy { mut next_copy, .. }) = source.next().await else { panic!("no copy") };
         let end_of_pause = Instant::now() + Duration::from_secs(1);
         *next_copy = end_of_pause;
         drop(next_copy);

@@ -1,8 +1,8 @@
 //! Reads requests from a client's socket and writes responses to it, while limiting what a slow or vanished
 //! client can cost the node.
 //!
-//! [`Client`] holds the socket and its input buffer. The task that serves the connection uses it for all I/O.
-//! During a long statement, SQLite's progress handler also uses it, to check whether the client has
+//! [`ConnectedClient`] holds the socket and its input buffer. The task that serves the connection uses it for
+//! all I/O. During a long statement, SQLite's progress handler also uses it, to check whether the client has
 //! interrupted the statement or has gone.
 //!
 //! A client may stay silent between requests for as long as it likes. But a half-sent request or a very large
@@ -29,9 +29,9 @@ use crate::config::{
 use crate::db::{ClientState, WatchedClient};
 use crate::memory_budget::{Charge, MemoryBudget};
 use crate::net::client_socket::ClientSocket;
-use crate::net::framed::{Frame, ReadBuffer, ReadOutcome};
+use crate::net::framed::{ProtocolFrame, ReadBuffer, ReadOutcome};
 use crate::net::stream::{Detached, ShownCertificate, Stream};
-use crate::wire::frame::{Header, TooLarge};
+use crate::wire::frame::{FrameHeader, TooLarge};
 use crate::wire::handshake;
 use crate::wire::rights::Rights;
 use bytes::{Buf, Bytes, BytesMut};
@@ -52,7 +52,8 @@ const UNTIMED_ANSWER_SIZE_MAX: usize = 2 * crate::config::HELD_ROWS_SIZE_MAX;
 /// Number of bytes that a client must transfer within [`CLIENT_DEAD_AFTER_MS`] while it sends a request or
 /// reads a very large response. Even a slow link needs less than two seconds for that.
 ///
-/// For a response, the time is longer if the kernel has a large send buffer: see [`Client::send_timeout`].
+/// For a response, the time is longer if the kernel has a large send buffer: see
+/// [`ConnectedClient::send_timeout`].
 const SLOW_PIECE_SIZE: usize = 256 << 10;
 
 /// Error which says that the connection is over, because the client has disconnected, the socket has failed,
@@ -87,16 +88,16 @@ impl Reserved {
 }
 
 /// Guard that counts a client as waiting for memory until the guard is dropped.
-struct Waiting<'a>(&'a AtomicUsize);
+struct MemoryWaiter<'a>(&'a AtomicUsize);
 
-impl Waiting<'_> {
-    fn new(count: &AtomicUsize) -> Waiting<'_> {
+impl MemoryWaiter<'_> {
+    fn new(count: &AtomicUsize) -> MemoryWaiter<'_> {
         count.fetch_add(1, Ordering::Relaxed);
-        Waiting(count)
+        MemoryWaiter(count)
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for MemoryWaiter<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -113,7 +114,7 @@ impl RequestMemory {
     /// [`LARGE_REQUEST_WAIT_MS`].
     async fn reserve(&self, size: usize) -> Result<Reserved, Closed> {
         let units = size.div_ceil(LARGE_ALLOCATION) as u32;
-        let waiting = Waiting::new(&self.waiting);
+        let waiting = MemoryWaiter::new(&self.waiting);
         let reserving = self.free.clone().acquire_many_owned(units);
         let reserved = tokio::time::timeout(Duration::from_millis(LARGE_REQUEST_WAIT_MS), reserving).await;
         drop(waiting);
@@ -128,7 +129,7 @@ impl RequestMemory {
 }
 
 /// The node's end of a client's connection.
-pub struct Client {
+pub struct ConnectedClient {
     /// Address of the client, or an empty string for a Unix socket.
     pub address: String,
     /// Certificate of the client, if the connection is encrypted.
@@ -137,9 +138,9 @@ pub struct Client {
     pub rights: Rights,
     memory: RequestMemory,
     socket: ClientSocket,
-    input: Mutex<Input>,
+    input: Mutex<ClientInput>,
     /// Whether the connection is set to fail if the client reads nothing for
-    /// [`crate::config::CLIENT_DEAD_AFTER_MS`]. See [`Client::set_urgent`].
+    /// [`crate::config::CLIENT_DEAD_AFTER_MS`]. See [`ConnectedClient::set_urgent`].
     urgent: AtomicBool,
     /// Number of chunks of responses that the socket has accepted, which shows whether sending makes
     /// progress.
@@ -151,11 +152,11 @@ pub struct Client {
 }
 
 #[derive(Default)]
-struct Input {
+struct ClientInput {
     buffer: ReadBuffer,
     /// An INTERRUPT request that was next in the buffer. It is moved here as soon as it is complete. An
     /// incomplete INTERRUPT must not stop a query, because the session would then have to wait for its rest.
-    interrupt: Option<Frame>,
+    interrupt: Option<ProtocolFrame>,
     /// Progress of an incomplete request: the time at which the wait for it began, or at which the last
     /// [`SLOW_PIECE_SIZE`] bytes of it were complete, and the size of the buffer at that time.
     last_piece: Option<(Instant, usize)>,
@@ -167,7 +168,7 @@ struct Input {
     ended: Option<Instant>,
 }
 
-impl Input {
+impl ClientInput {
     /// Records the result of a read. Returns `false` if another read would be useless, because the input has
     /// ended or the buffer is full.
     fn note(&mut self, read: io::Result<ReadOutcome>) -> bool {
@@ -198,7 +199,7 @@ impl Input {
 
     /// Whether the next request is a complete INTERRUPT.
     fn interrupted(&mut self) -> bool {
-        if self.interrupt.is_none() && self.buffer.peek_header().is_some_and(Header::is_interrupt) {
+        if self.interrupt.is_none() && self.buffer.peek_header().is_some_and(FrameHeader::is_interrupt) {
             // If the frame is too large, ignore the error here. The buffer returns the same error when the
             // next request is read.
             self.interrupt = self.buffer.next_frame().unwrap_or_default();
@@ -206,7 +207,7 @@ impl Input {
         self.interrupt.is_some()
     }
 
-    fn next_frame(&mut self) -> Result<Option<Frame>, TooLarge> {
+    fn next_frame(&mut self) -> Result<Option<ProtocolFrame>, TooLarge> {
         let frame = match self.interrupt.take() {
             Some(interrupt) => Some(interrupt),
             None => self.buffer.next_frame()?,
@@ -219,11 +220,11 @@ impl Input {
     }
 
     /// Returns what the incomplete next request is waiting for.
-    fn missing(&mut self) -> Missing {
-        let Some(header) = self.buffer.peek_header() else { return Missing::Header };
+    fn missing(&mut self) -> MissingInput {
+        let Some(header) = self.buffer.peek_header() else { return MissingInput::Header };
         let large = header.request_size().ok().filter(|size| *size > LARGE_ALLOCATION);
         if let (Some(size), None) = (large, &self.reserved) {
-            return Missing::Memory { size };
+            return MissingInput::Memory { size };
         }
         let size = self.buffer.size();
         let (since, size_then) = self.last_piece.get_or_insert_with(|| (Instant::now(), size));
@@ -231,7 +232,7 @@ impl Input {
             *since = Instant::now();
             *size_then = size;
         }
-        Missing::Rest { end: *since + Duration::from_millis(CLIENT_DEAD_AFTER_MS) }
+        MissingInput::Rest { end: *since + Duration::from_millis(CLIENT_DEAD_AFTER_MS) }
     }
 
     /// Whether the incomplete request must give up its memory, because it arrives too slowly and other
@@ -242,7 +243,7 @@ impl Input {
 }
 
 /// The next thing that an incomplete request needs.
-enum Missing {
+enum MissingInput {
     /// The header has not arrived. There is no time limit for that.
     Header,
     /// The request is large, and is not read further until memory is reserved for it.
@@ -251,10 +252,11 @@ enum Missing {
     Rest { end: Instant },
 }
 
-impl Client {
-    /// Wraps an accepted connection. The client has all rights, unless [`Client::with_rights`] limits them.
-    pub fn new(stream: Stream, memory: RequestMemory) -> Client {
-        Client {
+impl ConnectedClient {
+    /// Wraps an accepted connection. The client has all rights, unless [`ConnectedClient::with_rights`]
+    /// limits them.
+    pub fn new(stream: Stream, memory: RequestMemory) -> ConnectedClient {
+        ConnectedClient {
             address: stream.peer_address(),
             certificate: stream.shown_certificate(),
             rights: Rights::ADMIN,
@@ -269,8 +271,8 @@ impl Client {
     }
 
     /// Replaces the client's access rights.
-    pub fn with_rights(self, rights: Rights) -> Client {
-        Client { rights, ..self }
+    pub fn with_rights(self, rights: Rights) -> ConnectedClient {
+        ConnectedClient { rights, ..self }
     }
 
     /// Reads the first word of the connection, which contains the protocol version.
@@ -290,14 +292,14 @@ impl Client {
     /// until memory is reserved for it. While other clients wait for memory, it must arrive at a rate of at
     /// least [`LARGE_REQUEST_RATE_MIN`]. A request that exceeds the node's memory budget is returned without
     /// its body.
-    pub async fn next_frame(&self) -> Result<(Header, Bytes), Closed> {
+    pub async fn next_frame(&self) -> Result<(FrameHeader, Bytes), Closed> {
         loop {
             if let Some(frame) = self.take_frame()? {
                 return Ok(frame);
             }
             let missing = self.input.lock().missing();
             match missing {
-                Missing::Memory { size } => {
+                MissingInput::Memory { size } => {
                     let mut reserved = self.memory.reserve(size).await?;
                     let mut input = self.input.lock();
                     if !self.memory.budget.charge(&mut reserved.charge, size) {
@@ -305,14 +307,14 @@ impl Client {
                     }
                     input.reserved = Some(reserved);
                 }
-                Missing::Rest { end } => self.receive_rest(end).await?,
-                Missing::Header => self.receive().await?,
+                MissingInput::Rest { end } => self.receive_rest(end).await?,
+                MissingInput::Header => self.receive().await?,
             }
         }
     }
 
     /// Returns the next request if it has arrived, without waiting.
-    pub fn try_next_frame(&self) -> Result<Option<(Header, Bytes)>, Closed> {
+    pub fn try_next_frame(&self) -> Result<Option<(FrameHeader, Bytes)>, Closed> {
         if self.has_arrived() { self.take_frame() } else { Ok(None) }
     }
 
@@ -332,7 +334,7 @@ impl Client {
         Ok(())
     }
 
-    fn take_frame(&self) -> Result<Option<(Header, Bytes)>, Closed> {
+    fn take_frame(&self) -> Result<Option<(FrameHeader, Bytes)>, Closed> {
         let mut input = self.input.lock();
         input.in_use = None;
         let frame = input.next_frame().map_err(|error| {
@@ -492,8 +494,8 @@ impl Client {
     }
 
     /// Sends as much of `out` as the socket accepts without waiting, and removes that part. Returns whether
-    /// `out` is empty afterwards. Sends nothing if `out` has a large allocation, which [`Client::send`] must
-    /// free.
+    /// `out` is empty afterwards. Sends nothing if `out` has a large allocation, which
+    /// [`ConnectedClient::send`] must free.
     pub fn try_send(&self, out: &mut BytesMut) -> bool {
         if out.capacity() > ANSWER_MEMORY_MAX {
             return false;
@@ -511,7 +513,7 @@ impl Client {
     /// [`ANSWER_MEMORY_MAX`].
     ///
     /// The client may normally pause while it reads. But if `out` is larger than [`UNTIMED_ANSWER_SIZE_MAX`],
-    /// the client must accept each [`SLOW_PIECE_SIZE`] bytes within [`Client::send_timeout`].
+    /// the client must accept each [`SLOW_PIECE_SIZE`] bytes within [`ConnectedClient::send_timeout`].
     pub async fn send(&self, out: &mut BytesMut) -> Result<(), Closed> {
         let is_large = out.len() > UNTIMED_ANSWER_SIZE_MAX;
         let mut sent = Ok(());
@@ -538,7 +540,7 @@ impl Client {
     }
 }
 
-impl WatchedClient for Client {
+impl WatchedClient for ConnectedClient {
     fn client_state(&self) -> ClientState {
         self.read_ahead();
         let mut input = self.input.lock();
@@ -572,10 +574,13 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_millis(HALF_CLOSED_TIMEOUT_MS);
 
-    fn pair() -> (Client, Other) {
+    fn pair() -> (ConnectedClient, Other) {
         let (own, other) = Other::pair().unwrap();
         own.set_nonblocking(true).unwrap();
-        (Client::new(Detached::Unix(own).attach().unwrap(), RequestMemory::new(Arc::default())), other)
+        (
+            ConnectedClient::new(Detached::Unix(own).attach().unwrap(), RequestMemory::new(Arc::default())),
+            other,
+        )
     }
 
     #[tokio::test(start_paused = true)]
@@ -612,13 +617,13 @@ mod tests {
         let connect = || {
             let (own, other) = Other::pair().unwrap();
             own.set_nonblocking(true).unwrap();
-            (Client::new(Detached::Unix(own).attach().unwrap(), memory.clone()), other)
+            (ConnectedClient::new(Detached::Unix(own).attach().unwrap(), memory.clone()), other)
         };
         let header = |size: usize| [&(size as u32 / 8).to_le_bytes()[..], &[16, 0, 0, 0]].concat();
-        let is_served = async |client: &Client| {
+        let is_served = async |client: &ConnectedClient| {
             tokio::time::timeout(Duration::from_millis(100), client.next_frame()).await.is_ok()
         };
-        let serve = async |client: &Client| client.next_frame().await.unwrap();
+        let serve = async |client: &ConnectedClient| client.next_frame().await.unwrap();
         let mut first = connect();
         let mut second = connect();
         for (client, other) in [&mut first, &mut second] {
@@ -701,7 +706,8 @@ mod tests {
         let mut other = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (own, _) = listener.accept().unwrap();
         own.set_nonblocking(true).unwrap();
-        let client = Client::new(Detached::Tcp(own).attach().unwrap(), RequestMemory::new(Arc::default()));
+        let client =
+            ConnectedClient::new(Detached::Tcp(own).attach().unwrap(), RequestMemory::new(Arc::default()));
         let mut out = BytesMut::zeroed(2 * UNTIMED_ANSWER_SIZE_MAX);
         let size = out.len();
         let sending = tokio::spawn(async move { client.send(&mut out).await });

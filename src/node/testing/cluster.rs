@@ -10,11 +10,11 @@ use super::{NodeWithoutRaft, max_wait, next_frame, peer, set_leader};
 use crate::net::connect::{Connect, Connector};
 use crate::net::framed::ReadBuffer;
 use crate::net::stream::Detached;
-use crate::node::raft_thread::orders::Order;
-use crate::node::replica::OrderKind;
+use crate::node::raft_thread::admin_requests::AdminRequest;
+use crate::node::replica::AdminAction;
 use crate::node::session::gateway::Gateway;
-use crate::node::shared::Shared;
-use crate::raft::{Configuration, MembershipChange, Refusal, Role, ServerId};
+use crate::node::shared::NodeHandles;
+use crate::raft::{Configuration, MembershipChange, RaftRefusal, RaftRole, ServerId};
 use crate::wire::request::Request;
 use crate::wire::response::{self, ClusterFormat, ServerEntry};
 use crate::wire::role::Role as WireRole;
@@ -32,7 +32,7 @@ use tokio::time::timeout;
 
 /// Fake cluster that makes every requested change at once, and records it. Server 1 is a [`NodeWithoutRaft`].
 /// The other servers are stubs that answer DESCRIBE, CLUSTER and ASSIGN.
-pub struct Cluster {
+pub struct FakeCluster {
     /// Handles that the sessions and tasks of server 1 share.
     pub gateway: Gateway,
     /// Id of the server that appears offline, by closing each connection at its first request. 0 means none.
@@ -46,11 +46,11 @@ pub struct Cluster {
     runtime: Handle,
 }
 
-impl Cluster {
+impl FakeCluster {
     /// Creates a cluster in which the servers 1, 2, ... have the given roles, and the server `leader` leads.
     /// The server `offline` does not respond, and role changes of the server `refused` fail. Pass 0 for no
     /// such server.
-    pub fn new(roles: &[Role], leader: u64, offline: u64, refused: u64) -> Arc<Cluster> {
+    pub fn new(roles: &[RaftRole], leader: u64, offline: u64, refused: u64) -> Arc<FakeCluster> {
         let NodeWithoutRaft { gateway, orders, .. } = NodeWithoutRaft::new(roles);
         set_leader(&gateway, leader);
         let steps = Mutex::default();
@@ -58,20 +58,28 @@ impl Cluster {
         let runtime = Handle::current();
         let offline = AtomicU64::new(offline);
         let offline_next = AtomicU64::new(0);
-        let cluster = Cluster { gateway, offline, offline_next, refused, steps, changed, runtime };
+        let cluster = FakeCluster { gateway, offline, offline_next, refused, steps, changed, runtime };
         let cluster = Arc::new(cluster);
         tokio::spawn(cluster.clone().carry_out(orders));
         cluster
     }
 
     /// Returns the handles that a background task of server 1 needs.
-    pub fn shared(self: &Arc<Cluster>) -> Shared {
+    pub fn shared(self: &Arc<FakeCluster>) -> NodeHandles {
         let Gateway { resources, membership, records, orders, log, .. } = self.gateway.clone();
-        Shared { resources, membership, records, fence: Arc::default(), orders, log, connect: self.connect() }
+        NodeHandles {
+            resources,
+            membership,
+            records,
+            fence: Arc::default(),
+            orders,
+            log,
+            connect: self.connect(),
+        }
     }
 
     /// Returns a connect method that leads to the stubs of the other servers.
-    pub fn connect(self: &Arc<Cluster>) -> Connect {
+    pub fn connect(self: &Arc<FakeCluster>) -> Connect {
         Connect::Custom(Arc::new(OtherServers(self.clone())))
     }
 
@@ -105,9 +113,9 @@ impl Cluster {
         self.changed.notify_one();
     }
 
-    fn assign(&self, id: ServerId, role: Role) -> Result<(), Refusal> {
+    fn assign(&self, id: ServerId, role: RaftRole) -> Result<(), RaftRefusal> {
         if id.0 == self.refused {
-            return Err(Refusal::NoConnection);
+            return Err(RaftRefusal::NoConnection);
         }
         match self.offline_next.swap(0, Ordering::Relaxed) {
             0 => {}
@@ -126,12 +134,12 @@ impl Cluster {
 
     /// Carries out the configuration changes and leadership transfers of server 1, in place of its Raft
     /// thread.
-    async fn carry_out(self: Arc<Cluster>, mut orders: mpsc::Receiver<Order>) {
-        while let Some(Order { kind, done }) = orders.recv().await {
+    async fn carry_out(self: Arc<FakeCluster>, mut orders: mpsc::Receiver<AdminRequest>) {
+        while let Some(AdminRequest { kind, done }) = orders.recv().await {
             let result = match kind {
-                OrderKind::Change(MembershipChange::Assign { id, role }) => self.assign(id, role),
-                OrderKind::Change(change) => panic!("{change:?}"),
-                OrderKind::Transfer(to) => {
+                AdminAction::Change(MembershipChange::Assign { id, role }) => self.assign(id, role),
+                AdminAction::Change(change) => panic!("{change:?}"),
+                AdminAction::Transfer(to) => {
                     let to = to.map_or(2, |id| id.0);
                     self.record(format!("server {to} leads"));
                     set_leader(&self.gateway, to);
@@ -169,7 +177,7 @@ impl Cluster {
     }
 }
 
-struct OtherServers(Arc<Cluster>);
+struct OtherServers(Arc<FakeCluster>);
 
 impl Connector for OtherServers {
     fn connect(&self, address: &str) -> io::Result<OwnedFd> {
@@ -181,7 +189,7 @@ impl Connector for OtherServers {
 }
 
 /// Answers the requests on a connection to another server.
-async fn serve(cluster: Arc<Cluster>, address: String, socket: UnixStream) {
+async fn serve(cluster: Arc<FakeCluster>, address: String, socket: UnixStream) {
     let stream = Detached::Unix(socket).attach().unwrap();
     let mut received = ReadBuffer::new();
     while received.next_version().is_none() {

@@ -12,30 +12,30 @@ mod cluster;
 mod raft_thread;
 mod wait;
 
-pub use cluster::Cluster;
+pub use cluster::FakeCluster;
 pub use raft_thread::{Controls, core_options, raft_thread};
 pub use wait::{max_wait, wait_until};
 
 use super::membership::Membership;
+use super::raft_thread::admin_requests::{AdminRequest, AdminRequests};
 use super::raft_thread::inbound::Inbound;
-use super::raft_thread::orders::{Order, Orders};
 use super::session::gateway::{self, Gateway};
 use super::session::log_reader::LogReader;
-use super::session::socket::{Client, RequestMemory};
+use super::session::socket::{ConnectedClient, RequestMemory};
 use crate::config::CHECKPOINT_THRESHOLD_FRAMES;
-use crate::db::{self, Failure, Resources};
+use crate::db::{self, RequestFailure, Resources};
 use crate::net::framed::{ReadBuffer, ReadOutcome};
-use crate::net::listen::Room;
-use crate::net::receive::{Spool, SpoolSource};
+use crate::net::listen::DescriptorHeadroom;
+use crate::net::receive::{SnapshotSpool, SpoolSource};
 use crate::net::stream::{Detached, Stream};
-use crate::raft::{Configuration, Peer, Role, Server, ServerId};
+use crate::raft::{Configuration, ConfiguredServer, PeerIdentity, RaftRole, ServerId};
 use crate::vfs::Vfs;
 use crate::wire::access::Access;
-use crate::wire::frame::Header;
+use crate::wire::frame::FrameHeader;
 use crate::wire::handshake::Protocol;
 use crate::wire::request::{Request, Sql};
 use crate::wire::response::{ClusterFormat, Response};
-use crate::wire::tuple::{Params, Schema};
+use crate::wire::tuple::{Schema, WireParams};
 use bytes::{Bytes, BytesMut};
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -58,7 +58,7 @@ pub struct NodeWithoutRaft {
     /// Handles that the sessions and tasks of the node share.
     pub gateway: Gateway,
     /// Receives the configuration changes and leadership transfers that the Raft thread would get.
-    pub orders: mpsc::Receiver<Order>,
+    pub orders: mpsc::Receiver<AdminRequest>,
     /// Receives the connections from other servers that the Raft thread would get.
     pub inbound: mpsc::Receiver<Inbound>,
 }
@@ -66,12 +66,12 @@ pub struct NodeWithoutRaft {
 impl NodeWithoutRaft {
     /// Creates a follower that knows no leader. The servers 1, 2, ... of its cluster have these roles. A task
     /// commits each transaction at once.
-    pub fn new(roles: &[Role]) -> NodeWithoutRaft {
+    pub fn new(roles: &[RaftRole]) -> NodeWithoutRaft {
         let membership = Arc::new(Membership::new(peer(1)));
         membership.set_configuration(configuration(roles));
         let vfs = Arc::new(Vfs::register(CHECKPOINT_THRESHOLD_FRAMES).unwrap());
         let (requests, proposed) = mpsc::unbounded_channel();
-        let (orders, orders_in) = Orders::new();
+        let (orders, orders_in) = AdminRequests::new();
         let (inbound, inbound_in) = mpsc::channel(1);
         let resources = Arc::new(Resources::new(vfs, Arc::default(), Arc::default(), requests));
         tokio::spawn(commit_all(proposed));
@@ -97,14 +97,15 @@ impl NodeWithoutRaft {
 
     /// Starts a session with all access rights, and returns its client, which has already sent the protocol
     /// version.
-    pub async fn connect(&self, room: Room) -> TestClient {
+    pub async fn connect(&self, room: DescriptorHeadroom) -> TestClient {
         self.connect_as(Access::Admin, room).await
     }
 
     /// Starts a session like [`NodeWithoutRaft::connect`], but with the given access rights.
-    pub async fn connect_as(&self, access: Access, room: Room) -> TestClient {
+    pub async fn connect_as(&self, access: Access, room: DescriptorHeadroom) -> TestClient {
         let (ours, theirs) = stream_pair();
-        let client = Client::new(ours, RequestMemory::new(Arc::default())).with_rights(access.into());
+        let client =
+            ConnectedClient::new(ours, RequestMemory::new(Arc::default())).with_rights(access.into());
         tokio::spawn(gateway::serve(client, room, self.gateway.clone()));
         theirs.write_all(&Protocol::Current.encode()).await.unwrap();
         TestClient { stream: theirs, received: ReadBuffer::new() }
@@ -112,7 +113,7 @@ impl NodeWithoutRaft {
 
     /// Starts a session, opens the database "test" in it, and returns the client.
     pub async fn open(&self) -> TestClient {
-        let mut client = self.connect(Room::Ample).await;
+        let mut client = self.connect(DescriptorHeadroom::Ample).await;
         assert!(matches!(client.call(open()).await, Ok(Response::Db { .. })));
         client
     }
@@ -164,25 +165,25 @@ impl TestClient {
     }
 
     /// Returns the next response, or `None` at the end of the connection.
-    pub async fn receive(&mut self) -> Option<Result<Response, Failure>> {
+    pub async fn receive(&mut self) -> Option<Result<Response, RequestFailure>> {
         let frame = next_frame(&self.stream, &mut self.received);
         let (header, body) = timeout(max_wait(), frame).await.expect("the node answers")?;
         Some(match Response::decode(header, body, ClusterFormat::V1).unwrap() {
             Response::Failure { code, message } => {
-                Err(Failure { code, text: String::from_utf8(message.into()).unwrap().into() })
+                Err(RequestFailure { code, text: String::from_utf8(message.into()).unwrap().into() })
             }
             response => Ok(response),
         })
     }
 
     /// Sends a request and waits for its response.
-    pub async fn call(&mut self, request: Request) -> Result<Response, Failure> {
+    pub async fn call(&mut self, request: Request) -> Result<Response, RequestFailure> {
         self.send([request]).await;
         self.receive().await.expect("the connection is open")
     }
 
     /// Executes SQL that returns no rows.
-    pub async fn exec(&mut self, sql: &'static str) -> Result<Response, Failure> {
+    pub async fn exec(&mut self, sql: &'static str) -> Result<Response, RequestFailure> {
         self.call(Request::ExecSql(text(sql))).await
     }
 }
@@ -194,11 +195,11 @@ pub fn open() -> Request {
 
 /// Returns the body of a request with SQL text and without parameters.
 pub fn text(sql: &'static str) -> Sql {
-    Sql { db: 0, sql: sql.into(), schema: Schema::V0, params: Params::none() }
+    Sql { db: 0, sql: sql.into(), schema: Schema::V0, params: WireParams::none() }
 }
 
 /// Returns the next frame, or `None` at the end of the stream.
-async fn next_frame(stream: &Stream, received: &mut ReadBuffer) -> Option<(Header, Bytes)> {
+async fn next_frame(stream: &Stream, received: &mut ReadBuffer) -> Option<(FrameHeader, Bytes)> {
     loop {
         if let Some(frame) = received.next_frame().unwrap() {
             return Some((frame.header, frame.body));
@@ -214,14 +215,17 @@ async fn next_frame(stream: &Stream, received: &mut ReadBuffer) -> Option<(Heade
 }
 
 /// Returns the server with this id. Its address is `s1` for id 1, and so on.
-pub fn peer(id: u64) -> Peer {
-    Peer { id: ServerId(id), address: format!("s{id}") }
+pub fn peer(id: u64) -> PeerIdentity {
+    PeerIdentity { id: ServerId(id), address: format!("s{id}") }
 }
 
 /// Returns a configuration of the servers 1, 2, ... with these roles.
-pub fn configuration(roles: &[Role]) -> Configuration {
-    let server =
-        |(id, role): (u64, &Role)| Server { id: ServerId(id), address: peer(id).address, role: *role };
+pub fn configuration(roles: &[RaftRole]) -> Configuration {
+    let server = |(id, role): (u64, &RaftRole)| ConfiguredServer {
+        id: ServerId(id),
+        address: peer(id).address,
+        role: *role,
+    };
     Configuration { servers: (1..).zip(roles).map(server).collect() }
 }
 
@@ -239,7 +243,7 @@ pub fn stream_pair() -> (Stream, Stream) {
 pub struct NoSpools;
 
 impl SpoolSource for NoSpools {
-    fn begin(&self, _: u64) -> io::Result<Box<dyn Spool>> {
+    fn begin(&self, _: u64) -> io::Result<Box<dyn SnapshotSpool>> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }

@@ -10,17 +10,17 @@ use crate::config::{CHECKPOINT_THRESHOLD_FRAMES, LOG_MEMORY_BYTES, SEGMENT_SIZE_
 use crate::db::{ClientState, DatabaseConnection, Resources, Snapshot};
 use crate::net::connect::Connect;
 use crate::net::peer::{PeerEvent, Peers};
-use crate::node::fault::Fence;
+use crate::node::fault::FailStop;
 use crate::node::membership::Membership;
-use crate::node::membership::founder::FounderCheck;
-use crate::node::raft_thread::driver::{Driver, Sources};
+use crate::node::membership::split_brain::SplitBrainCheck;
+use crate::node::raft_thread::admin_requests::AdminRequests;
+use crate::node::raft_thread::driver::{Driver, EventSources};
 use crate::node::raft_thread::inbound::{Inbound, Receivers};
-use crate::node::raft_thread::orders::Orders;
-use crate::node::raft_thread::ports::{Held, NodePorts};
+use crate::node::raft_thread::ports::{HeldMessage, NodePorts};
 use crate::node::replica::HeldMessages;
 use crate::node::session::log_reader::LogReader;
-use crate::raft::{Options, Raft, Role, TrailingStrategy};
-use crate::store::{self, AutoRecovery, Directory, Loaded, Store};
+use crate::raft::{Raft, RaftOptions, RaftRole, TrailingStrategy};
+use crate::store::{self, AutoRecovery, DataDirectory, LoadedState, Store};
 use crate::vfs::Vfs;
 use std::path::Path;
 use std::sync::Arc;
@@ -32,11 +32,11 @@ pub struct Controls {
     /// The databases, and the state that database connections share.
     pub resources: Arc<Resources>,
     /// Records the fault with which the Raft thread halts, if it does.
-    pub fence: Arc<Fence>,
+    pub fence: Arc<FailStop>,
     /// Injects events as if the store had reported them.
-    pub store_events: mpsc::UnboundedSender<store::Event>,
+    pub store_events: mpsc::UnboundedSender<store::StoreEvent>,
     /// Sends configuration changes and leadership transfers to the Raft thread.
-    pub orders: Orders,
+    pub orders: AdminRequests,
     /// Stops the Raft thread.
     pub stop: oneshot::Sender<()>,
     _peer_events: mpsc::UnboundedSender<PeerEvent>,
@@ -53,9 +53,9 @@ impl Controls {
 
 /// Bootstraps a single-server cluster in the data directory `path`. Returns the driver, the loaded state to
 /// pass to [`Driver::start`], and the controls for the test.
-pub fn raft_thread(path: &Path) -> (Driver, Loaded<Snapshot>, Controls) {
-    let mut directory = Directory::open(path).unwrap().lock().unwrap();
-    directory.bootstrap(&configuration(&[Role::Voter])).unwrap();
+pub fn raft_thread(path: &Path) -> (Driver, LoadedState<Snapshot>, Controls) {
+    let mut directory = DataDirectory::open(path).unwrap().lock().unwrap();
+    directory.bootstrap(&configuration(&[RaftRole::Voter])).unwrap();
     let loaded = directory
         .load_with(AutoRecovery::On, |content| Snapshot::read_from(content).map_err(|e| e.to_string()))
         .unwrap();
@@ -64,19 +64,19 @@ pub fn raft_thread(path: &Path) -> (Driver, Loaded<Snapshot>, Controls) {
     let reports = held.clone();
     let sender = store_events.clone();
     let report = move |event| {
-        if reports.report(&event, Held::send) {
+        if reports.report(&event, HeldMessage::send) {
             let _ = sender.send(event);
         }
     };
-    let options = store::Options { segment_size: SEGMENT_SIZE_MIN };
+    let options = store::StoreOptions { segment_size: SEGMENT_SIZE_MIN };
     let lease_mark = directory.lease_mark();
     let store = Store::start(directory, &loaded, options, Box::new(report)).unwrap();
     let vfs = Arc::new(Vfs::register(CHECKPOINT_THRESHOLD_FRAMES).unwrap());
     let (requests, requests_in) = mpsc::unbounded_channel();
     let resources = Arc::new(Resources::new(vfs, Arc::default(), Arc::default(), requests));
-    let fence = Arc::<Fence>::default();
+    let fence = Arc::<FailStop>::default();
     let (reads, reads_in) = mpsc::unbounded_channel();
-    let (orders, orders_in) = Orders::new();
+    let (orders, orders_in) = AdminRequests::new();
     let (_inbound, inbound) = mpsc::channel(1);
     let (_peer_events, peer_events) = mpsc::unbounded_channel();
     let (stop, stopped) = oneshot::channel();
@@ -94,9 +94,9 @@ pub fn raft_thread(path: &Path) -> (Driver, Loaded<Snapshot>, Controls) {
         watcher: Default::default(),
     };
     let membership = ports.membership.clone();
-    let sources = Sources {
+    let sources = EventSources {
         receivers: Receivers::new(membership.clone()),
-        founder: FounderCheck::new(peer(1), path, Connect::Tcp, Handle::current(), membership),
+        split_brain: SplitBrainCheck::new(peer(1), path, Connect::Tcp, Handle::current(), membership),
         store: store_events_in,
         peers: peer_events,
         reads: reads_in,
@@ -111,8 +111,8 @@ pub fn raft_thread(path: &Path) -> (Driver, Loaded<Snapshot>, Controls) {
 }
 
 /// Returns Raft options for server 1, with short timeouts.
-pub fn core_options() -> Options {
-    Options {
+pub fn core_options() -> RaftOptions {
+    RaftOptions {
         id: peer(1).id,
         address: peer(1).address,
         election_timeout_ms: 1000,

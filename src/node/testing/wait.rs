@@ -24,7 +24,7 @@ pub fn max_wait() -> Duration {
 }
 
 /// Result of checking a condition: `true`, `Some` and `Ok` end the wait.
-pub trait Condition {
+pub trait WaitCondition {
     /// Value that the wait returns.
     type Value;
 
@@ -32,7 +32,7 @@ pub trait Condition {
     fn into_result(self) -> Result<Self::Value, String>;
 }
 
-impl Condition for bool {
+impl WaitCondition for bool {
     type Value = ();
 
     fn into_result(self) -> Result<(), String> {
@@ -40,7 +40,7 @@ impl Condition for bool {
     }
 }
 
-impl<T> Condition for Option<T> {
+impl<T> WaitCondition for Option<T> {
     type Value = T;
 
     fn into_result(self) -> Result<T, String> {
@@ -48,7 +48,7 @@ impl<T> Condition for Option<T> {
     }
 }
 
-impl<T, E: Debug> Condition for Result<T, E> {
+impl<T, E: Debug> WaitCondition for Result<T, E> {
     type Value = T;
 
     fn into_result(self) -> Result<T, String> {
@@ -60,7 +60,7 @@ impl<T, E: Debug> Condition for Result<T, E> {
 /// message after [`max_wait`]. This function blocks its thread, so an async test whose tasks must run
 /// meanwhile needs a multi-threaded runtime.
 #[track_caller]
-pub fn wait_until<C: Condition>(what: &str, mut check: impl FnMut() -> C) -> C::Value {
+pub fn wait_until<C: WaitCondition>(what: &str, mut check: impl FnMut() -> C) -> C::Value {
     let deadline = Instant::now() + max_wait();
     loop {
         match check().into_result() {

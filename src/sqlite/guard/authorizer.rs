@@ -25,11 +25,11 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use parking_lot::Mutex;
 
-use super::pragma::Pragma;
+use super::pragma::PragmaKind;
 use super::stack;
 use crate::config::STATEMENT_STACK_RESERVE;
-use crate::sqlite::conn::{Activity, Inner};
-use crate::sqlite::{Error, Table, ffi};
+use crate::sqlite::conn::{HookActivity, Inner};
+use crate::sqlite::{Error, VirtualTable, ffi};
 
 /// The number of authorizer calls between two calls of the progress hook during compilation. An ordinary
 /// statement needs fewer calls than this.
@@ -61,28 +61,28 @@ const SCHEMA_IN_TRIGGER: &str = "not authorized: a trigger may not write to sqli
 /// The facts about a statement that the authorizer collects while SQLite compiles the statement.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Properties {
-    /// The kind of pragma, if the statement is a pragma other than [`Pragma::Plain`], or has the effect of
-    /// `PRAGMA optimize`.
-    pub pragma: Option<Pragma>,
+    /// The kind of pragma, if the statement is a pragma other than [`PragmaKind::Plain`], or has the effect
+    /// of `PRAGMA optimize`.
+    pub pragma: Option<PragmaKind>,
     pub begins_savepoint: bool,
     pub creates_temporary_table: bool,
     /// Whether the statement creates a view or a virtual table, or alters a table.
     pub defines: bool,
     /// Whether the statement inserts or updates rows of a schema table. Every CREATE statement does that too.
     pub writes_schema_table: bool,
-    /// Whether the statement may drop a [`Table`] that we have added to the connection.
+    /// Whether the statement may drop a [`VirtualTable`] that we have added to the connection.
     drops_added_table: bool,
 }
 
 /// The authorizer's state for one connection: the client's rights, and what the authorizer has observed.
 #[derive(Debug, Default)]
-pub struct Noticed {
+pub struct AuthorizerState {
     /// Whether the client may write to the schema table. This setting lasts for the life of the connection.
     may_write_schema: AtomicBool,
     /// Whether the current statement is our own and not a client's, so that nothing is refused.
     is_own: AtomicBool,
     /// The virtual tables that we have added to the connection.
-    added_tables: Mutex<Vec<Arc<Table>>>,
+    added_tables: Mutex<Vec<Arc<VirtualTable>>>,
     properties: Mutex<Properties>,
     /// The result code and the message for the refused statement, if they are more specific than SQLite's.
     refusal: Mutex<Option<(c_int, &'static str)>>,
@@ -99,7 +99,7 @@ pub struct Noticed {
     interrupted: AtomicBool,
 }
 
-impl Noticed {
+impl AuthorizerState {
     /// Forgets what was observed about the previous statement. `is_dry_run` is true if the next statement is
     /// compiled only to examine it.
     pub fn begin(&self, is_dry_run: bool) {
@@ -109,7 +109,7 @@ impl Noticed {
         *self.properties.lock() = Properties::default();
     }
 
-    /// Whether the statement that was just compiled may drop a [`Table`] that we have added to the
+    /// Whether the statement that was just compiled may drop a [`VirtualTable`] that we have added to the
     /// connection.
     pub fn drops_added_table(&self) -> bool {
         self.properties.lock().drops_added_table
@@ -129,7 +129,7 @@ impl Noticed {
     }
 
     /// Records that a table was added to the connection.
-    pub fn add_table(&self, table: &Arc<Table>) {
+    pub fn add_table(&self, table: &Arc<VirtualTable>) {
         self.added_tables.lock().push(Arc::clone(table));
     }
 
@@ -179,7 +179,7 @@ impl Noticed {
         self.interrupted.load(Ordering::Relaxed)
     }
 
-    /// Like [`Noticed::was_interrupted`], but also clears the flag.
+    /// Like [`AuthorizerState::was_interrupted`], but also clears the flag.
     pub fn take_interruption(&self) -> bool {
         self.interrupted.swap(false, Ordering::Relaxed)
     }
@@ -196,20 +196,20 @@ impl Noticed {
         ffi::SQLITE_OK
     }
 
-    fn judge_pragma(&self, pragma: Pragma) -> c_int {
+    fn judge_pragma(&self, pragma: PragmaKind) -> c_int {
         // Virtual tables execute plain pragmas while a statement that uses them is compiled. Such a pragma
         // says nothing about the statement itself, so it is not recorded.
-        if pragma != Pragma::Plain {
+        if pragma != PragmaKind::Plain {
             self.note(|found| found.pragma = Some(pragma));
         }
         match pragma {
-            Pragma::Denied => ffi::SQLITE_DENY,
-            Pragma::ProcessSetting => self.refuse(ffi::SQLITE_AUTH, OF_PROCESS),
-            Pragma::SchemaAccess if !self.may_write_schema.load(Ordering::Relaxed) => {
+            PragmaKind::Denied => ffi::SQLITE_DENY,
+            PragmaKind::ProcessSetting => self.refuse(ffi::SQLITE_AUTH, OF_PROCESS),
+            PragmaKind::SchemaAccess if !self.may_write_schema.load(Ordering::Relaxed) => {
                 self.refuse(ffi::SQLITE_AUTH, NEEDS_ADMIN)
             }
-            _ if pragma.acts() && self.is_dry_run.load(Ordering::Relaxed) => ffi::SQLITE_IGNORE,
-            Pragma::DeleteDatabase if self.savepoint_used() => {
+            _ if pragma.acts_when_compiled() && self.is_dry_run.load(Ordering::Relaxed) => ffi::SQLITE_IGNORE,
+            PragmaKind::DeleteDatabase if self.savepoint_used() => {
                 self.refuse(ffi::SQLITE_ERROR, DELETE_MUST_BE_ALONE)
             }
             _ => ffi::SQLITE_OK,
@@ -267,7 +267,7 @@ pub unsafe extern "C" fn authorize(
     if !stack::has_left(STATEMENT_STACK_RESERVE) {
         return noticed.refuse(ffi::SQLITE_ERROR, TOO_DEEP);
     }
-    if noticed.is_hook_due() && inner.run_progress_hook(Activity::Compiling) {
+    if noticed.is_hook_due() && inner.run_progress_hook(HookActivity::Compiling) {
         noticed.interrupted.store(true, Ordering::Relaxed);
         return ffi::SQLITE_DENY;
     }
@@ -277,14 +277,14 @@ pub unsafe extern "C" fn authorize(
     let second = unsafe { bytes(second) };
     match action {
         ffi::SQLITE_ATTACH if !may_attach(first) => ffi::SQLITE_DENY,
-        ffi::SQLITE_PRAGMA => noticed.judge_pragma(Pragma::of(first.unwrap_or_default(), second)),
+        ffi::SQLITE_PRAGMA => noticed.judge_pragma(PragmaKind::of(first.unwrap_or_default(), second)),
         ffi::SQLITE_READ if first.is_some_and(|table| table.eq_ignore_ascii_case(OPTIMIZE_TABLE)) => {
-            noticed.note(|found| found.pragma = Some(Pragma::Optimize))
+            noticed.note(|found| found.pragma = Some(PragmaKind::Optimize))
         }
         // The function `optimize` of FTS3 and FTS4 writes from within a SELECT, so treat it like
         // `PRAGMA optimize`.
         ffi::SQLITE_FUNCTION if second.is_some_and(|name| name.eq_ignore_ascii_case(b"optimize")) => {
-            noticed.note(|found| found.pragma = Some(Pragma::Optimize))
+            noticed.note(|found| found.pragma = Some(PragmaKind::Optimize))
         }
         ffi::SQLITE_INSERT | ffi::SQLITE_UPDATE => {
             noticed.judge_write(first.unwrap_or_default(), !trigger.is_null())

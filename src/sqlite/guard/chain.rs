@@ -45,7 +45,7 @@ pub(super) fn deepest<'a>(links: impl Iterator<Item = &'a ChainLink> + Clone, en
         let next = numbers.len();
         numbers.entry(link.name).or_insert(next);
     }
-    let mut nodes: Vec<Node> = std::iter::repeat_with(Node::default).take(numbers.len()).collect();
+    let mut nodes: Vec<ChainNode> = std::iter::repeat_with(ChainNode::default).take(numbers.len()).collect();
     for link in links {
         let node = &mut nodes[numbers[&link.name]];
         node.stack = node.stack.saturating_add(link.stack);
@@ -55,7 +55,7 @@ pub(super) fn deepest<'a>(links: impl Iterator<Item = &'a ChainLink> + Clone, en
 }
 
 #[derive(Debug, Default)]
-struct Node {
+struct ChainNode {
     stack: usize,
     /// The nodes that this node uses, and that the search has not examined yet.
     unseen: Vec<usize>,
@@ -74,7 +74,7 @@ struct Node {
 /// The graph can have cycles even for valid SQL, for example if a column has the same name as a view. A real
 /// chain contains each definition at most once, so a strongly connected component counts with the sum of its
 /// nodes. The components are found with Tarjan's algorithm, implemented without recursion.
-fn depth(nodes: &mut [Node], start: usize) -> usize {
+fn depth(nodes: &mut [ChainNode], start: usize) -> usize {
     let mut path = vec![start];
     let mut open = Vec::new();
     while let Some(&current) = path.last() {

@@ -10,15 +10,15 @@
 //!
 //! The *expanded size* of a text is its own length, plus the expanded size of a definition for each time that
 //! the text mentions the definition's name. For example, if view `a` has 1,000 bytes, and view `b` has 100
-//! bytes and mentions `a` twice, then `b` expands to 2,100 bytes. [`Definitions`] stores these sizes for a
-//! database's schema.
+//! bytes and mentions `a` twice, then `b` expands to 2,100 bytes. [`DefinitionSizes`] stores these sizes for
+//! a database's schema.
 //!
 //! The estimate works on tokens and does not parse. It counts every occurrence of a name, even a column that
 //! happens to be named like a view, so it can be too high.
 
 use crate::config::LONG_COMPILATION_SIZE;
-use crate::sqlite::tokens::{Token, Tokens, name_hash};
-use crate::sqlite::{Connection, Error, Step, Value};
+use crate::sqlite::tokens::{TokenKind, TokenScanner, name_hash};
+use crate::sqlite::{Error, SqliteConnection, SqliteStep, SqliteValue};
 use std::collections::{HashMap, HashSet};
 
 /// The largest number of passes in which the sizes of definitions are added to the definitions that use them.
@@ -36,24 +36,24 @@ const SCHEMA: &[u8] = b"SELECT type, tbl_name, sql FROM main.sqlite_schema \
 /// The expanded sizes of those views, and tables with triggers or generated columns, that make a statement
 /// much larger if it mentions them.
 #[derive(Debug, Default)]
-pub struct Definitions {
-    sizes: Sizes,
+pub struct DefinitionSizes {
+    sizes: ExpandedSizes,
 }
 
 /// The expanded size of each definition in bytes, by the hash of the definition's name.
-type Sizes = HashMap<u64, usize>;
+type ExpandedSizes = HashMap<u64, usize>;
 
 /// One part of a SQL text: either a nested definition (`name AS (...)`), or everything outside of such
 /// definitions.
 #[derive(Debug, Default)]
-struct Part {
+struct TextPart {
     name: u64,
     len: usize,
     /// The hashes of all names in this part, once for each occurrence.
     uses: Vec<u64>,
 }
 
-/// How much of a text [`Definitions::parts`] examines.
+/// How much of a text [`DefinitionSizes::parts`] examines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Extent {
     /// The whole text, which is a definition from the schema. Semicolons do not end it, because a trigger
@@ -64,30 +64,32 @@ enum Extent {
 }
 
 /// One level of parentheses in a text.
-struct Level {
-    /// The index of the [`Part`] to which the level's tokens belong.
+struct ParenthesisLevel {
+    /// The index of the [`TextPart`] to which the level's tokens belong.
     part: usize,
     /// The first name since the start of the level or the last comma. If `AS (` follows, this is the name of
     /// that definition.
     first: Option<u64>,
 }
 
-impl Definitions {
+impl DefinitionSizes {
     /// Reads the schema of the main database, and computes the expanded sizes of its definitions.
-    pub fn read(connection: &Connection) -> Result<Definitions, Error> {
-        let mut definitions = Definitions::default();
+    pub fn read(connection: &SqliteConnection) -> Result<DefinitionSizes, Error> {
+        let mut definitions = DefinitionSizes::default();
         let mut views = Vec::new();
         let mut triggers = Vec::new();
         let Some(mut rows) = connection.prepare(SCHEMA)?.statement else { return Ok(definitions) };
         let mut run = rows.run();
-        while run.step()? == Step::Row {
+        while run.step()? == SqliteStep::Row {
             let kind = run.value(0)?;
             let table = run.value(1)?;
             let sql = run.value(2)?;
-            let (Value::Text(kind), Value::Text(table), Value::Text(sql)) = (kind, table, sql) else {
+            let (SqliteValue::Text(kind), SqliteValue::Text(table), SqliteValue::Text(sql)) =
+                (kind, table, sql)
+            else {
                 continue;
             };
-            let mut parts = Definitions::parts(sql, Extent::Definition);
+            let mut parts = DefinitionSizes::parts(sql, Extent::Definition);
             let name = name_hash(table);
             if kind == b"table" {
                 // A statement that mentions the table may use each of its generated columns.
@@ -110,8 +112,8 @@ impl Definitions {
     /// not be added around the cycle. A table therefore counts with its own triggers only. The exception is a
     /// trigger that is slow to compile because of the tables that it mentions: its table then counts as slow
     /// too.
-    fn add_triggers(&mut self, triggers: &[Vec<Part>]) {
-        let mut tables = Sizes::new();
+    fn add_triggers(&mut self, triggers: &[Vec<TextPart>]) {
+        let mut tables = ExpandedSizes::new();
         for parts in triggers {
             *tables.entry(parts[0].name).or_default() += self.size_of(parts);
         }
@@ -140,11 +142,11 @@ impl Definitions {
     pub fn size_with(&self, sql: &[u8]) -> usize {
         match self.sizes.is_empty() && is_short_without_definitions(sql) {
             true => 0,
-            false => self.size_of(&Definitions::parts(sql, Extent::Statement)),
+            false => self.size_of(&DefinitionSizes::parts(sql, Extent::Statement)),
         }
     }
 
-    fn size_of(&self, parts: &[Part]) -> usize {
+    fn size_of(&self, parts: &[TextPart]) -> usize {
         if parts.len() == 1 {
             return parts[0].size(&self.sizes);
         }
@@ -154,17 +156,17 @@ impl Definitions {
     }
 
     /// Splits a text into its parts. The first part is everything outside of nested definitions.
-    fn parts(sql: &[u8], extent: Extent) -> Vec<Part> {
-        let mut parts = vec![Part::default()];
-        let mut levels = vec![Level { part: 0, first: None }];
-        let mut last = Token::Other;
+    fn parts(sql: &[u8], extent: Extent) -> Vec<TextPart> {
+        let mut parts = vec![TextPart::default()];
+        let mut levels = vec![ParenthesisLevel { part: 0, first: None }];
+        let mut last = TokenKind::Other;
         let mut len = 0;
-        let mut tokens = Tokens::of(sql);
+        let mut tokens = TokenScanner::of(sql);
         while let Some(token) = tokens.next() {
             if extent == Extent::Statement {
                 match token {
-                    Token::Semicolon if len == 0 => continue,
-                    _ if token == Token::Semicolon || len > LONG_COMPILATION_SIZE => break,
+                    TokenKind::Semicolon if len == 0 => continue,
+                    _ if token == TokenKind::Semicolon || len > LONG_COMPILATION_SIZE => break,
                     _ => {}
                 }
             }
@@ -174,18 +176,18 @@ impl Definitions {
             parts[level.part].len += text.len() + 1;
             len += text.len() + 1;
             match token {
-                Token::Open => {
+                TokenKind::Open => {
                     let mut part = level.part;
-                    if let (Token::As | Token::Materialized, Some(name)) = (last, level.first) {
+                    if let (TokenKind::As | TokenKind::Materialized, Some(name)) = (last, level.first) {
                         part = parts.len();
-                        parts.push(Part { name, ..Part::default() });
+                        parts.push(TextPart { name, ..TextPart::default() });
                     }
-                    levels.push(Level { part, first: None });
+                    levels.push(ParenthesisLevel { part, first: None });
                 }
-                Token::Close if is_inner => {
+                TokenKind::Close if is_inner => {
                     levels.pop();
                 }
-                Token::Comma => level.first = None,
+                TokenKind::Comma => level.first = None,
                 _ if text.eq_ignore_ascii_case(b"WITH") => level.first = None,
                 _ if text.eq_ignore_ascii_case(b"RECURSIVE") => level.first = None,
                 _ if text.len() > 1 || !text[0].is_ascii_punctuation() => {
@@ -201,8 +203,8 @@ impl Definitions {
     }
 }
 
-impl Part {
-    fn size(&self, sizes: &Sizes) -> usize {
+impl TextPart {
+    fn size(&self, sizes: &ExpandedSizes) -> usize {
         let used = self.uses.iter().filter(|name| **name != self.name).filter_map(|name| sizes.get(name));
         used.fold(self.len, |sum, size| (sum + size).min(SIZE_MAX))
     }
@@ -210,7 +212,7 @@ impl Part {
 
 /// Renames the definitions that are nested in `parts[0]`, by mixing its name into their hashes. They then
 /// cannot be confused with definitions of the same name elsewhere in the schema.
-fn make_local(parts: &mut [Part]) {
+fn make_local(parts: &mut [TextPart]) {
     let outer = parts[0].name;
     let names: HashSet<u64> = parts[1..].iter().map(|part| part.name).collect();
     for part in parts {
@@ -221,7 +223,7 @@ fn make_local(parts: &mut [Part]) {
 }
 
 /// Computes the expanded sizes of `parts`, which may use each other in any order, and adds them to `sizes`.
-fn expand(parts: &[Part], sizes: &mut Sizes) {
+fn expand(parts: &[TextPart], sizes: &mut ExpandedSizes) {
     for pass in 0..=EXPANSION_PASSES {
         let mut is_complete = true;
         for part in parts {
@@ -267,14 +269,14 @@ mod tests {
         std::iter::once(first.to_owned()).chain((1..count).map(next)).collect()
     }
 
-    fn is_long(definitions: &Definitions, sql: &str) -> bool {
+    fn is_long(definitions: &DefinitionSizes, sql: &str) -> bool {
         definitions.size_with(sql.as_bytes()) > LONG_COMPILATION_SIZE
     }
 
     fn takes_long(schema: &[String], sql: &str) -> bool {
         let (_directory, connection) = crate::sqlite::tests::connection();
         schema.iter().for_each(|sql| connection.execute(sql.as_bytes()).unwrap());
-        is_long(&Definitions::read(&connection).unwrap(), sql)
+        is_long(&DefinitionSizes::read(&connection).unwrap(), sql)
     }
 
     fn views(count: usize) -> Vec<String> {
@@ -318,7 +320,7 @@ mod tests {
 
     #[test]
     fn the_length_of_the_first_statement_counts_and_not_of_those_after_it() {
-        let definitions = Definitions::default();
+        let definitions = DefinitionSizes::default();
         let rows = ",(1)".repeat(LONG_COMPILATION_SIZE / 4);
         let long = format!("INSERT INTO t VALUES (0){rows}");
         assert!(is_long(&definitions, &long));

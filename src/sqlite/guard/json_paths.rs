@@ -27,7 +27,7 @@ const CREATORS: [&CStr; 6] =
 const JSON: u32 = b'J' as u32;
 
 /// The state of the wrapper for one function on one connection.
-struct Bounded {
+struct JsonWrapper {
     name: &'static CStr,
     /// The private connection that still has the original function. NULL until the first call.
     original: *mut ffi::sqlite3,
@@ -37,7 +37,7 @@ struct Bounded {
     call_is_for: Vec<bool>,
 }
 
-impl Drop for Bounded {
+impl Drop for JsonWrapper {
     fn drop(&mut self) {
         // SAFETY: this object owns the statement, which is not used again. NULL is allowed.
         unsafe { ffi::sqlite3_finalize(self.call) };
@@ -58,8 +58,8 @@ pub unsafe fn bound_paths(handle: *mut ffi::sqlite3) -> c_int {
         PRESENT.get_or_init(|| CREATORS.into_iter().filter(|name| unsafe { exists(handle, name) }).collect());
     for name in present {
         let bounded =
-            Bounded { name, original: ptr::null_mut(), call: ptr::null_mut(), call_is_for: Vec::new() };
-        let bounded: *mut Bounded = Box::into_raw(Box::new(bounded));
+            JsonWrapper { name, original: ptr::null_mut(), call: ptr::null_mut(), call_is_for: Vec::new() };
+        let bounded: *mut JsonWrapper = Box::into_raw(Box::new(bounded));
         let flags = ffi::SQLITE_UTF8
             | ffi::SQLITE_DETERMINISTIC
             | ffi::SQLITE_INNOCUOUS
@@ -117,7 +117,7 @@ unsafe fn exists(handle: *mut ffi::sqlite3, name: &CStr) -> bool {
 
 unsafe extern "C" fn free(bounded: *mut c_void) {
     // SAFETY: `bound_paths` made the pointer with `Box::into_raw`. SQLite calls this function once.
-    drop(unsafe { Box::from_raw(bounded.cast::<Bounded>()) });
+    drop(unsafe { Box::from_raw(bounded.cast::<JsonWrapper>()) });
 }
 
 unsafe extern "C" fn call(
@@ -127,7 +127,7 @@ unsafe extern "C" fn call(
 ) {
     // SAFETY: the user data was registered together with this function. SQLite never calls the function
     // recursively, so the reference is unique.
-    let bounded = unsafe { &mut *ffi::sqlite3_user_data(context).cast::<Bounded>() };
+    let bounded = unsafe { &mut *ffi::sqlite3_user_data(context).cast::<JsonWrapper>() };
     let values = match usize::try_from(count) {
         // SAFETY: SQLite passes `count` values.
         Ok(count) if count > 0 => unsafe { slice::from_raw_parts(values, count) },
@@ -181,7 +181,7 @@ unsafe fn steps(path: *mut ffi::sqlite3_value) -> usize {
     text.iter().filter(|byte| matches!(byte, b'.' | b'[')).count()
 }
 
-impl Bounded {
+impl JsonWrapper {
     /// Calls the original function with `values`, and sets its result as the result of `context`. Returns
     /// `SQLITE_ROW` on success, and otherwise an error code.
     ///

@@ -17,7 +17,7 @@
 
 use super::chain::{self, ChainLink};
 use crate::config::{EXPRESSION_DEPTH_MAX, STATEMENT_STACK_RESERVE};
-use crate::sqlite::tokens::{Token, Tokens, name_hash};
+use crate::sqlite::tokens::{TokenKind, TokenScanner, name_hash};
 
 /// The stack that one statement or one chain of definitions may need, in bytes. It is a quarter of the
 /// reserve, because one compilation can nest four of these: the statement, temporary views, other views, and
@@ -68,9 +68,9 @@ pub(super) fn link(sql: &[u8]) -> ChainLink {
     link
 }
 
-/// The construct that has opened a [`Level`].
+/// The construct that has opened a [`NestingLevel`].
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum LevelKind {
     #[default]
     Plain,
     Case,
@@ -84,8 +84,8 @@ enum Kind {
 
 /// One level of nesting: the statement itself, a pair of parentheses, or a CASE.
 #[derive(Debug, Default)]
-struct Level<'a> {
-    kind: Kind,
+struct NestingLevel<'a> {
+    kind: LevelKind,
     /// The index of the element of [`Nesting::parts`] to which the level belongs.
     part: usize,
     /// The name of the definition that may follow. In a column list, that is the first name of the current
@@ -105,7 +105,7 @@ struct Level<'a> {
     is_query: bool,
 }
 
-impl Level<'_> {
+impl NestingLevel<'_> {
     fn end_item(&mut self) {
         let operators = self.operators.min(OPERATORS_MAX.saturating_mul(self.collations + 1));
         let stack = operators.saturating_mul(OPERATOR_STACK);
@@ -114,7 +114,7 @@ impl Level<'_> {
         self.operators = 0;
         self.collations = 0;
         self.name = None;
-        if self.kind == Kind::Using {
+        if self.kind == LevelKind::Using {
             self.join_stack = self.join_stack.saturating_add(TERM_STACK);
         }
     }
@@ -135,9 +135,9 @@ struct Nesting<'a> {
     /// The first element is the statement without its definitions. The definitions follow.
     parts: Vec<ChainLink>,
     /// The innermost open level.
-    level: Level<'a>,
+    level: NestingLevel<'a>,
     /// The open levels around `level`, outermost first.
-    outer: Vec<Level<'a>>,
+    outer: Vec<NestingLevel<'a>>,
     /// The number of names that were seen for `parts`.
     names: usize,
     /// Whether names outside of definitions are recorded too.
@@ -152,17 +152,17 @@ impl<'a> Nesting<'a> {
     fn of(sql: &'a [u8], keeps_all_names: bool) -> Nesting<'a> {
         let mut nesting =
             Nesting { parts: vec![ChainLink::default()], keeps_all_names, ..Nesting::default() };
-        let mut tokens = Tokens::of(sql);
+        let mut tokens = TokenScanner::of(sql);
         let mut words = 0;
         let mut is_trigger = false;
-        let mut before = Token::Other;
-        let mut last = Token::Other;
+        let mut before = TokenKind::Other;
+        let mut last = TokenKind::Other;
         while let Some(token) = tokens.next() {
-            if token == Token::Semicolon {
+            if token == TokenKind::Semicolon {
                 nesting.close_cases();
                 // A trigger contains statements, so a semicolon does not end it. It ends with an END that
                 // follows a semicolon.
-                let ends = !is_trigger || (before, last) == (Token::Semicolon, Token::End);
+                let ends = !is_trigger || (before, last) == (TokenKind::Semicolon, TokenKind::End);
                 match words {
                     0 => continue,
                     _ if ends && nesting.outer.is_empty() => break,
@@ -190,52 +190,54 @@ impl<'a> Nesting<'a> {
         self.parts[0].stack.saturating_add(chain::deepest(self.parts[1..].iter(), STACK_MAX / 64))
     }
 
-    fn add(&mut self, token: Token, last: Token, name: Option<&'a [u8]>) {
-        if !self.is_named && matches!(token, Token::As | Token::Open | Token::Using) {
+    fn add(&mut self, token: TokenKind, last: TokenKind, name: Option<&'a [u8]>) {
+        if !self.is_named && matches!(token, TokenKind::As | TokenKind::Open | TokenKind::Using) {
             self.parts[0].name = name_hash(self.level.name.unwrap_or_default());
             self.is_named = true;
         }
         let is_after_as = self.level.is_after_as;
-        self.level.is_after_as =
-            token == Token::As || is_after_as && matches!(token, Token::Not | Token::Materialized);
+        self.level.is_after_as = token == TokenKind::As
+            || is_after_as && matches!(token, TokenKind::Not | TokenKind::Materialized);
         // A name after AS is an alias or a type, and so refers to no definition.
-        let may_refer = !is_after_as && token != Token::As;
+        let may_refer = !is_after_as && token != TokenKind::As;
         if let Some(name) = name.filter(|_| may_refer) {
             self.note_name(name);
         }
-        let is_case = self.level.kind == Kind::Case;
+        let is_case = self.level.kind == LevelKind::Case;
         // END closes a CASE only after an operand. Where an operand is expected, END is the name of a column.
-        let follows_operand = matches!(last, Token::Other | Token::Close | Token::End);
+        let follows_operand = matches!(last, TokenKind::Other | TokenKind::Close | TokenKind::End);
         match token {
-            Token::Open if is_after_as && self.level.name.is_some() => self.open(Kind::Definition),
-            Token::Open if last == Token::Using => self.open(Kind::Using),
-            Token::Open if self.expects_columns => self.open(Kind::Columns),
-            Token::Open => self.open(Kind::Plain),
-            Token::Case => self.open(Kind::Case),
-            Token::End if is_case && follows_operand => {
+            TokenKind::Open if is_after_as && self.level.name.is_some() => self.open(LevelKind::Definition),
+            TokenKind::Open if last == TokenKind::Using => self.open(LevelKind::Using),
+            TokenKind::Open if self.expects_columns => self.open(LevelKind::Columns),
+            TokenKind::Open => self.open(LevelKind::Plain),
+            TokenKind::Case => self.open(LevelKind::Case),
+            TokenKind::End if is_case && follows_operand => {
                 self.close();
             }
-            Token::Close => {
+            TokenKind::Close => {
                 self.close_cases();
                 self.close();
             }
-            Token::Comma | Token::Semicolon => {
+            TokenKind::Comma | TokenKind::Semicolon => {
                 self.close_cases();
                 self.level.end_item();
             }
-            Token::Branch if is_case => self.level.end_item(),
-            Token::Operator | Token::Not => self.level.operators += 1,
-            Token::Collate => self.level.collations += 1,
-            Token::Natural => self.level.join_stack = self.level.join_stack.max(OPERATORS_MAX * TERM_STACK),
-            Token::Select => self.level.is_query = true,
-            Token::Table => self.expects_columns = true,
-            Token::As => self.expects_columns = false,
+            TokenKind::Branch if is_case => self.level.end_item(),
+            TokenKind::Operator | TokenKind::Not => self.level.operators += 1,
+            TokenKind::Collate => self.level.collations += 1,
+            TokenKind::Natural => {
+                self.level.join_stack = self.level.join_stack.max(OPERATORS_MAX * TERM_STACK)
+            }
+            TokenKind::Select => self.level.is_query = true,
+            TokenKind::Table => self.expects_columns = true,
+            TokenKind::As => self.expects_columns = false,
             _ => {}
         }
     }
 
     fn note_name(&mut self, name: &'a [u8]) {
-        if self.level.kind != Kind::Columns || self.level.name.is_none() {
+        if self.level.kind != LevelKind::Columns || self.level.name.is_none() {
             self.level.name = Some(name);
         }
         if self.level.part > 0 || self.keeps_all_names {
@@ -245,9 +247,9 @@ impl<'a> Nesting<'a> {
         }
     }
 
-    fn open(&mut self, kind: Kind) {
+    fn open(&mut self, kind: LevelKind) {
         let mut part = self.level.part;
-        if kind == Kind::Definition {
+        if kind == LevelKind::Definition {
             part = self.parts.len();
             self.parts.push(ChainLink {
                 name: name_hash(self.level.name.unwrap_or_default()),
@@ -255,7 +257,8 @@ impl<'a> Nesting<'a> {
             });
         }
         self.expects_columns = false;
-        self.outer.push(std::mem::replace(&mut self.level, Level { kind, part, ..Level::default() }));
+        self.outer
+            .push(std::mem::replace(&mut self.level, NestingLevel { kind, part, ..NestingLevel::default() }));
     }
 
     /// Closes the innermost level, and charges its stack to the enclosing level or its definition. Returns
@@ -266,8 +269,10 @@ impl<'a> Nesting<'a> {
         let stack = closed.stack();
         let inner = self.level.inner;
         match closed.kind {
-            Kind::Definition => self.parts[closed.part].stack = stack,
-            Kind::Using => self.level.join_stack = self.level.join_stack.saturating_add(closed.join_stack),
+            LevelKind::Definition => self.parts[closed.part].stack = stack,
+            LevelKind::Using => {
+                self.level.join_stack = self.level.join_stack.saturating_add(closed.join_stack)
+            }
             _ => self.level.inner = [inner[0].max(stack), inner[1].max(inner[0].min(stack))],
         }
         true
@@ -275,7 +280,7 @@ impl<'a> Nesting<'a> {
 
     /// Closes each CASE that is still open because its END was mistaken for a name.
     fn close_cases(&mut self) {
-        while self.level.kind == Kind::Case && self.close() {}
+        while self.level.kind == LevelKind::Case && self.close() {}
     }
 }
 

@@ -9,8 +9,8 @@
 //! `sqlite3_stmt_readonly` gives the wrong answer. And many pragmas take effect already while they are
 //! compiled. The node must postpone that effect, because a client may prepare a statement without running it.
 //!
-//! [`Pragma::of`] sorts a pragma into these categories by its name and argument. SQLite's authorizer callback
-//! then enforces the result.
+//! [`PragmaKind::of`] sorts a pragma into these categories by its name and argument. SQLite's authorizer
+//! callback then enforces the result.
 
 use crate::sql_tokens::is_one_of;
 use crate::sql_tokens::pragmas::{ANSWERING_SETTINGS, OFF, REPORTS, SILENT_SETTINGS};
@@ -27,7 +27,7 @@ const OF_PROCESS: [&str; 4] =
 
 /// The category of a pragma, as far as access rights and replication are concerned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Pragma {
+pub enum PragmaKind {
     /// A pragma without an argument, for which SQLite reports correctly whether it writes.
     Plain,
     /// `PRAGMA optimize`, which may execute ANALYZE although SQLite reports it as read-only.
@@ -54,35 +54,39 @@ pub enum Pragma {
     Denied,
 }
 
-impl Pragma {
+impl PragmaKind {
     /// Classifies a pragma by the name and the argument that SQLite passes to the authorizer.
-    pub fn of(name: &[u8], argument: Option<&[u8]>) -> Pragma {
+    pub fn of(name: &[u8], argument: Option<&[u8]>) -> PragmaKind {
         let is = |names: &[&str]| is_one_of(name, names);
         match argument {
-            _ if is(&DENIED) => Pragma::Denied,
-            _ if is(&["delete_database"]) => Pragma::DeleteDatabase,
-            _ if is(&["optimize"]) => Pragma::Optimize,
-            None if is(&["journal_mode"]) => Pragma::JournalMode,
-            None => Pragma::Plain,
-            Some(mode) if is(&["journal_mode"]) && is_one_of(mode, &["wal"]) => Pragma::JournalModeWal,
-            Some(_) if is(&FIXED) => Pragma::Denied,
-            Some(_) if is(&OF_PROCESS) => Pragma::ProcessSetting,
-            Some(value) if is(&["writable_schema"]) && is_one_of(value, &["reset"]) => Pragma::ResetSchema,
-            Some(value) if is(&["writable_schema"]) && is_one_of(value, &OFF) => Pragma::Harmless,
-            Some(_) if is(&["writable_schema", "schema_version"]) => Pragma::SchemaAccess,
-            Some(_) if is(&REPORTS) || is(&SILENT_SETTINGS) || is(&ANSWERING_SETTINGS) => Pragma::Harmless,
-            Some(_) => Pragma::Setting,
+            _ if is(&DENIED) => PragmaKind::Denied,
+            _ if is(&["delete_database"]) => PragmaKind::DeleteDatabase,
+            _ if is(&["optimize"]) => PragmaKind::Optimize,
+            None if is(&["journal_mode"]) => PragmaKind::JournalMode,
+            None => PragmaKind::Plain,
+            Some(mode) if is(&["journal_mode"]) && is_one_of(mode, &["wal"]) => PragmaKind::JournalModeWal,
+            Some(_) if is(&FIXED) => PragmaKind::Denied,
+            Some(_) if is(&OF_PROCESS) => PragmaKind::ProcessSetting,
+            Some(value) if is(&["writable_schema"]) && is_one_of(value, &["reset"]) => {
+                PragmaKind::ResetSchema
+            }
+            Some(value) if is(&["writable_schema"]) && is_one_of(value, &OFF) => PragmaKind::Harmless,
+            Some(_) if is(&["writable_schema", "schema_version"]) => PragmaKind::SchemaAccess,
+            Some(_) if is(&REPORTS) || is(&SILENT_SETTINGS) || is(&ANSWERING_SETTINGS) => {
+                PragmaKind::Harmless
+            }
+            Some(_) => PragmaKind::Setting,
         }
     }
 
     /// Whether SQLite executes the pragma, or a part of it, during compilation.
-    pub fn acts(self) -> bool {
-        matches!(self, Pragma::Harmless | Pragma::ResetSchema) || self.may_change_database()
+    pub fn acts_when_compiled(self) -> bool {
+        matches!(self, PragmaKind::Harmless | PragmaKind::ResetSchema) || self.may_change_database()
     }
 
     /// Whether the pragma may write to the database. SQLite itself can tell that only after it has compiled
     /// the pragma for real, by which time the pragma has taken effect.
     pub fn may_change_database(self) -> bool {
-        matches!(self, Pragma::Setting | Pragma::SchemaAccess | Pragma::DeleteDatabase)
+        matches!(self, PragmaKind::Setting | PragmaKind::SchemaAccess | PragmaKind::DeleteDatabase)
     }
 }

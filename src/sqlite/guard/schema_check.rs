@@ -5,9 +5,9 @@
 //! resolves its views, so a later query of the last view could not be stopped in time, and would crash the
 //! server. The statement that makes the chain too long must therefore be refused.
 //!
-//! So after each statement that may deepen the schema, and before its commit, [`Connection::check_schemas`]
-//! reads the stored definitions and estimates the stack that the deepest chain needs. If that exceeds
-//! [`STACK_MAX`], the caller undoes the statement.
+//! So after each statement that may deepen the schema, and before its commit,
+//! [`SqliteConnection::check_schemas`] reads the stored definitions and estimates the stack that the deepest
+//! chain needs. If that exceeds [`STACK_MAX`], the caller undoes the statement.
 //!
 //! The check takes the name and the kind of each definition from its CREATE statement, in the column `sql` of
 //! `sqlite_schema`, as SQLite does. It does not trust the other columns, such as `name` and `type`, because a
@@ -20,8 +20,8 @@ use twox_hash::XxHash3_64;
 
 use super::chain::{self, ChainLink};
 use super::nesting::{self, STACK_MAX};
-use crate::sqlite::tokens::{Tokens, name_hash};
-use crate::sqlite::{Connection, Error, Step, Value, ffi};
+use crate::sqlite::tokens::{TokenScanner, name_hash};
+use crate::sqlite::{Error, SqliteConnection, SqliteStep, SqliteValue, ffi};
 
 pub(super) const TOO_DEEP: &str = "the schema would be nested too deeply: use fewer views, generated columns \
                                    or subqueries in each other";
@@ -33,7 +33,7 @@ const SPARE_DEFINITIONS: usize = 1000;
 
 /// Checked definitions, by the hash of their SQL text. The value is `Some` only for views and virtual tables,
 /// which can be links of a chain.
-type Definitions = HashMap<u64, Option<ChainLink>>;
+type CheckedDefinitions = HashMap<u64, Option<ChainLink>>;
 
 /// The definitions that a connection has already checked.
 ///
@@ -43,7 +43,7 @@ type Definitions = HashMap<u64, Option<ChainLink>>;
 #[derive(Debug)]
 pub struct Checked {
     seed: u64,
-    definitions: Definitions,
+    definitions: CheckedDefinitions,
     /// An upper bound for the stack that the deepest chain of these definitions needs, in bytes.
     stack: usize,
 }
@@ -54,13 +54,13 @@ impl Default for Checked {
     }
 }
 
-impl Connection {
+impl SqliteConnection {
     /// Fails if a schema that the open transaction writes to could overflow the stack. The caller must then
     /// undo the last statement.
     ///
     /// Must be called after each statement for which
-    /// [`Statement::deepens_schema`](crate::sqlite::Statement::deepens_schema) is true, and before any other
-    /// statement runs.
+    /// [`SqliteStatement::deepens_schema`](crate::sqlite::SqliteStatement::deepens_schema) is true, and
+    /// before any other statement runs.
     pub fn check_schemas(&self) -> Result<(), Error> {
         let _guard = self.enter();
         let Checked { seed, definitions, stack } = &mut *self.checked.lock();
@@ -115,8 +115,8 @@ impl Connection {
     ) -> Result<(), Error> {
         let Some(mut rows) = self.prepare(query)?.statement else { return Ok(()) };
         let mut run = rows.run();
-        while run.step()? == Step::Row {
-            if let Value::Text(text) = run.value(column)? {
+        while run.step()? == SqliteStep::Row {
+            if let SqliteValue::Text(text) = run.value(column)? {
                 visit(text)?;
             }
         }
@@ -140,7 +140,7 @@ fn stack_of<'a>(definitions: impl Iterator<Item = &'a Option<ChainLink>> + Clone
 ///
 /// A single new view that no existing view mentions can only be the start of a chain, so it adds at most its
 /// own stack. This is the usual case, and a full search after each of thousands of views would be slow.
-fn stack_on_top(old: &Definitions, old_stack: usize, new: &Definitions) -> Option<usize> {
+fn stack_on_top(old: &CheckedDefinitions, old_stack: usize, new: &CheckedDefinitions) -> Option<usize> {
     let mut links = new.values().flatten();
     let Some(link) = links.next() else { return Some(old_stack) };
     let uses_it = |other: &ChainLink| other.may_use_all || other.uses.binary_search(&link.name).is_ok();
@@ -151,7 +151,7 @@ fn stack_on_top(old: &Definitions, old_stack: usize, new: &Definitions) -> Optio
 /// Whether `keyword` is among the first three words of a statement from a schema. Three words are enough for
 /// the longest case, CREATE TEMP VIEW.
 fn begins_with(sql: &[u8], keyword: &[u8]) -> bool {
-    let mut tokens = Tokens::of(sql);
+    let mut tokens = TokenScanner::of(sql);
     let words = std::iter::from_fn(|| tokens.next().map(|_| tokens.last()));
     words.take(3).any(|word| word.eq_ignore_ascii_case(keyword))
 }

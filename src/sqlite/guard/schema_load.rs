@@ -208,12 +208,12 @@ pub unsafe extern "C" fn check_row(
 
 #[cfg(test)]
 mod tests {
-    use crate::sqlite::Connection;
+    use crate::sqlite::SqliteConnection;
     use std::ffi::CString;
 
     /// Returns a function that opens a file with the table `t`, and one that stores definitions in it
     /// without a change of the schema cookie, as a forged table does.
-    fn opened(directory: &tempfile::TempDir) -> (impl Fn() -> Connection, impl Fn(&[String])) {
+    fn opened(directory: &tempfile::TempDir) -> (impl Fn() -> SqliteConnection, impl Fn(&[String])) {
         let path = directory.path().join("schema.db");
         let plain = rusqlite::Connection::open(&path).unwrap();
         plain.execute_batch("PRAGMA synchronous=OFF; CREATE TABLE t (a); PRAGMA writable_schema=ON").unwrap();
@@ -228,7 +228,7 @@ mod tests {
             }
             plain.execute_batch("COMMIT").unwrap();
         };
-        (move || Connection::open(&path, c"unix", None).unwrap(), store)
+        (move || SqliteConnection::open(&path, c"unix", None).unwrap(), store)
     }
 
     #[test]

@@ -39,7 +39,7 @@
 //! page cache, all pending changes are still visible, and a later power failure can still lose them.
 
 use crate::store::directory::REMOVED_PREFIX;
-use crate::store::fs::{Existing, File, Fs};
+use crate::store::fs::{Fs, IfFileExists, WritableFile};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -84,7 +84,7 @@ pub(in crate::store) type Files = BTreeMap<String, Arc<Vec<u8>>>;
 /// Every program has to rely on that, because a kernel writes whole blocks even if the program wrote only a
 /// part of a block.
 #[derive(Debug, Clone)]
-enum Change {
+enum PendingFileChange {
     /// New bytes that lie within a single sector.
     Bytes {
         offset: usize,
@@ -135,15 +135,15 @@ impl NameChange {
 }
 
 #[derive(Debug, Clone, Default)]
-struct Inode {
+struct SimulatedInode {
     durable: Arc<Vec<u8>>,
-    pending: Vec<Change>,
+    pending: Vec<PendingFileChange>,
     now: Arc<Vec<u8>>,
     /// Whether a failed sync has left a part of `now` that is neither durable nor pending.
     is_forgotten: bool,
 }
 
-impl Inode {
+impl SimulatedInode {
     /// If a failed sync has made this file forget changes, returns the content that would be durable after
     /// the next sync. Returns `None` otherwise, because that content then equals `now`.
     fn synced(&self) -> Option<Vec<u8>> {
@@ -157,7 +157,7 @@ impl Inode {
         self.is_forgotten.then(|| synced(&self.durable))
     }
 
-    fn change(&mut self, change: Change) {
+    fn change(&mut self, change: PendingFileChange) {
         apply(Arc::make_mut(&mut self.now), &change, Fate::Kept);
         self.pending.push(change);
     }
@@ -166,7 +166,7 @@ impl Inode {
         let synced = self.synced();
         let size = synced.as_ref().map_or(self.now.len(), Vec::len);
         if offset + bytes.len() > size {
-            self.change(Change::Grow(offset + bytes.len()));
+            self.change(PendingFileChange::Grow(offset + bytes.len()));
         }
         let mut done = 0;
         while done < bytes.len() {
@@ -184,7 +184,10 @@ impl Inode {
             let first = piece.iter().enumerate().find(is_new).map(|(position, _)| position);
             let last = piece.iter().enumerate().rfind(is_new).map(|(position, _)| position);
             if let (Some(first), Some(last)) = (first, last) {
-                self.change(Change::Bytes { offset: start + first, bytes: piece[first..=last].into() });
+                self.change(PendingFileChange::Bytes {
+                    offset: start + first,
+                    bytes: piece[first..=last].into(),
+                });
             }
             done = end;
         }
@@ -194,10 +197,10 @@ impl Inode {
         let now = self.now.len();
         let synced = self.synced().map_or(now, |synced| synced.len());
         if size < now.max(synced) {
-            self.change(Change::Cut(size));
+            self.change(PendingFileChange::Cut(size));
         }
         if size > now.min(synced) {
-            self.change(Change::Grow(size));
+            self.change(PendingFileChange::Grow(size));
         }
     }
 
@@ -210,9 +213,9 @@ impl Inode {
     fn sync(&mut self, with_cuts: bool) {
         let (cuts, others) = std::mem::take(&mut self.pending)
             .into_iter()
-            .partition(|change| !with_cuts && matches!(change, Change::Cut(_)));
+            .partition(|change| !with_cuts && matches!(change, PendingFileChange::Cut(_)));
         self.pending = cuts;
-        let others: Vec<Change> = others;
+        let others: Vec<PendingFileChange> = others;
         let durable = Arc::make_mut(&mut self.durable);
         for change in &others {
             apply(durable, change, Fate::Kept);
@@ -235,13 +238,15 @@ pub(in crate::store) enum Fate {
     },
 }
 
-fn apply(content: &mut Vec<u8>, change: &Change, fate: Fate) {
+fn apply(content: &mut Vec<u8>, change: &PendingFileChange, fate: Fate) {
     match (change, fate) {
         (_, Fate::Lost) => {}
         // In a debug build, this is faster than `resize`.
-        (Change::Grow(size), _) => content.extend_from_slice(&vec![0; size.saturating_sub(content.len())]),
-        (Change::Cut(size), _) => content.truncate(*size),
-        (Change::Bytes { offset, bytes }, fate) => {
+        (PendingFileChange::Grow(size), _) => {
+            content.extend_from_slice(&vec![0; size.saturating_sub(content.len())])
+        }
+        (PendingFileChange::Cut(size), _) => content.truncate(*size),
+        (PendingFileChange::Bytes { offset, bytes }, fate) => {
             for (position, byte) in bytes.iter().enumerate() {
                 let Some(place) = content.get_mut(offset + position) else { break };
                 match fate {
@@ -267,7 +272,7 @@ enum Unit {
 /// The state of the file system at one moment: the durable files, and the changes that are still pending.
 #[derive(Debug, Clone, Default)]
 pub(in crate::store) struct Model {
-    inodes: Vec<Inode>,
+    inodes: Vec<SimulatedInode>,
     durable: BTreeMap<String, usize>,
     pending: Vec<NameChange>,
     now: BTreeMap<String, usize>,
@@ -276,7 +281,7 @@ pub(in crate::store) struct Model {
 impl Model {
     /// Creates a directory with `files`, in which everything is durable.
     pub(in crate::store) fn new(files: &Files) -> Model {
-        let inode = |content: &Arc<Vec<u8>>| Inode {
+        let inode = |content: &Arc<Vec<u8>>| SimulatedInode {
             durable: Arc::clone(content),
             pending: Vec::new(),
             now: Arc::clone(content),
@@ -305,8 +310,8 @@ impl Model {
     fn writes(&self) -> Vec<Option<usize>> {
         let len = |unit| match unit {
             Unit::File(file, at) => match &self.inodes[file].pending[at] {
-                Change::Bytes { bytes, .. } => Some(bytes.len()),
-                Change::Grow(_) | Change::Cut(_) => None,
+                PendingFileChange::Bytes { bytes, .. } => Some(bytes.len()),
+                PendingFileChange::Grow(_) | PendingFileChange::Cut(_) => None,
             },
             Unit::Name(_) => None,
         };
@@ -393,11 +398,11 @@ impl Model {
         let what = |unit| match unit {
             Unit::Name(at) => self.pending[at].describe(),
             Unit::File(file, at) => match &self.inodes[file].pending[at] {
-                Change::Bytes { offset, bytes } => {
+                PendingFileChange::Bytes { offset, bytes } => {
                     format!("{} bytes at {offset} of {}", bytes.len(), name_of(file))
                 }
-                Change::Grow(size) => format!("grow {} to {size}", name_of(file)),
-                Change::Cut(size) => format!("cut {} to {size}", name_of(file)),
+                PendingFileChange::Grow(size) => format!("grow {} to {size}", name_of(file)),
+                PendingFileChange::Cut(size) => format!("cut {} to {size}", name_of(file)),
             },
         };
         let line = |(unit, fate): (Unit, &Fate)| format!("  {}: {fate:?}\n", what(unit));
@@ -413,16 +418,16 @@ impl Model {
         self.pending.push(change);
     }
 
-    fn create(&mut self, name: &str, existing: Existing) -> io::Result<usize> {
+    fn create(&mut self, name: &str, existing: IfFileExists) -> io::Result<usize> {
         match (self.now.get(name), existing) {
-            (Some(_), Existing::Refuse) => Err(io::ErrorKind::AlreadyExists.into()),
-            (Some(file), Existing::Replace) => {
+            (Some(_), IfFileExists::Refuse) => Err(io::ErrorKind::AlreadyExists.into()),
+            (Some(file), IfFileExists::Replace) => {
                 self.inodes[*file].set_len(0);
                 Ok(*file)
             }
             (None, _) => {
                 let file = self.inodes.len();
-                self.inodes.push(Inode::default());
+                self.inodes.push(SimulatedInode::default());
                 self.change(NameChange::Create(name.into(), file));
                 Ok(file)
             }
@@ -461,7 +466,7 @@ pub(in crate::store) struct Fault {
 type Hook = Box<dyn FnMut(&str, &Model) + Send>;
 
 #[derive(Default)]
-struct State {
+struct CrashFsState {
     model: Model,
     hook: Option<Hook>,
     /// Syncs whose description starts with this prefix report success but have no effect.
@@ -473,7 +478,7 @@ struct State {
     failed: Vec<String>,
 }
 
-impl State {
+impl CrashFsState {
     /// Counts an operation, and returns the fault if the operation must fail.
     fn fault(&mut self, operation: &str, reads: bool) -> Option<Fault> {
         let number = self.count;
@@ -491,12 +496,12 @@ impl State {
 /// An implementation of [`Fs`] on top of a [`Model`]. It has a single data directory, whatever path is given,
 /// plus the subdirectories `removed-N` that repairs create.
 #[derive(Clone, Default)]
-pub(in crate::store) struct CrashFs(Arc<Mutex<State>>);
+pub(in crate::store) struct CrashFs(Arc<Mutex<CrashFsState>>);
 
 impl CrashFs {
     /// Creates a file system that continues from `model`, including its pending changes.
     pub(in crate::store) fn new(model: Model) -> CrashFs {
-        CrashFs(Arc::new(Mutex::new(State { model, ..State::default() })))
+        CrashFs(Arc::new(Mutex::new(CrashFsState { model, ..CrashFsState::default() })))
     }
 
     /// Sets a hook that is called before each change and each sync, with a description of the operation and
@@ -587,7 +592,7 @@ impl CrashFs {
         self.run(operation, action, half)
     }
 
-    fn open_file(&self, name: String, number: usize) -> Box<dyn File> {
+    fn open_file(&self, name: String, number: usize) -> Box<dyn WritableFile> {
         Box::new(CrashFile { fs: self.clone(), name, number })
     }
 }
@@ -631,13 +636,13 @@ impl Fs for CrashFs {
         })
     }
 
-    fn create(&self, path: &Path, existing: Existing) -> io::Result<Box<dyn File>> {
+    fn create(&self, path: &Path, existing: IfFileExists) -> io::Result<Box<dyn WritableFile>> {
         let name = name(path);
         let file = self.run(&format!("create {name}"), |model| model.create(&name, existing), |_| {})?;
         Ok(self.open_file(name, file))
     }
 
-    fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
+    fn open(&self, path: &Path) -> io::Result<Box<dyn WritableFile>> {
         let name = name(path);
         let file = self.look(&format!("open {name}"), |model| model.inode(&name))?;
         Ok(self.open_file(name, file))
@@ -645,7 +650,7 @@ impl Fs for CrashFs {
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         let name = name(path);
-        let action = |model: &mut Model| model.create(&name, Existing::Refuse).map(|_| ());
+        let action = |model: &mut Model| model.create(&name, IfFileExists::Refuse).map(|_| ());
         self.run(&format!("create_dir {name}"), action, |_| {})
     }
 
@@ -696,8 +701,8 @@ impl CrashFile {
     fn run(
         &self,
         operation: &str,
-        action: impl FnOnce(&mut Inode),
-        half: impl FnOnce(&mut Inode),
+        action: impl FnOnce(&mut SimulatedInode),
+        half: impl FnOnce(&mut SimulatedInode),
     ) -> io::Result<()> {
         let operation = format!("{operation} {}", self.name);
         let action = |model: &mut Model| {
@@ -714,9 +719,9 @@ impl CrashFile {
     }
 }
 
-impl File for CrashFile {
+impl WritableFile for CrashFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let write = |inode: &mut Inode, bytes: &[u8]| inode.write(bytes, offset as usize);
+        let write = |inode: &mut SimulatedInode, bytes: &[u8]| inode.write(bytes, offset as usize);
         self.run("write", |inode| write(inode, bytes), |inode| write(inode, &bytes[..bytes.len() / 2]))
     }
 

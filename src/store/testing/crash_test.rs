@@ -18,12 +18,14 @@ mod faults;
 mod repairs;
 
 use super::*;
-use crate::raft::{Configuration, Entry, EntryKind, Index, Role, Seq, Server, ServerId, SnapshotPoint, Term};
+use crate::raft::{
+    Configuration, ConfiguredServer, Entry, EntryKind, Index, RaftRole, Seq, ServerId, SnapshotPoint, Term,
+};
 use crate::store::crc::crc;
 use crate::store::testing::test_fs::receive;
 use crate::store::{
-    AutoRecovery, Compression, Directory, Error, Event, InstallRequest, Loaded, Options, SnapshotContent,
-    SnapshotRequest, Store,
+    AutoRecovery, Compression, DataDirectory, Error, InstallRequest, LoadedState, SnapshotContent,
+    SnapshotRequest, Store, StoreEvent, StoreOptions,
 };
 use bytes::Bytes;
 use std::collections::HashSet;
@@ -118,7 +120,7 @@ impl Expected {
     }
 
     /// Expects exactly the state that was loaded.
-    fn of(loaded: &Loaded) -> Expected {
+    fn of(loaded: &LoadedState) -> Expected {
         let term = loaded.term;
         let voted_for = loaded.voted_for;
         let first = loaded.first_index.0;
@@ -137,7 +139,7 @@ impl Expected {
         Expected { history: Arc::new(Mutex::new(history)), states: [0, 0], snapshots: [count; 2] }
     }
 
-    fn check(&self, loaded: &Loaded) -> Result<(), String> {
+    fn check(&self, loaded: &LoadedState) -> Result<(), String> {
         let history = self.history.lock();
         if let Some(snapshot) = &loaded.snapshot {
             let is_it = |known: &Snapshot| {
@@ -185,7 +187,7 @@ impl Expected {
 }
 
 /// Whether the log, term and vote are those of `state`, with the end of the log between these indexes.
-fn is_log(loaded: &Loaded, state: &State, last: [u64; 2]) -> bool {
+fn is_log(loaded: &LoadedState, state: &State, last: [u64; 2]) -> bool {
     let first = loaded.first_index.0;
     let end = loaded.next_index().0;
     let needed = match &loaded.snapshot {
@@ -202,7 +204,7 @@ fn is_log(loaded: &Loaded, state: &State, last: [u64; 2]) -> bool {
 }
 
 fn configuration() -> Configuration {
-    let server = Server { id: ServerId(1), address: "1".into(), role: Role::Voter };
+    let server = ConfiguredServer { id: ServerId(1), address: "1".into(), role: RaftRole::Voter };
     Configuration { servers: vec![server] }
 }
 
@@ -220,7 +222,7 @@ struct Life {
     points: Arc<Mutex<Vec<Point>>>,
     fs: CrashFs,
     store: Store,
-    events: Receiver<Event>,
+    events: Receiver<StoreEvent>,
     /// Highest committed index. The log is never truncated up to it.
     committed: u64,
 }
@@ -243,7 +245,7 @@ impl Life {
             taken.lock().push(Point { operation, model, expected });
         });
         let load = || -> Result<_, Error> {
-            let mut directory = Directory::open_on(Arc::new(fs.clone()), dir)?.lock()?;
+            let mut directory = DataDirectory::open_on(Arc::new(fs.clone()), dir)?.lock()?;
             directory.bootstrap(&configuration())?;
             let loaded = directory.load(AutoRecovery::On)?;
             Ok((directory, loaded))
@@ -254,12 +256,12 @@ impl Life {
         let (sender, events) = channel();
         let sender = Mutex::new(sender);
         let known = Arc::clone(&expected);
-        let on_event = Box::new(move |event: Event| {
+        let on_event = Box::new(move |event: StoreEvent| {
             note(&mut known.lock(), &event);
             // After the end of the life, nothing receives the events.
             let _ = sender.lock().send(event);
         });
-        let options = Options { segment_size: SEGMENT_SIZE };
+        let options = StoreOptions { segment_size: SEGMENT_SIZE };
         let store = Store::start(directory, &loaded, options, on_event).map_err(|e| e.to_string())?;
         let committed = loaded.next_index().0 / 2;
         let committed = committed.max(loaded.snapshot.map_or(1, |snapshot| snapshot.point.index.0));
@@ -417,13 +419,16 @@ impl Life {
                 return Ok(());
             }
             match self.events.recv_timeout(TIMEOUT) {
-                Ok(Event::Failed { error, .. }) => return Err(error.to_string()),
+                Ok(StoreEvent::Failed { error, .. }) => return Err(error.to_string()),
                 // The cause is a failure of the log, which is reported as well.
                 Ok(
-                    Event::SnapshotFailed { error: Error::Closed, .. }
-                    | Event::SnapshotInstallFailed { error: Error::Closed, .. },
+                    StoreEvent::SnapshotFailed { error: Error::Closed, .. }
+                    | StoreEvent::SnapshotInstallFailed { error: Error::Closed, .. },
                 ) => {}
-                Ok(Event::SnapshotFailed { error, .. } | Event::SnapshotInstallFailed { error, .. }) => {
+                Ok(
+                    StoreEvent::SnapshotFailed { error, .. }
+                    | StoreEvent::SnapshotInstallFailed { error, .. },
+                ) => {
                     return Err(error.to_string());
                 }
                 Ok(_) => {}
@@ -471,7 +476,7 @@ impl Life {
 }
 
 /// Notes an event of the store.
-fn note(expected: &mut Expected, event: &Event) {
+fn note(expected: &mut Expected, event: &StoreEvent) {
     let history = expected.history.lock();
     let snapshot = |index: &Index| {
         history.snapshots.iter().position(|taken| taken.index == index.0).map_or(0, |at| at + 1)
@@ -483,15 +488,18 @@ fn note(expected: &mut Expected, event: &Event) {
         history.states.iter().position(is_it).unwrap_or(0)
     };
     let (reported, taken) = match event {
-        Event::Persisted { seq } => (seq.0 as usize, 0),
-        Event::SnapshotStored { index, .. } => (0, snapshot(index)),
-        Event::SnapshotInstalled { index } => (request(index), snapshot(index)),
-        Event::Failed { .. } | Event::SnapshotFailed { .. } | Event::SnapshotInstallFailed { .. } => (0, 0),
-        Event::Full { .. } | Event::SpaceLow { .. } | Event::SpaceBack => (0, 0),
-        Event::SnapshotUrgent | Event::SnapshotSpaceBack => (0, 0),
-        Event::Damaged { .. } | Event::SnapshotNeeded { .. } | Event::Replaced { .. } | Event::Scrubbed => {
-            (0, 0)
-        }
+        StoreEvent::Persisted { seq } => (seq.0 as usize, 0),
+        StoreEvent::SnapshotStored { index, .. } => (0, snapshot(index)),
+        StoreEvent::SnapshotInstalled { index } => (request(index), snapshot(index)),
+        StoreEvent::Failed { .. }
+        | StoreEvent::SnapshotFailed { .. }
+        | StoreEvent::SnapshotInstallFailed { .. } => (0, 0),
+        StoreEvent::Full { .. } | StoreEvent::SpaceLow { .. } | StoreEvent::SpaceBack => (0, 0),
+        StoreEvent::SnapshotUrgent | StoreEvent::SnapshotSpaceBack => (0, 0),
+        StoreEvent::Damaged { .. }
+        | StoreEvent::SnapshotNeeded { .. }
+        | StoreEvent::Replaced { .. }
+        | StoreEvent::Scrubbed => (0, 0),
     };
     drop(history);
     expected.states[0] = expected.states[0].max(reported);
@@ -601,9 +609,9 @@ fn digest(files: &Files, expected: &Expected) -> u64 {
 }
 
 /// Restarts a store. No crash may require damaged segments to be set aside.
-fn load(files: &Files, dir: &Path) -> Result<Loaded, String> {
+fn load(files: &Files, dir: &Path) -> Result<LoadedState, String> {
     let fs = Arc::new(CrashFs::new(Model::new(files)));
-    let directory = Directory::open_on(fs, dir).and_then(|directory| directory.lock());
+    let directory = DataDirectory::open_on(fs, dir).and_then(|directory| directory.lock());
     directory.and_then(|mut directory| directory.load(AutoRecovery::Off)).map_err(|e| e.to_string())
 }
 

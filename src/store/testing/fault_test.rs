@@ -47,7 +47,7 @@ fn check(outcome: &Outcome, dir: &Path, random: &mut Random) -> Result<usize, St
     let model = outcome.fs.model();
     let restarted = CrashFs::new(model.clone());
     let mut directory =
-        Directory::open_on(Arc::new(restarted.clone()), dir).and_then(|directory| directory.lock());
+        DataDirectory::open_on(Arc::new(restarted.clone()), dir).and_then(|directory| directory.lock());
     let loaded = directory.as_mut().map_err(|e| e.clone()).and_then(|it| it.load(AutoRecovery::Off));
     let loaded = loaded.map_err(|e| e.to_string())?;
     outcome.expected.check(&loaded)?;

@@ -123,7 +123,7 @@ fn a_term_that_a_repair_moved_away_is_not_used_again() {
     let dir = tempfile::tempdir().unwrap();
     let server = Some(ServerId(1));
     let voted_in = Term(50_000_000);
-    let mut directory = Directory::open(dir.path()).unwrap().lock().unwrap();
+    let mut directory = DataDirectory::open(dir.path()).unwrap().lock().unwrap();
     directory.bootstrap(&configuration()).unwrap();
     directory.recover(&configuration(), AutoRecovery::Off).unwrap();
     directory.load(AutoRecovery::Off).unwrap();

@@ -8,8 +8,8 @@
 //! failures, use [`super::crash_fs`] instead.
 
 use crate::raft::Index;
-use crate::store::fs::{Disk, Existing, File, Fs, ReadAt};
-use crate::store::{Compression, Spool, Spooled, Spools, Store};
+use crate::store::fs::{Disk, Fs, IfFileExists, ReadAt, WritableFile};
+use crate::store::{Compression, Spooled, Spools, Store, UnfinishedSpool};
 use parking_lot::{Condvar, Mutex};
 use rustix::io::Errno;
 use std::ffi::OsString;
@@ -21,10 +21,10 @@ use std::time::{Duration, Instant};
 /// How long a test waits for something that must happen.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-type Shortage = (Vec<&'static str>, usize, Errno);
+type InjectedShortage = (Vec<&'static str>, usize, Errno);
 
 #[derive(Default)]
-struct State {
+struct TestFsState {
     operations: Vec<String>,
     held: Option<&'static str>,
     failing: Option<&'static str>,
@@ -33,9 +33,9 @@ struct State {
     is_holding: bool,
     /// The current shortage: the prefixes of the operations that fail, the number of failures left, and the
     /// error.
-    full: Option<Shortage>,
+    full: Option<InjectedShortage>,
     /// A prefix, and the shortage that starts once an operation with that prefix is done.
-    short_after: Option<(&'static str, Shortage)>,
+    short_after: Option<(&'static str, InjectedShortage)>,
     space: Option<u64>,
 }
 
@@ -43,7 +43,7 @@ struct State {
 /// for example, "sync_data open-1" or "rename open-1 0000000000000001-0000000000000009".
 #[derive(Clone, Default)]
 pub(in crate::store) struct TestFs {
-    shared: Arc<(Mutex<State>, Condvar)>,
+    shared: Arc<(Mutex<TestFsState>, Condvar)>,
 }
 
 impl TestFs {
@@ -166,7 +166,7 @@ impl TestFs {
         action()
     }
 
-    fn file(&self, name: String, file: Box<dyn File>) -> Box<dyn File> {
+    fn file(&self, name: String, file: Box<dyn WritableFile>) -> Box<dyn WritableFile> {
         Box::new(TestFile { fs: self.clone(), name, file })
     }
 }
@@ -211,11 +211,11 @@ impl Fs for TestFs {
     fn first_index(&self, path: &Path) -> Option<Index> {
         Disk.first_index(path)
     }
-    fn create(&self, path: &Path, existing: Existing) -> io::Result<Box<dyn File>> {
+    fn create(&self, path: &Path, existing: IfFileExists) -> io::Result<Box<dyn WritableFile>> {
         let file = self.run(format!("create {}", name(path)), || Disk.create(path, existing))?;
         Ok(self.file(name(path), file))
     }
-    fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
+    fn open(&self, path: &Path) -> io::Result<Box<dyn WritableFile>> {
         self.check_for_shortage("open")?;
         Ok(self.file(name(path), Disk.open(path)?))
     }
@@ -236,16 +236,20 @@ impl Fs for TestFs {
 struct TestFile {
     fs: TestFs,
     name: String,
-    file: Box<dyn File>,
+    file: Box<dyn WritableFile>,
 }
 
 impl TestFile {
-    fn run(&self, operation: &str, action: impl FnOnce(&dyn File) -> io::Result<()>) -> io::Result<()> {
+    fn run(
+        &self,
+        operation: &str,
+        action: impl FnOnce(&dyn WritableFile) -> io::Result<()>,
+    ) -> io::Result<()> {
         self.fs.run(format!("{operation} {}", self.name), || action(&*self.file))
     }
 }
 
-impl File for TestFile {
+impl WritableFile for TestFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         if let Err(shortage) = self.fs.check_for_shortage(&format!("write {}", self.name)) {
             self.file.write_at(&bytes[..bytes.len() / 2], offset)?;
@@ -279,7 +283,11 @@ impl File for TestFile {
 
 /// Starts to receive a snapshot, and first waits until the temporary file of the previous snapshot is
 /// removed.
-pub(in crate::store) fn begin(spools: &Spools, size: u64, compression: Compression) -> io::Result<Spool> {
+pub(in crate::store) fn begin(
+    spools: &Spools,
+    size: u64,
+    compression: Compression,
+) -> io::Result<UnfinishedSpool> {
     let since = Instant::now();
     loop {
         match spools.begin(size, compression) {

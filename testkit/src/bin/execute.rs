@@ -14,7 +14,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use dqlite::internals::config::CHECKPOINT_THRESHOLD_FRAMES;
-use dqlite::internals::sqlite::Statement;
+use dqlite::internals::sqlite::SqliteStatement;
 use dqlite::internals::vfs::{Vfs, VfsConnection, View};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -60,7 +60,7 @@ fn cpu_us() -> f64 {
 }
 
 /// Executes and publishes one transaction, in the same steps as a session and the Raft thread.
-fn speculate_and_publish(session: &VfsConnection, statement: &mut Statement) -> Outcome<()> {
+fn speculate_and_publish(session: &VfsConnection, statement: &mut SqliteStatement) -> Outcome<()> {
     session.set_view(View::Speculative)?;
     statement.step()?;
     statement.reset();
@@ -83,7 +83,7 @@ fn main() -> Outcome<()> {
     let vfs = Vfs::register(CHECKPOINT_THRESHOLD_FRAMES)?;
     vfs.create_database("bench")?;
     let session = vfs.connect("bench")?;
-    let prepare = |sql: &str| -> Outcome<Statement> {
+    let prepare = |sql: &str| -> Outcome<SqliteStatement> {
         Ok(session.prepare(sql.as_bytes())?.statement.ok_or("there is no statement")?)
     };
     speculate_and_publish(&session, &mut prepare(SCHEMA)?)?;

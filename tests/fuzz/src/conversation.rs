@@ -3,8 +3,8 @@
 use bytes::BytesMut;
 use dqlite::internals::config::PAGE_SIZE;
 use dqlite::internals::node::RawNode;
-use dqlite::internals::wire::frame::Header;
-use dqlite::internals::wire::pages::{Commit, Operation, PageRequest, Version};
+use dqlite::internals::wire::frame::FrameHeader;
+use dqlite::internals::wire::pages::{Operation, PageCommit, PageRequest, Version};
 use dqlite::internals::wire::request::{Request, RequestType};
 use dqlite::internals::wire::response::{ClusterFormat, Response};
 use dqlite::{Client, Dialer, blocking, params};
@@ -96,13 +96,12 @@ pub fn pages(bytes: &[u8]) {
     stream.set_read_timeout(Some(HEALTHY)).unwrap();
     stream.set_nodelay(true).unwrap();
     stream.write_all(&1u64.to_le_bytes()).unwrap();
-    let mut call =
-        |operation| call(&mut stream, Request::Pages(PageRequest::new("pages".into(), operation)));
+    let mut call = |operation| call(&mut stream, Request::Pages(PageRequest::new("pages".into(), operation)));
     let read = |version, first| Operation::Read { version, first, count: 1 };
     let lock = Operation::Lock { held: Version::NONE, wait_us: HEALTHY.as_micros() as u64 };
     let Response::Version(before) = call(lock) else { panic!("no lock") };
     let Response::Pages(old) = call(read(before.version, 1)) else { panic!("no page 1") };
-    let commit = Commit { base: before.version, id: 1, size, numbers, images: images.into() };
+    let commit = PageCommit { base: before.version, id: 1, size, numbers, images: images.into() };
     let after = match call(Operation::Commit(commit.clone())) {
         Response::Committed(committed) => committed.version().expect("the digest is known"),
         Response::Failure { code: 11, .. } => return,
@@ -119,7 +118,7 @@ fn call(stream: &mut TcpStream, request: Request) -> Response {
     let mut header = [0; 8];
     request.encode(&mut out).unwrap();
     stream.write_all(&out).and_then(|()| stream.read_exact(&mut header)).expect("the node answers");
-    let header = Header::decode(header);
+    let header = FrameHeader::decode(header);
     let mut body = vec![0; header.body_size() as usize];
     stream.read_exact(&mut body).expect("the node answers");
     Response::decode(header, body.into(), ClusterFormat::V1).unwrap()

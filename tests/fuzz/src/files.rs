@@ -2,8 +2,8 @@
 
 use crc_fast::{CrcAlgorithm, Digest};
 use dqlite::internals::db::Snapshot;
-use dqlite::internals::member::server::files::Files;
-use dqlite::internals::store::{AutoRecovery, Directory, Inspection, Loaded, RepairPlan};
+use dqlite::internals::member::server::files::ManagedServerFiles;
+use dqlite::internals::store::{AutoRecovery, DataDirectory, DirectoryInspection, LoadedState, RepairPlan};
 use dqlite::{ServerStore, YamlStore};
 use std::path::Path;
 use tempfile::TempDir;
@@ -64,8 +64,8 @@ fn correct_segment(content: &mut [u8]) -> Option<()> {
     }
 }
 
-fn load(directory: &Path) -> Option<Loaded> {
-    Directory::open(directory).ok()?.lock().ok()?.load(AutoRecovery::On).ok()
+fn load(directory: &Path) -> Option<LoadedState> {
+    DataDirectory::open(directory).ok()?.lock().ok()?.load(AutoRecovery::On).ok()
 }
 
 /// Repairs a directory. Afterwards a start loses nothing and keeps what the plan has announced, or no further
@@ -75,7 +75,7 @@ fn repair(directory: &Path) {
     let announced = plan.last_index;
     let steps = plan.steps.clone();
     plan.run().unwrap_or_else(|error| panic!("{error} in {steps:?}"));
-    match Inspection::of(directory).unwrap().contents {
+    match DirectoryInspection::of(directory).unwrap().contents {
         Ok(contents) => {
             assert!(!contents.is_lossy(), "{:?} after {steps:?}", contents.notes);
             assert_eq!(contents.last_index, announced, "after {steps:?}");
@@ -103,7 +103,7 @@ pub fn data_directory(bytes: &[u8]) {
     if repairs {
         repair(directory.path());
     }
-    let inspection = Inspection::of(directory.path());
+    let inspection = DirectoryInspection::of(directory.path());
     let Some(first) = load(directory.path()) else { return };
     // The inspection also reads the configurations, which a start does after it has loaded the directory.
     if let Ok(expected) = inspection.unwrap().contents {
@@ -134,7 +134,7 @@ pub fn server_lists(bytes: &[u8]) {
     for name in ["server-info", "node-store"] {
         std::fs::write(directory.path().join(name), bytes).unwrap();
     }
-    let files = Files::new(directory.path());
+    let files = ManagedServerFiles::new(directory.path());
     let _ = files.server_info();
     if let Ok(Some(servers)) = files.node_store()
         && files.write_node_store(&servers).is_ok()

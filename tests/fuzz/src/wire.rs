@@ -5,7 +5,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use dqlite::internals::db::check_command;
 use dqlite::internals::raft::message::{Message, SnapshotData};
 use dqlite::internals::wire::files::{FilesDecoder, FilesPart};
-use dqlite::internals::wire::frame::{HEADER_SIZE, Header};
+use dqlite::internals::wire::frame::{FrameHeader, HEADER_SIZE};
 use dqlite::internals::wire::handshake::{self, Protocol};
 use dqlite::internals::wire::raft;
 use dqlite::internals::wire::raft_decoder::{Decoded, MessageDecoder};
@@ -15,8 +15,8 @@ use dqlite::internals::wire::rows::RowsStep;
 use std::io::Read;
 
 /// Takes the next frame with its complete body.
-fn next_frame(bytes: &mut Bytes) -> Option<(Header, Bytes)> {
-    let header = Header::decode(*bytes.first_chunk::<HEADER_SIZE>()?);
+fn next_frame(bytes: &mut Bytes) -> Option<(FrameHeader, Bytes)> {
+    let header = FrameHeader::decode(*bytes.first_chunk::<HEADER_SIZE>()?);
     bytes.advance(HEADER_SIZE);
     let size = usize::try_from(header.body_size()).ok().filter(|size| *size <= bytes.len())?;
     Some((header, bytes.split_to(size)))

@@ -164,7 +164,7 @@ fn an_invalid_or_too_large_transaction_is_refused_and_frees_the_lock() {
 #[test]
 fn threads_that_share_a_cache_lose_no_update_and_read_their_own() {
     let served = Proxied::start();
-    let count = |mut session: Session| {
+    let count = |mut session: PageSession| {
         for _ in 0..25 {
             let written = begin_write(&mut session);
             commit(&mut session, written).unwrap();

@@ -50,8 +50,8 @@ fn servers_of_two_clusters_and_reserved_names_are_refused_at_once() {
     let one = Proxied::start();
     let other = Proxied::start();
     assert_fails(session(&[one.proxy.address, other.proxy.address], "").begin_read(), 14, "two clusters");
-    let options = Options::parse("app-wal", [("servers", &*one.proxy.address.to_string())]).unwrap();
-    assert_fails(Session::open(&options).unwrap().begin_read(), 14, "reserved");
+    let options = UriOptions::parse("app-wal", [("servers", &*one.proxy.address.to_string())]).unwrap();
+    assert_fails(PageSession::open(&options).unwrap().begin_read(), 14, "reserved");
 }
 
 #[test]
@@ -80,8 +80,9 @@ fn a_certificate_decides_what_a_client_may_do() {
     assert_eq!(with("next.crt", "next.key").may_write().unwrap_err().denial(), Some(Denial::Certificate));
     assert_fails(session(&[node.address], "").begin_read(), 14, "cert= and key=");
     assert_fails(with("next.crt", "next.key").begin_read(), 14, "certificate");
-    let options = Options::parse(NAME, [("servers", "@none"), ("cert", "/none.crt"), ("key", "/none.key")]);
-    assert_fails(Session::open(&options.unwrap()).map(drop), 14, "/none.crt");
+    let options =
+        UriOptions::parse(NAME, [("servers", "@none"), ("cert", "/none.crt"), ("key", "/none.key")]);
+    assert_fails(PageSession::open(&options.unwrap()).map(drop), 14, "/none.crt");
 }
 
 #[test]
@@ -112,8 +113,8 @@ fn readers_of_any_age_without_a_leader_pass_over_a_stranger_at_one_of_their_addr
     let mut reader = session(&addresses, "max_age=any");
     assert!(reader.begin_read().unwrap().size > 200);
     let servers = addresses.map(|address| address.to_string()).join(",");
-    let options = Options::parse("absent", [("servers", &*servers), ("max_age", "any")]).unwrap();
-    let mut absent = Session::open(&options).unwrap();
+    let options = UriOptions::parse("absent", [("servers", &*servers), ("max_age", "any")]).unwrap();
+    let mut absent = PageSession::open(&options).unwrap();
     absent.connect().unwrap();
     assert_eq!(absent.cluster(), reader.cluster());
     tokio::runtime::Runtime::new().unwrap().block_on(async {

@@ -6,20 +6,20 @@ use super::outcomes::forget_ids;
 use super::proxy::Cut;
 use super::*;
 
-fn lasting_session(served: &Proxied) -> Session {
+fn lasting_session(served: &Proxied) -> PageSession {
     let mut session = served.session("timeout=2&lease=0");
-    session.make_lasting();
+    session.make_resumable();
     session.set_commit_timeout(None);
     session
 }
 
 /// Commits, and leaves the transaction open.
-fn try_commit(session: &mut Session, (size, page): (u32, Page)) -> Result<View, Error> {
+fn try_commit(session: &mut PageSession, (size, page): (u32, PageImage)) -> Result<TransactionView, Error> {
     session.commit(size, &[(size, &page)])
 }
 
 /// Repeats a commit for which the cluster is away, as the mount does.
-fn commit_waiting(session: &mut Session, written: (u32, Page)) -> Result<View, Error> {
+fn commit_waiting(session: &mut PageSession, written: (u32, PageImage)) -> Result<TransactionView, Error> {
     wait_until("an answer", || Some(try_commit(session, written)).filter(|answer| !is_away(answer)))
 }
 
@@ -102,7 +102,7 @@ fn an_outcome_that_one_leader_has_forgotten_is_told_by_a_later_one() {
     lead(1);
 
     let (sender, causes) = mpsc::channel();
-    writer.make_lasting();
+    writer.make_resumable();
     writer.while_unknown(Box::new(move |cause| drop(sender.send(cause.message.clone()))));
     let ticket = tickets.try_iter().last().unwrap();
     let asking = std::thread::spawn(move || writer.outcome(&ticket));

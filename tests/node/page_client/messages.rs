@@ -6,7 +6,7 @@ use dqlite::internals::wire::pages::Operation;
 use super::*;
 
 /// Writes as SQLite does while nobody else has the lock.
-fn increment_at_once(session: &mut Session) {
+fn increment_at_once(session: &mut PageSession) {
     let size = session.begin_read().unwrap().size;
     session.lock().unwrap();
     let mut page = page(session, size).unwrap();

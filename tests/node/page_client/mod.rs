@@ -10,7 +10,7 @@ mod reads;
 use crate::support::*;
 use std::net::SocketAddr;
 
-use dqlite::internals::pages::{Error, Options, PAGE_SIZE, Page, Session, View};
+use dqlite::internals::pages::{Error, PAGE_SIZE, PageImage, PageSession, TransactionView, UriOptions};
 
 use crate::proxy::{self, Proxy};
 
@@ -45,7 +45,7 @@ impl Proxied {
         self.node.run(raw);
     }
 
-    fn session(&self, query: &str) -> Session {
+    fn session(&self, query: &str) -> PageSession {
         session(&[self.proxy.address], query)
     }
 
@@ -59,20 +59,20 @@ fn write(node: SocketAddr) {
     RawClient::open_at(node, NAME).unwrap().exec("INSERT INTO other VALUES (1)").unwrap();
 }
 
-fn session(servers: &[SocketAddr], query: &str) -> Session {
+fn session(servers: &[SocketAddr], query: &str) -> PageSession {
     let servers: Vec<_> = servers.iter().map(SocketAddr::to_string).collect();
     let query = format!("{query}&servers={}&timeout={}", servers.join(","), max_wait().as_secs());
     let parameters = query.split('&').filter_map(|pair| pair.split_once('='));
-    Session::open(&Options::parse(NAME, parameters).unwrap()).unwrap()
+    PageSession::open(&UriOptions::parse(NAME, parameters).unwrap()).unwrap()
 }
 
-fn page(session: &mut Session, number: u32) -> Result<Page, Error> {
+fn page(session: &mut PageSession, number: u32) -> Result<PageImage, Error> {
     let mut page = [0; PAGE_SIZE];
     session.read(number, 0, &mut page).map(|()| page)
 }
 
 /// Reads the counter in a transaction.
-fn counter(session: &mut Session) -> u8 {
+fn counter(session: &mut PageSession) -> u8 {
     let size = session.begin_read().unwrap().size;
     let value = page(session, size).unwrap()[COUNTER];
     session.end();
@@ -80,7 +80,7 @@ fn counter(session: &mut Session) -> u8 {
 }
 
 /// Begins a write transaction as SQLite does with a busy handler. Returns the page with the next count.
-fn begin_write(session: &mut Session) -> (u32, Page) {
+fn begin_write(session: &mut PageSession) -> (u32, PageImage) {
     assert!(session.wait_for_lock(max_wait()).unwrap());
     let size = session.begin_read().unwrap().size;
     session.lock().unwrap();
@@ -89,19 +89,19 @@ fn begin_write(session: &mut Session) -> (u32, Page) {
     (size, page)
 }
 
-fn commit(session: &mut Session, (size, page): (u32, Page)) -> Result<View, Error> {
+fn commit(session: &mut PageSession, (size, page): (u32, PageImage)) -> Result<TransactionView, Error> {
     let committed = session.commit(size, &[(size, &page)]);
     session.end();
     committed
 }
 
-fn increment(session: &mut Session) -> Result<View, Error> {
+fn increment(session: &mut PageSession) -> Result<TransactionView, Error> {
     let written = begin_write(session);
     commit(session, written)
 }
 
 /// Increments the counter in a commit that also has the other pages, as they are.
-fn increment_with_all_pages(session: &mut Session) {
+fn increment_with_all_pages(session: &mut PageSession) {
     let (size, counted) = begin_write(session);
     let unchanged: Vec<_> = (2..size).map(|number| page(session, number).unwrap()).collect();
     let pages: Vec<_> = (2..).zip(unchanged.iter().chain([&counted])).collect();

@@ -13,7 +13,7 @@ fn is_version(operation: &Operation) -> bool {
 }
 
 /// Reads all pages, compares them with the file of the node, and returns the number of READs.
-fn scan(served: &Proxied, session: &mut Session) -> usize {
+fn scan(served: &Proxied, session: &mut PageSession) -> usize {
     let before = served.proxy.count(is_read);
     let size = session.begin_read().unwrap().size;
     let pages: Vec<u8> = (1..=size).flat_map(|number| page(session, number).unwrap()).collect();
@@ -23,7 +23,7 @@ fn scan(served: &Proxied, session: &mut Session) -> usize {
 }
 
 /// Reads until a transaction sends nothing.
-fn wait_for_lease(served: &Proxied, session: &mut Session) {
+fn wait_for_lease(served: &Proxied, session: &mut PageSession) {
     wait_until("a lease", || {
         let before = served.proxy.count(is_version);
         counter(session);

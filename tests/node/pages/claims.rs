@@ -8,7 +8,12 @@ use dqlite::internals::wire::pages::{PageRequest, Wants};
 fn claim(node: &TestNode) -> RawClient {
     let mut client = node.connect();
     client
-        .call(Request::Keep(Keep { name: NAME.into(), versions: Vec::new(), claims_lock: true, token: None }))
+        .call(Request::Keep(Keep {
+            name: NAME.into(),
+            versions: Vec::new(),
+            reserves_lock: true,
+            token: None,
+        }))
         .unwrap();
     client
 }

@@ -8,7 +8,7 @@ const COUNTER: &str = "CREATE TABLE t (x); INSERT INTO t VALUES (0)";
 const INCREMENT: &str = "UPDATE t SET x = x + 1";
 
 /// Sends a commit to leaders until one of them gives a final answer.
-fn outcome(cluster: &Cluster, commit: &Commit) -> Result<Committed, Failure> {
+fn outcome(cluster: &Cluster, commit: &PageCommit) -> Result<CommittedResponse, Failure> {
     cluster.on_leader(|leader| match leader.commit(commit) {
         Err(final_one) if [517, failure::CODE_FORGOTTEN].contains(&final_one.code) => Ok(Err(final_one)),
         other => other.map(Ok),
@@ -28,11 +28,11 @@ fn a_commit_on_an_old_version_is_refused_even_if_the_pages_are_the_same_again() 
     assert_eq!(client.commit(&late), refusal(failure::VERSION_OLD));
     let future = Version { index: again.version.index + 100, ..again.version };
     for base in [future, Version { digest: 1, ..again.version }] {
-        assert_eq!(client.commit(&Commit { base, ..late.clone() }), refusal(failure::VERSION_OLD));
+        assert_eq!(client.commit(&PageCommit { base, ..late.clone() }), refusal(failure::VERSION_OLD));
     }
     // The lock compares only the content, and returns a version on which the commit succeeds.
     let base = client.lock(late.base, 0).unwrap().version;
-    client.commit(&Commit { base, ..late }).unwrap();
+    client.commit(&PageCommit { base, ..late }).unwrap();
     assert_eq!(sql.integer("SELECT x FROM t"), 1);
     assert_eq!(sql.integer("SELECT page_commits * 10 + page_commits_conflicting FROM dqlite_status"), 23);
 }
@@ -46,7 +46,7 @@ fn a_retried_commit_is_not_executed_again_whatever_has_happened_since() {
     sql.exec("UPDATE t SET x = 0").unwrap();
     let unchanged = client.transaction("");
     let images = Bytes::from(client.file(unchanged.base).unwrap()).slice(PAGE_SIZE..);
-    let unchanged = Commit { numbers: vec![2], images, ..unchanged };
+    let unchanged = PageCommit { numbers: vec![2], images, ..unchanged };
     done.push((unchanged.clone(), client.commit(&unchanged).unwrap()));
     // The transaction of another client does not delay the answer.
     sql.exec("BEGIN IMMEDIATE").unwrap();
@@ -149,7 +149,7 @@ fn parts_commit_only_together_in_their_order_and_under_one_lock() {
     let total = whole.numbers.len();
     let part = |first: usize, end: usize| {
         let images = whole.images.slice(first * PAGE_SIZE..end * PAGE_SIZE);
-        let commit = Commit { numbers: whole.numbers[first..end].to_vec(), images, ..whole };
+        let commit = PageCommit { numbers: whole.numbers[first..end].to_vec(), images, ..whole };
         Operation::Part(CommitPart { offset: first as u32, total: total as u32, commit })
     };
     client.pages(part(0, 2)).unwrap();

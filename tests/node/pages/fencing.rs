@@ -4,11 +4,11 @@ use super::*;
 use dqlite::internals::wire::keep::Keep;
 use dqlite::internals::wire::pages::{PageRequest, Wants};
 use dqlite::tooling::lock_database::{SCHEMA, lock_database_of};
-use dqlite::tooling::token::Token;
+use dqlite::tooling::token::FencingToken;
 
 /// The lock has another name than the database, because a token counts for all of them.
-fn token(holder: i64) -> Option<Token> {
-    Some(Token { holder, database: "app".into() })
+fn token(holder: i64) -> Option<FencingToken> {
+    Some(FencingToken { holder, database: "app".into() })
 }
 
 fn send(client: &mut RawClient, holder: i64, operation: Operation) -> Result<Response, Failure> {
@@ -61,7 +61,7 @@ fn a_new_leader_refuses_a_former_holder_and_ignores_its_claim() {
     take(&cluster[0], 1);
     cluster.converge();
     let mut claim = cluster[1].connect();
-    let keep = Keep { name: NAME.into(), versions: Vec::new(), claims_lock: true, token: token(1) };
+    let keep = Keep { name: NAME.into(), versions: Vec::new(), reserves_lock: true, token: token(1) };
     claim.call(Request::Keep(keep)).unwrap();
     take(&cluster[0], 2);
     cluster.transfer(0, 1);

@@ -25,7 +25,7 @@ fn lock_wanting(held: Version, wait_us: u64, wants: Wants) -> Request {
     })
 }
 
-fn current_of(response: Result<Response, Failure>) -> Current {
+fn current_of(response: Result<Response, Failure>) -> VersionResponse {
     let Ok(Response::Version(current)) = response else { panic!("{response:?}") };
     current
 }

@@ -4,18 +4,18 @@ use super::*;
 use dqlite::internals::wire::pages::LOCK_BYTE_PAGE;
 use std::io::Write;
 
-fn with_header(commit: &Commit, offset: usize, bytes: &[u8]) -> Commit {
+fn with_header(commit: &PageCommit, offset: usize, bytes: &[u8]) -> PageCommit {
     let mut images = commit.images.to_vec();
     images[offset..offset + bytes.len()].copy_from_slice(bytes);
-    Commit { images: images.into(), ..commit.clone() }
+    PageCommit { images: images.into(), ..commit.clone() }
 }
 
-fn with_size(commit: &Commit, size: u32) -> Commit {
-    Commit { size, ..with_header(commit, 28, &size.to_be_bytes()) }
+fn with_size(commit: &PageCommit, size: u32) -> PageCommit {
+    PageCommit { size, ..with_header(commit, 28, &size.to_be_bytes()) }
 }
 
-fn with_numbers(commit: &Commit, numbers: &[u32]) -> Commit {
-    Commit {
+fn with_numbers(commit: &PageCommit, numbers: &[u32]) -> PageCommit {
+    PageCommit {
         numbers: numbers.to_vec(),
         images: commit.images.slice(..numbers.len() * PAGE_SIZE),
         ..commit.clone()
@@ -30,7 +30,7 @@ fn each_malformed_commit_is_refused_with_its_reason_and_changes_nothing() {
     let good = client.transaction("CREATE TABLE t (x); CREATE TABLE u (x)");
     assert_eq!((&good.numbers[..], good.size), (&[1, 2, 3][..], 3));
     let cases = [
-        (Commit { id: 0, ..good.clone() }, "id is 0"),
+        (PageCommit { id: 0, ..good.clone() }, "id is 0"),
         (with_numbers(&good, &[]), "no pages"),
         (with_numbers(&good, &[0, 1, 2]), "ascend"),
         (with_numbers(&good, &[1, 3, 2]), "ascend"),

@@ -15,7 +15,7 @@ use crate::support::*;
 use bytes::Bytes;
 use dqlite::internals::config::PAGE_SIZE;
 use dqlite::internals::wire::failure;
-use dqlite::internals::wire::pages::{Commit, Committed, Current, Operation, Version};
+use dqlite::internals::wire::pages::{CommittedResponse, Operation, PageCommit, Version, VersionResponse};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 const NAME: &str = "test.db";
@@ -26,22 +26,22 @@ impl RawClient {
         self.call(request(operation))
     }
 
-    fn current(&mut self, operation: Operation) -> Result<Current, Failure> {
+    fn current(&mut self, operation: Operation) -> Result<VersionResponse, Failure> {
         match self.pages(operation)? {
             Response::Version(current) => Ok(current),
             other => panic!("{other:?}"),
         }
     }
 
-    fn version(&mut self, held: Version) -> Current {
+    fn version(&mut self, held: Version) -> VersionResponse {
         self.current(Operation::Version { held, max_age_ms: 0 }).unwrap()
     }
 
-    fn lock(&mut self, held: Version, wait_us: u64) -> Result<Current, Failure> {
+    fn lock(&mut self, held: Version, wait_us: u64) -> Result<VersionResponse, Failure> {
         self.current(Operation::Lock { held, wait_us })
     }
 
-    fn commit(&mut self, commit: &Commit) -> Result<Committed, Failure> {
+    fn commit(&mut self, commit: &PageCommit) -> Result<CommittedResponse, Failure> {
         match self.pages(Operation::Commit(commit.clone()))? {
             Response::Committed(committed) => Ok(committed),
             other => panic!("{other:?}"),
@@ -62,7 +62,7 @@ impl RawClient {
     }
 
     /// Returns the commit of SQL that is executed on a version.
-    fn transaction_on(&mut self, base: Version, sql: &str) -> Result<Commit, Failure> {
+    fn transaction_on(&mut self, base: Version, sql: &str) -> Result<PageCommit, Failure> {
         static IDS: AtomicU64 = AtomicU64::new(1);
         let before = self.file(base)?;
         let after = execute(&before, sql);
@@ -76,17 +76,17 @@ impl RawClient {
         }
         let id = IDS.fetch_add(1, Ordering::Relaxed);
         let size = (after.len() / PAGE_SIZE) as u32;
-        Ok(Commit { base, id, size, numbers, images: images.into() })
+        Ok(PageCommit { base, id, size, numbers, images: images.into() })
     }
 
     /// Returns the commit of SQL that is executed on the newest version.
-    fn transaction(&mut self, sql: &str) -> Commit {
+    fn transaction(&mut self, sql: &str) -> PageCommit {
         let base = self.version(Version::NONE).version;
         self.transaction_on(base, sql).unwrap()
     }
 
     /// Executes and commits SQL under the lock.
-    fn write(&mut self, sql: &str) -> Result<(Commit, Committed), Failure> {
+    fn write(&mut self, sql: &str) -> Result<(PageCommit, CommittedResponse), Failure> {
         let base = self.lock(Version::NONE, LONG_WAIT_US)?.version;
         let commit = self.transaction_on(base, sql)?;
         self.commit(&commit).map(|committed| (commit, committed))

@@ -1,7 +1,7 @@
 //! Rights of page clients under TLS.
 
 use super::*;
-use dqlite::internals::pages::{Denial, Options, Session};
+use dqlite::internals::pages::{Denial, PageSession, UriOptions};
 use dqlite::tooling::page_copy::{CommitError, PageCopy};
 use dqlite::{Access, Dialer, Error};
 use dqlite_protocol::net::tls::Tls;
@@ -16,7 +16,7 @@ fn reading_pages_needs_the_right_read_only_and_writing_them_admin() {
         let address = node.address.to_string();
         let parameters =
             [("servers", &*address), ("cert", certificate.to_str().unwrap()), ("key", key.to_str().unwrap())];
-        let mut reader = Session::open(&Options::parse(NAME, parameters).unwrap()).unwrap();
+        let mut reader = PageSession::open(&UriOptions::parse(NAME, parameters).unwrap()).unwrap();
         let expected = if access >= Access::ReadOnly { Ok(()) } else { Err(Some(Denial::Read)) };
         assert_eq!(reader.begin_read().map(drop).map_err(|error| error.denial()), expected, "{access:?}");
         // This client sends LOCK and COMMIT without a look at its rights.

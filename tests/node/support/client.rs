@@ -2,12 +2,14 @@
 
 use super::*;
 use bytes::{Bytes, BytesMut};
-use dqlite::internals::wire::frame::{HEADER_SIZE, Header};
+use dqlite::internals::wire::frame::{FrameHeader, HEADER_SIZE};
 use dqlite::internals::wire::pages::{Operation, PageRequest};
-use dqlite::internals::wire::request::{STATUS_FORMAT, STATUS_TABLES, Server, Sql, Statement};
+use dqlite::internals::wire::request::{
+    PreparedStatementBody, STATUS_FORMAT, STATUS_TABLES, ServerIdAndAddress, Sql,
+};
 use dqlite::internals::wire::response::{ClusterFormat, ExecResult, ServerEntry};
 use dqlite::internals::wire::rows::{RowsEnd, RowsStep};
-use dqlite::internals::wire::tuple::{Params, Schema, Value};
+use dqlite::internals::wire::tuple::{Schema, WireParams, WireValue};
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
@@ -48,7 +50,7 @@ impl From<io::Error> for Failure {
 }
 
 /// A value of a row, owned.
-pub type Cell = Value<Bytes>;
+pub type Cell = WireValue<Bytes>;
 
 /// A blocking connection.
 pub struct RawClient {
@@ -131,7 +133,7 @@ impl RawClient {
     /// Returns the integer of a query with one row and one column.
     pub fn integer(&mut self, sql: &str) -> i64 {
         match self.query(sql).unwrap()[0][0] {
-            Value::Integer(n) => n,
+            WireValue::Integer(n) => n,
             ref other => panic!("{sql}: {other:?}"),
         }
     }
@@ -139,7 +141,7 @@ impl RawClient {
     /// Returns the text of a query with one row and one column.
     pub fn text(&mut self, sql: &str) -> String {
         match &self.query(sql).unwrap()[0][0] {
-            Value::Text(text) => String::from_utf8_lossy(text).into_owned(),
+            WireValue::Text(text) => String::from_utf8_lossy(text).into_owned(),
             other => panic!("{sql}: {other:?}"),
         }
     }
@@ -147,7 +149,7 @@ impl RawClient {
     /// Waits until a query returns this integer.
     #[track_caller]
     pub fn wait_for(&mut self, sql: &str, expected: i64) {
-        wait_until(sql, || self.query(sql).unwrap()[0][0] == Value::Integer(expected));
+        wait_until(sql, || self.query(sql).unwrap()[0][0] == WireValue::Integer(expected));
     }
 
     /// Waits until this many statements of the node wait for the write lane.
@@ -205,8 +207,8 @@ impl RawClient {
         let number = STATUS_TABLES.iter().position(|table| *table == name).unwrap() as u64;
         self.send(Request::Cluster { format: STATUS_FORMAT + number }).unwrap();
         let shown = |cell: &Cell| match cell {
-            Value::Integer(number) => number.to_string(),
-            Value::Text(text) => String::from_utf8_lossy(text).into_owned(),
+            WireValue::Integer(number) => number.to_string(),
+            WireValue::Text(text) => String::from_utf8_lossy(text).into_owned(),
             other => format!("{other:?}"),
         };
         self.receive_rows().unwrap().iter().map(|row| row.iter().map(shown).collect()).collect()
@@ -214,10 +216,10 @@ impl RawClient {
 }
 
 /// Reads a frame. Returns its header, and all its bytes with those of the header.
-pub fn read_frame(mut stream: impl Read) -> io::Result<(Header, Vec<u8>)> {
+pub fn read_frame(mut stream: impl Read) -> io::Result<(FrameHeader, Vec<u8>)> {
     let mut head = [0; HEADER_SIZE];
     stream.read_exact(&mut head)?;
-    let header = Header::decode(head);
+    let header = FrameHeader::decode(head);
     let mut frame = vec![0; HEADER_SIZE + header.body_size() as usize];
     frame[..HEADER_SIZE].copy_from_slice(&head);
     stream.read_exact(&mut frame[HEADER_SIZE..])?;
@@ -225,7 +227,7 @@ pub fn read_frame(mut stream: impl Read) -> io::Result<(Header, Vec<u8>)> {
 }
 
 fn sql_body(sql: &str, params: &[Cell]) -> Sql {
-    let params = Params::from_values(params.iter().cloned());
+    let params = WireParams::from_values(params.iter().cloned());
     Sql { db: 0, sql: sql.to_owned().into(), schema: Schema::V1, params }
 }
 
@@ -250,11 +252,16 @@ pub fn page_request(name: &str, operation: Operation) -> Request {
 }
 
 /// Returns the body of a request that runs a prepared statement without parameters.
-pub fn prepared(statement: u32) -> Statement {
-    Statement { db: 0, statement, schema: Schema::V0, params: Params::from_values::<Bytes>([].into_iter()) }
+pub fn prepared(statement: u32) -> PreparedStatementBody {
+    PreparedStatementBody {
+        db: 0,
+        statement,
+        schema: Schema::V0,
+        params: WireParams::from_values::<Bytes>([].into_iter()),
+    }
 }
 
 /// Returns the body of ADD and CONNECT.
-pub fn server_at(id: u64, address: impl ToString) -> Server {
-    Server { id, address: address.to_string().into() }
+pub fn server_at(id: u64, address: impl ToString) -> ServerIdAndAddress {
+    ServerIdAndAddress { id, address: address.to_string().into() }
 }

@@ -1,7 +1,7 @@
 //! One server of a test: its id, address and directory, and the node that runs there.
 
 use super::*;
-use dqlite::internals::member::server::Server;
+use dqlite::internals::member::server::ManagedServer;
 use dqlite::internals::node::Error;
 use dqlite::internals::raft::{self, Configuration, ServerId};
 use dqlite::{Client, ClientBuilder, Database, Node, NodeBuilder, blocking};
@@ -147,10 +147,10 @@ impl TestNode {
 
     /// Forces a configuration of these voters on the directory, whose node must not run.
     pub fn recover(&self, voters: &[(u64, SocketAddr)]) {
-        let voter = |(id, address): &(u64, SocketAddr)| raft::Server {
+        let voter = |(id, address): &(u64, SocketAddr)| raft::ConfiguredServer {
             id: ServerId(*id),
             address: address.to_string(),
-            role: raft::Role::Voter,
+            role: raft::RaftRole::Voter,
         };
         let raw = RawNode::create(self.id, &self.address.to_string(), self.directory.path()).unwrap();
         raw.recover(&Configuration { servers: voters.iter().map(voter).collect() }).unwrap();
@@ -171,8 +171,8 @@ impl TestNode {
     }
 
     /// Prepares a `dqlite_server` of the C API.
-    pub fn c_server(&self) -> Server {
-        let server = Server::new(self.directory.path());
+    pub fn c_server(&self) -> ManagedServer {
+        let server = ManagedServer::new(self.directory.path());
         server.set_address(&self.address.to_string());
         server
     }

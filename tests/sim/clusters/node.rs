@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use dqlite::internals::cluster_id::record::IdRecord;
-use dqlite::internals::node::membership::admissions::{Decisions, Standing};
-use dqlite::internals::node::membership::agreement::Origin;
-use dqlite::internals::node::membership::identity::Identity;
+use dqlite::internals::node::membership::admissions::{Decisions, Participation};
+use dqlite::internals::node::membership::agreement::ClusterOrigin;
+use dqlite::internals::node::membership::identity::NodeIdentity;
 use dqlite::internals::raft::{
-    Configuration, Entry, EntryKind, Index, Input, Message, Options, Output, Peer, Raft, Role, Server,
-    ServerId, ServerState, Start, StoredLog, Term, Time, Token, TrailingStrategy,
+    Configuration, ConfiguredServer, Entry, EntryKind, Index, Input, Message, Output, PeerIdentity, Raft,
+    RaftOptions, RaftRole, ServerId, ServerState, Start, StoredLog, Term, Time, Token, TrailingStrategy,
 };
 
 use super::rounds::IdRound;
@@ -39,10 +39,10 @@ impl Volume {
 
     /// Returns the directory of a founding member.
     pub fn founded(cluster: usize, id: ServerId, addresses: &[String]) -> Volume {
-        let voter = |(id, address): (u64, &String)| Server {
+        let voter = |(id, address): (u64, &String)| ConfiguredServer {
             id: ServerId(id),
             address: address.clone(),
-            role: Role::Voter,
+            role: RaftRole::Voter,
         };
         let payload = Configuration { servers: (1..).zip(addresses).map(voter).collect() }.encode();
         let log = vec![Entry { term: Term(1), kind: EntryKind::Change, payload }];
@@ -63,16 +63,16 @@ pub enum Kind {
 
 /// Running node.
 pub struct Node {
-    pub own: Peer,
+    pub own: PeerIdentity,
     pub kind: Kind,
     pub volume: Volume,
     pub core: Raft,
     pub decisions: Decisions,
-    pub origin: Origin,
-    pub leader: Option<Peer>,
+    pub origin: ClusterOrigin,
+    pub leader: Option<PeerIdentity>,
     pub heard_leader_at: u64,
     /// Servers that are said to run at other addresses, and whether they have connected from there.
-    pub claims: Vec<(Peer, bool)>,
+    pub claims: Vec<(PeerIdentity, bool)>,
     /// Addresses that other nodes of the cluster have named.
     pub learned: BTreeSet<String>,
     /// Last time at which an original may have been running.
@@ -84,7 +84,7 @@ pub struct Node {
 
 impl Node {
     pub fn start(volume: Volume, address: &str, kind: Kind, timeout_ms: u64, now: u64, seed: u64) -> Node {
-        let options = Options {
+        let options = RaftOptions {
             id: volume.id,
             address: address.into(),
             election_timeout_ms: timeout_ms,
@@ -105,16 +105,16 @@ impl Node {
             has_amnesia: volume.has_amnesia,
             has_losses: false,
             has_lease_mark: false,
-            recollection: Default::default(),
+            recorded_commits: Default::default(),
         };
         let record = if kind == Kind::EarlierRelease { None } else { volume.record.clone() };
         let mut node = Node {
-            own: Peer { id: volume.id, address: address.into() },
+            own: PeerIdentity { id: volume.id, address: address.into() },
             kind,
             volume,
             core: Raft::new(options, seed),
             decisions: Decisions { record, ..Decisions::default() },
-            origin: Origin::Existing,
+            origin: ClusterOrigin::Existing,
             leader: None,
             heard_leader_at: 0,
             claims: Vec::new(),
@@ -125,7 +125,7 @@ impl Node {
         };
         node.step(now, Input::Start(start));
         if node.former_address().is_some() {
-            node.decisions.standing = Standing::Held;
+            node.decisions.standing = Participation::OnHold;
         }
         node
     }
@@ -145,12 +145,12 @@ impl Node {
     }
 
     /// Returns the answer to IDENTIFY.
-    pub fn identity(&self, now: u64) -> Identity {
+    pub fn identity(&self, now: u64) -> NodeIdentity {
         let is_heard = self.leader.is_some() && now <= self.heard_leader_at + self.core.election_timeout_ms();
-        Identity {
+        NodeIdentity {
             own: self.own.clone(),
             term: self.core.status().term,
-            is_cleared: self.decisions.standing == Standing::Cleared,
+            is_cleared: self.decisions.standing == Participation::Cleared,
             leads: self.leads(),
             hears_leader: self.leads() || is_heard,
             cluster: self.configuration().clone(),
@@ -161,7 +161,7 @@ impl Node {
     }
 
     /// Notes that a server is said to run at an address.
-    pub fn claim(&mut self, server: Peer, has_connection: bool) {
+    pub fn claim(&mut self, server: PeerIdentity, has_connection: bool) {
         match self.claims.iter_mut().find(|(known, _)| *known == server) {
             Some((_, known)) => *known |= has_connection,
             None => self.claims.push((server, has_connection)),

@@ -1,13 +1,13 @@
-//! Rounds of questions, which a real node asks in the tasks `IdTask` and `Moves`.
+//! Rounds of questions, which a real node asks in the tasks `IdTask` and `AddressChangeTask`.
 
 use dqlite::internals::cluster_id::ClusterId;
 use dqlite::internals::cluster_id::record::IdRecord;
-use dqlite::internals::node::membership::admissions::{AddressClaim, Standing};
+use dqlite::internals::node::membership::address_changes::rules::{AddressVerdict, Round, SelfCheck};
+use dqlite::internals::node::membership::admissions::{AddressClaim, Participation};
 use dqlite::internals::node::membership::agreement::{Agreement, IdStep};
-use dqlite::internals::node::membership::identity::Identity;
-use dqlite::internals::node::membership::moves::rules::{AddressVerdict, Finding, Round};
-use dqlite::internals::node::membership::probe::{Answer, Answers};
-use dqlite::internals::raft::{Input, MembershipChange, Peer, Term};
+use dqlite::internals::node::membership::identity::NodeIdentity;
+use dqlite::internals::node::membership::probe::{ProbeResult, ProbeResults};
+use dqlite::internals::raft::{Input, MembershipChange, PeerIdentity, Term};
 
 use super::node::{CONFIRMATION, Kind, Node, UNWATCHED};
 use super::world::World;
@@ -18,7 +18,12 @@ const GRACE_MS: u64 = 1000;
 /// Progress of a round about the id. Anything may happen between two of its steps.
 pub enum IdRound {
     Idle,
-    Asking { node: Box<Identity>, leader: Option<Peer>, unasked: Vec<String>, answers: Answers },
+    Asking {
+        node: Box<NodeIdentity>,
+        leader: Option<PeerIdentity>,
+        unasked: Vec<String>,
+        answers: ProbeResults,
+    },
     Confirming(IdRecord),
     Storing(IdRecord),
 }
@@ -33,12 +38,12 @@ impl IdRound {
     }
 }
 
-fn agreement<'a>(of: &'a Node, node: &'a Identity, leader: &'a Option<Peer>) -> Agreement<'a> {
+fn agreement<'a>(of: &'a Node, node: &'a NodeIdentity, leader: &'a Option<PeerIdentity>) -> Agreement<'a> {
     Agreement { node, leader: leader.as_ref(), decisions: &of.decisions, origin: of.origin }
 }
 
 /// Notes where another server of the cluster says that it runs.
-fn note_sighting(node: &mut Node, server: &Peer) {
+fn note_sighting(node: &mut Node, server: &PeerIdentity) {
     let current = node.decisions.address_of(server.id, node.configuration());
     if server.id != node.own.id && current.is_some_and(|current| current != server.address) {
         node.claim(server.clone(), false);
@@ -47,12 +52,12 @@ fn note_sighting(node: &mut Node, server: &Peer) {
 
 impl World {
     /// Asks at an address on behalf of a node that is not among the others for the moment.
-    fn probe(&mut self, asker: &Node, address: &str) -> Answer {
+    fn probe(&mut self, asker: &Node, address: &str) -> ProbeResult {
         match self.nodes.get(address) {
-            _ if address == asker.own.address => Answer::Node(asker.identity(self.now)),
-            _ if self.random.permille(self.loss_permille) => Answer::Silent,
-            Some(node) => Answer::Node(node.identity(self.now)),
-            None => Answer::Vacant,
+            _ if address == asker.own.address => ProbeResult::Node(asker.identity(self.now)),
+            _ if self.random.permille(self.loss_permille) => ProbeResult::Silent,
+            Some(node) => ProbeResult::Node(node.identity(self.now)),
+            None => ProbeResult::Vacant,
         }
     }
 
@@ -66,7 +71,7 @@ impl World {
                 if agreement.is_complete() || !node.is_cleared || !node.knows_ids {
                     return false;
                 }
-                IdRound::Asking { unasked: agreement.addresses(), node, leader, answers: Answers::new() }
+                IdRound::Asking { unasked: agreement.addresses(), node, leader, answers: ProbeResults::new() }
             }
             IdRound::Asking { node, leader, mut unasked, mut answers } => match unasked.pop() {
                 Some(address) => {
@@ -121,14 +126,14 @@ impl World {
             of.decisions.seen_outside_at = None;
         }
         match former.map(|former| round.check_self(&former, &list)) {
-            Some(Finding::Original(address)) => of.decisions.standing = Standing::Copy(address),
-            Some(Finding::Doubt(_)) => of.doubted_at = self.now,
-            Some(Finding::Outside(address)) => {
+            Some(SelfCheck::Original(address)) => of.decisions.standing = Participation::Cloned(address),
+            Some(SelfCheck::Doubt(_)) => of.doubted_at = self.now,
+            Some(SelfCheck::Outside(address)) => {
                 of.doubted_at = self.now;
                 of.decisions.seen_outside_at = Some(address);
             }
-            Some(Finding::Alone) if self.now < of.doubted_at + GRACE_MS => {}
-            Some(Finding::Alone | Finding::Reached) => of.decisions.standing = Standing::Cleared,
+            Some(SelfCheck::Alone) if self.now < of.doubted_at + GRACE_MS => {}
+            Some(SelfCheck::Alone | SelfCheck::Reached) => of.decisions.standing = Participation::Cleared,
             None => {}
         }
         for (server, has_connection) in std::mem::take(&mut of.claims) {
@@ -146,17 +151,20 @@ impl World {
         }
         let servers = round.feasible(round.unrecorded(&[]));
         if node.leads && !servers.is_empty() {
-            of.step(self.now, Input::Change { token: UNWATCHED, change: MembershipChange::Move { servers } });
+            of.step(
+                self.now,
+                Input::Change { token: UNWATCHED, change: MembershipChange::ChangeAddresses { servers } },
+            );
         }
     }
 
-    fn ask_about_moves(&mut self, of: &Node, list: &[String]) -> Answers {
+    fn ask_about_moves(&mut self, of: &Node, list: &[String]) -> ProbeResults {
         let mut addresses = of.learned.clone();
         addresses.extend(of.configuration().servers.iter().map(|server| server.address.clone()));
         addresses.extend(of.claims.iter().map(|(server, _)| server.address.clone()));
         addresses.extend(of.decisions.moved().map(|moved| moved.server.address.clone()));
         addresses.extend(list.iter().cloned());
-        if of.former_address().is_some() && of.decisions.standing == Standing::Cleared {
+        if of.former_address().is_some() && of.decisions.standing == Participation::Cleared {
             for (_, other) in self.nodes.iter_mut().filter(|(address, _)| addresses.contains(*address)) {
                 note_sighting(other, &of.own);
             }

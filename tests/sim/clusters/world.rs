@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use dqlite::internals::cluster_id::record::IdRecord;
-use dqlite::internals::cluster_id::{ClusterId, Kinship, compare};
-use dqlite::internals::node::membership::admissions::{Gate, Standing, Visitor};
-use dqlite::internals::node::membership::agreement::Origin;
+use dqlite::internals::cluster_id::{ClusterId, ClusterMatch, compare};
+use dqlite::internals::node::membership::admissions::{ConnectingServer, ConnectionVerdict, Participation};
+use dqlite::internals::node::membership::agreement::ClusterOrigin;
 use dqlite::internals::node::membership::planted::IdentityDefect;
-use dqlite::internals::raft::{Input, Message, Peer, ServerId, Time};
+use dqlite::internals::raft::{Input, Message, PeerIdentity, ServerId, Time};
 
 use super::node::{Kind, Node, UNWATCHED, Volume};
 use crate::random::Random;
@@ -31,7 +31,7 @@ pub type Checked = Result<(), String>;
 struct Packet {
     due: u64,
     to: String,
-    from: Peer,
+    from: PeerIdentity,
     record: Option<IdRecord>,
     cluster: usize,
     message: Message,
@@ -103,7 +103,7 @@ impl World {
 
     fn found(&mut self, cluster: usize, first_address: u64) {
         let addresses: Vec<String> = (first_address..first_address + 3).map(address).collect();
-        let origin = self.random.one_of(&[Origin::Founded, Origin::Existing]);
+        let origin = self.random.one_of(&[ClusterOrigin::Bootstrapped, ClusterOrigin::Existing]);
         for (id, address) in (1..).zip(&addresses) {
             self.start(Volume::founded(cluster, ServerId(id), &addresses), address, Kind::Member);
             self.nodes.get_mut(address).unwrap().origin = origin;
@@ -143,7 +143,8 @@ impl World {
                 && node.configuration() == leader.configuration()
                 && node.former_address().is_none()
                 && !node.core.has_amnesia()
-                && IdRecord::settled(node.volume.record.as_ref()).is_some_and(|it| it.unheard.is_empty())
+                && IdRecord::settled(node.volume.record.as_ref())
+                    .is_some_and(|it| it.unconfirmed_servers.is_empty())
         };
         self.members(cluster).filter(is_sound).count() == 3
     }
@@ -184,7 +185,7 @@ impl World {
     fn run_node(&mut self, address: &str) -> Checked {
         let mut node = self.nodes.remove(address).unwrap();
         let is_due = node.core.deadline().is_some_and(|deadline| deadline <= Time(self.now));
-        if is_due && node.decisions.standing == Standing::Cleared {
+        if is_due && node.decisions.standing == Participation::Cleared {
             node.step(self.now, Input::Tick);
         }
         let has_settled = self.random.permille(500) && self.advance_id_round(&mut node);
@@ -193,7 +194,7 @@ impl World {
         }
         self.send(&mut node);
         self.check(&node)?;
-        let has_stopped = matches!(node.decisions.standing, Standing::Copy(_));
+        let has_stopped = matches!(node.decisions.standing, Participation::Cloned(_));
         self.nodes.insert(address.into(), node);
         if has_stopped || has_settled && self.random.permille(self.ambush_permille) {
             self.crash(address, 4000);
@@ -210,8 +211,8 @@ impl World {
             }
         }
         match (node.kind, &node.decisions.standing) {
-            (Kind::Copy, Standing::Cleared) => Err(format!("a copy has moved into cluster {cluster}")),
-            (Kind::Member, Standing::Copy(at)) if cluster != FORMER => {
+            (Kind::Copy, Participation::Cleared) => Err(format!("a copy has moved into cluster {cluster}")),
+            (Kind::Member, Participation::Cloned(at)) if cluster != FORMER => {
                 Err(format!("{:?} of cluster {cluster} takes the node at {at} for its original", node.own))
             }
             _ => Ok(()),
@@ -231,19 +232,19 @@ impl World {
 
     fn deliver(&mut self, Packet { to, from, record, cluster, message, .. }: Packet) -> Checked {
         let Some(node) = self.nodes.get_mut(&to) else { return Ok(()) };
-        let visitor = Visitor { server: &from, record: record.as_ref() };
+        let visitor = ConnectingServer { server: &from, record: record.as_ref() };
         let own = node.volume.cluster;
         match node.decisions.gate(&node.own, visitor, node.configuration(), node.leader.is_some()) {
-            Gate::Refuse if own == cluster => {
+            ConnectionVerdict::Refuse if own == cluster => {
                 return Err(format!("cluster {own} refuses its server {from:?}"));
             }
-            Gate::Refuse => self.refusals += 1,
+            ConnectionVerdict::Refuse => self.refusals += 1,
             _ if from.id == node.own.id => {}
-            Gate::Check => node.claim(from, true),
-            Gate::Read if own != cluster => {
+            ConnectionVerdict::Check => node.claim(from, true),
+            ConnectionVerdict::Read if own != cluster => {
                 return Err(format!("{to} of cluster {own} reads a message of cluster {cluster}"));
             }
-            Gate::Read => {
+            ConnectionVerdict::Read => {
                 node.step(self.now, Input::Receive { from: from.clone(), message });
                 if node.leader == Some(from) {
                     node.heard_leader_at = self.now;
@@ -259,7 +260,7 @@ impl World {
         let tried = address(self.random.between(0, ADDRESSES - 1));
         let Some(node) = self.nodes.get_mut(&tried).filter(|node| node.leads()) else { return Ok(()) };
         let told = IdRecord::settled(node.decisions.record.as_ref()).map(|record| &record.lineage);
-        if compare(self.ids[cluster], told) != Kinship::Same {
+        if compare(self.ids[cluster], told) != ClusterMatch::Same {
             return Ok(());
         }
         if node.volume.cluster != cluster {

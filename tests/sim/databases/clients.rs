@@ -6,11 +6,11 @@ use super::server::Owner;
 use super::tasks::Woken;
 use super::{Event, Fate, World, trace};
 use bytes::{Bytes, BytesMut};
-use dqlite::internals::db::{BatchAnswer, ClientState, DatabaseConnection, Failure};
+use dqlite::internals::db::{BatchReply, ClientState, DatabaseConnection, RequestFailure};
 use dqlite::internals::raft::{Index, Term};
-use dqlite::internals::wire::batch::{Batch, BatchStatement};
+use dqlite::internals::wire::batch::{BatchRequest, BatchStatement};
 use dqlite::internals::wire::failure;
-use dqlite::internals::wire::tuple::{Params, Value};
+use dqlite::internals::wire::tuple::{WireParams, WireValue};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ struct Home {
     notified: bool,
 }
 
-type Ended = (DatabaseConnection, Result<Reply, Failure>);
+type Ended = (DatabaseConnection, Result<Reply, RequestFailure>);
 
 struct Running {
     number: u64,
@@ -121,34 +121,38 @@ enum Call {
 
 async fn run(mut connection: DatabaseConnection, call: Call) -> Ended {
     let answer = match call {
-        Call::Exec(sql) => connection.exec_sql(sql.into(), Params::none()).await.map(|_| Reply::Done),
+        Call::Exec(sql) => connection.exec_sql(sql.into(), WireParams::none()).await.map(|_| Reply::Done),
         Call::Query(sql, look) => query(&mut connection, sql.as_bytes(), look).await,
         Call::Undone(sql) => undo(&mut connection, sql.as_bytes()).await,
         Call::Batch(sql, changes) => batch(&mut connection, sql, changes).await,
         Call::Prepare => connection.prepare(PREPARED, false).await.map(|p| Reply::Prepared(p.id)),
         Call::Prepared(id, values) => {
-            let params = Params::from_values(values.map(Value::<Bytes>::Integer).into_iter());
+            let params = WireParams::from_values(values.map(WireValue::<Bytes>::Integer).into_iter());
             connection.exec(id, params).await.map(|_| Reply::Done)
         }
     };
     (connection, answer)
 }
 
-async fn batch(connection: &mut DatabaseConnection, sql: String, changes: u64) -> Result<Reply, Failure> {
+async fn batch(
+    connection: &mut DatabaseConnection,
+    sql: String,
+    changes: u64,
+) -> Result<Reply, RequestFailure> {
     let texts = ["BEGIN IMMEDIATE".into(), sql, "SELECT count(*) FROM log".into(), "COMMIT".into()];
     let mut statements = texts.map(|sql: String| BatchStatement {
         sql: sql.into(),
-        params: Params::none(),
+        params: WireParams::none(),
         expected_changes: None,
     });
     statements[1].expected_changes = Some(changes);
-    let answer = BatchAnswer { out: &mut BytesMut::new(), fits: &mut |_| true, is_exact: true };
-    connection.exec_batch(Batch::of(&statements), answer).await.map(|()| Reply::Done)
+    let answer = BatchReply { out: &mut BytesMut::new(), fits: &mut |_| true, is_exact: true };
+    connection.exec_batch(BatchRequest::of(&statements), answer).await.map(|()| Reply::Done)
 }
 
 /// Executes a query like the gateway: an error during the query is returned only if its end succeeds.
-async fn query(connection: &mut DatabaseConnection, sql: &[u8], look: bool) -> Result<Reply, Failure> {
-    let mut query = connection.query_sql(sql, Params::none()).await?;
+async fn query(connection: &mut DatabaseConnection, sql: &[u8], look: bool) -> Result<Reply, RequestFailure> {
+    let mut query = connection.query_sql(sql, WireParams::none()).await?;
     let seen = match look {
         true => Observation::step(&mut query.statement).map(Reply::Saw),
         false => query.statement.step().map(|_| Reply::Done).map_err(|e| e.to_string()),
@@ -160,14 +164,14 @@ async fn query(connection: &mut DatabaseConnection, sql: &[u8], look: bool) -> R
         (Err(_), text) => {
             let text = text.unwrap_or_default();
             let code = if text.contains("interrupted") { 9 } else { u64::MAX };
-            Err(connection.explain(Failure { code, text: text.into() }))
+            Err(connection.explain(RequestFailure { code, text: text.into() }))
         }
     }
 }
 
 /// Executes a query like the gateway if its row is too large for a response.
-async fn undo(connection: &mut DatabaseConnection, sql: &[u8]) -> Result<Reply, Failure> {
-    let mut query = connection.query_sql(sql, Params::none()).await?;
+async fn undo(connection: &mut DatabaseConnection, sql: &[u8]) -> Result<Reply, RequestFailure> {
+    let mut query = connection.query_sql(sql, WireParams::none()).await?;
     let stepped = query.statement.step();
     connection.undo_query(query).await?;
     stepped.map_err(|error| connection.explain(error.into()))?;
@@ -418,7 +422,12 @@ impl World {
         }
     }
 
-    fn answered(&mut self, number: usize, connection: DatabaseConnection, answer: Result<Reply, Failure>) {
+    fn answered(
+        &mut self,
+        number: usize,
+        connection: DatabaseConnection,
+        answer: Result<Reply, RequestFailure>,
+    ) {
         let client = &mut self.clients[number];
         let (Some(home), Some(running)) = (client.home, client.running.take()) else { return };
         client.connection = Some(connection);
@@ -517,8 +526,8 @@ impl World {
         }
     }
 
-    fn failed(&mut self, number: usize, home: Home, running: &Running, failure: Failure) {
-        let Failure { code, text } = &failure;
+    fn failed(&mut self, number: usize, home: Home, running: &Running, failure: RequestFailure) {
+        let RequestFailure { code, text } = &failure;
         let fate = match *code {
             failure::CODE_NOT_LEADER => Fate::Refused,
             failure::CODE_LEADERSHIP_LOST => Fate::Unknown,

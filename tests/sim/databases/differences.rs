@@ -3,8 +3,8 @@
 
 use super::{Event, World};
 use bytes::Bytes;
-use dqlite::internals::db::difference::{Assembly, Error, Figures, Source};
-use dqlite::internals::db::{Registry, Snapshot};
+use dqlite::internals::db::difference::{Assembly, DifferenceError, DifferenceSource, DifferenceStats};
+use dqlite::internals::db::{DatabaseRegistry, Snapshot};
 use dqlite::internals::raft::{Message, SnapshotData, SnapshotSource};
 use std::collections::VecDeque;
 use std::io::{self, Read};
@@ -50,9 +50,13 @@ impl World {
     }
 }
 
-fn build(offered: &Snapshot, follower: &Registry, key_byte: u8) -> Result<(Bytes, Figures), Error> {
+fn build(
+    offered: &Snapshot,
+    follower: &DatabaseRegistry,
+    key_byte: u8,
+) -> Result<(Bytes, DifferenceStats), DifferenceError> {
     let key = [key_byte; 32];
-    let mut source = Source::new(offered.clone());
+    let mut source = DifferenceSource::new(offered.clone());
     let mut assembly = Assembly::new(follower.capture_base(), offered.size(), key, follower.vfs());
     let mut requests = VecDeque::from([key.to_vec()]);
     let mut file = Vec::new();

@@ -4,7 +4,7 @@ use super::{Event, World, trace};
 use crate::disk::no_space;
 use crate::settings::id_of;
 use dqlite::internals::node::raft_thread::applier::ReplyTo;
-use dqlite::internals::node::replica::{self, OrderKind};
+use dqlite::internals::node::replica::{self, AdminAction};
 use dqlite::internals::raft::ServerState;
 use dqlite::internals::store;
 use tokio::sync::oneshot;
@@ -41,7 +41,7 @@ impl World {
             9 => {
                 self.count("space low");
                 trace!(self, "the disk of server {} has only its reserve for {length} us", node + 1);
-                self.report(node, store::Event::SpaceLow { error: no_space() });
+                self.report(node, store::StoreEvent::SpaceLow { error: no_space() });
                 let life = self.servers[node].life;
                 self.schedule(length, Event::SpaceBack { node, life });
             }
@@ -53,7 +53,7 @@ impl World {
             14 => {
                 self.count("snapshot on demand");
                 trace!(self, "server {} needs a snapshot soon", node + 1);
-                self.report(node, store::Event::SnapshotUrgent);
+                self.report(node, store::StoreEvent::SnapshotUrgent);
             }
             10 => {
                 self.count("connections replaced");
@@ -64,8 +64,8 @@ impl World {
                 let to = (any != leader).then_some(id_of(any));
                 trace!(self, "server {} is asked to transfer its leadership to {to:?}", leader + 1);
                 if self.servers[leader].paused_until <= self.now {
-                    let reply_to = ReplyTo::Order(oneshot::channel().0);
-                    self.handle(leader, replica::Event::Order(OrderKind::Transfer(to), reply_to));
+                    let reply_to = ReplyTo::Admin(oneshot::channel().0);
+                    self.handle(leader, replica::ReplicaEvent::Admin(AdminAction::Transfer(to), reply_to));
                 }
             }
         }

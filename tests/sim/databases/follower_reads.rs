@@ -9,15 +9,15 @@ use super::tasks::Sim;
 use super::{World, trace};
 use crate::settings::node_of;
 use bytes::Bytes;
-use dqlite::internals::db::{ClientState, DatabaseConnection, Failure, Question, Resources};
+use dqlite::internals::db::{ClientState, DatabaseConnection, ReadIndexRequest, RequestFailure, Resources};
 use dqlite::internals::node::follower_reads::Publisher;
 use dqlite::internals::node::raft_thread::applier::Applier;
-use dqlite::internals::node::replica::{Event, Replica};
+use dqlite::internals::node::replica::{Replica, ReplicaEvent};
 use dqlite::internals::raft::{Index, Term, Time};
 use dqlite::internals::wire::changes::Position;
 use dqlite::internals::wire::failure;
 use dqlite::internals::wire::reads::{ANY_AGE, Freshness, ReadIndex};
-use dqlite::internals::wire::tuple::Params;
+use dqlite::internals::wire::tuple::WireParams;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -92,7 +92,7 @@ impl World {
     }
 
     fn announce(&mut self, node: usize, at: Position) {
-        self.handle(node, Event::Committed { index: Index(at.index), term: Term(at.term) });
+        self.handle(node, ReplicaEvent::Committed { index: Index(at.index), term: Term(at.term) });
     }
 
     /// Returns the time that a message of a reader takes; `None` if it is lost.
@@ -144,7 +144,7 @@ async fn ask(sim: Sim, node: usize, resources: Arc<Resources>) {
 }
 
 /// Carries a question to the server that this one takes for the leader, and the answer back.
-async fn carry(sim: Sim, node: usize, resources: Arc<Resources>, question: Question, _place: Rc<()>) {
+async fn carry(sim: Sim, node: usize, resources: Arc<Resources>, question: ReadIndexRequest, _place: Rc<()>) {
     let status = move |world: &mut World| {
         let leader =
             world.servers[node].running.as_ref().and_then(|own| own.replica().core().status().leader);
@@ -200,7 +200,7 @@ async fn read(sim: Sim, node: usize, resources: Arc<Resources>, max_age_ms: u64,
                 seen.set((seen.get().0.max(index), seen.get().1.max(state.rows)));
                 sim.tell(move |world| world.check_copy(node, (begin_us, max_age_ms), floor, state));
             }
-            Err(Failure { code: failure::CODE_NOT_LEADER | failure::CODE_NOT_FOUND, .. }) => {
+            Err(RequestFailure { code: failure::CODE_NOT_LEADER | failure::CODE_NOT_FOUND, .. }) => {
                 sim.tell(|world| world.count("read of a copy refused"));
             }
             other => sim.tell(move |world| world.fail(format!("the copy of server {}: {other:?}", node + 1))),
@@ -212,9 +212,9 @@ async fn read(sim: Sim, node: usize, resources: Arc<Resources>, max_age_ms: u64,
 async fn look(
     connection: &mut DatabaseConnection,
     freshness: Freshness,
-) -> Result<(Result<Observation, String>, u64), Failure> {
+) -> Result<(Result<Observation, String>, u64), RequestFailure> {
     connection.set_freshness(freshness);
-    let mut query = connection.query_sql(Observation::sql(), Params::none()).await?;
+    let mut query = connection.query_sql(Observation::sql(), WireParams::none()).await?;
     let state = Observation::step(&mut query.statement);
     connection.end_query(query).await?;
     Ok((state, connection.seen().index))

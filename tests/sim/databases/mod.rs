@@ -34,8 +34,8 @@ use bytes::Bytes;
 use clients::Client;
 use dqlite::internals::node::replica;
 use dqlite::internals::raft::{
-    Configuration, Entry, EntryKind, Index, Message, Role, Server as Member, ServerId, ServerState,
-    SnapshotPoint, Term,
+    Configuration, ConfiguredServer as Member, Entry, EntryKind, Index, Message, RaftRole, ServerId,
+    ServerState, SnapshotPoint, Term,
 };
 use dqlite::internals::store;
 use readers::Reader;
@@ -326,7 +326,7 @@ impl World {
             }
             Event::SpaceBack { node, life } => {
                 if self.is_alive(node, life) {
-                    self.report(node, store::Event::SpaceBack);
+                    self.report(node, store::StoreEvent::SpaceBack);
                 }
             }
             Event::Reported { node, life } => {
@@ -356,7 +356,7 @@ impl World {
             }
             Event::SnapshotSent { node, life, to, ok } => {
                 if self.is_alive(node, life) {
-                    self.handle(node, replica::Event::SnapshotSent { to, ok });
+                    self.handle(node, replica::ReplicaEvent::SnapshotSent { to, ok });
                 }
             }
             Event::Requests { node, life } => {
@@ -421,7 +421,8 @@ impl Event {
 
 /// Returns the first log entries of every server: the configuration and the tables.
 fn bootstrap(settings: &Settings) -> Vec<Entry> {
-    let role = |n| if settings.standby && n + 1 == settings.nodes { Role::Standby } else { Role::Voter };
+    let role =
+        |n| if settings.standby && n + 1 == settings.nodes { RaftRole::Standby } else { RaftRole::Voter };
     let members = (0..settings.nodes).map(|n| Member { id: id_of(n), address: address_of(n), role: role(n) });
     let payload = Configuration { servers: members.collect() }.encode();
     let mut entries = vec![Entry { term: Term(1), kind: EntryKind::Change, payload }];

@@ -7,10 +7,10 @@ use super::reference::NAMES;
 use super::tasks::Sim;
 use super::{Fate, World, trace};
 use bytes::Bytes;
-use dqlite::internals::db::{ClientState, DatabaseConnection, Failure, WatchedClient};
-use dqlite::internals::wire::outcome::{Outcome, Receipt, Ticket};
+use dqlite::internals::db::{ClientState, DatabaseConnection, RequestFailure, WatchedClient};
+use dqlite::internals::wire::outcome::{OutcomeRequest, OutcomeResponse, Receipt};
 use dqlite::internals::wire::rights::Rights;
-use dqlite::internals::wire::tuple::Params;
+use dqlite::internals::wire::tuple::WireParams;
 use std::sync::Arc;
 use tokio::sync::{Notify, oneshot};
 
@@ -49,7 +49,7 @@ pub(super) async fn write_in_vain(sim: Sim) {
 }
 
 /// Asks one leader after the other for the outcome of a write.
-async fn ask(sim: Sim, value: u64, ticket: Ticket, after_us: u64) {
+async fn ask(sim: Sim, value: u64, ticket: OutcomeRequest, after_us: u64) {
     sim.sleep(after_us).await;
     loop {
         let (answer, answered) = oneshot::channel();
@@ -103,7 +103,7 @@ impl World {
                 sim.sleep(way_us).await;
                 connection.count_request();
                 let sql = format!("INSERT INTO log VALUES ({value}, 1, 2, NULL)");
-                connection.exec_sql(sql.into(), Params::none()).await
+                connection.exec_sql(sql.into(), WireParams::none()).await
             };
             tokio::select! {
                 biased;
@@ -114,7 +114,11 @@ impl World {
         Some(())
     }
 
-    fn send_question(&mut self, ticket: Ticket, answer: oneshot::Sender<Result<Outcome, Failure>>) {
+    fn send_question(
+        &mut self,
+        ticket: OutcomeRequest,
+        answer: oneshot::Sender<Result<OutcomeResponse, RequestFailure>>,
+    ) {
         if let Some(node) = self.answering_leader() {
             self.spawn_on(node, |resources| async move {
                 let _ = answer.send(resources.outcome(ticket, &Rights::ADMIN).await);
@@ -122,12 +126,12 @@ impl World {
         }
     }
 
-    fn learn(&mut self, value: u64, outcome: Outcome) {
+    fn learn(&mut self, value: u64, outcome: OutcomeResponse) {
         trace!(self, "the outcome of value {value} is {outcome:?}");
         let (fate, what) = match outcome {
-            Outcome::Forgotten => return self.count("outcome: forgotten"),
-            Outcome::NotCommitted => (Fate::Refused, "outcome: not committed"),
-            Outcome::Committed(receipt) => {
+            OutcomeResponse::Forgotten => return self.count("outcome: forgotten"),
+            OutcomeResponse::NotCommitted => (Fate::Refused, "outcome: not committed"),
+            OutcomeResponse::Committed(receipt) => {
                 let rows =
                     self.reference.column(DATABASE, &format!("SELECT rowid FROM log WHERE value = {value}"));
                 let counters = receipt.counters();

@@ -4,8 +4,8 @@
 use super::reference::{NAMES, Observation, column};
 use super::{Event, World, trace};
 use bytes::Bytes;
-use dqlite::internals::db::{Registry, ReplicatedDatabase};
-use dqlite::internals::sqlite::{Statement, Step, Value};
+use dqlite::internals::db::{DatabaseRegistry, ReplicatedDatabase};
+use dqlite::internals::sqlite::{SqliteStatement, SqliteStep, SqliteValue};
 use dqlite::internals::vfs::VfsConnection;
 use std::sync::Arc;
 
@@ -17,13 +17,13 @@ pub struct Reader {
 /// Connection of a reader. Its fields must be dropped in this order.
 struct Connection {
     /// Statement that reads the rows of `log`, and the sum of the rows so far.
-    cursor: Option<(Statement, i64)>,
+    cursor: Option<(SqliteStatement, i64)>,
     /// First state that an open transaction has read, and the time of its end.
     open: Option<(Observation, u64)>,
     sqlite: Option<VfsConnection>,
     database: Arc<ReplicatedDatabase>,
     number: usize,
-    registry: Arc<Registry>,
+    registry: Arc<DatabaseRegistry>,
 }
 
 impl Drop for Connection {
@@ -41,7 +41,7 @@ impl Reader {
 }
 
 impl Connection {
-    fn open(registry: &Arc<Registry>, number: usize) -> Option<Connection> {
+    fn open(registry: &Arc<DatabaseRegistry>, number: usize) -> Option<Connection> {
         let name = Bytes::from_static(NAMES[number].as_bytes());
         // On a follower, only log entries create databases.
         registry.get(&name)?;
@@ -66,9 +66,9 @@ impl Connection {
         let Some((statement, sum)) = &mut self.cursor else { return Ok(None) };
         for _ in 0..count {
             match statement.step().map_err(|e| format!("a reader cannot read on: {e}"))? {
-                Step::Done => return Ok(self.cursor.take().map(|(_, sum)| sum)),
-                Step::Row => match statement.value(0) {
-                    Ok(Value::Integer(value)) => *sum += value,
+                SqliteStep::Done => return Ok(self.cursor.take().map(|(_, sum)| sum)),
+                SqliteStep::Row => match statement.value(0) {
+                    Ok(SqliteValue::Integer(value)) => *sum += value,
                     other => return Err(format!("a row of {other:?}")),
                 },
             }
@@ -180,7 +180,7 @@ impl World {
         let check = check.statement.as_mut().ok_or("no statement")?;
         check.step().map_err(|e| e.to_string())?;
         match check.value(0) {
-            Ok(Value::Text(b"ok")) => {}
+            Ok(SqliteValue::Text(b"ok")) => {}
             other => return Err(format!("integrity check: {other:?}")),
         }
         Ok(column(sqlite, "SELECT value FROM log"))

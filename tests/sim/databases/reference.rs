@@ -4,14 +4,14 @@
 use crate::Defect;
 use bytes::Bytes;
 use dqlite::internals::db::{
-    ClientState, Command, DatabaseConnection, Fsm, Registry, ReplicatedDatabase, Resources, SessionRequest,
-    decode_command,
+    ClientState, DatabaseConnection, DatabaseRegistry, Fsm, LogCommand, ReplicatedDatabase, Resources,
+    SessionRequest, decode_command,
 };
-use dqlite::internals::pages::Page;
+use dqlite::internals::pages::PageImage;
 use dqlite::internals::raft::{Entry, EntryKind, Index};
-use dqlite::internals::sqlite::{self, Step, Value};
+use dqlite::internals::sqlite::{self, SqliteStep, SqliteValue};
 use dqlite::internals::vfs::{self, Vfs, VfsConnection};
-use dqlite::internals::wire::tuple::Params;
+use dqlite::internals::wire::tuple::WireParams;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::pin::pin;
@@ -75,16 +75,16 @@ impl Observation {
     }
 
     /// Reads the state with a prepared statement, which must return a row.
-    pub fn step(statement: &mut sqlite::Statement) -> Result<Observation, String> {
+    pub fn step(statement: &mut sqlite::SqliteStatement) -> Result<Observation, String> {
         match statement.step() {
-            Ok(Step::Row) => {}
-            Ok(Step::Done) => return Err("a look shows nothing".into()),
+            Ok(SqliteStep::Row) => {}
+            Ok(SqliteStep::Done) => return Err("a look shows nothing".into()),
             Err(error) => return Err(format!("cannot look: {error}")),
         }
         let mut columns = [0; 7];
         for (number, column) in columns.iter_mut().enumerate() {
             *column = match statement.value(number) {
-                Ok(Value::Integer(value)) => value,
+                Ok(SqliteValue::Integer(value)) => value,
                 other => return Err(format!("column {number} is {other:?}")),
             };
         }
@@ -114,12 +114,12 @@ pub struct Reference {
     states: Vec<[Arc<State>; NAMES.len()]>,
     /// All states that were ever committed.
     committed: [BTreeSet<Observation>; NAMES.len()],
-    registry: Arc<Registry>,
+    registry: Arc<DatabaseRegistry>,
 }
 
 impl Reference {
     pub fn new() -> Reference {
-        let registry = Arc::new(Registry::new(new_vfs(1000, None)));
+        let registry = Arc::new(DatabaseRegistry::new(new_vfs(1000, None)));
         Reference {
             fsm: Fsm::new(registry.clone()),
             readers: [const { None }; NAMES.len()],
@@ -193,7 +193,7 @@ pub fn new_vfs(checkpoint_threshold: u32, defect: Option<Defect>) -> Arc<Vfs> {
     Arc::new(vfs)
 }
 
-pub fn connect(registry: &Registry, name: &str) -> VfsConnection {
+pub fn connect(registry: &DatabaseRegistry, name: &str) -> VfsConnection {
     registry.vfs().connect(name).expect("the database exists")
 }
 
@@ -201,9 +201,9 @@ pub fn column(connection: &VfsConnection, sql: &str) -> Vec<i64> {
     let mut statement =
         connection.prepare(sql.as_bytes()).expect("it compiles").statement.expect("it is one");
     let mut values = Vec::new();
-    while statement.step().expect("it runs") == Step::Row {
+    while statement.step().expect("it runs") == SqliteStep::Row {
         match statement.value(0).expect("there is a column") {
-            Value::Integer(value) => values.push(value),
+            SqliteValue::Integer(value) => values.push(value),
             other => panic!("{other:?} is not an integer"),
         }
     }
@@ -216,7 +216,7 @@ fn hashes_of(database: &vfs::VfsDatabase) -> (u64, Vec<u64>) {
     (pages.iter().fold(pages.len() as u64 ^ database.digest(), |hash, page| mix(hash, *page)), pages)
 }
 
-pub fn hash_of_page(page: &Page) -> u64 {
+pub fn hash_of_page(page: &PageImage) -> u64 {
     let mut hash = 1;
     for word in page.as_chunks::<8>().0 {
         hash = mix(hash, u64::from_le_bytes(*word));
@@ -241,15 +241,15 @@ pub fn setup_command(name: &str) -> Bytes {
 }
 
 /// Returns the pages that SQLite writes for a transaction on a database with these pages.
-pub fn execute_on(vfs: &Arc<Vfs>, name: &str, pages: &[(u32, Page)], sql: &str) -> BTreeMap<u32, Bytes> {
+pub fn execute_on(vfs: &Arc<Vfs>, name: &str, pages: &[(u32, PageImage)], sql: &str) -> BTreeMap<u32, Bytes> {
     match decode_command(command_of(vfs, name, pages, sql)) {
-        Ok(Command::Frames(frames)) => frames.pages.into_iter().collect(),
+        Ok(LogCommand::Frames(frames)) => frames.pages.into_iter().collect(),
         other => panic!("{other:?} is no transaction"),
     }
 }
 
 /// Returns the command of such a transaction. Earlier databases of the VFS are removed.
-fn command_of(vfs: &Arc<Vfs>, name: &str, pages: &[(u32, Page)], sql: &str) -> Bytes {
+fn command_of(vfs: &Arc<Vfs>, name: &str, pages: &[(u32, PageImage)], sql: &str) -> Bytes {
     let (requests, mut proposed) = mpsc::unbounded_channel();
     let resources = Arc::new(Resources::new(vfs.clone(), Arc::default(), Arc::default(), requests));
     resources.leadership.begin();
@@ -262,7 +262,7 @@ fn command_of(vfs: &Arc<Vfs>, name: &str, pages: &[(u32, Page)], sql: &str) -> B
     }
     let watch = Arc::new(|| ClientState::Waiting);
     let mut connection = DatabaseConnection::open(&resources, &name, watch).expect("it opens");
-    let executed = pin!(connection.exec_sql(Bytes::copy_from_slice(sql.as_bytes()), Params::none()));
+    let executed = pin!(connection.exec_sql(Bytes::copy_from_slice(sql.as_bytes()), WireParams::none()));
     let polled = executed.poll(&mut Context::from_waker(Waker::noop()));
     assert!(polled.is_pending(), "nothing was committed: {polled:?}");
     match proposed.try_recv().expect("a transaction was closed") {

@@ -13,11 +13,11 @@ use dqlite::internals::config::APPLY_RETRY_MS;
 use dqlite::internals::db::{Resources, SessionRequest, Snapshot};
 use dqlite::internals::node::raft_thread::applier::{Applier, ReplyTo};
 use dqlite::internals::node::replica::{
-    self, Fault, HeldMessages, Ports, Replica, SnapshotOpened, SnapshotRead,
+    self, HeldMessages, Ports, Replica, ReplicaFault, SnapshotOpened, SnapshotRead,
 };
 use dqlite::internals::raft::message::InstallSnapshot;
 use dqlite::internals::raft::{
-    Configuration, Entry, EntryKind, Index, Message, Output, Peer, Raft, Seq, ServerId, ServerState,
+    Configuration, Entry, EntryKind, Index, Message, Output, PeerIdentity, Raft, Seq, ServerId, ServerState,
     SnapshotData, SnapshotPoint, Term, Time,
 };
 use dqlite::internals::store;
@@ -62,7 +62,7 @@ pub struct Running {
     configuration: Configuration,
     held: HeldMessages<Letter>,
     /// Reports of the store that the Raft thread has not handled.
-    reports: VecDeque<store::Event>,
+    reports: VecDeque<store::StoreEvent>,
     /// Messages that wait until the disk has room, with their senders.
     inbox: VecDeque<(usize, Message)>,
     compared: Index,
@@ -221,7 +221,7 @@ impl World {
     }
 
     /// Passes one event to a server, which carries out everything that follows from it.
-    pub(super) fn handle(&mut self, node: usize, event: replica::Event<Applier, Bytes>) {
+    pub(super) fn handle(&mut self, node: usize, event: replica::ReplicaEvent<Applier, Bytes>) {
         let Some(running) = &mut self.servers[node].running else { return };
         if self.failure.is_some() {
             return;
@@ -233,7 +233,7 @@ impl World {
     }
 
     /// Takes over the results of an event, and checks the databases.
-    fn after(&mut self, node: usize, replica: Box<Replica<Applier>>, result: Result<(), Fault>) {
+    fn after(&mut self, node: usize, replica: Box<Replica<Applier>>, result: Result<(), ReplicaFault>) {
         self.publish_applied(node, &replica);
         let status = replica.core().status();
         let state = [status.term.0, status.last_index.0, status.commit_index.0, node as u64, self.now];
@@ -243,7 +243,7 @@ impl World {
         let running = self.running(node);
         running.proposing.clear();
         running.replica = Some(replica);
-        self.judge(result.map_err(|Fault(fault)| format!("server {}: {fault}", node + 1)));
+        self.judge(result.map_err(|ReplicaFault(fault)| format!("server {}: {fault}", node + 1)));
         self.compare(node);
         self.publish_status(node);
         if is_blocked && !std::mem::replace(&mut self.running(node).retrying, true) {
@@ -262,7 +262,7 @@ impl World {
     /// of an earlier leadership, which end soon.
     pub(super) fn retry(&mut self, node: usize) {
         self.running(node).retrying = false;
-        self.handle(node, replica::Event::Retry);
+        self.handle(node, replica::ReplicaEvent::Retry);
         let running = self.running(node);
         let replica = running.replica();
         let is_delayed = replica.core().delayed_commit().is_some();
@@ -393,7 +393,7 @@ impl World {
             return self.fail(format!("server {} does not let requests wait", node + 1));
         }
         if let Some(request) = self.running(node).take() {
-            self.handle(node, replica::Event::Request(request));
+            self.handle(node, replica::ReplicaEvent::Request(request));
         }
         self.take_later(node);
     }
@@ -435,11 +435,11 @@ impl World {
         let full = self.servers[node].full_until > self.now;
         for event in self.servers[node].disk.finish_sync(full, false, &mut self.random) {
             match &event {
-                store::Event::Full { .. } => {
+                store::StoreEvent::Full { .. } => {
                     self.count("disk full");
                     self.note_abort(node);
                 }
-                store::Event::SnapshotInstalled { .. } => self.count("snapshot stored"),
+                store::StoreEvent::SnapshotInstalled { .. } => self.count("snapshot stored"),
                 _ => {}
             }
             self.report(node, event);
@@ -450,7 +450,7 @@ impl World {
 
     /// Reports an event like a thread of the store. Sends the messages that have waited for it. The Raft
     /// thread is woken only if necessary, after some time.
-    pub(super) fn report(&mut self, node: usize, event: store::Event) {
+    pub(super) fn report(&mut self, node: usize, event: store::StoreEvent) {
         let left = RefCell::default();
         let server = &self.servers[node];
         let Some(running) = &server.running else { return };
@@ -470,7 +470,7 @@ impl World {
 
     pub(super) fn reported(&mut self, node: usize) {
         if let Some(event) = self.running(node).reports.pop_front() {
-            self.handle(node, replica::Event::Disk(event));
+            self.handle(node, replica::ReplicaEvent::Disk(event));
         }
     }
 
@@ -480,7 +480,7 @@ impl World {
         let disk = &self.servers[node].disk;
         let stored = (first.0..=last.0).map_while(|index| disk.entry(index).cloned());
         let entries = if has_failed { Vec::new() } else { stored.collect() };
-        self.handle(node, replica::Event::EntriesRead { to, entries });
+        self.handle(node, replica::ReplicaEvent::EntriesRead { to, entries });
     }
 
     // ---- snapshots ----
@@ -488,7 +488,7 @@ impl World {
     pub(super) fn snapshot_written(&mut self, node: usize, point: SnapshotPoint, content: Bytes) {
         let index = point.index;
         if self.servers[node].full_until > self.now || self.random.permille(20) {
-            return self.report(node, store::Event::SnapshotFailed { index, error: no_space() });
+            return self.report(node, store::StoreEvent::SnapshotFailed { index, error: no_space() });
         }
         self.count("snapshot taken");
         let size_bytes = content.len() as u64;
@@ -496,7 +496,7 @@ impl World {
         let disk = &mut self.servers[node].disk;
         disk.store_snapshot(point, content, self.settings.trailing, needed_behind);
         disk.snapshot_bytes = size_bytes;
-        let event = store::Event::SnapshotStored { index, size_bytes, log_bytes_due: size_bytes };
+        let event = store::StoreEvent::SnapshotStored { index, size_bytes, log_bytes_due: size_bytes };
         self.report(node, event);
     }
 
@@ -506,7 +506,7 @@ impl World {
             true => Err("a bad sector".into()),
             false => Ok(Snapshot::read_from(&mut &content[..]).expect("the network alters nothing")),
         };
-        self.handle(node, replica::Event::SnapshotRead(SnapshotRead { point, content, snapshot }));
+        self.handle(node, replica::ReplicaEvent::SnapshotRead(SnapshotRead { point, content, snapshot }));
     }
 
     pub(super) fn snapshot_opened(&mut self, node: usize, to: ServerId, term: Term, index: Index) {
@@ -514,7 +514,10 @@ impl World {
         let found = stored.map(|(point, content)| (point, SnapshotData::new(content)));
         let found = found.ok_or_else(|| "there is a newer one".to_owned());
         let address = address_of(node_of(to));
-        self.handle(node, replica::Event::SnapshotOpened(SnapshotOpened { to, address, term, index, found }));
+        self.handle(
+            node,
+            replica::ReplicaEvent::SnapshotOpened(SnapshotOpened { to, address, term, index, found }),
+        );
     }
 
     // ---- network and time ----
@@ -574,8 +577,8 @@ impl World {
             trace!(self, "server {} receives from {}: {}", to + 1, from + 1, describe_message(&message));
         }
         let result = matches!(message, Message::AppendEntriesResult(_));
-        let peer = Peer { id: id_of(from), address: address_of(from) };
-        self.handle(to, replica::Event::Received { from: peer, message });
+        let peer = PeerIdentity { id: id_of(from), address: address_of(from) };
+        self.handle(to, replica::ReplicaEvent::Received { from: peer, message });
         if let (true, Some(running)) = (result, &self.servers[to].running) {
             let verdict = self.checker.matched(running.replica().core(), id_of(from), |index, term| {
                 self.servers[from].disk.holds(index, term)
@@ -585,11 +588,11 @@ impl World {
     }
 
     pub(super) fn connection_lost(&mut self, node: usize, leader: usize) {
-        self.handle(node, replica::Event::ConnectionLost { leader: id_of(leader) });
+        self.handle(node, replica::ReplicaEvent::ConnectionLost { leader: id_of(leader) });
     }
 
     pub(super) fn unreachable(&mut self, node: usize, peer: usize) {
-        self.handle(node, replica::Event::Unreachable { id: id_of(peer) });
+        self.handle(node, replica::ReplicaEvent::Unreachable { id: id_of(peer) });
     }
 
     /// Ensures that the server gets a tick at its deadline. A tick that comes too early schedules the next
@@ -614,7 +617,9 @@ impl World {
         }
         running.tick = None;
         match running.replica().core().deadline() {
-            Some(Time(deadline)) if deadline * 1000 <= now => self.handle(node, replica::Event::Deadline),
+            Some(Time(deadline)) if deadline * 1000 <= now => {
+                self.handle(node, replica::ReplicaEvent::Deadline)
+            }
             _ => self.schedule_tick(node),
         }
     }
@@ -752,7 +757,7 @@ impl Ports<Applier> for Hands<'_> {
         self.send_snapshot(to, address, InstallSnapshot { data: SnapshotData::new(Offered(state)), ..offer });
     }
 
-    fn read_snapshot(&mut self, point: SnapshotPoint, data: SnapshotData) -> Result<(), Fault> {
+    fn read_snapshot(&mut self, point: SnapshotPoint, data: SnapshotData) -> Result<(), ReplicaFault> {
         let mut content = Vec::new();
         data.open().and_then(|mut data| data.read_to_end(&mut content)).expect("it is in memory");
         let node = self.node;

@@ -2,7 +2,7 @@
 
 use crate::random::Random;
 use crate::settings::{address_of, id_of, log_bytes};
-use dqlite::internals::raft::{Options, TrailingStrategy};
+use dqlite::internals::raft::{RaftOptions, TrailingStrategy};
 
 /// One of this many seeds has page clients.
 pub const PAGE_CLIENTS_EVERY: u64 = 3;
@@ -125,8 +125,8 @@ impl Settings {
         }
     }
 
-    pub fn options(&self, node: usize) -> Options {
-        Options {
+    pub fn options(&self, node: usize) -> RaftOptions {
+        RaftOptions {
             id: id_of(node),
             address: address_of(node),
             election_timeout_ms: self.election_ms,

@@ -5,8 +5,8 @@ use super::{Event, World, trace};
 use crate::history::{Operation, Outcome};
 use crate::settings::{address_of, id_of};
 use bytes::Bytes;
-use dqlite::internals::node::replica::{self, OrderKind};
-use dqlite::internals::raft::{MembershipChange, Peer, Role};
+use dqlite::internals::node::replica::{self, AdminAction};
+use dqlite::internals::raft::{MembershipChange, PeerIdentity, RaftRole};
 
 impl World {
     pub(super) fn client(&mut self, client: usize) {
@@ -101,20 +101,24 @@ impl World {
             Some(_) if self.random.permille(150) => {
                 // Messages reach a server whatever its address, as after it was admitted there.
                 let address = format!("{}-{}", address_of(any), self.random.between(0, 2));
-                Some(MembershipChange::Move { servers: vec![Peer { id, address }] })
+                Some(MembershipChange::ChangeAddresses { servers: vec![PeerIdentity { id, address }] })
             }
             Some(server) => {
                 let role = match server.role {
-                    Role::Spare => self.random.one_of(&[Role::Voter, Role::Voter, Role::Standby]),
-                    Role::Standby => self.random.one_of(&[Role::Voter, Role::Voter, Role::Spare]),
-                    Role::Voter => self.random.one_of(&[Role::Standby, Role::Spare]),
+                    RaftRole::Spare => {
+                        self.random.one_of(&[RaftRole::Voter, RaftRole::Voter, RaftRole::Standby])
+                    }
+                    RaftRole::Standby => {
+                        self.random.one_of(&[RaftRole::Voter, RaftRole::Voter, RaftRole::Spare])
+                    }
+                    RaftRole::Voter => self.random.one_of(&[RaftRole::Standby, RaftRole::Spare]),
                 };
                 Some(MembershipChange::Assign { id, role })
             }
         };
         let shrinks = match &change {
             Some(MembershipChange::Remove { .. }) => true,
-            Some(MembershipChange::Assign { role, .. }) => *role != Role::Voter,
+            Some(MembershipChange::Assign { role, .. }) => *role != RaftRole::Voter,
             _ => false,
         };
         if shrinks && self.is_short_of_disks() {
@@ -128,13 +132,13 @@ impl World {
         let order = match change {
             Some(change) => {
                 self.summary.changes += 1;
-                OrderKind::Change(change)
+                AdminAction::Change(change)
             }
             None => {
                 self.summary.transfers += 1;
-                OrderKind::Transfer(self.random.permille(700).then_some(id))
+                AdminAction::Transfer(self.random.permille(700).then_some(id))
             }
         };
-        self.handle(node, replica::Event::Order(order, None));
+        self.handle(node, replica::ReplicaEvent::Admin(order, None));
     }
 }

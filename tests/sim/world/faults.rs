@@ -4,7 +4,7 @@ use super::{Event, World, trace};
 use crate::disk::{DiskRequest, no_space};
 use crate::history::Operation;
 use crate::settings::id_of;
-use dqlite::internals::node::replica::{self, OrderKind};
+use dqlite::internals::node::replica::{self, AdminAction};
 use dqlite::internals::raft::{Index, ServerState};
 use dqlite::internals::store;
 
@@ -78,7 +78,7 @@ impl World {
                 trace!(self, "server {} is asked for a snapshot", node + 1);
                 // Such a snapshot need not be paid for by the log.
                 self.nodes[node].captured = Index(0);
-                self.handle(node, replica::Event::SnapshotDamaged);
+                self.handle(node, replica::ReplicaEvent::SnapshotDamaged);
             }
             _ => {
                 if self.is_running(node) && self.nodes[node].disk.queue.iter().all(|r| r.seq().is_some()) {
@@ -196,8 +196,8 @@ impl World {
         let other = (leader + self.random.between(1, 2) as usize) % self.nodes.len();
         if self.random.permille(self.settings.transfers) && self.is_running(leader) {
             self.summary.transfers += 1;
-            let order = OrderKind::Transfer(Some(id_of(other)));
-            return self.handle(leader, replica::Event::Order(order, None));
+            let order = AdminAction::Transfer(Some(id_of(other)));
+            return self.handle(leader, replica::ReplicaEvent::Admin(order, None));
         }
         let all = self.random.permille(if self.settings.unequal_latencies { 800 } else { 500 });
         trace!(self, "server {} loses {} (all: {all}) for {length} us", leader + 1, other + 1);
@@ -264,7 +264,7 @@ impl World {
         server.disk.syncing = 0;
         server.is_failing = true;
         let error = no_space();
-        self.handle(node, replica::Event::Disk(store::Event::Failed { seq, error }));
+        self.handle(node, replica::ReplicaEvent::Disk(store::StoreEvent::Failed { seq, error }));
         // The disk refuses what the server has requested before it knew.
         self.nodes[node].disk.queue.clear();
         self.crash(node);

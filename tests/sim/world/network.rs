@@ -4,7 +4,7 @@ use super::{Event, World, trace};
 use crate::describe::{as_earlier_release, as_plain, describe_message};
 use crate::settings::{address_of, id_of};
 use dqlite::internals::node::replica;
-use dqlite::internals::raft::{Message, Peer, ServerState};
+use dqlite::internals::raft::{Message, PeerIdentity, ServerState};
 
 impl World {
     /// Sends a message, unless the network loses it.
@@ -85,8 +85,8 @@ impl World {
         }
         let result = matches!(message, Message::AppendEntriesResult(_));
         let campaigns = matches!(message, Message::TimeoutNow(_));
-        let peer = Peer { id: id_of(from), address: address_of(from) };
-        self.handle(to, replica::Event::Received { from: peer, message });
+        let peer = PeerIdentity { id: id_of(from), address: address_of(from) };
+        self.handle(to, replica::ReplicaEvent::Received { from: peer, message });
         if campaigns && !self.recovering && self.random.permille(300) {
             self.obstruct(to);
         }

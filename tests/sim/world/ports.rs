@@ -7,11 +7,13 @@ use crate::disk::{Disk, DiskRequest};
 use crate::history::Outcome;
 use crate::settings::node_of;
 use bytes::Bytes;
-use dqlite::internals::db::Refused;
-use dqlite::internals::node::replica::{self, Fault, HeldMessages, Ports, Replica, StateMachine, refused};
+use dqlite::internals::db::RequestRefusal;
+use dqlite::internals::node::replica::{
+    self, HeldMessages, Ports, Replica, ReplicaFault, StateMachine, refused,
+};
 use dqlite::internals::raft::message::InstallSnapshot;
 use dqlite::internals::raft::{
-    Entry, Index, Message, Output, Refusal, Seq, ServerId, SnapshotData, SnapshotPoint, Term, Time,
+    Entry, Index, Message, Output, RaftRefusal, Seq, ServerId, SnapshotData, SnapshotPoint, Term, Time,
 };
 use std::cell::RefCell;
 use std::io::Read;
@@ -49,10 +51,12 @@ pub struct List {
 }
 
 impl List {
-    fn refuse_operation(&mut self, number: Option<usize>, why: Refused) {
+    fn refuse_operation(&mut self, number: Option<usize>, why: RequestRefusal) {
         let outcome = match why {
-            Refused::NotLeader | Refused::DiskFull | Refused::GivenUp(_) => Outcome::Refused,
-            Refused::LeadershipLost => Outcome::Unknown,
+            RequestRefusal::NotLeader | RequestRefusal::DiskFull | RequestRefusal::GivenUp(_) => {
+                Outcome::Refused
+            }
+            RequestRefusal::LeadershipLost => Outcome::Unknown,
         };
         self.answers.extend(number.map(|number| (number, outcome)));
     }
@@ -71,7 +75,7 @@ impl StateMachine for List {
         proposal.void_count != self.void_count
     }
 
-    fn publish(&mut self, proposal: Proposal) -> Result<(), Fault> {
+    fn publish(&mut self, proposal: Proposal) -> Result<(), ReplicaFault> {
         self.values.extend(value_of_command(&proposal.command));
         self.answers.extend(proposal.number.map(|number| (number, Outcome::Appended)));
         Ok(())
@@ -81,18 +85,18 @@ impl StateMachine for List {
         self.void_count += 1;
     }
 
-    fn refuse(&mut self, proposal: Proposal, why: Refused) {
+    fn refuse(&mut self, proposal: Proposal, why: RequestRefusal) {
         self.refuse_operation(proposal.number, why);
     }
 
-    fn apply(&mut self, command: &Bytes) -> Result<bool, Fault> {
+    fn apply(&mut self, command: &Bytes) -> Result<bool, ReplicaFault> {
         if !self.is_busy {
             self.values.extend(value_of_command(command));
         }
         Ok(!self.is_busy)
     }
 
-    fn answer(&mut self, reply_to: Option<usize>, result: Result<(), Refusal>) {
+    fn answer(&mut self, reply_to: Option<usize>, result: Result<(), RaftRefusal>) {
         match (result, reply_to) {
             (Ok(()), Some(number)) => self.answers.push((number, Outcome::Saw(self.values.len() as u64))),
             (Err(refusal), _) => self.refuse_operation(reply_to, refused(refusal)),
@@ -108,7 +112,7 @@ impl StateMachine for List {
         self.values.clone()
     }
 
-    fn restore(&mut self, snapshot: &Vec<u64>) -> Result<bool, Fault> {
+    fn restore(&mut self, snapshot: &Vec<u64>) -> Result<bool, ReplicaFault> {
         if !self.is_busy {
             self.values.clone_from(snapshot);
         }
@@ -119,7 +123,7 @@ impl StateMachine for List {
 
     fn end_leading(&mut self, unfinished: impl Iterator<Item = Proposal>) {
         self.void_count += 1;
-        unfinished.for_each(|own| self.refuse_operation(own.number, Refused::LeadershipLost));
+        unfinished.for_each(|own| self.refuse_operation(own.number, RequestRefusal::LeadershipLost));
     }
 
     fn set_ready(&mut self, _: bool, _: Option<Time>) {}
@@ -257,7 +261,7 @@ impl Ports<List> for Hands<'_> {
         self.send_snapshot(to, address, InstallSnapshot { data: SnapshotData::new(content), ..offer });
     }
 
-    fn read_snapshot(&mut self, point: SnapshotPoint, data: SnapshotData) -> Result<(), Fault> {
+    fn read_snapshot(&mut self, point: SnapshotPoint, data: SnapshotData) -> Result<(), ReplicaFault> {
         let mut bytes = Vec::new();
         data.open().and_then(|mut data| data.read_to_end(&mut bytes)).expect("it is in memory");
         let list = bytes.chunks(8).filter_map(value_of_command).collect();

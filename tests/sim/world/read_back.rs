@@ -30,6 +30,6 @@ impl World {
         } else {
             self.count(if leads { "read back" } else { "read back for nobody" });
         }
-        self.handle(node, replica::Event::EntriesRead { to, entries });
+        self.handle(node, replica::ReplicaEvent::EntriesRead { to, entries });
     }
 }

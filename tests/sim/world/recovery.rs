@@ -5,7 +5,7 @@ use super::{Event, Node, RECOVERY_US, World, trace};
 use crate::history::{Operation, Outcome};
 use crate::random::Random;
 use crate::settings::{id_of, node_of};
-use dqlite::internals::raft::{Configuration, EntryKind, Raft, RaftStatus, Role, ServerState, Term};
+use dqlite::internals::raft::{Configuration, EntryKind, Raft, RaftRole, RaftStatus, ServerState, Term};
 use std::fmt::Write;
 
 /// Number of election timeouts for which a leadership must last.
@@ -203,7 +203,7 @@ impl World {
 
     fn has_converged(&self) -> bool {
         let Some((node, leader)) = self.leader() else { return false };
-        let members = leader.configuration.servers.iter().filter(|server| server.role != Role::Spare);
+        let members = leader.configuration.servers.iter().filter(|server| server.role != RaftRole::Spare);
         let mut members =
             members.map(|server| &self.nodes[node_of(server.id)]).filter(|node| !node.is_lost());
         leader.configuration.is_voter(id_of(node))

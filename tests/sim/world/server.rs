@@ -8,7 +8,7 @@ use crate::disk::Disk;
 use crate::random::Random;
 use crate::settings::Settings;
 use dqlite::internals::config::APPLY_RETRY_MS;
-use dqlite::internals::node::replica::{self, Fault, HeldMessages, Replica};
+use dqlite::internals::node::replica::{self, HeldMessages, Replica, ReplicaFault};
 use dqlite::internals::raft::{Configuration, Entry, Index, Message, Raft, ServerState, Time};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -66,7 +66,7 @@ impl World {
     }
 
     /// Passes one event to a server, which carries out everything that follows from it.
-    pub(super) fn handle(&mut self, node: usize, event: replica::Event<List, Vec<u64>>) {
+    pub(super) fn handle(&mut self, node: usize, event: replica::ReplicaEvent<List, Vec<u64>>) {
         if self.failure.is_some() {
             return;
         }
@@ -91,7 +91,7 @@ impl World {
         &mut self,
         node: usize,
         mut replica: Box<Replica<List>>,
-        result: Result<(), Fault>,
+        result: Result<(), ReplicaFault>,
         sent: Vec<(usize, Message)>,
     ) {
         let status = replica.core().status();
@@ -101,7 +101,7 @@ impl World {
         let grants = std::mem::take(&mut replica.machine_mut().grants);
         let is_blocked = replica.awaits(true).retry;
         self.nodes[node].replica = Some(replica);
-        if let Err(Fault(fault)) = result
+        if let Err(ReplicaFault(fault)) = result
             && !self.nodes[node].is_failing
         {
             self.fail(format!("server {}: {fault}", node + 1));
@@ -143,7 +143,7 @@ impl World {
                 if !room || transferring {
                     return self.fail(format!("server {} does not let requests wait", node + 1));
                 }
-                self.handle(node, replica::Event::Request(request));
+                self.handle(node, replica::ReplicaEvent::Request(request));
             } else {
                 match waits {
                     (true, _) => self.count("messages waited for the disk"),
@@ -174,7 +174,7 @@ impl World {
     pub(super) fn tick(&mut self, node: usize) {
         self.nodes[node].tick = None;
         if self.nodes[node].due <= self.now {
-            self.handle(node, replica::Event::Deadline);
+            self.handle(node, replica::ReplicaEvent::Deadline);
         } else {
             self.schedule_tick(node);
         }

@@ -43,14 +43,14 @@ impl World {
         let full_of_log = self.nodes[node].disk.entries.len() >= capacity;
         for event in self.nodes[node].disk.finish_sync(full, full_of_log, &mut self.random) {
             match &event {
-                store::Event::Full { seq, stored, .. } => {
+                store::StoreEvent::Full { seq, stored, .. } => {
                     let leads = self.nodes[node].state == ServerState::Leader;
                     self.count(if leads { "full disk of a leader" } else { "full disk of a follower" });
                     trace!(self, "no space for request {seq} of server {}, stored {stored}", node + 1);
                 }
-                store::Event::Persisted { .. } => self.may_have_caught_up(node),
-                store::Event::SnapshotInstallFailed { .. } => self.count("snapshot not installed"),
-                store::Event::SnapshotInstalled { .. } => self.summary.installations += 1,
+                store::StoreEvent::Persisted { .. } => self.may_have_caught_up(node),
+                store::StoreEvent::SnapshotInstallFailed { .. } => self.count("snapshot not installed"),
+                store::StoreEvent::SnapshotInstalled { .. } => self.summary.installations += 1,
                 _ => {}
             }
             self.report(node, event);
@@ -58,7 +58,7 @@ impl World {
         self.check_space(node);
         if full_of_log {
             // The store retries this while there is no space.
-            self.report(node, store::Event::SnapshotUrgent);
+            self.report(node, store::StoreEvent::SnapshotUrgent);
         }
         self.start_sync(node);
     }
@@ -92,25 +92,25 @@ impl World {
         match (std::mem::replace(&mut disk.space_is_low, is_low), is_low) {
             (false, true) => {
                 self.count("disk filled by the log");
-                self.report(node, store::Event::SpaceLow { error: no_space() });
+                self.report(node, store::StoreEvent::SpaceLow { error: no_space() });
             }
-            (true, false) => self.report(node, store::Event::SpaceBack),
+            (true, false) => self.report(node, store::StoreEvent::SpaceBack),
             _ => {}
         }
     }
 
     /// Ends the writing of a snapshot. While space is low, the store asks for the next one.
-    fn snapshot_ended(&mut self, node: usize, event: store::Event) {
+    fn snapshot_ended(&mut self, node: usize, event: store::StoreEvent) {
         self.report(node, event);
         self.check_space(node);
         if self.nodes[node].disk.space_is_low {
-            self.report(node, store::Event::SnapshotUrgent);
+            self.report(node, store::StoreEvent::SnapshotUrgent);
         }
     }
 
     /// Reports an event like a thread of the store. Sends the messages that have waited for it. The Raft
     /// thread is woken only if necessary, and sometimes late.
-    fn report(&mut self, node: usize, event: store::Event) {
+    fn report(&mut self, node: usize, event: store::StoreEvent) {
         let left = RefCell::default();
         let server = &self.nodes[node];
         let is_new = server.held.report(&event, |letter| server.send_held(&left, letter));
@@ -132,19 +132,19 @@ impl World {
     /// Passes the next report of the store to the Raft thread.
     pub(super) fn reported(&mut self, node: usize) {
         if let Some(event) = self.nodes[node].reports.pop_front() {
-            if matches!(event, store::Event::SpaceLow { .. } | store::Event::SnapshotUrgent) {
+            if matches!(event, store::StoreEvent::SpaceLow { .. } | store::StoreEvent::SnapshotUrgent) {
                 // The next snapshot is taken whatever it costs.
                 self.nodes[node].captured = Index(0);
             }
             let disk = &mut self.nodes[node].disk;
             match event {
-                store::Event::SpaceLow { .. } => {
+                store::StoreEvent::SpaceLow { .. } => {
                     disk.fits_through = disk.queue.iter().rev().find_map(DiskRequest::seq).or(Some(Seq(0)));
                 }
-                store::Event::SpaceBack => disk.fits_through = None,
+                store::StoreEvent::SpaceBack => disk.fits_through = None,
                 _ => {}
             }
-            self.handle(node, replica::Event::Disk(event));
+            self.handle(node, replica::ReplicaEvent::Disk(event));
         }
     }
 
@@ -153,14 +153,14 @@ impl World {
         let index = point.index;
         if self.is_full(node) || self.random.permille(20) {
             self.count("snapshot not written");
-            return self.snapshot_ended(node, store::Event::SnapshotFailed { index, error: no_space() });
+            return self.snapshot_ended(node, store::StoreEvent::SnapshotFailed { index, error: no_space() });
         }
         let size_bytes = 8 * list.len() as u64;
         let needed_behind = self.nodes[node].raft().and_then(Raft::log_needed_after);
         let trailing = self.settings.trailing;
         self.nodes[node].disk.store_snapshot(point, list, trailing, needed_behind);
         self.nodes[node].disk.snapshot_bytes = size_bytes;
-        let event = store::Event::SnapshotStored { index, size_bytes, log_bytes_due: size_bytes };
+        let event = store::StoreEvent::SnapshotStored { index, size_bytes, log_bytes_due: size_bytes };
         self.snapshot_ended(node, event);
     }
 
@@ -170,7 +170,7 @@ impl World {
         self.judge(verdict);
         let is_bad = !self.recovering && self.random.permille(50);
         let snapshot = if is_bad { Err("a bad sector".into()) } else { Ok(content.clone()) };
-        self.handle(node, replica::Event::SnapshotRead(SnapshotRead { point, content, snapshot }));
+        self.handle(node, replica::ReplicaEvent::SnapshotRead(SnapshotRead { point, content, snapshot }));
     }
 
     /// Opens a snapshot that is to be sent to another server. Newer ones may have replaced it.
@@ -187,6 +187,9 @@ impl World {
         }
         let found = found.ok_or_else(|| "there is none, or a newer one".to_owned());
         let address = address_of(node_of(to));
-        self.handle(node, replica::Event::SnapshotOpened(SnapshotOpened { to, address, term, index, found }));
+        self.handle(
+            node,
+            replica::ReplicaEvent::SnapshotOpened(SnapshotOpened { to, address, term, index, found }),
+        );
     }
 }

@@ -13,8 +13,8 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use dqlite::internals::sqlite::{Error, Step, Value};
-use dqlite::internals::vfs::{Transaction, Vfs, VfsConnection, VfsDatabase, View};
+use dqlite::internals::sqlite::{Error, SqliteStep, SqliteValue};
+use dqlite::internals::vfs::{ExecutedTransaction, Vfs, VfsConnection, VfsDatabase, View};
 
 /// Transaction that deletes the database.
 pub const DELETE: &str = "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT";
@@ -26,7 +26,7 @@ pub const NEVER: u32 = u32::MAX;
 pub struct Bench {
     pub vfs: Vfs,
     pub database: Arc<VfsDatabase>,
-    pub taken: RefCell<VecDeque<Transaction>>,
+    pub taken: RefCell<VecDeque<ExecutedTransaction>>,
 }
 
 impl Bench {
@@ -100,7 +100,7 @@ impl Bench {
         self.taken.borrow().len()
     }
 
-    pub fn last_taken(&self) -> Transaction {
+    pub fn last_taken(&self) -> ExecutedTransaction {
         self.taken.borrow().back().unwrap().clone()
     }
 }
@@ -134,9 +134,9 @@ pub fn int(connection: &VfsConnection, sql: &str) -> i64 {
 
 pub fn try_int(connection: &VfsConnection, sql: &str) -> Result<i64, Error> {
     let mut statement = connection.prepare(sql.as_bytes())?.statement.unwrap();
-    assert_eq!(statement.step()?, Step::Row);
+    assert_eq!(statement.step()?, SqliteStep::Row);
     match statement.value(0)? {
-        Value::Integer(value) => Ok(value),
+        SqliteValue::Integer(value) => Ok(value),
         other => panic!("{sql} gave {other:?}"),
     }
 }
@@ -144,9 +144,9 @@ pub fn try_int(connection: &VfsConnection, sql: &str) -> Result<i64, Error> {
 /// The single text that a query gives.
 pub fn text(connection: &VfsConnection, sql: &str) -> String {
     let mut statement = connection.prepare(sql.as_bytes()).unwrap().statement.unwrap();
-    assert_eq!(statement.step().unwrap(), Step::Row);
+    assert_eq!(statement.step().unwrap(), SqliteStep::Row);
     match statement.value(0).unwrap() {
-        Value::Text(bytes) => String::from_utf8(bytes.to_vec()).unwrap(),
+        SqliteValue::Text(bytes) => String::from_utf8(bytes.to_vec()).unwrap(),
         other => panic!("{sql} gave {other:?}"),
     }
 }

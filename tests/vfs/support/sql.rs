@@ -1,6 +1,6 @@
 //! Random SQL for a database of the VFS and for one of plain SQLite.
 
-use dqlite::internals::sqlite::{Error, Step, Value};
+use dqlite::internals::sqlite::{Error, SqliteStep, SqliteValue};
 use dqlite::internals::vfs::VfsConnection;
 
 use super::Random;
@@ -94,13 +94,13 @@ pub fn run_on_vfs(connection: &VfsConnection, sql: &str) -> Result<Vec<String>, 
     let code = |error: Error| error.code;
     let mut statement = connection.prepare(sql.as_bytes()).map_err(code)?.statement.unwrap();
     let mut rows = Vec::new();
-    while statement.step().map_err(code)? == Step::Row {
+    while statement.step().map_err(code)? == SqliteStep::Row {
         let values = (0..statement.column_count()).map(|i| match statement.value(i).unwrap() {
-            Value::Null => "NULL".into(),
-            Value::Integer(value) => value.to_string(),
-            Value::Real(value) => value.to_string(),
-            Value::Text(text) => format!("'{}'", String::from_utf8_lossy(text)),
-            Value::Blob(blob) => format!("blob of {}", blob.len()),
+            SqliteValue::Null => "NULL".into(),
+            SqliteValue::Integer(value) => value.to_string(),
+            SqliteValue::Real(value) => value.to_string(),
+            SqliteValue::Text(text) => format!("'{}'", String::from_utf8_lossy(text)),
+            SqliteValue::Blob(blob) => format!("blob of {}", blob.len()),
         });
         rows.push(values.collect::<Vec<String>>().join(" "));
     }

@@ -16,11 +16,11 @@
 //! base backup at 300    changes 300 to 320
 //! ```
 //!
-//! The states from index 100 to 190 and from 300 to 320 can be restored. For index 160, [`Contents::plan`]
-//! selects the first base backup and both change files after it. Between 190 and 300 there is a *gap*,
-//! perhaps because the backup was stopped for so long that the cluster discarded those log entries. A request
-//! for index 250 fails. We do not return the state at 190 instead, because transactions may have been
-//! committed between 190 and 250, and the user would silently lose them.
+//! The states from index 100 to 190 and from 300 to 320 can be restored. For index 160,
+//! [`BackupContents::plan`] selects the first base backup and both change files after it. Between 190 and 300
+//! there is a *gap*, perhaps because the backup was stopped for so long that the cluster discarded those log
+//! entries. A request for index 250 fails. We do not return the state at 190 instead, because transactions
+//! may have been committed between 190 and 250, and the user would silently lose them.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -28,7 +28,7 @@ use std::fmt;
 use anyhow::{Result, anyhow, bail};
 use dqlite::Position;
 
-use crate::backup::storage::Entry;
+use crate::backup::storage::StorageEntry;
 use crate::backup::time::utc;
 
 /// A position in the cluster's Raft log, together with a time at which that position was the newest. Points
@@ -42,7 +42,7 @@ pub struct Point {
 
 /// The range of the log that a change file covers. The range also determines the name of the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Piece {
+pub struct ChangeFileRange {
     /// The file has the database's transactions after this index, up to and including `end`.
     pub after: u64,
     pub end: Point,
@@ -50,7 +50,7 @@ pub struct Piece {
 
 /// The state of a database that a restore asks for.
 #[derive(Debug, Clone, Copy)]
-pub enum Target {
+pub enum RestoreTarget {
     /// The state that includes all transactions up to and including this log index.
     Index(u64),
     /// The state at this time, in milliseconds since 1970.
@@ -59,7 +59,7 @@ pub enum Target {
 
 /// An unbroken range of the history in which every state can be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stretch {
+pub struct RestorableRange {
     pub first: Point,
     pub last: Point,
 }
@@ -67,7 +67,7 @@ pub struct Stretch {
 /// A range of the history in which no state can be restored, although the backup has files before and after
 /// the range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Gap {
+pub struct BackupGap {
     /// The last state before the gap that can be restored.
     pub after: Point,
     /// The first state after the gap that can be restored. If `is_open` is set, there is no such state, and
@@ -96,8 +96,8 @@ pub struct Untimed {
 /// This says the same as an empty change file, but needs no file for each database. A writer stores it as a
 /// short text (a *note*) in its S3 lease, or in the progress record of a backup of all databases.
 #[derive(Debug, Clone, Copy)]
-pub struct Progress {
-    pub piece: Piece,
+pub struct IdleProgress {
+    pub piece: ChangeFileRange,
     /// The digest of the unchanged database.
     pub digest: u64,
 }
@@ -105,25 +105,25 @@ pub struct Progress {
 /// The files of the backup of one database, as parsed from a directory listing. The lists of points and
 /// ranges are sorted from oldest to newest.
 #[derive(Debug, Default)]
-pub struct Contents {
+pub struct BackupContents {
     /// The points of the base backups.
-    pub copies: Vec<Point>,
-    pub pieces: Vec<Piece>,
+    pub base_backups: Vec<Point>,
+    pub change_files: Vec<ChangeFileRange>,
     /// The spans without known commit times, as they were recorded. They may overlap.
     untimed: Vec<Untimed>,
     /// The points by which the database had been deleted. There can be several, because a database can be
     /// created again.
     deletions: Vec<Point>,
     /// Idle time after the newest file, if the writer has recorded any without a file.
-    pub progress: Option<Progress>,
+    pub progress: Option<IdleProgress>,
     /// The names and sizes of all base backups and change files.
-    pub files: Vec<Entry>,
+    pub files: Vec<StorageEntry>,
 }
 
 /// The files from which a state is restored: a base backup, and the change files to apply to it, in order.
-pub struct Plan {
-    pub copy: Point,
-    pub pieces: Vec<Piece>,
+pub struct RestorePlan {
+    pub base_backup: Point,
+    pub change_files: Vec<ChangeFileRange>,
     /// The point up to which the history is known from these files, including idle time after the last
     /// change.
     pub end: Point,
@@ -141,7 +141,7 @@ impl Point {
     }
 
     /// Returns the file name of a base backup at this point.
-    pub fn copy_name(self) -> String {
+    pub fn base_backup_name(self) -> String {
         format!("copy-{}.db.lz4", self.in_name())
     }
 
@@ -172,9 +172,9 @@ impl fmt::Display for Point {
     }
 }
 
-impl fmt::Display for Gap {
+impl fmt::Display for BackupGap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Gap { after, before, is_open } = self;
+        let BackupGap { after, before, is_open } = self;
         match is_open {
             true => write!(
                 f,
@@ -216,51 +216,51 @@ impl Untimed {
     }
 }
 
-impl Piece {
+impl ChangeFileRange {
     /// Returns the name of the change file that covers this range.
     pub fn name(self) -> String {
         format!("changes-{:012}-{}.lz4", self.after, self.end.in_name())
     }
 }
 
-impl Progress {
+impl IdleProgress {
     /// Formats the progress as a note for a lease: `AFTER-INDEX-TERM-TIME-DIGEST`, in decimal.
     pub fn note(self) -> String {
         format!("{}-{}-{}", self.piece.after, self.piece.end.in_name(), self.digest)
     }
 
-    /// Parses the format of [`Progress::note`].
-    pub fn parse(note: &str) -> Option<Progress> {
+    /// Parses the format of [`IdleProgress::note`].
+    pub fn parse(note: &str) -> Option<IdleProgress> {
         let [after, index, term, time_ms, digest] = numbers_of(note, "", "")?;
-        Some(Progress { piece: Piece { after, end: Point::new(index, term, time_ms) }, digest })
+        Some(IdleProgress { piece: ChangeFileRange { after, end: Point::new(index, term, time_ms) }, digest })
     }
 
     /// Returns whether the progress starts where a file of `contents` ends, and reaches beyond all files.
-    pub fn extends(self, contents: &Contents) -> bool {
+    pub fn extends(self, contents: &BackupContents) -> bool {
         self.continues(contents)
             && contents.newest().is_some_and(|newest| newest.order() < self.piece.end.order())
     }
 
     /// Returns whether the progress starts where a base backup or change file of `contents` ends.
-    pub fn continues(self, contents: &Contents) -> bool {
+    pub fn continues(self, contents: &BackupContents) -> bool {
         contents.points().any(|point| point.index() == self.piece.after)
     }
 }
 
-impl Target {
+impl RestoreTarget {
     /// Returns whether the target state includes a transaction with this index and commit time.
     pub fn includes(self, index: u64, time_ms: u64) -> bool {
         match self {
-            Target::Index(last) => index <= last,
-            Target::Time(last_ms) => time_ms <= last_ms,
+            RestoreTarget::Index(last) => index <= last,
+            RestoreTarget::Time(last_ms) => time_ms <= last_ms,
         }
     }
 
     /// Returns whether the target is at or before `point`.
-    pub(super) fn is_by(self, point: Point) -> bool {
+    pub(super) fn is_at_or_before(self, point: Point) -> bool {
         match self {
-            Target::Index(index) => index <= point.index(),
-            Target::Time(time_ms) => time_ms <= point.time_ms,
+            RestoreTarget::Index(index) => index <= point.index(),
+            RestoreTarget::Time(time_ms) => time_ms <= point.time_ms,
         }
     }
 
@@ -277,15 +277,15 @@ fn numbers_of<const N: usize>(name: &str, begin: &str, end: &str) -> Option<[u64
     numbers.try_into().ok()
 }
 
-impl Contents {
+impl BackupContents {
     /// Parses a directory listing. Ignores files whose names contain no point.
-    pub fn of(entries: Vec<Entry>) -> Contents {
-        let mut contents = Contents::default();
+    pub fn of(entries: Vec<StorageEntry>) -> BackupContents {
+        let mut contents = BackupContents::default();
         for entry in entries {
             if let Some([index, term, time_ms]) = numbers_of(&entry.name, "copy-", ".db.lz4") {
-                contents.copies.push(Point::new(index, term, time_ms));
+                contents.base_backups.push(Point::new(index, term, time_ms));
             } else if let Some([after, index, term, time_ms]) = numbers_of(&entry.name, "changes-", ".lz4") {
-                contents.pieces.push(Piece { after, end: Point::new(index, term, time_ms) });
+                contents.change_files.push(ChangeFileRange { after, end: Point::new(index, term, time_ms) });
             } else {
                 contents.deletions.extend(entry.name.strip_prefix("deleted-").and_then(Point::parse));
                 contents.untimed.extend(Untimed::of(&entry.name));
@@ -293,8 +293,8 @@ impl Contents {
             }
             contents.files.push(entry);
         }
-        contents.copies.sort_by_key(Point::order);
-        contents.pieces.sort_by_key(|piece| (piece.after, piece.end.order()));
+        contents.base_backups.sort_by_key(Point::order);
+        contents.change_files.sort_by_key(|piece| (piece.after, piece.end.order()));
         contents.deletions.sort_by_key(Point::order);
         contents.untimed.sort_by_key(|span| span.after.order());
         contents
@@ -315,7 +315,7 @@ impl Contents {
     }
 
     fn points(&self) -> impl Iterator<Item = Point> {
-        self.pieces.iter().map(|piece| piece.end).chain(self.copies.iter().copied())
+        self.change_files.iter().map(|piece| piece.end).chain(self.base_backups.iter().copied())
     }
 
     /// Returns the newest point that a base backup or change file reaches.
@@ -331,25 +331,25 @@ impl Contents {
 
     /// Returns the last deletion at or before `target`, unless the backup has resumed since, with a new
     /// database of the same name.
-    pub(super) fn deletion_before(&self, target: Target) -> Option<Point> {
+    pub(super) fn deletion_before(&self, target: RestoreTarget) -> Option<Point> {
         let is_early = |point: &&Point| target.includes(point.index(), point.time_ms);
         let deletion = *self.deletions.iter().rfind(is_early)?;
-        let has_copy = self.copies.iter().filter(is_early).any(|copy| copy.order() > deletion.order());
+        let has_copy = self.base_backups.iter().filter(is_early).any(|copy| copy.order() > deletion.order());
         (!has_copy && !self.leads_through(deletion)).then_some(deletion)
     }
 
     /// Returns whether a change file continues past `deletion`. That happens if a database of the same name
     /// was created again while the writer could still follow the log.
     fn leads_through(&self, deletion: Point) -> bool {
-        self.pieces.iter().any(|piece| (piece.after..piece.end.index()).contains(&deletion.index()))
+        self.change_files.iter().any(|piece| (piece.after..piece.end.index()).contains(&deletion.index()))
     }
 
     /// Collects the change files that lead from the base backup `copy` towards `target`. Stops when the
-    /// target is reached, or at a gap. The caller can tell the two cases apart by [`Plan::end`].
-    pub fn follow(&self, copy: Point, target: Target) -> Plan {
+    /// target is reached, or at a gap. The caller can tell the two cases apart by [`RestorePlan::end`].
+    pub fn follow(&self, copy: Point, target: RestoreTarget) -> RestorePlan {
         let mut pieces = Vec::new();
         let mut end = copy;
-        for piece in &self.pieces {
+        for piece in &self.change_files {
             if piece.after > end.index() {
                 break;
             }
@@ -364,29 +364,32 @@ impl Contents {
                 end = Point { time_ms: end.time_ms.max(piece.end.time_ms), ..piece.end };
             }
         }
-        if let Some(Progress { piece: quiet, .. }) = self.progress
+        if let Some(IdleProgress { piece: quiet, .. }) = self.progress
             && (quiet.after..=quiet.end.index()).contains(&end.index())
         {
             end = Point { time_ms: end.time_ms.max(quiet.end.time_ms), ..quiet.end };
         }
-        Plan { copy, pieces, end }
+        RestorePlan { base_backup: copy, change_files: pieces, end }
     }
 
     /// Returns the total size of the files of `plan`, in bytes.
-    pub fn size_of(&self, plan: &Plan) -> u64 {
-        let names = plan.pieces.iter().map(|piece| piece.name()).chain([plan.copy.copy_name()]);
+    pub fn size_of(&self, plan: &RestorePlan) -> u64 {
+        let names =
+            plan.change_files.iter().map(|piece| piece.name()).chain([plan.base_backup.base_backup_name()]);
         let names: HashSet<String> = names.collect();
         self.files.iter().filter(|file| names.contains(&file.name)).map(|file| file.size).sum()
     }
 
     /// Returns the ranges in which every state can be restored, oldest first.
-    pub fn stretches(&self) -> Vec<Stretch> {
-        let mut stretches: Vec<Stretch> = Vec::new();
-        for copy in &self.copies {
+    pub fn restorable_ranges(&self) -> Vec<RestorableRange> {
+        let mut stretches: Vec<RestorableRange> = Vec::new();
+        for copy in &self.base_backups {
             match stretches.last_mut().filter(|stretch| copy.index() <= stretch.last.index()) {
                 Some(stretch) => stretch.last.time_ms = stretch.last.time_ms.max(copy.time_ms),
-                None => stretches
-                    .push(Stretch { first: *copy, last: self.follow(*copy, Target::Index(u64::MAX)).end }),
+                None => stretches.push(RestorableRange {
+                    first: *copy,
+                    last: self.follow(*copy, RestoreTarget::Index(u64::MAX)).end,
+                }),
             }
         }
         stretches
@@ -394,21 +397,25 @@ impl Contents {
 
     /// Returns the gaps, oldest first. The range between a deletion and the next base backup is not a gap,
     /// because the database did not exist then.
-    pub fn gaps(&self) -> Vec<Gap> {
+    pub fn gaps(&self) -> Vec<BackupGap> {
         self.interruptions().into_iter().filter(|gap| !self.follows_deletion(*gap)).collect()
     }
 
-    fn follows_deletion(&self, gap: Gap) -> bool {
+    fn follows_deletion(&self, gap: BackupGap) -> bool {
         !gap.is_open && self.deletions.iter().any(|deletion| deletion.index() == gap.after.index())
     }
 
     /// Returns all ranges that cannot be restored, oldest first, including those that follow a deletion.
-    fn interruptions(&self) -> Vec<Gap> {
-        let stretches = self.stretches();
-        let between = |pair: &[Stretch]| Gap { after: pair[0].last, before: pair[1].first, is_open: false };
+    fn interruptions(&self) -> Vec<BackupGap> {
+        let stretches = self.restorable_ranges();
+        let between = |pair: &[RestorableRange]| BackupGap {
+            after: pair[0].last,
+            before: pair[1].first,
+            is_open: false,
+        };
         let last =
             stretches.last().zip(self.newest()).filter(|(last, newest)| newest.index() > last.last.index());
-        let open = last.map(|(last, newest)| Gap { after: last.last, before: newest, is_open: true });
+        let open = last.map(|(last, newest)| BackupGap { after: last.last, before: newest, is_open: true });
         stretches.windows(2).map(between).chain(open).collect()
     }
 
@@ -419,10 +426,10 @@ impl Contents {
     /// Fails if the target is before the first base backup, in a gap, between a deletion and the next base
     /// backup, or an index after the end of the backup. Also fails for a time inside a span without known
     /// commit times.
-    pub fn plan(&self, target: Target) -> Result<Plan> {
+    pub fn plan(&self, target: RestoreTarget) -> Result<RestorePlan> {
         let is_early = |copy: &&Point| target.includes(copy.index(), copy.time_ms);
-        let Some(copy) = self.copies.iter().rev().find(is_early) else {
-            return Err(match (self.copies.first(), self.pieces.is_empty()) {
+        let Some(copy) = self.base_backups.iter().rev().find(is_early) else {
+            return Err(match (self.base_backups.first(), self.change_files.is_empty()) {
                 (Some(oldest), _) => anyhow!("the backup begins later, with {oldest}"),
                 (None, true) => anyhow!("the backup has no complete copy yet"),
                 (None, false) => {
@@ -430,7 +437,7 @@ impl Contents {
                 }
             });
         };
-        if let Target::Time(time_ms) = target
+        if let RestoreTarget::Time(time_ms) = target
             && let Some(span) =
                 self.untimed().iter().find(|span| span.after.time_ms < time_ms && time_ms < span.last.time_ms)
         {
@@ -438,7 +445,7 @@ impl Contents {
         }
         let plan = self.follow(*copy, target);
         let end = plan.end;
-        if target.is_by(end) {
+        if target.is_at_or_before(end) {
             return Ok(plan);
         }
         match (self.interruptions().into_iter().find(|gap| gap.after.index() == end.index()), target) {
@@ -451,29 +458,30 @@ impl Contents {
                 "the backup has {gap}. For the last state before the gap, use --index {}",
                 end.index()
             )),
-            (None, Target::Index(index)) => {
+            (None, RestoreTarget::Index(index)) => {
                 Err(anyhow!("the backup does not know index {index}: it ends with {end}"))
             }
-            (None, Target::Time(_)) => Ok(plan),
+            (None, RestoreTarget::Time(_)) => Ok(plan),
         }
     }
 
     /// Returns the oldest base backup that is needed to restore every state since `since_ms`. Returns `None`
     /// if there is no base backup, or if all are newer than that time and so must be kept.
     pub fn oldest_needed(&self, since_ms: u64) -> Option<Point> {
-        let by_time = self.copies.iter().rfind(|copy| copy.time_ms <= since_ms).copied();
+        let by_time = self.base_backups.iter().rfind(|copy| copy.time_ms <= since_ms).copied();
         // If the database was deleted before `since_ms`, its states up to the deletion have all expired, and
         // the next base backup is the oldest one needed. This does not hold if change files continue past the
         // deletion, because the later states are then restored from an earlier base backup.
         let is_end = |deletion: &&Point| deletion.time_ms <= since_ms && !self.leads_through(**deletion);
-        let next_copy = |end: &Point| self.copies.iter().find(|copy| copy.order() > end.order()).copied();
+        let next_copy =
+            |end: &Point| self.base_backups.iter().find(|copy| copy.order() > end.order()).copied();
         self.deletions.iter().filter(is_end).filter_map(next_copy).chain(by_time).max_by_key(Point::order)
     }
 
     /// Returns the next time that the start of the retention period, currently `since_ms`, must reach before
     /// more files can be removed.
     pub fn next_outdating_ms(&self, since_ms: u64) -> Option<u64> {
-        let points = self.copies.iter().skip(1).copied().chain(self.deletion());
+        let points = self.base_backups.iter().skip(1).copied().chain(self.deletion());
         points.map(|point| point.time_ms).filter(|time_ms| *time_ms > since_ms).min()
     }
 
@@ -484,11 +492,11 @@ impl Contents {
     /// interrupted, leftover change files without a base backup are simply unused. A leftover base backup
     /// without its change files would show up as a gap.
     pub fn outdated(&self, oldest: Point, since_ms: u64) -> Vec<String> {
-        let copies = self.copies.iter().filter(|copy| copy.order() < oldest.order());
-        let pieces = self.pieces.iter().filter(|piece| piece.end.order() <= (oldest.index(), since_ms));
+        let copies = self.base_backups.iter().filter(|copy| copy.order() < oldest.order());
+        let pieces = self.change_files.iter().filter(|piece| piece.end.order() <= (oldest.index(), since_ms));
         let spans = self.untimed.iter().filter(|span| span.last.time_ms <= oldest.time_ms);
         let deletions = self.deletions.iter().filter(|deletion| deletion.order() < oldest.order());
-        let names = copies.map(|copy| copy.copy_name()).chain(pieces.map(|piece| piece.name()));
+        let names = copies.map(|copy| copy.base_backup_name()).chain(pieces.map(|piece| piece.name()));
         let names = names.chain(spans.map(|span| span.name()));
         names.chain(deletions.map(|deletion| deletion.deletion_name())).collect()
     }

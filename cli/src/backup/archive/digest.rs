@@ -7,12 +7,12 @@
 //! restore can check its result.
 //!
 //! The digest is the sum of one hash for each page, computed from the page's number and content. So the
-//! digest can be updated without reading the whole database again. [`Digest`] keeps the hash of every page,
-//! which needs 8 bytes of memory per page. For each page that a transaction writes, it subtracts the old hash
-//! from the sum and adds the new hash.
+//! digest can be updated without reading the whole database again. [`RunningDigest`] keeps the hash of every
+//! page, which needs 8 bytes of memory per page. For each page that a transaction writes, it subtracts the
+//! old hash from the sum and adds the new hash.
 //!
 //! Transactions can arrive while the backup is still reading the state that precedes them. [`DigestChange`]
-//! holds the new page hashes of one or more transactions until they can be applied to a `Digest`.
+//! holds the new page hashes of one or more transactions until they can be applied to a `RunningDigest`.
 
 use std::collections::BTreeMap;
 
@@ -20,9 +20,9 @@ use dqlite::tooling::digests::digest_part;
 
 /// Size of a page in bytes. All databases of a cluster have this page size.
 pub const PAGE_SIZE: usize = 4096;
-pub type Page = [u8; PAGE_SIZE];
+pub type DatabasePage = [u8; PAGE_SIZE];
 
-/// The effect of one transaction, or of several consecutive transactions, on a [`Digest`].
+/// The effect of one transaction, or of several consecutive transactions, on a [`RunningDigest`].
 #[derive(Debug, Default)]
 pub struct DigestChange {
     /// Log index of the last transaction.
@@ -44,7 +44,7 @@ impl DigestChange {
     }
 
     /// Records that the transaction wrote `page` as the page with this `number`.
-    pub fn write(&mut self, number: u32, page: &Page) {
+    pub fn write(&mut self, number: u32, page: &DatabasePage) {
         if number == 1 {
             self.size = Some(u32::from_be_bytes([page[28], page[29], page[30], page[31]]));
         }
@@ -65,14 +65,14 @@ impl DigestChange {
 
 /// The digest of a database, in a form that can be updated as the database changes.
 #[derive(Debug, Default)]
-pub struct Digest {
+pub struct RunningDigest {
     /// The term that each page contributes to `sum`, starting with page 1.
     parts: Vec<u64>,
     sum: u64,
     is_deleted: bool,
 }
 
-impl Digest {
+impl RunningDigest {
     /// Returns the digest, even if the database is deleted.
     pub fn sum(&self) -> u64 {
         self.sum
@@ -89,7 +89,7 @@ impl Digest {
     }
 
     /// Appends a page to the database. Used while a full copy is read from start to end.
-    pub fn push(&mut self, page: &Page) {
+    pub fn push(&mut self, page: &DatabasePage) {
         let part = digest_part(self.parts.len() as u32 + 1, page);
         self.parts.push(part);
         self.sum = self.sum.wrapping_add(part);
@@ -142,8 +142,8 @@ mod tests {
         };
         for begin in 0..6 {
             for end in begin + 1..=6 {
-                let mut single = Digest::default();
-                let mut joined = Digest::default();
+                let mut single = RunningDigest::default();
+                let mut joined = RunningDigest::default();
                 let mut sum = DigestChange::default();
                 for step in all().take(end) {
                     single.apply(&step);

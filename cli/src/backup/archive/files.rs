@@ -16,17 +16,17 @@ use std::io::{self, Read, Seek, Write};
 use std::path::PathBuf;
 
 use anyhow::{Result, anyhow, bail};
-use dqlite::tooling::census::ClusterId;
+use dqlite::tooling::clusters::ClusterId;
 use lz4_flex::frame::BlockMode;
 
-use super::contents::{Contents, Piece, Point, Progress, Target, Untimed};
-use super::digest::{Digest, PAGE_SIZE};
+use super::contents::{BackupContents, ChangeFileRange, IdleProgress, Point, RestoreTarget, Untimed};
+use super::data_files::{BaseBackupReader, ChangeFileReader, ChangeFileWriter, encoder};
+use super::destination::{BackupDestination, WriteOptions, at};
+use super::digest::{PAGE_SIZE, RunningDigest};
+use super::idle_progress::{SINGLE_NOTE, SetProgress};
 use super::naming::{CLOSED, CLUSTER, CREATED, DATABASE, DIVERGED};
-use super::piece::{CopyReader, PieceReader, PieceWriter, encoder};
-use super::place::{Access, Place, at};
-use super::progress::{SINGLE_NOTE, SetProgress};
-use crate::backup::encryption::Sink;
-use crate::backup::partial::Partial;
+use crate::backup::encryption::EncryptingSink;
+use crate::backup::partial::PartialFile;
 use crate::backup::storage::{LOCK, temporary};
 use crate::files::{create, remove};
 use crate::output::print_warning;
@@ -46,11 +46,11 @@ const IN_SET: &str = "another backup is writing to this folder, as a part of all
 /// The continuous backup of one database, open for reading or for writing. The methods that change the backup
 /// panic unless it was opened for writing.
 pub struct Archive {
-    pub(super) place: Place,
+    pub(super) destination: BackupDestination,
     /// Whether a writer of format version 1 has marked the backup as one that must not be continued.
     is_closed: bool,
     /// The idle time after the last file, as the previous writer had recorded it when the backup was opened.
-    note: Option<Progress>,
+    note: Option<IdleProgress>,
 }
 
 impl Archive {
@@ -58,7 +58,7 @@ impl Archive {
     ///
     /// `set` is the progress record of the enclosing backup of all databases, if the caller has already read
     /// that record. `place.database` must hold the name to assume if the file [`DATABASE`] is lost.
-    pub(super) fn read(mut place: Place, set: Option<&SetProgress>) -> Result<Archive> {
+    pub(super) fn read(mut place: BackupDestination, set: Option<&SetProgress>) -> Result<Archive> {
         let location = &place.location;
         match place.text(DATABASE)? {
             Some(database) => place.database = database,
@@ -82,17 +82,25 @@ impl Archive {
             None if place.has(LOCK) => SetProgress::read(&place).of(&place.database),
             None => None,
         };
-        Ok(Archive { place, is_closed, note })
+        Ok(Archive { destination: place, is_closed, note })
     }
 
     /// Opens the backup of `database` at `location` as its only writer, or starts a new backup there.
-    pub fn write(location: &str, database: &str, access: Access) -> Result<Archive> {
-        Archive::write_to(Place::at(location, access.part_size, access.key)?, database, access.waiting)
+    pub fn write(location: &str, database: &str, access: WriteOptions) -> Result<Archive> {
+        Archive::write_to(
+            BackupDestination::at(location, access.part_size, access.key)?,
+            database,
+            access.waiting,
+        )
     }
 
     /// Works like [`Archive::write`] for a destination that is not open yet. Fails if the destination has the
     /// data of a different database.
-    pub(super) fn write_to(mut place: Place, database: &str, waiting: &dyn Fn(&str)) -> Result<Archive> {
+    pub(super) fn write_to(
+        mut place: BackupDestination,
+        database: &str,
+        waiting: &dyn Fn(&str),
+    ) -> Result<Archive> {
         place.database = database.into();
         let place = place.write(DATABASE, waiting, |place| {
             let location = &place.location;
@@ -103,20 +111,20 @@ impl Archive {
             match found.filter(|found| found != database) {
                 // A run with a mistyped database name leaves a destination without data. Such a destination
                 // may be reused under another name.
-                Some(found) if !Contents::of(place.list()?).files.is_empty() => {
+                Some(found) if !BackupContents::of(place.list()?).files.is_empty() => {
                     Err(anyhow!("{location} has a backup of {found:?}: use another place"))
                 }
                 _ => Ok(()),
             }
         })?;
         if place.text(DATABASE)?.as_deref() != Some(database) {
-            place.add_kind(DATABASE, database, || place.find_mark())?;
-        } else if place.lacks_mark() {
+            place.add_kind(DATABASE, database, || place.find_backup_id())?;
+        } else if place.lacks_backup_id() {
             // Add a backup id to an encrypted backup from release 0.1. Ignore a failure, such as a full disk,
             // because the backup is valid without an id.
             let _ = place.add_kind(DATABASE, database, || Ok(None));
         }
-        let mut archive = Archive { place, is_closed: false, note: None };
+        let mut archive = Archive { destination: place, is_closed: false, note: None };
         archive.remove_incomplete();
         archive.take_over().inspect_err(|_| archive.release())?;
         Ok(archive)
@@ -128,27 +136,27 @@ impl Archive {
     /// is first turned into an empty change file. The file [`CLOSED`] is then created if this writer backs up
     /// all databases, and removed otherwise (see [`IN_SET`]).
     fn take_over(&mut self) -> Result<()> {
-        let is_in_set = self.place.is_in_set;
-        let Some(notes) = self.place.notes() else {
+        let is_in_set = self.destination.is_in_set;
+        let Some(notes) = self.destination.notes() else {
             // In a directory, write no file, because the disk may be full. The record only tells this writer
             // where to continue.
             if !is_in_set {
-                self.note = SetProgress::read(&self.place).of(self.database());
+                self.note = SetProgress::read(&self.destination).of(self.database());
             }
             return Ok(());
         };
         let is_wanted = |(database, _): &(&String, &String)| !is_in_set || *database == self.database();
         let owned = |(database, note): (&String, &String)| (database.clone(), note.clone());
         let wanted = notes.lock().iter().filter(is_wanted).map(owned).collect();
-        let note = SetProgress::with_notes(&self.place, wanted).of(self.database());
-        if let Some(note @ Progress { piece, digest }) = note
+        let note = SetProgress::with_notes(&self.destination, wanted).of(self.database());
+        if let Some(note @ IdleProgress { piece, digest }) = note
             && note.extends(&self.contents()?)
         {
-            self.add_piece(self.begin_piece(piece.after)?, piece.end, digest)?;
+            self.add_change_file(self.begin_change_file(piece.after)?, piece.end, digest)?;
         }
         notes.lock().retain(|database, _| is_in_set && database != self.database());
         if is_in_set {
-            return self.place.add_text(CLOSED, IN_SET);
+            return self.destination.add_text(CLOSED, IN_SET);
         }
         self.admit_old_writers();
         Ok(())
@@ -157,36 +165,36 @@ impl Archive {
     /// Removes the file [`CLOSED`], which keeps out writers of release 0.1.0. A failure is ignored, because
     /// it affects only that release.
     fn admit_old_writers(&self) {
-        if self.place.has(CLOSED) {
-            let _ = self.place.remove(CLOSED);
+        if self.destination.has(CLOSED) {
+            let _ = self.destination.remove(CLOSED);
         }
     }
 
     /// Records the format version that this release writes. Must be called before the first base backup or
     /// change file is added.
     pub fn upgrade(&self) -> Result<()> {
-        self.place.upgrade()
+        self.destination.upgrade()
     }
 
     /// Rewrites the long-lived metadata files, so that none is older than the newest base backup. A lifecycle
     /// rule of a bucket could otherwise expire them.
     pub fn renew(&self) -> Result<()> {
-        self.place.renew(true)
+        self.destination.renew(true)
     }
 
     /// Fails if another writer has taken over the destination. Sends no request to S3 as long as the lease is
     /// being renewed.
     pub fn check_writer(&self) -> Result<()> {
-        self.place.check_writer()
+        self.destination.check_writer()
     }
 
     /// Removes the directory of a backup whose states have all been pruned. Nothing can be written
     /// afterwards.
-    pub fn remove_place(&self) -> Result<()> {
+    pub fn remove_destination(&self) -> Result<()> {
         self.remove_incomplete();
         let is_own =
             |name: &str| [CLOSED, DIVERGED, CLUSTER, CREATED].contains(&name) || name.starts_with("deleted-");
-        self.place.remove_itself(is_own)
+        self.destination.remove_itself(is_own)
     }
 
     fn remove_incomplete(&self) {
@@ -204,7 +212,8 @@ impl Archive {
     }
 
     fn remove_private_directory(&self) {
-        if let Some(directory) = self.place.private_directory().filter(|found| temporary::is_own(found)) {
+        if let Some(directory) = self.destination.private_directory().filter(|found| temporary::is_own(found))
+        {
             let _ = fs::remove_dir_all(directory);
         }
     }
@@ -214,7 +223,7 @@ impl Archive {
     pub fn release(&self) {
         self.remove_incomplete();
         self.admit_old_writers();
-        self.place.release();
+        self.destination.release();
     }
 
     /// Closes the file descriptor and removes the temporary directories of this backup, until
@@ -222,91 +231,91 @@ impl Archive {
     /// because there may be thousands.
     pub fn rest(&self) {
         self.remove_private_directory();
-        self.place.rest();
+        self.destination.rest();
     }
 
     /// Prepares the backup for writing again after [`Archive::rest`].
     pub fn resume(&self) -> Result<()> {
-        self.place.resume()
+        self.destination.resume()
     }
 
     /// Returns the name of the database.
     pub fn database(&self) -> &str {
-        &self.place.database
+        &self.destination.database
     }
 
     /// Returns the name under which the file `name` is stored, which differs if the backup is encrypted.
     pub fn stored_name(&self, name: &str) -> String {
-        self.place.stored(name)
+        self.destination.stored(name)
     }
 
     /// Returns the path or the S3 URL of the backup.
     pub fn location(&self) -> &str {
-        &self.place.location
+        &self.destination.location
     }
 
     /// Returns the format version that the backup had when it was opened.
     pub fn version(&self) -> u32 {
-        self.place.version
+        self.destination.version
     }
 
     /// Returns whether the backup is encrypted.
     pub fn is_encrypted(&self) -> bool {
-        self.place.key.is_some()
+        self.destination.key.is_some()
     }
 
     /// Returns whether the last cluster that a writer contacted had a history that contradicts this backup.
     pub fn has_diverged(&self) -> bool {
-        self.place.has(DIVERGED) || self.is_closed
+        self.destination.has(DIVERGED) || self.is_closed
     }
 
     /// Records for later writers that the cluster's history contradicts this backup, and why. `None` removes
     /// that record.
     pub fn set_diverged(&self, reason: Option<&str>) -> Result<()> {
         match reason {
-            Some(reason) => self.place.add_text(DIVERGED, reason),
-            None => self.place.remove(DIVERGED),
+            Some(reason) => self.destination.add_text(DIVERGED, reason),
+            None => self.destination.remove(DIVERGED),
         }
     }
 
     /// Returns the id of the cluster that the data comes from, if the backup has recorded an id.
     pub fn cluster(&self) -> Result<Option<ClusterId>> {
-        let cluster = self.place.text(CLUSTER)?.map(|text| text.trim().parse()).transpose();
-        let file = self.place.shown(CLUSTER);
+        let cluster = self.destination.text(CLUSTER)?.map(|text| text.trim().parse()).transpose();
+        let file = self.destination.shown(CLUSTER);
         cluster.map_err(|_| anyhow!("{file} is damaged: remove it, and the next backup writes it again"))
     }
 
     /// Records the id of the cluster. The caller must have verified that the backup has the history of that
     /// cluster.
     pub fn set_cluster(&self, cluster: ClusterId) -> Result<()> {
-        self.place.add_text(CLUSTER, &format!("{cluster}\n"))
+        self.destination.add_text(CLUSTER, &format!("{cluster}\n"))
     }
 
     /// Returns the local path at which the file `name` is written until it is complete.
     pub(super) fn path(&self, name: &str) -> PathBuf {
-        self.place.path(name)
+        self.destination.path(name)
     }
 
     /// Returns the directory for unlinked temporary files that hold unencrypted pages. For an encrypted
     /// backup this is `TMPDIR`, so that no plaintext reaches the destination.
     pub fn spool_directory(&self) -> PathBuf {
-        if self.place.key.is_some() { std::env::temp_dir() } else { self.path("") }
+        if self.destination.key.is_some() { std::env::temp_dir() } else { self.path("") }
     }
 
     /// Creates the uncompressed, unencrypted file into which a new base backup is downloaded, and in which
     /// SQLite checks it.
-    pub fn begin_copy(&self) -> Result<Partial> {
-        let private = self.place.private_directory();
+    pub fn begin_base_backup(&self) -> Result<PartialFile> {
+        let private = self.destination.private_directory();
         if let Some(path) = &private {
             temporary::create_private(path).map_err(at(self.location()))?;
         }
-        let partial = Partial::create(&private.unwrap_or_else(|| self.path("")).join("copy.db"))?;
-        if self.is_encrypted() { partial.without_name() } else { Ok(partial) }
+        let partial = PartialFile::create(&private.unwrap_or_else(|| self.path("")).join("copy.db"))?;
+        if self.is_encrypted() { partial.unlink() } else { Ok(partial) }
     }
 
     /// Lists the files of the backup, together with the idle time that was recorded after them.
-    pub fn contents(&self) -> Result<Contents> {
-        let mut contents = Contents::of(self.place.list()?);
+    pub fn contents(&self) -> Result<BackupContents> {
+        let mut contents = BackupContents::of(self.destination.list()?);
         let progress = self.note.filter(|note| note.extends(&contents));
         contents.progress = progress;
         Ok(contents)
@@ -314,23 +323,24 @@ impl Archive {
 
     /// Compresses the complete SQLite file `from`, and stores it as the base backup at `point`. Returns the
     /// digest of the database.
-    pub fn add_copy(&self, from: &File, point: Point) -> Result<Digest> {
-        self.add_copy_by("copy.partial", point, |to| self.compress(from, to, point))
+    pub fn add_base_backup(&self, from: &File, point: Point) -> Result<RunningDigest> {
+        self.add_base_backup_with("copy.partial", point, |to| self.compress(from, to, point))
     }
 
     /// Stores the base backup at `point`, whose final bytes `write` produces. `name` is the temporary name of
     /// the file. Reads the file back before storing it, and returns the digest of the database.
-    pub(super) fn add_copy_by(
+    pub(super) fn add_base_backup_with(
         &self,
         name: &str,
         point: Point,
         write: impl FnOnce(&File) -> io::Result<()>,
-    ) -> Result<Digest> {
+    ) -> Result<RunningDigest> {
         let partial = self.path(name);
         remove(&partial);
         let read_back = |file| {
-            let mut reader = CopyReader::new(self.place.plaintext(&point.copy_name(), file)?);
-            let mut digest = Digest::default();
+            let mut reader =
+                BaseBackupReader::new(self.destination.plaintext(&point.base_backup_name(), file)?);
+            let mut digest = RunningDigest::default();
             let mut page = [0; PAGE_SIZE];
             while reader.page(&mut page)? {
                 digest.push(&page);
@@ -338,28 +348,34 @@ impl Archive {
             Ok(digest)
         };
         let written = create(&partial).and_then(|to| write(&to)).map_err(at(partial.display()));
-        let added = written.and_then(|()| self.place.add(&partial, &point.copy_name(), read_back));
+        let added =
+            written.and_then(|()| self.destination.add(&partial, &point.base_backup_name(), read_back));
         added.inspect_err(|_| remove(&partial))
     }
 
     /// Starts a change file for the transactions after the index `after`.
-    pub fn begin_piece(&self, after: u64) -> Result<PieceWriter> {
+    pub fn begin_change_file(&self, after: u64) -> Result<ChangeFileWriter> {
         let path = self.path("changes.partial");
-        PieceWriter::create(path.clone(), after, self.place.key).map_err(at(path.display()))
+        ChangeFileWriter::create(path.clone(), after, self.destination.key).map_err(at(path.display()))
     }
 
     /// Completes and stores a change file, which must contain every transaction up to `end`. `digest` is the
     /// digest of the database at `end`.
-    pub fn add_piece(&self, mut writer: PieceWriter, end: Point, digest: u64) -> Result<Piece> {
+    pub fn add_change_file(
+        &self,
+        mut writer: ChangeFileWriter,
+        end: Point,
+        digest: u64,
+    ) -> Result<ChangeFileRange> {
         let piece = writer.until(end);
         let name = &piece.name();
         writer
-            .finish(digest, &self.place.label(name), self.place.mark())
+            .finish(digest, &self.destination.label(name), self.destination.backup_id())
             .map_err(at(writer.path.display()))?;
-        let read_back = |file| PieceReader::new(self.place.plaintext(name, file)?, piece).check();
-        self.place.renew(false)?;
-        self.place.add(&writer.path, name, read_back)?;
-        if let Some(notes) = self.place.notes() {
+        let read_back = |file| ChangeFileReader::new(self.destination.plaintext(name, file)?, piece).check();
+        self.destination.renew(false)?;
+        self.destination.add(&writer.path, name, read_back)?;
+        if let Some(notes) = self.destination.notes() {
             notes.lock().remove(self.database());
         }
         Ok(piece)
@@ -367,9 +383,9 @@ impl Archive {
 
     /// Puts `progress` into the S3 lease, whose next renewal stores it without an extra request. Returns
     /// false if that is not possible, as in a directory, which has no lease.
-    pub fn note_progress(&self, progress: Progress) -> bool {
-        let Some(notes) = self.place.notes() else { return false };
-        let Ok(note) = self.place.encode(SINGLE_NOTE, &progress.note()) else { return false };
+    pub fn note_progress(&self, progress: IdleProgress) -> bool {
+        let Some(notes) = self.destination.notes() else { return false };
+        let Ok(note) = self.destination.encode(SINGLE_NOTE, &progress.note()) else { return false };
         notes.lock().insert(self.database().into(), note);
         true
     }
@@ -377,7 +393,7 @@ impl Archive {
     /// Records that the database had no tables up to `point`. A restore of all databases can then skip this
     /// database for an earlier target.
     pub fn add_creation(&self, point: Point) -> Result<()> {
-        self.place.add_text(CREATED, &format!("{}\n", point.in_name()))
+        self.destination.add_text(CREATED, &format!("{}\n", point.in_name()))
     }
 
     /// Returns an explanation if the backup proves that the database did not exist at `target`, because it
@@ -385,44 +401,47 @@ impl Archive {
     ///
     /// A backup that merely starts after `target` proves nothing: older states may have been pruned, or never
     /// stored.
-    pub fn absence(&self, contents: &Contents, target: Target) -> Result<Option<String>> {
+    pub fn absence(&self, contents: &BackupContents, target: RestoreTarget) -> Result<Option<String>> {
         if let Some(deletion) = contents.deletion_before(target) {
-            self.place.check_texts()?;
+            self.destination.check_texts()?;
             return Ok(Some(format!("it was deleted by {deletion}")));
         }
-        if contents.copies.first().is_some_and(|copy| target.includes(copy.index(), copy.time_ms)) {
+        if contents.base_backups.first().is_some_and(|copy| target.includes(copy.index(), copy.time_ms)) {
             return Ok(None);
         }
-        let created = self.place.text(CREATED)?.and_then(|text| Point::parse(text.trim()));
-        Ok(created.filter(|point| target.is_by(*point)).map(|point| format!("it was created after {point}")))
+        let created = self.destination.text(CREATED)?.and_then(|text| Point::parse(text.trim()));
+        Ok(created
+            .filter(|point| target.is_at_or_before(*point))
+            .map(|point| format!("it was created after {point}")))
     }
 
     /// Records that the database had been deleted by `point`.
     pub fn add_deletion(&self, point: Point) -> Result<()> {
-        self.place.add_text(&point.deletion_name(), "The database was deleted\n")
+        self.destination.add_text(&point.deletion_name(), "The database was deleted\n")
     }
 
     /// Records a span whose commit times are unknown. Must be called before the transactions of the span are
     /// stored, because a restore would otherwise trust their times after a crash.
     pub fn add_untimed(&self, span: Untimed) -> Result<()> {
-        self.place.add_text(&span.name(), &format!("The backup has {span}\n"))
+        self.destination.add_text(&span.name(), &format!("The backup has {span}\n"))
     }
 
     /// Removes a change file that a longer change file or a base backup replaces.
-    pub fn remove_piece(&self, piece: Piece) -> Result<()> {
-        self.place.remove(&piece.name())
+    pub fn remove_change_file(&self, piece: ChangeFileRange) -> Result<()> {
+        self.destination.remove(&piece.name())
     }
 
     /// Compresses the complete SQLite file `from` into `to`, in the format of the base backup at `point`.
     /// Also encrypts it if the backup has a key.
     pub(super) fn compress(&self, mut from: &File, to: &File, point: Point) -> io::Result<()> {
         from.rewind()?;
-        let mut encoder = encoder(Sink::new(to.try_clone()?, self.place.key)?, BlockMode::Independent);
+        let mut encoder =
+            encoder(EncryptingSink::new(to.try_clone()?, self.destination.key)?, BlockMode::Independent);
         while io::copy(&mut from.take(SYNC_SIZE), &mut encoder)? == SYNC_SIZE {
             to.sync_data()?;
         }
         let mut out = encoder.finish()?;
         out.flush()?;
-        out.get_mut().finish(&self.place.label(&point.copy_name()), self.place.mark())
+        out.get_mut().finish(&self.destination.label(&point.base_backup_name()), self.destination.backup_id())
     }
 }

@@ -71,35 +71,37 @@
 //! |---|---|
 //! | `files` | [`Archive`], the backup of one database: opens it, and adds files |
 //! | `set` | opens a backup set, and keeps its list of databases |
-//! | `place` | opens and locks a destination, and stores files in it safely |
+//! | `destination` | opens and locks a destination, and stores files in it safely |
 //! | `naming` | the names of the metadata files, and of encrypted files (which end in `.age`) |
-//! | `piece` | the byte format of base backups and change files |
+//! | `data_files` | the byte format of base backups and change files |
 //! | `contents` | computes from the file names which states can be restored |
 //! | `replay`, `verify` | restore a state; check all files |
 //! | `digest` | computes a checksum of the database that can be compared with the servers' checksum |
 //! | `retention`, `rebase` | remove old files; free space on a full disk |
-//! | `progress` | the files `.progress` and `.idle` |
-//! | `marks` | detects encrypted files that belong to a different backup |
+//! | `idle_progress` | the files `.progress` and `.idle` |
+//! | `backup_id` | detects encrypted files that belong to a different backup |
 
+mod backup_id;
 mod contents;
+mod data_files;
+mod destination;
 mod digest;
 mod files;
-mod marks;
+mod idle_progress;
 mod naming;
-mod piece;
-mod place;
-mod progress;
 mod rebase;
 mod replay;
 mod retention;
 mod set;
 mod verify;
 
-pub use contents::{Contents, Gap, Piece, Point, Progress, Stretch, Target, Untimed};
-pub use digest::{Digest, DigestChange};
+pub use contents::{
+    BackupContents, BackupGap, ChangeFileRange, IdleProgress, Point, RestorableRange, RestoreTarget, Untimed,
+};
+pub use data_files::ChangeFileWriter;
+pub use destination::WriteOptions;
+pub use digest::{DigestChange, RunningDigest};
 pub use files::Archive;
-pub use piece::PieceWriter;
-pub use place::Access;
 pub use rebase::is_full_disk;
-pub use replay::{Restored, Unreadable};
-pub use set::{DatabaseSet, Folder, Opener, archives, open_one};
+pub use replay::{RestoredState, Unreadable};
+pub use set::{DatabaseSet, DatabaseSubdirectory, Opener, archives, open_one};

@@ -11,8 +11,8 @@
 //! * A plain backup must not contain an encrypted file that covers later transactions than all its plain
 //!   files. A restore would ignore that file, and would return an old state as if it were the newest.
 
-use super::contents::Contents;
-use crate::backup::storage::{Entry, LOCK, SET_NOTE_FILE};
+use super::contents::BackupContents;
+use crate::backup::storage::{LOCK, SET_NOTE_FILE, StorageEntry};
 
 /// File with the format version.
 pub const FORMAT: &str = "format";
@@ -20,7 +20,7 @@ pub const FORMAT: &str = "format";
 pub const DATABASE: &str = "database";
 /// File with the names of the databases, in a backup of all databases.
 pub const DATABASES: &str = "databases";
-/// File with the table of idle databases, in a backup of all databases. See the module `progress`.
+/// File with the table of idle databases, in a backup of all databases. See the module `idle_progress`.
 pub const IDLE: &str = ".idle";
 /// File with a point up to which the database had no tables. Only a backup of all databases writes this file.
 pub const CREATED: &str = ".created";
@@ -42,7 +42,7 @@ pub const OWN_FILES: [&str; 4] = [FORMAT, LOCK, DATABASE, DATABASES];
 /// A lifecycle rule of a bucket may expire these files because of their age, so the writer rewrites them from
 /// time to time. No state depends on [`FORMAT`], [`DATABASE`], [`DATABASES`] or [`CLUSTER`]: if those files
 /// are lost, a reader takes the database names from the names of the directories.
-pub const LASTING: [&str; 6] = [FORMAT, DATABASE, DATABASES, IDLE, CLUSTER, CLOSED];
+pub const LONG_LIVED: [&str; 6] = [FORMAT, DATABASE, DATABASES, IDLE, CLUSTER, CLOSED];
 /// Suffix of the name of an encrypted file.
 pub const AGE: &str = ".age";
 
@@ -79,10 +79,10 @@ pub struct PlainFile(pub String);
 
 /// Converts the listing of an encrypted backup to plain names. Fails if the listing contains a plain file
 /// that should be encrypted.
-pub fn decrypted(mut entries: Vec<Entry>) -> Result<Vec<Entry>, PlainFile> {
+pub fn decrypted(mut entries: Vec<StorageEntry>) -> Result<Vec<StorageEntry>, PlainFile> {
     let list = encrypted(DATABASES);
     let is_set = entries.iter().any(|entry| entry.name == list || entry.name == SET_NOTE_FILE);
-    for Entry { name, .. } in &mut entries {
+    for StorageEntry { name, .. } in &mut entries {
         match name.strip_suffix(AGE) {
             Some(plain) if is_secret(plain, is_set) => name.truncate(plain.len()),
             None if is_secret(name, is_set) && name != SET_NOTE_FILE => return Err(PlainFile(name.clone())),
@@ -95,8 +95,10 @@ pub fn decrypted(mut entries: Vec<Entry>) -> Result<Vec<Entry>, PlainFile> {
 /// Looks in the listing of a plain backup for an encrypted file that is newer than all plain files. Ignoring
 /// such a file would make the backup seem to end earlier than it does. Other encrypted files are harmless,
 /// and can exist because users encrypt files of a plain backup to copy them elsewhere.
-pub fn stray(entries: &[Entry]) -> Option<&Entry> {
-    let end = |name: &str| Some(Contents::of(vec![Entry { name: name.into(), size: 0 }]).newest()?.index());
+pub fn stray(entries: &[StorageEntry]) -> Option<&StorageEntry> {
+    let end = |name: &str| {
+        Some(BackupContents::of(vec![StorageEntry { name: name.into(), size: 0 }]).newest()?.index())
+    };
     let encrypted = entries.iter().filter_map(|entry| Some((end(entry.name.strip_suffix(AGE)?)?, entry)));
     let (index, last) = encrypted.max_by_key(|(index, _)| *index)?;
     entries.iter().all(|entry| entry.name != DATABASES && end(&entry.name) < Some(index)).then_some(last)

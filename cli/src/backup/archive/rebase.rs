@@ -34,10 +34,10 @@ use std::path::Path;
 
 use anyhow::Result;
 
-use super::contents::{Contents, Piece, Point, Target};
+use super::contents::{BackupContents, ChangeFileRange, Point, RestoreTarget};
+use super::destination::at;
 use super::files::Archive;
-use super::place::at;
-use crate::backup::storage::{Directory, Storage, temporary};
+use crate::backup::storage::{DirectoryStorage, Storage, temporary};
 use crate::error::Reword;
 
 /// Allowance in bytes for the space that a file system needs in addition to the content of a file.
@@ -51,7 +51,7 @@ impl Archive {
     /// much as the base backup. Also does nothing if the database is deleted.
     pub fn rebase(&self, since_ms: u64) -> Result<usize> {
         // A backup in a bucket occupies no space on the local disk.
-        if self.place.notes().is_some() {
+        if self.destination.notes().is_some() {
             return Ok(0);
         }
         if let Some(count) = self.finish_rebase()? {
@@ -59,18 +59,18 @@ impl Archive {
         }
         let contents = self.contents()?;
         let Some(former) = contents.oldest_needed(since_ms) else { return Ok(0) };
-        let mut pieces = contents.follow(former, Target::Time(since_ms)).pieces;
+        let mut pieces = contents.follow(former, RestoreTarget::Time(since_ms)).change_files;
         pieces.retain(|piece| piece.end.time_ms <= since_ms);
         let pieces_size: u64 = pieces.iter().map(|piece| self.space_of(&piece.name())).sum();
-        let former_size = self.space_of(&former.copy_name());
-        let Some(&Piece { end, .. }) = pieces.last() else { return Ok(0) };
+        let former_size = self.space_of(&former.base_backup_name());
+        let Some(&ChangeFileRange { end, .. }) = pieces.last() else { return Ok(0) };
         if pieces_size < (former_size / 2).max(MARGIN) || contents.deletion().is_some() {
             return Ok(0);
         }
         let in_tmpdir = |problem: &str| format!("{problem}. TMPDIR needs space for a copy, on another disk");
 
         let state = tempfile::tempfile().reword(in_tmpdir)?;
-        self.restore(&contents, Target::Index(end.index()), &state).reword(in_tmpdir)?;
+        self.restore(&contents, RestoreTarget::Index(end.index()), &state).reword(in_tmpdir)?;
         let stash = stash_of(self.location(), former)?;
         temporary::create_private(&stash.0).reword(in_tmpdir)?;
         let stashed = stash_copy(&stash, move |copy| self.compress(&state, copy, end), end, pieces_size);
@@ -84,28 +84,32 @@ impl Archive {
     /// Completes an interrupted [`Archive::rebase`], by storing the base backup from its stash. Returns the
     /// number of removed files, or `None` if there was nothing to complete.
     pub fn finish_rebase(&self) -> Result<Option<usize>> {
-        if self.place.notes().is_some() {
+        if self.destination.notes().is_some() {
             return Ok(None);
         }
         let contents = self.contents()?;
-        contents.copies.iter().find_map(|former| self.store_stash(&contents, *former).transpose()).transpose()
+        contents
+            .base_backups
+            .iter()
+            .find_map(|former| self.store_stash(&contents, *former).transpose())
+            .transpose()
     }
 
     /// Stores the base backup that was stashed to replace `former`, if the stash has a complete one, and then
     /// removes the stash. Returns the number of change files removed to make room, or `None` if nothing was
     /// stored.
-    fn store_stash(&self, contents: &Contents, former: Point) -> Result<Option<usize>> {
+    fn store_stash(&self, contents: &BackupContents, former: Point) -> Result<Option<usize>> {
         let stash = stash_of(self.location(), former)?;
         if !temporary::is_own(&stash.0) {
             return Ok(None);
         }
-        let stashed = Contents::of(stash.list().map_err(at(stash.0.display()))?);
+        let stashed = BackupContents::of(stash.list().map_err(at(stash.0.display()))?);
         let mut count = None;
-        if let (&[end], [file]) = (&stashed.copies[..], &stashed.files[..])
-            && !contents.copies.contains(&end)
+        if let (&[end], [file]) = (&stashed.base_backups[..], &stashed.files[..])
+            && !contents.base_backups.contains(&end)
         {
             let copy = stash.0.join(&file.name);
-            let mut pieces = contents.follow(former, Target::Index(end.index())).pieces;
+            let mut pieces = contents.follow(former, RestoreTarget::Index(end.index())).change_files;
             pieces.retain(|piece| piece.end.order() <= end.order());
             let advise = |problem: &str| {
                 format!("{problem}. Make room, and keep {} for the next start", copy.display())
@@ -119,11 +123,17 @@ impl Archive {
     /// Stores the file `copy` as the base backup at `end`. Whenever the disk turns out to be full, frees
     /// `size` bytes by removing files of `pieces`, newest first, and tries again. Returns the number of
     /// removed files.
-    fn store_in_place_of(&self, copy: &Path, size: u64, end: Point, pieces: &[Piece]) -> Result<usize> {
+    fn store_in_place_of(
+        &self,
+        copy: &Path,
+        size: u64,
+        end: Point,
+        pieces: &[ChangeFileRange],
+    ) -> Result<usize> {
         let write = |mut to: &File| io::copy(&mut File::open(copy)?, &mut to).map(drop);
         let mut remaining = pieces.to_vec();
         loop {
-            match self.add_copy_by("base.partial", end, write) {
+            match self.add_base_backup_with("base.partial", end, write) {
                 Ok(_) => return Ok(pieces.len() - remaining.len()),
                 Err(problem) if remaining.is_empty() || !is_full_disk(&problem) => return Err(problem),
                 // Make room and retry. This can happen repeatedly, because other writers may take the freed
@@ -133,7 +143,7 @@ impl Archive {
             let mut freed = 0;
             while let Some(piece) = remaining.pop_if(|_| freed < size) {
                 freed += self.space_of(&piece.name());
-                self.remove_piece(piece)?;
+                self.remove_change_file(piece)?;
             }
         }
     }
@@ -148,15 +158,17 @@ impl Archive {
 
 /// Returns the stash for the base backup that replaces `former`. The path depends on the name of `former`, so
 /// a different backup that later uses the same directory does not pick up this stash.
-fn stash_of(location: &str, former: Point) -> Result<Directory> {
+fn stash_of(location: &str, former: Point) -> Result<DirectoryStorage> {
     let place = fs::canonicalize(location).map_err(at(location))?;
-    Ok(Directory(temporary::directory_of(place.join(former.copy_name()).as_os_str().as_encoded_bytes())))
+    Ok(DirectoryStorage(temporary::directory_of(
+        place.join(former.base_backup_name()).as_os_str().as_encoded_bytes(),
+    )))
 }
 
 /// Returns whether an interrupted [`Archive::rebase`] has left a stash for the backup at `location`.
-pub(super) fn has_stash(location: &str, contents: &Contents) -> bool {
+pub(super) fn has_stash(location: &str, contents: &BackupContents) -> bool {
     contents
-        .copies
+        .base_backups
         .iter()
         .any(|copy| stash_of(location, *copy).is_ok_and(|stash| temporary::is_own(&stash.0)))
 }
@@ -164,7 +176,7 @@ pub(super) fn has_stash(location: &str, contents: &Contents) -> bool {
 /// Lets `write` produce the base backup at `end` in the stash, and makes the file durable. If the file would
 /// need more than `space` bytes, it keeps its temporary name, and so is never used.
 fn stash_copy(
-    stash: &Directory,
+    stash: &DirectoryStorage,
     write: impl FnOnce(&File) -> io::Result<()>,
     end: Point,
     space: u64,
@@ -177,7 +189,7 @@ fn stash_copy(
     }
     copy.sync_all()?;
     File::open(std::env::temp_dir())?.sync_all()?;
-    stash.add(&partial, &end.copy_name())
+    stash.add(&partial, &end.base_backup_name())
 }
 
 /// Returns whether `problem` was caused by a full disk or an exhausted quota.

@@ -21,11 +21,11 @@ use std::os::unix::fs::FileExt;
 
 use anyhow::{Result, anyhow};
 
-use super::contents::{Contents, Piece, Plan, Point, Target};
-use super::digest::{Digest, DigestChange, PAGE_SIZE};
+use super::contents::{BackupContents, ChangeFileRange, Point, RestorePlan, RestoreTarget};
+use super::data_files::{BaseBackupReader, ChangeFileReader};
+use super::destination::at;
+use super::digest::{DigestChange, PAGE_SIZE, RunningDigest};
 use super::files::Archive;
-use super::piece::{CopyReader, PieceReader};
-use super::place::at;
 use crate::backup::encryption::Plaintext;
 use crate::error::render;
 
@@ -56,7 +56,7 @@ fn unwritable(error: io::Error) -> Unreadable {
 
 /// Describes the state that a restore has written to its output file.
 #[derive(Debug, Clone, Copy)]
-pub struct Restored {
+pub struct RestoredState {
     /// Log index of the last transaction in the state, or of the base backup if no transaction was applied.
     pub index: u64,
     /// Time by which that index was committed, in milliseconds since 1970.
@@ -70,10 +70,10 @@ pub struct Restored {
     pub is_deleted: bool,
 }
 
-impl Restored {
+impl RestoredState {
     /// If this state is the empty one after a deletion, prints the option that restores the state before the
     /// deletion.
-    pub fn tell_deletion(&self) {
+    pub fn print_deletion_hint(&self) {
         if self.is_deleted {
             let index = self.index;
             let last = index - 1;
@@ -87,12 +87,12 @@ pub(super) struct Replay<'a> {
     archive: &'a Archive,
     /// Log index up to which all transactions have been applied to `digest`.
     pub reached: u64,
-    pub digest: Digest,
+    pub digest: RunningDigest,
     /// The output file and the requested state. Becomes `None` at the first transaction that is not part of
     /// that state.
-    out: Option<(&'a File, Target)>,
+    out: Option<(&'a File, RestoreTarget)>,
     /// The state that the output file currently has.
-    written: Restored,
+    written: RestoredState,
     /// Digests and file names of base backups, by index and time. When the replay passes one of these base
     /// backups, the digests must be equal. Only [`Archive::verify`] fills this map.
     pub copies: BTreeMap<(u64, u64), (u64, String)>,
@@ -100,47 +100,59 @@ pub(super) struct Replay<'a> {
 
 impl Archive {
     fn open_file(&self, name: &str) -> Result<Plaintext, Unreadable> {
-        let place = self.place.shown(name);
-        let file = self.place.storage.open(&self.place.stored(name)).map_err(|error| match error.kind() {
-            ErrorKind::NotFound => Unreadable::Damaged(anyhow!("{place} is missing")),
-            _ => Unreadable::Failed(at(&place)(error)),
-        })?;
-        self.place.plaintext(name, file).map_err(|error| Unreadable::Damaged(at(&place)(error)))
+        let place = self.destination.shown(name);
+        let file =
+            self.destination.storage.open(&self.destination.stored(name)).map_err(|error| {
+                match error.kind() {
+                    ErrorKind::NotFound => Unreadable::Damaged(anyhow!("{place} is missing")),
+                    _ => Unreadable::Failed(at(&place)(error)),
+                }
+            })?;
+        self.destination.plaintext(name, file).map_err(|error| Unreadable::Damaged(at(&place)(error)))
     }
 
     /// Opens a change file, and returns the range of the file that was actually opened. A running backup
     /// regularly replaces an empty change file with a longer one, so a listed file may be gone. In that case,
     /// opens the replacement.
-    pub(super) fn open_piece(&self, mut piece: Piece) -> Result<(Piece, PieceReader), Unreadable> {
+    pub(super) fn open_piece(
+        &self,
+        mut piece: ChangeFileRange,
+    ) -> Result<(ChangeFileRange, ChangeFileReader), Unreadable> {
         let mut opened = self.open_file(&piece.name());
         for _ in 0..REPLACEMENTS_MAX {
             let Err(Unreadable::Damaged(_)) = opened else { break };
-            let pieces = self.contents().map_err(Unreadable::Failed)?.pieces;
-            let covers = |other: &Piece| other.after == piece.after && other.end.order() > piece.end.order();
+            let pieces = self.contents().map_err(Unreadable::Failed)?.change_files;
+            let covers =
+                |other: &ChangeFileRange| other.after == piece.after && other.end.order() > piece.end.order();
             let Some(longer) = pieces.into_iter().find(covers) else { break };
             piece = longer;
             opened = self.open_file(&longer.name());
         }
-        Ok((piece, PieceReader::new(opened?, piece)))
+        Ok((piece, ChangeFileReader::new(opened?, piece)))
     }
 
     /// Returns a function that reports an error as corruption of the file `name`.
     pub(super) fn damaged(&self, name: &str) -> impl Fn(io::Error) -> Unreadable + use<> {
-        let place = self.place.shown(name);
+        let place = self.destination.shown(name);
         move |error| Unreadable::Damaged(anyhow!(error).context(format!("{place} is damaged")))
     }
 
     /// Writes the state `target` of the database into `file`. If the nearest base backup is corrupt, starts
     /// from an older base backup whose change files reach as far.
-    pub fn restore(&self, contents: &Contents, target: Target, file: &File) -> Result<Restored> {
+    pub fn restore(
+        &self,
+        contents: &BackupContents,
+        target: RestoreTarget,
+        file: &File,
+    ) -> Result<RestoredState> {
         let mut plan = contents.plan(target)?;
-        let nearest = plan.copy;
+        let nearest = plan.base_backup;
         let end = plan.end;
-        let older = contents.copies.iter().rev().filter(|copy| copy.order() < nearest.order());
+        let older = contents.base_backups.iter().rev().filter(|copy| copy.order() < nearest.order());
         let plans = older.take(FALLBACKS_MAX).map(|copy| contents.follow(*copy, target));
         let mut fallbacks = plans.filter(|plan| plan.end.index() >= end.index());
         let mut replay = loop {
-            let problem = match Replay::begin(self, plan.copy, Some((file, target))) {
+            let problem = match Replay::begin(self, plan.base_backup, Some((file, target))) {
                 Err(Unreadable::Damaged(problem)) => problem,
                 begun => break begun?,
             };
@@ -148,16 +160,16 @@ impl Archive {
             plan = fallback;
             eprintln!("{}. An older copy takes its place", render(&problem));
         };
-        for piece in &plan.pieces {
+        for piece in &plan.change_files {
             replay.apply(*piece)?;
         }
-        Ok(Restored { known_ms: end.time_ms, ..replay.written })
+        Ok(RestoredState { known_ms: end.time_ms, ..replay.written })
     }
 
     /// Reads the files of `plan`, and returns the digest of the database at their end. Writes nothing.
-    pub fn digest(&self, plan: &Plan) -> Result<Digest, Unreadable> {
-        let mut replay = Replay::begin(self, plan.copy, None)?;
-        for piece in &plan.pieces {
+    pub fn digest(&self, plan: &RestorePlan) -> Result<RunningDigest, Unreadable> {
+        let mut replay = Replay::begin(self, plan.base_backup, None)?;
+        for piece in &plan.change_files {
             replay.apply(*piece)?;
         }
         Ok(replay.digest)
@@ -170,17 +182,17 @@ impl<'a> Replay<'a> {
     pub fn begin(
         archive: &'a Archive,
         copy: Point,
-        out: Option<(&'a File, Target)>,
+        out: Option<(&'a File, RestoreTarget)>,
     ) -> Result<Self, Unreadable> {
-        let name = copy.copy_name();
-        let mut reader = CopyReader::new(archive.open_file(&name)?);
+        let name = copy.base_backup_name();
+        let mut reader = BaseBackupReader::new(archive.open_file(&name)?);
         let damaged = archive.damaged(&name);
         let mut writer = None;
         if let Some((mut file, _)) = out {
             file.set_len(0).and_then(|()| file.rewind()).map_err(unwritable)?;
             writer = Some(BufWriter::with_capacity(64 * PAGE_SIZE, file));
         }
-        let mut digest = Digest::default();
+        let mut digest = RunningDigest::default();
         let mut page = [0; PAGE_SIZE];
         while reader.page(&mut page).map_err(&damaged)? {
             digest.push(&page);
@@ -193,7 +205,8 @@ impl<'a> Replay<'a> {
         }
         let index = copy.index();
         let time_ms = copy.time_ms;
-        let written = Restored { index, time_ms, digest: digest.sum(), known_ms: time_ms, is_deleted: false };
+        let written =
+            RestoredState { index, time_ms, digest: digest.sum(), known_ms: time_ms, is_deleted: false };
         let copies = BTreeMap::new();
         Ok(Replay { archive, reached: index, digest, out, written, copies })
     }
@@ -203,7 +216,7 @@ impl<'a> Replay<'a> {
     ///
     /// The digest also gets the transactions after the requested state, because it can be checked only at the
     /// end of the file.
-    pub fn apply(&mut self, piece: Piece) -> Result<(), Unreadable> {
+    pub fn apply(&mut self, piece: ChangeFileRange) -> Result<(), Unreadable> {
         let (piece, mut reader) = self.archive.open_piece(piece)?;
         let damaged = self.archive.damaged(&piece.name());
         let mut page = [0; PAGE_SIZE];
@@ -237,7 +250,7 @@ impl<'a> Replay<'a> {
                 let time_ms = head.time_ms;
                 let digest = self.digest.sum();
                 let is_deleted = self.digest.reported().is_none();
-                self.written = Restored { index, time_ms, digest, known_ms: time_ms, is_deleted };
+                self.written = RestoredState { index, time_ms, digest, known_ms: time_ms, is_deleted };
             }
         }
         let recorded = reader.finish().map_err(&damaged)?;

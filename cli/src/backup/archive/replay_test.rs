@@ -4,8 +4,8 @@ use std::time::UNIX_EPOCH;
 use dqlite::{Change, Position};
 
 use super::*;
+use crate::backup::archive::destination::WriteOptions;
 use crate::backup::archive::open_one;
-use crate::backup::archive::place::Access;
 use crate::error::render;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -32,13 +32,13 @@ fn at_index(index: u64) -> Point {
 }
 
 fn write(location: &str, database: &str) -> Result<Archive> {
-    Archive::write(location, database, Access { part_size: 0, key: None, waiting: &|_| () })
+    Archive::write(location, database, WriteOptions { part_size: 0, key: None, waiting: &|_| () })
 }
 
 fn add_copy(archive: &Archive, index: u64, pages: &[[u8; PAGE_SIZE]]) {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(&pages.concat()).unwrap();
-    archive.add_copy(&file, at_index(index)).unwrap();
+    archive.add_base_backup(&file, at_index(index)).unwrap();
 }
 
 /// Adds a piece, at whose end the database has these pages.
@@ -48,23 +48,23 @@ fn add_piece(
     changes: &[Change],
     end: u64,
     pages: &[[u8; PAGE_SIZE]],
-) -> Piece {
-    let mut piece = archive.begin_piece(after).unwrap();
-    let mut digest = Digest::default();
+) -> ChangeFileRange {
+    let mut piece = archive.begin_change_file(after).unwrap();
+    let mut digest = RunningDigest::default();
     for change in changes {
         piece.add(change, at_index(change.position.index).time_ms, |_| unreachable!()).unwrap();
     }
     pages.iter().for_each(|page| digest.push(page));
-    archive.add_piece(piece, at_index(end), digest.sum()).unwrap()
+    archive.add_change_file(piece, at_index(end), digest.sum()).unwrap()
 }
 
 /// Returns the first byte of each page of a state, and its index.
-fn restore(archive: &Archive, target: Target) -> Result<(Vec<u8>, u64)> {
+fn restore(archive: &Archive, target: RestoreTarget) -> Result<(Vec<u8>, u64)> {
     let file = tempfile::NamedTempFile::new().unwrap();
     let restored = archive.restore(&archive.contents()?, target, file.as_file())?;
     let content = fs::read(file.path()).unwrap();
     let (pages, rest) = content.as_chunks();
-    let mut digest = Digest::default();
+    let mut digest = RunningDigest::default();
     pages.iter().for_each(|page| digest.push(page));
     assert_eq!((restored.digest, rest.len()), (digest.sum(), 0));
     Ok((pages.iter().map(|page| page[0]).collect(), restored.index))
@@ -112,25 +112,28 @@ fn every_index_and_time_gives_the_state_of_that_moment() {
     ];
     for (index, pages, last) in states {
         let expected = (pages, last);
-        assert_eq!(restore(&archive, Target::Index(index)).unwrap(), expected, "index {index}");
+        assert_eq!(restore(&archive, RestoreTarget::Index(index)).unwrap(), expected, "index {index}");
         assert_eq!(
-            restore(&archive, Target::Time(at_index(index).time_ms + 999)).unwrap(),
+            restore(&archive, RestoreTarget::Time(at_index(index).time_ms + 999)).unwrap(),
             expected,
             "time of {index}"
         );
     }
-    assert_eq!(restore(&archive, Target::Time(u64::MAX)).unwrap(), (vec![7], 18));
-    assert!(render(&restore(&archive, Target::Index(21)).unwrap_err()).contains("it ends with index 20"));
+    assert_eq!(restore(&archive, RestoreTarget::Time(u64::MAX)).unwrap(), (vec![7], 18));
     assert!(
-        render(&restore(&archive, Target::Index(9)).unwrap_err()).contains("begins later, with index 10")
+        render(&restore(&archive, RestoreTarget::Index(21)).unwrap_err()).contains("it ends with index 20")
+    );
+    assert!(
+        render(&restore(&archive, RestoreTarget::Index(9)).unwrap_err())
+            .contains("begins later, with index 10")
     );
 }
 
 #[test]
 fn a_damaged_file_is_named_and_never_a_state() {
     let (_directory, archive) = example();
-    let Contents { copies, pieces, .. } = archive.contents().unwrap();
-    let names = [(copies[0].copy_name(), 15), (pieces[0].name(), 12), (pieces[1].name(), 18)];
+    let BackupContents { base_backups: copies, change_files: pieces, .. } = archive.contents().unwrap();
+    let names = [(copies[0].base_backup_name(), 15), (pieces[0].name(), 12), (pieces[1].name(), 18)];
     for (name, index) in names {
         let path = archive.path(&name);
         let sound = fs::read(&path).unwrap();
@@ -140,21 +143,21 @@ fn a_damaged_file_is_named_and_never_a_state() {
             flipped[place] ^= 1;
             for damaged in [&flipped[..], &sound[..place], &sound[..sound.len() - 16]] {
                 fs::write(&path, damaged).unwrap();
-                let problem = render(&restore(&archive, Target::Index(index)).unwrap_err());
+                let problem = render(&restore(&archive, RestoreTarget::Index(index)).unwrap_err());
                 assert!(problem.contains(&name) && problem.contains("damaged"), "byte {place}: {problem}");
                 assert_eq!(verify(&archive), [problem]);
             }
         }
         fs::write(&path, sound).unwrap();
-        restore(&archive, Target::Index(index)).unwrap();
+        restore(&archive, RestoreTarget::Index(index)).unwrap();
     }
 }
 
 #[test]
 fn an_older_copy_takes_the_place_of_a_damaged_one() {
     let (_directory, archive) = example();
-    fs::write(archive.path(&at_index(16).copy_name()), "damaged").unwrap();
-    assert_eq!(restore(&archive, Target::Index(17)).unwrap(), (vec![6, 4, 5], 15));
+    fs::write(archive.path(&at_index(16).base_backup_name()), "damaged").unwrap();
+    assert_eq!(restore(&archive, RestoreTarget::Index(17)).unwrap(), (vec![6, 4, 5], 15));
     assert_eq!(verify(&archive).len(), 1);
 }
 
@@ -163,12 +166,12 @@ fn files_of_another_history_are_found_although_their_checksums_are_right() {
     let (_directory, archive) = example();
     let other = [first_page(9, 2), page(8)];
     let piece = add_piece(&archive, 20, &[change(21, &[(1, first_page(9, 2))])], 21, &other);
-    let problem = render(&restore(&archive, Target::Index(21)).unwrap_err());
+    let problem = render(&restore(&archive, RestoreTarget::Index(21)).unwrap_err());
     assert!(problem.contains(&piece.name()) && problem.contains("does not continue"), "{problem}");
     assert_eq!(verify(&archive), [problem]);
-    archive.remove_piece(piece).unwrap();
+    archive.remove_change_file(piece).unwrap();
     add_copy(&archive, 13, &other);
-    assert!(verify(&archive)[0].contains(&at_index(13).copy_name()));
+    assert!(verify(&archive)[0].contains(&at_index(13).base_backup_name()));
 }
 
 #[test]
@@ -176,29 +179,29 @@ fn pages_that_were_removed_come_back_as_zeros() {
     let (_directory, archive) = example();
     let pages = [first_page(8, 3), page(0), page(9)];
     add_piece(&archive, 20, &[change(21, &[(1, pages[0]), (3, pages[2]), (5, page(1))])], 21, &pages);
-    assert_eq!(restore(&archive, Target::Index(21)).unwrap(), (vec![8, 0, 9], 21));
+    assert_eq!(restore(&archive, RestoreTarget::Index(21)).unwrap(), (vec![8, 0, 9], 21));
 }
 
 #[test]
 fn a_gap_is_never_skipped() {
     let (_directory, archive) = example();
-    archive.remove_piece(archive.contents().unwrap().pieces[0]).unwrap();
-    let time_of = |index| Target::Time(at_index(index).time_ms);
+    archive.remove_change_file(archive.contents().unwrap().change_files[0]).unwrap();
+    let time_of = |index| RestoreTarget::Time(at_index(index).time_ms);
     let cases = [
-        (Target::Index(15), "a gap between index 10 "),
+        (RestoreTarget::Index(15), "a gap between index 10 "),
         (time_of(12), "a gap between index 10 "),
-        (Target::Index(18), "a gap behind index 16 "),
+        (RestoreTarget::Index(18), "a gap behind index 16 "),
         (time_of(17), "a gap behind index 16 "),
-        (Target::Time(u64::MAX), "use --index 16"),
+        (RestoreTarget::Time(u64::MAX), "use --index 16"),
     ];
     for (target, text) in cases {
         let problem = render(&restore(&archive, target).unwrap_err());
         assert!(problem.contains(text), "{problem}");
     }
-    assert_eq!(restore(&archive, Target::Index(16)).unwrap(), (vec![6, 4, 5], 16));
+    assert_eq!(restore(&archive, RestoreTarget::Index(16)).unwrap(), (vec![6, 4, 5], 16));
     assert_eq!(restore(&archive, time_of(10)).unwrap(), (vec![1, 2], 10));
     add_copy(&archive, 19, &last());
-    assert_eq!(restore(&archive, Target::Time(u64::MAX)).unwrap(), (vec![7], 19));
+    assert_eq!(restore(&archive, RestoreTarget::Time(u64::MAX)).unwrap(), (vec![7], 19));
     let gaps = archive.contents().unwrap().gaps();
     let gaps: Vec<_> = gaps.iter().map(|gap| (gap.after.index(), gap.before.index(), gap.is_open)).collect();
     assert_eq!(gaps, [(10, 16, false), (16, 19, false)]);
@@ -210,7 +213,7 @@ fn pieces_may_overlap() {
     add_piece(&archive, 12, &[change(15, &[(3, page(5)), (1, first_page(6, 3))])], 16, &middle());
     add_piece(&archive, 10, &[], 11, &[first_page(1, 2), page(2)]);
     for (index, pages) in [(12, vec![1, 4]), (15, vec![6, 4, 5]), (20, vec![7])] {
-        assert_eq!(restore(&archive, Target::Index(index)).unwrap().0, pages, "index {index}");
+        assert_eq!(restore(&archive, RestoreTarget::Index(index)).unwrap().0, pages, "index {index}");
     }
     assert_eq!((verify(&archive), archive.contents().unwrap().gaps()), (vec![], vec![]));
 }
@@ -221,9 +224,9 @@ fn a_piece_that_a_running_backup_replaces_is_found_under_its_new_name() {
     let quiet = add_piece(&archive, 20, &[], 25, &last());
     let listed = archive.contents().unwrap();
     add_piece(&archive, 20, &[], 30, &last());
-    archive.remove_piece(quiet).unwrap();
+    archive.remove_change_file(quiet).unwrap();
     let file = tempfile::tempfile().unwrap();
-    assert_eq!(archive.restore(&listed, Target::Time(u64::MAX), &file).unwrap().index, 18);
+    assert_eq!(archive.restore(&listed, RestoreTarget::Time(u64::MAX), &file).unwrap().index, 18);
     assert_eq!(archive.verify(&listed, |_| ()).unwrap(), Vec::<String>::new());
 }
 
@@ -277,7 +280,7 @@ fn only_what_no_kept_state_needs_is_removed() {
         "the piece has a change after the copy"
     );
     for (index, pages) in [(16, vec![6, 4, 5]), (18, vec![7])] {
-        assert_eq!(restore(&archive, Target::Index(index)).unwrap().0, pages);
+        assert_eq!(restore(&archive, RestoreTarget::Index(index)).unwrap().0, pages);
     }
     assert_eq!((verify(&archive), archive.contents().unwrap().gaps()), (vec![], vec![]));
 }
@@ -285,14 +288,14 @@ fn only_what_no_kept_state_needs_is_removed() {
 #[test]
 fn without_a_new_copy_an_old_one_is_removed_only_if_the_next_one_is_sound() {
     let (_directory, archive) = example();
-    let path = archive.path(&at_index(16).copy_name());
+    let path = archive.path(&at_index(16).base_backup_name());
     let sound = fs::read(&path).unwrap();
     fs::write(&path, &sound[..sound.len() - 1]).unwrap();
     assert_eq!(archive.prune_checked(u64::MAX).unwrap(), 0);
-    assert_eq!(restore(&archive, Target::Index(18)).unwrap(), (vec![7], 18));
+    assert_eq!(restore(&archive, RestoreTarget::Index(18)).unwrap(), (vec![7], 18));
     fs::write(&path, sound).unwrap();
     assert_eq!([archive.prune_checked(u64::MAX).unwrap(), archive.prune_checked(u64::MAX).unwrap()], [1, 0]);
-    assert_eq!(restore(&archive, Target::Index(18)).unwrap(), (vec![7], 18));
+    assert_eq!(restore(&archive, RestoreTarget::Index(18)).unwrap(), (vec![7], 18));
 }
 
 #[test]
@@ -303,7 +306,9 @@ fn the_time_after_a_deletion_is_no_gap_and_needs_older_files_only_if_pieces_lead
     add_copy(&archive, 30, &middle());
     let contents = archive.contents().unwrap();
     assert_eq!((contents.deletion(), contents.gaps()), (None, vec![]));
-    assert!(render(&restore(&archive, Target::Index(25)).unwrap_err()).contains("was deleted by index 20"));
+    assert!(
+        render(&restore(&archive, RestoreTarget::Index(25)).unwrap_err()).contains("was deleted by index 20")
+    );
     let oldest = |index| archive.contents().unwrap().oldest_needed(at_index(index).time_ms).unwrap().index();
     assert_eq!([oldest(19), oldest(20)], [16, 30]);
     add_piece(&archive, 20, &[], 30, &last());
@@ -317,5 +322,8 @@ fn a_closed_backup_is_restored_and_never_continued() {
     fs::write(archive.path("closed"), "another history").unwrap();
     drop(archive);
     assert_eq!(render(&write(&location, "app").err().unwrap()), "another history");
-    assert_eq!(restore(&open_one(&location, None).unwrap(), Target::Index(18)).unwrap(), (vec![7], 18));
+    assert_eq!(
+        restore(&open_one(&location, None).unwrap(), RestoreTarget::Index(18)).unwrap(),
+        (vec![7], 18)
+    );
 }

@@ -22,7 +22,7 @@
 
 use anyhow::Result;
 
-use super::contents::{Contents, Point};
+use super::contents::{BackupContents, Point};
 use super::files::Archive;
 use super::replay::{Replay, Unreadable};
 
@@ -41,8 +41,8 @@ impl Archive {
     pub fn prune_checked(&self, since_ms: u64) -> Result<usize> {
         let contents = self.contents()?;
         let Some(needed) = contents.oldest_needed(since_ms) else { return Ok(0) };
-        for oldest in contents.copies.iter().rev().filter(|copy| copy.order() <= needed.order()) {
-            if contents.copies.first() == Some(oldest) || self.is_sound(*oldest)? {
+        for oldest in contents.base_backups.iter().rev().filter(|copy| copy.order() <= needed.order()) {
+            if contents.base_backups.first() == Some(oldest) || self.is_sound(*oldest)? {
                 return self.remove_all(&contents.outdated(*oldest, since_ms));
             }
         }
@@ -51,7 +51,7 @@ impl Archive {
 
     /// Removes all states of a deleted database, and returns the number of removed files. The record of the
     /// deletion stays.
-    pub fn remove_states(&self, contents: &Contents) -> Result<usize> {
+    pub fn remove_states(&self, contents: &BackupContents) -> Result<usize> {
         self.remove_all(&contents.all_states())
     }
 
@@ -65,7 +65,7 @@ impl Archive {
 
     fn remove_all(&self, names: &[String]) -> Result<usize> {
         for name in names {
-            self.place.remove(name)?;
+            self.destination.remove(name)?;
         }
         Ok(names.len())
     }

@@ -18,17 +18,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
-use dqlite::tooling::census::ClusterId;
+use dqlite::tooling::clusters::ClusterId;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use ring::digest::{SHA256, digest};
 
-use super::contents::{Contents, Point, Progress, Target};
+use super::contents::{BackupContents, IdleProgress, Point, RestoreTarget};
+use super::destination::{BackupDestination, WriteOptions, at};
 use super::files::Archive;
+use super::idle_progress::SetProgress;
 use super::naming::{AGE, DATABASE, DATABASES, DIVERGED, FORMAT, OWN_FILES};
-use super::place::{Access, Place, at};
-use super::progress::SetProgress;
 use super::rebase::has_stash;
-use crate::backup::encryption::{Key, Mark};
+use crate::backup::encryption::{BackupId, EncryptionKey};
 use crate::backup::storage::PART_SIZE;
 use crate::output::print_warning;
 
@@ -64,7 +64,7 @@ fn database_of(folder: &str) -> String {
     percent_decode_str(folder).decode_utf8_lossy().into_owned()
 }
 
-fn read_list(place: &Place) -> Result<Option<BTreeSet<String>>> {
+fn read_list(place: &BackupDestination) -> Result<Option<BTreeSet<String>>> {
     let parse = |text: String| serde_json::from_str(&text);
     let names = place.text(DATABASES)?.map(parse).transpose();
     names.with_context(|| format!("{} is damaged", place.shown(DATABASES)))
@@ -74,13 +74,13 @@ fn read_list(place: &Place) -> Result<Option<BTreeSet<String>>> {
 /// content of the file `databases`. An outdated list is completed with the databases in `progress`. If the
 /// list is lost, the subdirectories are searched too.
 fn names(
-    place: &Place,
+    place: &BackupDestination,
     list: Option<BTreeSet<String>>,
     progress: &SetProgress,
 ) -> Result<Option<BTreeSet<String>>> {
     let noted = progress.databases().into_iter().flatten().cloned();
     if let Some(mut names) = list {
-        let is_there = |name: &String| Folder::of(place, name).read(progress).is_ok();
+        let is_there = |name: &String| DatabaseSubdirectory::of(place, name).read(progress).is_ok();
         let unlisted: Vec<_> = noted.filter(|name| !names.contains(name)).filter(is_there).collect();
         names.extend(unlisted);
         return Ok(Some(names));
@@ -91,7 +91,9 @@ fn names(
     for name in BTreeSet::from_iter(guessed.chain(place.storage.folders().map_err(at(&place.location))?)) {
         let found = place.folder(&name).read()?;
         let database = found.text(DATABASE)?.unwrap_or_else(|| database_of(&name));
-        if found.has_states && Folder::of(place, &database).into_place().location == found.location {
+        if found.has_states
+            && DatabaseSubdirectory::of(place, &database).into_place().location == found.location
+        {
             names.insert(database);
         }
     }
@@ -105,13 +107,13 @@ fn names(
 
 /// Opens `location` for reading. For a subdirectory of a backup set, the last component of `location` may be
 /// the database name without escapes.
-fn open(location: &str, key: Option<&'static Key>) -> Result<Place> {
-    let mut place = Place::at(location, PART_SIZE, key)?.read()?;
+fn open(location: &str, key: Option<&'static EncryptionKey>) -> Result<BackupDestination> {
+    let mut place = BackupDestination::at(location, PART_SIZE, key)?.read()?;
     let (set, name) = location.trim_end_matches('/').rsplit_once('/').unwrap_or((".", location));
     let escaped = folder(name, key.is_some());
     if place.is_empty() && escaped != name {
         let escaped = format!("{set}/{}", shortened(&escaped).unwrap_or(escaped));
-        let found = Place::at(&escaped, PART_SIZE, key).and_then(Place::read)?;
+        let found = BackupDestination::at(&escaped, PART_SIZE, key).and_then(BackupDestination::read)?;
         place = if found.is_empty() { place } else { found };
     }
     place.database = database_of(place.location.trim_end_matches('/').rsplit('/').next().unwrap_or(name));
@@ -120,7 +122,7 @@ fn open(location: &str, key: Option<&'static Key>) -> Result<Place> {
 
 /// If `place` is a backup set, returns the names of its databases and their recorded idle time. `place` must
 /// be open for reading.
-fn read_set(place: &Place) -> Result<Option<(BTreeSet<String>, SetProgress)>> {
+fn read_set(place: &BackupDestination) -> Result<Option<(BTreeSet<String>, SetProgress)>> {
     let list = read_list(place)?;
     if list.is_none() && (place.has_states || place.has(DATABASE)) {
         return Ok(None);
@@ -130,7 +132,7 @@ fn read_set(place: &Place) -> Result<Option<(BTreeSet<String>, SetProgress)>> {
 }
 
 /// Opens the backup of one database for reading. Fails with advice if `location` is a whole backup set.
-pub fn open_one(location: &str, key: Option<&'static Key>) -> Result<Archive> {
+pub fn open_one(location: &str, key: Option<&'static EncryptionKey>) -> Result<Archive> {
     let place = open(location, key)?;
     if !place.has(DATABASE) && (place.has(DATABASES) || read_set(&place)?.is_some()) {
         let folder = place.below("DATABASE");
@@ -151,7 +153,11 @@ pub type Opener = Box<dyn Fn() -> Result<Arc<Archive>> + Send + Sync>;
 ///
 /// With `is_strict`, all encrypted metadata files of a set must be intact, including those that a restore
 /// does not need.
-pub fn archives(location: &str, key: Option<&'static Key>, is_strict: bool) -> Result<Vec<(String, Opener)>> {
+pub fn archives(
+    location: &str,
+    key: Option<&'static EncryptionKey>,
+    is_strict: bool,
+) -> Result<Vec<(String, Opener)>> {
     let place = open(location, key)?;
     let Some((names, progress)) = read_set(&place)? else {
         let archive = Arc::new(Archive::read(place, None)?);
@@ -165,22 +171,22 @@ pub fn archives(location: &str, key: Option<&'static Key>, is_strict: bool) -> R
     let opener = |name: String| -> Opener {
         let place = Arc::clone(&place);
         let progress = Arc::clone(&progress);
-        Box::new(move || Folder::of(&place, &name).read(&progress).map(Arc::new))
+        Box::new(move || DatabaseSubdirectory::of(&place, &name).read(&progress).map(Arc::new))
     };
     Ok(names.into_iter().map(|name| (name.clone(), opener(name))).collect())
 }
 
 /// The subdirectory of one database in a backup set. It is not open yet, and can be sent to the thread that
 /// opens it.
-pub struct Folder {
-    place: Place,
+pub struct DatabaseSubdirectory {
+    place: BackupDestination,
     /// If the directory name had to be shortened, the subdirectory with the full name. Release 0.1.2 used
     /// such long names in buckets.
-    long: Option<Place>,
+    long: Option<BackupDestination>,
 }
 
-impl Folder {
-    fn of(set: &Place, database: &str) -> Folder {
+impl DatabaseSubdirectory {
+    fn of(set: &BackupDestination, database: &str) -> DatabaseSubdirectory {
         let at = |name: &str| {
             let mut place = set.folder(name);
             place.database = database.into();
@@ -188,15 +194,15 @@ impl Folder {
         };
         let name = folder(database, set.key.is_some());
         match shortened(&name) {
-            Some(short) => Folder { place: at(&short), long: Some(at(&name)) },
-            None => Folder { place: at(&name), long: None },
+            Some(short) => DatabaseSubdirectory { place: at(&short), long: Some(at(&name)) },
+            None => DatabaseSubdirectory { place: at(&name), long: None },
         }
     }
 
     /// Returns the subdirectory to use. The long name is used only if that subdirectory has files and the
     /// shortened one has none.
-    fn into_place(self) -> Place {
-        let is_used = |place: &Place| place.list().is_ok_and(|entries| !entries.is_empty());
+    fn into_place(self) -> BackupDestination {
+        let is_used = |place: &BackupDestination| place.list().is_ok_and(|entries| !entries.is_empty());
         self.long.filter(|long| is_used(long) && !is_used(&self.place)).unwrap_or(self.place)
     }
 
@@ -227,13 +233,13 @@ impl Folder {
     /// Returns `None` if the backup must be opened: if its files do not lead up to `progress`, if a metadata
     /// file is missing, if the backup has diverged from the cluster, if the database was deleted, or if an
     /// [`Archive::rebase`] was interrupted.
-    pub fn glance(&self, progress: Progress) -> Option<(Contents, Point)> {
+    pub fn check_listing(&self, progress: IdleProgress) -> Option<(BackupContents, Point)> {
         let entries = self.place.list().ok()?;
         let has = |name| entries.iter().any(|entry| entry.name == name);
         let is_in_order = has(DATABASE) && has(FORMAT) && !has(DIVERGED);
-        let contents = Contents::of(entries);
+        let contents = BackupContents::of(entries);
         let newest = contents.newest()?.index();
-        let copy = contents.plan(Target::Index(newest)).ok()?.copy;
+        let copy = contents.plan(RestoreTarget::Index(newest)).ok()?.base_backup;
         let is_reached = progress.continues(&contents) && newest <= progress.piece.end.index();
         let is_busy = contents.deletion().is_some() || has_stash(self.location(), &contents);
         (is_in_order && is_reached && !is_busy).then_some((contents, copy))
@@ -242,15 +248,15 @@ impl Folder {
 
 /// A backup set that is open for writing. It holds the lock of the top directory.
 pub struct DatabaseSet {
-    place: Place,
+    place: BackupDestination,
     names: BTreeSet<String>,
     progress: SetProgress,
 }
 
 impl DatabaseSet {
     /// Opens the backup set at `location` as its only writer, or starts a new set there.
-    pub fn write(location: &str, access: Access) -> Result<DatabaseSet> {
-        let place = Place::at(location, access.part_size, access.key)?;
+    pub fn write(location: &str, access: WriteOptions) -> Result<DatabaseSet> {
+        let place = BackupDestination::at(location, access.part_size, access.key)?;
         let place = place.write(DATABASES, access.waiting, |place| read_list(place).map(drop))?;
         let list = read_list(&place)?;
         let progress = SetProgress::read(&place);
@@ -258,7 +264,7 @@ impl DatabaseSet {
         let is_new = list.is_none() && progress.databases().is_none() && place.version == 1;
         let names = if is_new { None } else { names(&place, list.clone(), &progress)? };
         let mut set = DatabaseSet { place, names: names.unwrap_or_default(), progress };
-        if list.as_ref() != Some(&set.names) || set.place.lacks_mark() {
+        if list.as_ref() != Some(&set.names) || set.place.lacks_backup_id() {
             // If an older list exists, ignore a failure to update it. The disk may be full, and the backup
             // must start in order to prune.
             set.change_list(&[], &[]).or_else(|problem| list.map(drop).ok_or(problem))?;
@@ -286,7 +292,7 @@ impl DatabaseSet {
     }
 
     /// Returns how far `database` is recorded to be unchanged after its last file.
-    pub fn progress_of(&self, database: &str) -> Option<Progress> {
+    pub fn progress_of(&self, database: &str) -> Option<IdleProgress> {
         self.progress.of(database)
     }
 
@@ -301,7 +307,7 @@ impl DatabaseSet {
         &mut self,
         end: Point,
         listed: Option<Point>,
-        all: &BTreeMap<&str, Progress>,
+        all: &BTreeMap<&str, IdleProgress>,
     ) -> Result<()> {
         self.progress.store(&self.place, end, listed, all)
     }
@@ -312,8 +318,8 @@ impl DatabaseSet {
     }
 
     /// Returns the subdirectory for `database`, which should be in the list.
-    pub fn folder(&self, database: &str) -> Folder {
-        Folder::of(&self.place, database)
+    pub fn folder(&self, database: &str) -> DatabaseSubdirectory {
+        DatabaseSubdirectory::of(&self.place, database)
     }
 
     /// Updates and stores the list of databases. The caller must add a database before creating its
@@ -325,16 +331,16 @@ impl DatabaseSet {
             names.remove(name);
         }
         let list = serde_json::to_string(&names)?;
-        self.place.add_kind(DATABASES, &format!("{list}\n"), || self.find_mark())?;
+        self.place.add_kind(DATABASES, &format!("{list}\n"), || self.find_backup_id())?;
         self.names = names;
         Ok(())
     }
 
     /// Returns the backup id from the first subdirectory that has one.
-    fn find_mark(&self) -> Result<Option<Mark>> {
+    fn find_backup_id(&self) -> Result<Option<BackupId>> {
         let folders = self.place.storage.folders().map_err(at(&self.place.location))?;
         let mut names = self.names.iter().cloned().chain(folders.iter().map(|name| database_of(name)));
-        Ok(names.find_map(|name| self.folder(&name).into_place().read().ok()?.find_mark().ok()?))
+        Ok(names.find_map(|name| self.folder(&name).into_place().read().ok()?.find_backup_id().ok()?))
     }
 
     /// Fails if another writer has taken over the backup set.

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 
-use super::contents::{Contents, Piece};
+use super::contents::{BackupContents, ChangeFileRange};
 use super::files::Archive;
 use super::replay::{Replay, Unreadable};
 use crate::error::render;
@@ -28,8 +28,8 @@ impl Archive {
     /// Reads every file, and returns a message for each problem found. Calls `read` with the name of each
     /// base backup and change file after reading it. Returns an error only if the check itself could not be
     /// completed.
-    pub fn verify(&self, contents: &Contents, mut read: impl FnMut(&str)) -> Result<Vec<String>> {
-        let mut problems = Vec::from_iter(self.place.check_texts().err().as_ref().map(render));
+    pub fn verify(&self, contents: &BackupContents, mut read: impl FnMut(&str)) -> Result<Vec<String>> {
+        let mut problems = Vec::from_iter(self.destination.check_texts().err().as_ref().map(render));
         let mut note = |unreadable| match unreadable {
             Unreadable::Damaged(problem) => {
                 problems.push(render(&problem));
@@ -39,18 +39,18 @@ impl Archive {
         };
         let mut sound = Vec::new();
         let mut digests = BTreeMap::new();
-        for copy in &contents.copies {
+        for copy in &contents.base_backups {
             match Replay::begin(self, *copy, None) {
                 Ok(replay) => {
                     sound.push(*copy);
-                    digests.insert(copy.order(), (replay.digest.sum(), copy.copy_name()));
+                    digests.insert(copy.order(), (replay.digest.sum(), copy.base_backup_name()));
                 }
                 Err(unreadable) => note(unreadable)?,
             }
-            read(&copy.copy_name());
+            read(&copy.base_backup_name());
         }
         let mut replay: Option<Replay> = None;
-        for piece in &contents.pieces {
+        for piece in &contents.change_files {
             if replay.as_ref().is_none_or(|replay| replay.reached < piece.after) {
                 // At the start, and after a gap or a corrupt file, the replay needs an intact base backup
                 // within the range of this change file.
@@ -74,7 +74,7 @@ impl Archive {
         Ok(problems)
     }
 
-    fn check_piece(&self, piece: Piece) -> Result<(), Unreadable> {
+    fn check_piece(&self, piece: ChangeFileRange) -> Result<(), Unreadable> {
         let (piece, reader) = self.open_piece(piece)?;
         reader.check().map_err(self.damaged(&piece.name()))
     }

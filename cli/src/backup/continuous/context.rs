@@ -2,7 +2,7 @@
 //! progress messages.
 //!
 //! A continuous backup is a long-running command that fetches every transaction of a database from the
-//! cluster, and stores it in a directory or an S3 bucket. [`Settings`] has the command-line options.
+//! cluster, and stores it in a directory or an S3 bucket. [`BackupSettings`] has the command-line options.
 //! [`Context`] adds the clients for the cluster and a handle for the backup files of one database, and is
 //! cloned into each thread that works for that database.
 //!
@@ -19,12 +19,12 @@ use serde::Serialize;
 use tokio::runtime::Handle;
 
 use super::mailboxes::Feed;
-use crate::backup::archive::{Access, Archive};
-use crate::backup::encryption::{Key, describe};
+use crate::backup::archive::{Archive, WriteOptions};
+use crate::backup::encryption::{EncryptionKey, describe};
 use crate::backup::signals;
 use crate::backup::time::milliseconds;
 use crate::output::progress::counted;
-use crate::output::{Undone, announce, print_warning, printable};
+use crate::output::{FailureJson, announce, print_warning, printable};
 
 /// Maximum time to wait for a response of the cluster before the event `waiting` is printed.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,7 +37,7 @@ const SCHEMA_PAGE_HEADER: std::ops::Range<usize> = 100..105;
 
 /// The options of a continuous backup.
 #[derive(Clone, Copy)]
-pub struct Settings {
+pub struct BackupSettings {
     /// The retention period: every state within this time can be restored.
     pub keep: Duration,
     /// Interval between two base backups.
@@ -49,18 +49,18 @@ pub struct Settings {
     pub answer_timeout: Duration,
     /// Files larger than this many bytes are uploaded to S3 in parts.
     pub part_size: u64,
-    pub key: Option<&'static Key>,
+    pub key: Option<&'static EncryptionKey>,
     /// Whether events are printed as JSON.
     pub json: bool,
     /// Whether all databases are backed up. The text of each event then starts with the name of its database.
     pub is_all: bool,
 }
 
-impl Settings {
+impl BackupSettings {
     /// Returns the options for opening the destination. `waiting` gets a message if opening must wait for
     /// another writer.
-    pub fn access<'a>(&self, waiting: &'a dyn Fn(&str)) -> Access<'a> {
-        Access { part_size: self.part_size, key: self.key, waiting }
+    pub fn access<'a>(&self, waiting: &'a dyn Fn(&str)) -> WriteOptions<'a> {
+        WriteOptions { part_size: self.part_size, key: self.key, waiting }
     }
 
     /// Returns the retention period in milliseconds.
@@ -75,9 +75,9 @@ impl Settings {
 
     /// Prints the event `started`, and warns if the retention period is suspiciously short. Must be called
     /// before anything is pruned.
-    pub fn tell_start(&self, database: Option<&str>, location: &str) {
+    pub fn print_start(&self, database: Option<&str>, location: &str) {
         let text = format!("The backup in {location} is {}", describe(self.key.is_some()));
-        self.tell(database, 0, "started", &text);
+        self.print_event(database, 0, "started", &text);
         if self.keep < self.copy_every {
             let keep = in_words(self.keep);
             let text = format!(
@@ -85,13 +85,13 @@ impl Settings {
                  pruned for good. Months are written as in 6mo",
                 in_words(self.copy_every)
             );
-            if self.json { self.tell(database, 0, "warning", &text) } else { print_warning(&text) }
+            if self.json { self.print_event(database, 0, "warning", &text) } else { print_warning(&text) }
         }
     }
 
     /// Prints an event. `stored_index` is the log index up to which transactions are stored, and appears only
     /// in JSON.
-    pub fn tell(&self, database: Option<&str>, stored_index: u64, event: &str, text: &str) {
+    pub fn print_event(&self, database: Option<&str>, stored_index: u64, event: &str, text: &str) {
         #[derive(Serialize)]
         struct Details<'a> {
             stored_index: u64,
@@ -116,24 +116,24 @@ fn in_words(duration: Duration) -> String {
 
 /// Prints the event `failed` as JSON, as the last line of a backup that exits with an error. The line also
 /// has the fields that any failed command prints with `--json`.
-pub fn tell_failure(database: Option<&str>, problem: &str) {
+pub fn print_failure(database: Option<&str>, problem: &str) {
     #[derive(Serialize)]
     struct Details<'a> {
         stored_index: u64,
         database: Option<&'a str>,
         #[serde(flatten)]
-        undone: Undone<'a>,
+        undone: FailureJson<'a>,
     }
-    let undone = Undone { result: "failed", error: problem };
+    let undone = FailureJson { result: "failed", error: problem };
     announce(true, "failed", problem, &Details { stored_index: 0, database, undone });
 }
 
 /// Everything that a thread needs to work on the backup of one database.
 #[derive(Clone)]
 pub struct Context {
-    pub settings: Settings,
+    pub settings: BackupSettings,
     pub archive: Arc<Archive>,
-    /// Client with the short timeout [`Settings::answer_timeout`].
+    /// Client with the short timeout [`BackupSettings::answer_timeout`].
     pub client: Client,
     /// Handle of the database, with the command's own timeout.
     pub db: Database,
@@ -146,7 +146,7 @@ pub struct Context {
 
 impl Context {
     /// Creates the context for an open backup. `client` must have the command's own timeout.
-    pub fn new(client: &Client, runtime: &Handle, settings: Settings, archive: Archive) -> Context {
+    pub fn new(client: &Client, runtime: &Handle, settings: BackupSettings, archive: Archive) -> Context {
         Context {
             settings,
             client: client.with_timeout(settings.answer_timeout),
@@ -165,8 +165,8 @@ impl Context {
     }
 
     /// Prints an event about this database.
-    pub fn tell(&self, stored_index: u64, event: &str, text: &str) {
-        self.settings.tell(Some(self.db.name()), stored_index, event, text);
+    pub fn print_event(&self, stored_index: u64, event: &str, text: &str) {
+        self.settings.print_event(Some(self.db.name()), stored_index, event, text);
     }
 }
 

@@ -25,7 +25,7 @@ use dqlite::tooling::lock_database::is_lock_database;
 use dqlite::{Cause, Change, Changes, Client, Error, Position};
 use tokio::time::sleep;
 
-use super::history::Leader;
+use super::history::LeaderStatus;
 use super::mailboxes::{Feed, later};
 use crate::backup::archive::Point;
 use crate::backup::time::milliseconds;
@@ -74,7 +74,7 @@ pub async fn run(client: Client, feed: Feed) -> anyhow::Error {
 /// and term, so that the next call can skip the work if neither has changed.
 async fn read_epoch(client: &Client, feed: &Feed, polled: &mut Option<(u64, u64)>) -> Result<(), Error> {
     let last_look = polled.take();
-    let leader = Leader::ask(client).await?;
+    let leader = LeaderStatus::ask(client).await?;
     let look = Some((leader.applied_index, leader.term));
     let reached = feed.lock().point;
     if look == last_look {
@@ -130,7 +130,7 @@ fn known<T>(answer: Result<T, Error>) -> Result<Option<T>, Error> {
 /// the status in `leader` is out of date, so that the caller must ask again.
 async fn find_start(
     client: &Client,
-    leader: &Leader,
+    leader: &LeaderStatus,
     database: &str,
     reached: Option<Point>,
 ) -> Result<Option<(Point, Option<Changes>)>, Error> {

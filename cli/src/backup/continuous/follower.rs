@@ -11,10 +11,10 @@
 //! a base backup. For an existing backup, the thread computes the digest from the stored files.
 //!
 //! That thread can take minutes, and meanwhile the cluster could discard the Raft log entries that the backup
-//! needs next. So [`Follower`] starts receiving transactions at once, and collects them in a temporary file
-//! until the thread is done. For example, a base backup has the state at log index 100. During its download,
-//! the transactions 101 to 900 arrive. Once the base backup is stored, these transactions become the first
-//! change file.
+//! needs next. So [`DatabaseFollower`] starts receiving transactions at once, and collects them in a
+//! temporary file until the thread is done. For example, a base backup has the state at log index 100. During
+//! its download, the transactions 101 to 900 arrive. Once the base backup is stored, these transactions
+//! become the first change file.
 //!
 //! After that, a new base backup is taken in three cases:
 //!
@@ -29,16 +29,16 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel}
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow};
-use dqlite::tooling::census::ClusterId;
+use dqlite::tooling::clusters::ClusterId;
 
+use super::base_backup::{self, BaseBackupReport, StoredBaseBackup};
 use super::context::Context;
-use super::copier::{self, Report, Stored};
-use super::history::Leader;
-use super::mailboxes::Idle;
+use super::history::LeaderStatus;
+use super::mailboxes::VerifiedIdle;
 use super::pruning::{self, Pruner};
-use super::stream::{Fault, News, Stream, exists, silence};
-use crate::backup::archive::{Digest, Point, Target, Unreadable, is_full_disk};
-use crate::backup::notice::Notices;
+use super::stream::{BackupFault, ChangeStream, ReceiveOutcome, classify_error, exists};
+use crate::backup::age_report::Notices;
+use crate::backup::archive::{Point, RestoreTarget, RunningDigest, Unreadable, is_full_disk};
 use crate::backup::signals;
 use crate::backup::time::milliseconds;
 use crate::error::render;
@@ -53,17 +53,17 @@ const FILE_IS_MISSING: &str = "A file is missing that the newest state needs";
 pub const COPY_RETRY: Duration = Duration::from_secs(60);
 
 /// The state machine that backs up one database for as long as the database exists.
-pub struct Follower {
+pub struct DatabaseFollower {
     context: Context,
-    stream: Option<Stream>,
+    stream: Option<ChangeStream>,
     /// The newest point in the backup, not counting what the current `stream` has stored.
     newest: Option<Point>,
     /// While a thread reads an existing backup, the channel on which it will send the digest of the newest
     /// state.
-    reading: Option<Receiver<Result<Digest, Unreadable>>>,
-    copy: Option<Copy>,
+    reading: Option<Receiver<Result<RunningDigest, Unreadable>>>,
+    copy: Option<RunningBaseBackup>,
     next_copy_at: SystemTime,
-    phase: Phase,
+    phase: FollowerPhase,
     /// Whether an earlier run found that the cluster's history contradicts the backup. The backup then
     /// continues only if a digest proves the history to be the same, and must not start over with a base
     /// backup.
@@ -82,9 +82,9 @@ pub struct Follower {
     pub is_postponed: bool,
 }
 
-/// The stage of a [`Follower`].
+/// The stage of a [`DatabaseFollower`].
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
+enum FollowerPhase {
     /// An existing backup is being resumed, and the cluster has not yet proved to have the same history.
     Continuing,
     Following,
@@ -103,8 +103,8 @@ enum Goal {
     Unknown,
 }
 
-/// The reason why a [`Follower`] has returned without an error.
-pub enum End {
+/// The reason why a [`DatabaseFollower`] has returned without an error.
+pub enum FollowerExit {
     Signal,
     Deletion,
     /// In a backup of all databases, this database has nothing more to do for now.
@@ -112,8 +112,8 @@ pub enum End {
 }
 
 /// A base backup that a background thread is taking.
-struct Copy {
-    reports: Receiver<Report>,
+struct RunningBaseBackup {
+    reports: Receiver<BaseBackupReport>,
     /// The newest known point when the base backup was started. A base backup before this point must come
     /// from a different history.
     earliest: Option<Point>,
@@ -127,11 +127,11 @@ struct Copy {
 /// The scheduler's instructions for one turn. In a backup of all databases, a turn is a period in which one
 /// database has a thread.
 #[derive(Clone, Copy, Default)]
-pub struct Turn {
+pub struct TurnInstructions {
     /// The log index up to which transactions must be stored before the turn ends.
     pub goal: u64,
     /// How far the database is known to be unchanged since its last turn.
-    pub idle: Option<Idle>,
+    pub idle: Option<VerifiedIdle>,
     /// Whether this turn may start a base backup.
     pub may_copy: bool,
     /// If an earlier turn found the database deleted, the index of the database's last transaction that the
@@ -139,29 +139,29 @@ pub struct Turn {
     pub absent_since: Option<u64>,
 }
 
-impl Follower {
+impl DatabaseFollower {
     /// Starts a follower that continues from the stored files. If `is_short_of_space` is set, a periodic base
     /// backup is postponed by at least [`COPY_RETRY`]. A base backup without which the backup cannot continue
     /// is not postponed.
-    pub fn open(context: Context, is_short_of_space: bool) -> Result<Follower, Fault> {
+    pub fn open(context: Context, is_short_of_space: bool) -> Result<DatabaseFollower, BackupFault> {
         context.archive.upgrade()?;
-        pruning::tell(&context, 0, context.archive.finish_rebase().map(Option::unwrap_or_default));
-        let mut follower = Follower::new(context)?;
+        pruning::print_result(&context, 0, context.archive.finish_rebase().map(Option::unwrap_or_default));
+        let mut follower = DatabaseFollower::new(context)?;
         if is_short_of_space && follower.stream.is_some() {
             follower.next_copy_at = follower.next_copy_at.max(SystemTime::now() + COPY_RETRY);
         }
         Ok(follower)
     }
 
-    fn new(context: Context) -> Result<Follower, Fault> {
+    fn new(context: Context) -> Result<DatabaseFollower, BackupFault> {
         let contents = context.archive.contents()?;
-        let mut follower = Follower {
+        let mut follower = DatabaseFollower {
             stream: None,
             newest: contents.newest(),
             reading: None,
             copy: None,
             next_copy_at: SystemTime::UNIX_EPOCH,
-            phase: Phase::Following,
+            phase: FollowerPhase::Following,
             has_diverged: context.archive.has_diverged(),
             cluster: context.archive.cluster()?,
             is_waiting: false,
@@ -174,23 +174,23 @@ impl Follower {
         };
         let Some(newest) = follower.newest else { return Ok(follower) };
         if let Some(Err(error)) = follower.cluster.map(|cluster| follower.context.client.keep_to(cluster)) {
-            silence(&error)?;
+            classify_error(&error)?;
         }
-        match contents.plan(Target::Index(newest.index())) {
+        match contents.plan(RestoreTarget::Index(newest.index())) {
             Ok(plan) => {
-                let copied_at = SystemTime::UNIX_EPOCH + Duration::from_millis(plan.copy.time_ms);
+                let copied_at = SystemTime::UNIX_EPOCH + Duration::from_millis(plan.base_backup.time_ms);
                 follower.next_copy_at =
                     copied_at.min(SystemTime::now()) + follower.context.settings.copy_every;
                 let (sender, digest) = channel();
                 let archive = Arc::clone(&follower.context.archive);
                 let reader = std::thread::Builder::new().spawn(move || sender.send(archive.digest(&plan)));
                 reader.context("cannot start a thread")?;
-                let stream = follower.stream.insert(Stream::new(newest));
+                let stream = follower.stream.insert(ChangeStream::new(newest));
                 if let Some(progress) = contents.progress {
-                    stream.skip(Idle { progress, epoch: 0 })?;
+                    stream.skip(VerifiedIdle { progress, epoch: 0 })?;
                 }
                 follower.reading = Some(digest);
-                follower.phase = Phase::Continuing;
+                follower.phase = FollowerPhase::Continuing;
             }
             Err(_) => follower.begin_again("damaged", FILE_IS_MISSING)?,
         }
@@ -199,11 +199,11 @@ impl Follower {
 
     /// Runs the backup of a single database until the database is deleted, a signal arrives or an error
     /// occurs.
-    pub fn run(&mut self) -> Result<End, Fault> {
+    pub fn run(&mut self) -> Result<FollowerExit, BackupFault> {
         let mut notices = Notices::default();
         loop {
             if signals::is_stopping() && self.goal == Goal::Endless {
-                let newest = self.context.runtime.block_on(Leader::newest_index(&self.context.client));
+                let newest = self.context.runtime.block_on(LeaderStatus::newest_index(&self.context.client));
                 self.goal = newest.map_or(Goal::Unknown, Goal::Index);
             }
             self.attend_reading()?;
@@ -212,17 +212,17 @@ impl Follower {
             let news = if self.is_at_goal() { None } else { self.attend_stream()? };
             self.notify(&mut notices);
             if self.goal != Goal::Endless && self.stop(news, self.received_index() != before)? {
-                return Ok(End::Signal);
+                return Ok(FollowerExit::Signal);
             }
-            if self.phase == Phase::Deleted {
-                return Ok(End::Deletion);
+            if self.phase == FollowerPhase::Deleted {
+                return Ok(FollowerExit::Deletion);
             }
         }
     }
 
     /// Runs one turn of a backup of all databases. Returns when `turn.goal` is stored and no background
     /// thread is running.
-    pub fn take_turn(&mut self, turn: Turn) -> Result<End, Fault> {
+    pub fn take_turn(&mut self, turn: TurnInstructions) -> Result<FollowerExit, BackupFault> {
         self.may_copy = turn.may_copy;
         self.skip(turn.idle)?;
         let begun = Instant::now();
@@ -234,11 +234,11 @@ impl Follower {
             self.attend_copy()?;
             let news = self.attend_stream()?;
             self.notify(&mut notices);
-            if self.phase == Phase::Deleted {
-                return Ok(End::Deletion);
+            if self.phase == FollowerPhase::Deleted {
+                return Ok(FollowerExit::Deletion);
             }
-            let is_silent = matches!(news, Some(News::Silence(_)));
-            let is_stored = |stream: &Stream| {
+            let is_silent = matches!(news, Some(ReceiveOutcome::Silence(_)));
+            let is_stored = |stream: &ChangeStream| {
                 stream.is_proven() && !stream.is_deleted() && (is_silent || stream.end.index() >= turn.goal)
             };
             let has_thread = self.copy.is_some() || self.reading.is_some() || !self.pruner.is_idle();
@@ -246,13 +246,13 @@ impl Follower {
                 if let Some(stream) = &mut self.stream {
                     stream.rest(&self.context)?;
                 }
-                return Ok(End::Turn);
+                return Ok(FollowerExit::Turn);
             }
             if is_silent && self.context.is_ending() && !self.lacks_beginning() {
                 self.close(None, false)?;
-                return Ok(End::Signal);
+                return Ok(FollowerExit::Signal);
             }
-            if is_silent || matches!(news, Some(News::Nothing)) {
+            if is_silent || matches!(news, Some(ReceiveOutcome::Nothing)) {
                 // Poll quickly at first, because most turns take only milliseconds.
                 std::thread::sleep((begun.elapsed() / 8).clamp(Duration::from_millis(1), PAUSE));
             }
@@ -260,13 +260,13 @@ impl Follower {
     }
 
     fn notify(&self, notices: &mut Notices) {
-        if let Some(time_ms) = self.stream.as_ref().and_then(Stream::complete_until_ms) {
+        if let Some(time_ms) = self.stream.as_ref().and_then(ChangeStream::complete_until_ms) {
             let Context { client, runtime, db, .. } = &self.context;
             notices.send_if_due(client, runtime, [(db.name(), time_ms)]);
         }
     }
 
-    fn skip(&mut self, idle: Option<Idle>) -> Result<(), Fault> {
+    fn skip(&mut self, idle: Option<VerifiedIdle>) -> Result<(), BackupFault> {
         match (&mut self.stream, idle) {
             (Some(stream), Some(idle)) => stream.skip(idle),
             _ => Ok(()),
@@ -275,7 +275,7 @@ impl Follower {
 
     /// Returns how far the database is unchanged after its last file. Returns `None` if the backup needs a
     /// base backup to continue, or has transactions that are not yet stored and verified.
-    pub fn idle(&self) -> Option<Idle> {
+    pub fn idle(&self) -> Option<VerifiedIdle> {
         self.stream.as_ref()?.idle()
     }
 
@@ -292,13 +292,13 @@ impl Follower {
 
     /// Stores the remaining transactions and idle time, and prints the event `stopped`. `is_complete` says
     /// whether the cluster has confirmed that nothing is missing.
-    pub fn close(&mut self, idle: Option<Idle>, is_complete: bool) -> Result<(), Fault> {
+    pub fn close(&mut self, idle: Option<VerifiedIdle>, is_complete: bool) -> Result<(), BackupFault> {
         self.skip(idle)?;
         if let Some(stream) = &mut self.stream {
             stream.store(&self.context)?;
         }
         let index = self.stored().map_or(0, Point::index);
-        self.tell("stopped", &stopped(index, is_complete));
+        self.print_event("stopped", &stopped(index, is_complete));
         Ok(())
     }
 
@@ -317,8 +317,8 @@ impl Follower {
         self.stream.as_ref().map(|stream| stream.stored).or(self.newest).map_or(0, Point::index)
     }
 
-    fn tell(&self, event: &str, text: &str) {
-        self.context.tell(self.stored_index(), event, text);
+    fn print_event(&self, event: &str, text: &str) {
+        self.context.print_event(self.stored_index(), event, text);
     }
 
     /// Returns whether the stream is still waiting for the digest of the state at its start.
@@ -337,14 +337,14 @@ impl Follower {
     /// After a signal, stores the last transactions and returns true. Returns false if the backup must keep
     /// running to get or store them. `news` is the result of the last receive, and `has_moved` says whether
     /// that receive advanced the stream.
-    fn stop(&mut self, news: Option<News>, has_moved: bool) -> Result<bool, Fault> {
-        let is_proven = self.stream.as_ref().is_some_and(Stream::is_proven);
+    fn stop(&mut self, news: Option<ReceiveOutcome>, has_moved: bool) -> Result<bool, BackupFault> {
+        let is_proven = self.stream.as_ref().is_some_and(ChangeStream::is_proven);
         // An empty response alone does not mean that the stream has caught up. A leader before release 0.1.2
         // also sends one while it skips the entries of other databases.
-        let is_drained = matches!(news, Some(News::Nothing)) && !has_moved;
+        let is_drained = matches!(news, Some(ReceiveOutcome::Nothing)) && !has_moved;
         let is_complete = is_proven && self.goal != Goal::Unknown && (self.is_at_goal() || is_drained);
         let is_stuck = self.goal == Goal::Unknown
-            || matches!(news, Some(News::Silence(_)))
+            || matches!(news, Some(ReceiveOutcome::Silence(_)))
             || self.stream.is_none() && self.copy.is_none() && SystemTime::now() < self.next_copy_at;
         if self.lacks_beginning() {
             // Wait for the background thread. The received transactions cannot be stored without the state
@@ -370,9 +370,9 @@ impl Follower {
     ///
     /// Nothing then proves that the cluster has the backup's history. So this fails if an earlier run has
     /// found a contradiction.
-    fn begin_again(&mut self, event: &str, reason: &str) -> Result<(), Fault> {
+    fn begin_again(&mut self, event: &str, reason: &str) -> Result<(), BackupFault> {
         if self.has_diverged {
-            return Err(Fault::OtherHistory(
+            return Err(BackupFault::OtherHistory(
                 "an earlier run has found that, and nothing proves otherwise".into(),
             ));
         }
@@ -381,16 +381,16 @@ impl Follower {
             // its own base backup.
             self.store_deletion()?;
         } else {
-            self.tell(event, &format!("{reason}. The backup continues with a copy"));
+            self.print_event(event, &format!("{reason}. The backup continues with a copy"));
         }
         self.newest = self.stored();
         self.stream = None;
-        self.phase = Phase::Following;
+        self.phase = FollowerPhase::Following;
         self.next_copy_at = SystemTime::UNIX_EPOCH;
         Ok(())
     }
 
-    fn attend_reading(&mut self) -> Result<(), Fault> {
+    fn attend_reading(&mut self) -> Result<(), BackupFault> {
         let read = match self.reading.as_ref().map(Receiver::try_recv) {
             None | Some(Err(TryRecvError::Empty)) => return Ok(()),
             Some(read) => read.map_err(|_| anyhow!("the thread that reads the backup has ended"))?,
@@ -406,33 +406,33 @@ impl Follower {
 
     /// Receives the next transaction, and stores a change file if one is due. Returns `None` if there is no
     /// stream.
-    fn attend_stream(&mut self) -> Result<Option<News>, Fault> {
+    fn attend_stream(&mut self) -> Result<Option<ReceiveOutcome>, BackupFault> {
         let Some(stream) = &mut self.stream else { return Ok(None) };
         let news = stream.receive(&self.context)?;
         match &news {
-            News::Change | News::Nothing => self.note_answer()?,
-            News::Silence(reason) if !self.is_waiting && self.context.feed.is_none() => {
+            ReceiveOutcome::Change | ReceiveOutcome::Nothing => self.note_answer()?,
+            ReceiveOutcome::Silence(reason) if !self.is_waiting && self.context.feed.is_none() => {
                 self.is_waiting = true;
-                self.tell("waiting", &format!("Waiting for the cluster: {reason}"));
+                self.print_event("waiting", &format!("Waiting for the cluster: {reason}"));
             }
-            News::Silence(_) => {}
-            News::Lost => self.note_loss()?,
+            ReceiveOutcome::Silence(_) => {}
+            ReceiveOutcome::Lost => self.note_loss()?,
         }
         if let Some(stream) = &mut self.stream {
             stream.store_if_due(&self.context)?;
         }
-        let may_end = matches!(news, News::Nothing) && self.has_deletion() && self.copy.is_none();
+        let may_end = matches!(news, ReceiveOutcome::Nothing) && self.has_deletion() && self.copy.is_none();
         // Ask the leader, because the stream may be behind and the database may have been created again.
         if may_end && exists(&self.context)? == Some(false) {
             self.store_deletion()?;
-            self.phase = Phase::Deleted;
+            self.phase = FollowerPhase::Deleted;
         }
         Ok(Some(news))
     }
 
     /// Returns whether the last received transaction deleted the database.
     fn has_deletion(&self) -> bool {
-        self.stream.as_ref().is_some_and(Stream::is_deleted)
+        self.stream.as_ref().is_some_and(ChangeStream::is_deleted)
     }
 
     /// Stores the remaining transactions, and records that they end with the deletion of the database.
@@ -453,7 +453,7 @@ impl Follower {
     /// period is over, all files are removed. Therefore the deletion is recorded only if the cluster has the
     /// id that is stored in the backup.
     fn note_absence(&mut self) -> Result<()> {
-        self.phase = Phase::Deleted;
+        self.phase = FollowerPhase::Deleted;
         let archive = &self.context.archive;
         let is_own_cluster = self.cluster.is_some() && self.cluster == self.context.client.cluster();
         match self.newest {
@@ -467,9 +467,9 @@ impl Follower {
 
     /// Handles a response of the cluster. Once the cluster is proved to have the backup's history, approves a
     /// waiting base backup, records the cluster id, and reports that the backup continues.
-    fn note_answer(&mut self) -> Result<(), Fault> {
+    fn note_answer(&mut self) -> Result<(), BackupFault> {
         if std::mem::take(&mut self.is_waiting) {
-            self.tell("answering", "The cluster answers again");
+            self.print_event("answering", "The cluster answers again");
         }
         let Some(stream) = self.stream.as_mut().filter(|stream| stream.is_proven()) else { return Ok(()) };
         let is_passed = |(point, _): &mut (Point, _)| point.index() <= stream.end.index();
@@ -482,17 +482,17 @@ impl Follower {
         let index = stream.stored.index();
         self.note_proof();
         self.record_cluster()?;
-        if self.phase == Phase::Continuing {
-            self.phase = Phase::Following;
+        if self.phase == FollowerPhase::Continuing {
+            self.phase = FollowerPhase::Following;
             self.pruner.is_wanted = true;
-            self.tell("continued", &continued(self.context.archive.location(), index));
+            self.print_event("continued", &continued(self.context.archive.location(), index));
         }
         Ok(())
     }
 
     /// Handles the case that the leader's log does not contain the stream's position. Fails if the cluster
     /// has a different history, and otherwise starts over with a base backup.
-    fn note_loss(&mut self) -> Result<(), Fault> {
+    fn note_loss(&mut self) -> Result<(), BackupFault> {
         let lacks_beginning = self.lacks_beginning();
         let stream = match &mut self.stream {
             Some(stream) if !lacks_beginning => stream,
@@ -529,17 +529,18 @@ impl Follower {
         if std::mem::take(&mut self.has_diverged)
             && let Err(problem) = self.context.archive.set_diverged(None)
         {
-            self.tell("prune_failed", &format!("Old files cannot be removed: {}", render(&problem)));
+            self.print_event("prune_failed", &format!("Old files cannot be removed: {}", render(&problem)));
         }
     }
 
     /// Looks after the background threads: starts pruning and a base backup if they are due, and handles one
     /// report of a running base backup. If there is no stream, waits up to [`PAUSE`], because the caller has
     /// nothing else to do.
-    fn attend_copy(&mut self) -> Result<(), Fault> {
+    fn attend_copy(&mut self) -> Result<(), BackupFault> {
         if self.pruner.collect() && self.stream.is_some() && !self.lacks_beginning() {
             let contents = self.context.archive.contents()?;
-            if contents.newest().is_some_and(|end| contents.plan(Target::Index(end.index())).is_err()) {
+            if contents.newest().is_some_and(|end| contents.plan(RestoreTarget::Index(end.index())).is_err())
+            {
                 self.begin_again("damaged", FILE_IS_MISSING)?;
             }
         }
@@ -552,9 +553,9 @@ impl Follower {
                 self.is_postponed = false;
                 let earliest = self.stream.as_ref().map(|stream| stream.end).or(self.newest);
                 let is_approved = move |point| needs_copy && check_order(earliest, point).is_ok();
-                self.copy = Some(Copy {
+                self.copy = Some(RunningBaseBackup {
                     epoch: self.context.feed.as_ref().map_or(0, |feed| feed.lock().epoch),
-                    reports: copier::begin(&self.context, is_approved)?,
+                    reports: base_backup::begin(&self.context, is_approved)?,
                     earliest,
                     received: None,
                 });
@@ -567,15 +568,15 @@ impl Follower {
             let _ = approval.send(());
         }
         match copy.reports.recv_timeout(max_wait) {
-            Ok(Report::Begun(point)) => {
+            Ok(BaseBackupReport::Begun(point)) => {
                 check_order(copy.earliest, point)?;
                 if needs_copy && self.newest.is_none_or(|newest| newest.index() <= point.index()) {
                     self.begin_at(point);
                 }
             }
-            Ok(Report::Received(point, approval)) => copy.received = Some((point, approval)),
-            Ok(Report::Stored(stored)) => self.note_copy(stored)?,
-            Ok(Report::Postponed) => {
+            Ok(BaseBackupReport::Received(point, approval)) => copy.received = Some((point, approval)),
+            Ok(BaseBackupReport::Stored(stored)) => self.note_copy(stored)?,
+            Ok(BaseBackupReport::Postponed) => {
                 self.copy = None;
                 self.may_copy = false;
                 self.is_postponed = true;
@@ -584,8 +585,8 @@ impl Follower {
                 }
             }
             // Without this base backup, no transaction can be stored either.
-            Ok(Report::NotStored(problem)) if needs_copy => return Err(problem.into()),
-            Ok(Report::NotStored(problem) | Report::NotReceived(problem)) => {
+            Ok(BaseBackupReport::NotStored(problem)) if needs_copy => return Err(problem.into()),
+            Ok(BaseBackupReport::NotStored(problem) | BaseBackupReport::NotReceived(problem)) => {
                 self.note_failed_copy(problem, needs_copy)?;
             }
             Err(RecvTimeoutError::Timeout) => {}
@@ -596,7 +597,7 @@ impl Follower {
         Ok(())
     }
 
-    fn note_failed_copy(&mut self, problem: anyhow::Error, is_needed: bool) -> Result<(), Fault> {
+    fn note_failed_copy(&mut self, problem: anyhow::Error, is_needed: bool) -> Result<(), BackupFault> {
         self.copy = None;
         self.next_copy_at = SystemTime::now() + COPY_RETRY;
         if is_needed {
@@ -612,7 +613,7 @@ impl Follower {
         }
         if !self.has_deletion() {
             let text = format!("A copy has failed and is tried again in a minute: {}", render(&problem));
-            self.tell("copy_failed", &text);
+            self.print_event("copy_failed", &text);
             pruning::note_if_disk_is_full(&problem);
             self.pruner.is_wanted = true;
         }
@@ -621,14 +622,17 @@ impl Follower {
 
     /// Starts a new stream of transactions at `point`, the point of a base backup.
     fn begin_at(&mut self, point: Point) {
-        self.stream.insert(Stream::new(point)).epoch = self.copy.as_ref().map_or(0, |copy| copy.epoch);
-        self.tell(
+        self.stream.insert(ChangeStream::new(point)).epoch = self.copy.as_ref().map_or(0, |copy| copy.epoch);
+        self.print_event(
             "following",
             &format!("following {} from index {}", printable(self.context.db.name()), point.index()),
         );
     }
 
-    fn note_copy(&mut self, Stored { point, digest, unchecked, removed }: Stored) -> Result<(), Fault> {
+    fn note_copy(
+        &mut self,
+        StoredBaseBackup { point, digest, unchecked, removed }: StoredBaseBackup,
+    ) -> Result<(), BackupFault> {
         self.copy = None;
         if self.stream.is_none() && self.newest.is_none_or(|newest| newest.index() <= point.index()) {
             self.begin_at(point);
@@ -638,11 +642,14 @@ impl Follower {
         }
         self.record_cluster()?;
         self.newest = self.newest.into_iter().chain([point]).max_by_key(Point::order);
-        self.tell("copied", &format!("copy of index {}: {} MB", point.index(), megabytes(digest.size())));
+        self.print_event(
+            "copied",
+            &format!("copy of index {}: {} MB", point.index(), megabytes(digest.size())),
+        );
         if let Some(unchecked) = unchecked {
-            self.tell("unchecked", &unchecked_note("The copy", &unchecked));
+            self.print_event("unchecked", &unchecked_note("The copy", &unchecked));
         }
-        pruning::tell(&self.context, self.stored_index(), removed);
+        pruning::print_result(&self.context, self.stored_index(), removed);
         // There is no stream if the base backup is older than the backup's newest file. Another base backup
         // stays due, to get a newer point.
         let Some(stream) = &mut self.stream else { return Ok(()) };
@@ -667,14 +674,14 @@ pub fn stopped(index: u64, is_complete: bool) -> String {
 
 /// Fails if a base backup at the point `copy` can be neither the state at `earliest` nor a later state of the
 /// same history.
-fn check_order(earliest: Option<Point>, copy: Point) -> Result<(), Fault> {
+fn check_order(earliest: Option<Point>, copy: Point) -> Result<(), BackupFault> {
     let Some(Point { position: earliest, .. }) = earliest else { return Ok(()) };
     let index = copy.index();
     let term = copy.position.term;
     if copy.position == earliest || index > earliest.index && term >= earliest.term {
         return Ok(());
     }
-    Err(Fault::OtherHistory(format!(
+    Err(BackupFault::OtherHistory(format!(
         "it is at index {index} in term {term}, and the backup at index {} in term {}",
         earliest.index, earliest.term
     )))

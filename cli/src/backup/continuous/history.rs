@@ -41,7 +41,7 @@ use std::time::SystemTime;
 use dqlite::tooling::lock_database::is_lock_database;
 use dqlite::{Change, Changes, Client, Error, Row};
 
-use crate::backup::archive::{Digest, DigestChange, Point};
+use crate::backup::archive::{DigestChange, Point, RunningDigest};
 use crate::backup::time::milliseconds;
 
 /// Time after its start during which a server is assumed to be applying its old log entries again.
@@ -62,13 +62,13 @@ pub struct LeaderDigest {
 /// A range of log indexes, with both ends included, over which a database had the same digest. This is a row
 /// of the leader's table `dqlite_digests`.
 #[derive(Debug, Clone, Copy)]
-pub struct Period {
+pub struct DigestRange {
     pub first: u64,
     pub last: u64,
     pub digest: u64,
 }
 
-impl Period {
+impl DigestRange {
     /// Returns the claim for a stream that is at `index`: the digest at `index`, or at the start of the
     /// period if that is later. `index` must not be after the period.
     pub fn claim(self, index: u64) -> LeaderDigest {
@@ -83,10 +83,11 @@ pub struct Mismatch(pub u64);
 /// Tracks the digest of the transactions that a backup has received, and checks the leader's claims as the
 /// backup reaches their indexes.
 #[derive(Default)]
-pub struct History {
-    /// The digest after the last added transaction. `None` until [`History::begin_with`] supplies the initial
-    /// digest, which is known only when a base backup has been taken or the existing backup has been read.
-    digest: Option<Digest>,
+pub struct HistoryVerifier {
+    /// The digest after the last added transaction. `None` until [`HistoryVerifier::begin_with`] supplies the
+    /// initial digest, which is known only when a base backup has been taken or the existing backup has been
+    /// read.
+    digest: Option<RunningDigest>,
     /// The transactions that were added while `digest` was `None`. To save memory, consecutive transactions
     /// are merged unless a claim lies between them. Each element has the index of its first transaction.
     pending: Vec<(u64, DigestChange)>,
@@ -95,14 +96,14 @@ pub struct History {
     reached: u64,
 }
 
-impl History {
+impl HistoryVerifier {
     /// Returns the digest if it is known and all claims have been checked.
-    pub fn proven(&self) -> Option<&Digest> {
+    pub fn proven(&self) -> Option<&RunningDigest> {
         if self.claims.is_empty() { self.digest() } else { None }
     }
 
     /// Returns the digest if it is known, even if claims are still unchecked.
-    pub fn digest(&self) -> Option<&Digest> {
+    pub fn digest(&self) -> Option<&RunningDigest> {
         self.digest.as_ref()
     }
 
@@ -114,7 +115,7 @@ impl History {
 
     /// Sets the digest of the state before the first added transaction. Then applies the pending
     /// transactions, and checks the claims that they pass.
-    pub fn begin_with(&mut self, digest: Digest) -> Result<(), Mismatch> {
+    pub fn begin_with(&mut self, digest: RunningDigest) -> Result<(), Mismatch> {
         let reached = self.reached;
         self.digest = Some(digest);
         for (first_index, step) in std::mem::take(&mut self.pending) {
@@ -144,7 +145,7 @@ impl History {
     /// up to that index.
     pub fn reach(&mut self, index: u64) -> Result<(), Mismatch> {
         self.reached = index;
-        let Some(digest) = self.digest.as_ref().map(Digest::reported) else { return Ok(()) };
+        let Some(digest) = self.digest.as_ref().map(RunningDigest::reported) else { return Ok(()) };
         for claim in self.claims.extract_if(.., |claim| claim.index <= index) {
             if claim.digest != digest {
                 return Err(Mismatch(claim.index));
@@ -157,7 +158,7 @@ impl History {
 /// A snapshot of the leader's table `dqlite_status`. The leader's databases may already be ahead of this
 /// status.
 #[derive(Clone, Default)]
-pub struct Leader {
+pub struct LeaderStatus {
     pub address: String,
     pub term: u64,
     /// When the leader started, and when this status was received, in milliseconds since 1970 by the local
@@ -170,9 +171,9 @@ pub struct Leader {
     pub snapshot_index: u64,
 }
 
-impl Leader {
+impl LeaderStatus {
     /// Finds the leader, and fetches its status.
-    pub async fn ask(client: &Client) -> Result<Leader, Error> {
+    pub async fn ask(client: &Client) -> Result<LeaderStatus, Error> {
         let address = client.leader().await?.address;
         let rows = client.status_of(&address, "dqlite_status").await?;
         let index = |name| rows.first().map_or(Ok(0), |row| row.get(name));
@@ -182,13 +183,13 @@ impl Leader {
         let snapshot_index = index("snapshot_index")?;
         let asked_ms = milliseconds(SystemTime::now());
         let started_ms = asked_ms.saturating_sub(index("uptime_ms")?);
-        Ok(Leader { address, term, started_ms, asked_ms, applied_index, last_index, snapshot_index })
+        Ok(LeaderStatus { address, term, started_ms, asked_ms, applied_index, last_index, snapshot_index })
     }
 
     /// Returns a log index that includes every commit acknowledged so far. Before release 0.1.2, a leader's
     /// status can lack the commits of the last half second, so its digests are consulted too.
     pub async fn newest_index(client: &Client) -> Result<u64, Error> {
-        let leader = Leader::ask(client).await?;
+        let leader = LeaderStatus::ask(client).await?;
         let periods = leader.periods(client).await?;
         Ok(periods.iter().map(|(_, period)| period.last).fold(leader.last_index, u64::max))
     }
@@ -218,8 +219,8 @@ impl Leader {
     /// Returns the claim that a stream at the position of `changes` must satisfy, or `None` if the leader has
     /// not applied that position yet.
     ///
-    /// This differs from [`Leader::claim`] only if the database does not exist on the leader. The status
-    /// tables cannot say since when, so this method reads `changes` to find the index of the deletion.
+    /// This differs from [`LeaderStatus::claim`] only if the database does not exist on the leader. The
+    /// status tables cannot say since when, so this method reads `changes` to find the index of the deletion.
     ///
     /// `is_deleted` says that the stream has already passed the deletion. The claim is then for the stream's
     /// own position. A claim at the end of the log would lie ahead of the stream again after each change of
@@ -260,7 +261,7 @@ impl Leader {
     /// leader knows a digest. Returns `None` if the leader has not applied `index` yet.
     ///
     /// If the database does not exist, the claim has no digest, and its index may be earlier than the real
-    /// deletion. See [`Leader::exact_claim`].
+    /// deletion. See [`LeaderStatus::exact_claim`].
     pub async fn claim(
         &self,
         client: &Client,
@@ -287,13 +288,13 @@ impl Leader {
 
     /// Reads the leader's table `dqlite_digests`, which has the current digest and some earlier digests of
     /// each database. Leaves out the internal databases that hold the locks of `dqlite run`.
-    pub async fn periods(&self, client: &Client) -> Result<Vec<(String, Period)>, Error> {
+    pub async fn periods(&self, client: &Client) -> Result<Vec<(String, DigestRange)>, Error> {
         let period = |row: &Row| {
             let first = row.get("first_index").ok()?;
             let last = row.get("last_index").ok()?;
             let digest = u64::from_str_radix(&row.get::<String>("digest").ok()?, 16).ok()?;
             let name = row.get::<String>("database").ok().filter(|name| !is_lock_database(name))?;
-            Some((name, Period { first, last, digest }))
+            Some((name, DigestRange { first, last, digest }))
         };
         Ok(client.status_of(&self.address, "dqlite_digests").await?.iter().filter_map(period).collect())
     }
@@ -311,8 +312,8 @@ mod tests {
     use super::*;
 
     /// Returns a database of two pages, the second of which is filled with this byte.
-    fn state(fill: u8) -> Digest {
-        let mut digest = Digest::default();
+    fn state(fill: u8) -> RunningDigest {
+        let mut digest = RunningDigest::default();
         for fill in [0, fill] {
             digest.push(&[fill; 4096]);
         }
@@ -321,7 +322,7 @@ mod tests {
 
     /// Follows transactions 12, 15 and 18, which fill the second page with their index, from the state 10.
     fn follow(claim: LeaderDigest, is_late: bool) -> Result<bool, Mismatch> {
-        let mut history = History::default();
+        let mut history = HistoryVerifier::default();
         if !is_late {
             history.begin_with(state(10))?;
         }
@@ -341,7 +342,7 @@ mod tests {
 
     #[test]
     fn a_leader_knows_the_times_of_its_own_recent_entries() {
-        let leader = Leader {
+        let leader = LeaderStatus {
             address: String::new(),
             term: 3,
             started_ms: 1_000_000,

@@ -1,16 +1,16 @@
 //! Runs the continuous backup of one database across deletions of the database and across full disks.
 //!
-//! While the database exists and the disk has space, a [`Follower`] does the work: it receives transactions
-//! and stores them. [`Backup`] is the loop around the `Follower`, and handles the two events that end a
-//! `Follower` but not the backup:
+//! While the database exists and the disk has space, a [`DatabaseFollower`] does the work: it receives
+//! transactions and stores them. [`Backup`] is the loop around the `DatabaseFollower`, and handles the two
+//! events that end a `DatabaseFollower` but not the backup:
 //!
 //! * **The database is deleted.** Its old states must stay restorable for the retention period, and a
 //!   database of the same name may be created later. So the loop removes files as they expire, polls the
-//!   cluster for the name, and starts a new `Follower` when the database exists again.
+//!   cluster for the name, and starts a new `DatabaseFollower` when the database exists again.
 //! * **The disk is full.** The loop removes the files that the retention period allows it to remove, and
-//!   starts a new `Follower`. The new `Follower` continues from the stored files, and so fetches again
-//!   whatever could not be written. If the disk is full again within a minute and nothing can be removed, the
-//!   backup fails.
+//!   starts a new `DatabaseFollower`. The new `DatabaseFollower` continues from the stored files, and so
+//!   fetches again whatever could not be written. If the disk is full again within a minute and nothing can
+//!   be removed, the backup fails.
 //!
 //! When the command backs up a single database, [`Backup::run`] stays in this loop until SIGTERM or SIGINT
 //! arrives. With `--all`, many databases share a few threads. `Backup::run` then returns whenever its
@@ -22,11 +22,11 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Result, anyhow};
 
 use super::context::Context;
-use super::follower::{COPY_RETRY, End, Follower, Turn, stopped};
-use super::mailboxes::Idle;
-use super::stream::{Fault, exists, silence};
-use super::{copier, pruning};
-use crate::backup::archive::{Contents, Point};
+use super::follower::{COPY_RETRY, DatabaseFollower, FollowerExit, TurnInstructions, stopped};
+use super::mailboxes::VerifiedIdle;
+use super::stream::{BackupFault, classify_error, exists};
+use super::{base_backup, pruning};
+use crate::backup::archive::{BackupContents, Point};
 use crate::backup::signals;
 use crate::backup::time::{milliseconds, utc};
 use crate::error::{render, reworded};
@@ -40,7 +40,7 @@ const PRUNE_RETRY_MS: u64 = 3_600_000;
 
 /// The reason why [`Backup::run`] has returned without an error. A backup of a single database returns only
 /// `Stopped`.
-pub enum Ended {
+pub enum BackupExit {
     Stopped,
     /// The database has nothing more to do for now. The backup is still open, and can be run again.
     Resting(Box<Backup>),
@@ -55,7 +55,7 @@ pub enum Ended {
 pub struct Backup {
     context: Context,
     /// In a backup of all databases, the follower that is kept from one turn to the next.
-    pub follower: Option<Follower>,
+    pub follower: Option<DatabaseFollower>,
     /// When the disk was last found to be full.
     full_at: Option<Instant>,
 }
@@ -67,7 +67,7 @@ impl Backup {
 
     /// Backs up the database. With `turn`, does the work of that one turn of a backup of all databases.
     /// Otherwise runs until a signal arrives.
-    pub fn run(mut self: Box<Self>, turn: Option<Turn>) -> Result<Ended> {
+    pub fn run(mut self: Box<Self>, turn: Option<TurnInstructions>) -> Result<BackupExit> {
         let archive = Arc::clone(&self.context.archive);
         if self.follower.is_some() {
             archive.resume()?;
@@ -76,18 +76,18 @@ impl Backup {
             Ok(Some(ended)) => Ok(ended),
             Ok(None) => {
                 archive.rest();
-                return Ok(Ended::Resting(self));
+                return Ok(BackupExit::Resting(self));
             }
             Err(fault) => Err(self.explain(fault)),
         };
         // Wait for a base backup that is still running, so that it cannot collide with the next turn.
         if turn.is_some() && !self.context.is_ending() {
-            copier::await_running(&self.context);
+            base_backup::await_running(&self.context);
         }
-        if let Ok(Ended::Removed) = ended {
-            let Err(problem) = archive.remove_place() else { return ended };
-            pruning::tell(&self.context, 0, Err(problem));
-            ended = Ok(Ended::Deleted(Some(milliseconds(SystemTime::now()) + PRUNE_RETRY_MS)));
+        if let Ok(BackupExit::Removed) = ended {
+            let Err(problem) = archive.remove_destination() else { return ended };
+            pruning::print_result(&self.context, 0, Err(problem));
+            ended = Ok(BackupExit::Deleted(Some(milliseconds(SystemTime::now()) + PRUNE_RETRY_MS)));
         }
         archive.release();
         ended
@@ -95,7 +95,7 @@ impl Backup {
 
     /// Closes a backup between two turns. Stores its idle time as a file, so that the subdirectory looks as
     /// if a backup of this database alone had stopped there.
-    pub fn close(mut self: Box<Self>, idle: Option<Idle>, is_complete: bool) -> Result<()> {
+    pub fn close(mut self: Box<Self>, idle: Option<VerifiedIdle>, is_complete: bool) -> Result<()> {
         self.context.archive.resume()?;
         let closed = match &mut self.follower {
             Some(follower) => follower.close(idle, is_complete),
@@ -109,10 +109,10 @@ impl Backup {
 
     /// Converts a fault into the error for the user. If the cluster has a different history, also records
     /// that in the backup.
-    fn explain(&self, fault: Fault) -> anyhow::Error {
+    fn explain(&self, fault: BackupFault) -> anyhow::Error {
         let sign = match fault {
-            Fault::Failed(problem) => return problem,
-            Fault::OtherHistory(sign) => sign,
+            BackupFault::Failed(problem) => return problem,
+            BackupFault::OtherHistory(sign) => sign,
         };
         let archive = &self.context.archive;
         let text = format!(
@@ -131,7 +131,7 @@ impl Backup {
 
     /// Runs the loop that the module header describes. Returns `None` if a turn has ended and the backup
     /// stays open.
-    fn back_up(&mut self, turn: Option<Turn>) -> Result<Option<Ended>, Fault> {
+    fn back_up(&mut self, turn: Option<TurnInstructions>) -> Result<Option<BackupExit>, BackupFault> {
         let mut is_deleted = false;
         if self.follower.is_none() {
             let contents = self.context.archive.contents()?;
@@ -149,10 +149,10 @@ impl Backup {
                 return Ok(Some(ended));
             }
             is_deleted = match self.follow(turn) {
-                Ok(End::Turn) => return Ok(None),
-                Ok(End::Signal) => return Ok(Some(Ended::Stopped)),
-                Ok(End::Deletion) => true,
-                Err(Fault::Failed(problem)) if pruning::note_if_disk_is_full(&problem) => {
+                Ok(FollowerExit::Turn) => return Ok(None),
+                Ok(FollowerExit::Signal) => return Ok(Some(BackupExit::Stopped)),
+                Ok(FollowerExit::Deletion) => true,
+                Err(BackupFault::Failed(problem)) if pruning::note_if_disk_is_full(&problem) => {
                     make_room(&self.context, problem, self.is_short_of_space())?;
                     self.full_at = Some(Instant::now());
                     false
@@ -166,15 +166,15 @@ impl Backup {
         self.full_at.is_some_and(|full_at| full_at.elapsed() < COPY_RETRY)
     }
 
-    fn follow(&mut self, turn: Option<Turn>) -> Result<End, Fault> {
+    fn follow(&mut self, turn: Option<TurnInstructions>) -> Result<FollowerExit, BackupFault> {
         let mut follower = match self.follower.take() {
             Some(follower) => follower,
             // A base backup may be what filled the disk, so let the change files have the space first.
-            None => Follower::open(self.context.clone(), self.is_short_of_space())?,
+            None => DatabaseFollower::open(self.context.clone(), self.is_short_of_space())?,
         };
         let Some(turn) = turn else { return follower.run() };
         let end = follower.take_turn(turn)?;
-        self.follower = matches!(end, End::Turn).then_some(follower);
+        self.follower = matches!(end, FollowerExit::Turn).then_some(follower);
         Ok(end)
     }
 }
@@ -182,7 +182,7 @@ impl Backup {
 /// Prunes the backup after the error `problem` has reported a full disk. Fails if nothing could be removed
 /// and `is_repeated` is set, which means that the disk was also full a short time ago.
 fn make_room(context: &Context, problem: anyhow::Error, is_repeated: bool) -> Result<()> {
-    copier::await_running(context);
+    base_backup::await_running(context);
     let index = context.archive.contents()?.newest().map_or(0, Point::index);
     if pruning::prune(context, index, true) == 0 && is_repeated {
         let advice =
@@ -190,7 +190,11 @@ fn make_room(context: &Context, problem: anyhow::Error, is_repeated: bool) -> Re
         return Err(reworded(problem, |problem| format!("{problem}. {advice}")));
     }
     let problem = render(&problem);
-    context.tell(index, "disk_full", &format!("The backup continues with what is stored, after {problem}"));
+    context.print_event(
+        index,
+        "disk_full",
+        &format!("The backup continues with what is stored, after {problem}"),
+    );
     // Give the backups of other databases time to prune too.
     std::thread::sleep(LOOK_PERIOD);
     Ok(())
@@ -201,14 +205,14 @@ fn make_room(context: &Context, problem: anyhow::Error, is_repeated: bool) -> Re
 ///
 /// In a backup of all databases, prunes once and returns `Some` without waiting, because the scheduler
 /// watches for all databases at once.
-fn await_creation(context: &Context) -> Result<Option<Ended>, Fault> {
+fn await_creation(context: &Context) -> Result<Option<BackupExit>, BackupFault> {
     let contents = context.archive.contents()?;
     let index = contents.newest().map_or(0, Point::index);
     if let Some(cluster) = context.archive.cluster()?
         && !contents.files.is_empty()
         && let Err(error) = context.client.keep_to(cluster)
     {
-        silence(&error)?;
+        classify_error(&error)?;
     }
     let mut prune_at_ms = Some(0);
     let mut is_told = false;
@@ -218,10 +222,10 @@ fn await_creation(context: &Context) -> Result<Option<Ended>, Fault> {
             Some(true) => return Ok(None),
             Some(false) if !signals::is_stopping() => {
                 if !std::mem::replace(&mut is_told, true) {
-                    context.tell(index, "deleted", &describe(context, &contents));
+                    context.print_event(index, "deleted", &describe(context, &contents));
                     if contents.deletion().is_none() && !contents.files.is_empty() {
                         let text = "The database is missing. Check that this is the right cluster";
-                        context.tell(index, "failed", text);
+                        context.print_event(index, "failed", text);
                     }
                 }
                 if prune_at_ms.is_some_and(|due_ms| due_ms <= milliseconds(SystemTime::now())) {
@@ -229,14 +233,18 @@ fn await_creation(context: &Context) -> Result<Option<Ended>, Fault> {
                 }
                 if context.settings.is_all {
                     let is_empty = context.archive.contents()?.files.is_empty();
-                    return Ok(Some(if is_empty { Ended::Removed } else { Ended::Deleted(prune_at_ms) }));
+                    return Ok(Some(if is_empty {
+                        BackupExit::Removed
+                    } else {
+                        BackupExit::Deleted(prune_at_ms)
+                    }));
                 }
             }
             _ => {}
         }
         if is_last_look {
-            context.tell(index, "stopped", &stopped(index, true));
-            return Ok(Some(Ended::Stopped));
+            context.print_event(index, "stopped", &stopped(index, true));
+            return Ok(Some(BackupExit::Stopped));
         }
         context.archive.check_writer()?;
         let next_look_at = Instant::now() + LOOK_PERIOD;
@@ -246,7 +254,7 @@ fn await_creation(context: &Context) -> Result<Option<Ended>, Fault> {
     }
 }
 
-fn describe(context: &Context, contents: &Contents) -> String {
+fn describe(context: &Context, contents: &BackupContents) -> String {
     if contents.files.is_empty() {
         return "The cluster does not have the database, and its backup has no states".into();
     }
@@ -273,6 +281,6 @@ fn prune_deleted(context: &Context, stored_index: u64) -> Result<Option<u64>> {
         Ok(_) => contents.next_outdating_ms(since_ms).map(|ms| ms.saturating_add(context.settings.keep_ms())),
         Err(_) => Some(milliseconds(SystemTime::now()) + PRUNE_RETRY_MS),
     };
-    pruning::tell(context, stored_index, removed);
+    pruning::print_result(context, stored_index, removed);
     Ok(next_ms)
 }

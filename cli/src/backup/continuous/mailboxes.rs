@@ -38,8 +38,8 @@ use bytes::Bytes;
 use dqlite::Change;
 use parking_lot::Mutex;
 
-use super::history::{Leader, Period};
-use crate::backup::archive::{Point, Progress};
+use super::history::{DigestRange, LeaderStatus};
+use crate::backup::archive::{IdleProgress, Point};
 use crate::backup::time::milliseconds;
 
 /// Maximum number of pages in all mailboxes together, which is 128 MiB. Above half of this number, all
@@ -52,8 +52,8 @@ pub type Feed = Arc<Mutex<Mailboxes>>;
 /// How far a database is known to be unchanged after its last file, and the epoch in which its digest was
 /// verified. Epoch 0 means that the digest has not been verified in this run.
 #[derive(Clone, Copy)]
-pub struct Idle {
-    pub progress: Progress,
+pub struct VerifiedIdle {
+    pub progress: IdleProgress,
     pub epoch: u64,
 }
 
@@ -77,18 +77,18 @@ struct Mailbox {
     mails: VecDeque<Mail>,
     /// The leader's digest of the database at the start of the epoch. `None` if the database did not exist
     /// then.
-    period: Option<Period>,
+    period: Option<DigestRange>,
 }
 
 /// The next step for the backup of one database. Where a variant has a [`Point`], the database is unchanged
 /// from the backup's position up to that point.
-pub enum Next {
+pub enum MailboxStep {
     Change(Point, Change),
     Nothing(Point),
     /// The mailbox lacks the next transaction, so the backup must fetch it from the leader.
     Fetch(Point),
     /// The backup must match this digest before it can use the current epoch.
-    Prove(Period),
+    Prove(DigestRange),
 }
 
 /// The mailboxes of all databases, and the status of the feed that fills them.
@@ -104,7 +104,7 @@ pub struct Mailboxes {
     pub point: Option<Point>,
     /// Number of the current epoch, or 0 before the first connection.
     pub epoch: u64,
-    pub leader: Leader,
+    pub leader: LeaderStatus,
     /// Number of times that the feed has caught up, so that the leader had nothing more to send.
     pub pauses: u64,
     /// While the cluster does not respond, the reason.
@@ -175,7 +175,12 @@ impl Mailboxes {
     ///
     /// If `start` is beyond the feed's old position, the databases that may have changed in between get a
     /// placeholder. If `start` is before the old position, all mailboxes are discarded.
-    pub fn begin_epoch(&mut self, leader: Leader, start: Point, periods: BTreeMap<String, Period>) {
+    pub fn begin_epoch(
+        &mut self,
+        leader: LeaderStatus,
+        start: Point,
+        periods: BTreeMap<String, DigestRange>,
+    ) {
         let before = self.point.filter(|point| self.epoch > 0 && point.index() <= start.index());
         let skipped_from = before.filter(|before| before.position != start.position);
         if before.is_none() {
@@ -266,25 +271,25 @@ impl Mailboxes {
 
     /// Returns the next step for the backup of `database`, which has reached `end` and was last verified in
     /// `epoch`. A returned transaction is removed from the mailbox.
-    pub fn next(&mut self, database: &str, end: Point, epoch: u64) -> Next {
+    pub fn next(&mut self, database: &str, end: Point, epoch: u64) -> MailboxStep {
         self.discard(database, end.index());
         let mut absent = Mailbox { low_watermark: self.low_watermark, ..Mailbox::default() };
         let mailbox = self.all.get_mut(database).unwrap_or(&mut absent);
         let first = mailbox.mails.front();
         let reached = later(end, first.map(|mail| mail.after).or(self.point).unwrap_or(end));
         if end.index() < mailbox.low_watermark {
-            return Next::Fetch(end);
+            return MailboxStep::Fetch(end);
         }
         if first.is_some_and(|mail| mail.change.is_none()) {
-            return Next::Fetch(reached);
+            return MailboxStep::Fetch(reached);
         }
         if epoch != self.epoch && first.is_none_or(|mail| mail.epoch != epoch) {
             let period = mailbox.period.filter(|period| end.index() <= period.last);
-            return period.map_or(Next::Fetch(end), Next::Prove);
+            return period.map_or(MailboxStep::Fetch(end), MailboxStep::Prove);
         }
         match mailbox.pop(&mut self.pages).and_then(|mail| mail.change) {
-            Some(change) => Next::Change(reached, change),
-            None => Next::Nothing(reached),
+            Some(change) => MailboxStep::Change(reached, change),
+            None => MailboxStep::Nothing(reached),
         }
     }
 
@@ -312,10 +317,10 @@ impl Mailboxes {
 
     /// Extends the idle time in `idle` to the feed's position, and returns true. Returns false if the
     /// database has changed, or if its digest differs from the digest of the current epoch.
-    pub fn advance(&mut self, database: &str, idle: &mut Idle) -> bool {
-        let Progress { piece, digest } = &mut idle.progress;
+    pub fn advance(&mut self, database: &str, idle: &mut VerifiedIdle) -> bool {
+        let IdleProgress { piece, digest } = &mut idle.progress;
         let Some((mailbox, point)) = self.all.get(database).zip(self.point) else { return false };
-        let is_same = |period: Period| period.digest == *digest && piece.end.index() <= period.last;
+        let is_same = |period: DigestRange| period.digest == *digest && piece.end.index() <= period.last;
         let is_proven = idle.epoch == self.epoch || mailbox.period.is_some_and(is_same);
         if !is_proven || mailbox.last_change() > piece.end.index() {
             return false;
@@ -342,7 +347,7 @@ pub fn later(point: Point, next: Point) -> Point {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::archive::Piece;
+    use crate::backup::archive::ChangeFileRange;
 
     fn point(index: u64) -> Point {
         Point::new(index, 1, index)
@@ -350,8 +355,8 @@ mod tests {
 
     /// Begins an epoch. The digest of each database is the index of its last change.
     fn begin(feed: &mut Mailboxes, last: u64, databases: &[(&str, u64)]) {
-        let period = |&(name, first): &(&str, u64)| (name.into(), Period { first, last, digest: first });
-        feed.begin_epoch(Leader::default(), point(last), databases.iter().map(period).collect());
+        let period = |&(name, first): &(&str, u64)| (name.into(), DigestRange { first, last, digest: first });
+        feed.begin_epoch(LeaderStatus::default(), point(last), databases.iter().map(period).collect());
     }
 
     fn commit(feed: &mut Mailboxes, database: &str) {
@@ -364,10 +369,10 @@ mod tests {
 
     fn next(feed: &mut Mailboxes, database: &str, end: u64, epoch: u64) -> (&'static str, u64) {
         match feed.next(database, point(end), epoch) {
-            Next::Change(_, change) => ("change", change.position.index),
-            Next::Nothing(point) => ("nothing", point.index()),
-            Next::Fetch(point) => ("fetch", point.index()),
-            Next::Prove(period) => ("prove", period.digest),
+            MailboxStep::Change(_, change) => ("change", change.position.index),
+            MailboxStep::Nothing(point) => ("nothing", point.index()),
+            MailboxStep::Fetch(point) => ("fetch", point.index()),
+            MailboxStep::Prove(period) => ("prove", period.digest),
         }
     }
 
@@ -397,8 +402,8 @@ mod tests {
         begin(feed, 10, &names.map(|name| (name, 5)));
         begin(feed, 20, &[("idle", 5), ("changed", 15), ("diverged", 6)]);
         let ends = names.map(|name| {
-            let progress = Progress { piece: Piece { after: 5, end: point(10) }, digest: 5 };
-            let mut idle = Idle { progress, epoch: 1 };
+            let progress = IdleProgress { piece: ChangeFileRange { after: 5, end: point(10) }, digest: 5 };
+            let mut idle = VerifiedIdle { progress, epoch: 1 };
             (feed.advance(name, &mut idle), idle.progress.piece.end.index())
         });
         assert_eq!(ends, [(true, 20), (false, 10), (false, 10), (false, 10)]);

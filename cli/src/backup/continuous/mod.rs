@@ -16,7 +16,7 @@
 //! | `follower` | the inner loop for one database: decides when a base backup is needed |
 //! | `stream` | receives transactions, and writes change files |
 //! | `history` | checks that the cluster has the same history as the backup |
-//! | `copier` | takes a base backup in a background thread |
+//! | `base_backup` | takes a base backup in a background thread |
 //! | `pruning` | removes old files in a background thread |
 //! | `context` | settings, clients and progress messages that these modules share |
 //!
@@ -24,20 +24,20 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `all` | assigns a limited number of threads to the databases that have work |
+//! | `scheduler` | assigns a limited number of threads to the databases that have work |
 //! | `task` | decides whether a database has work |
 //! | `feed` | receives the transactions of all databases over one connection |
 //! | `mailboxes` | buffers those transactions until their database gets a thread |
 
-mod all;
+mod base_backup;
 mod context;
-mod copier;
 mod feed;
 mod follower;
 mod history;
 mod lifecycle;
 mod mailboxes;
 mod pruning;
+mod scheduler;
 mod stream;
 mod task;
 
@@ -46,7 +46,7 @@ use std::time::Duration;
 use anyhow::Result;
 use dqlite::Client;
 
-pub use context::{ANSWER_TIMEOUT, Settings, tell_failure};
+pub use context::{ANSWER_TIMEOUT, BackupSettings, print_failure};
 
 use crate::backup::archive::Archive;
 use crate::backup::signals;
@@ -61,19 +61,19 @@ pub fn run(
     client: &Client,
     database: Option<&str>,
     location: &str,
-    settings: Settings,
+    settings: BackupSettings,
     once: Option<Duration>,
 ) -> Result<()> {
-    signals::stop_in_order()?;
+    signals::install_graceful_stop()?;
     let runtime = crate::cluster::arguments::runtime()?.handle();
     let ended = match database {
         Some(database) => {
-            let waiting = |text: &str| settings.tell(Some(database), 0, "waiting", text);
+            let waiting = |text: &str| settings.print_event(Some(database), 0, "waiting", text);
             let archive = Archive::write(location, database, settings.access(&waiting))?;
-            settings.tell_start(Some(database), location);
+            settings.print_start(Some(database), location);
             Backup::new(Context::new(client, runtime, settings, archive)).run(None).map(drop)
         }
-        None => all::run(client, runtime, location, settings, once),
+        None => scheduler::run(client, runtime, location, settings, once),
     };
     let _pruning = pruning::hold();
     ended?;

@@ -60,8 +60,8 @@ pub fn has_met_full_disk() -> bool {
 }
 
 /// Prints the result of pruning as the event `pruned` or `prune_failed`. Returns the number of removed files.
-pub fn tell(context: &Context, stored_index: u64, removed: Result<usize>) -> usize {
-    let tell = |event, text: String| context.tell(stored_index, event, &text);
+pub fn print_result(context: &Context, stored_index: u64, removed: Result<usize>) -> usize {
+    let tell = |event, text: String| context.print_event(stored_index, event, &text);
     match &removed {
         Ok(0) => {}
         Ok(count) => {
@@ -79,12 +79,12 @@ pub fn tell(context: &Context, stored_index: u64, removed: Result<usize>) -> usi
 /// rebase. Returns the number of removed files.
 pub fn prune(context: &Context, stored_index: u64, is_disk_full: bool) -> usize {
     let since_ms = context.settings.kept_since_ms();
-    let count = tell(context, stored_index, context.archive.prune_checked(since_ms));
+    let count = print_result(context, stored_index, context.archive.prune_checked(since_ms));
     if !is_disk_full {
         return count;
     }
     let _turn = hold();
-    count + tell(context, stored_index, context.archive.rebase(since_ms))
+    count + print_result(context, stored_index, context.archive.rebase(since_ms))
 }
 
 /// Starts and tracks the thread that prunes the backup of one database.

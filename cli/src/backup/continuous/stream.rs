@@ -2,9 +2,10 @@
 //! continuous backup.
 //!
 //! A *change file* has the pages that a series of transactions wrote. A file for each transaction would be
-//! too expensive, especially in S3. So [`Stream`] appends received transactions to a temporary file, and
-//! stores that file when it is old enough (`--store-every`) or large enough. A crash loses only the temporary
-//! file. The next run fetches those transactions again, as long as the leader's Raft log still has them.
+//! too expensive, especially in S3. So [`ChangeStream`] appends received transactions to a temporary file,
+//! and stores that file when it is old enough (`--store-every`) or large enough. A crash loses only the
+//! temporary file. The next run fetches those transactions again, as long as the leader's Raft log still has
+//! them.
 //!
 //! Any new connection might lead to a different cluster at the same address, whose pages would corrupt the
 //! backup. So the stream maintains a checksum of the database's content, which it updates with each received
@@ -16,7 +17,7 @@
 //! unchanged. Otherwise a restore could not tell an idle database from a backup that has stopped. In a
 //! directory, that record is an empty change file. In S3, the record goes into the lease object that keeps
 //! out a second backup process, because that object is rewritten regularly anyway. With `--all`, the module
-//! `all` writes one such record for all idle databases.
+//! `scheduler` writes one such record for all idle databases.
 //!
 //! When the command backs up a single database, the stream has its own connection to the leader. With
 //! `--all`, another thread receives the transactions of all databases over one connection, and buffers them
@@ -30,18 +31,18 @@ use anyhow::{Context as _, Result, anyhow};
 use dqlite::{Cause, Change, Changes, Error, Position};
 
 use super::context::{Context, has_tables};
-use super::history::{History, Leader, LeaderDigest, Mismatch, Period};
-use super::mailboxes::{Idle, Next, later};
-use crate::backup::archive::{Piece, PieceWriter, Point, Progress, Untimed};
+use super::history::{DigestRange, HistoryVerifier, LeaderDigest, LeaderStatus, Mismatch};
+use super::mailboxes::{MailboxStep, VerifiedIdle, later};
+use crate::backup::archive::{ChangeFileRange, ChangeFileWriter, IdleProgress, Point, Untimed};
 use crate::backup::time::milliseconds;
 use crate::cluster::arguments::explain_read;
 use crate::error::render;
 
 /// A change file is stored early when it reaches this many bytes, before compression.
-const PIECE_SIZE: usize = 64 << 20;
+const CHANGE_FILE_SIZE: usize = 64 << 20;
 /// A change file is stored early when it spans this many log entries. After a crash, the backup must fetch
 /// these entries again, so the limit is a quarter of what the servers keep.
-pub const PIECE_ENTRIES: u64 = 2048;
+pub const CHANGE_FILE_ENTRIES: u64 = 2048;
 /// Minimum time between two empty change files, which only record that nothing was committed.
 const QUIET_TIME: Duration = Duration::from_secs(10);
 /// Pause before the next attempt to get the digest from a new leader.
@@ -51,26 +52,26 @@ const PAUSE: Duration = Duration::from_millis(200);
 const UNTIMED_TOLERANCE_MS: u64 = 2000;
 
 /// The reason why a backup cannot continue.
-pub enum Fault {
+pub enum BackupFault {
     /// The cluster's history contradicts the backup. The text describes the evidence.
     OtherHistory(String),
     Failed(anyhow::Error),
 }
 
-impl From<anyhow::Error> for Fault {
-    fn from(problem: anyhow::Error) -> Fault {
-        Fault::Failed(problem)
+impl From<anyhow::Error> for BackupFault {
+    fn from(problem: anyhow::Error) -> BackupFault {
+        BackupFault::Failed(problem)
     }
 }
 
-impl From<Mismatch> for Fault {
-    fn from(Mismatch(index): Mismatch) -> Fault {
-        Fault::OtherHistory(format!("its database has another content at index {index}"))
+impl From<Mismatch> for BackupFault {
+    fn from(Mismatch(index): Mismatch) -> BackupFault {
+        BackupFault::OtherHistory(format!("its database has another content at index {index}"))
     }
 }
 
 /// The result of one attempt to receive a transaction.
-pub enum News {
+pub enum ReceiveOutcome {
     /// The stream has advanced, and more may be available at once.
     Change,
     /// No transaction of this database is waiting.
@@ -83,7 +84,7 @@ pub enum News {
 
 /// The transactions of one database from a given point on, including those that are received but not yet
 /// stored.
-pub struct Stream {
+pub struct ChangeStream {
     /// The stream's own connection to the leader. In a backup of all databases, it is open only while the
     /// stream fetches what its mailbox lacks.
     changes: Option<Box<Changes>>,
@@ -92,21 +93,21 @@ pub struct Stream {
     /// The number of the own connection whose leader's digest was given to `history`, or 0 for none.
     connection: u64,
     /// Status of the leader that the transactions currently come from.
-    leader: Option<Leader>,
+    leader: Option<LeaderStatus>,
     /// The span with unknown commit times that ends with the last transaction, if that transaction's time is
     /// unknown.
     untimed: Option<Untimed>,
     /// The spans with unknown commit times in the current change file. They are stored before that file.
     untimed_in_piece: Vec<Untimed>,
-    pub history: History,
+    pub history: HistoryVerifier,
     /// The point up to which transactions have been received.
     pub end: Point,
     /// The point up to which transactions have been stored.
     pub stored: Point,
     /// The change file that is being written, and when it was started.
-    piece: Option<(PieceWriter, Instant)>,
+    piece: Option<(ChangeFileWriter, Instant)>,
     /// The newest stored change file, if it is empty. The next empty change file replaces it.
-    quiet: Option<Piece>,
+    quiet: Option<ChangeFileRange>,
     stored_at: Instant,
     /// Whether the storage has refused to remove a replaced file. That error is reported only once.
     keeps_files: bool,
@@ -120,7 +121,7 @@ fn changes_after(context: &Context, point: Point) -> Changes {
 
 /// Returns the claim that a stream at `index` can check soonest. If `period` starts after `index`, asks the
 /// leader for its digest at `index` itself, and falls back on the digest of `period`.
-fn earliest_claim(context: &Context, leader: &Leader, period: Period, index: u64) -> LeaderDigest {
+fn earliest_claim(context: &Context, leader: &LeaderStatus, period: DigestRange, index: u64) -> LeaderDigest {
     let asking = context.client.past_digest(&leader.address, context.db.name(), index);
     match (period.first > index).then(|| context.runtime.block_on(asking)) {
         Some(Ok(digest @ Some(_))) => LeaderDigest { index, digest },
@@ -128,18 +129,18 @@ fn earliest_claim(context: &Context, leader: &Leader, period: Period, index: u64
     }
 }
 
-impl Stream {
+impl ChangeStream {
     /// Creates a stream of the transactions after `point`. The stream stores nothing until
-    /// [`History::begin_with`] has supplied the digest at `point`.
-    pub fn new(point: Point) -> Stream {
-        Stream {
+    /// [`HistoryVerifier::begin_with`] has supplied the digest at `point`.
+    pub fn new(point: Point) -> ChangeStream {
+        ChangeStream {
             changes: None,
             epoch: 0,
             connection: 0,
             leader: None,
             untimed: None,
             untimed_in_piece: Vec::new(),
-            history: History::default(),
+            history: HistoryVerifier::default(),
             end: point,
             stored: point,
             piece: None,
@@ -163,17 +164,17 @@ impl Stream {
 
     /// Returns how far the database is unchanged after its last file. Returns `None` if received transactions
     /// are not yet stored, if the history is not verified, or if the database is deleted.
-    pub fn idle(&self) -> Option<Idle> {
+    pub fn idle(&self) -> Option<VerifiedIdle> {
         let digest = self.history.proven().filter(|_| self.piece.is_none())?.reported()?;
-        let piece = Piece { after: self.stored.index(), end: self.end };
-        Some(Idle { progress: Progress { piece, digest }, epoch: self.epoch })
+        let piece = ChangeFileRange { after: self.stored.index(), end: self.end };
+        Some(VerifiedIdle { progress: IdleProgress { piece, digest }, epoch: self.epoch })
     }
 
     /// Advances the stream to the end of a range in which the database is known to be unchanged, provided
     /// that the stream's position is inside that range. The digest recorded for the range must match the
     /// stream's digest.
-    pub fn skip(&mut self, Idle { progress, epoch }: Idle) -> Result<(), Fault> {
-        let Piece { after, end } = progress.piece;
+    pub fn skip(&mut self, VerifiedIdle { progress, epoch }: VerifiedIdle) -> Result<(), BackupFault> {
+        let ChangeFileRange { after, end } = progress.piece;
         if (after..=end.index()).contains(&self.end.index()) {
             self.end = later(self.end, end);
             self.epoch = epoch;
@@ -197,61 +198,62 @@ impl Stream {
 
     /// Receives the next transaction: from the database's mailbox in a backup of all databases, and otherwise
     /// from the leader. A request to the leader can block for a few seconds.
-    pub fn receive(&mut self, context: &Context) -> Result<News, Fault> {
+    pub fn receive(&mut self, context: &Context) -> Result<ReceiveOutcome, BackupFault> {
         let Some(feed) = &context.feed else { return self.fetch(context) };
         let mut feed = feed.lock();
         let name = context.db.name();
         // A deleted database has no digest to verify in a new epoch. It needs none, as long as it stays
         // deleted.
         let is_gone = self.is_deleted() && feed.is_absent_since(name, self.end.index());
-        let next = if is_gone { Next::Nothing(self.end) } else { feed.next(name, self.end, self.epoch) };
+        let next =
+            if is_gone { MailboxStep::Nothing(self.end) } else { feed.next(name, self.end, self.epoch) };
         let epoch = feed.epoch;
         let leader = feed.leader.clone();
         let silence = feed.silence.clone();
         drop(feed);
-        if !matches!(next, Next::Fetch(_)) {
+        if !matches!(next, MailboxStep::Fetch(_)) {
             self.disconnect();
             self.leader = Some(leader.clone());
         }
         match next {
-            Next::Fetch(point) => {
+            MailboxStep::Fetch(point) => {
                 if self.changes.is_none() {
                     self.end = point;
                 }
                 let news = self.fetch(context)?;
-                if self.connection > 0 && matches!(news, News::Change | News::Nothing) {
+                if self.connection > 0 && matches!(news, ReceiveOutcome::Change | ReceiveOutcome::Nothing) {
                     self.epoch = epoch;
                 }
                 Ok(news)
             }
-            Next::Prove(period) => {
+            MailboxStep::Prove(period) => {
                 // Store what the previous epoch has delivered, because the new epoch may fail its check.
                 self.rest(context)?;
                 self.history.expect(earliest_claim(context, &leader, period, self.end.index()));
                 self.epoch = epoch;
                 self.history.reach(self.end.index())?;
-                Ok(News::Change)
+                Ok(ReceiveOutcome::Change)
             }
-            Next::Change(point, change) => {
+            MailboxStep::Change(point, change) => {
                 self.end = point;
                 self.add(context, Some(&change), change.position, change.time)
             }
-            Next::Nothing(point) => {
+            MailboxStep::Nothing(point) => {
                 self.end = point;
                 self.untimed = None;
                 self.history.reach(point.index())?;
-                Ok(silence.map_or(News::Nothing, News::Silence))
+                Ok(silence.map_or(ReceiveOutcome::Nothing, ReceiveOutcome::Silence))
             }
         }
     }
 
     /// Requests the next transaction from the leader, over the stream's own connection.
-    fn fetch(&mut self, context: &Context) -> Result<News, Fault> {
+    fn fetch(&mut self, context: &Context) -> Result<ReceiveOutcome, BackupFault> {
         let changes = self.changes.get_or_insert_with(|| Box::new(changes_after(context, self.end)));
         let change = match context.runtime.block_on(changes.next()) {
             Ok(change) => change,
-            Err(error) if error.is_position_unknown() => return Ok(News::Lost),
-            Err(error) => return silence(&error),
+            Err(error) if error.is_position_unknown() => return Ok(ReceiveOutcome::Lost),
+            Err(error) => return classify_error(&error),
         };
         let position = changes.position();
         let connection = changes.connections();
@@ -269,7 +271,7 @@ impl Stream {
             // transactions may follow, and they would inherit the current time.
             self.end.position = position;
             self.history.reach(position.index)?;
-            return Ok(News::Change);
+            return Ok(ReceiveOutcome::Change);
         }
         let time = change.as_ref().map_or(SystemTime::now(), |change| change.time);
         self.add(context, change.as_ref(), position, time)
@@ -283,13 +285,15 @@ impl Stream {
         change: Option<&Change>,
         position: Position,
         time: SystemTime,
-    ) -> Result<News, Fault> {
+    ) -> Result<ReceiveOutcome, BackupFault> {
         let end = later(self.end, Point { position, time_ms: milliseconds(time) });
         self.note_timing(change, end.time_ms);
         if let Some(change) = change {
             let (piece, _) = match &mut self.piece {
                 Some(piece) => piece,
-                none => none.insert((context.archive.begin_piece(self.stored.index())?, Instant::now())),
+                none => {
+                    none.insert((context.archive.begin_change_file(self.stored.index())?, Instant::now()))
+                }
             };
             let step = piece.add(change, end.time_ms, |page| {
                 self.changes.as_mut().ok_or(ErrorKind::NotFound)?.read_spooled(page)
@@ -298,7 +302,7 @@ impl Stream {
         }
         self.end = end;
         self.history.reach(end.index())?;
-        Ok(if change.is_some() { News::Change } else { News::Nothing })
+        Ok(if change.is_some() { ReceiveOutcome::Change } else { ReceiveOutcome::Nothing })
     }
 
     /// Extends the current span with unknown commit times by `change`, or ends the span if the time of
@@ -320,7 +324,7 @@ impl Stream {
     /// Fetches the status and the digest of the leader behind a new connection, and gives the digest to
     /// `history` to check. Returns `None` on success, and otherwise the reason why no digest is available
     /// yet.
-    fn meet_leader(&mut self, context: &Context) -> Result<Option<News>, Fault> {
+    fn meet_leader(&mut self, context: &Context) -> Result<Option<ReceiveOutcome>, BackupFault> {
         // Store what the previous connection has delivered, because the new connection may fail its check.
         if self.piece.is_some() {
             self.store(context)?;
@@ -329,7 +333,7 @@ impl Stream {
         let index = self.end.index();
         let is_deleted = self.history.digest().is_some_and(|digest| digest.reported().is_none());
         let asking = async {
-            let leader = Leader::ask(client).await?;
+            let leader = LeaderStatus::ask(client).await?;
             let changes = changes_after(context, self.end);
             let claim = leader.exact_claim(client, context.db.name(), changes, is_deleted).await?;
             Ok::<_, Error>(claim.map(|claim| (leader, claim)))
@@ -339,9 +343,13 @@ impl Stream {
                 self.leader = Some(leader);
                 self.history.expect(claim);
             }
-            Err(error) if error.is_position_unknown() => return Ok(Some(News::Lost)),
-            Ok(None) => return Ok(Some(News::Silence(format!("the leader has not reached index {index}")))),
-            Err(error) => return silence(&error).map(Some),
+            Err(error) if error.is_position_unknown() => return Ok(Some(ReceiveOutcome::Lost)),
+            Ok(None) => {
+                return Ok(Some(ReceiveOutcome::Silence(format!(
+                    "the leader has not reached index {index}"
+                ))));
+            }
+            Err(error) => return classify_error(&error).map(Some),
         }
         Ok(None)
     }
@@ -365,10 +373,10 @@ impl Stream {
         }
         let period = context.settings.store_every;
         let is_due = match &self.piece {
-            Some((piece, begun)) => begun.elapsed() >= period || piece.size() >= PIECE_SIZE,
+            Some((piece, begun)) => begun.elapsed() >= period || piece.size() >= CHANGE_FILE_SIZE,
             None => self.stored_at.elapsed() >= period.max(QUIET_TIME),
         };
-        let is_long = context.feed.is_none() && self.end.index() >= self.stored.index() + PIECE_ENTRIES;
+        let is_long = context.feed.is_none() && self.end.index() >= self.stored.index() + CHANGE_FILE_ENTRIES;
         if is_due || is_long { self.store(context) } else { Ok(()) }
     }
 
@@ -383,7 +391,7 @@ impl Stream {
                 for span in self.untimed_in_piece.drain(..) {
                     archive.add_untimed(span)?;
                 }
-                archive.add_piece(piece, self.end, digest)?;
+                archive.add_change_file(piece, self.end, digest)?;
                 self.quiet = None;
             }
             None if self.end == self.stored => {}
@@ -392,14 +400,15 @@ impl Stream {
             None if self.is_deleted() => return Ok(()),
             None => {
                 let after = replaced.map_or(self.stored.index(), |quiet| quiet.after);
-                self.quiet = Some(archive.add_piece(archive.begin_piece(after)?, self.end, digest)?);
+                self.quiet =
+                    Some(archive.add_change_file(archive.begin_change_file(after)?, self.end, digest)?);
                 // A bucket may forbid removing objects. The backup is valid even if the replaced file stays.
-                if let Some(Err(problem)) = replaced.map(|quiet| archive.remove_piece(quiet))
+                if let Some(Err(problem)) = replaced.map(|quiet| archive.remove_change_file(quiet))
                     && !std::mem::replace(&mut self.keeps_files, true)
                 {
                     let name = context.db.name();
                     let text = format!("Old files cannot be removed: {}", render(&problem));
-                    context.settings.tell(Some(name), self.end.index(), "prune_failed", &text);
+                    context.settings.print_event(Some(name), self.end.index(), "prune_failed", &text);
                 }
             }
         }
@@ -414,11 +423,11 @@ impl Stream {
     /// Fails if the history is demonstrably different. Returns `Some(true)` if the leader's digest proves
     /// that it had the same state at that position, and `Some(false)` if there is no proof either way.
     /// Returns `None` if the stream should simply try again.
-    pub fn explain_loss(&mut self, context: &Context) -> Result<Option<bool>, Fault> {
+    pub fn explain_loss(&mut self, context: &Context) -> Result<Option<bool>, BackupFault> {
         let client = &context.client;
         let index = self.end.index();
         let asking = async {
-            let leader = Leader::ask(client).await?;
+            let leader = LeaderStatus::ask(client).await?;
             let claim = leader.claim(client, context.db.name(), index).await?;
             // Repeat the request. The first refusal may have come from an earlier leader with a shorter log.
             let again = changes_after(context, self.end).next().await;
@@ -427,10 +436,10 @@ impl Stream {
         let (leader, claim) = match context.runtime.block_on(asking) {
             Ok((leader, claim, true)) => (leader, claim),
             Ok(_) => return Ok(None),
-            Err(error) => return silence(&error).map(|_| None),
+            Err(error) => return classify_error(&error).map(|_| None),
         };
         if leader.last_index < index {
-            return Err(Fault::OtherHistory(format!("its log ends before index {index}")));
+            return Err(BackupFault::OtherHistory(format!("its log ends before index {index}")));
         }
         // If the snapshot is before `index`, the log has an entry there, so the refusal suggests a different
         // term. But if the digests are equal, the cause is harmless: the next transaction is so large that it
@@ -438,7 +447,7 @@ impl Stream {
         let own = self.history.digest().and_then(|digest| digest.reported());
         let is_same = own.is_some() && claim == Some(LeaderDigest { index, digest: own });
         if leader.snapshot_index < index && !is_same {
-            return Err(Fault::OtherHistory(format!("its log has another entry at index {index}")));
+            return Err(BackupFault::OtherHistory(format!("its log has another entry at index {index}")));
         }
         // Only a digest for exactly this index can be compared. If the database is missing now, it may have
         // been deleted later.
@@ -452,19 +461,19 @@ impl Stream {
 }
 
 /// Returns whether the database exists and has a table, or `None` if the cluster does not respond.
-pub fn exists(context: &Context) -> Result<Option<bool>, Fault> {
+pub fn exists(context: &Context) -> Result<Option<bool>, BackupFault> {
     match context.runtime.block_on(has_tables(&context.client, context.db.name())) {
         Ok(exists) => Ok(Some(exists)),
-        Err(error) => silence(&error).map(|_| None),
+        Err(error) => classify_error(&error).map(|_| None),
     }
 }
 
-/// Classifies an error of the client. An unresponsive cluster becomes [`News::Silence`], so that the backup
-/// retries. Every other error ends the backup.
-pub fn silence(error: &Error) -> Result<News, Fault> {
+/// Classifies an error of the client. An unresponsive cluster becomes [`ReceiveOutcome::Silence`], so that
+/// the backup retries. Every other error ends the backup.
+pub fn classify_error(error: &Error) -> Result<ReceiveOutcome, BackupFault> {
     match error {
-        Error::NotCommitted(Cause::OtherCluster(sign)) => Err(Fault::OtherHistory(sign.clone())),
-        Error::NotCommitted(_) => Ok(News::Silence(explain_read(error))),
+        Error::NotCommitted(Cause::OtherCluster(sign)) => Err(BackupFault::OtherHistory(sign.clone())),
+        Error::NotCommitted(_) => Ok(ReceiveOutcome::Silence(explain_read(error))),
         _ => Err(anyhow!(explain_read(error)).into()),
     }
 }

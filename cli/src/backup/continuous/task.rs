@@ -1,29 +1,30 @@
 //! Decides when a database needs attention, in a continuous backup of all databases.
 //!
-//! Such a backup cannot afford a thread for each of thousands of databases. So a scheduler (the module `all`)
-//! gives a database a thread only while there is work, which is called a *turn*. The scheduler keeps a
-//! [`Task`] for each database, with the [`State`] in which the last turn left the database's backup.
+//! Such a backup cannot afford a thread for each of thousands of databases. So a scheduler (the module
+//! `scheduler`) gives a database a thread only while there is work, which is called a *turn*. The scheduler
+//! keeps a [`BackupTask`] for each database, with the [`BackupTaskState`] in which the last turn left the
+//! database's backup.
 //!
-//! About once a second, the scheduler calls [`Task::need`] for every database. The result is the reason for a
-//! turn ([`Need`]), if there is one. For example, a database needs a turn when its received transactions have
-//! waited long enough to be stored, when its next full copy is due, or when its backup failed a minute ago
-//! and should be retried.
+//! About once a second, the scheduler calls [`BackupTask::need`] for every database. The result is the reason
+//! for a turn ([`TurnReason`]), if there is one. For example, a database needs a turn when its received
+//! transactions have waited long enough to be stored, when its next full copy is due, or when its backup
+//! failed a minute ago and should be retried.
 
 use std::time::{Duration, Instant, SystemTime};
 
-use super::context::Settings;
+use super::context::BackupSettings;
 use super::lifecycle::Backup;
-use super::mailboxes::Idle;
+use super::mailboxes::VerifiedIdle;
 use super::pruning;
-use super::stream::PIECE_ENTRIES;
-use crate::backup::archive::{Folder, Point, Progress};
+use super::stream::CHANGE_FILE_ENTRIES;
+use crate::backup::archive::{DatabaseSubdirectory, IdleProgress, Point};
 use crate::backup::time::milliseconds;
 
 /// Time after which the failed backup of a database is retried.
 const RETRY: Duration = Duration::from_secs(60);
 
 /// The state of one database's backup, as the scheduler sees it.
-pub enum State {
+pub enum BackupTaskState {
     /// The database is deleted or has no tables, as far as is known. The value is the time at which its old
     /// files must next be pruned, in milliseconds since 1970.
     Absent(Option<u64>),
@@ -47,7 +48,7 @@ pub enum State {
 
 /// The reason for a turn. The variants are ordered by priority, with the most urgent first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Need {
+pub enum TurnReason {
     /// Received transactions must be stored.
     Store,
     /// A database without tables has changed, and may now have a table.
@@ -64,7 +65,7 @@ pub enum Need {
 }
 
 /// The inputs that all databases share when the scheduler plans their turns.
-pub struct Outlook {
+pub struct PlanningInputs {
     pub now: SystemTime,
     /// The log index up to which the feed has read.
     pub index: u64,
@@ -73,18 +74,18 @@ pub struct Outlook {
 }
 
 /// The scheduler's record of one database.
-pub struct Task {
-    pub state: State,
+pub struct BackupTask {
+    pub state: BackupTaskState,
     /// How far the database is known to be unchanged after its last file. `None` if the backup has no state
     /// to continue from.
-    pub idle: Option<Idle>,
+    pub idle: Option<VerifiedIdle>,
     /// An index after which the feed has seen no transaction of the database.
     pub last_change: u64,
     /// The value of `last_change` when the last turn started.
     pub seen: u64,
     /// When the scheduler first noticed that the database is not idle. `None` while it is idle.
     pub changed_at: Option<Instant>,
-    /// When `state` was last set, other than to [`State::Running`].
+    /// When `state` was last set, other than to [`BackupTaskState::Running`].
     pub rested_at: Instant,
     /// Whether the database's transactions must be stored without the usual delay.
     pub is_urgent: bool,
@@ -95,32 +96,37 @@ pub struct Task {
     pub absent_until: Option<Point>,
 }
 
-impl State {
-    /// Returns [`State::Dormant`] if the file names in the subdirectory of an idle database show that neither
-    /// a base backup nor pruning is due. The caller has checked that the digest in `progress` equals the
-    /// leader's digest, so no file needs to be read.
-    pub fn dormant(folder: &Folder, progress: Progress, settings: Settings) -> Option<State> {
-        let (contents, copy) = folder.glance(progress)?;
+impl BackupTaskState {
+    /// Returns [`BackupTaskState::Dormant`] if the file names in the subdirectory of an idle database show
+    /// that neither a base backup nor pruning is due. The caller has checked that the digest in `progress`
+    /// equals the leader's digest, so no file needs to be read.
+    pub fn dormant(
+        folder: &DatabaseSubdirectory,
+        progress: IdleProgress,
+        settings: BackupSettings,
+    ) -> Option<BackupTaskState> {
+        let (contents, copy) = folder.check_listing(progress)?;
         let now_ms = milliseconds(SystemTime::now());
         let since_ms = settings.kept_since_ms();
         let copy_every_ms = settings.copy_every.as_millis().try_into().unwrap_or(u64::MAX);
         let due_ms = copy.time_ms.min(now_ms).saturating_add(copy_every_ms);
         let outdated = contents.oldest_needed(since_ms).map(|oldest| contents.outdated(oldest, since_ms));
-        (now_ms < due_ms && outdated.is_none_or(|names| names.is_empty())).then_some(State::Dormant(due_ms))
+        (now_ms < due_ms && outdated.is_none_or(|names| names.is_empty()))
+            .then_some(BackupTaskState::Dormant(due_ms))
     }
 }
 
-impl Need {
+impl TurnReason {
     /// Returns whether a turn for this reason may take long. Such turns are less urgent, and get only some of
     /// the threads.
     pub fn is_slow(self) -> bool {
-        matches!(self, Need::Begin | Need::LargeCopy | Need::Upkeep)
+        matches!(self, TurnReason::Begin | TurnReason::LargeCopy | TurnReason::Upkeep)
     }
 }
 
-impl Task {
-    pub fn new(state: State, idle: Option<Idle>) -> Task {
-        Task {
+impl BackupTask {
+    pub fn new(state: BackupTaskState, idle: Option<VerifiedIdle>) -> BackupTask {
+        BackupTask {
             state,
             idle,
             last_change: 0,
@@ -134,41 +140,45 @@ impl Task {
     }
 
     /// Returns the reason why the database needs a turn now, if it does.
-    pub fn need(&self, outlook: &Outlook) -> Option<Need> {
+    pub fn need(&self, outlook: &PlanningInputs) -> Option<TurnReason> {
         match &self.state {
-            State::Unlisted | State::Removed | State::Running => None,
-            State::Absent(_) if self.last_change != self.seen => Some(Need::Probe),
-            State::Absent(prune_at_ms) => {
-                ((*prune_at_ms)? <= milliseconds(outlook.now)).then_some(Need::Upkeep)
+            BackupTaskState::Unlisted | BackupTaskState::Removed | BackupTaskState::Running => None,
+            BackupTaskState::Absent(_) if self.last_change != self.seen => Some(TurnReason::Probe),
+            BackupTaskState::Absent(prune_at_ms) => {
+                ((*prune_at_ms)? <= milliseconds(outlook.now)).then_some(TurnReason::Upkeep)
             }
-            State::Failed(_, failed_at) => (failed_at.elapsed() >= RETRY).then_some(Need::Upkeep),
-            State::Closed if self.idle.is_none() => Some(Need::Begin),
-            State::Closed => Some(if self.changed_at.is_some() { Need::Store } else { Need::Upkeep }),
-            State::Dormant(_) if self.changed_at.is_some() => Some(Need::Store),
-            State::Dormant(due_ms) => {
-                (*due_ms <= milliseconds(outlook.now) || pruning::has_met_full_disk()).then_some(Need::Upkeep)
+            BackupTaskState::Failed(_, failed_at) => {
+                (failed_at.elapsed() >= RETRY).then_some(TurnReason::Upkeep)
             }
-            State::Resting(_) if self.must_store(outlook) => Some(Need::Store),
-            State::Resting(_) => self.slow_need(outlook),
+            BackupTaskState::Closed if self.idle.is_none() => Some(TurnReason::Begin),
+            BackupTaskState::Closed => {
+                Some(if self.changed_at.is_some() { TurnReason::Store } else { TurnReason::Upkeep })
+            }
+            BackupTaskState::Dormant(_) if self.changed_at.is_some() => Some(TurnReason::Store),
+            BackupTaskState::Dormant(due_ms) => (*due_ms <= milliseconds(outlook.now)
+                || pruning::has_met_full_disk())
+            .then_some(TurnReason::Upkeep),
+            BackupTaskState::Resting(_) if self.must_store(outlook) => Some(TurnReason::Store),
+            BackupTaskState::Resting(_) => self.slow_need(outlook),
         }
     }
 
     /// Returns the reason why an open backup needs a slow turn, regardless of whether it also has
     /// transactions to store.
-    pub fn slow_need(&self, outlook: &Outlook) -> Option<Need> {
-        let State::Resting(backup) = &self.state else { return None };
+    pub fn slow_need(&self, outlook: &PlanningInputs) -> Option<TurnReason> {
+        let BackupTaskState::Resting(backup) = &self.state else { return None };
         let follower = backup.follower.as_ref()?;
         match follower.is_copy_due(outlook.now) {
-            true if follower.is_postponed => Some(Need::LargeCopy),
-            true if self.idle.is_none() => Some(Need::Begin),
-            true => Some(Need::Upkeep),
-            false => follower.pruner.has_missed_full_disk().then_some(Need::Upkeep),
+            true if follower.is_postponed => Some(TurnReason::LargeCopy),
+            true if self.idle.is_none() => Some(TurnReason::Begin),
+            true => Some(TurnReason::Upkeep),
+            false => follower.pruner.has_missed_full_disk().then_some(TurnReason::Upkeep),
         }
     }
 
-    fn must_store(&self, outlook: &Outlook) -> bool {
+    fn must_store(&self, outlook: &PlanningInputs) -> bool {
         let Some((changed_at, idle)) = self.changed_at.zip(self.idle) else { return false };
-        let is_long = outlook.index >= idle.progress.piece.end.index() + PIECE_ENTRIES;
+        let is_long = outlook.index >= idle.progress.piece.end.index() + CHANGE_FILE_ENTRIES;
         self.is_urgent || is_long || changed_at.elapsed() >= outlook.delay
     }
 }

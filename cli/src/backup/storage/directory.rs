@@ -1,7 +1,8 @@
 //! Stores the files of a continuous backup in a directory, which may be on a network file system.
 //!
 //! Readers must never see an incomplete file, even after a crash. So the writer creates each file under a
-//! temporary name in the same directory, and [`Directory`] renames the finished file and syncs the directory.
+//! temporary name in the same directory, and [`DirectoryStorage`] renames the finished file and syncs the
+//! directory.
 //!
 //! Only one process may write to a backup. That process holds an `flock` on a file named `writer`, and the
 //! kernel releases the lock if the process dies. We do not lock the directory itself, because NFS keeps the
@@ -16,15 +17,15 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use super::interface::{Entry, LOCK, Lock, Notes, SET_NOTE, SET_NOTE_FILE, Storage};
+use super::interface::{LOCK, Notes, SET_NOTE, SET_NOTE_FILE, Storage, StorageEntry, WriterLock};
 use crate::files::create;
 
 /// The directory of a backup. It also serves as the work directory, so that storing a finished file is just a
 /// rename.
-pub struct Directory(pub PathBuf);
+pub struct DirectoryStorage(pub PathBuf);
 
 /// The locked file [`LOCK`]. Such a lock cannot be lost while the file is open.
-impl Lock for File {
+impl WriterLock for File {
     fn confirm(&self) -> io::Result<()> {
         Ok(())
     }
@@ -33,7 +34,7 @@ impl Lock for File {
     fn release(&self) {}
 }
 
-impl Storage for Directory {
+impl Storage for DirectoryStorage {
     fn work_directory(&self) -> io::Result<PathBuf> {
         if fs::metadata(&self.0).is_ok_and(|found| !found.is_dir()) {
             return Err(io::Error::other("it is no directory"));
@@ -42,7 +43,7 @@ impl Storage for Directory {
         Ok(self.0.clone())
     }
 
-    fn lock(&self, _: &File, _: &dyn Fn(&str), _: Option<&Notes>) -> io::Result<Box<dyn Lock>> {
+    fn lock(&self, _: &File, _: &dyn Fn(&str), _: Option<&Notes>) -> io::Result<Box<dyn WriterLock>> {
         let file = create(&self.0.join(LOCK))?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Box::new(file)),
@@ -52,7 +53,7 @@ impl Storage for Directory {
     }
 
     fn folder(&self, name: &str) -> Box<dyn Storage> {
-        Box::new(Directory(self.0.join(name)))
+        Box::new(DirectoryStorage(self.0.join(name)))
     }
 
     fn notes(&self) -> BTreeMap<String, String> {
@@ -60,13 +61,13 @@ impl Storage for Directory {
         read(".").or_else(|| read("..")).map(|note| (SET_NOTE.into(), note)).into_iter().collect()
     }
 
-    fn list(&self) -> io::Result<Vec<Entry>> {
+    fn list(&self) -> io::Result<Vec<StorageEntry>> {
         let mut entries = Vec::new();
         for entry in fs::read_dir(&self.0)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             match entry.metadata() {
-                Ok(found) => entries.push(Entry { name, size: found.len() }),
+                Ok(found) => entries.push(StorageEntry { name, size: found.len() }),
                 // A running backup has renamed or removed the file since the directory was read.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => return Err(error),

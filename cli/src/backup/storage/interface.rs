@@ -5,9 +5,9 @@
 //! modified in place. The writer prepares each file in a local work directory, and then adds it in one atomic
 //! step, so readers see the whole file or nothing.
 //!
-//! [`Lock`] makes sure that only one process writes to a backup. In a directory it is a file lock. S3 has no
-//! locks, so there it is a lease: an object that the writer rewrites regularly, and that another process may
-//! take over when the rewrites stop.
+//! [`WriterLock`] makes sure that only one process writes to a backup. In a directory it is a file lock. S3
+//! has no locks, so there it is a lease: an object that the writer rewrites regularly, and that another
+//! process may take over when the rewrites stop.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -34,7 +34,7 @@ pub type Notes = Arc<Mutex<BTreeMap<String, String>>>;
 
 /// A file in the listing of a storage.
 #[derive(Debug, Clone)]
-pub struct Entry {
+pub struct StorageEntry {
     pub name: String,
     /// Size in bytes.
     pub size: u64,
@@ -56,7 +56,7 @@ pub trait Storage: Send + Sync {
         work: &File,
         waiting: &dyn Fn(&str),
         set_notes: Option<&Notes>,
-    ) -> io::Result<Box<dyn Lock>>;
+    ) -> io::Result<Box<dyn WriterLock>>;
 
     /// Returns the storage for the subdirectory `name`. In S3, both share connections and credentials.
     fn folder(&self, name: &str) -> Box<dyn Storage>;
@@ -66,7 +66,7 @@ pub trait Storage: Send + Sync {
     fn notes(&self) -> BTreeMap<String, String>;
 
     /// Lists the files. The listing of a directory also includes its subdirectories.
-    fn list(&self) -> io::Result<Vec<Entry>>;
+    fn list(&self) -> io::Result<Vec<StorageEntry>>;
 
     /// Lists the names of the subdirectories.
     fn folders(&self) -> io::Result<Vec<String>>;
@@ -83,12 +83,12 @@ pub trait Storage: Send + Sync {
 }
 
 /// The exclusive right to write to a storage.
-pub trait Lock: Send + Sync {
+pub trait WriterLock: Send + Sync {
     /// Fails if another writer has taken over. The writer calls this before each change to the storage.
     fn confirm(&self) -> io::Result<()>;
 
-    /// Works like [`Lock::confirm`] for a writer that has nothing to write. Sends no request as long as the
-    /// lease is being renewed.
+    /// Works like [`WriterLock::confirm`] for a writer that has nothing to write. Sends no request as long as
+    /// the lease is being renewed.
     fn check(&self) -> io::Result<()> {
         Ok(())
     }

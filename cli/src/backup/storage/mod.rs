@@ -15,8 +15,8 @@ pub mod temporary;
 
 use std::io;
 
-pub use directory::Directory;
-pub use interface::{ARCHIVED, Entry, LOCK, Lock, Notes, SET_NOTE, SET_NOTE_FILE, Storage};
+pub use directory::DirectoryStorage;
+pub use interface::{ARCHIVED, LOCK, Notes, SET_NOTE, SET_NOTE_FILE, Storage, StorageEntry, WriterLock};
 pub use s3::{PART_SIZE, PART_SIZE_MAX, PART_SIZE_MIN};
 
 /// Returns the storage for `location`, which is the path of a directory or an `s3://` URL. Files larger than
@@ -27,7 +27,7 @@ pub fn at(location: &str, part_size: u64) -> io::Result<Box<dyn Storage>> {
         None if location.get(..3).is_some_and(|scheme| scheme.eq_ignore_ascii_case("s3:")) => {
             Err(io::Error::other("a bucket is written s3://BUCKET/PREFIX. For a directory, begin with ./"))
         }
-        None if !["", "-"].contains(&location) => Ok(Box::new(Directory(location.into()))),
+        None if !["", "-"].contains(&location) => Ok(Box::new(DirectoryStorage(location.into()))),
         _ => Err(io::Error::other("a continuous backup can be in a directory, or in s3://BUCKET/PREFIX")),
     }
 }

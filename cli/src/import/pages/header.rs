@@ -13,7 +13,7 @@
 use dqlite::tooling::page_copy::PAGE_SIZE;
 
 /// The bytes of one database page.
-pub type Page = [u8; PAGE_SIZE];
+pub type RawPage = [u8; PAGE_SIZE];
 
 // Byte offsets of the header's fields, each of which is a big-endian `u32`.
 const CHANGE_COUNTER: usize = 24;
@@ -28,14 +28,14 @@ const VALID_FOR: usize = 92;
 
 /// The whole of page 1: the database header, followed by the root of the schema table.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Header(pub Page);
+pub struct HeaderPage(pub RawPage);
 
-impl Header {
+impl HeaderPage {
     fn get(&self, offset: usize) -> u32 {
         u32::from_be_bytes(*self.0[offset..].first_chunk().expect("the offset is in the header"))
     }
 
-    fn with(mut self, fields: &[(usize, u32)]) -> Header {
+    fn with(mut self, fields: &[(usize, u32)]) -> HeaderPage {
         for (offset, value) in fields {
             self.0[*offset..offset + 4].copy_from_slice(&value.to_be_bytes());
         }
@@ -61,7 +61,7 @@ impl Header {
     /// Returns whether this database may be replaced by a database with the header `other`. Open SQLite
     /// connections cannot follow a change of the text encoding, so the encoding must be the same, or not yet
     /// be set.
-    pub fn allows_encoding_of(&self, other: &Header) -> bool {
+    pub fn allows_encoding_of(&self, other: &HeaderPage) -> bool {
         // The encoding is 0 until the first table is created. If `other` has 0, it counts as 1, which is
         // UTF-8.
         [0, other.get(ENCODING).max(1)].contains(&self.get(ENCODING))
@@ -70,7 +70,7 @@ impl Header {
     /// Returns a copy of this page for a database in WAL mode that has `size` pages. The change counter and
     /// the schema cookie are those of `before` plus `steps`. With `steps` above 0, connections that have read
     /// `before` notice a change.
-    pub fn following(&self, before: &Header, steps: u32, size: u32) -> Header {
+    pub fn following(&self, before: &HeaderPage, steps: u32, size: u32) -> HeaderPage {
         let [counter, cookie] = [CHANGE_COUNTER, SCHEMA_COOKIE].map(|at| before.get(at).wrapping_add(steps));
         let fields = [(CHANGE_COUNTER, counter), (VALID_FOR, counter), (SCHEMA_COOKIE, cookie), (SIZE, size)];
         let mut header = self.clone().with(&fields);
@@ -85,7 +85,7 @@ impl Header {
     /// both of its counters differ from the file's, the file's counters are kept. Connections still notice
     /// the change. And a database that is restored from a backup then has the same page 1, and so the same
     /// digest, as the original database.
-    pub fn replacing(&self, before: &Header, size: u32) -> Header {
+    pub fn replacing(&self, before: &HeaderPage, size: u32) -> HeaderPage {
         let differs = |offset| self.get(offset) != before.get(offset);
         if before.get(SCHEMA_COOKIE) == 0 && differs(SCHEMA_COOKIE) && differs(CHANGE_COUNTER) {
             return self.following(self, 0, size);
@@ -95,7 +95,7 @@ impl Header {
 
     /// Returns a copy of this page, which must be that of an empty database, for a database of `size` pages.
     /// The freelist has `free` pages and starts at the page `trunk`. `auto_vacuum` is turned off.
-    pub fn with_free_pages(&self, size: u32, free: u32, trunk: u32) -> Header {
+    pub fn with_free_pages(&self, size: u32, free: u32, trunk: u32) -> HeaderPage {
         let fields = [(FIRST_TRUNK, trunk), (FREE_PAGES, free), (LARGEST_ROOT, 0), (INCREMENTAL_VACUUM, 0)];
         self.following(self, 0, size).with(&fields)
     }

@@ -23,24 +23,24 @@ use anyhow::{Result, anyhow};
 use dqlite::tooling::page_copy::{LOCK_BYTE_PAGE, PAGE_SIZE};
 use rusqlite::Connection;
 
-use super::header::{Header, Page};
+use super::header::{HeaderPage, RawPage};
 use crate::files::beside;
-use crate::import::source::Source;
+use crate::import::source::SourceFile;
 use crate::sqlite_file;
 
 /// A consistent state of an SQLite file, which can be read as pages of 4096 bytes.
-pub struct Image {
+pub struct FilePages {
     /// The file itself, or a temporary copy that has been unlinked.
     file: Arc<File>,
     /// Page 1, as it is in the file.
-    pub header: Header,
+    pub header: HeaderPage,
     /// Size in pages.
     pub size: u32,
     /// A message for the user, if the file was converted to another page size.
     pub note: Option<String>,
 }
 
-impl Drop for Image {
+impl Drop for FilePages {
     /// Closes the descriptor only if the file is unlinked, in order to free its space. Any other descriptor
     /// is leaked on purpose. Closing it would release all POSIX locks of this process on the file, including
     /// those of SQLite's read transaction.
@@ -51,10 +51,10 @@ impl Drop for Image {
     }
 }
 
-impl Image {
+impl FilePages {
     /// Opens the pages of `source`, which is the file at `path`. The error says why the pages are not
     /// available, and the caller then falls back to SQL.
-    pub fn open(source: &Source, path: &Path) -> Result<Image> {
+    pub fn open(source: &SourceFile, path: &Path) -> Result<FilePages> {
         let page_size = source.page_size;
         let page_count = Some(source.page_count);
         // With an empty or absent WAL, the read transaction of `source` keeps others from writing to the file
@@ -65,19 +65,19 @@ impl Image {
             Err(error) => error.kind() != io::ErrorKind::NotFound,
         };
         if page_size as usize == PAGE_SIZE && !has_log {
-            return Ok(Image::read(path, page_count, None)?);
+            return Ok(FilePages::read(path, page_count, None)?);
         }
         let no_copy = |error: &dyn std::fmt::Display| {
             let place = std::env::temp_dir();
             anyhow!("the file cannot be copied to {}, which TMPDIR can change ({error})", place.display())
         };
         let directory = tempfile::tempdir().map_err(|error| no_copy(&error))?;
-        crate::halfway::remove_at_the_end(directory.path().into())?;
+        crate::interruption::remove_on_signal(directory.path().into())?;
         let copy = directory.path().join("copy");
         let converted = directory.path().join("converted");
         back_up(&source.db, &copy).map_err(|error| no_copy(&error))?;
         if page_size as usize == PAGE_SIZE {
-            return Image::read(&copy, page_count, None).map_err(|error| no_copy(&error));
+            return FilePages::read(&copy, page_count, None).map_err(|error| no_copy(&error));
         }
         convert(&copy, &converted).map_err(|error| match error.sqlite_error_code() {
             Some(rusqlite::ErrorCode::Unknown) => anyhow!(
@@ -88,25 +88,25 @@ impl Image {
         })?;
         let values = format!("PRAGMA page_size is {page_size} in the file, and {PAGE_SIZE} in the database");
         let note = format!("The page size is not carried over: {values}");
-        Image::read(&converted, None, Some(note)).map_err(|error| no_copy(&error))
+        FilePages::read(&converted, None, Some(note)).map_err(|error| no_copy(&error))
     }
 
-    fn read(path: &Path, size: Option<u32>, note: Option<String>) -> io::Result<Image> {
+    fn read(path: &Path, size: Option<u32>, note: Option<String>) -> io::Result<FilePages> {
         let file = Arc::new(File::open(path)?);
-        let mut header = Header([0; PAGE_SIZE]);
+        let mut header = HeaderPage([0; PAGE_SIZE]);
         file.read_exact_at(&mut header.0, 0)?;
-        Ok(Image { file, size: size.unwrap_or(header.size()), header, note })
+        Ok(FilePages { file, size: size.unwrap_or(header.size()), header, note })
     }
 
     /// Returns an image that claims to have `size` pages, none of which can be read.
     #[cfg(test)]
-    pub fn of_size(size: u32) -> Image {
+    pub fn of_size(size: u32) -> FilePages {
         let file = Arc::new(tempfile::tempfile().unwrap());
-        Image { file, header: Header([0; PAGE_SIZE]), size, note: None }
+        FilePages { file, header: HeaderPage([0; PAGE_SIZE]), size, note: None }
     }
 
     /// Reads the page with this number. The lock-byte page, which SQLite never uses for data, reads as zeros.
-    pub fn page(&self, number: u32, page: &mut Page) -> io::Result<()> {
+    pub fn page(&self, number: u32, page: &mut RawPage) -> io::Result<()> {
         if number == LOCK_BYTE_PAGE {
             page.fill(0);
             return Ok(());

@@ -4,7 +4,7 @@
 //! statements, fails if the schema uses functions, collations or virtual table modules that the servers lack.
 //! Pages can be copied whatever the schema uses. They arrive unchanged, except for a few fields of the file
 //! header in page 1. If the pages cannot be uploaded, for example because the leader runs an older release,
-//! this module returns [`Copied::NeedsSql`], and the caller falls back to SQL.
+//! this module returns [`PageImportOutcome::NeedsSql`], and the caller falls back to SQL.
 //!
 //! # Committing the pages
 //!
@@ -47,24 +47,24 @@ use std::path::Path;
 use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::digests::digest_part;
 use dqlite::tooling::page_copy::{
-    CommitError, Current, LOCK_BYTE_PAGE, PAGE_SIZE, PageCopy, TRANSACTION_PAGES_MAX, Version,
+    CommitError, LOCK_BYTE_PAGE, PAGE_SIZE, PageCopy, TRANSACTION_PAGES_MAX, Version, VersionResponse,
     check_definitions,
 };
 use dqlite::tooling::result_codes::NOMEM;
 use dqlite::{Client, Database, Error};
 
-use super::source::Source;
+use super::source::SourceFile;
 use crate::cluster::arguments::explained;
 use crate::error::{render, reworded};
-use crate::failure::Failure;
+use crate::failure::SqlWorkError;
 use crate::foreign_messages;
-use crate::halfway::Leftover;
-use crate::output::progress::{Progress, megabytes};
+use crate::interruption::Leftover;
+use crate::output::progress::{ProgressLine, megabytes};
 use crate::sqlite_file::unchecked_note;
-pub use header::Header;
-use header::Page;
-use image::Image;
-use pieces::{PIECE_PAGES, Pieces, used};
+pub use header::HeaderPage;
+use header::RawPage;
+use image::FilePages;
+use pieces::{FilePieces, PIECE_PAGES, used};
 
 /// Maximum number of consecutive attempts that make no progress. An attempt is repeated if another client has
 /// changed the database, or if the outcome of a commit is unknown.
@@ -72,7 +72,7 @@ const ATTEMPTS_MAX: u32 = 5;
 
 /// Options of `restore`, `load` and `database copy` for the way of the copy.
 #[derive(clap::Args, Default)]
-pub struct Way {
+pub struct ImportOptions {
     /// Copy through SQL even if the pages can be copied. This leaves out free pages, and the database keeps
     /// its text encoding and auto_vacuum.
     #[arg(long)]
@@ -88,27 +88,27 @@ pub struct Way {
     finds_converted: bool,
 }
 
-impl Way {
+impl ImportOptions {
     /// Returns the default options, except that a database is also recognised as a finished copy of a file
     /// with another page size. `dqlite link --move` needs this in order to resume.
-    pub fn repeatable() -> Way {
-        Way { sql: false, piece_pages: None, finds_converted: true }
+    pub fn repeatable() -> ImportOptions {
+        ImportOptions { sql: false, piece_pages: None, finds_converted: true }
     }
 }
 
 /// The parameters for uploading the pages of `source`, the file at `path`, into the database `db`.
-pub struct Copy<'a> {
+pub struct PageImport<'a> {
     pub client: &'a Client,
     pub db: &'a Database,
-    pub source: &'a Source,
+    pub source: &'a SourceFile,
     pub path: &'a Path,
-    pub way: &'a Way,
+    pub way: &'a ImportOptions,
     /// Whether existing tables and views may be replaced. If not, a database that has any is left unchanged.
     pub replaces: bool,
 }
 
 /// Result of an attempt to upload the pages of a file.
-pub enum Copied {
+pub enum PageImportOutcome {
     /// The database has the pages of the file.
     Done {
         /// Whether the database had these pages already, so that nothing was uploaded.
@@ -122,9 +122,9 @@ pub enum Copied {
 }
 
 /// State of the destination database, as read while holding its write lock.
-struct Target {
-    current: Current,
-    header: Header,
+struct LockedDatabase {
+    current: VersionResponse,
+    header: HeaderPage,
 }
 
 /// The next step of a copy, given the current state of the database.
@@ -140,42 +140,42 @@ enum NextCommit {
 }
 
 /// An upload in progress, for which the pages of the file have been opened.
-struct Transfer<'a> {
-    copy: &'a Copy<'a>,
-    image: &'a Image,
-    pieces: Pieces<'a>,
-    link: PageCopy,
-    progress: &'a mut Progress,
+struct PageUpload<'a> {
+    copy: &'a PageImport<'a>,
+    image: &'a FilePages,
+    pieces: FilePieces<'a>,
+    uploader: PageCopy,
+    progress: &'a mut ProgressLine,
     /// Highest number of pieces that the database has held after a commit of this run.
     appended: u32,
 }
 
-impl Copy<'_> {
+impl PageImport<'_> {
     /// Uploads the pages of the file, or returns the reason why the caller must use SQL instead.
-    pub async fn run(&self, progress: &mut Progress) -> Result<Copied> {
+    pub async fn run(&self, progress: &mut ProgressLine) -> Result<PageImportOutcome> {
         if self.way.sql {
-            return Ok(Copied::NeedsSql("--sql is given".into()));
+            return Ok(PageImportOutcome::NeedsSql("--sql is given".into()));
         }
-        // `Image::open` may have to copy or convert the whole file. So first check that an upload is
+        // `FilePages::open` may have to copy or convert the whole file. So first check that an upload is
         // possible. The write lock is released at the end of this statement, and is not held during that slow
         // step.
-        let Some(Target { header, current }) = lock(&mut PageCopy::new(self.db)).await? else {
-            return Ok(Copied::NeedsSql(NO_PAGES.into()));
+        let Some(LockedDatabase { header, current }) = lock(&mut PageCopy::new(self.db)).await? else {
+            return Ok(PageImportOutcome::NeedsSql(NO_PAGES.into()));
         };
         let is_converted = self.source.page_size as usize != PAGE_SIZE;
         let may_be_equal = current.size == self.source.page_count || is_converted && self.way.finds_converted;
         if !self.replaces && !header.is_empty() && !may_be_equal {
-            return Ok(Copied::NeedsSql(NOT_EMPTY.into()));
+            return Ok(PageImportOutcome::NeedsSql(NOT_EMPTY.into()));
         }
         let statements = self.source.objects.iter().map(|object| &object.sql);
         check_definitions(statements).map_err(|error| anyhow!("{}: {}", self.source.name, error.message))?;
-        let image = match Image::open(self.source, self.path) {
+        let image = match FilePages::open(self.source, self.path) {
             Ok(image) => image,
-            Err(reason) => return Ok(Copied::NeedsSql(render(&reason))),
+            Err(reason) => return Ok(PageImportOutcome::NeedsSql(render(&reason))),
         };
-        let pieces = Pieces::new(&image, self.way.piece_pages.unwrap_or(PIECE_PAGES));
+        let pieces = FilePieces::new(&image, self.way.piece_pages.unwrap_or(PIECE_PAGES));
         let link = PageCopy::new(self.db);
-        Transfer { copy: self, image: &image, pieces, link, progress, appended: 0 }.run().await
+        PageUpload { copy: self, image: &image, pieces, uploader: link, progress, appended: 0 }.run().await
     }
 }
 
@@ -195,8 +195,8 @@ pub async fn may_have_c_server(client: &Client) -> bool {
 /// Extends the error of a copy through SQL with the `reason` why the pages were not uploaded. This is done
 /// only for errors that an upload would have avoided: an inexact copy, or a schema that the servers do not
 /// support.
-pub fn with_reason(failure: Failure, reason: &str) -> Failure {
-    let is_inexact = matches!(failure, Failure::Inexact(_));
+pub fn with_reason(failure: SqlWorkError, reason: &str) -> SqlWorkError {
+    let is_inexact = matches!(failure, SqlWorkError::Inexact(_));
     if !is_inexact && !foreign_messages::is_unsupported_schema(&failure.to_string()) {
         return failure;
     }
@@ -211,18 +211,18 @@ const NOT_EMPTY: &str = "the database is not empty";
 
 /// Takes the write lock of the database, and returns the database's state. Returns `None` if the leader does
 /// not accept pages from this client.
-async fn lock(link: &mut PageCopy) -> Result<Option<Target>> {
+async fn lock(link: &mut PageCopy) -> Result<Option<LockedDatabase>> {
     let locked = link.lock().await.map_err(explained)?;
-    Ok(locked.map(|(current, page)| Target { current, header: Header(page) }))
+    Ok(locked.map(|(current, page)| LockedDatabase { current, header: HeaderPage(page) }))
 }
 
-impl Transfer<'_> {
+impl PageUpload<'_> {
     /// Locks the database, chooses the next commits from its state, and sends them. Repeats that after a
     /// conflict or an unknown outcome.
     ///
     /// `body` is the part of the file's digest that the pages after page 1 contribute. `doubt` holds the
     /// cause of the last commit's unknown outcome.
-    async fn run(&mut self) -> Result<Copied> {
+    async fn run(&mut self) -> Result<PageImportOutcome> {
         let name = self.copy.db.name();
         let mut attempts = 0;
         let mut doubt = None;
@@ -234,9 +234,9 @@ impl Transfer<'_> {
         ));
         while attempts < ATTEMPTS_MAX {
             let has_sent = doubt.is_some() || self.appended > 0;
-            let halfway = |problem: anyhow::Error| if has_sent { left.after(problem) } else { problem };
-            let Some(target) = lock(&mut self.link).await.map_err(halfway)? else {
-                return Ok(Copied::NeedsSql(NO_PAGES.into()));
+            let with_leftover = |problem: anyhow::Error| if has_sent { left.after(problem) } else { problem };
+            let Some(target) = lock(&mut self.uploader).await.map_err(with_leftover)? else {
+                return Ok(PageImportOutcome::NeedsSql(NO_PAGES.into()));
             };
             let step = self.next_step(&target, body).await?;
             let appended = self.appended;
@@ -249,7 +249,7 @@ impl Transfer<'_> {
                     let text = "has either all of the old content or all of the new one. Run it again";
                     bail!("{name} {text}: {cause}");
                 }
-                (NextCommit::Sql(reason), None) => return Ok(Copied::NeedsSql(reason)),
+                (NextCommit::Sql(reason), None) => return Ok(PageImportOutcome::NeedsSql(reason)),
                 (NextCommit::Replace, None) => {
                     let numbers = used(1, self.image.size).collect();
                     self.finish(target.current.version, &target.header, numbers, body).await
@@ -265,7 +265,7 @@ impl Transfer<'_> {
                 Err(CommitError::Conflict) => {}
                 Err(CommitError::Client(Error::Unknown(cause))) => doubt = Some(cause),
                 Err(CommitError::Client(Error::Sql(refusal))) if refusal.code == NOMEM => {
-                    return Ok(Copied::NeedsSql(refusal.message));
+                    return Ok(PageImportOutcome::NeedsSql(refusal.message));
                 }
                 Err(CommitError::Client(error)) => return Err(self.kept(explained(error))),
                 Err(CommitError::Unreadable(error)) => return Err(self.unreadable(error)),
@@ -282,8 +282,8 @@ impl Transfer<'_> {
     ///
     /// While a server may be running C dqlite, no commit may shrink the database. A file with `auto_vacuum`
     /// is refused too, because the database would shrink later.
-    async fn next_step(&self, target: &Target, body: u64) -> Result<NextCommit> {
-        let Target { current, header } = target;
+    async fn next_step(&self, target: &LockedDatabase, body: u64) -> Result<NextCommit> {
+        let LockedDatabase { current, header } = target;
         let image = self.image;
         let has = |body: u64| current.version.digest == body.wrapping_add(digest_part(1, &header.0));
         if current.size == image.size && *header == image.header.following(header, 0, image.size) && has(body)
@@ -320,18 +320,18 @@ impl Transfer<'_> {
     }
 
     /// Commits the pieces after the first `count` pieces, and then makes the last commit. Returns the result
-    /// of [`Transfer::finish`].
-    async fn append(&mut self, target: &Target, count: u32, body: u64) -> Result<bool, CommitError> {
+    /// of [`PageUpload::finish`].
+    async fn append(&mut self, target: &LockedDatabase, count: u32, body: u64) -> Result<bool, CommitError> {
         let mut base = target.current.version;
         let pieces = &self.pieces;
         for count in count..pieces.count() {
             let header = pieces.header_with(count + 1, &target.header);
             let size = pieces.size_with(count + 1);
-            let read = |number, page: &mut Page| {
+            let read = |number, page: &mut RawPage| {
                 *page = header.0;
                 if number == 1 { Ok(()) } else { pieces.page(number, page) }
             };
-            let committed = self.link.commit(base, size, pieces.numbers_after(count), read).await?;
+            let committed = self.uploader.commit(base, size, pieces.numbers_after(count), read).await?;
             self.appended = self.appended.max(count + 1);
             self.progress.update(bytes(size), bytes(self.image.size));
             base = committed.version().ok_or(CommitError::Conflict)?;
@@ -348,27 +348,27 @@ impl Transfer<'_> {
     async fn finish(
         &mut self,
         base: Version,
-        before: &Header,
+        before: &HeaderPage,
         numbers: Vec<u32>,
         body: u64,
     ) -> Result<bool, CommitError> {
         let image = self.image;
         let header = self.image.header.replacing(before, self.image.size);
         let shows_all = self.appended == 0;
-        let read = |number, page: &mut Page| {
+        let read = |number, page: &mut RawPage| {
             if shows_all {
                 self.progress.update(bytes(number), bytes(image.size));
             }
             *page = header.0;
             if number == 1 { Ok(()) } else { image.page(number, page) }
         };
-        let committed = self.link.commit(base, image.size, numbers, read).await?;
+        let committed = self.uploader.commit(base, image.size, numbers, read).await?;
         Ok(committed.digest.is_none_or(|digest| digest == body.wrapping_add(digest_part(1, &header.0))))
     }
 
     /// Returns the sum that the pages 2 to `size` contribute to the digest of a database. Page 1 is left out,
     /// because its header is different in each commit.
-    fn digest(&self, size: u32, read: impl Fn(u32, &mut Page) -> io::Result<()>) -> Result<u64> {
+    fn digest(&self, size: u32, read: impl Fn(u32, &mut RawPage) -> io::Result<()>) -> Result<u64> {
         let mut page = [0; PAGE_SIZE];
         let mut digest = if size > LOCK_BYTE_PAGE { digest_part(LOCK_BYTE_PAGE, &page) } else { 0 };
         for number in used(2, size) {
@@ -378,10 +378,13 @@ impl Transfer<'_> {
         Ok(digest)
     }
 
-    fn done(&self, was_there: bool) -> Copied {
+    fn done(&self, was_there: bool) -> PageImportOutcome {
         let unchecked = self.copy.source.verdict.unchecked.as_ref();
         let unchecked = unchecked.map(|unchecked| unchecked_note("The file", unchecked));
-        Copied::Done { was_there, notes: self.image.note.clone().into_iter().chain(unchecked).collect() }
+        PageImportOutcome::Done {
+            was_there,
+            notes: self.image.note.clone().into_iter().chain(unchecked).collect(),
+        }
     }
 
     fn unreadable(&self, error: io::Error) -> anyhow::Error {

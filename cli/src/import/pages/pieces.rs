@@ -32,16 +32,16 @@ use std::io;
 
 use dqlite::tooling::page_copy::LOCK_BYTE_PAGE;
 
-use super::header::{Header, Page};
-use super::image::Image;
+use super::header::{HeaderPage, RawPage};
+use super::image::FilePages;
 
 /// Number of pages in a piece. One trunk page can list that many pages, even if the file reserves the maximum
 /// number of bytes in each page.
 pub const PIECE_PAGES: u32 = 900;
 
 /// The division of a file into pieces, which start at page 2. The lock-byte page belongs to no piece.
-pub struct Pieces<'a> {
-    image: &'a Image,
+pub struct FilePieces<'a> {
+    image: &'a FilePages,
     /// Number of pages in each piece, including its trunk page.
     length: u32,
 }
@@ -61,10 +61,10 @@ fn used_up_to(last: u32) -> u32 {
     last - 1 - u32::from(last >= LOCK_BYTE_PAGE)
 }
 
-impl<'a> Pieces<'a> {
+impl<'a> FilePieces<'a> {
     /// Divides `image` into pieces of `length` pages.
-    pub fn new(image: &'a Image, length: u32) -> Pieces<'a> {
-        Pieces { image, length }
+    pub fn new(image: &'a FilePages, length: u32) -> FilePieces<'a> {
+        FilePieces { image, length }
     }
 
     /// Returns the number of pieces. The remaining pages, up to `length` of them, go into the last commit and
@@ -78,8 +78,8 @@ impl<'a> Pieces<'a> {
         (count * self.length).checked_sub(1).map_or(1, number_at)
     }
 
-    /// The inverse of [`Pieces::size_with`]: returns the number of pieces after which the database has `size`
-    /// pages, or `None` if no number of pieces gives that size.
+    /// The inverse of [`FilePieces::size_with`]: returns the number of pieces after which the database has
+    /// `size` pages, or `None` if no number of pieces gives that size.
     pub fn count_in(&self, size: u32) -> Option<u32> {
         let count = used_up_to(size.max(1)) / self.length;
         (count <= self.count() && self.size_with(count) == size).then_some(count)
@@ -96,13 +96,13 @@ impl<'a> Pieces<'a> {
 
     /// Returns page 1 for the database after `count` pieces, based on the page 1 of the `empty` database.
     /// `count` must not be 0.
-    pub fn header_with(&self, count: u32, empty: &Header) -> Header {
+    pub fn header_with(&self, count: u32, empty: &HeaderPage) -> HeaderPage {
         empty.with_free_pages(self.size_with(count), count * self.length, self.trunk(count - 1))
     }
 
     /// Returns in `page` the content that a page of a piece has before the last commit. That is a freelist
     /// trunk for the first page of a piece, and the file's content for the other pages.
-    pub fn page(&self, number: u32, page: &mut Page) -> io::Result<()> {
+    pub fn page(&self, number: u32, page: &mut RawPage) -> io::Result<()> {
         let piece = used_up_to(number - 1) / self.length;
         if number != self.trunk(piece) {
             return self.image.page(number, page);
@@ -130,8 +130,8 @@ mod tests {
     fn the_pieces_have_every_page_once_wherever_the_lock_byte_page_is_in_one() {
         // It follows the last page of a piece of 63 pages, and is inside one of 900.
         for (length, beyond) in [(63, 1), (63, 200), (PIECE_PAGES, 1), (PIECE_PAGES, 5000)] {
-            let image = Image::of_size(LOCK_BYTE_PAGE + beyond);
-            let pieces = Pieces::new(&image, length);
+            let image = FilePages::of_size(LOCK_BYTE_PAGE + beyond);
+            let pieces = FilePieces::new(&image, length);
             let mut sent = vec![1];
             for count in 0..pieces.count() {
                 sent.extend(&pieces.numbers_after(count)[1..]);

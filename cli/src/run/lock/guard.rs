@@ -39,7 +39,7 @@ use tokio::io::AsyncReadExt;
 use super::clock::{alarm_at, now};
 use super::descendants::{Descendants, reap};
 use super::rules::Time;
-use super::witness::{self, Received};
+use super::signal_forwarder::{self, ReceivedSignal};
 use crate::output::print_warning;
 use crate::run::inherited;
 use crate::run::preload::preloading;
@@ -52,17 +52,17 @@ const MESSAGE_SIZE: usize = 32;
 
 /// Message from `dqlite run` to the guard.
 #[derive(Serialize, Deserialize)]
-pub enum Order {
+pub enum GuardCommand {
     /// Sets the deadline at which the application is killed. The first such message starts the application.
     RunUntil(Time),
     /// Asks for a signal that `dqlite run` has received to be forwarded to the application.
-    Signal(Received),
+    Signal(ReceivedSignal),
 }
 
 /// The only message from the guard to `dqlite run`. The guard sends it when no process of the application is
 /// left.
 #[derive(Serialize, Deserialize)]
-pub enum Report {
+pub enum GuardReport {
     /// The application has exited by itself. `status` is its raw wait status, and `leftovers` is the number
     /// of its processes that remained and were killed.
     Ended { status: i32, leftovers: usize },
@@ -96,7 +96,7 @@ pub fn send(mut socket: &UnixStream, message: &impl Serialize) -> io::Result<()>
 }
 
 /// Waits for the report of the guard. Returns `None` if the guard has exited without sending one.
-pub async fn report(mut socket: tokio::net::UnixStream) -> Option<Report> {
+pub async fn report(mut socket: tokio::net::UnixStream) -> Option<GuardReport> {
     let mut bytes = [0; MESSAGE_SIZE];
     socket.read_exact(&mut bytes).await.ok()?;
     postcard::from_bytes(&bytes).ok()
@@ -135,18 +135,22 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
 
 /// Waits for the first deadline, starts the application, and watches it until it exits or the deadline
 /// passes. Fails if the socket is closed. In every case, the caller must kill the remaining processes.
-fn guard(socket: &mut UnixStream, command: &mut Command, descendants: &Descendants) -> io::Result<Report> {
+fn guard(
+    socket: &mut UnixStream,
+    command: &mut Command,
+    descendants: &Descendants,
+) -> io::Result<GuardReport> {
     inherited::become_supervisor(command)?;
     let children = SignalFd::with_flags(&SigSet::from(Signal::SIGCHLD), SfdFlags::SFD_CLOEXEC)?;
     let mut deadline = match receive(socket)? {
-        Order::RunUntil(deadline) if now() < deadline => deadline,
-        _ => return Ok(Report::Expired),
+        GuardCommand::RunUntil(deadline) if now() < deadline => deadline,
+        _ => return Ok(GuardReport::Expired),
     };
     let program = match inherited::spawn(command) {
         Ok(program) => Pid::from_child(&program),
-        Err(error) => return Ok(Report::NotStarted(error.raw_os_error().unwrap_or(libc::EINVAL))),
+        Err(error) => return Ok(GuardReport::NotStarted(error.raw_os_error().unwrap_or(libc::EINVAL))),
     };
-    let (signals, witness) = start_witness(socket, program)?;
+    let (signals, forwarder) = start_signal_forwarder(socket, program)?;
     // Only now does the guard leave the session. The application was started before, so it stays in the
     // process group of `dqlite run` and keeps the controlling terminal.
     setsid()?;
@@ -158,34 +162,34 @@ fn guard(socket: &mut UnixStream, command: &mut Command, descendants: &Descendan
         // Read the socket before looking at the timer, because a later deadline may be waiting in the socket.
         match events.map(|event| !event.revents().is_empty()) {
             [true, _, _] => match receive(socket)? {
-                Order::RunUntil(later) => deadline = later,
-                Order::Signal(received) if send(&signals, &received).is_ok() => {}
-                Order::Signal(received) => inherited::send_signal(program, received.signal),
+                GuardCommand::RunUntil(later) => deadline = later,
+                GuardCommand::Signal(received) if send(&signals, &received).is_ok() => {}
+                GuardCommand::Signal(received) => inherited::send_signal(program, received.signal),
             },
-            [_, _, true] => return Ok(Report::Expired),
+            [_, _, true] => return Ok(GuardReport::Expired),
             _ => {
                 children.read_signal()?;
                 if let Some(status) = reap(Some(program)) {
-                    let leftovers = descendants.list().iter().filter(|left| **left != witness).count();
-                    return Ok(Report::Ended { status, leftovers });
+                    let leftovers = descendants.list().iter().filter(|left| **left != forwarder).count();
+                    return Ok(GuardReport::Ended { status, leftovers });
                 }
             }
         }
     }
 }
 
-/// Forks the helper process that forwards signals to the application (see [`witness`]). Returns the socket to
-/// that process, and its ID.
-fn start_witness(socket: &mut UnixStream, program: Pid) -> io::Result<(UnixStream, Pid)> {
+/// Forks the helper process that forwards signals to the application (see [`signal_forwarder`]). Returns the
+/// socket to that process, and its ID.
+fn start_signal_forwarder(socket: &mut UnixStream, program: Pid) -> io::Result<(UnixStream, Pid)> {
     let (own, other) = UnixStream::pair()?;
     own.set_nonblocking(true)?;
-    if let Some(witness) = inherited::fork()? {
-        return Ok((own, witness));
+    if let Some(forwarder) = inherited::fork()? {
+        return Ok((own, forwarder));
     }
     // The child closes its copies of the guard's two sockets. Otherwise neither the child nor `dqlite run`
     // would see the end of the stream when the guard dies.
     drop(own);
     *socket = other;
-    let _ = witness::run(program, || receive(socket));
+    let _ = signal_forwarder::run(program, || receive(socket));
     process::exit(0)
 }

@@ -24,28 +24,28 @@
 //! Start with `rules`, which has the protocol and its safety argument.
 //!
 //! * `rules` decides when to renew the lock or take it over. `statements` has the SQL for these decisions,
-//!   and `contest` sends that SQL to the cluster.
+//!   and `requests` sends that SQL to the cluster.
 //! * `supervisor` is the main function of the `dqlite run` process, and `guard` is that of `lock-guard`.
 //! * `descendants` finds and kills all processes of the application.
 //! * `clock` measures deadlines, including time during which the machine is suspended.
-//! * `signals` receives the signals of `dqlite run`, and `witness` forwards them to the application.
-//! * `service` forwards the application's notifications to systemd.
-//! * `mounts` detects that the application has lost the FUSE file system (`dqlite mount`) through which it
-//!   uses its database.
-//! * `notes` handles an application that ends while the cluster is unreachable. It leaves a local file that
-//!   lets the next `dqlite run` on that machine release the lock.
+//! * `signals` receives the signals of `dqlite run`, and `signal_forwarder` forwards them to the application.
+//! * `systemd` forwards the application's notifications to systemd.
+//! * `mount_watch` detects that the application has lost the FUSE file system (`dqlite mount`) through which
+//!   it uses its database.
+//! * `exit_notes` handles an application that ends while the cluster is unreachable. It leaves a local file
+//!   that lets the next `dqlite run` on that machine release the lock.
 
 mod clock;
-mod contest;
 mod descendants;
+mod exit_notes;
 pub mod guard;
-mod mounts;
-mod notes;
+mod mount_watch;
+mod requests;
 mod rules;
-mod service;
+mod signal_forwarder;
 mod signals;
 #[cfg(test)]
 mod simulator_test;
 mod statements;
 pub mod supervisor;
-mod witness;
+mod systemd;

@@ -107,7 +107,7 @@ pub type Time = Duration;
 
 /// The row of a lock that is held, as one process has read it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Holder {
+pub struct LockRow {
     /// Random number that identifies the holder's process.
     pub token: i64,
     /// Random number that every change of the row replaces.
@@ -116,7 +116,7 @@ pub struct Holder {
     pub is_warned: bool,
     /// Whether the holder has recorded on this machine that its application has ended. Such a holder could
     /// not reach the cluster to delete its row, so a waiter deletes the row without waiting. This field is
-    /// not part of the row; see [`notes`](super::notes).
+    /// not part of the row; see [`exit_notes`](super::exit_notes).
     pub has_ended: bool,
     /// The holder's timeout T. Waiters use this value, because their own `--lock-timeout` may differ.
     pub timeout: Duration,
@@ -124,7 +124,7 @@ pub struct Holder {
 
 /// A conditional change of the lock's row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Change {
+pub enum LockChange {
     /// Makes this process the holder, if the row still has this version. With `None`, there must be no row.
     Take(Option<i64>),
     /// Sets the warning flag, if the row still has this version.
@@ -137,11 +137,11 @@ pub enum Change {
 
 /// The action that a process must take before it reads the row again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
+pub enum LockStep {
     /// Wait until the lock database changes, but at most for this long.
     Wait(Duration),
     /// Execute this change. If it meets its condition, call [`Contender::after_change`].
-    Write(Change),
+    Write(LockChange),
     /// Kill the application and stop, because this process has lost the lock.
     GiveUp,
 }
@@ -173,35 +173,35 @@ impl Contender {
 
     /// Processes the result of a read of the row, and returns the next step. `holder` is `None` if there was
     /// no row. The read was sent at `sent`, and its reply arrived by `now`.
-    pub fn after_read(&mut self, holder: Option<Holder>, sent: Time, now: Time) -> Step {
+    pub fn after_read(&mut self, holder: Option<LockRow>, sent: Time, now: Time) -> LockStep {
         match holder {
             Some(own) if own.token == self.token => {
                 if !own.is_warned {
                     self.extend(sent, self.timeout / 2);
                 }
                 if now < self.renew_at {
-                    return Step::Wait(self.renew_at - now);
+                    return LockStep::Wait(self.renew_at - now);
                 }
                 self.renew_at = now + self.timeout / RENEWALS_PER_TIMEOUT;
-                Step::Write(Change::Renew)
+                LockStep::Write(LockChange::Renew)
             }
-            _ if self.deadline.is_some() => Step::GiveUp,
-            None => Step::Write(Change::Take(None)),
-            Some(other) if other.has_ended => Step::Write(Change::Release(other.token)),
+            _ if self.deadline.is_some() => LockStep::GiveUp,
+            None => LockStep::Write(LockChange::Take(None)),
+            Some(other) if other.has_ended => LockStep::Write(LockChange::Release(other.token)),
             Some(other) => self.watch(other, now),
         }
     }
 
     /// Records that `change`, which was sent at `sent`, has met its condition and is committed. Only a
     /// renewal extends the deadline.
-    pub fn after_change(&mut self, change: Change, sent: Time) {
-        if change == Change::Renew {
+    pub fn after_change(&mut self, change: LockChange, sent: Time) {
+        if change == LockChange::Renew {
             self.extend(sent, self.timeout);
         }
     }
 
     /// Applies a waiter's rules to the row of another holder: wait, set the warning flag, or take over.
-    fn watch(&mut self, other: Holder, now: Time) -> Step {
+    fn watch(&mut self, other: LockRow, now: Time) -> LockStep {
         let version = other.version;
         let since = match self.seen {
             Some((seen_version, since)) if seen_version == version => since,
@@ -209,10 +209,10 @@ impl Contender {
         };
         self.seen = Some((version, since));
         let (due, change) = match other.is_warned {
-            false => (since + other.timeout / 2, Change::Warn(version)),
-            true => (since + other.timeout / 2 + MARGIN, Change::Take(Some(version))),
+            false => (since + other.timeout / 2, LockChange::Warn(version)),
+            true => (since + other.timeout / 2 + MARGIN, LockChange::Take(Some(version))),
         };
-        if now < due { Step::Wait(due - now) } else { Step::Write(change) }
+        if now < due { LockStep::Wait(due - now) } else { LockStep::Write(change) }
     }
 
     /// Extends the deadline to `length` after `sent`, less 1% for clock drift. Never shortens the deadline.

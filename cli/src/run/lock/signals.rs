@@ -23,9 +23,9 @@ use tokio::sync::{oneshot, watch};
 
 use super::clock::now;
 use super::descendants::reap;
-use super::guard::{self, Order};
+use super::guard::{self, GuardCommand};
 use super::rules::Time;
-use super::witness::Received;
+use super::signal_forwarder::ReceivedSignal;
 
 /// Blocks the signals, and starts the thread that handles them. The process must have no other thread, so
 /// that all later threads inherit the signal mask.
@@ -63,8 +63,8 @@ pub fn relay(
                 }
                 signal if !is_running && ends_waiter(signal) => break signal,
                 signal if is_running && received.ssi_pid != process::id() => {
-                    let received = Received { signal, sender: received.ssi_pid, at: now() };
-                    let _ = guard::send(&guard, &Order::Signal(received));
+                    let received = ReceivedSignal { signal, sender: received.ssi_pid, at: now() };
+                    let _ = guard::send(&guard, &GuardCommand::Signal(received));
                 }
                 _ => {}
             }

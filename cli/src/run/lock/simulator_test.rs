@@ -13,8 +13,8 @@ use dqlite::Value;
 use dqlite::tooling::lock_database::{IS_FENCED, SCHEMA};
 use rusqlite::{Connection, OptionalExtension, params_from_iter, types};
 
-use super::rules::{Change, Contender, Holder, MARGIN, Step, Time};
-use super::statements::{Identity, READ};
+use super::rules::{Contender, LockChange, LockRow, LockStep, MARGIN, Time};
+use super::statements::{ContenderIdentity, READ};
 use crate::cluster::locks::Instance;
 use crate::error::render;
 
@@ -36,19 +36,19 @@ enum Defect {
 #[derive(Clone, Copy)]
 enum Event {
     /// The process sends a change, or a read.
-    Send(Option<Change>),
+    Send(Option<LockChange>),
     /// The cluster executes a request. Only one that the process still waits for is answered.
     Execute {
-        change: Option<Change>,
+        change: Option<LockChange>,
         sent: Time,
         is_awaited: bool,
     },
     Row {
-        holder: Option<Holder>,
+        holder: Option<LockRow>,
         sent: Time,
     },
     Changed {
-        change: Change,
+        change: LockChange,
         sent: Time,
     },
     /// A commit of its program reaches the leader.
@@ -58,7 +58,7 @@ enum Event {
 }
 
 struct Process {
-    identity: Identity,
+    identity: ContenderIdentity,
     rules: Contender,
     /// Speed of its clock.
     rate: f64,
@@ -115,7 +115,7 @@ impl World {
         let timeout = Duration::from_secs([2, 10, 10, 30][self.below(4) as usize]);
         let token = id as i64;
         let process = Process {
-            identity: Identity { token, timeout, instance: Instance::default() },
+            identity: ContenderIdentity { token, timeout, instance: Instance::default() },
             rules: Contender::new(token, timeout),
             rate: [0.9951, 1.0, 1.0049][self.below(3) as usize],
             is_harassed: !self.is_calm && self.below(4) > 0,
@@ -139,20 +139,20 @@ impl World {
         Some(self.processes[id].rules.deadline()?.div_f64(self.processes[id].rate))
     }
 
-    fn read(&self) -> Option<Holder> {
+    fn read(&self) -> Option<LockRow> {
         let holder = |row: &rusqlite::Row| {
             let timeout = Duration::from_millis(row.get::<_, u32>("timeout_ms")?.into());
             let token: i64 = row.get(0)?;
             let process = &self.processes[token as usize];
             let has_ended = process.has_note || self.defect == Some(Defect::NotesBeforeEnd);
-            Ok(Holder { token, version: row.get(1)?, is_warned: row.get(2)?, has_ended, timeout })
+            Ok(LockRow { token, version: row.get(1)?, is_warned: row.get(2)?, has_ended, timeout })
         };
         self.database.query_row(READ, [], holder).optional().unwrap()
     }
 
-    fn write(&self, id: usize, mut change: Change) -> bool {
-        if self.defect == Some(Defect::TakesAnyVersion) && matches!(change, Change::Take(_)) {
-            change = Change::Take(self.read().map(|holder| holder.version));
+    fn write(&self, id: usize, mut change: LockChange) -> bool {
+        if self.defect == Some(Defect::TakesAnyVersion) && matches!(change, LockChange::Take(_)) {
+            change = LockChange::Take(self.read().map(|holder| holder.version));
         }
         let (sql, values) = self.processes[id].identity.change(change);
         let values = values.into_iter().map(|value| match value {
@@ -199,7 +199,7 @@ impl World {
             process.rules = Contender::new(process.identity.token, process.identity.timeout);
             process.has_note = true;
             let delay = self.delay(id);
-            let change = Some(Change::Release(id as i64));
+            let change = Some(LockChange::Release(id as i64));
             // Otherwise no leader answers, and only the note tells.
             if self.below(2) == 0 {
                 self.after(delay, id, Event::Execute { change, sent: Time::ZERO, is_awaited: false });
@@ -208,9 +208,9 @@ impl World {
         self.start_process();
     }
 
-    fn send(&mut self, id: usize, change: Option<Change>, sent: Time) {
+    fn send(&mut self, id: usize, change: Option<LockChange>, sent: Time) {
         let timeout = self.processes[id].identity.timeout;
-        if change == Some(Change::Renew) && self.deadline(id).is_some() {
+        if change == Some(LockChange::Renew) && self.deadline(id).is_some() {
             // A mount repeats it, a socket delays it, or a frozen program sends it when it wakes up.
             let limit = if self.happens(5) { timeout * 9 } else { timeout / 10 };
             let delay = self.up_to(limit);
@@ -236,7 +236,7 @@ impl World {
         }
     }
 
-    fn execute(&mut self, id: usize, change: Option<Change>, sent: Time, is_awaited: bool) {
+    fn execute(&mut self, id: usize, change: Option<LockChange>, sent: Time, is_awaited: bool) {
         let mut delay = self.delay(id);
         let answer = match change {
             None => {
@@ -254,7 +254,7 @@ impl World {
         }
     }
 
-    fn take_row(&mut self, id: usize, mut holder: Option<Holder>, sent: Time, clock: Time) {
+    fn take_row(&mut self, id: usize, mut holder: Option<LockRow>, sent: Time, clock: Time) {
         let process = &mut self.processes[id];
         match (&mut holder, self.defect) {
             (Some(own), Some(Defect::IgnoresWarning)) if own.token == id as i64 => own.is_warned = false,
@@ -262,11 +262,11 @@ impl World {
             _ => {}
         }
         match process.rules.after_read(holder, sent, clock) {
-            Step::Write(change) => self.after(Duration::ZERO, id, Event::Send(Some(change))),
-            Step::Wait(limit) => {
+            LockStep::Write(change) => self.after(Duration::ZERO, id, Event::Send(Some(change))),
+            LockStep::Wait(limit) => {
                 self.after(limit.min(WATCH_MAX) + Duration::from_millis(1), id, Event::Send(None))
             }
-            Step::GiveUp => self.end_process(id, false),
+            LockStep::GiveUp => self.end_process(id, false),
         }
     }
 

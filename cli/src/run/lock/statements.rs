@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use dqlite::Value::{self, Integer, Null, Text};
 
-use dqlite::tooling::token::{TOKEN_VARIABLE, Token};
+use dqlite::tooling::token::{FencingToken, TOKEN_VARIABLE};
 
-use super::rules::Change;
+use super::rules::LockChange;
 use crate::cluster::locks::{IS_SILENT, Instance};
 use crate::run::inherited;
 
@@ -24,10 +24,10 @@ use crate::run::inherited;
 pub const READ: &str = "SELECT token, version, is_warned, timeout_ms, host, pid, program FROM holder";
 
 /// An SQL statement and the values of its parameters.
-pub type Statement = (String, Vec<Value>);
+pub type LockStatement = (String, Vec<Value>);
 
 /// The values that this process writes about itself into the lock database.
-pub struct Identity {
+pub struct ContenderIdentity {
     /// Random number that identifies this process. It is also the number in the fencing token.
     pub token: i64,
     /// The value of `--lock-timeout`.
@@ -36,11 +36,11 @@ pub struct Identity {
     pub instance: Instance,
 }
 
-impl Identity {
+impl ContenderIdentity {
     /// Returns the fencing token that accompanies the application's writes while it runs under the lock of
     /// `database`. The leader refuses writes with this token once this process has lost the lock.
-    pub fn fencing_token(&self, database: &str) -> Token {
-        Token { holder: self.token, database: database.to_owned().into() }
+    pub fn fencing_token(&self, database: &str) -> FencingToken {
+        FencingToken { holder: self.token, database: database.to_owned().into() }
     }
 
     /// Puts the fencing token into the environment, from where the guard process and then the application
@@ -51,43 +51,43 @@ impl Identity {
 
     /// Returns the statement for `change`. The statement changes one row if the condition of the change is
     /// met, and no row otherwise.
-    pub fn change(&self, change: Change) -> Statement {
+    pub fn change(&self, change: LockChange) -> LockStatement {
         let (sql, values) = match change {
-            Change::Take(version) => (
+            LockChange::Take(version) => (
                 "REPLACE INTO holder (one, version, is_warned, seen_s, token, timeout_ms, host, pid, \
                  program) SELECT 1, random(), 0, strftime('%s'), ?, ?, ?, ?, ? \
                  WHERE (SELECT version FROM holder) IS ?",
                 [self.values(), vec![version.map_or(Null, Integer)]].concat(),
             ),
-            Change::Warn(version) => (
+            LockChange::Warn(version) => (
                 "UPDATE holder SET version = random(), is_warned = 1 WHERE version = ?",
                 vec![Integer(version)],
             ),
-            Change::Renew => (
+            LockChange::Renew => (
                 "UPDATE holder SET version = random(), is_warned = 0, seen_s = strftime('%s') \
                  WHERE token = ?",
                 vec![Integer(self.token)],
             ),
-            Change::Release(token) => ("DELETE FROM holder WHERE token = ?", vec![Integer(token)]),
+            LockChange::Release(token) => ("DELETE FROM holder WHERE token = ?", vec![Integer(token)]),
         };
         (sql.into(), values)
     }
 
     /// Returns the statement that adds or refreshes the row of this process in `waiters`. A row that is not
     /// refreshed within the process's timeout becomes stale ([`IS_SILENT`]).
-    pub fn join_waiters(&self) -> Statement {
+    pub fn join_waiters(&self) -> LockStatement {
         let sql = "REPLACE INTO waiters (seen_s, token, timeout_ms, host, pid, program) \
                    VALUES (strftime('%s'), ?, ?, ?, ?, ?)";
         (sql.into(), self.values())
     }
 
     /// Returns the statement that deletes the row of this process from `waiters`.
-    pub fn leave_waiters(&self) -> Statement {
+    pub fn leave_waiters(&self) -> LockStatement {
         ("DELETE FROM waiters WHERE token = ?".into(), vec![Integer(self.token)])
     }
 
     /// Returns the statement that deletes all stale rows from `waiters`.
-    pub fn remove_silent_waiters() -> Statement {
+    pub fn remove_silent_waiters() -> LockStatement {
         (format!("DELETE FROM waiters WHERE {IS_SILENT}"), Vec::new())
     }
 

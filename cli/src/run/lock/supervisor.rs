@@ -9,8 +9,8 @@
 //! 2. It waits for the lock, and then keeps renewing it. It sends each new deadline to the guard, and the
 //!    first deadline makes the guard start the application. Signals that this process receives are passed to
 //!    the application through the guard.
-//! 3. It stops renewing when the application exits, when the lock is lost, or at any other event that [`End`]
-//!    lists.
+//! 3. It stops renewing when the application exits, when the lock is lost, or at any other event that
+//!    [`StopReason`] lists.
 //! 4. It makes sure that no process of the application is left, and only then releases the lock. Otherwise
 //!    another machine could start the application while the old one still runs.
 //! 5. It exits with the application's exit status. If `dqlite run` or the guard had to kill the application,
@@ -30,12 +30,12 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::clock::now;
-use super::contest::{Contest, Defeat};
 use super::descendants::{Descendants, Survivor};
-use super::guard::{self, Order, Report};
+use super::guard::{self, GuardCommand, GuardReport};
+use super::requests::{LockFailure, LockRequests};
 use super::rules::Time;
-use super::statements::Identity;
-use super::{mounts, service, signals};
+use super::statements::ContenderIdentity;
+use super::{mount_watch, signals, systemd};
 use crate::cluster::locks::Instance;
 use crate::database::list::{databases, shown};
 use crate::output::{failed, print_warning, printable};
@@ -47,7 +47,7 @@ const LOST_EXIT_CODE: i32 = 75;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The lock under which an application shall run.
-pub struct Wanted<'a> {
+pub struct LockSettings<'a> {
     /// Client of the cluster that stores the lock.
     pub client: Client,
     /// The value of `--lock`.
@@ -57,15 +57,15 @@ pub struct Wanted<'a> {
 }
 
 /// Event that makes this process stop waiting for the lock, or stop renewing it.
-enum End {
+enum StopReason {
     /// The guard has sent its final report. `None` means that the guard has died without a report.
-    Guard(Option<Report>),
+    Guard(Option<GuardReport>),
     /// The lock was lost, or the cluster refuses to grant it.
-    Defeat(Defeat),
+    LockFailed(LockFailure),
     /// The deadline has passed, and the guard has not reported that yet.
     Overdue,
     /// The application can no longer use its database through `dqlite mount`. Contains the reason.
-    Unable(String),
+    MountFailed(String),
     /// This signal has cancelled the wait for the lock.
     Cancelled(i32),
 }
@@ -74,11 +74,11 @@ enum End {
 /// The process must have no other thread.
 ///
 /// `libraries` is the directory of the library to preload, or empty if nothing is preloaded.
-pub fn run(wanted: &Wanted, libraries: &Path, command: &[OsString]) -> io::Result<Infallible> {
+pub fn run(wanted: &LockSettings, libraries: &Path, command: &[OsString]) -> io::Result<Infallible> {
     let identity = identity(wanted.timeout, &command[0])?;
     identity.export_token(wanted.database);
     let descendants = Descendants::adopt()?;
-    let (guard, relay) = service::with_relay(|| guard::start(libraries, command))?;
+    let (guard, relay) = systemd::with_relay(|| guard::start(libraries, command))?;
     guard.set_nonblocking(true)?;
     let (deadline, deadlines) = watch::channel(None);
     let cancellation = signals::relay(guard.try_clone()?, deadlines.clone())?;
@@ -88,13 +88,13 @@ pub fn run(wanted: &Wanted, libraries: &Path, command: &[OsString]) -> io::Resul
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let _context = runtime.enter();
     let reports = tokio::net::UnixStream::from_std(guard.try_clone()?)?;
-    let mut contest = Contest::new(&wanted.client, wanted.database, identity);
+    let mut contest = LockRequests::new(&wanted.client, wanted.database, identity);
     runtime.spawn(warn_unless_existing(wanted.client.clone(), wanted.database.into()));
     let extend = |until| {
         if *deadline.borrow() != Some(until) {
             // If the guard does not read its socket and the message is lost, the guard keeps the earlier
             // deadline, which is safe.
-            let _ = guard::send(&guard, &Order::RunUntil(until));
+            let _ = guard::send(&guard, &GuardCommand::RunUntil(until));
             deadline.send_replace(Some(until));
         }
     };
@@ -102,21 +102,21 @@ pub fn run(wanted: &Wanted, libraries: &Path, command: &[OsString]) -> io::Resul
     let unable = async {
         tokio::select! {
             _ = starts.wait_for(Option::is_some) => {}
-            () = service::feed_watchdog() => {}
+            () = systemd::feed_watchdog() => {}
         }
-        mounts::failure(wanted.database, descendants.clone()).await
+        mount_watch::failure(wanted.database, descendants.clone()).await
     };
     let end = runtime.block_on(async {
         tokio::select! {
             biased;
-            report = guard::report(reports) => End::Guard(report),
-            () = overdue(deadlines) => End::Overdue,
-            Ok(signal) = cancellation => End::Cancelled(signal),
-            problem = unable => End::Unable(problem),
-            defeat = contest.contend(extend) => End::Defeat(defeat),
+            report = guard::report(reports) => StopReason::Guard(report),
+            () = overdue(deadlines) => StopReason::Overdue,
+            Ok(signal) = cancellation => StopReason::Cancelled(signal),
+            problem = unable => StopReason::MountFailed(problem),
+            defeat = contest.contend(extend) => StopReason::LockFailed(defeat),
         }
     });
-    let killed = if matches!(end, End::Guard(Some(_))) { Ok(()) } else { descendants.end() };
+    let killed = if matches!(end, StopReason::Guard(Some(_))) { Ok(()) } else { descendants.end() };
     let status = announce(&end, &killed, &contest, wanted.timeout, &command[0]);
     if killed.is_err() {
         // A process of the application has survived, so the lock must not be released. Until the lock
@@ -125,7 +125,7 @@ pub fn run(wanted: &Wanted, libraries: &Path, command: &[OsString]) -> io::Resul
         process::exit(LOST_EXIT_CODE);
     }
     let left = runtime.block_on(timeout(RELEASE_TIMEOUT, contest.leave()));
-    if matches!(end, End::Guard(Some(Report::Ended { .. }))) && !matches!(left, Ok(Ok(()))) {
+    if matches!(end, StopReason::Guard(Some(GuardReport::Ended { .. }))) && !matches!(left, Ok(Ok(()))) {
         print_warning(&format!("the lock of {} may not be free until it expires", contest.name));
     }
     match status.signal() {
@@ -135,14 +135,14 @@ pub fn run(wanted: &Wanted, libraries: &Path, command: &[OsString]) -> io::Resul
 }
 
 /// Creates the identity of this process, with a new random token.
-fn identity(timeout: Duration, program: &OsStr) -> io::Result<Identity> {
+fn identity(timeout: Duration, program: &OsStr) -> io::Result<ContenderIdentity> {
     let token = generate(&SystemRandom::new()).map_err(|_| io::Error::other("no random numbers"))?;
     let instance = Instance {
         host: std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().into(),
         pid: process::id(),
         program: Path::new(program).file_name().unwrap_or_default().to_string_lossy().into(),
     };
-    Ok(Identity { token: i64::from_le_bytes(token.expose()), timeout, instance })
+    Ok(ContenderIdentity { token: i64::from_le_bytes(token.expose()), timeout, instance })
 }
 
 /// Prints a warning if the cluster has no database `name`. The name may be mistyped, and instances that lock
@@ -173,9 +173,9 @@ async fn overdue(mut deadlines: watch::Receiver<Option<Time>>) {
 /// must exit. `killed` is the result of killing the application's processes. No error is printed if the
 /// application has exited by itself, or if a signal has cancelled the wait.
 fn announce(
-    end: &End,
+    end: &StopReason,
     killed: &Result<(), Survivor>,
-    contest: &Contest,
+    contest: &LockRequests,
     timeout: Duration,
     program: &OsStr,
 ) -> ExitStatus {
@@ -187,25 +187,27 @@ fn announce(
         }
     };
     let (problem, code) = match end {
-        End::Guard(Some(Report::Ended { status, leftovers })) => {
+        StopReason::Guard(Some(GuardReport::Ended { status, leftovers })) => {
             if *leftovers > 0 {
                 print_warning("the program has ended, so the processes that it has left behind were killed");
             }
             return ExitStatus::from_raw(*status);
         }
-        End::Cancelled(signal) => return ExitStatus::from_raw(*signal),
-        End::Guard(Some(Report::NotStarted(number))) => {
+        StopReason::Cancelled(signal) => return ExitStatus::from_raw(*signal),
+        StopReason::Guard(Some(GuardReport::NotStarted(number))) => {
             launch::failure(program, &io::Error::from_raw_os_error(*number))
         }
-        End::Defeat(Defeat::Refused(refusal)) => (refusal.clone(), 1),
-        End::Guard(Some(Report::Expired)) | End::Overdue => {
+        StopReason::LockFailed(LockFailure::Refused(refusal)) => (refusal.clone(), 1),
+        StopReason::Guard(Some(GuardReport::Expired)) | StopReason::Overdue => {
             let cause =
                 contest.problem.as_deref().unwrap_or("no answer came in time, or this process was paused");
             lost(&format!("the lock of {name} was not renewed in {timeout:?}: {cause}"))
         }
-        End::Defeat(Defeat::Replaced) => lost(&format!("the lock of {name} was taken over or deleted")),
-        End::Unable(problem) => lost(problem),
-        End::Guard(None) => lost(&format!("the process {} has died", guard::NAME)),
+        StopReason::LockFailed(LockFailure::Replaced) => {
+            lost(&format!("the lock of {name} was taken over or deleted"))
+        }
+        StopReason::MountFailed(problem) => lost(problem),
+        StopReason::Guard(None) => lost(&format!("the process {} has died", guard::NAME)),
     };
     failed(false, &printable(&problem));
     ExitStatus::from_raw(code << 8)

@@ -34,10 +34,10 @@
 
 use std::collections::BTreeMap;
 
-use super::Options;
-use super::records::{Record, Records};
+use super::CsvImportOptions;
+use super::records::{CsvReader, CsvRecord};
 use crate::output::progress::counted;
-use crate::shell::text::{Encoding, Problem, Text};
+use crate::shell::text::{FileEncoding, LineProblem, TextReader};
 
 /// The separators that can be detected. Each has its name for messages, and its spelling as a value of
 /// `--separator`.
@@ -56,23 +56,27 @@ pub struct Layout {
     /// data row if the table exists.
     pub skipped: usize,
     /// Warnings about things that the user may not expect. They are printed only if the import goes ahead.
-    pub remarks: Vec<Problem>,
+    pub remarks: Vec<LineProblem>,
 }
 
 /// The first records of a file, parsed with one candidate separator.
-struct Sample {
+struct LayoutSample {
     separator: u8,
-    records: Vec<Record>,
+    records: Vec<CsvRecord>,
     skipped: usize,
 }
 
 /// Detects the layout of `text` without consuming any of it. `columns` are the column names of the target
 /// table, and are empty if the table is new. Fails if the layout is ambiguous.
-pub fn find(text: &mut Text, options: &Options, columns: &[String]) -> Result<Layout, Problem> {
+pub fn find(
+    text: &mut TextReader,
+    options: &CsvImportOptions,
+    columns: &[String],
+) -> Result<Layout, LineProblem> {
     let head = text.peek(SAMPLE_SIZE)?;
     let declared = declared_separator(head);
     let skipped = options.skipped.max(usize::from(declared.is_some()));
-    let sample = |separator| Sample::read(head, separator, options, skipped);
+    let sample = |separator| LayoutSample::read(head, separator, options, skipped);
     let mut sample = match options.separator.or(declared) {
         Some(separator) => sample(separator),
         None => match choose(SEPARATORS.map(|(separator, ..)| sample(separator)), options, columns.len())? {
@@ -102,26 +106,30 @@ fn declared_separator(head: &[u8]) -> Option<u8> {
     }
 }
 
-/// Returns the sample with the best [`Sample::rank`]. Returns `None` if the table has one column or no
+/// Returns the sample with the best [`LayoutSample::rank`]. Returns `None` if the table has one column or no
 /// separator is plausible. Fails if two separators are tied for the best rank.
-fn choose(samples: [Sample; 4], options: &Options, columns: usize) -> Result<Option<Sample>, Problem> {
+fn choose(
+    samples: [LayoutSample; 4],
+    options: &CsvImportOptions,
+    columns: usize,
+) -> Result<Option<LayoutSample>, LineProblem> {
     if columns == 1 {
         return Ok(None);
     }
-    let rank = |sample: &Sample| sample.rank(columns, options.likely_separator);
+    let rank = |sample: &LayoutSample| sample.rank(columns, options.likely_separator);
     let Some(best) = samples.iter().filter_map(rank).max() else { return Ok(None) };
     let mut equal = samples.into_iter().filter(|sample| rank(sample) == Some(best));
     let chosen = equal.next();
     let other = equal.next();
     let (Some(one), Some(other)) = (&chosen, &other) else { return Ok(chosen) };
-    let describe = |sample: &Sample| SEPARATORS.into_iter().find(|known| known.0 == sample.separator);
+    let describe = |sample: &LayoutSample| SEPARATORS.into_iter().find(|known| known.0 == sample.separator);
     let [(_, name, option), (_, other_name, other_option)] =
         [one, other].map(|sample| describe(sample).unwrap_or(SEPARATORS[0]));
     let text = format!(
         "the separator is not clear: {name} fit as well as {other_name}. Use --separator '{option}' or \
          --separator '{other_option}'"
     );
-    Err(Problem { line: one.rows().next().map_or(1, |(_, row)| row.line), text })
+    Err(LineProblem { line: one.rows().next().map_or(1, |(_, row)| row.line), text })
 }
 
 /// Returns the most frequent of `numbers`, or 0 if there are none. The highest number wins a tie.
@@ -135,13 +143,13 @@ fn most_frequent(numbers: impl Iterator<Item = usize>) -> usize {
 
 /// Returns the fields of `record` for comparison with column names: trimmed, in lower case, and without
 /// trailing empty fields.
-fn as_names(record: &Record) -> Vec<Vec<u8>> {
+fn as_names(record: &CsvRecord) -> Vec<Vec<u8>> {
     record.fields[..record.width()].iter().map(|field| field.trim_ascii().to_ascii_lowercase()).collect()
 }
 
 /// Checks whether `record` consists of the names in `columns`. Returns `Some(true)` if the order is the same,
 /// `Some(false)` if the order differs, and `None` if the record has other content.
-fn has_names(record: &Record, columns: &[String]) -> Option<bool> {
+fn has_names(record: &CsvRecord, columns: &[String]) -> Option<bool> {
     let mut found = as_names(record);
     let mut names: Vec<_> = columns.iter().map(|name| name.as_bytes().to_ascii_lowercase()).collect();
     let is_in_order = found == names;
@@ -150,12 +158,12 @@ fn has_names(record: &Record, columns: &[String]) -> Option<bool> {
     (!names.is_empty() && found == names).then_some(is_in_order)
 }
 
-impl Sample {
-    fn read(head: &[u8], separator: u8, options: &Options, skipped: usize) -> Sample {
+impl LayoutSample {
+    fn read(head: &[u8], separator: u8, options: &CsvImportOptions, skipped: usize) -> LayoutSample {
         let mut records = Vec::new();
         // Ignore errors here. They are reported when the whole file is read.
-        if let Ok(text) = Text::new(head, Encoding::Bytes) {
-            let mut reader = Records::new(text, separator, options.quotes);
+        if let Ok(text) = TextReader::new(head, FileEncoding::Bytes) {
+            let mut reader = CsvReader::new(text, separator, options.quotes);
             let wanted = skipped.saturating_add(SAMPLE_ROWS);
             records.extend(std::iter::from_fn(|| reader.next().ok().flatten()).take(wanted));
             // Drop the last record, because the end of the sample may have cut it short.
@@ -163,11 +171,11 @@ impl Sample {
                 records.pop();
             }
         }
-        Sample { separator, records, skipped }
+        LayoutSample { separator, records, skipped }
     }
 
     /// Returns the non-blank records after the skipped ones, each with its index in `records`.
-    fn rows(&self) -> impl Iterator<Item = (usize, &Record)> {
+    fn rows(&self) -> impl Iterator<Item = (usize, &CsvRecord)> {
         self.records.iter().enumerate().skip(self.skipped).filter(|(_, record)| !record.is_blank())
     }
 
@@ -191,8 +199,9 @@ impl Sample {
         let rows: Vec<_> = self.records[first..].iter().filter(|record| !record.is_blank()).collect();
         let usual = most_frequent(rows.iter().map(|row| row.fields.len()));
         let wanted = if columns > 0 { columns } else { rows.first()?.fields.len() };
-        let is_usual =
-            |row: &&&Record| row.fields.len() == usual && (row.flaw.is_none() || row.has_space_before_quote);
+        let is_usual = |row: &&&CsvRecord| {
+            row.fields.len() == usual && (row.flaw.is_none() || row.has_space_before_quote)
+        };
         let percent = 100 * rows.iter().filter(is_usual).count() / rows.len().max(1);
         let is_even = rows.len() > 2 && rows[rows.len() / 2..].iter().all(|row| is_usual(&row));
         let fits = usual > 1 && usual == wanted;
@@ -209,13 +218,17 @@ impl Sample {
     ///
     /// If the first record after the skipped ones has the table's column names, the user meant to skip that
     /// header, and it is skipped too. Otherwise `--skip 1` is ambiguous and is refused.
-    fn skip_names_below_declaration(&mut self, options: &Options, columns: &[String]) -> Result<(), Problem> {
+    fn skip_names_below_declaration(
+        &mut self,
+        options: &CsvImportOptions,
+        columns: &[String],
+    ) -> Result<(), LineProblem> {
         if self.records.get(self.skipped).is_some_and(|record| has_names(record, columns).is_some()) {
             self.skipped += 1;
         } else if options.skipped == 1 {
             let text = "--skip 1 may mean the line sep= or the line below it. Use --skip 2 if line 2 has \
                         names, and no --skip if it is a row";
-            return Err(Problem { line: 2, text: text.into() });
+            return Err(LineProblem { line: 2, text: text.into() });
         }
         Ok(())
     }
@@ -231,7 +244,7 @@ impl Sample {
     /// For an existing table, the first row must fail to match the table's column count. In addition, either
     /// the table's column names appear further down and not in a skipped line, or the first row's number of
     /// fields is unusual for the file and a blank line follows.
-    fn check_title(&self, columns: &[String]) -> Result<(), Problem> {
+    fn check_title(&self, columns: &[String]) -> Result<(), LineProblem> {
         let rows: Vec<_> = self.rows().collect();
         let [(position, first), below @ ..] = &rows[..] else { return Ok(()) };
         // A space before a quote makes a row split at the wrong places, so its number of fields means
@@ -243,8 +256,8 @@ impl Sample {
         let filled = first.filled();
         let usual = most_frequent(below.iter().map(|(_, row)| row.fields.len()));
         let width = most_frequent(below.iter().map(|(_, row)| row.width()));
-        let stands_apart = count != usual && self.records.get(position + 1).is_some_and(Record::is_blank);
-        let is_full = |(_, row): &&(usize, &Record)| row.width() >= width && 2 * row.filled() > width;
+        let stands_apart = count != usual && self.records.get(position + 1).is_some_and(CsvRecord::is_blank);
+        let is_full = |(_, row): &&(usize, &CsvRecord)| row.width() >= width && 2 * row.filled() > width;
         let names = below.iter().find(|(_, row)| has_names(row, columns).is_some());
         let (beginning, is_title) = if columns.is_empty() {
             // Spreadsheets pad a title line with separators, so a title has many empty fields. But a header
@@ -275,14 +288,15 @@ impl Sample {
             row.line,
             row.filled()
         );
-        Err(Problem { line: first.line, text })
+        Err(LineProblem { line: first.line, text })
     }
 
     /// Returns warnings about a header whose order differs from the table's, a header that will be imported
     /// as data, and spaces after the separators.
-    fn remarks(&self, columns: &[String]) -> Vec<Problem> {
+    fn remarks(&self, columns: &[String]) -> Vec<LineProblem> {
         let mut remarks = Vec::new();
-        let mut remark = |record: &Record, text: String| remarks.push(Problem { line: record.line, text });
+        let mut remark =
+            |record: &CsvRecord, text: String| remarks.push(LineProblem { line: record.line, text });
         let skipped = self.records.iter().take(self.skipped);
         if let Some(names) = skipped.into_iter().find(|record| has_names(record, columns) == Some(false)) {
             let text = "these names are in another order than the columns of the table. Values are \
@@ -305,15 +319,15 @@ impl Sample {
 mod tests {
     use super::*;
 
-    fn layout(file: &str, options: &Options, columns: &str) -> Result<(char, usize), Problem> {
+    fn layout(file: &str, options: &CsvImportOptions, columns: &str) -> Result<(char, usize), LineProblem> {
         let columns: Vec<String> = columns.split_whitespace().map(str::to_owned).collect();
-        let mut text = Text::new(file.as_bytes(), Encoding::Detected).unwrap();
+        let mut text = TextReader::new(file.as_bytes(), FileEncoding::Detected).unwrap();
         let found = find(&mut text, options, &columns);
         found.map(|found| (found.separator as char, found.skipped))
     }
 
-    fn skip(skipped: usize) -> Options {
-        Options { skipped, ..Options::default() }
+    fn skip(skipped: usize) -> CsvImportOptions {
+        CsvImportOptions { skipped, ..CsvImportOptions::default() }
     }
 
     #[test]
@@ -360,10 +374,10 @@ mod tests {
 
     #[test]
     fn the_mode_of_the_shell_settles_a_tie_and_yields_to_a_clear_file() {
-        let csv = Options { likely_separator: Some(b','), ..skip(0) };
+        let csv = CsvImportOptions { likely_separator: Some(b','), ..skip(0) };
         assert_eq!(layout("1,a;b\n", &csv, "a b").unwrap(), (',', 0));
         assert_eq!(layout("a;b\n1;2\n", &csv, "").unwrap(), (';', 0));
-        let tabs = Options { likely_separator: Some(b'\t'), ..skip(0) };
+        let tabs = CsvImportOptions { likely_separator: Some(b'\t'), ..skip(0) };
         assert_eq!(layout("name\nSmith, J.\nDoe, J.\n", &tabs, "").unwrap(), ('\t', 0));
     }
 }

@@ -33,18 +33,18 @@ use std::io::Seek;
 use anyhow::{Context, Result, anyhow, bail};
 use dqlite::{Error, Value, params};
 
-use super::output::Mode;
+use super::output::OutputMode;
 use super::screen::warn;
 use super::statements::Shell;
-use super::text::{Encoding, Problem, Text};
+use super::text::{FileEncoding, LineProblem, TextReader};
 use super::words::unescaped;
-use crate::failure::Failure;
-use crate::halfway::Leftover;
-use crate::output::progress::{Progress, counted};
+use crate::failure::SqlWorkError;
+use crate::interruption::Leftover;
+use crate::output::progress::{ProgressLine, counted};
 use crate::quoting::identifier;
 use layout::Layout;
-use records::{NO_SEPARATOR, Quotes, Record, Records};
-use writer::{Rows, Writer};
+use records::{CsvReader, CsvRecord, NO_SEPARATOR, Quotes};
+use writer::{ImportBatch, ImportWriter};
 
 /// The maximum number of rows in one batch, which is normally one transaction. The limit keeps the
 /// transaction short even if each row needs a statement of its own.
@@ -57,11 +57,11 @@ const USAGE: &str = "use: .import [--csv] [--separator CHARACTER|none] [--encodi
 
 /// The arguments of `.import`, combined with the shell's settings.
 #[derive(Debug, Default)]
-struct Options {
+struct CsvImportOptions {
     path: String,
     table: String,
     schema: Option<String>,
-    encoding: Encoding,
+    encoding: FileEncoding,
     separator: Option<u8>,
     /// The separator that `--csv`, the shell's output mode or the file extension `.tsv` suggests. Unlike
     /// `separator`, this is only a preference: detection picks another separator that clearly fits better.
@@ -74,9 +74,9 @@ struct Options {
     has_no_title: bool,
 }
 
-impl Options {
+impl CsvImportOptions {
     /// Applies the command's arguments, `words`, on top of the defaults in `self`.
-    fn parse(mut self, words: &[&str]) -> Result<Options> {
+    fn parse(mut self, words: &[&str]) -> Result<CsvImportOptions> {
         let mut words = words.iter().copied();
         let mut names = Vec::new();
         while let Some(word) = words.next() {
@@ -84,7 +84,7 @@ impl Options {
             match word.strip_prefix('-').map(|option| option.trim_start_matches('-')) {
                 Some("csv") => self.likely_separator = Some(b','),
                 Some("separator") => self.separator = Some(separator(&unescaped(value()?))?),
-                Some("encoding") => self.encoding = Encoding::parse(value()?)?,
+                Some("encoding") => self.encoding = FileEncoding::parse(value()?)?,
                 Some("quotes") => {
                     self.quotes = match value()? {
                         "double" => Quotes::Double,
@@ -107,7 +107,7 @@ impl Options {
         Ok(self)
     }
 
-    fn describe(&self, problem: &Problem) -> String {
+    fn describe(&self, problem: &LineProblem) -> String {
         format!("{}:{}: {}", self.path, problem.line, problem.text)
     }
 }
@@ -125,35 +125,40 @@ fn separator(text: &str) -> Result<u8> {
 
 /// Reads the data rows of a CSV file, after the skipped lines and the header. Values keep their spaces, and
 /// quoted values keep their line breaks.
-struct Source<'a> {
-    records: Records<'a>,
-    options: &'a Options,
+struct CsvRows<'a> {
+    records: CsvReader<'a>,
+    options: &'a CsvImportOptions,
     /// The row with the column names, if the table is new. Empty if the table exists.
-    header: Record,
+    header: CsvRecord,
     columns: usize,
     /// If there were rows whose values are all empty: the line of the first such row, and the number of such
     /// rows.
     empty: Option<(u64, u64)>,
 }
 
-impl<'a> Source<'a> {
+impl<'a> CsvRows<'a> {
     /// Consumes the skipped lines and, for a new table, the header row. `columns` is the number of columns of
     /// the table, or 0 if the table is new.
-    fn new(text: Text<'a>, options: &'a Options, layout: &Layout, columns: usize) -> Result<Self, Problem> {
-        let mut records = Records::new(text, layout.separator, options.quotes);
+    fn new(
+        text: TextReader<'a>,
+        options: &'a CsvImportOptions,
+        layout: &Layout,
+        columns: usize,
+    ) -> Result<Self, LineProblem> {
+        let mut records = CsvReader::new(text, layout.separator, options.quotes);
         for _ in 0..layout.skipped {
             match records.next()? {
                 // Malformed quotes in a skipped line do not matter, unless an open quote has swallowed
                 // further lines, which may be data.
-                Some(Record { flaw: Some(flaw), has_several_lines: true, .. }) => return Err(flaw),
+                Some(CsvRecord { flaw: Some(flaw), has_several_lines: true, .. }) => return Err(flaw),
                 Some(_) => {}
                 None => break,
             }
         }
-        let mut source = Source { records, options, header: Record::default(), columns, empty: None };
+        let mut source = CsvRows { records, options, header: CsvRecord::default(), columns, empty: None };
         if columns == 0 {
             let text = "the file is empty, so the new table would have no columns".into();
-            source.header = source.next()?.ok_or(Problem { line: 1, text })?;
+            source.header = source.next()?.ok_or(LineProblem { line: 1, text })?;
             source.columns = source.header.fields.len();
         }
         Ok(source)
@@ -161,7 +166,7 @@ impl<'a> Source<'a> {
 
     /// Returns the next row, or `None` at the end of the file. In a table with one column, an empty line is a
     /// row with an empty value. In other tables, empty lines are skipped.
-    fn next(&mut self) -> Result<Option<Record>, Problem> {
+    fn next(&mut self) -> Result<Option<CsvRecord>, LineProblem> {
         while let Some(mut record) = self.records.next()? {
             if let Some(flaw) = record.flaw.take() {
                 return Err(flaw);
@@ -184,8 +189,8 @@ impl<'a> Source<'a> {
     /// Performs the first pass: reads all rows, and fails at the first problem. Returns the number of columns
     /// up to the last column that has a name or a value in any row. `size` is the file's size, for the
     /// progress line.
-    async fn check(mut self, size: u64) -> Result<usize, Problem> {
-        let mut progress = Progress::new(&format!("checking {}", self.options.path), true);
+    async fn check(mut self, size: u64) -> Result<usize, LineProblem> {
+        let mut progress = ProgressLine::new(&format!("checking {}", self.options.path), true);
         let mut width = self.header.width();
         let mut position = 0;
         while let Some(record) = self.next()? {
@@ -202,12 +207,12 @@ impl<'a> Source<'a> {
 
     /// Returns the column names for a new table. As in `sqlite3`, duplicate names get their position as a
     /// suffix: the header `a,b,a` gives `a_1`, `b` and `a_3`. An empty name gets such a suffix too.
-    fn names(&self) -> Result<Vec<String>, Problem> {
+    fn names(&self) -> Result<Vec<String>, LineProblem> {
         let name =
             |bytes: &Vec<u8>| String::from_utf8(bytes.clone()).ok().filter(|name| !name.contains('\0'));
         let names: Option<Vec<String>> = self.header.fields.iter().take(self.columns).map(name).collect();
         let text = "a name of a column is not UTF-8 text: name the encoding with --encoding".into();
-        let names = names.ok_or(Problem { line: self.header.line, text })?;
+        let names = names.ok_or(LineProblem { line: self.header.line, text })?;
         let mut counts = HashMap::new();
         for name in &names {
             *counts.entry(name.to_ascii_lowercase()).or_insert(0) += 1;
@@ -222,7 +227,7 @@ impl<'a> Source<'a> {
     /// Appends the next batch of rows to `rows`, or nothing at the end of the file. A short row is padded
     /// with NULL and a long row is truncated, each with a warning. After an error, `rows` still holds the
     /// rows before the error.
-    fn read(&mut self, rows: &mut Rows) -> Result<(), Problem> {
+    fn read(&mut self, rows: &mut ImportBatch) -> Result<(), LineProblem> {
         let mut size = 0;
         while rows.lines.len() < ROWS_MAX
             && size < SIZE_MAX
@@ -260,21 +265,21 @@ fn to_value(field: Vec<u8>) -> Value {
 impl Shell {
     /// Implements `.import` with the arguments `words`: adds the rows of a file to a table, and creates the
     /// table if it does not exist.
-    pub async fn import(&mut self, words: &[&str]) -> Result<(), Failure> {
+    pub async fn import(&mut self, words: &[&str]) -> Result<(), SqlWorkError> {
         let options = self.import_options(words)?;
         let unreadable = || options.path.clone();
         let untouched = |problem| anyhow!("{}. Nothing was imported", options.describe(&problem));
         let file = File::open(&options.path).with_context(unreadable)?;
         let found = file.metadata().with_context(unreadable)?;
         let (table, columns) = self.find_table(&options).await?;
-        let mut text = Text::new(&file, options.encoding).map_err(untouched)?;
+        let mut text = TextReader::new(&file, options.encoding).map_err(untouched)?;
         let layout = layout::find(&mut text, &options, &columns).map_err(untouched)?;
-        let mut source = Source::new(text, &options, &layout, columns.len()).map_err(untouched)?;
+        let mut source = CsvRows::new(text, &options, &layout, columns.len()).map_err(untouched)?;
         if found.is_file() {
             let width = source.check(found.len()).await.map_err(untouched)?;
             (&file).rewind().with_context(unreadable)?;
-            let text = Text::new(&file, options.encoding).map_err(untouched)?;
-            source = Source::new(text, &options, &layout, columns.len()).map_err(untouched)?;
+            let text = TextReader::new(&file, options.encoding).map_err(untouched)?;
+            source = CsvRows::new(text, &options, &layout, columns.len()).map_err(untouched)?;
             // If every line ends with separators, do not create empty columns for them. But never reduce the
             // table to one column, because empty lines would then count as rows.
             if columns.is_empty() && width > 1 {
@@ -296,14 +301,15 @@ impl Shell {
         self.copy_rows(source, &table, found.len(), &remedy).await
     }
 
-    fn import_options(&self, words: &[&str]) -> Result<Options> {
+    fn import_options(&self, words: &[&str]) -> Result<CsvImportOptions> {
         let likely_separator = match self.format.mode {
-            Mode::Csv => Some(b','),
-            Mode::Tabs => Some(b'\t'),
+            OutputMode::Csv => Some(b','),
+            OutputMode::Tabs => Some(b'\t'),
             _ => None,
         };
         let mut options =
-            Options { encoding: self.encoding, likely_separator, ..Options::default() }.parse(words)?;
+            CsvImportOptions { encoding: self.encoding, likely_separator, ..CsvImportOptions::default() }
+                .parse(words)?;
         let names_format =
             options.separator.is_some() || words.iter().any(|word| ["--csv", "-csv"].contains(word));
         if let Some(text) = &self.format.separator
@@ -321,7 +327,10 @@ impl Shell {
 
     /// Returns the quoted name of the target table for use in SQL, and the names of its columns. The list of
     /// columns is empty if the table does not exist.
-    async fn find_table(&mut self, options: &Options) -> Result<(String, Vec<String>), Failure> {
+    async fn find_table(
+        &mut self,
+        options: &CsvImportOptions,
+    ) -> Result<(String, Vec<String>), SqlWorkError> {
         let schema = options.schema.as_ref().map(|name| format!("{}.", identifier(name))).unwrap_or_default();
         let table = identifier(&options.table);
         let columns = match &options.schema {
@@ -337,18 +346,18 @@ impl Shell {
     /// line. `remedy` is the advice to print if the import stops after some of the rows are committed.
     async fn copy_rows(
         &mut self,
-        mut source: Source<'_>,
+        mut source: CsvRows<'_>,
         table: &str,
         size: u64,
         remedy: &str,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), SqlWorkError> {
         let options = source.options;
         let is_nested = self.connection.is_in_transaction();
         let path = &options.path;
-        let mut progress = Progress::new(&format!("importing {path}"), true);
-        let mut writer = Writer::new(&mut self.connection, path, table, source.columns);
+        let mut progress = ProgressLine::new(&format!("importing {path}"), true);
+        let mut writer = ImportWriter::new(&mut self.connection, path, table, source.columns);
         let failure = loop {
-            let mut rows = Rows::default();
+            let mut rows = ImportBatch::default();
             let read = source.read(&mut rows);
             if let Some(&line) = rows.lines.first().filter(|_| !is_nested && !writer.is_deferred()) {
                 self.left = Some(Leftover::new(format!(
@@ -376,7 +385,7 @@ impl Shell {
             let first = writer.open_line;
             let state = match failure {
                 _ if is_nested => "The import is not complete".into(),
-                Failure::Client(Error::Unknown(_)) => {
+                SqlWorkError::Client(Error::Unknown(_)) => {
                     format!("Some rows from line {first} on may be imported: look at the data. {remedy}")
                 }
                 _ => format!("The rows from line {first} on are missing. {remedy}"),
@@ -406,9 +415,9 @@ mod tests {
 
     #[test]
     fn arguments_are_those_of_sqlite3() {
-        let parsed = |line: &str| Options::default().parse(&line.split(' ').collect::<Vec<_>>());
+        let parsed = |line: &str| CsvImportOptions::default().parse(&line.split(' ').collect::<Vec<_>>());
         let options = parsed("--csv -skip 2 a.csv --separator \\t t").unwrap();
-        let Options { path, table, skipped, separator, .. } = options;
+        let CsvImportOptions { path, table, skipped, separator, .. } = options;
         assert_eq!((&*path, &*table, skipped, separator), ("a.csv", "t", 2, Some(b'\t')));
         for wrong in
             ["a.csv", "a b c", "--skip x a b", "a b --skip", "--separator ab a b", "--encoding x a b"]

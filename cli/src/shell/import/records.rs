@@ -11,7 +11,7 @@
 
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 
-use crate::shell::text::{Problem, Text};
+use crate::shell::text::{LineProblem, TextReader};
 
 /// The maximum size of a record in bytes. A record is copied several times on its way to the cluster, and
 /// with this limit all copies fit into 1 GB of memory.
@@ -35,26 +35,26 @@ pub enum Quotes {
 
 /// One row of a CSV file. An empty line gives a record without fields.
 #[derive(Debug, Default)]
-pub struct Record {
+pub struct CsvRecord {
     /// The number of the line on which the record starts.
     pub line: u64,
     pub has_several_lines: bool,
     pub fields: Vec<Vec<u8>>,
     /// Describes malformed quoting in the record. If this is set, `fields` is only the parser's guess.
-    pub flaw: Option<Problem>,
+    pub flaw: Option<LineProblem>,
     /// Whether `flaw` is a space before an opening quote. Unlike other flaws, this one is no sign that the
     /// wrong separator was tried.
     pub has_space_before_quote: bool,
 }
 
-/// Malformed quoting that [`Records::check_quotes`] has found.
+/// Malformed quoting that [`CsvReader::check_quotes`] has found.
 struct QuoteFlaw {
-    problem: Problem,
+    problem: LineProblem,
     /// Becomes [`Record::has_space_before_quote`].
     is_space_before_quote: bool,
 }
 
-impl Record {
+impl CsvRecord {
     /// Returns whether the record is an empty line, or a single field that contains only whitespace.
     pub fn is_blank(&self) -> bool {
         self.fields.len() <= 1 && self.fields.iter().all(|field| field.trim_ascii().is_empty())
@@ -72,8 +72,8 @@ impl Record {
 }
 
 /// Reads the records of a CSV file one at a time.
-pub struct Records<'a> {
-    pub text: Text<'a>,
+pub struct CsvReader<'a> {
+    pub text: TextReader<'a>,
     parser: Reader,
     separator: u8,
     quotes: Quotes,
@@ -81,19 +81,19 @@ pub struct Records<'a> {
     ends: Vec<usize>,
 }
 
-impl<'a> Records<'a> {
-    pub fn new(text: Text<'a>, separator: u8, quotes: Quotes) -> Records<'a> {
+impl<'a> CsvReader<'a> {
+    pub fn new(text: TextReader<'a>, separator: u8, quotes: Quotes) -> CsvReader<'a> {
         let escape = (quotes == Quotes::Backslash).then_some(b'\\');
         let parser =
             ReaderBuilder::new().delimiter(separator).quoting(quotes != Quotes::None).escape(escape).build();
-        Records { text, parser, separator, quotes, ends: vec![0; COLUMNS_MAX] }
+        CsvReader { text, parser, separator, quotes, ends: vec![0; COLUMNS_MAX] }
     }
 
     /// Returns the next record, or `None` at the end of the file.
-    pub fn next(&mut self) -> Result<Option<Record>, Problem> {
+    pub fn next(&mut self) -> Result<Option<CsvRecord>, LineProblem> {
         let mut raw = Vec::new();
         let mut values = Vec::new();
-        let mut record = Record::default();
+        let mut record = CsvRecord::default();
         let mut count = 0;
         let mut parsed = 0;
         loop {
@@ -149,7 +149,7 @@ impl<'a> Records<'a> {
         values: &mut Vec<u8>,
         count: &mut usize,
         line: u64,
-    ) -> Result<bool, Problem> {
+    ) -> Result<bool, LineProblem> {
         // Do not pass an empty slice, which the parser would take for the end of the file.
         if bytes.is_empty() {
             return Ok(false);
@@ -161,7 +161,7 @@ impl<'a> Records<'a> {
         values.truncate(start + written);
         *count += ended;
         if result == ReadRecordResult::OutputEndsFull {
-            return Err(Problem {
+            return Err(LineProblem {
                 line,
                 text: format!("too many columns: the row has more than {COLUMNS_MAX}"),
             });
@@ -171,7 +171,7 @@ impl<'a> Records<'a> {
 
     /// Checks the quoting in `raw`, the unparsed text of a record that starts on `first_line`. A value that
     /// starts with a quote must end with a quote, directly before a separator or the end of the record. Also
-    /// rejects invalid backslash escapes, and the case that [`Records::splits_quoted_value`] describes.
+    /// rejects invalid backslash escapes, and the case that [`CsvReader::splits_quoted_value`] describes.
     fn check_quotes(&self, raw: &[u8], first_line: u64) -> Result<(), QuoteFlaw> {
         let line_of = |position: usize| first_line + line_ends(&raw[..position]);
         let escape = if self.quotes == Quotes::Backslash { b'\\' } else { b'"' };
@@ -180,7 +180,7 @@ impl<'a> Records<'a> {
             let open = position;
             let problem = |text: String| {
                 Err(QuoteFlaw {
-                    problem: Problem { line: line_of(open), text },
+                    problem: LineProblem { line: line_of(open), text },
                     is_space_before_quote: false,
                 })
             };
@@ -205,7 +205,7 @@ impl<'a> Records<'a> {
                     }
                 }
             } else if self.splits_quoted_value(&raw[open..]) {
-                let problem = Problem { line: line_of(open), text: SPACE_BEFORE_QUOTE.into() };
+                let problem = LineProblem { line: line_of(open), text: SPACE_BEFORE_QUOTE.into() };
                 return Err(QuoteFlaw { problem, is_space_before_quote: true });
             }
             match memchr::memchr(self.separator, &raw[position..]) {
@@ -238,12 +238,12 @@ const SPACE_BEFORE_QUOTE: &str = "a space stands before a quote, so the separato
     like others in this file";
 const AS_TEXT: &str = "Correct the file, or use --quotes none if quotes are characters like others in it";
 
-fn too_long(record: &Record) -> Problem {
+fn too_long(record: &CsvRecord) -> LineProblem {
     let mut text = format!("the row is too long: the limit is {} MiB", RECORD_SIZE_MAX >> 20);
     if record.has_several_lines {
         text += &format!(". It may have a quote that is never closed. {AS_TEXT}");
     }
-    Problem { line: record.line, text }
+    LineProblem { line: record.line, text }
 }
 
 /// Returns the error message for a quote inside a quoted value that is not doubled and does not end the
@@ -267,11 +267,12 @@ fn line_ends(text: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shell::text::Encoding;
+    use crate::shell::text::FileEncoding;
 
     /// Returns the records as `line:field|field`, up to the first problem.
-    fn read(file: &str, quotes: Quotes) -> Result<Vec<String>, Problem> {
-        let mut records = Records::new(Text::new(file.as_bytes(), Encoding::Detected)?, b',', quotes);
+    fn read(file: &str, quotes: Quotes) -> Result<Vec<String>, LineProblem> {
+        let mut records =
+            CsvReader::new(TextReader::new(file.as_bytes(), FileEncoding::Detected)?, b',', quotes);
         let mut found = Vec::new();
         while let Some(record) = records.next()? {
             if let Some(flaw) = record.flaw {

@@ -19,8 +19,8 @@ use std::ops::Range;
 use dqlite::{Connection, Error, SqlError, Value, params};
 use rusqlite::ffi;
 
-use crate::failure::Failure;
-use crate::import::reading::Encoding;
+use crate::failure::SqlWorkError;
+use crate::import::exact_reads::DatabaseEncoding;
 use crate::import::rows::{rows_per_statement, text_placeholder};
 use crate::shell::screen::warn;
 
@@ -34,13 +34,13 @@ const ROW_REFUSALS: [i32; 2] = [ffi::SQLITE_CONSTRAINT, ffi::SQLITE_MISMATCH];
 /// row's line number in the file. A `Value::Blob` represents text that cannot be sent as a text parameter,
 /// because it contains NUL or is not UTF-8.
 #[derive(Default)]
-pub struct Rows {
+pub struct ImportBatch {
     pub values: Vec<Value>,
     pub lines: Vec<u64>,
 }
 
 /// A row whose `INSERT` has failed. `row` is its index in the batch.
-struct Refused {
+struct RejectedRow {
     row: usize,
     reason: String,
     /// Whether the row is in the table despite the error. This happens if a trigger calls `RAISE(FAIL)` after
@@ -53,7 +53,7 @@ enum Stop {
     /// SQLite has rolled back the whole transaction, because one of the rows in this range hit
     /// `ON CONFLICT ROLLBACK` or `RAISE(ROLLBACK)`.
     RolledBack(Range<usize>, SqlError),
-    Failed(Failure),
+    Failed(SqlWorkError),
 }
 
 impl From<Error> for Stop {
@@ -63,7 +63,7 @@ impl From<Error> for Stop {
 }
 
 /// Inserts the batches of one file into a table, and counts the rejected rows.
-pub struct Writer<'a> {
+pub struct ImportWriter<'a> {
     connection: &'a mut Connection,
     file: &'a str,
     /// The quoted name of the table, for use in SQL.
@@ -71,7 +71,7 @@ pub struct Writer<'a> {
     columns: usize,
     /// Whether the user had a transaction open when the import started. The writer then neither begins nor
     /// commits a transaction.
-    is_nested: bool,
+    in_user_transaction: bool,
     /// The error of the last `COMMIT`, if a deferred foreign key was violated. Later rows may supply the
     /// missing parent row, so the transaction stays open, and the writer tries to commit again after the next
     /// batch.
@@ -85,11 +85,16 @@ pub struct Writer<'a> {
     pub stored_with_error: u64,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> ImportWriter<'a> {
     /// Creates a writer for `table`, which is a quoted name. `file` is only used in messages.
-    pub fn new(connection: &'a mut Connection, file: &'a str, table: &'a str, columns: usize) -> Writer<'a> {
-        Writer {
-            is_nested: connection.is_in_transaction(),
+    pub fn new(
+        connection: &'a mut Connection,
+        file: &'a str,
+        table: &'a str,
+        columns: usize,
+    ) -> ImportWriter<'a> {
+        ImportWriter {
+            in_user_transaction: connection.is_in_transaction(),
             connection,
             file,
             table,
@@ -112,12 +117,12 @@ impl<'a> Writer<'a> {
     ///
     /// A retry is possible only if the transaction contains nothing but rows of this batch. If the
     /// transaction is the user's, or is still open from an earlier batch, the import fails instead.
-    pub async fn write(&mut self, rows: &Rows) -> Result<(), Failure> {
+    pub async fn write(&mut self, rows: &ImportBatch) -> Result<(), SqlWorkError> {
         let mut pending = Vec::new();
         let mut retries = 0;
         pending.push(0..rows.lines.len());
         while let Some(range) = pending.pop() {
-            let is_own = !self.is_nested && self.deferred.is_none();
+            let is_own = !self.in_user_transaction && self.deferred.is_none();
             if range.is_empty() {
                 continue;
             } else if is_own {
@@ -134,7 +139,7 @@ impl<'a> Writer<'a> {
                 Err(Stop::RolledBack(_, refusal)) if is_own && range.len() == 1 => {
                     self.report(
                         rows,
-                        Refused { row: range.start, reason: refusal.message, is_stored: false },
+                        RejectedRow { row: range.start, reason: refusal.message, is_stored: false },
                     );
                 }
                 // It is unknown which row of the statement caused the rollback, so give each of those rows
@@ -145,7 +150,7 @@ impl<'a> Writer<'a> {
                     pending.push(range.start..suspects.start);
                 }
                 Err(Stop::RolledBack(_, refusal)) => return Err(Error::Sql(refusal).into()),
-                Err(Stop::Failed(Failure::Client(Error::NotCommitted(_))))
+                Err(Stop::Failed(SqlWorkError::Client(Error::NotCommitted(_))))
                     if is_own && retries < RETRIES_MAX =>
                 {
                     self.abandon().await;
@@ -160,7 +165,7 @@ impl<'a> Writer<'a> {
 
     /// Checks at the end of the file that no rows are waiting for a commit. Fails if a deferred foreign key
     /// is still violated.
-    pub fn finish(&mut self) -> Result<(), Failure> {
+    pub fn finish(&mut self) -> Result<(), SqlWorkError> {
         match self.deferred.take() {
             Some(refusal) => Err(Error::Sql(refusal).into()),
             None => Ok(()),
@@ -175,13 +180,13 @@ impl<'a> Writer<'a> {
     /// Rolls back the writer's open transaction, if there is one. A transaction that the user has opened is
     /// left alone.
     pub async fn abandon(&mut self) {
-        if !self.is_nested && self.connection.is_in_transaction() {
+        if !self.in_user_transaction && self.connection.is_in_transaction() {
             // If `ROLLBACK` fails, the connection is lost, which also ends the transaction.
             let _ = self.connection.execute("ROLLBACK", params![]).await;
         }
     }
 
-    fn report(&mut self, rows: &Rows, refused: Refused) {
+    fn report(&mut self, rows: &ImportBatch, refused: RejectedRow) {
         let (count, state) = match refused.is_stored {
             true => (&mut self.stored_with_error, "imported, but a trigger failed"),
             false => (&mut self.refused, "not imported"),
@@ -192,7 +197,7 @@ impl<'a> Writer<'a> {
 
     /// Inserts the rows in `range` into the open transaction, and tries to commit unless the transaction is
     /// the user's. Returns the rows that the table has rejected.
-    async fn attempt(&mut self, rows: &Rows, range: Range<usize>) -> Result<Vec<Refused>, Stop> {
+    async fn attempt(&mut self, rows: &ImportBatch, range: Range<usize>) -> Result<Vec<RejectedRow>, Stop> {
         let rows_max = self.rows_max().await?;
         let mut refused = Vec::new();
         let mut next = range.start;
@@ -208,10 +213,10 @@ impl<'a> Writer<'a> {
                 let Some(refusal) = self.insert(rows, row..row + 1).await? else { continue };
                 let is_stored = refusal.code == ffi::SQLITE_CONSTRAINT_TRIGGER
                     && self.connection.query_as::<i64>("SELECT changes()", params![]).await? == [1];
-                refused.push(Refused { row, reason: refusal.message, is_stored });
+                refused.push(RejectedRow { row, reason: refusal.message, is_stored });
             }
         }
-        if !self.is_nested {
+        if !self.in_user_transaction {
             self.deferred = match self.connection.execute("COMMIT", params![]).await {
                 Ok(_) => None,
                 Err(Error::Sql(refusal))
@@ -239,7 +244,7 @@ impl<'a> Writer<'a> {
     /// Inserts the rows in `range` with one statement inside a savepoint, and returns whether the table has
     /// accepted all of them. If not, none of the rows stays. The savepoint is needed because, with the
     /// conflict action `FAIL`, SQLite keeps the rows before the failing row.
-    async fn insert_all_or_none(&mut self, rows: &Rows, range: Range<usize>) -> Result<bool, Stop> {
+    async fn insert_all_or_none(&mut self, rows: &ImportBatch, range: Range<usize>) -> Result<bool, Stop> {
         self.connection.execute("SAVEPOINT dqlite_import", params![]).await?;
         let result = self.insert(rows, range).await;
         let is_open = self.connection.is_in_transaction() && !self.connection.is_transaction_lost();
@@ -254,10 +259,10 @@ impl<'a> Writer<'a> {
 
     /// Inserts the rows in `range` with one statement. Returns `Ok(Some(error))` if the table rejects a row
     /// and the transaction is still open, and `Stop::RolledBack` if the rejection has ended the transaction.
-    async fn insert(&mut self, rows: &Rows, range: Range<usize>) -> Result<Option<SqlError>, Stop> {
+    async fn insert(&mut self, rows: &ImportBatch, range: Range<usize>) -> Result<Option<SqlError>, Stop> {
         let values = &rows.values[range.start * self.columns..range.end * self.columns];
         let has_blobs = values.iter().any(|value| matches!(value, Value::Blob(_)));
-        let can_cast = !has_blobs || Encoding::of(self.connection).await? == Encoding::Utf8;
+        let can_cast = !has_blobs || DatabaseEncoding::of(self.connection).await? == DatabaseEncoding::Utf8;
         let mut sql = format!("INSERT INTO {} VALUES(", self.table);
         for (position, value) in values.iter().enumerate() {
             if position > 0 {

@@ -16,11 +16,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::api::client::Client;
-use crate::routing::{Database, Peer, confirm_leader};
+use crate::routing::{ChosenServer, Database, confirm_leader};
 use crate::rules::retry::Retry;
 use crate::transport::{ServerConnection, deadline_after};
-use crate::values::{CallError, Error};
-use crate::wire::changes::{self, Change, Extras, Position};
+use crate::values::{Error, RoundTripError};
+use crate::wire::changes::{self, Change, ChangesFlags, Position};
 use crate::wire::request::Request;
 
 /// Time for which the server may hold a request while it waits for changes, in milliseconds. If the leader
@@ -43,17 +43,17 @@ pub struct Changes {
     /// Position after the last change in `received`. The next request starts here.
     end: Position,
     has_backlog: bool,
-    spool: Option<Spool>,
+    spool: Option<PageSpool>,
 }
 
 /// Temporary file for the pages of a response that is too large to hold in memory.
-struct Spool {
+struct PageSpool {
     create: Box<dyn Fn() -> io::Result<File> + Send + Sync>,
     /// File with the pages of the last response, and the number of bytes that have been read back from it.
     file: Option<(File, u64)>,
 }
 
-impl Spool {
+impl PageSpool {
     fn write(&mut self, page: &[u8]) -> io::Result<()> {
         let (file, _) = match &mut self.file {
             Some(file) => file,
@@ -137,7 +137,7 @@ impl Changes {
         let begun = Instant::now();
         while self.received.is_empty() {
             match self.receive(retry.deadline, Duration::from_millis(CHANGES_WAIT_MS), false).await {
-                Ok(changes::Changes { position, changes, has_backlog, .. }) => {
+                Ok(changes::ChangesResponse { position, changes, has_backlog, .. }) => {
                     self.has_backlog = has_backlog;
                     self.end = position;
                     self.database.note_seen(Some(position.index));
@@ -152,7 +152,7 @@ impl Changes {
                         }
                     }
                 }
-                Err(error) => retry.after(CallError::for_read(error)).await?,
+                Err(error) => retry.after(RoundTripError::for_read(error)).await?,
             }
         }
         let change = self.received.pop_front();
@@ -176,7 +176,7 @@ impl Changes {
     /// [`Changes::read_spooled`]. Page 1 of the database always stays in the change.
     #[doc(hidden)]
     pub fn spooling(self, create: impl Fn() -> io::Result<File> + Send + Sync + 'static) -> Changes {
-        Changes { spool: Some(Spool { create: Box::new(create), file: None }), ..self }
+        Changes { spool: Some(PageSpool { create: Box::new(create), file: None }), ..self }
     }
 
     /// Reads the next page from the temporary file of [`Changes::spooling`].
@@ -192,7 +192,7 @@ impl Changes {
     /// Returns the next changes of all databases. Call this instead of [`Changes::next`]. Used by the
     /// `dqlite` command.
     #[doc(hidden)]
-    pub async fn next_of_all(&mut self, wait: Duration) -> Result<changes::Changes, Error> {
+    pub async fn next_of_all(&mut self, wait: Duration) -> Result<changes::ChangesResponse, Error> {
         let changes = self.peek_at_all(wait).await?;
         self.end = changes.position;
         Ok(changes)
@@ -205,7 +205,7 @@ impl Changes {
         Ok(self.peek_at_all(Duration::ZERO).await?.databases.is_some())
     }
 
-    async fn peek_at_all(&mut self, wait: Duration) -> Result<changes::Changes, Error> {
+    async fn peek_at_all(&mut self, wait: Duration) -> Result<changes::ChangesResponse, Error> {
         let mut retry = Retry::new(self.database.timeout);
         loop {
             match self.receive(retry.deadline, wait, true).await {
@@ -220,7 +220,7 @@ impl Changes {
         deadline: Instant,
         wait: Duration,
         all_databases: bool,
-    ) -> Result<changes::Changes, CallError> {
+    ) -> Result<changes::ChangesResponse, RoundTripError> {
         if let Some(spool) = &mut self.spool {
             spool.file = None;
         }
@@ -237,9 +237,9 @@ impl Changes {
             after: self.end,
             wait_ms: wait.as_millis() as u64,
             name: name.as_bytes().to_vec().into(),
-            extras: Extras { any_size: self.spool.is_some(), all_databases, backlog: true },
+            extras: ChangesFlags { any_size: self.spool.is_some(), all_databases, backlog: true },
         };
-        let peer = Peer::of(&connection);
+        let peer = ChosenServer::of(&connection);
         let receiving = async {
             pool.router.locator.refresh_servers(&mut connection).await?;
             let changes = connection.changes(&request).await?;
@@ -277,7 +277,7 @@ impl Client {
         };
         let note = |deadline| async move {
             let mut connection = router.connect_to_leader(deadline).await?;
-            let peer = Peer::of(&connection);
+            let peer = ChosenServer::of(&connection);
             for ages in ages.chunks(NOTICES_AT_ONCE) {
                 let requests: Vec<Request> = ages.iter().map(request).collect();
                 router.supervise(&peer, deadline_after(self.timeout), connection.call_all(&requests)).await?;
@@ -286,7 +286,7 @@ impl Client {
         };
         let mut retry = Retry::new(self.timeout);
         while let Err(error) = note(retry.deadline).await {
-            retry.after(CallError::for_read(error)).await?;
+            retry.after(RoundTripError::for_read(error)).await?;
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::routing::{Database, PooledConnection};
 use crate::rules::retry::Retry;
 use crate::transport::deadline_after;
-use crate::values::{CallError, Error, SqlError};
+use crate::values::{Error, RoundTripError, SqlError};
 use crate::wire::changes::Position;
 use crate::wire::failure;
 use crate::wire::files::{FilesDecoder, FilesPart};
@@ -79,7 +79,7 @@ impl Database {
             };
             match attempt.await {
                 Ok(dump) => return Ok(dump),
-                Err(error) => retry.after(CallError::for_read(error)).await?,
+                Err(error) => retry.after(RoundTripError::for_read(error)).await?,
             }
         }
     }
@@ -90,7 +90,7 @@ impl Database {
     /// succeeds only on the leader. The query is refused if the client has only the right `dump`. Skipping it
     /// is safe in that case: only nodes of this library check rights, and they confirm their leadership
     /// before they send a copy.
-    async fn connect_to_copy(&self, deadline: Instant) -> Result<PooledConnection, CallError> {
+    async fn connect_to_copy(&self, deadline: Instant) -> Result<PooledConnection, RoundTripError> {
         if self.max_staleness_ms.is_some() {
             return PooledConnection::for_copy(self, deadline).await;
         }
@@ -103,12 +103,17 @@ impl Database {
         let is_empty = match socket.collect("SELECT 1 FROM sqlite_master LIMIT 1", deadline).await {
             // The application that writes this database may have a newer SQLite than the server, which then
             // cannot parse the schema. A dump does not need the schema.
-            Err(CallError::Refused(error)) if error.message.starts_with("malformed database schema") => false,
+            Err(RoundTripError::Refused(error)) if error.message.starts_with("malformed database schema") => {
+                false
+            }
             tables => tables?.is_empty(),
         };
         if is_empty {
             let text = "the database does not exist, or has no tables";
-            return Err(CallError::Refused(SqlError::new(failure::NO_SUCH_DATABASE.code, text.as_bytes())));
+            return Err(RoundTripError::Refused(SqlError::new(
+                failure::NO_SUCH_DATABASE.code,
+                text.as_bytes(),
+            )));
         }
         Ok(socket)
     }
@@ -137,7 +142,7 @@ impl Dump {
         let (router, peer, connection) = self.socket.parts();
         loop {
             let part = router.supervise(peer, deadline, connection.next_part(&mut self.files)).await;
-            match part.map_err(CallError::for_read)? {
+            match part.map_err(RoundTripError::for_read)? {
                 FilesPart::Content(bytes) if self.begun == 1 => return Ok(Some(DumpPiece::Database(bytes))),
                 FilesPart::Content(bytes) => return Ok(Some(DumpPiece::Wal(bytes))),
                 FilesPart::End => return Ok(None),

@@ -35,8 +35,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::ClientDefect;
-use crate::pages::Page;
-use crate::wire::pages::{Changed, Current, Version};
+use crate::pages::PageImage;
+use crate::wire::pages::{Changed, Version, VersionResponse};
 
 /// Stamp of a cache that has no version yet, and of a snapshot whose content the cache has never held.
 const NO_STAMP: u64 = 0;
@@ -53,7 +53,7 @@ pub fn set_memory_low(is_low: bool) {
 
 /// State of a database that a transaction reads, together with its position in the history of the cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Snapshot {
+pub struct CacheSnapshot {
     /// Log index and digest (checksum of the content) by which the servers identify this state.
     pub version: Version,
     /// Size of the database in pages.
@@ -67,21 +67,21 @@ pub struct Snapshot {
     pub stamp: u64,
 }
 
-struct Slot {
+struct CachedPage {
     number: u32,
     /// Stamp since which the page is known to have had this content.
     since: u64,
     /// Whether the page has been read since the hand of the clock algorithm last passed it.
     is_referenced: AtomicBool,
-    page: Box<Page>,
+    page: Box<PageImage>,
 }
 
 /// Page cache of one database. It evicts with the CLOCK algorithm, so that a hit needs only shared access.
 #[derive(Default)]
 pub struct Cache {
-    current: Snapshot,
+    current: CacheSnapshot,
     lease_end: Duration,
-    slots: Vec<Slot>,
+    slots: Vec<CachedPage>,
     positions: HashMap<u32, usize>,
     /// Recent changes, oldest first, each as its stamp and the number of the changed page. The list is
     /// complete for all stamps after `changes_since`.
@@ -111,7 +111,7 @@ impl Cache {
     }
 
     /// Returns the newest state that the cache knows. The database may have changed since.
-    pub fn snapshot(&self) -> Snapshot {
+    pub fn snapshot(&self) -> CacheSnapshot {
         self.current
     }
 
@@ -132,7 +132,7 @@ impl Cache {
     ///
     /// Several threads share the cache, so other responses may have been applied since `held` was taken, in
     /// any order.
-    pub fn apply(&mut self, held: &Snapshot, answer: &Current) -> Option<Snapshot> {
+    pub fn apply(&mut self, held: &CacheSnapshot, answer: &VersionResponse) -> Option<CacheSnapshot> {
         let version = answer.version;
         let is_unmoved = *held == self.current;
         let is_newer = version.index > self.current.version.index;
@@ -185,7 +185,11 @@ impl Cache {
 
     /// Works like [`Cache::apply`], for a response from a fallback server instead of the leader. That server
     /// may be behind the cache, in which case the cache stays unchanged.
-    pub fn apply_unless_older(&mut self, held: &Snapshot, answer: &Current) -> Option<Snapshot> {
+    pub fn apply_unless_older(
+        &mut self,
+        held: &CacheSnapshot,
+        answer: &VersionResponse,
+    ) -> Option<CacheSnapshot> {
         if self.has_version() && answer.version.index <= self.current.version.index {
             return Some(self.current);
         }
@@ -196,11 +200,11 @@ impl Cache {
     /// state after the commit.
     pub fn committed<'a>(
         &mut self,
-        base: &Snapshot,
+        base: &CacheSnapshot,
         version: Version,
         size: u32,
-        pages: impl IntoIterator<Item = (u32, &'a Page)>,
-    ) -> Snapshot {
+        pages: impl IntoIterator<Item = (u32, &'a PageImage)>,
+    ) -> CacheSnapshot {
         let mut stamp = NO_STAMP;
         if self.has_content_of(base.version) && self.current.version.index < version.index {
             self.advance(version, size, true);
@@ -215,7 +219,7 @@ impl Cache {
         if self.has_content_of(version) && self.current.generation == base.generation {
             stamp = self.current.stamp;
         }
-        Snapshot { version, size, exists: true, generation: base.generation, stamp }
+        CacheSnapshot { version, size, exists: true, generation: base.generation, stamp }
     }
 
     /// Evicts a page, and records that it changes at this stamp.
@@ -234,7 +238,7 @@ impl Cache {
         self.changes_since = self.current.stamp + 1;
     }
 
-    fn knows_changes_since(&self, snapshot: &Snapshot) -> bool {
+    fn knows_changes_since(&self, snapshot: &CacheSnapshot) -> bool {
         snapshot.stamp != NO_STAMP && snapshot.stamp >= self.changes_since
     }
 
@@ -243,7 +247,7 @@ impl Cache {
             self.remove_if(|slot| slot.number > size);
             self.forget_changes();
         }
-        self.current = Snapshot { version, size, exists, stamp: self.current.stamp + 1, ..self.current };
+        self.current = CacheSnapshot { version, size, exists, stamp: self.current.stamp + 1, ..self.current };
         self.lease_end = Duration::ZERO;
     }
 
@@ -285,12 +289,12 @@ impl Cache {
 
     /// If the read lease is valid at `now`, returns the state on which a transaction can begin without asking
     /// the leader.
-    pub fn leased(&self, now: Duration) -> Option<Snapshot> {
+    pub fn leased(&self, now: Duration) -> Option<CacheSnapshot> {
         (now < self.lease_end).then_some(self.current)
     }
 
     /// Returns page `number` as of `snapshot`, or `None` if the cache does not have that page for that state.
-    pub fn get(&self, snapshot: &Snapshot, number: u32) -> Option<&Page> {
+    pub fn get(&self, snapshot: &CacheSnapshot, number: u32) -> Option<&PageImage> {
         let slot = self.slot(snapshot, number)?;
         // Write the flag only if it is clear. A store on every hit would bounce the cache line between the
         // readers' CPUs.
@@ -302,7 +306,7 @@ impl Cache {
 
     /// Offers a page that was fetched for `snapshot`. The cache accepts the page only if it knows that the
     /// page has not changed since that snapshot.
-    pub fn insert(&mut self, snapshot: &Snapshot, number: u32, page: &Page) {
+    pub fn insert(&mut self, snapshot: &CacheSnapshot, number: u32, page: &PageImage) {
         if self.positions.contains_key(&number) {
             return;
         }
@@ -316,17 +320,17 @@ impl Cache {
 
     /// Returns whether the cache can currently grow by pages that are fetched for `snapshot`. If not,
     /// prefetching is pointless.
-    pub fn takes_pages_of(&self, snapshot: &Snapshot) -> bool {
+    pub fn takes_pages_of(&self, snapshot: &CacheSnapshot) -> bool {
         self.knows_changes_since(snapshot) && !IS_MEMORY_LOW.load(Ordering::Relaxed)
     }
 
     /// Returns whether [`Cache::get`] would return the page, without marking the page as recently used.
-    pub fn serves(&self, snapshot: &Snapshot, number: u32) -> bool {
+    pub fn serves(&self, snapshot: &CacheSnapshot, number: u32) -> bool {
         self.slot(snapshot, number).is_some()
     }
 
     #[inline]
-    fn slot(&self, snapshot: &Snapshot, number: u32) -> Option<&Slot> {
+    fn slot(&self, snapshot: &CacheSnapshot, number: u32) -> Option<&CachedPage> {
         let slot = &self.slots[*self.positions.get(&number)?];
         (slot.since <= snapshot.stamp || self.has_content_of(snapshot.version)).then_some(slot)
     }
@@ -355,10 +359,10 @@ impl Cache {
     }
 
     /// Stores a page that is not in the cache yet. Evicts another page if the cache cannot grow.
-    fn store(&mut self, number: u32, since: u64, page: &Page) {
+    fn store(&mut self, number: u32, since: u64, page: &PageImage) {
         if self.slots.len() < self.capacity && !IS_MEMORY_LOW.load(Ordering::Relaxed) {
             self.positions.insert(number, self.slots.len());
-            self.slots.push(Slot { number, since, is_referenced: false.into(), page: Box::new(*page) });
+            self.slots.push(CachedPage { number, since, is_referenced: false.into(), page: Box::new(*page) });
         } else if !self.slots.is_empty() {
             let victim = self.victim();
             let slot = &mut self.slots[victim];
@@ -388,7 +392,7 @@ impl Cache {
         }
     }
 
-    fn remove_if(&mut self, is_invalid: impl Fn(&Slot) -> bool) {
+    fn remove_if(&mut self, is_invalid: impl Fn(&CachedPage) -> bool) {
         for position in (0..self.slots.len()).rev() {
             if is_invalid(&self.slots[position]) {
                 self.remove(self.slots[position].number);

@@ -13,7 +13,7 @@ fn version(index: usize, state: &State) -> Version {
 }
 
 /// Returns the answer of a leader with these states, which remembers them if `has_history`.
-fn answer(states: &[State], held: Version, has_history: bool) -> Current {
+fn answer(states: &[State], held: Version, has_history: bool) -> VersionResponse {
     let newest = states.last().unwrap();
     let index = states.len() - 1;
     let changed = if held.digest == version(index, newest).digest {
@@ -26,10 +26,16 @@ fn answer(states: &[State], held: Version, has_history: bool) -> Current {
         Changed::Pages((0..newest.len()).filter(differs).map(|at| at as u32 + 1).collect())
     };
     let size = newest.len() as u32;
-    Current { version: version(index, newest), size, changed, exists: true, ..Current::default() }
+    VersionResponse {
+        version: version(index, newest),
+        size,
+        changed,
+        exists: true,
+        ..VersionResponse::default()
+    }
 }
 
-fn refreshed(cache: &mut Cache, states: &[State]) -> Snapshot {
+fn refreshed(cache: &mut Cache, states: &[State]) -> CacheSnapshot {
     let held = cache.snapshot();
     cache.apply(&held, &answer(states, held.version, true)).unwrap()
 }
@@ -50,7 +56,7 @@ proptest! {
         let mut cache = Cache::new(capacity);
         let mut states = vec![vec![0_u8, 0]];
         let mut asked = Vec::new();
-        let mut snapshots = Vec::<Snapshot>::new();
+        let mut snapshots = Vec::<CacheSnapshot>::new();
         for (kind, choice, byte) in steps {
             let mut next = states.last().unwrap().clone();
             next.resize(if choice < 12 { 2 + choice % 2 } else { next.len() }, 0);

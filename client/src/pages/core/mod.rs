@@ -8,7 +8,7 @@
 //! since an arbitrary origin.
 //!
 //! * [`Cache`] holds the pages and the lease, and decides which transaction may use which page.
-//! * [`Demand`] decides when it pays to ask for a lease.
+//! * [`LeasePolicy`] decides when it pays to ask for a lease.
 //! * [`Miss`] decides how many pages to prefetch after a cache miss.
 //!
 //! # Order of calls
@@ -32,14 +32,14 @@
 //! ```
 
 mod cache;
-mod demand;
+mod lease_policy;
 mod prefetch;
 
-pub use cache::{Cache, Snapshot, set_memory_low};
-pub use demand::Demand;
+pub use cache::{Cache, CacheSnapshot, set_memory_low};
+pub use lease_policy::LeasePolicy;
 pub use prefetch::{Miss, Misses};
 
-pub use crate::rules::page_commit::{Attempt, CommitRetry, Decision};
+pub use crate::rules::page_commit::{CommitAttempt, CommitDecision, CommitRetry};
 
 /// Deliberate bug that the simulator can enable, to prove that its checks detect the bug.
 #[cfg_attr(not(feature = "planted-bugs"), allow(dead_code))]

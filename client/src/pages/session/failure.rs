@@ -22,9 +22,9 @@ use crate::pages::error::{
 };
 use crate::pages::now;
 use crate::rules::certificate;
-use crate::values::{CallError, Cause, SqlError};
+use crate::values::{Cause, RoundTripError, SqlError};
 use crate::wire::failure::NOT_PERMITTED;
-use crate::wire::permission::Need;
+use crate::wire::permission::RequiredRight;
 use crate::wire::rights::Right;
 
 /// Maximum gap between two calls that are taken for repetitions by one busy handler. SQLite's own handler
@@ -41,7 +41,7 @@ const VERSION_LOST: &str = "the transaction has failed, because the leader does 
 
 /// The step of a transaction that a request belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(super) enum TransactionStep {
     Begin,
     Read,
     Lock,
@@ -71,8 +71,8 @@ pub(super) struct Failures {
     /// Whether the session has successfully begun a transaction before.
     pub(super) was_served: bool,
     /// Whether the session is resumable, so that a read that has timed out can be retried. See
-    /// `Session::make_lasting`.
-    pub(super) is_lasting: bool,
+    /// `PageSession::make_resumable`.
+    pub(super) is_resumable: bool,
     outage: Option<Outage>,
     /// Time since which all servers have been refusing the certificate.
     refused_since: Option<Duration>,
@@ -84,7 +84,7 @@ impl Failures {
             database: database.into(),
             timeout,
             was_served: false,
-            is_lasting: false,
+            is_resumable: false,
             outage: None,
             refused_since: None,
         }
@@ -101,10 +101,14 @@ impl Failures {
 
     /// Returns the timeout for the next request. During an outage, returns a shorter timeout, or the outage's
     /// error if it is too early for another attempt.
-    pub(super) fn limit_in_outage(&mut self, stage: Stage, limit: Duration) -> Result<Duration, Error> {
+    pub(super) fn limit_in_outage(
+        &mut self,
+        stage: TransactionStep,
+        limit: Duration,
+    ) -> Result<Duration, Error> {
         let Some(outage) = &mut self.outage else { return Ok(limit) };
         let now = now();
-        if stage == Stage::Read || now > outage.failed_at + RETRY_GAP {
+        if stage == TransactionStep::Read || now > outage.failed_at + RETRY_GAP {
             return Ok(limit);
         }
         if now > outage.tried_at + PROBE_PERIOD {
@@ -115,22 +119,23 @@ impl Failures {
     }
 
     /// Returns the error for a request that has reached its timeout, and records the outage.
-    pub(super) fn give_up(&mut self, stage: Stage, last: &CallError) -> Error {
-        let code = if stage == Stage::Read && !self.is_lasting { IOERR_READ } else { BUSY_RECOVERY };
+    pub(super) fn give_up(&mut self, stage: TransactionStep, last: &RoundTripError) -> Error {
+        let code =
+            if stage == TransactionStep::Read && !self.is_resumable { IOERR_READ } else { BUSY_RECOVERY };
         let error = self.error(code, self.unavailable(last));
-        if stage != Stage::Read {
+        if stage != TransactionStep::Read {
             self.outage = Some(Outage { message: error.message.clone(), tried_at: now(), failed_at: now() });
         }
         error
     }
 
     /// Builds the message for a timeout from the `last` failure before it.
-    pub(super) fn unavailable(&self, last: &CallError) -> String {
+    pub(super) fn unavailable(&self, last: &RoundTripError) -> String {
         let limit = self.timeout;
         match last {
-            CallError::Misuse(problem) => problem.clone(),
-            CallError::NotSent(cause) if cause.is_certificate() => cause.to_string(),
-            CallError::Refused(error) if !error.ends_connection() => {
+            RoundTripError::Misuse(problem) => problem.clone(),
+            RoundTripError::NotSent(cause) if cause.is_certificate() => cause.to_string(),
+            RoundTripError::Refused(error) if !error.ends_connection() => {
                 format!("the leader has refused for {limit:?}: {}", error.message)
             }
             _ => format!(
@@ -144,56 +149,60 @@ impl Failures {
     /// retried.
     pub(super) fn final_error(
         &mut self,
-        stage: Stage,
-        error: &CallError,
+        stage: TransactionStep,
+        error: &RoundTripError,
         has_searched: bool,
     ) -> Option<Error> {
-        let later = if stage == Stage::Read { IOERR_READ } else { BUSY_RECOVERY };
+        let later = if stage == TransactionStep::Read { IOERR_READ } else { BUSY_RECOVERY };
         let code = if self.was_served { later } else { CANTOPEN };
         match error {
             // Fail at once, as opening a local file would.
-            CallError::NotSent(cause) if !self.was_served && lacks_descriptors(cause) => {
+            RoundTripError::NotSent(cause) if !self.was_served && lacks_descriptors(cause) => {
                 Some(self.error(code, format_args!("{cause}. Close files, or raise the limit (ulimit -n)")))
             }
             // The leader does not support page clients. That is final only for a new session. Later on, such
             // a leader is usually a passing step of a rolling upgrade.
-            CallError::Misuse(problem) if has_searched && !self.was_served => Some(self.error(code, problem)),
-            CallError::NotSent(cause) if cause.is_wrong_cluster() => Some(self.error(code, cause)),
-            CallError::NotSent(cause) if cause.is_certificate() => {
+            RoundTripError::Misuse(problem) if has_searched && !self.was_served => {
+                Some(self.error(code, problem))
+            }
+            RoundTripError::NotSent(cause) if cause.is_wrong_cluster() => Some(self.error(code, cause)),
+            RoundTripError::NotSent(cause) if cause.is_certificate() => {
                 self.certificate_error(stage, &cause.to_string())
             }
-            CallError::Refused(error) if !error.ends_connection() => self.refusal(stage, error),
+            RoundTripError::Refused(error) if !error.ends_connection() => self.refusal(stage, error),
             _ => None,
         }
     }
 
     /// Returns the error for a search in which all servers have refused the certificate, or `None` to retry.
     /// The code is not BUSY, because a retry by the application would not help.
-    fn certificate_error(&mut self, stage: Stage, problems: &str) -> Option<Error> {
+    fn certificate_error(&mut self, stage: TransactionStep, problems: &str) -> Option<Error> {
         if !certificate::is_sole_cause(problems) {
             return None;
         }
         if self.was_served && now() < *self.refused_since.get_or_insert_with(now) + CERTIFICATE_GRACE {
             return None;
         }
-        let code = if self.was_served && stage == Stage::Read { IOERR_READ } else { CANTOPEN };
+        let code = if self.was_served && stage == TransactionStep::Read { IOERR_READ } else { CANTOPEN };
         Some(self.error(code, format_args!("{problems}. {}", Denial::Certificate.remedy())))
     }
 
-    fn refusal(&self, stage: Stage, refusal: &SqlError) -> Option<Error> {
+    fn refusal(&self, stage: TransactionStep, refusal: &SqlError) -> Option<Error> {
         let message = &refusal.message;
         Some(match (stage, refusal.code) {
-            (Stage::Lock, AUTH) => self.missing_right(),
-            (Stage::Lock, code @ (BUSY | BUSY_SNAPSHOT | FULL | READONLY)) => self.error(code, message),
-            (_, BUSY | NOMEM) | (Stage::Begin, BUSY_SNAPSHOT) => return None,
+            (TransactionStep::Lock, AUTH) => self.missing_right(),
+            (TransactionStep::Lock, code @ (BUSY | BUSY_SNAPSHOT | FULL | READONLY)) => {
+                self.error(code, message)
+            }
+            (_, BUSY | NOMEM) | (TransactionStep::Begin, BUSY_SNAPSHOT) => return None,
             // Replace the node's text, which begins with "database is locked". Some applications look for
             // those words and would retry the read.
-            (Stage::Read, BUSY_SNAPSHOT) => self.error(IOERR_READ, VERSION_LOST),
+            (TransactionStep::Read, BUSY_SNAPSHOT) => self.error(IOERR_READ, VERSION_LOST),
             (_, AUTH) if message.starts_with(NOT_PERMITTED.text) => {
-                let code = if stage == Stage::Read { IOERR_READ } else { CANTOPEN };
-                self.error(code, Need::On(Right::ReadOnly, self.database.as_bytes()).refusal())
+                let code = if stage == TransactionStep::Read { IOERR_READ } else { CANTOPEN };
+                self.error(code, RequiredRight::On(Right::ReadOnly, self.database.as_bytes()).refusal())
             }
-            (Stage::Read, _) => self.error(IOERR_READ, message),
+            (TransactionStep::Read, _) => self.error(IOERR_READ, message),
             _ => self.error(CANTOPEN, message),
         })
     }

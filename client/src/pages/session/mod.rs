@@ -1,7 +1,7 @@
 //! Runs the transactions of one connection of an application's own SQLite against a replicated database.
 //!
 //! SQLite executes the SQL itself. Our SQLite extension, or the FUSE file system of `dqlite mount`,
-//! translates SQLite's file operations into calls of a [`Session`], in this order:
+//! translates SQLite's file operations into calls of a [`PageSession`], in this order:
 //!
 //! ```text
 //! [wait_for_lock]  begin_read  read...  [lock  read...  commit or unlock]...  end
@@ -32,13 +32,13 @@
 //! | `upload` | sends the pages of a commit |
 //! | `outcome`, `ticket` | find out whether a commit without a response has succeeded |
 //! | `failure` | maps failed requests to SQLite's result codes |
-//! | `lasting` | lets a transaction survive an outage or move to another process |
+//! | `resumable` | lets a transaction survive an outage or move to another process |
 
 mod failure;
 mod fetched;
-mod lasting;
 mod outcome;
 mod read;
+mod resumable;
 mod ticket;
 mod upload;
 mod write;
@@ -47,27 +47,27 @@ mod write_lock;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::call::Call;
-use super::channel::Channel;
-use super::core::{Cache, Snapshot};
-use super::database::Database;
+use super::call::PageCall;
+use super::channel::PageChannel;
+use super::core::{Cache, CacheSnapshot};
+use super::database::PageDatabase;
 use super::error::{BUSY_RECOVERY, Error};
-use super::leases::Grant;
+use super::leases::GrantedLease;
+use super::long_transactions::OpenView;
 use super::now;
-use super::options::{MaxAge, Options};
+use super::options::{MaxAge, UriOptions};
 use super::read_ahead::ReadAhead;
-use super::slow_readers::OpenView;
 use crate::cluster_id::ClusterId;
-use crate::values::CallError;
-use crate::wire::pages::{Current, Operation, Version, Wants};
+use crate::values::RoundTripError;
+use crate::wire::pages::{Operation, Version, VersionResponse, Wants};
 use crate::wire::program::Program;
 use crate::wire::response::Response;
-use crate::wire::token::Token;
-use failure::{Failures, Stage};
-use fetched::Fetched;
-pub use lasting::Bookmark;
+use crate::wire::token::FencingToken;
+use failure::{Failures, TransactionStep};
+use fetched::FetchedPages;
+pub use resumable::Bookmark;
 pub use ticket::CommitTicket;
-use write_lock::{Held, WriteLock};
+use write_lock::{HeldWriteLock, WriteLock};
 
 /// Maximum number of changed pages whose content a reader without a lease wants along with a version. The
 /// limit is low because the reader may need none of them.
@@ -79,7 +79,7 @@ const ANY_AGE_PAUSE: Duration = Duration::from_secs(5);
 
 /// State of the database that a transaction sees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct View {
+pub struct TransactionView {
     /// Serial number of the view, which differs from that of the session's previous view if the content may
     /// differ. Never 0.
     pub serial: u64,
@@ -101,22 +101,22 @@ type CommitHook = Box<dyn FnMut(CommitTicket) + Send>;
 type UnknownHook = Box<dyn FnMut(&Error) + Send>;
 
 /// Access of one SQLite connection to the pages of a replicated database.
-pub struct Session {
-    database: Arc<Database>,
-    options: Options,
+pub struct PageSession {
+    database: Arc<PageDatabase>,
+    options: UriOptions,
     /// The application that the nodes show to operators as the client, if that is not this process.
     pub program: Option<Program>,
-    token: Option<Token>,
-    snapshot: Snapshot,
-    view: View,
+    token: Option<FencingToken>,
+    snapshot: CacheSnapshot,
+    view: TransactionView,
     open_view: OpenView,
     /// Whether the session's own commit has superseded `snapshot`, and the resulting version is unknown.
     is_overtaken: bool,
-    fetched: Fetched,
+    fetched: FetchedPages,
     ahead: Option<Box<ReadAhead>>,
     /// Channel on which the last response granted a read lease. It is kept here until that response has been
     /// applied to the cache.
-    leased_channel: Option<Channel>,
+    leased_channel: Option<PageChannel>,
     lock: WriteLock,
     /// Time at which the last transaction began.
     begun_at: Duration,
@@ -130,20 +130,20 @@ pub struct Session {
     failures: Failures,
 }
 
-impl Session {
+impl PageSession {
     /// Creates a session. This reads the files that the options name, but does not connect yet.
-    pub fn open(options: &Options) -> Result<Session, Error> {
-        let database = Database::open(options)?;
-        Ok(Session {
+    pub fn open(options: &UriOptions) -> Result<PageSession, Error> {
+        let database = PageDatabase::open(options)?;
+        Ok(PageSession {
             open_view: OpenView::new(&database),
             database,
             options: options.clone(),
             program: None,
             token: None,
-            snapshot: Snapshot::default(),
-            view: View::default(),
+            snapshot: CacheSnapshot::default(),
+            view: TransactionView::default(),
             is_overtaken: false,
-            fetched: Fetched::default(),
+            fetched: FetchedPages::default(),
             ahead: None,
             leased_channel: None,
             lock: WriteLock::default(),
@@ -158,7 +158,7 @@ impl Session {
 
     /// Sets the fencing token that is sent with this session's writes. The token names a holder of a
     /// `dqlite run` lock, and the leader refuses the writes once that holder has lost the lock.
-    pub fn set_token(&mut self, token: Option<Token>) {
+    pub fn set_token(&mut self, token: Option<FencingToken>) {
         self.open_view.set_token(token.clone());
         self.token = token;
     }
@@ -172,7 +172,7 @@ impl Session {
     /// reaching any server is enough, although only the leader could tell that the database does not exist.
     pub fn connect(&mut self) -> Result<(), Error> {
         let needs_leader = self.options.identity.max_age.is_none();
-        if !needs_leader && Call::new(&self.database, None, self.options.timeout).reaches_stand_in() {
+        if !needs_leader && PageCall::new(&self.database, None, self.options.timeout).reaches_fallback() {
             return Ok(());
         }
         self.begin_read()?;
@@ -194,13 +194,13 @@ impl Session {
             Operation::Version { held, max_age_ms }
         };
         let (current, _) =
-            self.ask(Stage::Begin, self.options.timeout, operation, Wants::default(), current)?;
+            self.ask(TransactionStep::Begin, self.options.timeout, operation, Wants::default(), current)?;
         Ok(current.may_write)
     }
 
     /// Begins a read transaction. Its state includes every commit that was acknowledged before this call.
     /// With `max_age`, it includes every commit that was acknowledged at least that long ago.
-    pub fn begin_read(&mut self) -> Result<View, Error> {
+    pub fn begin_read(&mut self) -> Result<TransactionView, Error> {
         let begin = now();
         let previous = std::mem::replace(&mut self.begun_at, begin);
         let snapshot = match self.lock.take_granted(begin).or_else(|| self.leased(begin)) {
@@ -212,14 +212,14 @@ impl Session {
     }
 
     #[inline]
-    fn leased(&self, now: Duration) -> Option<Snapshot> {
+    fn leased(&self, now: Duration) -> Option<CacheSnapshot> {
         let has_lease = self.options.uses_leases || self.options.identity.max_age.is_some();
         if has_lease { self.database.leased(&self.snapshot, now) } else { None }
     }
 
     /// Gets the current state when there is no valid read lease. Waits for the next lease if that is likely
     /// to be quicker, and otherwise asks the leader. `gap` is the time since the previous transaction began.
-    fn snapshot_without_lease(&mut self, gap: Duration) -> Result<Snapshot, Error> {
+    fn snapshot_without_lease(&mut self, gap: Duration) -> Result<CacheSnapshot, Error> {
         if self.options.uses_leases {
             self.database.wait_for_lease(gap, self.lock.refusals.is_polling(now()));
         }
@@ -233,11 +233,11 @@ impl Session {
     }
 
     /// Makes `snapshot` the state that the session reads, and returns its view.
-    fn show(&mut self, snapshot: Snapshot) -> View {
-        let Snapshot { version, generation, size, exists, .. } = snapshot;
+    fn show(&mut self, snapshot: CacheSnapshot) -> TransactionView {
+        let CacheSnapshot { version, generation, size, exists, .. } = snapshot;
         let is_same = version.digest == self.snapshot.version.digest && generation == self.view.generation;
         if !is_same || self.is_overtaken {
-            self.view = View { serial: self.view.serial + 1, generation, size, exists, version };
+            self.view = TransactionView { serial: self.view.serial + 1, generation, size, exists, version };
             self.fetched.free();
         }
         self.open_view.begin(version);
@@ -247,7 +247,7 @@ impl Session {
     }
 
     /// Asks the leader for the current state, and applies the response to the cache.
-    fn fresh_snapshot(&mut self, limit: Duration) -> Result<Snapshot, Error> {
+    fn fresh_snapshot(&mut self, limit: Duration) -> Result<CacheSnapshot, Error> {
         let max_age = self.options.identity.max_age;
         let deadline = now() + limit;
         // Treat the maximum staleness as a read lease that the leader never recalls.
@@ -268,7 +268,8 @@ impl Session {
                 lease: uses_leases && !self.lock.is_held() && self.database.begin_asking_for_lease(),
                 ..Wants::default()
             };
-            let answer = self.ask(Stage::Begin, deadline.saturating_sub(now()), operation, wants, current);
+            let answer =
+                self.ask(TransactionStep::Begin, deadline.saturating_sub(now()), operation, wants, current);
             self.database.with_entry(|entry| {
                 entry.leases.is_asking &= !wants.lease;
                 entry.may_write = answer.as_ref().is_ok_and(|(current, _)| current.may_write);
@@ -290,7 +291,7 @@ impl Session {
             let leased_channel = self.leased_channel.take();
             if let Some(sent) = sent.filter(|_| uses_leases) {
                 let lease = leased_channel
-                    .map(|channel| (channel, Grant::of_version(&current, applied.is_some(), sent)));
+                    .map(|channel| (channel, GrantedLease::of_version(&current, applied.is_some(), sent)));
                 self.database.note_read(
                     applied.is_none_or(|applied| applied.stamp != held.stamp),
                     sent,
@@ -308,7 +309,7 @@ impl Session {
 
     /// For `max_age=any`: returns the current state if a server responds quickly, and otherwise the cached
     /// state.
-    fn any_snapshot(&mut self) -> Result<Snapshot, Error> {
+    fn any_snapshot(&mut self) -> Result<CacheSnapshot, Error> {
         if !self.database.with_cache(Cache::has_version) {
             return self.fresh_snapshot(self.options.timeout);
         }
@@ -321,7 +322,7 @@ impl Session {
         })
     }
 
-    /// Ends the transaction. Releases the write lock, unless the session [keeps it](Session::keep_lock).
+    /// Ends the transaction. Releases the write lock, unless the session [keeps it](PageSession::keep_lock).
     pub fn end(&mut self) {
         self.open_view.end();
         self.unlock();
@@ -338,11 +339,11 @@ impl Session {
     /// at which the request was sent.
     fn ask<T>(
         &mut self,
-        stage: Stage,
+        stage: TransactionStep,
         limit: Duration,
         operation: impl Fn(bool) -> Operation,
         wants: Wants,
-        decode: impl Fn(Response) -> Result<T, CallError>,
+        decode: impl Fn(Response) -> Result<T, RoundTripError>,
     ) -> Result<(T, Option<Duration>), Error> {
         let database = self.database.clone();
         let limit = self.failures.limit_in_outage(stage, limit)?;
@@ -350,22 +351,22 @@ impl Session {
         let has_lease = held.as_ref().is_some_and(|held| held.has_lease);
         let held = held.filter(|held| !held.channel.socket.is_inherited());
         let mut locked = held.as_ref().map(|held| held.version);
-        let mut call = Call::new(&database, held.map(|held| held.channel), limit);
+        let mut call = PageCall::new(&database, held.map(|held| held.channel), limit);
         let outcome = loop {
-            let request = |channel: &Channel| {
-                database.request_for(self.token.as_ref(), operation(channel.stands_in_until.is_some()), wants)
+            let request = |channel: &PageChannel| {
+                database.request_for(self.token.as_ref(), operation(channel.fallback_until.is_some()), wants)
             };
             let answer =
                 call.attempt(|channel, wait| channel.send_for(self.program, &request(channel), wait));
-            if let (Stage::Lock, Ok(Response::Version(current))) = (stage, &answer) {
+            if let (TransactionStep::Lock, Ok(Response::Version(current))) = (stage, &answer) {
                 locked = (!current.is_lock_refused).then_some(current.version);
                 self.lock.is_after_failover = current.is_after_failover;
             }
-            if let Ok(Response::Version(Current { lease_us: 1.., .. })) = &answer {
+            if let Ok(Response::Version(VersionResponse { lease_us: 1.., .. })) = &answer {
                 self.leased_channel = call.take_channel();
             }
             let error = match answer.and_then(&decode) {
-                Ok(answer) => break Ok((answer, (!call.has_stand_in()).then_some(call.sent))),
+                Ok(answer) => break Ok((answer, (!call.has_fallback()).then_some(call.sent))),
                 Err(error) => error,
             };
             if let Some(error) = self.failures.final_error(stage, &error, call.has_searched) {
@@ -377,8 +378,8 @@ impl Session {
         };
         // If the write lock was lost together with its channel, do not ask for it again here. The commit will
         // do that.
-        self.lock.held =
-            locked.and_then(|version| Some(Held { channel: call.take_channel()?, version, has_lease }));
+        self.lock.held = locked
+            .and_then(|version| Some(HeldWriteLock { channel: call.take_channel()?, version, has_lease }));
         if has_lease && !self.lock.is_held() {
             self.database.end_lease();
         }
@@ -393,16 +394,16 @@ impl Session {
     }
 }
 
-impl Drop for Session {
+impl Drop for PageSession {
     fn drop(&mut self) {
         self.release_lock();
         self.database.close(self.options.linger.unwrap_or_default());
     }
 }
 
-fn current(response: Response) -> Result<Current, CallError> {
+fn current(response: Response) -> Result<VersionResponse, RoundTripError> {
     match response {
         Response::Version(current) if current.size > 0 => Ok(current),
-        other => Err(CallError::unexpected(&other)),
+        other => Err(RoundTripError::unexpected(&other)),
     }
 }

@@ -31,14 +31,14 @@
 
 use std::time::Duration;
 
-use super::{CommitHook, CommitTicket, Session, UnknownHook, current};
-use crate::pages::call::Call;
+use super::{CommitHook, CommitTicket, PageSession, UnknownHook, current};
+use crate::pages::call::PageCall;
 use crate::pages::error::{AUTH, Error, UNKNOWN};
 use crate::pages::now;
-use crate::rules::page_commit::{Attempt, CommitRetry, Decision, new_commit};
-use crate::values::{CallError, Cause};
-use crate::wire::outcome::{Outcome, Ticket};
-use crate::wire::pages::{Current, Operation, Version};
+use crate::rules::page_commit::{CommitAttempt, CommitDecision, CommitRetry, new_commit};
+use crate::values::{Cause, RoundTripError};
+use crate::wire::outcome::{OutcomeRequest, OutcomeResponse};
+use crate::wire::pages::{Operation, Version, VersionResponse};
 use crate::wire::request::Request;
 use crate::wire::response::Response;
 
@@ -49,7 +49,7 @@ const ASKS_LATER_LEADERS: &str = "Transfer the leadership to a node that has run
 /// Time after which a resumable session asks again for an outcome that the leader does not remember.
 const FORGOTTEN_BACKOFF: Duration = Duration::from_secs(1);
 
-impl Session {
+impl PageSession {
     /// Sets how long a commit that may have been sent waits for its outcome. `None` means no limit. The
     /// default is the `timeout` of the options.
     ///
@@ -80,13 +80,13 @@ impl Session {
         self.release_lock();
         let database = self.database.clone();
         let end = now().saturating_add(self.commit_timeout);
-        let mut call = Call::new(&database, None, self.options.timeout.min(self.commit_timeout));
+        let mut call = PageCall::new(&database, None, self.options.timeout.min(self.commit_timeout));
         self.wait_for_outcome(&mut call, ticket, end)
     }
 
     pub(super) fn wait_for_outcome(
         &mut self,
-        call: &mut Call,
+        call: &mut PageCall,
         ticket: &CommitTicket,
         end: Duration,
     ) -> Result<bool, Error> {
@@ -95,14 +95,14 @@ impl Session {
             match self.ask_for_outcome(call, ticket, needs_fence) {
                 Ok(Some(is_stored)) => return Ok(is_stored),
                 // Keep asking, because the next leader may have a longer log.
-                Ok(None) if self.failures.is_lasting && now() < end => {
+                Ok(None) if self.failures.is_resumable && now() < end => {
                     needs_fence = false;
                     let cause = self.error(UNKNOWN, format_args!("{FORGOTTEN}. {ASKS_LATER_LEADERS}"));
                     if let Some(hook) = &mut self.while_unknown {
                         hook(&cause);
                     }
                     std::thread::sleep(FORGOTTEN_BACKOFF);
-                    call.prolong(&CallError::NotSent(Cause::Timeout), end);
+                    call.prolong(&RoundTripError::NotSent(Cause::Timeout), end);
                 }
                 Ok(None) => return Err(self.error(UNKNOWN, format_args!("{LOOK}: {FORGOTTEN}"))),
                 Err(error) => self.retry_in_doubt(call, error, end)?,
@@ -114,8 +114,8 @@ impl Session {
     /// as necessary, and fails with an unknown outcome at the time `end`.
     pub(super) fn retry_in_doubt(
         &mut self,
-        call: &mut Call,
-        error: CallError,
+        call: &mut PageCall,
+        error: RoundTripError,
         end: Duration,
     ) -> Result<(), Error> {
         let Err(last) = call.retry_after(error) else { return Ok(()) };
@@ -138,57 +138,62 @@ impl Session {
     /// follows.
     fn ask_for_outcome(
         &self,
-        call: &mut Call,
+        call: &mut PageCall,
         ticket: &CommitTicket,
         needs_fence: bool,
-    ) -> Result<Option<bool>, CallError> {
+    ) -> Result<Option<bool>, RoundTripError> {
         let CommitTicket { id, base } = *ticket;
         let newest = current(self.attempt(call, Operation::Version { held: base, max_age_ms: 0 })?)?;
         if needs_fence && newest.version.digest == base.digest {
-            match self.commit_fence(call, base, &newest) {
+            match self.commit_no_op(call, base, &newest) {
                 // At most one commit can follow a base, and the no-op commit is that one.
                 Ok(()) => return Ok(Some(false)),
                 // A leader that has loaded a snapshot refuses an older base, but the next leader might accept
                 // that base. So make the base outdated for every leader, with a no-op commit on the newest
                 // version.
-                Err(error) if is_conflict(&error) => self.commit_fence(call, newest.version, &newest)?,
+                Err(error) if is_conflict(&error) => self.commit_no_op(call, newest.version, &newest)?,
                 Err(error) => return Err(error),
             }
         }
         // OUTCOME normally closes the connection that `first_id` names. No connection has the id 0, so the
         // leader closes none.
-        let request = Request::Outcome(Ticket { first_id: 0, id, index: base.index });
+        let request = Request::Outcome(OutcomeRequest { first_id: 0, id, index: base.index });
         match call.attempt(|channel, wait| channel.send(&request, wait)) {
-            Ok(Response::Outcome(Outcome::Committed(_))) => Ok(Some(true)),
-            Ok(Response::Outcome(Outcome::NotCommitted)) => Ok(Some(false)),
-            Ok(Response::Outcome(Outcome::Forgotten)) => Ok(None),
-            Ok(other) => Err(CallError::unexpected(&other)),
+            Ok(Response::Outcome(OutcomeResponse::Committed(_))) => Ok(Some(true)),
+            Ok(Response::Outcome(OutcomeResponse::NotCommitted)) => Ok(Some(false)),
+            Ok(Response::Outcome(OutcomeResponse::Forgotten)) => Ok(None),
+            Ok(other) => Err(RoundTripError::unexpected(&other)),
             // The leader refuses a client with the right to write only after it has found the id, in a
             // database that has since been dropped. So the commit has succeeded.
-            Err(CallError::Refused(error)) if error.code == AUTH && newest.may_write => Ok(Some(true)),
+            Err(RoundTripError::Refused(error)) if error.code == AUTH && newest.may_write => Ok(Some(true)),
             Err(error) => Err(error),
         }
     }
 
     /// Makes a no-op commit, which writes page 1 unchanged. `base` must have the same content as the `newest`
     /// version.
-    fn commit_fence(&self, call: &mut Call, base: Version, newest: &Current) -> Result<(), CallError> {
+    fn commit_no_op(
+        &self,
+        call: &mut PageCall,
+        base: Version,
+        newest: &VersionResponse,
+    ) -> Result<(), RoundTripError> {
         let read = self.attempt(call, Operation::Read { version: newest.version, first: 1, count: 1 })?;
         let page = if let Response::Pages(images) = &read { images.first_chunk() } else { None };
-        let page = page.ok_or_else(|| CallError::unexpected(&read))?;
+        let page = page.ok_or_else(|| RoundTripError::unexpected(&read))?;
         let fence = new_commit(base, newest.size, vec![1]).map_err(|error| {
-            CallError::NotSent(Cause::Connection(format!("the kernel gives no random id: {error}")))
+            RoundTripError::NotSent(Cause::Connection(format!("the kernel gives no random id: {error}")))
         })?;
         // Send no fencing token. The commit changes no data, so even a client that has been fenced may use it
         // to learn an outcome.
         self.send_copy(call, None, &fence, &[(1, page)]).map(drop)
     }
 
-    fn attempt(&self, call: &mut Call, operation: Operation) -> Result<Response, CallError> {
+    fn attempt(&self, call: &mut PageCall, operation: Operation) -> Result<Response, RoundTripError> {
         call.attempt(|channel, wait| channel.send_for(self.program, &self.database.request(operation), wait))
     }
 }
 
-fn is_conflict(error: &CallError) -> bool {
-    CommitRetry::default().decide(Attempt::from(error)) == Decision::Conflict
+fn is_conflict(error: &RoundTripError) -> bool {
+    CommitRetry::default().decide(CommitAttempt::from(error)) == CommitDecision::Conflict
 }

@@ -12,16 +12,16 @@
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
 
-use super::Session;
-use super::failure::Stage;
-use super::fetched::Fetched;
-use crate::pages::core::{Cache, Miss, Snapshot};
+use super::PageSession;
+use super::failure::TransactionStep;
+use super::fetched::FetchedPages;
+use crate::pages::core::{Cache, CacheSnapshot, Miss};
 use crate::pages::error::{Error, IOERR_READ};
 use crate::pages::now;
 use crate::pages::read_ahead::ReadAhead;
 use crate::wire::pages::{Operation, Wants};
 
-impl Session {
+impl PageSession {
     /// Fills `buffer` with the part of page `number` that starts at `offset`, as of the open transaction.
     ///
     /// # Panics
@@ -78,7 +78,7 @@ impl Session {
         !self.lock.is_held()
     }
 
-    fn add_to_cache(&self, snapshot: &Snapshot, fetched: &Fetched) {
+    fn add_to_cache(&self, snapshot: &CacheSnapshot, fetched: &FetchedPages) {
         self.database.change_cache(|cache| {
             for (number, page) in fetched.pages() {
                 cache.insert(snapshot, number, page);
@@ -88,11 +88,11 @@ impl Session {
 
     /// Waits for the pages of the pending read-ahead, if there is one. Returns them if they include the page
     /// `needed`. Otherwise offers them to the cache.
-    pub(super) fn take_read_ahead(&mut self, needed: Option<u32>) -> Option<Fetched> {
+    pub(super) fn take_read_ahead(&mut self, needed: Option<u32>) -> Option<FetchedPages> {
         let ahead = self.ahead.take()?;
         let snapshot = ahead.snapshot;
         let numbers = ahead.numbers.clone();
-        let fetched = Fetched::decode(ahead.receive(&self.database)?, &numbers, numbers.start).ok()?;
+        let fetched = FetchedPages::decode(ahead.receive(&self.database)?, &numbers, numbers.start).ok()?;
         let is_current = snapshot.version.digest == self.snapshot.version.digest;
         if is_current && needed.is_some_and(|needed| fetched.numbers.contains(&needed)) {
             return Some(fetched);
@@ -101,12 +101,14 @@ impl Session {
         None
     }
 
-    fn fetch_now(&mut self, miss: &Miss) -> Result<Fetched, Error> {
+    fn fetch_now(&mut self, miss: &Miss) -> Result<FetchedPages, Error> {
         let numbers = self.database.pages_to_fetch(&self.snapshot, miss);
         if self.may_use_any_channel() {
             let request = self.database.request(Operation::read(self.snapshot.version, &numbers));
             let answer = self.database.read_nearby(self.program, &request, miss.recent_misses);
-            if let Some(Ok(fetched)) = answer.map(|answer| Fetched::decode(answer, &numbers, miss.number)) {
+            if let Some(Ok(fetched)) =
+                answer.map(|answer| FetchedPages::decode(answer, &numbers, miss.number))
+            {
                 return Ok(fetched);
             }
         }
@@ -115,7 +117,7 @@ impl Session {
 
     /// Fetches the pages `numbers` from the leader. A retry asks only for the page `needed`, because the
     /// leader may have refused for lack of memory.
-    fn fetch_from_leader(&mut self, needed: u32, numbers: Range<u32>) -> Result<Fetched, Error> {
+    fn fetch_from_leader(&mut self, needed: u32, numbers: Range<u32>) -> Result<FetchedPages, Error> {
         let version = self.snapshot.version;
         let numbers = RefCell::new(numbers);
         let is_retry = Cell::new(false);
@@ -125,8 +127,9 @@ impl Session {
             }
             Operation::read(version, &numbers.borrow())
         };
-        let decode = |answer| Fetched::decode(answer, &numbers.borrow(), needed);
-        let answer = self.ask(Stage::Read, self.options.timeout, operation, Wants::default(), decode);
+        let decode = |answer| FetchedPages::decode(answer, &numbers.borrow(), needed);
+        let answer =
+            self.ask(TransactionStep::Read, self.options.timeout, operation, Wants::default(), decode);
         // Drop the cached version. Otherwise the next transaction would begin on the same version, which the
         // servers may no longer have.
         if answer.is_err() && self.options.identity.max_age.is_some() {

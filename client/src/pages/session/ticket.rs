@@ -7,7 +7,7 @@
 //! next worker can resend the same commit or ask the leader for its outcome, without the risk of committing
 //! twice.
 
-use crate::wire::pages::{Commit, Version};
+use crate::wire::pages::{PageCommit, Version};
 
 /// Identifies a commit. With the ticket, any session of the same database and cluster can ask for the
 /// commit's outcome.
@@ -21,7 +21,7 @@ impl CommitTicket {
     /// Size of a serialized ticket in bytes.
     pub const SIZE: usize = 24;
 
-    pub(super) fn of(commit: &Commit) -> CommitTicket {
+    pub(super) fn of(commit: &PageCommit) -> CommitTicket {
         CommitTicket { id: commit.id, base: commit.base }
     }
 

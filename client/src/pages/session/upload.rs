@@ -10,24 +10,24 @@
 //!
 //! This module makes one attempt. The caller reads the final response and decides about retries.
 
-use crate::pages::Page;
-use crate::pages::channel::{Channel, Wait};
+use crate::pages::PageImage;
+use crate::pages::channel::{PageChannel, SocketWait};
 use crate::rules::page_commit::{AfterPart, after_part};
-use crate::values::CallError;
+use crate::values::RoundTripError;
 use crate::wire::commit_parts::CommitPart;
-use crate::wire::pages::{Checksum, Commit};
-use crate::wire::token::Token;
+use crate::wire::pages::{Checksum, PageCommit};
+use crate::wire::token::FencingToken;
 
 /// Sends one copy of a commit. Afterwards, the next response on the channel is the response to the whole
 /// commit.
 pub(super) fn send_commit(
-    channel: &mut Channel,
+    channel: &mut PageChannel,
     name: &[u8],
-    token: Option<&Token>,
-    commit: &Commit,
-    pages: &[(u32, &Page)],
-    wait: Wait<'_>,
-) -> Result<(), CallError> {
+    token: Option<&FencingToken>,
+    commit: &PageCommit,
+    pages: &[(u32, &PageImage)],
+    wait: SocketWait<'_>,
+) -> Result<(), RoundTripError> {
     let parts = commit.parts();
     let mut next = 0;
     while let Some(part) = parts.get(next) {
@@ -46,23 +46,23 @@ pub(super) fn send_commit(
 }
 
 fn send_part(
-    channel: &mut Channel,
+    channel: &mut PageChannel,
     name: &[u8],
-    token: Option<&Token>,
+    token: Option<&FencingToken>,
     part: &CommitPart,
-    pages: &[(u32, &Page)],
-    wait: Wait<'_>,
-) -> Result<(), CallError> {
+    pages: &[(u32, &PageImage)],
+    wait: SocketWait<'_>,
+) -> Result<(), RoundTripError> {
     let checksum = part.encode_head(name, token, &mut channel.out).expect("a part is small");
     send_images(channel, checksum, &pages[part.offset as usize..][..part.commit.numbers.len()], wait)
 }
 
 fn send_images(
-    channel: &mut Channel,
+    channel: &mut PageChannel,
     mut checksum: Checksum,
-    pages: &[(u32, &Page)],
-    wait: Wait<'_>,
-) -> Result<(), CallError> {
+    pages: &[(u32, &PageImage)],
+    wait: SocketWait<'_>,
+) -> Result<(), RoundTripError> {
     for (_, page) in pages {
         checksum.add(page);
     }

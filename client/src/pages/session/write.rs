@@ -37,26 +37,26 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::failure::Stage;
+use super::failure::TransactionStep;
 use super::upload::send_commit;
-use super::{CommitTicket, Held, Session, View, current};
-use crate::pages::call::Call;
-use crate::pages::channel::{Channel, until};
+use super::{CommitTicket, HeldWriteLock, PageSession, TransactionView, current};
+use crate::pages::call::PageCall;
+use crate::pages::channel::{PageChannel, until};
 use crate::pages::core::Cache;
 use crate::pages::error::{
     AUTH, BUSY, BUSY_RECOVERY, BUSY_SNAPSHOT, Error, FULL, IOERR_WRITE, NOMEM, READONLY,
 };
-use crate::pages::leases::{Grant, IMAGES_MAX};
-use crate::pages::turn::{Refusals, Turn};
-use crate::pages::writer::MachineMark;
-use crate::pages::{Page, now};
-use crate::rules::page_commit::{Attempt, CommitRetry, Decision, new_commit};
+use crate::pages::leases::{GrantedLease, IMAGES_MAX};
+use crate::pages::open_writer::MachineMark;
+use crate::pages::turn::{RefusalSeries, WriteTurn};
+use crate::pages::{PageImage, now};
+use crate::rules::page_commit::{CommitAttempt, CommitDecision, CommitRetry, new_commit};
 use crate::rules::silence::CHECK_AFTER;
-use crate::values::{CallError, Cause};
+use crate::values::{Cause, RoundTripError};
 use crate::wire::failure::{CODE_FORGOTTEN, DATABASE_LOCKED, FENCED, TOO_LARGE_FOR_OLD_SERVER};
-use crate::wire::pages::{Commit, Committed, Operation, Version, Wants};
+use crate::wire::pages::{CommittedResponse, Operation, PageCommit, Version, Wants};
 use crate::wire::response::Response;
-use crate::wire::token::Token;
+use crate::wire::token::FencingToken;
 
 /// Maximum wait, after a commit, to take the lock again for a session that keeps it between transactions.
 const RELOCK_WAIT: Duration = Duration::from_secs(1);
@@ -69,9 +69,9 @@ const CONFLICT: &str = "nothing was committed, because the write lock was lost a
 
 /// Response to a successful commit, and the read lease that it has granted, if any, with the channel of that
 /// lease.
-type Stored = (Committed, Option<(Channel, Grant)>);
+type CommitSuccess = (CommittedResponse, Option<(PageChannel, GrantedLease)>);
 
-impl Session {
+impl PageSession {
     /// Takes the write lock for the open transaction, without waiting. Fails with `BUSY` if another client
     /// holds the lock, and with `BUSY_SNAPSHOT` if the database has changed since the transaction began.
     ///
@@ -81,11 +81,11 @@ impl Session {
     ///    newer version, or another SQLite connection of the process is writing (`pages::turn`).
     /// 2. It uses the idle lock if the process has it, and otherwise sends an ordinary LOCK.
     /// 3. It releases the lock again if an open transaction on this machine has lost the lock in a failover
-    ///    and can still commit (`pages::writer`).
+    ///    and can still commit (`pages::open_writer`).
     pub fn lock(&mut self) -> Result<(), Error> {
         let locked = self.try_lock();
         match locked {
-            Ok(()) => self.lock.refusals = Refusals::default(),
+            Ok(()) => self.lock.refusals = RefusalSeries::default(),
             Err(_) => self.lock.refusals.note(now()),
         }
         locked
@@ -124,7 +124,7 @@ impl Session {
             return Err(self.error(BUSY_SNAPSHOT, CHANGED));
         }
         self.lock.turn = None;
-        let turn = Arc::new(Turn::new(self.token.clone(), now));
+        let turn = Arc::new(WriteTurn::new(self.token.clone(), now));
         let is_refused = self.database.with_entry(|entry| {
             if !entry.turn.upgrade().is_some_and(|other| other.keeps_out(&turn)) {
                 entry.turn = Arc::downgrade(&turn);
@@ -173,7 +173,7 @@ impl Session {
             }
         }
         let (current, sent) =
-            self.ask(Stage::Lock, self.options.timeout, |_| operation.clone(), wants, current)?;
+            self.ask(TransactionStep::Lock, self.options.timeout, |_| operation.clone(), wants, current)?;
         let wait = sent.map_or(Duration::ZERO, |sent| now().saturating_sub(sent));
         self.database.with_entry(|entry| entry.leases.demand.note_round_trip(wait));
         match current.version {
@@ -187,7 +187,7 @@ impl Session {
             true => self.database.wants_for_commit(held.digest),
             false => Wants {
                 kept_lock: self.lock.is_kept(),
-                is_renewal: self.lock.is_claimed(),
+                is_renewal: self.lock.is_reserved(),
                 ..Wants::default()
             },
         }
@@ -218,7 +218,7 @@ impl Session {
             channel.send_for(self.program, &request, &mut until(Duration::ZERO)).ok()?;
             channel.skip_answer();
         }
-        self.lock.held = Some(Held { channel, version: lock.version, has_lease: true });
+        self.lock.held = Some(HeldWriteLock { channel, version: lock.version, has_lease: true });
         // If this thread was suspended until after the end of the lease, its LOCK may be too late. It must
         // then wait for a response after all.
         (lock.is_firm && now() < lock.end).then_some(lock.version)
@@ -251,8 +251,8 @@ impl Session {
         Ok(())
     }
 
-    /// Waits for the write lock before a transaction begins. [`Session::begin_read`] must follow immediately.
-    /// Returns `false` if the lock was not granted within `limit`.
+    /// Waits for the write lock before a transaction begins. [`PageSession::begin_read`] must follow
+    /// immediately. Returns `false` if the lock was not granted within `limit`.
     pub fn wait_for_lock(&mut self, limit: Duration) -> Result<bool, Error> {
         self.check_writable()?;
         let held = self.database.with_cache(Cache::snapshot);
@@ -263,7 +263,7 @@ impl Session {
             Wants { images_max: IMAGES_MAX, version_if_busy: true, ..self.wants_for_commit(held.version) };
         // Do not ask for the idle lock, because another client has just been writing.
         let wants = Wants { idle_lock: false, ..wants };
-        let answer = self.ask(Stage::Lock, limit + self.options.timeout, operation, wants, current);
+        let answer = self.ask(TransactionStep::Lock, limit + self.options.timeout, operation, wants, current);
         let answer = answer.and_then(|(current, _)| {
             if !current.is_lock_refused {
                 self.yield_to_open_writer(current.version.digest)?;
@@ -298,7 +298,7 @@ impl Session {
     /// that moment can still get it.
     pub fn keep_lock(&mut self, keeps: bool) {
         self.lock.set_kept(keeps);
-        self.open_view.claim_lock(self.lock.is_claimed());
+        self.open_view.reserve_lock(self.lock.is_reserved());
         if !keeps && self.lock.writer.is_none() {
             self.release_lock();
         }
@@ -321,7 +321,7 @@ impl Session {
     /// Releases the write lock on the leader, but leaves the transaction open.
     pub(super) fn release_in_cluster(&mut self) {
         self.end_lease_of_lock();
-        let Some(Held { mut channel, .. }) = self.lock.held.take() else { return };
+        let Some(HeldWriteLock { mut channel, .. }) = self.lock.held.take() else { return };
         if channel.socket.is_inherited() {
             return;
         }
@@ -332,7 +332,7 @@ impl Session {
             Ok(Response::Empty) => {}
             // The leader is slow. Keep the channel anyway, because a LOCK on a new channel could overtake
             // this UNLOCK.
-            Err(CallError::Lost(Cause::Timeout)) => channel.skip_answer(),
+            Err(RoundTripError::Lost(Cause::Timeout)) => channel.skip_answer(),
             _ => return,
         }
         self.database.with_entry(|entry| entry.keep(channel));
@@ -343,7 +343,7 @@ impl Session {
     ///
     /// If a page number occurs several times, the last page counts. Pages beyond `size` are dropped. Every
     /// error means that nothing was committed, except for the code 10506, with which the outcome is unknown.
-    pub fn commit(&mut self, size: u32, pages: &[(u32, &Page)]) -> Result<View, Error> {
+    pub fn commit(&mut self, size: u32, pages: &[(u32, &PageImage)]) -> Result<TransactionView, Error> {
         // Stop announcing the version that this transaction reads. Otherwise the servers would keep all pages
         // that a large commit replaces, only for the committing transaction.
         self.open_view.end();
@@ -376,7 +376,7 @@ impl Session {
             self.database.with_entry(|entry| entry.leases.end_pause(&self.database));
         }
         let view = view?;
-        if self.lock.is_claimed() && !self.is_overtaken {
+        if self.lock.is_reserved() && !self.is_overtaken {
             self.assume_lock();
             // Ignore a failure. The commit has succeeded either way, and the next renewal asks for the lock
             // again.
@@ -391,7 +391,12 @@ impl Session {
     }
 
     /// Moves the session to the state that its commit has produced.
-    fn continue_after(&mut self, committed: &Committed, size: u32, pages: Vec<(u32, &Page)>) -> View {
+    fn continue_after(
+        &mut self,
+        committed: &CommittedResponse,
+        size: u32,
+        pages: Vec<(u32, &PageImage)>,
+    ) -> TransactionView {
         self.database.with_entry(|entry| entry.leases.demand.note_write(committed.digest, now()));
         match committed.version() {
             Some(version) => {
@@ -405,13 +410,19 @@ impl Session {
                 self.open_view.begin(self.snapshot.version);
                 self.is_overtaken = true;
                 let version = Version::default();
-                self.view = View { serial: self.view.serial + 1, size, exists: true, version, ..self.view };
+                self.view = TransactionView {
+                    serial: self.view.serial + 1,
+                    size,
+                    exists: true,
+                    version,
+                    ..self.view
+                };
                 self.view
             }
         }
     }
 
-    fn prepare(&self, size: u32, pages: &[(u32, &Page)]) -> Result<Commit, Error> {
+    fn prepare(&self, size: u32, pages: &[(u32, &PageImage)]) -> Result<PageCommit, Error> {
         self.check_writable()?;
         match &self.lock.writer {
             Some(writer) if !writer.is_inherited() => {}
@@ -430,10 +441,14 @@ impl Session {
     /// A leader that has loaded a snapshot refuses bases from before that snapshot, even if nobody has
     /// written since. In that case the session takes the lock again, and commits on the newest version,
     /// provided that it has the same content.
-    fn send_on_any_base(&mut self, commit: Commit, pages: &[(u32, &Page)]) -> Result<Stored, Error> {
+    fn send_on_any_base(
+        &mut self,
+        commit: PageCommit,
+        pages: &[(u32, &PageImage)],
+    ) -> Result<CommitSuccess, Error> {
         let sent = match self.inherited_commit.take() {
             Some(CommitTicket { id, base }) => {
-                self.send(&Commit { id, base, ..commit.clone() }, pages, CommitRetry::in_doubt())
+                self.send(&PageCommit { id, base, ..commit.clone() }, pages, CommitRetry::in_doubt())
             }
             None => self.send(&commit, pages, CommitRetry::default()),
         };
@@ -441,7 +456,7 @@ impl Session {
             return Ok(stored);
         }
         match self.lock_again() {
-            Err(error) if error.code == BUSY_RECOVERY && self.failures.is_lasting => return Err(error),
+            Err(error) if error.code == BUSY_RECOVERY && self.failures.is_resumable => return Err(error),
             Err(_) => return Err(self.error(IOERR_WRITE, CONFLICT)),
             Ok(()) => {}
         }
@@ -453,10 +468,10 @@ impl Session {
     /// has not succeeded and never will, because its base is older than what the leader remembers.
     fn send(
         &mut self,
-        commit: &Commit,
-        pages: &[(u32, &Page)],
+        commit: &PageCommit,
+        pages: &[(u32, &PageImage)],
         mut copies: CommitRetry,
-    ) -> Result<Option<Stored>, Error> {
+    ) -> Result<Option<CommitSuccess>, Error> {
         let ticket = CommitTicket::of(commit);
         if let Some(hook) = &mut self.before_commit {
             hook(ticket);
@@ -469,12 +484,12 @@ impl Session {
         let end = (now() + transfer).saturating_add(self.commit_timeout);
         let database = self.database.clone();
         let mut call =
-            Call::new(&database, channel, self.options.timeout.min(self.commit_timeout) + transfer);
+            PageCall::new(&database, channel, self.options.timeout.min(self.commit_timeout) + transfer);
         call.is_commit = true;
         loop {
             let error = match self.send_copy(&mut call, self.token.as_ref(), commit, pages) {
                 Ok(committed) => {
-                    let grant = Grant::of_commit(&committed, call.sent);
+                    let grant = GrantedLease::of_commit(&committed, call.sent);
                     let lease = grant.and_then(|grant| Some((call.take_channel()?, grant)));
                     if self.lock.was_ever_kept() {
                         self.lock.may_be_on(call.take_channel());
@@ -483,14 +498,17 @@ impl Session {
                 }
                 Err(error) => error,
             };
-            let is_refusal = CommitRetry::default().decide(Attempt::from(&error)) == Decision::Refused;
-            match copies.decide(Attempt::from(&error)) {
+            let is_refusal =
+                CommitRetry::default().decide(CommitAttempt::from(&error)) == CommitDecision::Refused;
+            match copies.decide(CommitAttempt::from(&error)) {
                 // The commit is in doubt, and a refusal such as a size limit would repeat for every copy.
                 // Settle the outcome with a no-op commit instead.
-                Decision::Retry if is_refusal && self.failures.is_lasting => break,
-                Decision::Retry if copies.is_in_doubt() => self.retry_in_doubt(&mut call, error, end)?,
-                Decision::Retry => call.retry_after(error).map_err(|last| self.timeout_error(&last))?,
-                Decision::Refused => {
+                CommitDecision::Retry if is_refusal && self.failures.is_resumable => break,
+                CommitDecision::Retry if copies.is_in_doubt() => {
+                    self.retry_in_doubt(&mut call, error, end)?
+                }
+                CommitDecision::Retry => call.retry_after(error).map_err(|last| self.timeout_error(&last))?,
+                CommitDecision::Refused => {
                     if error.says(TOO_LARGE_FOR_OLD_SERVER) {
                         // A leader that does not know PART has not seen a COMMIT, so it still holds the lock
                         // for this channel.
@@ -499,47 +517,49 @@ impl Session {
                     }
                     return Err(self.refusal_error(&error));
                 }
-                Decision::Conflict if Attempt::from(&error) == Attempt::Failed(CODE_FORGOTTEN) => {
+                CommitDecision::Conflict
+                    if CommitAttempt::from(&error) == CommitAttempt::Failed(CODE_FORGOTTEN) =>
+                {
                     return Ok(None);
                 }
-                Decision::Conflict if error.says(FENCED) => return Err(self.refusal_error(&error)),
-                Decision::Conflict => return Err(self.error(IOERR_WRITE, CONFLICT)),
-                Decision::Unknown => break,
+                CommitDecision::Conflict if error.says(FENCED) => return Err(self.refusal_error(&error)),
+                CommitDecision::Conflict => return Err(self.error(IOERR_WRITE, CONFLICT)),
+                CommitDecision::Unknown => break,
             }
         }
-        Ok(self.wait_for_outcome(&mut call, &ticket, end)?.then(|| (Committed::default(), None)))
+        Ok(self.wait_for_outcome(&mut call, &ticket, end)?.then(|| (CommittedResponse::default(), None)))
     }
 
     /// Sends one copy of a COMMIT, and waits for its response.
     pub(super) fn send_copy(
         &self,
-        call: &mut Call,
-        token: Option<&Token>,
-        commit: &Commit,
-        pages: &[(u32, &Page)],
-    ) -> Result<Committed, CallError> {
+        call: &mut PageCall,
+        token: Option<&FencingToken>,
+        commit: &PageCommit,
+        pages: &[(u32, &PageImage)],
+    ) -> Result<CommittedResponse, RoundTripError> {
         let answer = call
             .attempt(|channel, wait| send_commit(channel, self.database.name(), token, commit, pages, wait));
         match answer? {
             Response::Committed(committed) => Ok(committed),
-            other => Err(CallError::unexpected(&other)),
+            other => Err(RoundTripError::unexpected(&other)),
         }
     }
 
     /// Returns the error for a commit that has timed out with no copy in doubt.
-    fn timeout_error(&self, last: &CallError) -> Error {
-        match self.failures.is_lasting && self.commit_timeout == Duration::MAX {
+    fn timeout_error(&self, last: &RoundTripError) -> Error {
+        match self.failures.is_resumable && self.commit_timeout == Duration::MAX {
             true => self.error(BUSY_RECOVERY, self.failures.unavailable(last)),
             false => self.unsent_error(last),
         }
     }
 
-    fn unsent_error(&self, last: &CallError) -> Error {
+    fn unsent_error(&self, last: &RoundTripError) -> Error {
         self.error(IOERR_WRITE, format_args!("nothing was committed: {}", self.failures.unavailable(last)))
     }
 
-    fn refusal_error(&self, error: &CallError) -> Error {
-        let CallError::Refused(refusal) = error else { return self.unsent_error(error) };
+    fn refusal_error(&self, error: &RoundTripError) -> Error {
+        let RoundTripError::Refused(refusal) = error else { return self.unsent_error(error) };
         // Pass on only harmless codes. Refused pages do not mean that the database is corrupt, and an
         // application might discard a database that it believes to be corrupt.
         let code = match refusal.code {

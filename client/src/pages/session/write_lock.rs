@@ -7,8 +7,8 @@
 //! `PRAGMA locking_mode=EXCLUSIVE` holds the lock even while it has no transaction. [`WriteLock`] therefore
 //! tracks three facts separately:
 //!
-//! * Whether the leader has granted the lock, and on which network connection ([`Held`]). The grant ends when
-//!   the client releases the lock or that network connection closes.
+//! * Whether the leader has granted the lock, and on which network connection ([`HeldWriteLock`]). The grant
+//!   ends when the client releases the lock or that network connection closes.
 //! * Whether SQLite has an open write transaction. The transaction stays open after a lost lock, and can
 //!   still commit if no other client writes first.
 //! * Whether SQLite is in exclusive locking mode ([`Keeping`]). If so, the client does not release the lock
@@ -17,10 +17,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::pages::channel::Channel;
-use crate::pages::core::Snapshot;
-use crate::pages::turn::{Refusals, Turn};
-use crate::pages::writer::{MachineMark, Writer};
+use crate::pages::channel::PageChannel;
+use crate::pages::core::CacheSnapshot;
+use crate::pages::open_writer::{MachineMark, OpenWriter};
+use crate::pages::turn::{RefusalSeries, WriteTurn};
 use crate::wire::pages::Version;
 
 /// Time for which the state from a wait for the write lock may be used to begin a transaction. SQLite begins
@@ -32,8 +32,8 @@ const REFUSAL_FRESHNESS: Duration = Duration::from_millis(1);
 
 /// Write lock that the leader has granted on a channel. The lock may have been lost since, which can only
 /// make the commit fail.
-pub(super) struct Held {
-    pub(super) channel: Channel,
+pub(super) struct HeldWriteLock {
+    pub(super) channel: PageChannel,
     pub(super) version: Version,
     /// Whether the process's read lease is on this channel, so that COMMIT and UNLOCK also return that lease.
     pub(super) has_lease: bool,
@@ -49,7 +49,7 @@ enum Keeping {
     Formerly,
     Kept,
     /// The session keeps the lock, and the servers also reserve it for the session if it is lost.
-    Claimed,
+    Reserved,
 }
 
 /// A session's write lock and write transaction.
@@ -59,11 +59,11 @@ enum Keeping {
 /// leader grants the lock.
 #[derive(Default)]
 pub(super) struct WriteLock {
-    pub(super) held: Option<Held>,
+    pub(super) held: Option<HeldWriteLock>,
     /// The open write transaction, which other sessions of the process can see.
-    pub(super) writer: Option<Arc<Writer>>,
-    pub(super) turn: Option<Arc<Turn>>,
-    pub(super) refusals: Refusals,
+    pub(super) writer: Option<Arc<OpenWriter>>,
+    pub(super) turn: Option<Arc<WriteTurn>>,
+    pub(super) refusals: RefusalSeries,
     /// Whether this session's transactions set a [`MachineMark`], and yield to the marks of other
     /// transactions.
     pub(super) uses_marks: bool,
@@ -75,7 +75,7 @@ pub(super) struct WriteLock {
     pub(super) renewed_at: Duration,
     keeping: Keeping,
     /// State that the last wait for the lock returned, and the time at which it returned.
-    granted: Option<(Snapshot, Duration)>,
+    granted: Option<(CacheSnapshot, Duration)>,
     /// Time at which the last wait ended without the lock.
     refused_at: Option<Duration>,
 }
@@ -93,8 +93,8 @@ impl WriteLock {
         self.keeping >= Keeping::Kept
     }
 
-    pub(super) fn is_claimed(&self) -> bool {
-        self.keeping == Keeping::Claimed
+    pub(super) fn is_reserved(&self) -> bool {
+        self.keeping == Keeping::Reserved
     }
 
     pub(super) fn set_kept(&mut self, is_kept: bool) {
@@ -104,26 +104,27 @@ impl WriteLock {
 
     /// Asks for or withdraws the reservation of the lock. Has no effect unless the lock is kept between
     /// transactions.
-    pub(super) fn set_claimed(&mut self, is_claimed: bool) {
+    pub(super) fn set_reserved(&mut self, is_claimed: bool) {
         if self.is_kept() {
-            self.keeping = if is_claimed { Keeping::Claimed } else { Keeping::Kept };
+            self.keeping = if is_claimed { Keeping::Reserved } else { Keeping::Kept };
         }
     }
 
     /// Records a channel that may still hold the lock. Only the next LOCK reveals whether it does.
-    pub(super) fn may_be_on(&mut self, channel: Option<Channel>) {
-        self.held = channel.map(|channel| Held { channel, version: Version::NONE, has_lease: false });
+    pub(super) fn may_be_on(&mut self, channel: Option<PageChannel>) {
+        self.held =
+            channel.map(|channel| HeldWriteLock { channel, version: Version::NONE, has_lease: false });
     }
 
     /// Records the result of a wait for the lock.
-    pub(super) fn note_wait(&mut self, snapshot: Option<Snapshot>, is_refused: bool, now: Duration) {
+    pub(super) fn note_wait(&mut self, snapshot: Option<CacheSnapshot>, is_refused: bool, now: Duration) {
         self.granted = snapshot.map(|snapshot| (snapshot, now));
         self.refused_at = is_refused.then_some(now);
     }
 
     /// Returns the state from a wait for the lock that has just ended. Later calls return `None`.
     #[inline]
-    pub(super) fn take_granted(&mut self, now: Duration) -> Option<Snapshot> {
+    pub(super) fn take_granted(&mut self, now: Duration) -> Option<CacheSnapshot> {
         let (snapshot, at) = self.granted.take()?;
         (now < at + GRANT_FRESHNESS).then_some(snapshot)
     }

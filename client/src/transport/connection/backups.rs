@@ -14,11 +14,13 @@ use bytes::Buf;
 use dqlite_protocol::config::PAGE_SIZE;
 use tokio::time::timeout;
 
-use super::{DUMP_RECEIVE_SIZE, Phase, ServerConnection, invalid, lost, only_from_c};
+use super::{DUMP_RECEIVE_SIZE, RequestPhase, ServerConnection, expect_unsupported, invalid, lost};
 use crate::codec::Reader;
-use crate::values::{CallError, Cause};
-use crate::wire::changes::{CHANGE_HEAD_SIZE, CHANGES_HEAD_SIZE, Changes, Position, decode_change_head};
-use crate::wire::frame::{HEADER_SIZE, Header};
+use crate::values::{Cause, RoundTripError};
+use crate::wire::changes::{
+    CHANGE_HEAD_SIZE, CHANGES_HEAD_SIZE, ChangesResponse, Position, decode_change_head,
+};
+use crate::wire::frame::{FrameHeader, HEADER_SIZE};
 use crate::wire::request::Request;
 use crate::wire::response::{Response, ResponseType};
 
@@ -29,7 +31,10 @@ impl ServerConnection {
     /// Sends a request for changes, and returns the response. Returns `None` if the request allows
     /// transactions of any size and the response is large. The caller must then read the response with
     /// [`Self::spool_changes`].
-    pub(crate) async fn changes(&mut self, request: &Request) -> Result<Option<Changes>, CallError> {
+    pub(crate) async fn changes(
+        &mut self,
+        request: &Request,
+    ) -> Result<Option<ChangesResponse>, RoundTripError> {
         self.push(request)?;
         self.send(false).await?;
         let header = self.next_header().await?;
@@ -40,9 +45,9 @@ impl ServerConnection {
         match self.response().await {
             Ok(Response::Changes(changes)) => Ok(Some(changes)),
             answer => {
-                only_from_c(answer)?;
+                expect_unsupported(answer)?;
                 let text = "changes need servers of this library, and the leader runs C dqlite";
-                Err(CallError::Misuse(text.into()))
+                Err(RoundTripError::Misuse(text.into()))
             }
         }
     }
@@ -53,11 +58,11 @@ impl ServerConnection {
         &mut self,
         silence_max: Duration,
         mut spool: impl FnMut(&[u8]) -> io::Result<()>,
-    ) -> Result<Changes, CallError> {
+    ) -> Result<ChangesResponse, RoundTripError> {
         let mut remaining = self.next_header().await?.body_size();
         let mut claim = |size: u64| {
             remaining = remaining.checked_sub(size).ok_or_else(|| invalid("its changes are too long"))?;
-            Ok::<_, CallError>(remaining)
+            Ok::<_, RoundTripError>(remaining)
         };
         self.received.advance(HEADER_SIZE);
         claim(CHANGES_HEAD_SIZE as u64)?;
@@ -78,7 +83,7 @@ impl ServerConnection {
                 match number {
                     1 => *content = page.to_vec().into(),
                     _ => spool(page).map_err(|error| {
-                        CallError::Misuse(format!("cannot spool a large transaction: {error}"))
+                        RoundTripError::Misuse(format!("cannot spool a large transaction: {error}"))
                     })?,
                 }
                 self.received.advance(PAGE_SIZE);
@@ -88,13 +93,13 @@ impl ServerConnection {
         if claim(0)? > 0 {
             return Err(invalid("its changes are too short"));
         }
-        self.phase = Phase::Ready;
-        Ok(Changes { position, changes, databases: None, has_backlog: false })
+        self.phase = RequestPhase::Ready;
+        Ok(ChangesResponse { position, changes, databases: None, has_backlog: false })
     }
 
     /// Sends all requests before it reads any response, and fails if one of them is refused. The responses
     /// must be small enough to fit into the socket buffers together.
-    pub(crate) async fn call_all(&mut self, requests: &[Request]) -> Result<(), CallError> {
+    pub(crate) async fn call_all(&mut self, requests: &[Request]) -> Result<(), RoundTripError> {
         for request in requests {
             self.push(request)?;
         }
@@ -106,20 +111,20 @@ impl ServerConnection {
     }
 
     /// Waits for the header of the next response, and returns it without consuming it.
-    pub(super) async fn next_header(&mut self) -> Result<Header, CallError> {
+    pub(super) async fn next_header(&mut self) -> Result<FrameHeader, RoundTripError> {
         loop {
             match self.received.first_chunk() {
-                Some(header) => return Ok(Header::decode(*header)),
+                Some(header) => return Ok(FrameHeader::decode(*header)),
                 None => self.fill(HEADER_SIZE).await.map_err(|error| lost(&error))?,
             }
         }
     }
 
-    async fn await_bytes(&mut self, size: usize, silence_max: Duration) -> Result<(), CallError> {
+    async fn await_bytes(&mut self, size: usize, silence_max: Duration) -> Result<(), RoundTripError> {
         while self.received.len() < size {
             self.received.reserve(DUMP_RECEIVE_SIZE);
             let filled =
-                timeout(silence_max, self.fill(1)).await.map_err(|_| CallError::Lost(Cause::Timeout))?;
+                timeout(silence_max, self.fill(1)).await.map_err(|_| RoundTripError::Lost(Cause::Timeout))?;
             filled.map_err(|error| lost(&error))?;
         }
         Ok(())

@@ -6,7 +6,7 @@
 //! [`ServerConnection::runs_batches`], and send the statements one by one to a server that lacks it.
 
 use super::ServerConnection;
-use crate::values::{CallError, Received, RowBatch, Statement, Value};
+use crate::values::{OutgoingStatement, ReceivedResult, RoundTripError, RowBatch, Value};
 use crate::wire::batch::{StatementResult, encode_request};
 use crate::wire::response::Response;
 
@@ -18,10 +18,10 @@ impl ServerConnection {
 
     /// Executes the statements in one request. Stores the results of the statements that want rows in
     /// `batch_results`.
-    pub(super) async fn run_batch(&mut self, parts: &[Statement<'_>]) -> Result<(), CallError> {
+    pub(super) async fn run_batch(&mut self, parts: &[OutgoingStatement<'_>]) -> Result<(), RoundTripError> {
         self.failed_at = None;
         if !self.runs_batches() {
-            return Err(CallError::Misuse("the server takes no batches".into()));
+            return Err(RoundTripError::Misuse("the server takes no batches".into()));
         }
         let encoded = parts
             .iter()
@@ -30,7 +30,7 @@ impl ServerConnection {
         self.send(true).await?;
         let results = match self.response().await? {
             Response::Results(results) if results.len() == parts.len() => results,
-            other => return Err(CallError::unexpected(&other)),
+            other => return Err(RoundTripError::unexpected(&other)),
         };
         let wanted = results.into_iter().zip(parts).filter(|(_, part)| part.want.has_rows());
         let received = wanted.map(|(StatementResult { rows: frames, counters }, _)| {
@@ -38,7 +38,7 @@ impl ServerConnection {
             for frame in frames {
                 rows.push(frame);
             }
-            Received { rows, counters }
+            ReceivedResult { rows, counters }
         });
         self.batch_results = Some(received.collect());
         Ok(())

@@ -2,12 +2,12 @@
 //!
 //! The client executes no SQL itself, but it must follow the state of its SQLite connection on the server.
 //! For example, it must know whether a transaction is open, and whether a statement may have committed when
-//! its response is lost. The parent module assigns a [`Kind`] to each statement from its keywords, and the
+//! its response is lost. The parent module assigns a [`SqlKind`] to each statement from its keywords, and the
 //! client updates its view of the connection from that kind.
 
 /// Kind of an SQL statement, as far as it matters for the state of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum Kind {
+pub(crate) enum SqlKind {
     /// SELECT, VALUES, EXPLAIN, or a PRAGMA that changes nothing.
     #[default]
     Read,

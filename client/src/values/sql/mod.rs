@@ -6,7 +6,7 @@
 //! or changes the state of its connection. In addition, the interactive shell of the `dqlite` command needs
 //! to find the end of a statement in the typed input.
 //!
-//! [`outline`] answers these questions with a summary, the [`Outline`]. It splits the text into tokens by
+//! [`outline`] answers these questions with a summary, the [`SqlOutline`]. It splits the text into tokens by
 //! SQLite's rules, and looks at a few keywords. For text that SQLite would reject, the summary can be
 //! arbitrary, which is harmless because the server refuses that text.
 //!
@@ -15,9 +15,9 @@
 mod kind;
 mod pragma;
 
-use crate::sql_tokens::{Token, is_one_of, next_token};
-pub(crate) use kind::Kind;
-pub(crate) use pragma::Pragma;
+use crate::sql_tokens::{SqlToken, is_one_of, next_token};
+pub(crate) use kind::SqlKind;
+pub(crate) use pragma::ParsedPragma;
 
 /// Says whether a statement controls transactions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -35,7 +35,7 @@ pub enum Control {
 /// Summary of what SQL text does. Unless stated otherwise, a flag is set if any statement of the text has the
 /// property.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Outline {
+pub struct SqlOutline {
     /// Number of statements.
     pub statements: usize,
     /// Whether all statements only read.
@@ -50,7 +50,7 @@ pub struct Outline {
     /// temporary table.
     pub keeps_state: bool,
     /// Kind of the last statement.
-    pub(crate) kind: Kind,
+    pub(crate) kind: SqlKind,
     /// Whether a statement is an INSERT, REPLACE, UPDATE or DELETE.
     pub(crate) changes_rows: bool,
     /// Whether a statement calls `changes()`.
@@ -64,11 +64,11 @@ pub struct Outline {
     pub(crate) may_lack_columns: bool,
 }
 
-impl Outline {
+impl SqlOutline {
     /// Whether the text can share a request with its neighbours in a transaction, because the client has
     /// nothing to record or to check between them.
     fn is_plain(&self) -> bool {
-        matches!(self.kind, Kind::Change | Kind::Other)
+        matches!(self.kind, SqlKind::Change | SqlKind::Other)
             && self.control == Control::None
             && !(self.yields_rows || self.keeps_state || self.needs_autocommit)
             && !(self.reads_changes || self.reads_row_id)
@@ -80,28 +80,28 @@ const BEFORE_NAME: [&str; 9] =
     ["TABLE", "VIEW", "TRIGGER", "INDEX", "VIRTUAL", "UNIQUE", "IF", "NOT", "EXISTS"];
 
 /// Maps the main keyword of a statement to its kind.
-const KINDS: [(&str, Kind); 16] = [
-    ("SELECT", Kind::Read),
-    ("VALUES", Kind::Read),
-    ("INSERT", Kind::Change),
-    ("REPLACE", Kind::Change),
-    ("UPDATE", Kind::Change),
-    ("DELETE", Kind::Change),
-    ("BEGIN", Kind::Begin),
-    ("COMMIT", Kind::Commit),
-    ("END", Kind::Commit),
-    ("ROLLBACK", Kind::Rollback),
-    ("SAVEPOINT", Kind::Savepoint),
-    ("RELEASE", Kind::Release),
-    ("ATTACH", Kind::Attach),
-    ("DETACH", Kind::Detach),
-    ("DROP", Kind::Drop),
-    ("VACUUM", Kind::Vacuum),
+const KINDS: [(&str, SqlKind); 16] = [
+    ("SELECT", SqlKind::Read),
+    ("VALUES", SqlKind::Read),
+    ("INSERT", SqlKind::Change),
+    ("REPLACE", SqlKind::Change),
+    ("UPDATE", SqlKind::Change),
+    ("DELETE", SqlKind::Change),
+    ("BEGIN", SqlKind::Begin),
+    ("COMMIT", SqlKind::Commit),
+    ("END", SqlKind::Commit),
+    ("ROLLBACK", SqlKind::Rollback),
+    ("SAVEPOINT", SqlKind::Savepoint),
+    ("RELEASE", SqlKind::Release),
+    ("ATTACH", SqlKind::Attach),
+    ("DETACH", SqlKind::Detach),
+    ("DROP", SqlKind::Drop),
+    ("VACUUM", SqlKind::Vacuum),
 ];
 
 /// Splits SQL text into statements, and returns a summary of what they do.
-pub fn outline(sql: &str) -> Outline {
-    let mut all = Outline { only_reads: true, ..Outline::default() };
+pub fn outline(sql: &str) -> SqlOutline {
+    let mut all = SqlOutline { only_reads: true, ..SqlOutline::default() };
     let mut text = sql.as_bytes();
     while let Some(first) = first_word(&mut text) {
         all.statements += 1;
@@ -115,7 +115,7 @@ pub fn outline(sql: &str) -> Outline {
 pub fn split_first(sql: &str) -> Option<(&str, &str)> {
     let mut text = sql.as_bytes();
     let first = first_word(&mut text)?;
-    let is_complete = add_statement(&mut Outline::default(), first, &mut text);
+    let is_complete = add_statement(&mut SqlOutline::default(), first, &mut text);
     is_complete.then(|| sql.split_at(sql.len() - text.len()))
 }
 
@@ -124,9 +124,9 @@ pub fn split_first(sql: &str) -> Option<(&str, &str)> {
 fn first_word<'a>(text: &mut &'a [u8]) -> Option<&'a [u8]> {
     loop {
         match next_token(text)? {
-            Token::Semicolon => {}
-            Token::Word(first) => return Some(first),
-            Token::Other(_) => return Some(b""),
+            SqlToken::Semicolon => {}
+            SqlToken::Word(first) => return Some(first),
+            SqlToken::Other(_) => return Some(b""),
         }
     }
 }
@@ -135,7 +135,7 @@ fn first_word<'a>(text: &mut &'a [u8]) -> Option<&'a [u8]> {
 pub fn first_words(sql: &str) -> [String; 2] {
     let mut text = sql.as_bytes();
     [(); 2].map(|()| match next_token(&mut text) {
-        Some(Token::Word(word)) => String::from_utf8_lossy(word).to_ascii_uppercase(),
+        Some(SqlToken::Word(word)) => String::from_utf8_lossy(word).to_ascii_uppercase(),
         _ => String::new(),
     })
 }
@@ -146,7 +146,7 @@ fn command<'a>(first: &'a [u8], text: &mut &'a [u8]) -> &'a [u8] {
     let mut command = first;
     let mut rest = *text;
     while is_one_of(command, &["EXPLAIN", "QUERY", "PLAN"]) {
-        let Some(Token::Word(word)) = next_token(&mut rest) else { break };
+        let Some(SqlToken::Word(word)) = next_token(&mut rest) else { break };
         command = word;
         *text = rest;
     }
@@ -159,16 +159,16 @@ fn command<'a>(first: &'a [u8], text: &mut &'a [u8]) -> &'a [u8] {
     let mut after_parentheses = false;
     while let Some(token) = next_token(&mut rest) {
         match token {
-            Token::Semicolon => break,
-            Token::Word(word) if after_parentheses && !is_one_of(word, &["AS"]) => {
+            SqlToken::Semicolon => break,
+            SqlToken::Word(word) if after_parentheses && !is_one_of(word, &["AS"]) => {
                 *text = rest;
                 return word;
             }
-            Token::Other(b"(") => depth += 1,
-            Token::Other(b")") => depth -= 1,
+            SqlToken::Other(b"(") => depth += 1,
+            SqlToken::Other(b")") => depth -= 1,
             _ => {}
         }
-        after_parentheses = depth == 0 && matches!(token, Token::Other(b")"));
+        after_parentheses = depth == 0 && matches!(token, SqlToken::Other(b")"));
     }
     command
 }
@@ -198,22 +198,22 @@ fn read_body(creates: bool, text: &mut &[u8]) -> Body {
     let mut is_after_name = false;
     let mut previous = None;
     while let Some(token) = next_token(text) {
-        let follows = |name| previous.is_some_and(|previous: Token| is_one_of(previous.name(), &[name]));
-        let word = if let Token::Word(word) = token { word } else { &[] };
+        let follows = |name| previous.is_some_and(|previous: SqlToken| is_one_of(previous.name(), &[name]));
+        let word = if let SqlToken::Word(word) = token { word } else { &[] };
         match token {
-            Token::Semicolon if !is_trigger || after_end => {
+            SqlToken::Semicolon if !is_trigger || after_end => {
                 body.is_complete = true;
                 break;
             }
             // CREATE TABLE temp.name
-            Token::Other(b".") => body.creates_temporary |= is_after_name && follows("TEMP"),
-            Token::Other(b"(") => {
+            SqlToken::Other(b".") => body.creates_temporary |= is_after_name && follows("TEMP"),
+            SqlToken::Other(b"(") => {
                 body.calls_changes |= follows("CHANGES") && next_is_closing(text);
                 body.calls_row_id |= follows("LAST_INSERT_ROWID");
             }
             _ => {}
         }
-        after_end = matches!(previous, Some(Token::Semicolon)) && is_one_of(word, &["END"]);
+        after_end = matches!(previous, Some(SqlToken::Semicolon)) && is_one_of(word, &["END"]);
         // CREATE TRIGGER, or CREATE TEMP TRIGGER.
         let is_temporary = creates && previous.is_none() && is_one_of(word, &["TEMP", "TEMPORARY"]);
         is_trigger |= may_name_trigger && is_one_of(word, &["TRIGGER"]);
@@ -232,47 +232,48 @@ fn read_body(creates: bool, text: &mut &[u8]) -> Body {
 /// Whether the next token is a closing parenthesis. If not, `changes(` may be a table name with a list of
 /// columns.
 fn next_is_closing(mut text: &[u8]) -> bool {
-    matches!(next_token(&mut text), Some(Token::Other(b")")))
+    matches!(next_token(&mut text), Some(SqlToken::Other(b")")))
 }
 
 /// Consumes the rest of the statement that starts with the word `first`, and adds its properties to `all`.
 /// Returns whether a semicolon ends the statement.
-fn add_statement<'a>(all: &mut Outline, first: &'a [u8], text: &mut &'a [u8]) -> bool {
+fn add_statement<'a>(all: &mut SqlOutline, first: &'a [u8], text: &mut &'a [u8]) -> bool {
     let command = command(first, text);
-    let pragma = if is_one_of(command, &["PRAGMA"]) { Pragma::after_keyword(text) } else { None };
+    let pragma = if is_one_of(command, &["PRAGMA"]) { ParsedPragma::after_keyword(text) } else { None };
     let creates = is_one_of(command, &["CREATE"]);
     let body = read_body(creates, text);
     let known = KINDS.iter().find(|(keyword, _)| is_one_of(command, &[keyword]));
-    let named = known.map_or(Kind::Other, |(_, kind)| *kind);
+    let named = known.map_or(SqlKind::Other, |(_, kind)| *kind);
     let explains = is_one_of(first, &["EXPLAIN"]);
     // SQLite applies some PRAGMA settings even if EXPLAIN precedes them.
-    all.keeps_state |= pragma.as_ref().is_some_and(Pragma::may_change_connection);
+    all.keeps_state |= pragma.as_ref().is_some_and(ParsedPragma::may_change_connection);
     let pragma = if explains { None } else { pragma };
     all.kind = match (named, &pragma) {
-        _ if explains => Kind::Read,
+        _ if explains => SqlKind::Read,
         (_, Some(pragma)) => pragma.kind(),
-        (Kind::Rollback, _) if body.has_to => Kind::Other,
-        _ if body.creates_temporary => Kind::CreateTemporary,
+        (SqlKind::Rollback, _) if body.has_to => SqlKind::Other,
+        _ if body.creates_temporary => SqlKind::CreateTemporary,
         (kind, _) => kind,
     };
-    all.only_reads &= all.kind == Kind::Read;
+    all.only_reads &= all.kind == SqlKind::Read;
     all.returning |= body.returning;
-    all.yields_rows |= pragma.as_ref().map_or(all.kind == Kind::Read || body.returning, Pragma::yields_rows);
-    all.may_lack_columns |= pragma.as_ref().is_some_and(Pragma::may_lack_columns);
-    all.keeps_state |= matches!(all.kind, Kind::CreateTemporary | Kind::Attach | Kind::Detach);
+    all.yields_rows |=
+        pragma.as_ref().map_or(all.kind == SqlKind::Read || body.returning, ParsedPragma::yields_rows);
+    all.may_lack_columns |= pragma.as_ref().is_some_and(ParsedPragma::may_lack_columns);
+    all.keeps_state |= matches!(all.kind, SqlKind::CreateTemporary | SqlKind::Attach | SqlKind::Detach);
     // `ANALYZE temp` also creates a temporary table.
     all.keeps_state |= body.names_temp && is_one_of(command, &["ANALYZE"]);
-    all.changes_rows |= all.kind == Kind::Change;
+    all.changes_rows |= all.kind == SqlKind::Change;
     // Functions in a CREATE statement, such as in the body of a trigger, are called only later.
     all.reads_changes |= body.calls_changes && !creates;
     all.reads_row_id |= body.calls_row_id && !creates;
-    all.needs_autocommit |= matches!(all.kind, Kind::Vacuum | Kind::Detach)
-        || pragma.as_ref().is_some_and(Pragma::needs_autocommit);
-    if matches!(all.kind, Kind::Begin | Kind::Commit | Kind::Rollback) {
+    all.needs_autocommit |= matches!(all.kind, SqlKind::Vacuum | SqlKind::Detach)
+        || pragma.as_ref().is_some_and(ParsedPragma::needs_autocommit);
+    if matches!(all.kind, SqlKind::Begin | SqlKind::Commit | SqlKind::Rollback) {
         all.control = Control::Boundary;
     } else if all.control == Control::None
         && !explains
-        && matches!(named, Kind::Savepoint | Kind::Release | Kind::Rollback)
+        && matches!(named, SqlKind::Savepoint | SqlKind::Release | SqlKind::Rollback)
     {
         all.control = Control::Savepoint;
     }
@@ -280,7 +281,7 @@ fn add_statement<'a>(all: &mut Outline, first: &'a [u8], text: &mut &'a [u8]) ->
 }
 
 /// Splits SQL text into its statements, and returns each with its outline.
-pub(crate) fn statements(mut sql: &str) -> impl Iterator<Item = (&str, Outline)> {
+pub(crate) fn statements(mut sql: &str) -> impl Iterator<Item = (&str, SqlOutline)> {
     std::iter::from_fn(move || {
         let statement;
         (statement, sql) = split_first(sql).unwrap_or((sql, ""));
@@ -291,8 +292,8 @@ pub(crate) fn statements(mut sql: &str) -> impl Iterator<Item = (&str, Outline)>
 /// Splits SQL text into the pieces that are sent as one request each inside a transaction. A piece is a
 /// single statement, or a run of statements that return no rows and do not change the state of the
 /// connection.
-pub(crate) fn pieces(sql: &str) -> Vec<(&str, Outline)> {
-    let mut pieces = Vec::<(&str, Outline)>::new();
+pub(crate) fn pieces(sql: &str) -> Vec<(&str, SqlOutline)> {
+    let mut pieces = Vec::<(&str, SqlOutline)>::new();
     let mut end = 0;
     for (statement, outline) in statements(sql) {
         end += statement.len();
@@ -316,7 +317,7 @@ pub(crate) fn has_unqualified_name(sql: &str, name: &str) -> bool {
         if !is_qualified && is_one_of(token.name(), &[name]) {
             return true;
         }
-        is_qualified = matches!(token, Token::Other(b"."));
+        is_qualified = matches!(token, SqlToken::Other(b"."));
     }
     false
 }
@@ -336,20 +337,20 @@ pub(crate) fn has_wildcard(sql: &str) -> bool {
 pub(crate) fn created_name(sql: &str) -> &[u8] {
     let mut text = sql.as_bytes();
     let mut tokens = std::iter::from_fn(|| next_token(&mut text)).skip_while(|token| match token {
-        Token::Word(word) => {
+        SqlToken::Word(word) => {
             is_one_of(word, &BEFORE_NAME) || is_one_of(word, &["CREATE", "TEMP", "TEMPORARY"])
         }
-        Token::Semicolon => true,
-        Token::Other(_) => *token.name() == *b"" || is_one_of(token.name(), &["TEMP"]),
+        SqlToken::Semicolon => true,
+        SqlToken::Other(_) => *token.name() == *b"" || is_one_of(token.name(), &["TEMP"]),
     });
-    tokens.next().map_or(&[], Token::name)
+    tokens.next().map_or(&[], SqlToken::name)
 }
 
 /// Whether a statement is a BEGIN without DEFERRED, IMMEDIATE or EXCLUSIVE.
 pub(crate) fn is_plain_begin(sql: &str) -> bool {
     let mut text = sql.as_bytes();
     let tokens = std::iter::from_fn(|| next_token(&mut text));
-    let mut words = tokens.filter(|token| !matches!(token, Token::Semicolon));
+    let mut words = tokens.filter(|token| !matches!(token, SqlToken::Semicolon));
     let mut next_is = |keyword| words.next().map(|word| is_one_of(word.name(), &[keyword]));
     next_is("BEGIN") == Some(true) && next_is("TRANSACTION") != Some(false) && words.count() <= 1
 }

@@ -93,20 +93,23 @@ fn nothing_that_sqlite_skips_or_takes_for_a_name_hides_a_statement() {
 #[test]
 fn each_statement_has_a_kind() {
     for (sql, kind) in [
-        ("; begin immediate transaction;", Kind::Begin),
-        ("END", Kind::Commit),
-        ("-- done\ncommit", Kind::Commit),
-        ("ROLLBACK", Kind::Rollback),
-        ("ROLLBACK TO a", Kind::Other),
-        ("WITH a AS (SELECT 1) DELETE FROM b", Kind::Change),
-        ("EXPLAIN CREATE TEMP TABLE a (b)", Kind::Read),
-        ("CREATE VIEW v AS SELECT temp.a FROM b temp", Kind::Other),
-        ("CREATE TRIGGER IF NOT EXISTS temp.t AFTER INSERT ON a BEGIN SELECT 1; END", Kind::CreateTemporary),
-        ("pragma main . \"Foreign_Keys\" ( 0 )", Kind::Setting),
-        ("PRAGMA foreign_keys", Kind::Read),
-        ("PRAGMA table_info(user_version)", Kind::Read),
-        ("PRAGMA user_version = -1", Kind::Other),
-        ("PRAGMA optimize", Kind::Other),
+        ("; begin immediate transaction;", SqlKind::Begin),
+        ("END", SqlKind::Commit),
+        ("-- done\ncommit", SqlKind::Commit),
+        ("ROLLBACK", SqlKind::Rollback),
+        ("ROLLBACK TO a", SqlKind::Other),
+        ("WITH a AS (SELECT 1) DELETE FROM b", SqlKind::Change),
+        ("EXPLAIN CREATE TEMP TABLE a (b)", SqlKind::Read),
+        ("CREATE VIEW v AS SELECT temp.a FROM b temp", SqlKind::Other),
+        (
+            "CREATE TRIGGER IF NOT EXISTS temp.t AFTER INSERT ON a BEGIN SELECT 1; END",
+            SqlKind::CreateTemporary,
+        ),
+        ("pragma main . \"Foreign_Keys\" ( 0 )", SqlKind::Setting),
+        ("PRAGMA foreign_keys", SqlKind::Read),
+        ("PRAGMA table_info(user_version)", SqlKind::Read),
+        ("PRAGMA user_version = -1", SqlKind::Other),
+        ("PRAGMA optimize", SqlKind::Other),
     ] {
         assert_eq!(outline(sql).kind, kind, "{sql}");
     }
@@ -161,13 +164,13 @@ fn a_wildcard_is_no_count_and_no_product() {
 
 #[test]
 fn a_batch_reads_the_counters_of_its_connection_until_it_has_changed_rows() {
-    use crate::values::Statement;
+    use crate::values::OutgoingStatement;
     for (sql, expected) in [
         ("SELECT 1; SELECT changes()", true),
         ("INSERT INTO t VALUES (changes())", true),
         ("DELETE FROM t; SELECT changes()", false),
     ] {
-        let parts: Vec<_> = statements(sql).map(Statement::piece).collect();
-        assert_eq!(Statement::whole(&parts).outline.reads_changes, expected, "{sql}");
+        let parts: Vec<_> = statements(sql).map(OutgoingStatement::piece).collect();
+        assert_eq!(OutgoingStatement::whole(&parts).outline.reads_changes, expected, "{sql}");
     }
 }

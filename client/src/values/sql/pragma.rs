@@ -9,9 +9,9 @@
 //! The classification uses lists of names. Some lists are shared with the server, and the constants below add
 //! to them. An unknown PRAGMA with an argument is assumed to change the connection.
 
-use super::kind::Kind;
+use super::kind::SqlKind;
 use crate::sql_tokens::pragmas::{ANSWERING_SETTINGS, OFF, REPORTS, SILENT_SETTINGS};
-use crate::sql_tokens::{Token, is_one_of, next_token};
+use crate::sql_tokens::{SqlToken, is_one_of, next_token};
 
 /// Connection settings whose PRAGMA returns no row, in addition to `SILENT_SETTINGS`.
 const OTHER_SILENT_SETTINGS: [&str; 5] =
@@ -42,37 +42,37 @@ const OUTSIDE_OF_TRANSACTIONS: [&str; 5] =
 
 /// Parsed PRAGMA statement. Its parts have their quotes removed.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Pragma<'a> {
+pub(crate) struct ParsedPragma<'a> {
     schema: &'a [u8],
     name: &'a [u8],
     /// First token of the argument.
     argument: Option<&'a [u8]>,
 }
 
-impl<'a> Pragma<'a> {
+impl<'a> ParsedPragma<'a> {
     /// Parses a statement. Returns `None` if it is not a PRAGMA.
-    pub(crate) fn parse(sql: &'a str) -> Option<Pragma<'a>> {
+    pub(crate) fn parse(sql: &'a str) -> Option<ParsedPragma<'a>> {
         let mut text = sql.as_bytes();
         let first =
-            std::iter::from_fn(|| next_token(&mut text)).find(|token| !matches!(token, Token::Semicolon));
+            std::iter::from_fn(|| next_token(&mut text)).find(|token| !matches!(token, SqlToken::Semicolon));
         if !is_one_of(first?.name(), &["PRAGMA"]) {
             return None;
         }
-        Pragma::after_keyword(text)
+        ParsedPragma::after_keyword(text)
     }
 
     /// Parses the text that follows the keyword PRAGMA.
-    pub(super) fn after_keyword(mut text: &'a [u8]) -> Option<Pragma<'a>> {
-        let mut next = || next_token(&mut text).filter(|token| !matches!(token, Token::Semicolon));
+    pub(super) fn after_keyword(mut text: &'a [u8]) -> Option<ParsedPragma<'a>> {
+        let mut next = || next_token(&mut text).filter(|token| !matches!(token, SqlToken::Semicolon));
         let mut schema = &[][..];
         let mut name = next()?.name();
         let mut following = next();
-        if let Some(Token::Other(b".")) = following {
+        if let Some(SqlToken::Other(b".")) = following {
             schema = name;
             name = next()?.name();
             following = next();
         }
-        Some(Pragma { schema, name, argument: following.and_then(|_| next()).map(Token::name) })
+        Some(ParsedPragma { schema, name, argument: following.and_then(|_| next()).map(SqlToken::name) })
     }
 
     /// Whether the PRAGMA has this name, ignoring case.
@@ -98,21 +98,21 @@ impl<'a> Pragma<'a> {
         self.sets(&SILENT_SETTINGS) || self.sets(&OTHER_SILENT_SETTINGS)
     }
 
-    pub(super) fn kind(&self) -> Kind {
+    pub(super) fn kind(&self) -> SqlKind {
         if self.is_silent_setting() || self.sets(&ANSWERING_SETTINGS) || self.sets(&OTHER_ANSWERING_SETTINGS)
         {
-            Kind::Setting
+            SqlKind::Setting
         } else if self.sets(&NUMBERS) || is_one_of(self.name, &ACTIONS) {
-            Kind::Other
+            SqlKind::Other
         } else {
-            Kind::Read
+            SqlKind::Read
         }
     }
 
     /// Whether the PRAGMA changes a setting of the connection, or might do so because its name is unknown.
     pub(super) fn may_change_connection(&self) -> bool {
         let is_report = self.sets(&REPORTS) || self.sets(&OTHER_REPORTS);
-        self.argument.is_some() && self.kind() != Kind::Other && !is_report
+        self.argument.is_some() && self.kind() != SqlKind::Other && !is_report
     }
 
     pub(super) fn yields_rows(&self) -> bool {
@@ -120,7 +120,7 @@ impl<'a> Pragma<'a> {
     }
 
     pub(super) fn may_lack_columns(&self) -> bool {
-        let is_unknown = self.kind() == Kind::Read && self.may_change_connection();
+        let is_unknown = self.kind() == SqlKind::Read && self.may_change_connection();
         is_unknown
             || is_one_of(self.name, &["dqlite_wait", "incremental_vacuum", "optimize", "shrink_memory"])
     }

@@ -8,17 +8,17 @@
 use chrono::{DateTime, FixedOffset, NaiveDate, NaiveDateTime, NaiveTime, TimeZone};
 
 use super::is;
-use super::moment::{Form, is_plain_offset};
+use super::moment::{DateTimeForm, is_plain_offset};
 use crate::values::{ToValue, Value};
 
 /// Returns which parts of a date and time `T` has, or `None` if `T` is not a type of chrono. chrono
 /// deserializes every `DateTime` through `DateTime<FixedOffset>`.
-pub(crate) fn form<T>() -> Option<Form> {
+pub(crate) fn form<T>() -> Option<DateTimeForm> {
     match () {
-        () if is::<T, NaiveDate>() => Some(Form::Date),
-        () if is::<T, NaiveTime>() => Some(Form::Time),
-        () if is::<T, NaiveDateTime>() => Some(Form::Civil),
-        () if is::<T, DateTime<FixedOffset>>() => Some(Form::Instant),
+        () if is::<T, NaiveDate>() => Some(DateTimeForm::Date),
+        () if is::<T, NaiveTime>() => Some(DateTimeForm::Time),
+        () if is::<T, NaiveDateTime>() => Some(DateTimeForm::Civil),
+        () if is::<T, DateTime<FixedOffset>>() => Some(DateTimeForm::Instant),
         () => None,
     }
 }

@@ -11,14 +11,14 @@ use jiff::Timestamp;
 use jiff::civil::{Date, DateTime, Time};
 
 use super::is;
-use super::moment::Form;
+use super::moment::DateTimeForm;
 use crate::values::{ToValue, Value};
 
 macro_rules! types {
     ($($type:ty: $form:ident),*) => {
         /// Returns which parts of a date and time `T` has, or `None` if `T` is not a type of jiff.
-        pub(crate) fn form<T>() -> Option<Form> {
-            None$(.or(is::<T, $type>().then_some(Form::$form)))*
+        pub(crate) fn form<T>() -> Option<DateTimeForm> {
+            None$(.or(is::<T, $type>().then_some(DateTimeForm::$form)))*
         }
 
         $(impl ToValue for $type {

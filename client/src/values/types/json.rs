@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::is;
-use crate::values::{Cell, Error, ToValue, Value};
+use crate::values::{Error, ToValue, Value, WireCell};
 
 /// Wrapper that stores a `T` as JSON text, as a parameter or in a column. Requires the feature `serde_json`.
 ///
@@ -108,11 +108,11 @@ pub(crate) fn is_list<T>() -> bool {
 }
 
 /// Parses a text or a blob as JSON. Returns `None` for any other value.
-pub(crate) fn parse(cell: &Cell) -> Option<Result<serde_json::Value, String>> {
+pub(crate) fn parse(cell: &WireCell) -> Option<Result<serde_json::Value, String>> {
     let (text, remedy) = match cell {
-        Cell::Iso8601(text) if text.is_empty() => return None,
-        Cell::Text(text) | Cell::Iso8601(text) => (text, "read it as a String"),
-        Cell::Blob(blob) => (blob, "if it is JSONB, select it through json()"),
+        WireCell::Iso8601(text) if text.is_empty() => return None,
+        WireCell::Text(text) | WireCell::Iso8601(text) => (text, "read it as a String"),
+        WireCell::Blob(blob) => (blob, "if it is JSONB, select it through json()"),
         _ => return None,
     };
     Some(serde_json::from_slice(text).map_err(|error| format!("the value is no JSON ({error}): {remedy}")))

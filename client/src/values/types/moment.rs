@@ -2,8 +2,8 @@
 //!
 //! SQLite has no date type, so a date column may hold text, an integer or a real number. The date crates that
 //! applications use (`chrono`, `jiff` and `time`) do not understand most of these formats. So when an
-//! application reads a column as a date, this module first parses the value into a neutral [`Moment`], which
-//! is then converted to the requested type.
+//! application reads a column as a date, this module first parses the value into a neutral
+//! [`ParsedDateTime`], which is then converted to the requested type.
 //!
 //! | value | meaning |
 //! |---|---|
@@ -13,7 +13,7 @@
 //! | any other integer | seconds since 1970 |
 //! | real | a Julian day as from `julianday()`; if negative or beyond the year 9999, seconds since 1970 |
 
-use crate::values::Cell;
+use crate::values::WireCell;
 
 const DAY_S: i64 = 86_400;
 /// Julian days of 1970-01-01 and of 10000-01-01.
@@ -29,7 +29,7 @@ const SECONDS: std::ops::Range<i64> = -377_705_116_800..253_402_300_800;
 
 /// The parts of a date and time that a Rust type can hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum DateTimeForm {
     Date,
     Time,
     /// Date and time without an offset.
@@ -40,7 +40,7 @@ pub(crate) enum Form {
 
 /// Parsed date and time. The ranges of the fields are checked later, by the crate of the requested type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Moment {
+pub(crate) struct ParsedDateTime {
     /// Year, month and day.
     pub date: (i32, u8, u8),
     /// Hour, minute, second and nanosecond.
@@ -55,36 +55,40 @@ pub(crate) fn is_plain_offset(offset_s: i32) -> bool {
     offset_s % 60 == 0 && offset_s.abs() < 15 * 3600
 }
 
-impl Moment {
+impl ParsedDateTime {
     /// Parses the value of a column. Returns `None` if it is not a date or time, or if a type with this
     /// `form` would lose part of it.
-    pub(crate) fn of(cell: &Cell, form: Form) -> Option<Moment> {
+    pub(crate) fn of(cell: &WireCell, form: DateTimeForm) -> Option<ParsedDateTime> {
         let moment = match cell {
-            Cell::Text(text) | Cell::Iso8601(text) => Moment::parse(text, form != Form::Time)?,
-            _ if form == Form::Time => return None,
-            Cell::Integer(day) | Cell::UnixTime(day) if JULIAN_NOONS.contains(day) => {
-                return Moment::of(&Cell::Float(*day as f64), form);
+            WireCell::Text(text) | WireCell::Iso8601(text) => {
+                ParsedDateTime::parse(text, form != DateTimeForm::Time)?
             }
-            Cell::Integer(seconds) | Cell::UnixTime(seconds) => Moment::after_1970(*seconds, 0)?,
-            Cell::Float(x) => {
+            _ if form == DateTimeForm::Time => return None,
+            WireCell::Integer(day) | WireCell::UnixTime(day) if JULIAN_NOONS.contains(day) => {
+                return ParsedDateTime::of(&WireCell::Float(*day as f64), form);
+            }
+            WireCell::Integer(seconds) | WireCell::UnixTime(seconds) => {
+                ParsedDateTime::after_1970(*seconds, 0)?
+            }
+            WireCell::Float(x) => {
                 let seconds =
                     if (0.0..JULIAN_END).contains(x) { (x - JULIAN_1970) * DAY_S as f64 } else { *x };
                 // Round to milliseconds, which is the precision of SQLite's date functions.
                 let ms = (seconds * 1000.0).round() as i64;
-                Moment::after_1970(ms.div_euclid(1000), ms.rem_euclid(1000) as u32 * 1_000_000)?
+                ParsedDateTime::after_1970(ms.div_euclid(1000), ms.rem_euclid(1000) as u32 * 1_000_000)?
             }
             _ => return None,
         };
         let fits = match form {
             // Go's driver stores a date as midnight with an offset, so the offset is ignored here.
-            Form::Date => moment.time == (0, 0, 0, 0),
-            Form::Time | Form::Civil => moment.offset_min == 0,
-            Form::Instant => true,
+            DateTimeForm::Date => moment.time == (0, 0, 0, 0),
+            DateTimeForm::Time | DateTimeForm::Civil => moment.offset_min == 0,
+            DateTimeForm::Instant => true,
         };
         fits.then_some(moment)
     }
 
-    fn after_1970(seconds: i64, nanosecond: u32) -> Option<Moment> {
+    fn after_1970(seconds: i64, nanosecond: u32) -> Option<ParsedDateTime> {
         if !SECONDS.contains(&seconds) {
             return None;
         }
@@ -100,12 +104,12 @@ impl Moment {
         let year = (era * 400 + year + month / 10) as i32;
         let date = (year, ((month + 2) % 12 + 1) as u8, (day - (153 * month + 2) / 5 + 1) as u8);
         let time = ((rest / 3600) as u8, (rest / 60 % 60) as u8, (rest % 60) as u8, nanosecond);
-        Some(Moment { date, time, offset_min: 0 })
+        Some(ParsedDateTime { date, time, offset_min: 0 })
     }
 
-    fn parse(text: &[u8], has_date: bool) -> Option<Moment> {
-        let mut text = Text(text.trim_ascii());
-        let mut moment = Moment::default();
+    fn parse(text: &[u8], has_date: bool) -> Option<ParsedDateTime> {
+        let mut text = DateTextCursor(text.trim_ascii());
+        let mut moment = ParsedDateTime::default();
         if has_date {
             let sign = text.sign().unwrap_or(1);
             let year = sign * text.number(4, 6)? as i32;
@@ -136,26 +140,28 @@ impl Moment {
 
     /// Formats the parts that `form` selects in ISO 8601 syntax.
     #[cfg(any(feature = "chrono", feature = "jiff"))]
-    pub(crate) fn text(&self, form: Form) -> String {
-        let Moment { date: (year, month, day), time: (hour, minute, second, nanosecond), offset_min } = *self;
+    pub(crate) fn text(&self, form: DateTimeForm) -> String {
+        let (year, month, day) = self.date;
+        let (hour, minute, second, nanosecond) = self.time;
+        let offset_min = self.offset_min;
         let year = if (0..=9999).contains(&year) { format!("{year:04}") } else { format!("{year:+07}") };
         let date = format!("{year}-{month:02}-{day:02}");
         let time = format!("{hour:02}:{minute:02}:{second:02}.{nanosecond:09}");
         let sign = if offset_min < 0 { '-' } else { '+' };
         let minutes = offset_min.abs();
         match form {
-            Form::Date => date,
-            Form::Time => time,
-            Form::Civil => format!("{date}T{time}"),
-            Form::Instant => format!("{date}T{time}{sign}{:02}:{:02}", minutes / 60, minutes % 60),
+            DateTimeForm::Date => date,
+            DateTimeForm::Time => time,
+            DateTimeForm::Civil => format!("{date}T{time}"),
+            DateTimeForm::Instant => format!("{date}T{time}{sign}{:02}:{:02}", minutes / 60, minutes % 60),
         }
     }
 }
 
 /// Cursor over the text that has not been parsed yet.
-struct Text<'a>(&'a [u8]);
+struct DateTextCursor<'a>(&'a [u8]);
 
-impl<'a> Text<'a> {
+impl<'a> DateTextCursor<'a> {
     /// Consumes the next byte if it is one of `any`.
     fn take(&mut self, any: &[u8]) -> Option<u8> {
         let (first, rest) = self.0.split_first().filter(|(first, _)| any.contains(first))?;

@@ -8,15 +8,15 @@
 use time::{Date, OffsetDateTime, PrimitiveDateTime, Time, UtcDateTime, UtcOffset};
 
 use super::is;
-use super::moment::{Form, Moment, is_plain_offset};
-use crate::values::{Cell, ToValue, Value};
+use super::moment::{DateTimeForm, ParsedDateTime, is_plain_offset};
+use crate::values::{ToValue, Value, WireCell};
 
-fn form<T>() -> Option<Form> {
+fn form<T>() -> Option<DateTimeForm> {
     match () {
-        () if is::<T, Date>() => Some(Form::Date),
-        () if is::<T, Time>() => Some(Form::Time),
-        () if is::<T, PrimitiveDateTime>() => Some(Form::Civil),
-        () if is::<T, OffsetDateTime>() || is::<T, UtcDateTime>() => Some(Form::Instant),
+        () if is::<T, Date>() => Some(DateTimeForm::Date),
+        () if is::<T, Time>() => Some(DateTimeForm::Time),
+        () if is::<T, PrimitiveDateTime>() => Some(DateTimeForm::Civil),
+        () if is::<T, OffsetDateTime>() || is::<T, UtcDateTime>() => Some(DateTimeForm::Instant),
         () => None,
     }
 }
@@ -31,13 +31,13 @@ pub(crate) fn has<T>() -> bool {
 ///
 /// That crate can also deserialize from text, but only with Cargo features that would change its `serde`
 /// format for the whole application.
-pub(crate) fn numbers<T>(cell: &Cell) -> Option<Vec<i64>> {
+pub(crate) fn numbers<T>(cell: &WireCell) -> Option<Vec<i64>> {
     let form = form::<T>()?;
-    let Moment { date: (year, month, day), time: (hour, minute, second, nanosecond), offset_min } =
-        Moment::of(cell, form)?;
+    let ParsedDateTime { date: (year, month, day), time: (hour, minute, second, nanosecond), offset_min } =
+        ParsedDateTime::of(cell, form)?;
     let time = Time::from_hms_nano(hour, minute, second, nanosecond).ok()?;
     let date = match form {
-        Form::Time => Date::MIN,
+        DateTimeForm::Time => Date::MIN,
         _ => Date::from_calendar_date(year, month.try_into().ok()?, day).ok()?,
     };
     let mut all = date.with_time(time).assume_offset(UtcOffset::from_whole_seconds(offset_min * 60).ok()?);
@@ -49,12 +49,12 @@ pub(crate) fn numbers<T>(cell: &Cell) -> Option<Vec<i64>> {
     let date: [i64; 2] = [all.year().into(), all.ordinal().into()];
     let time: [i64; 4] = [hour.into(), minute.into(), second.into(), nanosecond.into()];
     Some(match form {
-        Form::Date => date.into(),
-        Form::Time => time.into(),
+        DateTimeForm::Date => date.into(),
+        DateTimeForm::Time => time.into(),
         _ if is::<T, OffsetDateTime>() => {
             [&date[..], &time, &<[i8; 3]>::from(offset).map(i64::from)].concat()
         }
-        Form::Civil | Form::Instant => [&date[..], &time].concat(),
+        DateTimeForm::Civil | DateTimeForm::Instant => [&date[..], &time].concat(),
     })
 }
 

@@ -20,8 +20,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use super::Listed;
-use super::review::Findings;
+use super::RightsByName;
+use super::review::RightsFindings;
 use crate::net::text;
 use crate::wire::rights::{check_name, parse_named};
 
@@ -31,11 +31,11 @@ const FILE_BYTES_MAX: u64 = 8 << 20;
 /// The parsed content of a rights file.
 #[derive(Debug, Default)]
 pub(super) struct RightsFile {
-    pub listed: Listed,
+    pub listed: RightsByName,
     /// For each name that is revoked with `NAME = none`, the number of that line.
     pub revocations: BTreeMap<String, usize>,
     /// Likely mistakes that can be detected from the file alone.
-    pub findings: Findings,
+    pub findings: RightsFindings,
 }
 
 /// Returns the path of the rights file that belongs to a certificate: `cluster.rights` for `cluster.crt`.
@@ -44,7 +44,7 @@ pub fn rights_path(certificate: &Path) -> PathBuf {
 }
 
 /// Returns the rights in a file. A file that does not exist counts as empty.
-pub fn read_rights(path: &Path) -> Result<Listed, String> {
+pub fn read_rights(path: &Path) -> Result<RightsByName, String> {
     RightsFile::read(path).map(|file| file.listed)
 }
 

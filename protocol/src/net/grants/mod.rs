@@ -32,16 +32,16 @@ use twox_hash::XxHash3_64;
 
 use crate::wire::rights::Rights;
 use file::RightsFile;
-use review::{History, Review};
+use review::{Review, SeenCertificateNames};
 
 pub use file::{read_rights, rights_path};
-pub use review::Findings;
+pub use review::RightsFindings;
 
 /// Rights by DNS name. The names are in lower case.
-pub type Listed = BTreeMap<String, Rights>;
+pub type RightsByName = BTreeMap<String, Rights>;
 
 /// Inode, size and ctime of a file, by which a change is detected. `None` if the file is missing.
-type Stamp = Option<(u64, u64, i64, i64)>;
+type RightsFileFingerprint = Option<(u64, u64, i64, i64)>;
 
 /// Returns a checksum of a list of rights, which must be sorted by name. `dqlite status` compares these
 /// checksums across nodes, so all releases must compute the same value.
@@ -50,7 +50,7 @@ pub fn rights_digest<'a>(listed: impl Iterator<Item = (&'a String, &'a Rights)>)
     format!("{:016x}", XxHash3_64::oneshot(lines.as_bytes()))
 }
 
-fn stamp(path: &Path) -> Stamp {
+fn fingerprint(path: &Path) -> RightsFileFingerprint {
     let metadata = std::fs::metadata(path).ok()?;
     // Unlike the mtime, the ctime also changes with the file's mode, and `cp -p` cannot set it.
     Some((metadata.ino(), metadata.size(), metadata.ctime(), metadata.ctime_nsec()))
@@ -60,24 +60,24 @@ fn stamp(path: &Path) -> Stamp {
 #[derive(Debug, Default)]
 pub struct Grants {
     path: Option<PathBuf>,
-    state: Mutex<State>,
+    state: Mutex<GrantsState>,
     /// Publishes the file's content to the open connections, once the content has stopped changing.
     settled: watch::Sender<Arc<RightsFile>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    given: Listed,
+struct GrantsState {
+    given: RightsByName,
     /// The last content of the file that was valid.
     file: Arc<RightsFile>,
     /// Reason why the current content of the file cannot be used.
     problem: Option<String>,
-    stamp: Stamp,
+    stamp: RightsFileFingerprint,
     age: Age,
-    history: History,
+    history: SeenCertificateNames,
 }
 
-/// Number of calls of [`Grants::settle`] since the file was last read: none, one, or more.
+/// Number of calls of [`Grants::apply_to_open_connections`] since the file was last read: none, one, or more.
 #[derive(Debug, Default, PartialEq, Eq)]
 enum Age {
     New,
@@ -90,11 +90,11 @@ impl Grants {
     /// Reads the rights file at the absolute `path`. Later changes of the file are picked up by
     /// [`Grants::refresh`].
     pub fn with_file(path: PathBuf) -> Result<Grants, String> {
-        let stamp = stamp(&path);
+        let stamp = fingerprint(&path);
         let file = Arc::new(RightsFile::read(&path)?);
-        let mut history = History::default();
+        let mut history = SeenCertificateNames::default();
         history.note_names(file.listed.keys());
-        let state = State { file, stamp, history, ..State::default() };
+        let state = GrantsState { file, stamp, history, ..GrantsState::default() };
         Ok(Grants { path: Some(path), state: Mutex::new(state), ..Grants::default() })
     }
 
@@ -108,7 +108,7 @@ impl Grants {
     pub fn refresh(&self) {
         let Some(path) = &self.path else { return };
         let mut state = self.state.lock();
-        let stamp = stamp(path);
+        let stamp = fingerprint(path);
         // After a failure, retry even if the file is unchanged: the cause may be temporary, such as a lack of
         // descriptors.
         if stamp == state.stamp && state.problem.is_none() {
@@ -131,7 +131,7 @@ impl Grants {
     /// Applies the rights file to open connections once two consecutive calls have found it unchanged. The
     /// delay is needed because `cp` empties a file before it writes. A node calls this periodically. Returns
     /// the reason if the file cannot be used.
-    pub fn settle(&self) -> Option<String> {
+    pub fn apply_to_open_connections(&self) -> Option<String> {
         self.refresh();
         let mut state = self.state.lock();
         if state.age == Age::SeenOnce {
@@ -164,42 +164,42 @@ impl Grants {
     /// Returns messages about rights and revocations that do not have the intended effect. `cluster_name` is
     /// the first DNS name of the node's own certificate, and `trusted_names` are all names in the node's
     /// certificate file.
-    pub fn findings(&self, cluster_name: &str, trusted_names: &[String]) -> Findings {
-        let Some(path) = &self.path else { return Findings::default() };
+    pub fn findings(&self, cluster_name: &str, trusted_names: &[String]) -> RightsFindings {
+        let Some(path) = &self.path else { return RightsFindings::default() };
         Review { state: &self.state.lock(), path, cluster_name, trusted_names }.findings()
     }
 
     /// Returns the rights for a new connection whose certificate has these DNS names. If none of the names is
     /// known, the connection gets the rights `otherwise`.
-    pub fn grant_of<'a>(&self, names: impl Iterator<Item = &'a str>, otherwise: Rights) -> Grant {
+    pub fn grant_of<'a>(&self, names: impl Iterator<Item = &'a str>, otherwise: Rights) -> ConnectionGrant {
         let mut state = self.state.lock();
         let names: Vec<String> = names.map(str::to_lowercase).collect();
         let with_given = names.iter().map(|name| (name.clone(), state.given.get(name).cloned())).collect();
-        let source = Source { names: with_given, otherwise, file: self.settled.subscribe() };
+        let source = GrantInputs { names: with_given, otherwise, file: self.settled.subscribe() };
         let rights = source.rights_with(&state.file.listed);
         state.history.note_certificate(names, rights.is_none().then(Instant::now));
-        Grant { rights, source: Some(source) }
+        ConnectionGrant { rights, source: Some(source) }
     }
 }
 
 /// The rights of one connection, and the means to notice when they become outdated.
 #[derive(Debug)]
-pub struct Grant {
+pub struct ConnectionGrant {
     /// The rights at the time of the handshake. They stay the same for as long as the connection lasts.
     pub rights: Rights,
-    source: Option<Source>,
+    source: Option<GrantInputs>,
 }
 
 #[derive(Debug)]
-struct Source {
+struct GrantInputs {
     /// The names in the certificate, each with the given rights that it had at the handshake.
     names: Vec<(String, Option<Rights>)>,
     otherwise: Rights,
     file: watch::Receiver<Arc<RightsFile>>,
 }
 
-impl Source {
-    fn rights_with(&self, listed: &Listed) -> Rights {
+impl GrantInputs {
+    fn rights_with(&self, listed: &RightsByName) -> Rights {
         let mut sum: Option<Rights> = None;
         for (name, given) in &self.names {
             if let Some(rights) = listed.get(name).or(given.as_ref()) {
@@ -210,9 +210,9 @@ impl Source {
     }
 }
 
-impl Grant {
+impl ConnectionGrant {
     /// Full rights that no change of the rights file affects, as for the cluster's own certificate.
-    pub const ADMIN: Grant = Grant { rights: Rights::ADMIN, source: None };
+    pub const ADMIN: ConnectionGrant = ConnectionGrant { rights: Rights::ADMIN, source: None };
 
     /// Completes when the rights file gives this connection's certificate other rights. The caller must then
     /// close the connection.
@@ -244,12 +244,12 @@ mod tests {
         (directory, path, grants)
     }
 
-    fn grant(grants: &Grants, name: &str) -> Grant {
+    fn grant(grants: &Grants, name: &str) -> ConnectionGrant {
         grants.refresh();
         grants.grant_of(["dqlite", name].into_iter(), Rights::default())
     }
 
-    fn is_outdated(grant: Grant) -> bool {
+    fn is_outdated(grant: ConnectionGrant) -> bool {
         std::pin::pin!(grant.outdated()).poll(&mut Context::from_waker(Waker::noop())).is_ready()
     }
 
@@ -271,10 +271,10 @@ mod tests {
         let (_directory, path, grants) = with_file("a=dump");
         let grants = grants.unwrap();
         write(&path, "a=admin\nb").unwrap();
-        assert!(grants.settle().unwrap().contains("line 2"));
+        assert!(grants.apply_to_open_connections().unwrap().contains("line 2"));
         assert_eq!(grant(&grants, "a").rights, Access::Dump.into());
         std::fs::remove_file(&path).unwrap();
-        assert_eq!(grants.settle(), None);
+        assert_eq!(grants.apply_to_open_connections(), None);
         assert_eq!(grant(&grants, "a").rights, Rights::default());
     }
 
@@ -294,7 +294,7 @@ mod tests {
             grants.give("a", Rights::ADMIN);
             write(&path, content).unwrap();
             assert!(grant(&grants, "a").rights.is_none(), "{}", content.escape_ascii());
-            assert_eq!(grants.findings("dqlite", &[]), Findings::default());
+            assert_eq!(grants.findings("dqlite", &[]), RightsFindings::default());
         }
     }
 
@@ -320,7 +320,7 @@ mod tests {
             let grants = grants.unwrap();
             let grant = grants.grant_of(["dqlite", "alias", "a.eu"].into_iter(), Rights::default());
             assert!(grant.rights.includes(&"read-write:shop".parse().unwrap()));
-            let Findings { problems, warnings } =
+            let RightsFindings { problems, warnings } =
                 grants.findings("dqlite", &["dqlite".into(), "node".into()]);
             assert_eq!(problems.len() + warnings.len(), 1, "{line}: {problems:?} {warnings:?}");
             let text = if is_problem { problems.concat() } else { warnings.concat() };
@@ -350,12 +350,12 @@ mod tests {
         grants.give("c", Access::Dump.into());
         let [during_copy, same, changed, given] = ["a", "a", "b", "c"].map(|name| grant(&grants, name));
         write(&path, "").unwrap();
-        grants.settle();
+        grants.apply_to_open_connections();
         assert!(!is_outdated(during_copy));
         write(&path, "a=dump\nb=dump:x").unwrap();
         grants.give("c", Access::Admin.into());
-        grants.settle();
-        grants.settle();
+        grants.apply_to_open_connections();
+        grants.apply_to_open_connections();
         assert_eq!([same, changed, given].map(is_outdated), [false, true, false]);
     }
 }

@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::State;
+use super::GrantsState;
 use super::file::place;
 use crate::wire::rights::Rights;
 
@@ -39,7 +39,7 @@ const LOCKED_OUT_PERIOD: Duration = Duration::from_secs(600);
 
 /// Messages for the operator about the access rights of a node.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub struct Findings {
+pub struct RightsFindings {
     /// Revocations that have no effect, and a missing rights file that locks clients out.
     pub problems: Vec<String>,
     /// Likely mistakes.
@@ -49,7 +49,7 @@ pub struct Findings {
     pub warnings: Vec<String>,
 }
 
-impl Findings {
+impl RightsFindings {
     fn add_problem(&mut self, text: String) {
         if self.problems.len() < FINDINGS_MAX {
             self.problems.push(text);
@@ -92,7 +92,7 @@ fn is_dns_name(name: &str) -> bool {
 
 /// The names and client certificates that a node has seen since its start.
 #[derive(Debug, Default)]
-pub(super) struct History {
+pub(super) struct SeenCertificateNames {
     /// Names that were in the rights file at the start, or that the file has given rights since.
     names: BTreeSet<String>,
     /// The names of each validly signed certificate, with the time of its last handshake if that handshake
@@ -102,7 +102,7 @@ pub(super) struct History {
     pub had_file: bool,
 }
 
-impl History {
+impl SeenCertificateNames {
     pub fn note_names<'a>(&mut self, names: impl Iterator<Item = &'a String>) {
         if self.names.len() < NAMES_MAX {
             self.names.extend(names.cloned());
@@ -119,7 +119,7 @@ impl History {
 
 /// Everything that is needed to check a node's rights for mistakes.
 pub(super) struct Review<'a> {
-    pub state: &'a State,
+    pub state: &'a GrantsState,
     pub path: &'a Path,
     /// The DNS name of the cluster's certificate, which client certificates carry too.
     pub cluster_name: &'a str,
@@ -128,7 +128,7 @@ pub(super) struct Review<'a> {
 }
 
 impl Review<'_> {
-    pub fn findings(&self) -> Findings {
+    pub fn findings(&self) -> RightsFindings {
         let mut findings = self.state.file.findings.clone();
         for (name, rights) in &self.state.given {
             findings.check_grant("an --allow", name, rights);
@@ -149,8 +149,8 @@ impl Review<'_> {
         self.rights_of(name).is_some_and(|rights| !rights.is_none())
     }
 
-    fn check_revocations(&self, findings: &mut Findings) {
-        let State { file, given, history, .. } = self.state;
+    fn check_revocations(&self, findings: &mut RightsFindings) {
+        let GrantsState { file, given, history, .. } = self.state;
         for (name, number) in file.revocations.iter().filter(|(name, _)| is_dns_name(name)) {
             let place = place(self.path, *number);
             let spared = name.strip_prefix('*').and_then(|domain| {
@@ -177,7 +177,7 @@ impl Review<'_> {
     }
 
     /// Finds certificates that have a revoked name but keep their rights through another name.
-    fn check_second_names(&self, findings: &mut Findings) {
+    fn check_second_names(&self, findings: &mut RightsFindings) {
         for names in self.state.history.certificates.keys() {
             let mut own_names = names.iter().filter(|name| *name != self.cluster_name);
             let revoked = own_names.find_map(|name| self.state.file.revocations.get_key_value(name));
@@ -192,7 +192,7 @@ impl Review<'_> {
         }
     }
 
-    fn check_missing_file(&self, findings: &mut Findings) {
+    fn check_missing_file(&self, findings: &mut RightsFindings) {
         let path = self.path;
         let shown = path.display();
         let locked_out = self.state.history.certificates.iter().find(|(names, refused_at)| {

@@ -26,29 +26,31 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 const SUPPORTED_KEYS: &str = "use the curve P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
 
 /// One object that was found in a certificate or key file.
-enum Item {
+enum CredentialItem {
     Certificate(CertificateDer<'static>),
     Key(PrivateKeyDer<'static>),
     /// Something that cannot be used. The text describes it and the remedy, with `FILE` in place of the path.
     Other(&'static str),
 }
 
-const ENCRYPTED: Item = Item::Other(
+const ENCRYPTED: CredentialItem = CredentialItem::Other(
     "the key is encrypted with a passphrase, for which a node cannot ask: decrypt it with 'openssl pkey -in \
      FILE -out plain.key'",
 );
-const PKCS12: Item = Item::Other(
+const PKCS12: CredentialItem = CredentialItem::Other(
     "this is a PKCS#12 archive: convert it with 'openssl pkcs12 -in FILE -nodes -out both.pem', which then \
      is both certificate and key",
 );
-const PKCS7: Item = Item::Other(
+const PKCS7: CredentialItem = CredentialItem::Other(
     "this is a PKCS#7 bundle: convert it with 'openssl pkcs7 -print_certs -in FILE -out cluster.crt', and \
      -inform DER if it is binary",
 );
-const REQUEST: Item = Item::Other("this is a certificate request, which an authority has yet to sign");
-const PUBLIC_KEY: Item = Item::Other("this is a public key");
-const DAMAGED: Item =
-    Item::Other("the PEM is damaged or cut off: copy it again, from its BEGIN line to its END line");
+const REQUEST: CredentialItem =
+    CredentialItem::Other("this is a certificate request, which an authority has yet to sign");
+const PUBLIC_KEY: CredentialItem = CredentialItem::Other("this is a public key");
+const DAMAGED: CredentialItem = CredentialItem::Other(
+    "the PEM is damaged or cut off: copy it again, from its BEGIN line to its END line",
+);
 
 /// Reads the certificate file and the key file. In the result, the certificate that matches the key comes
 /// first, wherever it is in its file.
@@ -100,35 +102,35 @@ fn about(path: &Path, cause: &str) -> String {
     format!("{}: {cause}", path.display())
 }
 
-fn certificates(items: &[Item]) -> Vec<CertificateDer<'static>> {
-    let certificate = |item: &Item| match item {
-        Item::Certificate(certificate) => Some(certificate.clone()),
+fn certificates(items: &[CredentialItem]) -> Vec<CertificateDer<'static>> {
+    let certificate = |item: &CredentialItem| match item {
+        CredentialItem::Certificate(certificate) => Some(certificate.clone()),
         _ => None,
     };
     items.iter().filter_map(certificate).collect()
 }
 
-fn first_key(items: &[Item]) -> Option<&PrivateKeyDer<'static>> {
+fn first_key(items: &[CredentialItem]) -> Option<&PrivateKeyDer<'static>> {
     items.iter().find_map(|item| match item {
-        Item::Key(key) => Some(key),
+        CredentialItem::Key(key) => Some(key),
         _ => None,
     })
 }
 
 /// Returns the error message for a file that lacks the `wanted` object. The message says what the file
 /// contains instead.
-fn missing(path: &Path, wanted: &str, items: &[Item]) -> String {
-    let other = items.iter().find(|item| matches!(item, Item::Other(_)));
+fn missing(path: &Path, wanted: &str, items: &[CredentialItem]) -> String {
+    let other = items.iter().find(|item| matches!(item, CredentialItem::Other(_)));
     let instead = match other.or(items.first()) {
-        Some(Item::Other(text)) => text.replace("FILE", &path.display().to_string()),
-        Some(Item::Certificate(_)) => "it has only a certificate".into(),
-        Some(Item::Key(_)) => "it has only a private key".into(),
+        Some(CredentialItem::Other(text)) => text.replace("FILE", &path.display().to_string()),
+        Some(CredentialItem::Certificate(_)) => "it has only a certificate".into(),
+        Some(CredentialItem::Key(_)) => "it has only a private key".into(),
         None => "expected PEM, which has a line that begins with -----BEGIN, or DER".into(),
     };
     about(path, &format!("no {wanted} in this file: {instead}"))
 }
 
-fn items(path: &Path) -> Result<Vec<Item>, String> {
+fn items(path: &Path) -> Result<Vec<CredentialItem>, String> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
     match read.map_err(|error| about(path, &error.to_string()))? as u64 {
@@ -158,7 +160,7 @@ fn items(path: &Path) -> Result<Vec<Item>, String> {
 
 /// Parses one PEM section, given the text after "-----BEGIN ". Returns `None` for a section that is
 /// irrelevant here, such as EC PARAMETERS.
-fn pem_item(section: &str) -> Result<Option<Item>, ()> {
+fn pem_item(section: &str) -> Result<Option<CredentialItem>, ()> {
     let (label, rest) = section.split_once("-----").ok_or(())?;
     let (body, _) = rest.split_once("-----END ").ok_or(())?;
     Ok(Some(match label {
@@ -166,12 +168,14 @@ fn pem_item(section: &str) -> Result<Option<Item>, ()> {
         // In a TRUSTED CERTIFICATE, OpenSSL's trust settings follow the certificate, so take only the first
         // element.
         "CERTIFICATE" | "X509 CERTIFICATE" | "TRUSTED CERTIFICATE" => {
-            Item::Certificate(elements(&base64(body)?).next().ok_or(())?.whole.to_vec().into())
+            CredentialItem::Certificate(elements(&base64(body)?).next().ok_or(())?.whole.to_vec().into())
         }
         "PRIVATE KEY" | "RSA PRIVATE KEY" | "EC PRIVATE KEY" | "DSA PRIVATE KEY" => {
-            Item::Key(PrivateKeyDer::try_from(base64(body)?).map_err(drop)?)
+            CredentialItem::Key(PrivateKeyDer::try_from(base64(body)?).map_err(drop)?)
         }
-        "OPENSSH PRIVATE KEY" => Item::Other("this is a key for SSH, and not that of a certificate"),
+        "OPENSSH PRIVATE KEY" => {
+            CredentialItem::Other("this is a key for SSH, and not that of a certificate")
+        }
         "CERTIFICATE REQUEST" | "NEW CERTIFICATE REQUEST" => REQUEST,
         "PUBLIC KEY" | "RSA PUBLIC KEY" => PUBLIC_KEY,
         "PKCS7" => PKCS7,
@@ -188,14 +192,14 @@ fn base64(body: &str) -> Result<Vec<u8>, ()> {
 }
 
 /// Recognises what a DER sequence contains by the tags of its first elements.
-fn der_item(bytes: &[u8]) -> Option<Item> {
+fn der_item(bytes: &[u8]) -> Option<CredentialItem> {
     if Certificate::parse(bytes).is_some() {
-        return Some(Item::Certificate(bytes.to_vec().into()));
+        return Some(CredentialItem::Certificate(bytes.to_vec().into()));
     }
     let parts = elements(bytes).next()?.parts();
     Some(match parts.iter().map(|part| part.tag).collect::<Vec<_>>()[..] {
         [INTEGER, ..] if parts[0].content == [3] => PKCS12,
-        [INTEGER, ..] => Item::Key(PrivateKeyDer::try_from(bytes.to_vec()).ok()?),
+        [INTEGER, ..] => CredentialItem::Key(PrivateKeyDer::try_from(bytes.to_vec()).ok()?),
         [OID, ..] => PKCS7,
         [SEQUENCE, OCTETS] => ENCRYPTED,
         [SEQUENCE, _] => PUBLIC_KEY,

@@ -196,12 +196,14 @@ async fn both_sides_say_why_a_client_that_is_signed_with_sha_512_is_refused() {
 async fn a_side_that_has_only_tls_1_2_is_served_and_reached() {
     let made = Made::by("own a");
     let tls = made.tls("a");
-    let Loaded { client, trust, server, .. } = tls.current();
+    let RustlsConfigs { client, trust, server, .. } = tls.current();
     let provider = client.crypto_provider().clone();
 
     let old =
         ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&TLS12]).unwrap();
-    let old = old.dangerous().with_custom_certificate_verifier(Arc::new(Dialed::new(trust.clone(), "")));
+    let old = old
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(DialedServerVerifier::new(trust.clone(), "")));
     let old =
         TlsConnector::from(Arc::new(old.with_client_cert_resolver(client.client_auth_cert_resolver.clone())));
     let (near, far) = socket_pair().await;

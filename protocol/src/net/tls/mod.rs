@@ -17,11 +17,11 @@
 //! trusting the old one. If the changed files cannot be used, the old configuration stays in force.
 //!
 //! `credentials` parses the certificate and key files, and `trust` decides which peers are accepted.
-//! `refusals` limits the rate of warnings. `facts` and `x509` extract names and dates for messages.
+//! `refusals` limits the rate of warnings. `reporting` and `x509` extract names and dates for messages.
 
 pub mod credentials;
-pub(super) mod facts;
 mod refusals;
+pub(super) mod reporting;
 mod trust;
 pub mod x509;
 
@@ -48,11 +48,11 @@ use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 use tracing::{info, warn};
 
 use super::encrypted::Encrypted;
-use super::grants::{Grant, Grants, rights_path};
+use super::grants::{ConnectionGrant, Grants, rights_path};
 use super::stream::Stream;
 use crate::config::{PEER_CONNECT_TIMEOUT_MS, TLS_FILES_CHECK_MS};
-use refusals::Refusals;
-use trust::{Dialed, Trust};
+use refusals::CertificateWarnings;
+use trust::{DialedServerVerifier, Trust};
 
 /// Target of this module's log lines. The targets of all our crates begin with `dqlite::`.
 const LOG_TARGET: &str = "dqlite::net::tls";
@@ -69,14 +69,14 @@ const REFUSAL_DRAIN_MS: u64 = 1000;
 const EXPIRY_NOTICE_S: i64 = 14 * 86_400;
 
 /// Paths of the certificate file and of the key file.
-struct Files {
+struct TlsFilePaths {
     certificate: PathBuf,
     key: PathBuf,
 }
 
-impl Files {
+impl TlsFilePaths {
     /// Returns a fingerprint of both files' metadata, which changes whenever a file is modified or replaced.
-    fn stamp(&self) -> Stamp {
+    fn fingerprint(&self) -> TlsFilesFingerprint {
         [&self.certificate, &self.key].map(|path| {
             let metadata = std::fs::metadata(path).ok()?;
             Some((metadata.ino(), metadata.size(), metadata.mtime(), metadata.mtime_nsec()))
@@ -85,27 +85,27 @@ impl Files {
 }
 
 /// Inode, size and modification time of each of the two files, or `None` for a missing file.
-type Stamp = [Option<(u64, u64, i64, i64)>; 2];
+type TlsFilesFingerprint = [Option<(u64, u64, i64, i64)>; 2];
 
 /// A TLS configuration: this side's certificate and key, and the rules for accepting a peer's certificate.
 pub struct Tls {
-    files: Files,
+    files: TlsFilePaths,
     grants: Arc<Grants>,
-    refusals: Arc<Refusals>,
+    refusals: Arc<CertificateWarnings>,
     state: Mutex<TlsState>,
 }
 
 struct TlsState {
-    loaded: Loaded,
+    loaded: RustlsConfigs,
     /// Metadata of the files from which `loaded` was read.
-    stamp: Stamp,
+    stamp: TlsFilesFingerprint,
     /// Metadata of changed files that cannot be used, and the reason.
-    refused: Option<(Stamp, String)>,
+    refused: Option<(TlsFilesFingerprint, String)>,
     checked: Instant,
 }
 
 impl TlsState {
-    fn refusal_of(&self, stamp: Stamp) -> Option<&String> {
+    fn refusal_of(&self, stamp: TlsFilesFingerprint) -> Option<&String> {
         let (refused, reason) = self.refused.as_ref()?;
         (*refused == stamp).then_some(reason)
     }
@@ -113,7 +113,7 @@ impl TlsState {
 
 /// The rustls configurations that were built from one version of the files.
 #[derive(Clone)]
-struct Loaded {
+struct RustlsConfigs {
     /// Configuration for accepted connections, without P-384 for the key exchange.
     server: Arc<ServerConfig>,
     /// Configuration for accepted connections whose client prefers P-384.
@@ -136,12 +136,12 @@ impl Tls {
     }
 
     fn with_grants(certificate: &Path, key: &Path, grants: Grants) -> Result<Tls, String> {
-        let files = Files { certificate: certificate.to_owned(), key: key.to_owned() };
+        let files = TlsFilePaths { certificate: certificate.to_owned(), key: key.to_owned() };
         let grants = Arc::new(grants);
         let refusals = Arc::default();
-        let stamp = files.stamp();
-        let loaded = Loaded::read(&files, &grants, &refusals)?;
-        let files = Files { certificate: absolute(certificate), key: absolute(key) };
+        let stamp = files.fingerprint();
+        let loaded = RustlsConfigs::read(&files, &grants, &refusals)?;
+        let files = TlsFilePaths { certificate: absolute(certificate), key: absolute(key) };
         let state = TlsState { loaded, stamp, refused: None, checked: Instant::now() };
         Ok(Tls { files, grants, refusals, state: Mutex::new(state) })
     }
@@ -164,7 +164,7 @@ impl Tls {
     /// would prevent a restart.
     pub fn unusable_file(&self) -> Option<String> {
         self.current();
-        let stamp = self.files.stamp();
+        let stamp = self.files.fingerprint();
         let refusal = self.state.lock().refusal_of(stamp).cloned();
         refusal.or_else(|| self.grants.problem())
     }
@@ -172,14 +172,14 @@ impl Tls {
     /// Returns the current configuration, after reading the files again if they have changed. If the new
     /// files cannot be used, the old configuration stays in force, because an operator may be replacing the
     /// files one after the other.
-    fn current(&self) -> Loaded {
+    fn current(&self) -> RustlsConfigs {
         self.grants.refresh();
         let mut state = self.state.lock();
         if state.checked.elapsed() >= Duration::from_millis(TLS_FILES_CHECK_MS) {
             state.checked = Instant::now();
-            let stamp = self.files.stamp();
+            let stamp = self.files.fingerprint();
             if stamp != state.stamp {
-                match Loaded::read(&self.files, &self.grants, &self.refusals) {
+                match RustlsConfigs::read(&self.files, &self.grants, &self.refusals) {
                     Ok(loaded) => {
                         let file = self.files.certificate.display();
                         info!(target: LOG_TARGET, %file, "new certificate in use");
@@ -202,9 +202,9 @@ impl Tls {
     /// Performs the server side of the handshake on an accepted connection. Returns the encrypted connection
     /// and the peer's rights. A Unix socket, which connects only within this process, stays unencrypted and
     /// gets all rights.
-    pub async fn accept(&self, stream: Stream) -> io::Result<(Stream, Grant)> {
+    pub async fn accept(&self, stream: Stream) -> io::Result<(Stream, ConnectionGrant)> {
         let address = stream.peer_address();
-        let Stream::Tcp(socket) = stream else { return Ok((stream, Grant::ADMIN)) };
+        let Stream::Tcp(socket) = stream else { return Ok((stream, ConnectionGrant::ADMIN)) };
         let loaded = self.current();
         let accepting = async {
             let hello = LazyConfigAcceptor::new(Acceptor::default(), Stream::Tcp(socket)).await;
@@ -269,15 +269,21 @@ impl Tls {
     /// Returns the configuration for a connection to the server at `address`, and the server name to send in
     /// the handshake.
     fn client(&self, address: &str) -> (Arc<ClientConfig>, ServerName<'static>) {
-        let Loaded { client, trust, .. } = self.current();
+        let RustlsConfigs { client, trust, .. } = self.current();
         let mut client = ClientConfig::clone(&client);
-        client.dangerous().set_certificate_verifier(Arc::new(Dialed::new(trust.clone(), address)));
+        client
+            .dangerous()
+            .set_certificate_verifier(Arc::new(DialedServerVerifier::new(trust.clone(), address)));
         (Arc::new(client), trust.server_name.clone())
     }
 }
 
-impl Loaded {
-    fn read(files: &Files, grants: &Arc<Grants>, refusals: &Arc<Refusals>) -> Result<Loaded, String> {
+impl RustlsConfigs {
+    fn read(
+        files: &TlsFilePaths,
+        grants: &Arc<Grants>,
+        refusals: &Arc<CertificateWarnings>,
+    ) -> Result<RustlsConfigs, String> {
         // The alternative provider, aws-lc-rs, has post-quantum key exchange. But it takes minutes to
         // compile, and does not support all of Debian's architectures.
         #[allow(deprecated)]
@@ -304,10 +310,11 @@ impl Loaded {
         let server_with_p384 = server_with(provider.clone())?;
         let client = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let client = client.map_err(|error| error.to_string())?.dangerous();
-        let client = client.with_custom_certificate_verifier(Arc::new(Dialed::new(trust.clone(), "")));
+        let client =
+            client.with_custom_certificate_verifier(Arc::new(DialedServerVerifier::new(trust.clone(), "")));
         let mut client = client.with_client_cert_resolver(own);
         client.resumption = Resumption::disabled();
-        Ok(Loaded { server, server_with_p384, client: Arc::new(client), trust })
+        Ok(RustlsConfigs { server, server_with_p384, client: Arc::new(client), trust })
     }
 
     /// Returns the configuration that leads to the key exchange which the client prefers. If P-384 is

@@ -108,7 +108,7 @@ async fn a_handshake_takes_one_round_trip_with_the_key_exchange_that_the_client_
         provider.kx_groups.sort_by_key(|group| group.name() != first);
         let client = ClientConfig::builder_with_provider(provider.into());
         let client = client.with_safe_default_protocol_versions().unwrap().dangerous();
-        let verifier = Dialed::new(tls.current().trust, "127.0.0.1:1");
+        let verifier = DialedServerVerifier::new(tls.current().trust, "127.0.0.1:1");
         let client = client.with_custom_certificate_verifier(Arc::new(verifier));
         (Arc::new(client.with_client_cert_resolver(usual.client_auth_cert_resolver.clone())), first)
     };

@@ -18,9 +18,9 @@ const CAUSES_MAX: usize = 8;
 
 /// The causes that were logged recently, each with the time of its warning.
 #[derive(Debug, Default)]
-pub struct Refusals(Mutex<Vec<(String, Instant)>>);
+pub struct CertificateWarnings(Mutex<Vec<(String, Instant)>>);
 
-impl Refusals {
+impl CertificateWarnings {
     /// Logs a warning about the peer `who`, unless the same cause or too many other causes were logged
     /// recently.
     pub fn warn(&self, who: &str, cause: &str) {
@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn a_cause_is_told_once_in_a_period_and_only_a_few_are() {
-        let refusals = Refusals::default();
+        let refusals = CertificateWarnings::default();
         let now = Instant::now();
         let told = (0..100).filter(|n| refusals.is_news(&(n / 2).to_string(), now));
         assert_eq!(told.count(), CAUSES_MAX);

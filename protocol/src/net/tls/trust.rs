@@ -46,8 +46,8 @@ use tokio_rustls::rustls::{
 use webpki::{EndEntityCert, KeyUsage};
 
 use super::NO_RIGHTS;
-use super::refusals::Refusals;
-use crate::net::grants::{Grant, Grants};
+use super::refusals::CertificateWarnings;
+use crate::net::grants::{ConnectionGrant, Grants};
 use crate::wire::rights::Rights;
 
 /// The rules for a peer's certificate, built from this side's certificate file.
@@ -63,7 +63,7 @@ pub struct Trust {
     /// self-signed certificate, which all servers of the cluster share, and which signs only clients.
     pub shares_name: bool,
     grants: Arc<Grants>,
-    refusals: Arc<Refusals>,
+    refusals: Arc<CertificateWarnings>,
     provider: Arc<CryptoProvider>,
 }
 
@@ -72,7 +72,7 @@ impl Trust {
     pub fn new(
         certificates: Vec<CertificateDer<'static>>,
         grants: Arc<Grants>,
-        refusals: Arc<Refusals>,
+        refusals: Arc<CertificateWarnings>,
         provider: Arc<CryptoProvider>,
     ) -> Result<Trust, String> {
         let unusable = |error| match error {
@@ -141,9 +141,13 @@ impl Trust {
 
     /// Returns the rights of a certificate that has passed [`Trust::check`], or `None` if it has no rights.
     /// `others` are the intermediate certificates that came with it.
-    pub fn grant(&self, certificate: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Option<Grant> {
+    pub fn grant(
+        &self,
+        certificate: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+    ) -> Option<ConnectionGrant> {
         if self.certificates.contains(certificate) {
-            return Some(Grant::ADMIN);
+            return Some(ConnectionGrant::ADMIN);
         }
         let parsed = EndEntityCert::try_from(certificate).ok()?;
         // A peer that would be accepted as a server gets all requests and all data anyway, so it may have all
@@ -174,20 +178,20 @@ impl Trust {
 
 /// Verifier for the certificate of the server at one address.
 #[derive(Debug)]
-pub struct Dialed {
+pub struct DialedServerVerifier {
     trust: Arc<Trust>,
     host: Option<ServerName<'static>>,
 }
 
-impl Dialed {
+impl DialedServerVerifier {
     /// Creates the verifier for the server at `address`, which has the form `HOST:PORT`.
-    pub fn new(trust: Arc<Trust>, address: &str) -> Dialed {
+    pub fn new(trust: Arc<Trust>, address: &str) -> DialedServerVerifier {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-        Dialed { trust, host: ServerName::try_from(host.to_owned()).ok() }
+        DialedServerVerifier { trust, host: ServerName::try_from(host.to_owned()).ok() }
     }
 }
 
-impl ServerCertVerifier for Dialed {
+impl ServerCertVerifier for DialedServerVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,

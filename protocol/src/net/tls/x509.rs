@@ -70,7 +70,7 @@ impl<'a> Element<'a> {
 
 /// A point in time from a certificate.
 #[derive(Debug)]
-pub struct Moment {
+pub struct CertificateTime {
     /// Seconds since the Unix epoch.
     pub unix_s: i64,
     /// The time for messages, as in "2030-01-31 12:00 UTC".
@@ -87,9 +87,9 @@ pub struct Certificate<'a> {
     /// DER-encoded name of the subject.
     pub subject: &'a [u8],
     /// Start of the validity period.
-    pub not_before: Moment,
+    pub not_before: CertificateTime,
     /// End of the validity period.
-    pub not_after: Moment,
+    pub not_after: CertificateTime,
     /// The public key with its algorithm (`SubjectPublicKeyInfo`).
     pub key: Element<'a>,
 }
@@ -143,7 +143,7 @@ impl<'a> Certificate<'a> {
 }
 
 /// Parses a time of the form `YYMMDDHHMMSSZ` or `YYYYMMDDHHMMSSZ`.
-fn moment(time: Element<'_>) -> Option<Moment> {
+fn moment(time: Element<'_>) -> Option<CertificateTime> {
     let digits = time.content.strip_suffix(b"Z").filter(|digits| digits.iter().all(u8::is_ascii_digit))?;
     let pairs = digits.chunks_exact(2).map(|pair| i64::from((pair[0] - b'0') * 10 + (pair[1] - b'0')));
     let mut numbers: Vec<i64> = pairs.collect();
@@ -155,7 +155,7 @@ fn moment(time: Element<'_>) -> Option<Moment> {
     // Years begin in March here, so that a leap day is the last day of its year.
     let (years, months) = if month <= 2 { (year - 1, month + 9) } else { (year, month - 3) };
     let days = years * 365 + years / 4 - years / 100 + years / 400 + (153 * months + 2) / 5 + day - 719_469;
-    Some(Moment {
+    Some(CertificateTime {
         unix_s: ((days * 24 + hour) * 60 + minute) * 60 + second,
         text: format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02} UTC"),
     })

@@ -6,17 +6,17 @@
 //! charged to the node's memory budget as it grows, and a batch that exceeds the budget fails instead of
 //! exhausting the node's memory.
 
-use super::Session;
-use crate::db::{BatchAnswer, Failure};
-use crate::wire::batch::Batch;
+use super::GatewaySession;
+use crate::db::{BatchReply, RequestFailure};
+use crate::wire::batch::BatchRequest;
 
-impl Session {
+impl GatewaySession {
     /// Executes a batch, and appends its response to `out`.
-    pub(super) async fn batch(&mut self, batch: Batch) -> Result<(), Failure> {
+    pub(super) async fn batch(&mut self, batch: BatchRequest) -> Result<(), RequestFailure> {
         self.require_sql()?;
         let budget = self.gateway.resources.registry.vfs().memory_budget();
         let fits = &mut |size| budget.charge(&mut self.rows_charge, size);
-        let answer = BatchAnswer { out: &mut self.out, fits, is_exact: self.options.exact_values };
+        let answer = BatchReply { out: &mut self.out, fits, is_exact: self.options.exact_values };
         self.databases.connection(batch.db)?.exec_batch(batch, answer).await
     }
 }

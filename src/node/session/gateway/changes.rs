@@ -13,16 +13,16 @@
 //! This file also handles two related requests. DIGEST returns the checksum that a database had at an earlier
 //! log index, with which a client verifies its copy. BACKUP_STORED reports a finished backup, for monitoring.
 
-use super::databases::Mode;
+use super::databases::SessionMode;
 use super::staged_changes::StagedChange;
-use super::{Closed, Session, Unanswered};
+use super::{Closed, GatewaySession, Unanswered};
 use crate::config::{
     APPEND_BYTES_MAX, CHANGES_WAIT_MAX_MS, LARGE_REQUEST_GRACE_MS, LARGE_REQUEST_RATE_MIN, PAGE_SIZE,
 };
-use crate::db::{Command, clock_ms, decode_command};
-use crate::node::session::log_reader::{CommittedEntries, Found, LogReader};
+use crate::db::{LogCommand, clock_ms, decode_command};
+use crate::node::session::log_reader::{CommittedEntries, EntriesReply, LogReader};
 use crate::raft::{EntryKind, Time};
-use crate::wire::changes::{Extras, Position, backlog, change_head, changes_head, changes_trailer};
+use crate::wire::changes::{ChangesFlags, Position, backlog, change_head, changes_head, changes_trailer};
 use crate::wire::failure;
 use crate::wire::response::{self, ExecResult};
 use crate::wire::rights::Right;
@@ -39,7 +39,7 @@ const CHANGES_PAUSE_MS: u64 = 5;
 const SHARED_CHANGE_PAGES_MAX: usize = 2048;
 
 /// Committed transaction that will be sent to the client.
-struct Transaction {
+struct LoggedTransaction {
     position: Position,
     time: SystemTime,
     database: Bytes,
@@ -48,8 +48,8 @@ struct Transaction {
 
 /// The wanted transactions from a run of consecutive log entries.
 #[derive(Default)]
-struct Batch {
-    changes: Vec<Transaction>,
+struct ExtractedChanges {
+    changes: Vec<LoggedTransaction>,
     /// Staged transaction that follows `changes`, and needs a response of its own.
     staged: Option<StagedChange>,
     /// Whether the entries include pieces of a staged transaction, for any database. The log then grows as
@@ -57,13 +57,13 @@ struct Batch {
     has_pieces: bool,
 }
 
-impl Session {
+impl GatewaySession {
     /// Responds with a copy of a database, preceded by its log position.
     ///
     /// With `is_newest`, the node first confirms that it leads, so that the copy includes every commit. A
     /// client without the right to run SQL queries has no other way to make sure of that.
     pub(super) async fn copy(&mut self, name: &Bytes, is_newest: bool) -> Result<(), Unanswered> {
-        if is_newest && matches!(self.databases.mode, Mode::Leader(_)) {
+        if is_newest && matches!(self.databases.mode, SessionMode::Leader(_)) {
             let resources = &self.gateway.resources;
             if !resources.leadership.has_lease() {
                 resources.confirm_read().await?;
@@ -98,7 +98,7 @@ impl Session {
         after: Position,
         wait_ms: u64,
         database: &Bytes,
-        extras: Extras,
+        extras: ChangesFlags,
     ) -> Result<(), Unanswered> {
         let deadline = Instant::now() + Duration::from_millis(wait_ms.min(CHANGES_WAIT_MAX_MS));
         let log = self.gateway.log.clone();
@@ -110,12 +110,12 @@ impl Session {
             let mut is_waiting = false;
             let mut is_behind = false;
             match log.entries(position).await.ok_or(failure::SHUTTING_DOWN)? {
-                Found::Entries(found) => {
+                EntriesReply::Entries(found) => {
                     let is_wanted = |name: &Bytes| match extras.all_databases {
                         true => self.client.rights.on(name) >= Some(Right::Dump),
                         false => name == database,
                     };
-                    let Batch { changes, staged, has_pieces } =
+                    let ExtractedChanges { changes, staged, has_pieces } =
                         transactions(&found, is_wanted, extras, &mut position)?;
                     is_behind = has_pieces;
                     drop(found);
@@ -135,10 +135,10 @@ impl Session {
                         };
                     }
                 }
-                Found::NothingNew => is_waiting = true,
-                Found::PositionUnknown => return Err(failure::POSITION_UNKNOWN.into()),
+                EntriesReply::NothingNew => is_waiting = true,
+                EntriesReply::PositionUnknown => return Err(failure::POSITION_UNKNOWN.into()),
                 // Closing the connection makes the client continue with another server.
-                Found::Unreadable => return Err(Unanswered::Closed),
+                EntriesReply::Unreadable => return Err(Unanswered::Closed),
             }
             drop(permit);
             while is_waiting && Instant::now() < deadline {
@@ -165,14 +165,14 @@ impl Session {
     async fn send_changes(
         &mut self,
         position: Position,
-        changes: Vec<Transaction>,
-        extras: Extras,
+        changes: Vec<LoggedTransaction>,
+        extras: ChangesFlags,
     ) -> Result<(), Unanswered> {
         let counts = changes.iter().map(|change| change.pages.len());
         let databases = changes.iter().map(|change| &change.database);
         let trailer = if extras.all_databases { changes_trailer(databases) } else { BytesMut::new() };
         changes_head(&mut self.out, position, counts, &trailer).map_err(|_| failure::TOO_BIG)?;
-        for Transaction { position, time, pages, .. } in changes {
+        for LoggedTransaction { position, time, pages, .. } in changes {
             change_head(&mut self.out, position, time, pages.iter().map(|(number, _)| *number));
             self.send_images(pages).await?;
         }
@@ -211,12 +211,12 @@ async fn overdue(log: &LogReader, size: usize) {
 fn transactions(
     entries: &CommittedEntries,
     is_wanted: impl Fn(&Bytes) -> bool,
-    extras: Extras,
+    extras: ChangesFlags,
     end: &mut Position,
-) -> Result<Batch, Closed> {
+) -> Result<ExtractedChanges, Closed> {
     let now = SystemTime::now();
     let now_ms = clock_ms();
-    let mut batch = Batch::default();
+    let mut batch = ExtractedChanges::default();
     for (position, Time(applied_ms), entry) in entries.iter() {
         let command = (entry.kind == EntryKind::Command).then(|| decode_command(entry.payload.clone()));
         let command = command.transpose().map_err(|error| {
@@ -226,24 +226,24 @@ fn transactions(
         let age = Duration::from_millis(now_ms.saturating_sub(applied_ms));
         let time = now.checked_sub(age).unwrap_or(now);
         match command {
-            Some(Command::Frames(frames)) if is_wanted(&frames.database) => {
+            Some(LogCommand::Frames(frames)) if is_wanted(&frames.database) => {
                 let is_left_out = extras.all_databases && frames.pages.len() > SHARED_CHANGE_PAGES_MAX;
                 let pages = if is_left_out { Vec::new() } else { frames.pages };
-                batch.changes.push(Transaction { position, time, database: frames.database, pages });
+                batch.changes.push(LoggedTransaction { position, time, database: frames.database, pages });
             }
-            Some(Command::StagedCommit(commit)) if extras.all_databases && is_wanted(&commit.database) => {
-                batch.changes.push(Transaction {
+            Some(LogCommand::StagedCommit(commit)) if extras.all_databases && is_wanted(&commit.database) => {
+                batch.changes.push(LoggedTransaction {
                     position,
                     time,
                     database: commit.database,
                     pages: Vec::new(),
                 });
             }
-            Some(Command::StagedCommit(commit)) if is_wanted(&commit.database) => {
+            Some(LogCommand::StagedCommit(commit)) if is_wanted(&commit.database) => {
                 batch.staged = Some(StagedChange { position, time, commit });
                 break;
             }
-            Some(Command::Piece(..)) => batch.has_pieces = true,
+            Some(LogCommand::Piece(..)) => batch.has_pieces = true,
             _ => {}
         }
         *end = position;

@@ -4,14 +4,16 @@
 //! A client may have an SQL connection and a *page connection*, through which a client that runs its own
 //! SQLite reads and writes database pages. Normally both work only on the leader. When the node stops
 //! leading, their open transactions can never commit, and their locks would keep the node from applying the
-//! next leader's entries. So [`Databases`] watches the leadership, and closes both connections when the
-//! leadership ends.
+//! next leader's entries. So [`SessionDatabases`] watches the leadership, and closes both connections when
+//! the leadership ends.
 //!
 //! A client can also ask for *follower reads*, which read this node's copy of the data whether the node leads
-//! or not ([`Mode::FollowerReads`]). Such a client does not write, so its connections stay open when the
-//! leader changes.
+//! or not ([`SessionMode::FollowerReads`]). Such a client does not write, so its connections stay open when
+//! the leader changes.
 
-use crate::db::{DatabaseConnection, Failure, Leadership, LockClaim, PageConnection, ReplicatedDatabase};
+use crate::db::{
+    DatabaseConnection, Leadership, LockReservation, PageConnection, ReplicatedDatabase, RequestFailure,
+};
 use crate::vfs::VersionClaim;
 use crate::wire::failure;
 use crate::wire::reads::Freshness;
@@ -19,7 +21,7 @@ use std::sync::Weak;
 use tokio::sync::watch;
 
 /// Determines on which nodes a session may execute SQL.
-pub(super) enum Mode {
+pub(super) enum SessionMode {
     /// The session works only while this node leads. The receiver is notified when the node loses the
     /// leadership.
     Leader(watch::Receiver<u64>),
@@ -29,8 +31,8 @@ pub(super) enum Mode {
 
 /// The database connections of a session. The protocol lets a client have an SQL connection and a page
 /// connection at the same time.
-pub(super) struct Databases {
-    pub mode: Mode,
+pub(super) struct SessionDatabases {
+    pub mode: SessionMode,
     /// SQL connection, which the request OPEN creates.
     pub sql: Option<DatabaseConnection>,
     /// The database of `sql`, if it is one of the internal databases that hold the locks of `dqlite run`.
@@ -41,26 +43,26 @@ pub(super) struct Databases {
     /// of the leader in either mode.
     pub kept: Option<VersionClaim>,
     /// Reservation of the database's write lock, if that KEEP request has asked for one.
-    pub lock_claim: Option<LockClaim>,
+    pub lock_reservation: Option<LockReservation>,
 }
 
-impl Databases {
+impl SessionDatabases {
     /// Creates the state of a new session, which has no connections and works only on the leader.
-    pub fn new(leadership: &Leadership) -> Databases {
-        Databases {
-            mode: Mode::Leader(leadership.period()),
+    pub fn new(leadership: &Leadership) -> SessionDatabases {
+        SessionDatabases {
+            mode: SessionMode::Leader(leadership.period()),
             sql: None,
             lock: Weak::new(),
             pages: None,
             kept: None,
-            lock_claim: None,
+            lock_reservation: None,
         }
     }
 
     /// Waits until this node loses the leadership. Never completes for a session that does follower reads.
-    /// Afterwards, the caller must drop its query and call [`Databases::close`].
+    /// Afterwards, the caller must drop its query and call [`SessionDatabases::close`].
     pub async fn leadership_ended(&mut self) {
-        let Mode::Leader(period) = &mut self.mode else { return std::future::pending().await };
+        let SessionMode::Leader(period) = &mut self.mode else { return std::future::pending().await };
         // Waiting fails only if the sender was dropped, and the sender outlives all sessions.
         let _ = period.changed().await;
     }
@@ -68,7 +70,7 @@ impl Databases {
     /// Closes the connections if this node has lost the leadership since the last check, unless the session
     /// does follower reads.
     pub fn close_if_leadership_ended(&mut self) {
-        let Mode::Leader(period) = &mut self.mode else { return };
+        let SessionMode::Leader(period) = &mut self.mode else { return };
         if period.has_changed().unwrap_or(false) {
             period.mark_unchanged();
             self.close();
@@ -82,7 +84,7 @@ impl Databases {
     }
 
     /// Returns the SQL connection that a request names with the id `db`. The only valid id is 0.
-    pub fn connection(&mut self, db: u64) -> Result<&mut DatabaseConnection, Failure> {
+    pub fn connection(&mut self, db: u64) -> Result<&mut DatabaseConnection, RequestFailure> {
         match &mut self.sql {
             Some(connection) if db == 0 => Ok(connection),
             _ => Err(failure::NO_DATABASE.into()),

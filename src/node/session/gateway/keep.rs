@@ -10,19 +10,19 @@
 //! The client can send KEEP to followers too, and a node keeps the listed versions when the leader changes.
 //! So a slow transaction can continue on the next leader.
 
-use super::Session;
-use crate::db::{Failure, LockClaim};
+use super::GatewaySession;
+use crate::db::{LockReservation, RequestFailure};
 use crate::wire::keep::Keep;
 use crate::wire::rights::Right;
 use crate::wire::{failure, response};
 
-impl Session {
+impl GatewaySession {
     /// Executes KEEP: replaces the versions and the lock reservation of this session's previous KEEP.
     ///
-    /// With the flag `claims_lock`, KEEP also reserves the database's write lock. A client loses that lock
+    /// With the flag `reserves_lock`, KEEP also reserves the database's write lock. A client loses that lock
     /// when its connection breaks or the leader changes. The reservation keeps other writers out for a short
-    /// time, so that the client can take the lock again first. See [`LockClaim`].
-    pub(super) fn keep_versions(&mut self, request: &Keep) -> Result<(), Failure> {
+    /// time, so that the client can take the lock again first. See [`LockReservation`].
+    pub(super) fn keep_versions(&mut self, request: &Keep) -> Result<(), RequestFailure> {
         if self.is_brief {
             return Err(failure::TOO_MANY_CLIENTS.into());
         }
@@ -36,9 +36,9 @@ impl Session {
         }
         let may_write = self.client.rights.on(&request.name) >= Some(Right::WritePages);
         let is_leading = self.gateway.resources.leadership.is_leading();
-        let claimed = database.filter(|_| request.claims_lock && may_write);
-        let claim = claimed.map(|database| LockClaim::new(database, request.token.clone(), is_leading));
-        if let Some(earlier) = std::mem::replace(&mut self.databases.lock_claim, claim) {
+        let claimed = database.filter(|_| request.reserves_lock && may_write);
+        let claim = claimed.map(|database| LockReservation::new(database, request.token.clone(), is_leading));
+        if let Some(earlier) = std::mem::replace(&mut self.databases.lock_reservation, claim) {
             earlier.withdraw();
         }
         response::empty(&mut self.out);

@@ -13,9 +13,9 @@
 
 use std::sync::{Arc, Weak};
 
-use super::Session;
+use super::GatewaySession;
 use crate::db::WatchedClient;
-use crate::memory_budget::{Account, Order, Pool};
+use crate::memory_budget::{Account, MemoryCommand, MemoryPool};
 use crate::wire::failure;
 
 /// A connection's memory is estimated again only when SQLite's heap has changed by its limit divided by this
@@ -23,25 +23,25 @@ use crate::wire::failure;
 const ESTIMATE_STEP_DIVISOR: u64 = 256;
 
 /// A session's account in the memory budget. Dropping this value closes the account.
-pub(super) struct Memory {
+pub(super) struct SessionMemory {
     pub account: Arc<Account>,
     /// Size of SQLite's whole heap when the SQL connection was last estimated, or 0 if it never was.
     estimated_at: u64,
 }
 
-impl Memory {
-    pub fn new(account: &Arc<Account>) -> Memory {
-        Memory { account: account.clone(), estimated_at: 0 }
+impl SessionMemory {
+    pub fn new(account: &Arc<Account>) -> SessionMemory {
+        SessionMemory { account: account.clone(), estimated_at: 0 }
     }
 }
 
-impl Drop for Memory {
+impl Drop for SessionMemory {
     fn drop(&mut self) {
         self.account.close();
     }
 }
 
-impl Session {
+impl GatewaySession {
     /// Makes the session's account and socket available to the status tables and to eviction. Sets the
     /// client's certificate as the tenant.
     pub(super) fn open_account(&self) {
@@ -63,8 +63,8 @@ impl Session {
     /// Updates the account with an estimate of the SQL connection's memory. This is needed only if SQLite's
     /// allocations cannot be counted exactly.
     pub(super) fn estimate_memory(&mut self) {
-        let Memory { account, estimated_at } = &mut self.memory;
-        let limit = self.gateway.resources.registry.vfs().memory_budget().limit_of(Pool::Heap);
+        let SessionMemory { account, estimated_at } = &mut self.memory;
+        let limit = self.gateway.resources.registry.vfs().memory_budget().limit_of(MemoryPool::Heap);
         let size = match &self.databases.sql {
             Some(sql) => sql.estimate_memory(estimated_at, limit / ESTIMATE_STEP_DIVISOR),
             None => (std::mem::take(estimated_at) != 0).then_some(0),
@@ -75,14 +75,14 @@ impl Session {
     }
 
     /// Carries out the node's request to shrink the caches or to evict this session. No query may be open.
-    pub(super) fn free_memory(&mut self, order: Order) {
+    pub(super) fn free_memory(&mut self, order: MemoryCommand) {
         match order {
-            Order::ShrinkCaches => {
+            MemoryCommand::ShrinkCaches => {
                 if let Some(connection) = &self.databases.sql {
                     connection.shrink_caches();
                 }
             }
-            Order::Evict => {
+            MemoryCommand::Evict => {
                 self.gateway.records.note_eviction(&self.activity);
                 self.databases.close();
                 self.rollback = Some(failure::EVICTED);

@@ -18,7 +18,7 @@
 //! |---|---|
 //! | `databases` | holds the database connections that a session has open |
 //! | `batch` | executes several statements in one request |
-//! | `local` | answers queries from this node's copy, even on a follower |
+//! | `follower_reads` | answers queries from this node's copy, even on a follower |
 //! | `wait` | waits for the next commit to a database |
 //! | `options` | negotiates protocol extensions |
 //! | `outcome` | tells a client whether a write with a lost response was committed |
@@ -29,56 +29,58 @@
 //! | `admin` | changes the configuration, or transfers the leadership |
 //! | `blockers` | lets an operator end a transaction that blocks other writers |
 //! | `memory` | accounts for the session's memory, and frees it on demand |
-//! | `visible` | hides other users' databases in the node's status tables |
+//! | `table_visibility` | hides other users' databases in the node's status tables |
 
 mod admin;
 mod batch;
 mod blockers;
 mod changes;
 mod databases;
+mod follower_reads;
 mod keep;
-mod local;
 mod memory;
 mod options;
 mod outcome;
 mod pages;
 mod staged_changes;
-mod visible;
+mod table_visibility;
 mod wait;
 mod watch;
 
 pub use watch::LeasePermit;
 
 use super::busy_polling::{BusyPolling, RequestCounter};
-use super::log_reader::{Copied, LogReader};
-use super::socket::{Client, Closed};
+use super::log_reader::{CommittedCopy, LogReader};
+use super::socket::{Closed, ConnectedClient};
 use crate::cluster_id::record::IdRecord;
 use crate::config::{ANSWER_MEMORY_MAX, HELD_ROWS_GRACE_MS, HELD_ROWS_SIZE_MAX};
-use crate::db::{self, ClientState, DatabaseConnection, Failure, Fill, Query, Resources, WatchedClient};
+use crate::db::{
+    self, ClientState, DatabaseConnection, Fill, Query, RequestFailure, Resources, WatchedClient,
+};
 use crate::memory_budget::{Account, Charge};
-use crate::net::grants::Grant;
-use crate::net::listen::Room;
+use crate::net::grants::ConnectionGrant;
+use crate::net::listen::DescriptorHeadroom;
 use crate::net::receive::SpoolSource;
 use crate::node::membership::Membership;
+use crate::node::raft_thread::admin_requests::AdminRequests;
 use crate::node::raft_thread::inbound::Inbound;
-use crate::node::raft_thread::orders::Orders;
-use crate::node::report::{self, Records};
-use crate::node::roles::rules::Metadata;
-use crate::raft::{MembershipChange, Peer, Role, ServerId};
+use crate::node::report::{self, NodeRecords};
+use crate::node::roles::rules::RoleMetadata;
+use crate::raft::{MembershipChange, PeerIdentity, RaftRole, ServerId};
 use crate::wire::changes::Position;
 use crate::wire::failure;
-use crate::wire::frame::Header;
+use crate::wire::frame::FrameHeader;
 use crate::wire::handshake::{self, Protocol};
-use crate::wire::options::Options;
+use crate::wire::options::ProtocolOptions;
 use crate::wire::permission;
 use crate::wire::program::Program;
-use crate::wire::request::{DecodeError, Request, Server, status_table};
+use crate::wire::request::{DecodeError, Request, ServerIdAndAddress, status_table};
 use crate::wire::response::{self, ClusterFormat, FileEntry, ServerEntry, Stmt};
 use crate::wire::result_code::INTERRUPT;
 use crate::wire::role::Role as WireRole;
 use crate::wire::tuple::Schema;
 use bytes::{Bytes, BytesMut};
-use databases::Databases;
+use databases::SessionDatabases;
 use dqlite_protocol::lock_database::is_lock_database;
 use options::Reported;
 use parking_lot::Mutex;
@@ -121,7 +123,7 @@ pub struct Gateway {
     /// Configuration and leader of the cluster.
     pub membership: Arc<Membership>,
     /// Queue for asking the Raft thread to change the configuration or to transfer the leadership.
-    pub orders: Orders,
+    pub orders: AdminRequests,
     /// Reads committed log entries through the Raft thread.
     pub log: LogReader,
     /// Passes connections from other servers to the Raft thread.
@@ -131,19 +133,20 @@ pub struct Gateway {
     /// Number of requests that all sessions have served.
     pub served: RequestCounter,
     /// Failure domain and weight of this server.
-    pub metadata: Arc<Mutex<Metadata>>,
+    pub metadata: Arc<Mutex<RoleMetadata>>,
     /// Facts for the node's status tables, including the list of sessions.
-    pub records: Arc<Records>,
+    pub records: Arc<NodeRecords>,
     /// Says whether read leases may be granted yet. `None` if read leases are turned off.
     pub lease_permit: Option<Arc<LeasePermit>>,
 }
 
 /// Serves a client until it disconnects or violates the protocol, or until the task is dropped.
 ///
-/// `room` says how many file descriptors the process has left. With [`Room::Brief`], the client cannot open a
-/// database, and is disconnected after [`BRIEF_SESSION_MS`], which is enough to ask for the leader. These
-/// limits do not affect connections from other servers, which are handed over to the Raft thread.
-pub async fn serve(client: Client, room: Room, gateway: Gateway) {
+/// `room` says how many file descriptors the process has left. With [`DescriptorHeadroom::Brief`], the client
+/// cannot open a database, and is disconnected after [`BRIEF_SESSION_MS`], which is enough to ask for the
+/// leader. These limits do not affect connections from other servers, which are handed over to the Raft
+/// thread.
+pub async fn serve(client: ConnectedClient, room: DescriptorHeadroom, gateway: Gateway) {
     serve_in(Arc::new(client), room, gateway).await;
 }
 
@@ -151,7 +154,12 @@ pub async fn serve(client: Client, room: Room, gateway: Gateway) {
 ///
 /// If the client's rights change, the connection is closed and the client must reconnect. So no transaction,
 /// lock or statement outlives the rights with which it began.
-pub async fn serve_granted(client: Client, grant: Grant, room: Room, gateway: Gateway) {
+pub async fn serve_granted(
+    client: ConnectedClient,
+    grant: ConnectionGrant,
+    room: DescriptorHeadroom,
+    gateway: Gateway,
+) {
     let client = Arc::new(client.with_rights(grant.rights.clone()));
     let watched = Arc::downgrade(&client);
     // Watch the rights in a separate task, because a long statement occupies the session's own task. Dropping
@@ -167,19 +175,19 @@ pub async fn serve_granted(client: Client, grant: Grant, room: Room, gateway: Ga
     serve_in(client, room, gateway).await;
 }
 
-async fn serve_in(client: Arc<Client>, room: Room, gateway: Gateway) {
+async fn serve_in(client: Arc<ConnectedClient>, room: DescriptorHeadroom, gateway: Gateway) {
     match room {
-        Room::Ample => serve_session(client, false, gateway).await,
-        Room::Brief => {
+        DescriptorHeadroom::Ample => serve_session(client, false, gateway).await,
+        DescriptorHeadroom::Brief => {
             let limit = Duration::from_millis(BRIEF_SESSION_MS);
             // The client has no database open, so it loses nothing when the timeout closes the session.
             let _ = timeout(limit, serve_session(client, true, gateway)).await;
         }
-        Room::None => {}
+        DescriptorHeadroom::None => {}
     }
 }
 
-async fn serve_session(client: Arc<Client>, is_brief: bool, gateway: Gateway) {
+async fn serve_session(client: Arc<ConnectedClient>, is_brief: bool, gateway: Gateway) {
     let Ok(word) = client.read_protocol().await else { return };
     let Some(protocol) = Protocol::decode(word) else {
         match handshake::is_tls(word) {
@@ -189,9 +197,9 @@ async fn serve_session(client: Arc<Client>, is_brief: bool, gateway: Gateway) {
         return;
     };
     let account = Account::open(gateway.resources.registry.vfs().memory_budget());
-    let mut session = Session {
-        memory: memory::Memory::new(&account),
-        databases: Databases::new(&gateway.resources.leadership),
+    let mut session = GatewaySession {
+        memory: memory::SessionMemory::new(&account),
+        databases: SessionDatabases::new(&gateway.resources.leadership),
         polling: BusyPolling::new(gateway.served.clone()),
         activity: gateway.records.begin_session(&client.address, client.certificate.clone()),
         client: client.clone(),
@@ -203,7 +211,7 @@ async fn serve_session(client: Arc<Client>, is_brief: bool, gateway: Gateway) {
         rollback: None,
         out: BytesMut::new(),
         rows_charge: None,
-        options: Options::default(),
+        options: ProtocolOptions::default(),
         reported: Reported::default(),
     };
     session.open_account();
@@ -216,18 +224,18 @@ async fn serve_session(client: Arc<Client>, is_brief: bool, gateway: Gateway) {
 }
 
 /// State of one client connection.
-struct Session {
-    client: Arc<Client>,
+struct GatewaySession {
+    client: Arc<ConnectedClient>,
     gateway: Gateway,
     protocol: Protocol,
     /// Whether the process is short of file descriptors, so that this client must not open a database.
     is_brief: bool,
-    databases: Databases,
-    memory: memory::Memory,
+    databases: SessionDatabases,
+    memory: memory::SessionMemory,
     /// Read lease that the last response has granted to the client.
     lease: Option<db::PageLease>,
     /// Roles of the servers as this client last saw them, in a CLUSTER response or by its own changes.
-    known_roles: Vec<(ServerId, Role)>,
+    known_roles: Vec<(ServerId, RaftRole)>,
     polling: BusyPolling,
     activity: report::SessionEntry,
     /// Reason why the node has rolled back the client's transaction, if the client has not been told yet.
@@ -236,19 +244,19 @@ struct Session {
     /// Charge against the memory budget for the largest size that `out` has had during the current request.
     rows_charge: Option<Charge>,
     /// Protocol extensions that the client has turned on.
-    options: Options,
+    options: ProtocolOptions,
     reported: Reported,
 }
 
 /// Reason why a request does not get its normal response.
 enum Unanswered {
     /// The client gets this failure instead.
-    Failed(Failure),
+    Failed(RequestFailure),
     /// The connection must be closed.
     Closed,
 }
 
-impl<F: Into<Failure>> From<F> for Unanswered {
+impl<F: Into<RequestFailure>> From<F> for Unanswered {
     fn from(failure: F) -> Unanswered {
         Unanswered::Failed(failure.into())
     }
@@ -264,10 +272,10 @@ impl From<Closed> for Unanswered {
 enum QueryEnd {
     Done,
     Interrupted,
-    Failed(Failure),
+    Failed(RequestFailure),
 }
 
-impl Session {
+impl GatewaySession {
     /// Returns how many requests the session serves before it yields to other sessions.
     fn requests_in_a_row(&self) -> u32 {
         if self.polling.is_alone() { LONE_REQUESTS_IN_A_ROW_MAX } else { REQUESTS_IN_A_ROW_MAX }
@@ -283,7 +291,7 @@ impl Session {
     }
 
     async fn serve_next(&mut self) -> Result<(), Closed> {
-        self.end_if_ordered();
+        self.end_if_requested();
         let arrived = if self.lease.is_some() { None } else { self.try_next_frame()? };
         let (header, mut body) = match arrived {
             Some(frame) => frame,
@@ -312,7 +320,7 @@ impl Session {
                         committed.encode(&mut self.out);
                         return Box::pin(self.send()).await;
                     }
-                    None => Err(Failure { code: failure::NOT_PERMITTED.code, text: text.into() }),
+                    None => Err(RequestFailure { code: failure::NOT_PERMITTED.code, text: text.into() }),
                 },
                 (None, Request::Connect(server)) => return self.receive_from(server, None).await,
                 (None, Request::ConnectWithId(server, id)) => {
@@ -339,7 +347,7 @@ impl Session {
         }
     }
 
-    async fn serve(&mut self, request: Result<Request, Failure>) -> Result<(), Closed> {
+    async fn serve(&mut self, request: Result<Request, RequestFailure>) -> Result<(), Closed> {
         let mut executes_sql = matches!(request, Ok(Request::Batch(_)));
         // The responses to these requests also update the log index that the client uses for OUTCOME, because
         // a client sends them between two statements, for example after a pause.
@@ -363,13 +371,13 @@ impl Session {
             connection.end_request();
         }
         self.estimate_memory();
-        self.end_if_ordered();
+        self.end_if_requested();
         if executes_sql && self.rollback == Some(failure::ENDED_BY_OPERATOR) {
             self.out.clear();
             Box::pin(self.refuse_further_requests(failure::ENDED_BY_OPERATOR)).await?;
             return Err(Closed);
         }
-        if let Some(Failure { code, text }) = failure {
+        if let Some(RequestFailure { code, text }) = failure {
             // The statement was interrupted because this node is stopping. The client must not mistake that
             // for an error of the statement. Closing the connection makes the client continue with another
             // server.
@@ -417,7 +425,7 @@ impl Session {
         }
     }
 
-    /// Sends `out` like [`Session::send`], but closes the connection if that takes longer than
+    /// Sends `out` like [`GatewaySession::send`], but closes the connection if that takes longer than
     /// [`Client::send_timeout`]. Used for the parts of a response that keeps much memory in use.
     async fn send_promptly(&mut self) -> Result<(), Closed> {
         timeout(self.client.send_timeout(), self.send()).await.unwrap_or(Err(Closed))
@@ -451,7 +459,7 @@ impl Session {
         };
         let begin = refusal.is_some().then(Instant::now);
         let transaction_timeout = if refusal.is_some() { None } else { self.transaction_timeout() };
-        let order = self.databases.sql_ordered_to_end();
+        let order = self.databases.sql_end_requested();
         let sending = self.client.send(&mut self.out);
         tokio::pin!(sending);
         let failure = tokio::select! {
@@ -491,7 +499,7 @@ impl Session {
 
     /// Returns the next request if it is available without sleeping. Polls the socket for a moment first, if
     /// [`BusyPolling`] recommends that.
-    fn try_next_frame(&mut self) -> Result<Option<(Header, Bytes)>, Closed> {
+    fn try_next_frame(&mut self) -> Result<Option<(FrameHeader, Bytes)>, Closed> {
         self.note_waiting();
         if self.polling.is_active() {
             self.client.poll_for_request();
@@ -507,11 +515,11 @@ impl Session {
     /// the transaction timeout, or if an operator asks for that. In the last two cases, an SQL client still
     /// assumes that its transaction is open. So its next request gets an error, and the connection is closed.
     /// A page client keeps its connection, because its commit is validated anyway.
-    async fn next_frame(&mut self) -> Result<(Header, Bytes), Closed> {
+    async fn next_frame(&mut self) -> Result<(FrameHeader, Bytes), Closed> {
         let mut deadline = self.transaction_deadline();
         let frame = loop {
-            let sql_order = self.databases.sql_ordered_to_end();
-            let pages_order = self.databases.pages_ordered_to_end();
+            let sql_order = self.databases.sql_end_requested();
+            let pages_order = self.databases.pages_end_requested();
             tokio::select! {
                 biased;
                 frame = self.client.next_frame() => break frame,
@@ -525,9 +533,9 @@ impl Session {
                         pages.time_out();
                     }
                 }
-                () = sql_order => self.end_if_ordered(),
-                () = pages_order => self.end_if_ordered(),
-                order = self.memory.account.order() => self.free_memory(order),
+                () = sql_order => self.end_if_requested(),
+                () = pages_order => self.end_if_requested(),
+                order = self.memory.account.next_command() => self.free_memory(order),
             }
             self.note_waiting();
         };
@@ -654,12 +662,12 @@ impl Session {
     }
 
     /// Checks that this node is the leader.
-    fn require_leadership(&self) -> Result<(), Failure> {
+    fn require_leadership(&self) -> Result<(), RequestFailure> {
         if self.gateway.resources.leadership.is_leading() { Ok(()) } else { Err(failure::NOT_LEADER.into()) }
     }
 
     /// Returns the SQL connection with the id `db`. Fails if this node may not execute the session's SQL.
-    fn sql_connection(&mut self, db: u64) -> Result<&mut DatabaseConnection, Failure> {
+    fn sql_connection(&mut self, db: u64) -> Result<&mut DatabaseConnection, RequestFailure> {
         self.require_sql()?;
         self.databases.connection(db)
     }
@@ -677,11 +685,11 @@ impl Session {
         }
     }
 
-    async fn open(&mut self, name: &Bytes) -> Result<(), Failure> {
+    async fn open(&mut self, name: &Bytes) -> Result<(), RequestFailure> {
         if self.is_brief {
             return Err(failure::TOO_MANY_CLIENTS.into());
         }
-        self.gateway.membership.probation_ended().await;
+        self.gateway.membership.grace_period_ended().await;
         self.require_sql()?;
         if self.databases.sql.is_some() {
             return Err(failure::ALREADY_OPEN.into());
@@ -700,19 +708,19 @@ impl Session {
         Ok(())
     }
 
-    fn describe(&mut self, format: u64) -> Result<(), Failure> {
+    fn describe(&mut self, format: u64) -> Result<(), RequestFailure> {
         if format != 0 {
             return Err(failure::BAD_FORMAT.into());
         }
         if self.gateway.records.is_leaving() {
             return Err(failure::SHUTTING_DOWN.into());
         }
-        let Metadata { failure_domain, weight } = *self.gateway.metadata.lock();
+        let RoleMetadata { failure_domain, weight } = *self.gateway.metadata.lock();
         response::metadata(&mut self.out, failure_domain, weight);
         Ok(())
     }
 
-    fn cluster(&mut self, format: u64, tells_id: bool) -> Result<(), Failure> {
+    fn cluster(&mut self, format: u64, tells_id: bool) -> Result<(), RequestFailure> {
         if let Some(table) = status_table(format).and_then(|n| self.gateway.resources.tables().get(n)) {
             self.gateway.resources.registry.refresh_shown_size_limits();
             return Ok(report::answer(self.visible_part(table).as_ref().unwrap_or(table), &mut self.out)?);
@@ -734,7 +742,7 @@ impl Session {
         Ok(())
     }
 
-    async fn begin_query(&mut self, request: Request) -> Result<Query, Failure> {
+    async fn begin_query(&mut self, request: Request) -> Result<Query, RequestFailure> {
         match request {
             Request::Query(q) => self.sql_connection(q.db.into())?.query(q.statement, q.params).await,
             Request::QuerySql(q) => self.sql_connection(q.db)?.query_sql(&q.sql, q.params).await,
@@ -815,7 +823,7 @@ impl Session {
         let (position, image, written_max) = if with_position {
             // Only the Raft thread can tell exactly which entries a state includes.
             let copied = self.gateway.log.copy(database.clone()).await;
-            let Copied { position, image, written_max } = copied.ok_or(failure::SHUTTING_DOWN)?;
+            let CommittedCopy { position, image, written_max } = copied.ok_or(failure::SHUTTING_DOWN)?;
             (Some(position), image, written_max)
         } else {
             let (image, written_max) = database.vfs.capture_for_client();
@@ -859,13 +867,17 @@ impl Session {
 
     /// Hands the connection over to the Raft thread, because the peer is another server and will send only
     /// Raft messages. Always returns `Err(Closed)`, which finishes the session.
-    async fn receive_from(&mut self, server: Server, record: Option<IdRecord>) -> Result<(), Closed> {
+    async fn receive_from(
+        &mut self,
+        server: ServerIdAndAddress,
+        record: Option<IdRecord>,
+    ) -> Result<(), Closed> {
         if server.address.len() > SERVER_ADDRESS_MAX {
             tracing::debug!(id = server.id, "connection closed: the address of the server is too long");
             return Err(Closed);
         }
         let Ok(address) = String::from_utf8(server.address.to_vec()) else { return Err(Closed) };
-        let peer = Peer { id: ServerId(server.id), address };
+        let peer = PeerIdentity { id: ServerId(server.id), address };
         let (stream, received) = self.client.hand_over()?;
         let spools = self.gateway.spools.clone();
         // The queue is closed only once the node has stopped.

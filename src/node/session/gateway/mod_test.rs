@@ -1,24 +1,24 @@
 use super::*;
 use crate::config::CLIENT_DEAD_AFTER_MS;
-use crate::node::raft_thread::orders::Order;
-use crate::node::replica::OrderKind;
+use crate::node::raft_thread::admin_requests::AdminRequest;
+use crate::node::replica::AdminAction;
 use crate::node::testing::{NodeWithoutRaft, TestClient, max_wait, open, pass, peer, text};
-use crate::raft::{Refusal, Role};
+use crate::raft::{RaftRefusal, RaftRole};
 use crate::wire::access::Access;
-use crate::wire::request::{STATUS_FORMAT, Server, Statement};
+use crate::wire::request::{PreparedStatementBody, STATUS_FORMAT, ServerIdAndAddress};
 use crate::wire::response::{ExecResult, Response};
 use crate::wire::rows::{RowsEnd, RowsStep};
-use crate::wire::tuple::{Params, Value};
+use crate::wire::tuple::{WireParams, WireValue};
 use failure::{
     ALREADY_OPEN, BAD_FORMAT, BAD_SERVER_ID, BAD_SERVER_ROLE, CHANGE_IN_PROGRESS, INVALID_PARAMETER,
     MAY_ONLY_READ, NO_DATABASE, NO_STATEMENT, NO_SUCH_DATABASE, NOT_LEADER, NOT_PERMITTED, SHUTTING_DOWN,
     TOO_MANY_CLIENTS, TRANSACTION_ENDED, UNKNOWN_CLUSTER_FORMAT,
 };
 
-const VOTERS: [Role; 2] = [Role::Voter; 2];
+const VOTERS: [RaftRole; 2] = [RaftRole::Voter; 2];
 
-fn prepared(statement: u32) -> Statement {
-    Statement { db: 0, statement, schema: Schema::V0, params: Params::none() }
+fn prepared(statement: u32) -> PreparedStatementBody {
+    PreparedStatementBody { db: 0, statement, schema: Schema::V0, params: WireParams::none() }
 }
 
 /// Every request that a client can send, with its failure on a follower, on a leader before OPEN, and on a
@@ -27,7 +27,7 @@ fn requests() -> Vec<(Request, [Option<failure::Failure>; 3])> {
     let needs_database = [Some(NOT_LEADER), Some(NO_DATABASE), None];
     let needs_statement = [Some(NOT_LEADER), Some(NO_DATABASE), Some(NO_STATEMENT)];
     let invalid = |failure| [Some(failure); 3];
-    let server = Server { id: 9, address: Bytes::from_static(b"\xff") };
+    let server = ServerIdAndAddress { id: 9, address: Bytes::from_static(b"\xff") };
     vec![
         (Request::Leader, [None; 3]),
         (Request::Client { id: 7 }, [None; 3]),
@@ -57,7 +57,7 @@ fn requests() -> Vec<(Request, [Option<failure::Failure>; 3])> {
 #[tokio::test]
 async fn a_request_is_checked_for_leadership_then_for_its_database_then_for_its_statement() {
     let node = NodeWithoutRaft::new(&VOTERS);
-    let mut client = node.connect(Room::Ample).await;
+    let mut client = node.connect(DescriptorHeadroom::Ample).await;
     for (state, name) in ["follower", "leader before OPEN", "leader after OPEN"].into_iter().enumerate() {
         if state == 1 {
             node.set_leader(1);
@@ -65,7 +65,7 @@ async fn a_request_is_checked_for_leadership_then_for_its_database_then_for_its_
         for (request, failures) in requests() {
             let name = format!("{name}: {request:?}");
             let failed = client.call(request).await.err();
-            assert_eq!(failed, failures[state].map(db::Failure::from), "{name}");
+            assert_eq!(failed, failures[state].map(db::RequestFailure::from), "{name}");
         }
     }
 }
@@ -76,7 +76,7 @@ async fn a_client_that_may_only_read_cannot_write_whatever_it_sends() {
     node.set_leader(1);
     let mut writer = node.open().await;
     writer.exec("CREATE TABLE t (n); CREATE INDEX i ON t (n); INSERT INTO t VALUES (1)").await.unwrap();
-    let mut reader = node.connect_as(Access::ReadOnly, Room::Ample).await;
+    let mut reader = node.connect_as(Access::ReadOnly, DescriptorHeadroom::Ample).await;
     reader.call(open()).await.unwrap();
     for sql in [
         "INSERT INTO t VALUES (2)",
@@ -136,7 +136,7 @@ async fn a_client_that_may_only_read_cannot_write_whatever_it_sends() {
     let Response::Rows(mut rows) = rows else { panic!("{rows:?}") };
     let mut row = Vec::new();
     assert_eq!(rows.step(&mut row).unwrap(), RowsStep::Row);
-    assert_eq!(row, [Value::Integer(1)]);
+    assert_eq!(row, [WireValue::Integer(1)]);
     assert_eq!(rows.step(&mut row).unwrap(), RowsStep::End(RowsEnd::Done));
 }
 
@@ -144,7 +144,7 @@ async fn a_client_that_may_only_read_cannot_write_whatever_it_sends() {
 async fn a_request_beyond_the_rights_of_a_client_is_refused_and_the_connection_stays_open() {
     let node = NodeWithoutRaft::new(&VOTERS);
     node.set_leader(1);
-    let server = || Server { id: 2, address: "s2".into() };
+    let server = || ServerIdAndAddress { id: 2, address: "s2".into() };
     let changes = [
         Request::Add(server()),
         Request::Assign { id: 2, role: Some(0) },
@@ -154,7 +154,7 @@ async fn a_request_beyond_the_rights_of_a_client_is_refused_and_the_connection_s
         Request::Connect(server()),
     ];
     for access in [Access::Dump, Access::ReadOnly, Access::ReadWrite] {
-        let mut client = node.connect_as(access, Room::Ample).await;
+        let mut client = node.connect_as(access, DescriptorHeadroom::Ample).await;
         for request in changes.clone() {
             let name = format!("{access:?}: {request:?}");
             let refusal = client.call(request).await.unwrap_err();
@@ -172,8 +172,8 @@ async fn ordered(
     node: &mut NodeWithoutRaft,
     client: &mut TestClient,
     request: Request,
-    answer: impl FnOnce(Order),
-) -> Result<(), db::Failure> {
+    answer: impl FnOnce(AdminRequest),
+) -> Result<(), db::RequestFailure> {
     let raft = async { answer(node.orders.recv().await.unwrap()) };
     tokio::join!(client.call(request), raft).0.map(|response| assert!(matches!(response, Response::Empty)))
 }
@@ -181,17 +181,17 @@ async fn ordered(
 #[tokio::test]
 async fn a_change_of_the_cluster_is_answered_with_the_result_of_the_raft_thread() {
     let mut node = NodeWithoutRaft::new(&VOTERS);
-    let mut client = node.connect(Room::Ample).await;
+    let mut client = node.connect(DescriptorHeadroom::Ample).await;
     let remove = Request::Remove { id: 2 };
     assert_eq!(client.call(remove.clone()).await.unwrap_err(), NOT_LEADER.into());
     node.set_leader(1);
     let done = ordered(&mut node, &mut client, remove.clone(), |order| {
-        assert_eq!(order.kind, OrderKind::Change(MembershipChange::Remove { id: ServerId(2) }));
+        assert_eq!(order.kind, AdminAction::Change(MembershipChange::Remove { id: ServerId(2) }));
         order.done.send(Ok(())).unwrap();
     });
     assert_eq!(done.await, Ok(()));
-    let refuse = |refusal| move |order: Order| order.done.send(Err(refusal)).unwrap();
-    let refused = ordered(&mut node, &mut client, remove.clone(), refuse(Refusal::BadId)).await;
+    let refuse = |refusal| move |order: AdminRequest| order.done.send(Err(refusal)).unwrap();
+    let refused = ordered(&mut node, &mut client, remove.clone(), refuse(RaftRefusal::BadId)).await;
     assert_eq!(refused, Err(BAD_SERVER_ID.into()));
     assert_eq!(ordered(&mut node, &mut client, remove, drop).await, Err(SHUTTING_DOWN.into()));
 }
@@ -200,11 +200,11 @@ async fn a_change_of_the_cluster_is_answered_with_the_result_of_the_raft_thread(
 async fn a_change_waits_for_the_end_of_another_one_but_not_for_ever() {
     let mut node = NodeWithoutRaft::new(&VOTERS);
     node.set_leader(1);
-    let mut client = node.connect(Room::Ample).await;
+    let mut client = node.connect(DescriptorHeadroom::Ample).await;
     for (refusals, result) in [(3, Ok(())), (1000, Err(CHANGE_IN_PROGRESS.into()))] {
         let raft = async {
             for _ in 0..refusals {
-                node.orders.recv().await.unwrap().done.send(Err(Refusal::CantChange)).unwrap();
+                node.orders.recv().await.unwrap().done.send(Err(RaftRefusal::CantChange)).unwrap();
             }
             node.orders.recv().await.unwrap().done.send(Ok(())).unwrap();
             std::future::pending().await
@@ -219,11 +219,12 @@ async fn a_change_waits_for_the_end_of_another_one_but_not_for_ever() {
 
 #[tokio::test]
 async fn a_role_that_another_client_has_given_meanwhile_is_a_success_once() {
-    let mut node = NodeWithoutRaft::new(&[Role::Voter, Role::Spare]);
+    let mut node = NodeWithoutRaft::new(&[RaftRole::Voter, RaftRole::Spare]);
     node.set_leader(1);
-    let mut client = node.connect(Room::Ample).await;
+    let mut client = node.connect(DescriptorHeadroom::Ample).await;
     let assign = Request::Assign { id: 2, role: Some(0) };
-    let refuse = |order: Order| order.done.send(Err(Refusal::AlreadyInRole(Role::Voter))).unwrap();
+    let refuse =
+        |order: AdminRequest| order.done.send(Err(RaftRefusal::AlreadyInRole(RaftRole::Voter))).unwrap();
     // This client has not asked for the roles, so the request is a mistake.
     assert_eq!(ordered(&mut node, &mut client, assign.clone(), refuse).await, Err(BAD_SERVER_ROLE.into()));
     client.call(Request::Cluster { format: 1 }).await.unwrap();
@@ -234,14 +235,14 @@ async fn a_role_that_another_client_has_given_meanwhile_is_a_success_once() {
 #[tokio::test]
 async fn a_transfer_to_another_server_than_requested_is_a_success_unless_this_one_still_leads() {
     let mut node = NodeWithoutRaft::new(&VOTERS);
-    let mut client = node.connect(Room::Ample).await;
+    let mut client = node.connect(DescriptorHeadroom::Ample).await;
     node.set_leader(1);
     let transfer = Request::Transfer { id: 2 };
-    let refuse = |order: Order| order.done.send(Err(Refusal::NotTransferred)).unwrap();
+    let refuse = |order: AdminRequest| order.done.send(Err(RaftRefusal::NotTransferred)).unwrap();
     let refused = ordered(&mut node, &mut client, transfer.clone(), refuse).await;
     assert_eq!(refused, Err(failure::TRANSFER_FAILED.into()));
     let leadership = node.gateway.resources.leadership.clone();
-    let lose = |order: Order| {
+    let lose = |order: AdminRequest| {
         leadership.end();
         refuse(order);
     };
@@ -251,7 +252,7 @@ async fn a_transfer_to_another_server_than_requested_is_a_success_unless_this_on
 #[tokio::test]
 async fn a_client_that_asks_during_a_transfer_is_answered_when_the_next_leader_is_known() {
     let node = NodeWithoutRaft::new(&VOTERS);
-    let mut client = node.connect(Room::Ample).await;
+    let mut client = node.connect(DescriptorHeadroom::Ample).await;
     node.gateway.resources.leadership.set_transferring(true);
     client.send([Request::Leader]).await;
     pass(Duration::from_secs(1)).await;
@@ -297,7 +298,7 @@ async fn a_transaction_of_a_silent_client_is_rolled_back_and_its_next_request_re
 async fn a_brief_session_names_the_leader_opens_no_database_and_ends() {
     let node = NodeWithoutRaft::new(&VOTERS);
     node.set_leader(1);
-    let mut client = node.connect(Room::Brief).await;
+    let mut client = node.connect(DescriptorHeadroom::Brief).await;
     let answer = client.call(Request::Leader).await;
     assert!(matches!(answer, Ok(Response::Server { id: 1, .. })), "{answer:?}");
     assert_eq!(client.call(open()).await.unwrap_err(), TOO_MANY_CLIENTS.into());
@@ -309,7 +310,7 @@ async fn a_brief_session_names_the_leader_opens_no_database_and_ends() {
 async fn a_client_that_closes_its_sending_side_gets_all_responses_in_order() {
     let node = NodeWithoutRaft::new(&VOTERS);
     node.set_leader(1);
-    let mut client = node.connect(Room::Ample).await;
+    let mut client = node.connect(DescriptorHeadroom::Ample).await;
     let inserts = ["CREATE TABLE t (n)", "INSERT INTO t VALUES (1)", "INSERT INTO t VALUES (2)"];
     let requests = [open()].into_iter().chain(inserts.map(|sql| Request::ExecSql(text(sql))));
     client.send(requests.chain([Request::Leader])).await;
@@ -533,10 +534,10 @@ async fn a_client_that_reads_slowly_may_pause_between_rows() {
 #[tokio::test]
 async fn the_connection_of_another_server_goes_to_the_raft_thread_with_its_first_messages() {
     let mut node = NodeWithoutRaft::new(&VOTERS);
-    let client = node.connect(Room::Brief).await;
+    let client = node.connect(DescriptorHeadroom::Brief).await;
     let mut sent = BytesMut::new();
-    let Peer { id, address } = peer(2);
-    Request::Connect(Server { id: id.0, address: address.into() }).encode(&mut sent).unwrap();
+    let PeerIdentity { id, address } = peer(2);
+    Request::Connect(ServerIdAndAddress { id: id.0, address: address.into() }).encode(&mut sent).unwrap();
     sent.extend_from_slice(b"a message of Raft");
     client.stream.write_all(&sent).await.unwrap();
     let inbound = timeout(max_wait(), node.inbound.recv()).await.unwrap().unwrap();
@@ -548,8 +549,8 @@ async fn the_connection_of_another_server_goes_to_the_raft_thread_with_its_first
 async fn a_server_with_an_endless_address_is_disconnected() {
     let mut node = NodeWithoutRaft::new(&VOTERS);
     for (size, is_accepted) in [(SERVER_ADDRESS_MAX, true), (SERVER_ADDRESS_MAX + 1, false)] {
-        let mut client = node.connect(Room::Ample).await;
-        client.send([Request::Connect(Server { id: 2, address: vec![b'a'; size].into() })]).await;
+        let mut client = node.connect(DescriptorHeadroom::Ample).await;
+        client.send([Request::Connect(ServerIdAndAddress { id: 2, address: vec![b'a'; size].into() })]).await;
         if is_accepted {
             assert!(timeout(max_wait(), node.inbound.recv()).await.unwrap().is_some());
         } else {

@@ -17,34 +17,38 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 
-use super::Session;
+use super::GatewaySession;
 use crate::config::ROWS_CHUNK_SIZE;
-use crate::db::Failure;
+use crate::db::RequestFailure;
 use crate::node::session::socket::Closed;
-use crate::wire::options::{ConnectionState, Options};
+use crate::wire::options::{ConnectionState, ProtocolOptions};
 use crate::wire::outcome::Tracking;
-use crate::wire::reads::Seen;
+use crate::wire::reads::SeenResponse;
 
 /// The values that the client has last been sent about its database connection.
 #[derive(Default)]
 pub(super) struct Reported {
     state: ConnectionState,
     tracking: Tracking,
-    pub seen: Seen,
+    pub seen: SeenResponse,
     /// Encoded STATE and TRACKING messages that have not been put into `out` yet.
     frames: BytesMut,
 }
 
-impl Session {
+impl GatewaySession {
     /// Executes OPTIONS, and responds with the options that are in force.
-    pub(super) fn set_options(&mut self, options: Options, last_insert_id: i64) -> Result<(), Failure> {
+    pub(super) fn set_options(
+        &mut self,
+        options: ProtocolOptions,
+        last_insert_id: i64,
+    ) -> Result<(), RequestFailure> {
         self.databases.connection(0)?.set_last_insert_id(last_insert_id)?;
         let tracking = options.tracks_commits.then(|| self.track_commits()).flatten();
         if let Some(tracking) = tracking {
             self.reported.tracking = tracking;
             tracking.encode(&mut self.out);
         }
-        let options = Options { tracks_commits: tracking.is_some(), ..options };
+        let options = ProtocolOptions { tracks_commits: tracking.is_some(), ..options };
         self.options = options;
         self.reported.state = ConnectionState::initial(last_insert_id);
         options.encode(&mut self.out);
@@ -63,7 +67,7 @@ impl Session {
     /// content has changed. STATE is considered only if the request has executed SQL.
     ///
     /// Returns false if the response is too large to be moved within the buffer. The caller must then call
-    /// [`Session::send_reports`].
+    /// [`GatewaySession::send_reports`].
     pub(super) fn report(&mut self, executes_sql: bool) -> bool {
         let Some(connection) = &self.databases.sql else { return true };
         let reported = &mut self.reported;

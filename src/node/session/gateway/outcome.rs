@@ -17,16 +17,16 @@
 use bytes::Bytes;
 use rustix::rand::{GetRandomFlags, getrandom};
 
-use super::Session;
-use crate::db::{Command, Failure, command_mark, decode_command};
-use crate::node::session::log_reader::Found;
+use super::GatewaySession;
+use crate::db::{LogCommand, RequestFailure, command_mark, decode_command};
+use crate::node::session::log_reader::EntriesReply;
 use crate::raft::EntryKind;
 use crate::wire::failure;
-use crate::wire::frame::Header;
-use crate::wire::outcome::{Outcome, Ticket, Tracking};
+use crate::wire::frame::FrameHeader;
+use crate::wire::outcome::{OutcomeRequest, OutcomeResponse, Tracking};
 use crate::wire::rights::Right;
 
-impl Session {
+impl GatewaySession {
     /// Starts to give ids to the requests of the SQL connection, and returns the first id for the client.
     /// Returns `None` if that is not possible.
     pub(super) fn track_commits(&mut self) -> Option<Tracking> {
@@ -41,7 +41,7 @@ impl Session {
 
     /// Counts a request if its type executes SQL. The client counts by the type alone, so even a request that
     /// cannot be decoded must be counted.
-    pub(super) fn count_request(&mut self, header: Header) {
+    pub(super) fn count_request(&mut self, header: FrameHeader) {
         if header.executes_sql() {
             if let Some(connection) = &mut self.databases.sql {
                 connection.count_request();
@@ -50,11 +50,11 @@ impl Session {
     }
 
     /// Executes OUTCOME for the request that `ticket` identifies.
-    pub(super) async fn outcome(&mut self, ticket: Ticket) -> Result<(), Failure> {
-        self.gateway.membership.probation_ended().await;
+    pub(super) async fn outcome(&mut self, ticket: OutcomeRequest) -> Result<(), RequestFailure> {
+        self.gateway.membership.grace_period_ended().await;
         self.require_leadership()?;
         let outcome = match self.gateway.resources.outcome(ticket, &self.client.rights).await? {
-            Outcome::Forgotten => self.search_log(ticket).await?,
+            OutcomeResponse::Forgotten => self.search_log(ticket).await?,
             outcome => outcome,
         };
         outcome.encode(&mut self.out);
@@ -62,38 +62,38 @@ impl Session {
     }
 
     /// Searches the log for the ticket's request id, from the ticket's index up to the point where the ids in
-    /// memory take over. Returns [`Outcome::Forgotten`] if the log does not reach back to that index.
-    async fn search_log(&mut self, ticket: Ticket) -> Result<Outcome, Failure> {
+    /// memory take over. Returns [`OutcomeResponse::Forgotten`] if the log does not reach back to that index.
+    async fn search_log(&mut self, ticket: OutcomeRequest) -> Result<OutcomeResponse, RequestFailure> {
         let log = &self.gateway.log;
         let mut after = ticket.index;
-        let mut outcome = Outcome::NotCommitted;
+        let mut outcome = OutcomeResponse::NotCommitted;
         loop {
-            let Some(_permit) = log.permit().await else { return Ok(Outcome::Forgotten) };
-            let Some(Found::Entries(found)) = log.entries_after(after).await else {
-                return Ok(Outcome::Forgotten);
+            let Some(_permit) = log.permit().await else { return Ok(OutcomeResponse::Forgotten) };
+            let Some(EntriesReply::Entries(found)) = log.entries_after(after).await else {
+                return Ok(OutcomeResponse::Forgotten);
             };
             for (position, _, entry) in found.iter() {
                 after = position.index;
                 let mark = (entry.kind == EntryKind::Command).then(|| command_mark(&entry.payload));
                 if let Some(mark) = mark.flatten().filter(|mark| mark.id == ticket.id) {
                     self.require_writer(entry.payload.clone())?;
-                    outcome = Outcome::Committed(mark.receipt);
+                    outcome = OutcomeResponse::Committed(mark.receipt);
                 }
             }
             match self.gateway.resources.search(ticket.id, after, &self.client.rights)? {
-                Outcome::Forgotten => {}
-                Outcome::NotCommitted => return Ok(outcome),
-                newer @ Outcome::Committed(_) => return Ok(newer),
+                OutcomeResponse::Forgotten => {}
+                OutcomeResponse::NotCommitted => return Ok(outcome),
+                newer @ OutcomeResponse::Committed(_) => return Ok(newer),
             }
         }
     }
 
     /// Checks that the client may write to the database that `command` changes, and so may learn the
     /// command's outcome.
-    fn require_writer(&self, command: Bytes) -> Result<(), Failure> {
+    fn require_writer(&self, command: Bytes) -> Result<(), RequestFailure> {
         let right = match decode_command(command) {
-            Ok(Command::Frames(frames)) => self.client.rights.on(&frames.database),
-            Ok(Command::StagedCommit(commit)) => self.client.rights.on(&commit.database),
+            Ok(LogCommand::Frames(frames)) => self.client.rights.on(&frames.database),
+            Ok(LogCommand::StagedCommit(commit)) => self.client.rights.on(&commit.database),
             _ => None,
         };
         if right >= Some(Right::ReadWrite) { Ok(()) } else { Err(failure::NOT_PERMITTED.into()) }

@@ -22,20 +22,20 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::{Closed, Session};
+use super::{Closed, GatewaySession};
 use crate::config::ANSWER_MEMORY_MAX;
-use crate::db::{Failure, PageConnection, RequestText};
+use crate::db::{PageConnection, RequestFailure, RequestText};
 use crate::wire::commit_parts::CommitPart;
 use crate::wire::failure;
-use crate::wire::pages::{Committed, Current, Operation, PageRequest, Wants};
+use crate::wire::pages::{CommittedResponse, Operation, PageRequest, VersionResponse, Wants};
 use crate::wire::request::Request;
 use crate::wire::response;
 use crate::wire::rights::Right;
-use crate::wire::token::Token;
+use crate::wire::token::FencingToken;
 
-impl Session {
+impl GatewaySession {
     /// Executes a request of a page client, and appends its response to `out`.
-    pub(super) async fn answer_pages(&mut self, request: PageRequest) -> Result<(), Failure> {
+    pub(super) async fn answer_pages(&mut self, request: PageRequest) -> Result<(), RequestFailure> {
         let PageRequest { name, operation, wants, token } = request;
         match operation {
             Operation::Unlock => {
@@ -77,8 +77,8 @@ impl Session {
         &mut self,
         operation: Operation,
         mut wants: Wants,
-        token: Option<Token>,
-    ) -> Result<(), Failure> {
+        token: Option<FencingToken>,
+    ) -> Result<(), RequestFailure> {
         wants.lease = wants.lease && self.may_lease();
         wants.idle_lock &= self.may_write_pages();
         let pages = self.databases.pages.as_mut().ok_or(failure::NOT_LEADER)?;
@@ -119,7 +119,7 @@ impl Session {
         Ok(())
     }
 
-    async fn commit_part(&mut self, part: CommitPart) -> Result<(), Failure> {
+    async fn commit_part(&mut self, part: CommitPart) -> Result<(), RequestFailure> {
         let pages = self.databases.pages.as_mut().ok_or(failure::NOT_LEADER)?;
         if part.is_last() {
             let (committed, lease) = pages.commit(part).await?;
@@ -137,7 +137,7 @@ impl Session {
     ///
     /// A change of rights closes the connection, even in the middle of a commit, and the client then retries.
     /// Refusing the retry would leave the client in doubt about the outcome.
-    pub(super) fn stored_commit(&self, request: &Request) -> Option<Committed> {
+    pub(super) fn stored_commit(&self, request: &Request) -> Option<CommittedResponse> {
         let Request::Pages(PageRequest { name, operation, .. }) = request else { return None };
         let commit = match operation {
             Operation::Commit(commit) => commit,
@@ -145,7 +145,7 @@ impl Session {
             _ => return None,
         };
         let index = self.gateway.resources.registry.ids().find(name, commit.id, commit.base.index).index()?;
-        Some(Committed { index, ..Committed::default() })
+        Some(CommittedResponse { index, ..CommittedResponse::default() })
     }
 
     /// Refuses a COMMIT with a wrong checksum, and closes the session. The rest of the commit's pages may
@@ -158,8 +158,8 @@ impl Session {
     }
 
     /// Appends a VERSION response, which also tells the client whether it may write to the database.
-    pub(super) fn put_current(&mut self, current: Current) {
-        Current { may_write: self.may_write_pages(), ..current }.encode(&mut self.out);
+    pub(super) fn put_current(&mut self, current: VersionResponse) {
+        VersionResponse { may_write: self.may_write_pages(), ..current }.encode(&mut self.out);
     }
 
     fn may_write_pages(&self) -> bool {
@@ -169,7 +169,7 @@ impl Session {
 
     /// Opens the database `name` for page requests, unless it is open already. Closes any other database that
     /// is open for them. With `needs_leader`, fails unless this node leads.
-    async fn open_pages(&mut self, name: &Bytes, needs_leader: bool) -> Result<(), Failure> {
+    async fn open_pages(&mut self, name: &Bytes, needs_leader: bool) -> Result<(), RequestFailure> {
         if self.databases.pages.as_ref().is_some_and(|pages| pages.is_open(name)) {
             return if needs_leader { self.require_leadership() } else { Ok(()) };
         }
@@ -177,7 +177,7 @@ impl Session {
         if self.is_brief {
             return Err(failure::TOO_MANY_CLIENTS.into());
         }
-        self.gateway.membership.probation_ended().await;
+        self.gateway.membership.grace_period_ended().await;
         if needs_leader {
             self.require_leadership()?;
         }

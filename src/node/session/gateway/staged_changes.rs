@@ -11,12 +11,12 @@
 //! page numbers and then for the page contents, and only a small part of the transaction is in memory at a
 //! time.
 
-use super::{Session, Unanswered};
+use super::{GatewaySession, Unanswered};
 use crate::config::{CHANGES_WAIT_MAX_MS, PAGE_SIZE, ROW_SIZE_MAX};
-use crate::db::{Command, StagedCommit, decode_command};
-use crate::node::session::log_reader::{Found, LogReader};
+use crate::db::{LogCommand, StagedCommit, decode_command};
+use crate::node::session::log_reader::{EntriesReply, LogReader};
 use crate::raft::EntryKind;
-use crate::wire::changes::{Extras, Position, change_start, changes_head};
+use crate::wire::changes::{ChangesFlags, Position, change_start, changes_head};
 use crate::wire::failure;
 use bytes::{BufMut, Bytes};
 use std::time::{Duration, SystemTime};
@@ -35,16 +35,16 @@ pub(super) struct StagedChange {
 }
 
 /// Reads the pieces of a committed staged transaction from the log.
-struct Pieces<'a> {
+struct StagedPieceReader<'a> {
     log: &'a LogReader,
     change: &'a StagedChange,
     /// Index of the last entry that was read.
     after: u64,
 }
 
-impl<'a> Pieces<'a> {
-    fn new(log: &'a LogReader, change: &'a StagedChange) -> Pieces<'a> {
-        Pieces { log, change, after: change.commit.first_index.saturating_sub(1) }
+impl<'a> StagedPieceReader<'a> {
+    fn new(log: &'a LogReader, change: &'a StagedChange) -> StagedPieceReader<'a> {
+        StagedPieceReader { log, change, after: change.commit.first_index.saturating_sub(1) }
     }
 
     /// Reads the next run of log entries, and returns the transaction's pages in them. The list is empty if
@@ -55,15 +55,15 @@ impl<'a> Pieces<'a> {
             return Ok(None);
         }
         let found = match self.log.entries_after(self.after).await.ok_or(failure::SHUTTING_DOWN)? {
-            Found::Entries(found) => found,
-            Found::PositionUnknown => return Err(failure::POSITION_UNKNOWN.into()),
-            Found::NothingNew | Found::Unreadable => return Err(Unanswered::Closed),
+            EntriesReply::Entries(found) => found,
+            EntriesReply::PositionUnknown => return Err(failure::POSITION_UNKNOWN.into()),
+            EntriesReply::NothingNew | EntriesReply::Unreadable => return Err(Unanswered::Closed),
         };
         let mut pages = Vec::new();
         for (position, _, entry) in found.iter().take_while(|(position, ..)| position.index < end) {
             self.after = position.index;
             match (entry.kind == EntryKind::Command).then(|| decode_command(entry.payload.clone())) {
-                Some(Ok(Command::Piece(_, piece))) if piece.database == self.change.commit.database => {
+                Some(Ok(LogCommand::Piece(_, piece))) if piece.database == self.change.commit.database => {
                     pages.extend(piece.pages);
                 }
                 _ => {}
@@ -73,13 +73,13 @@ impl<'a> Pieces<'a> {
     }
 }
 
-impl Session {
+impl GatewaySession {
     /// Responds to CHANGES with a staged transaction. If the transaction is too large for a response, fails
     /// with "position unknown", so that the client fetches a new copy of the database.
     pub(super) async fn send_staged_change(
         &mut self,
         change: &StagedChange,
-        extras: Extras,
+        extras: ChangesFlags,
     ) -> Result<(), Unanswered> {
         let log = self.gateway.log.clone();
         let StagedChange { position, time, commit } = change;
@@ -93,7 +93,7 @@ impl Session {
                 Ok(None) | Err(_) => Err(Unanswered::Closed),
             };
         }
-        let mut pieces = Pieces::new(&log, change);
+        let mut pieces = StagedPieceReader::new(&log, change);
         let mut next = pieces.next().await?;
         changes_head(&mut self.out, *position, [commit.pages].into_iter(), &[])
             .map_err(|_| failure::TOO_BIG)?;
@@ -117,7 +117,7 @@ impl Session {
             tracing::error!(index = position.index, "the log has other pieces than a staged commit names");
             return Err(Unanswered::Closed);
         }
-        let mut pieces = Pieces::new(&log, change);
+        let mut pieces = StagedPieceReader::new(&log, change);
         while let Some(pages) = pieces.next().await.map_err(|_| Unanswered::Closed)? {
             self.send_images(pages).await?;
         }

@@ -19,15 +19,15 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use super::databases::Mode;
-use super::{Closed, Failure, Session, Unanswered};
+use super::databases::SessionMode;
+use super::{Closed, GatewaySession, RequestFailure, Unanswered};
 use crate::config::COMMIT_WAIT_MAX_MS;
 use crate::db::{self, ReplicatedDatabase, WaitPragma};
 use crate::wire::failure;
 use crate::wire::request::Request;
 use crate::wire::response::{self, ExecResult};
 use crate::wire::rows::{RowsEnd, RowsFrame};
-use crate::wire::tuple::Value;
+use crate::wire::tuple::WireValue;
 
 /// Timeout from which a wait's end is rounded to a multiple of [`STEP_MS`], in milliseconds. Waking an idle
 /// node costs more than sending a response, so the timeouts of many waiting clients should expire together.
@@ -35,16 +35,16 @@ const LONG_WAIT_MS: u64 = 5000;
 const STEP_MS: u64 = 250;
 
 /// A request that executes `PRAGMA dqlite_wait`.
-pub(super) struct Wait {
+pub(super) struct WaitRequest {
     db: u64,
     pragma: Result<WaitPragma, failure::Failure>,
     is_query: bool,
 }
 
-impl Session {
+impl GatewaySession {
     /// Returns the parsed pragma if `request` executes `PRAGMA dqlite_wait`, either as SQL text or as a
     /// prepared statement.
-    pub(super) fn wait_in(&self, request: &Request) -> Option<Wait> {
+    pub(super) fn wait_in(&self, request: &Request) -> Option<WaitRequest> {
         let (db, pragma, params) = match request {
             Request::ExecSql(text) | Request::QuerySql(text) => {
                 (text.db, WaitPragma::alone_in(&text.sql)?, &text.params)
@@ -55,20 +55,24 @@ impl Session {
             _ => return None,
         };
         let pragma = if params.len() == 0 { pragma } else { Err(failure::WAIT_ARGUMENT) };
-        Some(Wait { db, pragma, is_query: matches!(request, Request::Query(_) | Request::QuerySql(_)) })
+        Some(WaitRequest {
+            db,
+            pragma,
+            is_query: matches!(request, Request::Query(_) | Request::QuerySql(_)),
+        })
     }
 
     /// Waits, and then responds with the index. A query gets the index as a row, and an exec request gets it
     /// as the last insert id.
-    pub(super) async fn wait(&mut self, wait: Wait) -> Result<(), Unanswered> {
+    pub(super) async fn wait(&mut self, wait: WaitRequest) -> Result<(), Unanswered> {
         let index = match self.next_index(&wait).await? {
             Some(index) => index as i64,
             None if wait.is_query => return Ok(self.answer_interrupt()?),
-            None => return Err(Failure::interrupted().into()),
+            None => return Err(RequestFailure::interrupted().into()),
         };
         if wait.is_query {
             let mut frame = RowsFrame::begin(take(&mut self.out), ["dqlite_wait"]);
-            frame.row(|row| row.push(Value::Integer(index)));
+            frame.row(|row| row.push(WireValue::Integer(index)));
             self.out = frame.finish(RowsEnd::Done).map_err(|_| Closed)?;
         } else {
             response::result(&mut self.out, ExecResult { last_insert_id: index, rows_affected: 0 });
@@ -78,8 +82,10 @@ impl Session {
 
     /// Waits for a change or for the timeout, and returns the index of the database's last change. Returns
     /// `None` if the client has interrupted the wait.
-    async fn next_index(&mut self, wait: &Wait) -> Result<Option<u64>, Failure> {
-        let Mode::Leader(period) = &self.databases.mode else { return Err(failure::WAIT_ON_COPY.into()) };
+    async fn next_index(&mut self, wait: &WaitRequest) -> Result<Option<u64>, RequestFailure> {
+        let SessionMode::Leader(period) = &self.databases.mode else {
+            return Err(failure::WAIT_ON_COPY.into());
+        };
         // Use a clone of the receiver. The session itself must still notice the end of the leadership, in
         // order to close its database.
         let mut period = period.clone();

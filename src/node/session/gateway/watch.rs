@@ -27,12 +27,12 @@
 //! Closing the connection does not return the lease, because the client may not have noticed the closing and
 //! may still be reading its cache. A write then waits until the lease has expired.
 
-use super::{Closed, Session};
-use crate::db::{Failure, PageLease};
+use super::{Closed, GatewaySession};
+use crate::db::{PageLease, RequestFailure};
 use crate::store::LeaseMark;
 use crate::wire::failure;
-use crate::wire::frame::Header;
-use crate::wire::pages::{Current, Version, Wants};
+use crate::wire::frame::FrameHeader;
+use crate::wire::pages::{Version, VersionResponse, Wants};
 use crate::wire::request::Request;
 use crate::wire::response;
 use bytes::Bytes;
@@ -88,7 +88,7 @@ impl LeasePermit {
     }
 }
 
-impl Session {
+impl GatewaySession {
     /// Whether this client may get a read lease. A session with an SQL connection gets none, because it may
     /// have a transaction whose timeout must be watched, which the wait under a lease does not do.
     pub(super) fn may_lease(&self) -> bool {
@@ -97,7 +97,11 @@ impl Session {
 
     /// Executes WATCH on the open database: returns the current version, with a read lease if one can be
     /// granted. `held` is the version that the client has.
-    pub(super) async fn watch(&mut self, held: Version, wants: Wants) -> Result<Current, Failure> {
+    pub(super) async fn watch(
+        &mut self,
+        held: Version,
+        wants: Wants,
+    ) -> Result<VersionResponse, RequestFailure> {
         let pages = self.databases.pages.as_ref().ok_or(failure::NOT_LEADER)?;
         if !self.may_lease() {
             return pages.version(held).await;
@@ -119,7 +123,7 @@ impl Session {
     ///
     /// The session does not busy-poll its socket here, because its thread may have to send the recalls of
     /// other sessions.
-    pub(super) async fn next_frame_under_lease(&mut self) -> Result<(Header, Bytes), Closed> {
+    pub(super) async fn next_frame_under_lease(&mut self) -> Result<(FrameHeader, Bytes), Closed> {
         let Some(lease) = self.lease.take() else { return self.next_frame().await };
         self.note_waiting();
         tokio::select! {
@@ -155,7 +159,7 @@ impl Session {
     /// There is one exception. A lease can include the database's write lock, which the client then keeps
     /// between its transactions. If the next request is LOCK, such a lease continues; see
     /// [`PageLease::end_by`].
-    fn end_lease(&mut self, lease: PageLease, (header, body): &(Header, Bytes)) -> bool {
+    fn end_lease(&mut self, lease: PageLease, (header, body): &(FrameHeader, Bytes)) -> bool {
         let Ok(Request::Pages(request)) = Request::decode(*header, body.clone()) else {
             lease.give_back();
             return false;

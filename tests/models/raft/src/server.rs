@@ -4,9 +4,9 @@
 use crate::config::{ELECTION_TIMEOUT_MS, FORCED_TERM_STEP, HEARTBEAT_TIMEOUT_MS};
 use crate::raft::message::AppendEntries;
 use crate::raft::{
-    self, Configuration, Entry, EntryKind, Index, Input, MembershipChange, Message, Options, Output, Peer,
-    Raft, RaftDefect, Recollection, Role, Seq, ServerId, ServerState, Start, StoredLog, Term, Time, Token,
-    TrailingStrategy,
+    self, Configuration, Entry, EntryKind, Index, Input, MembershipChange, Message, Output, PeerIdentity,
+    Raft, RaftDefect, RaftOptions, RaftRole, RecordedCommits, Seq, ServerId, ServerState, Start, StoredLog,
+    Term, Time, Token, TrailingStrategy,
 };
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
@@ -99,19 +99,19 @@ pub struct Server {
     last_sent: BTreeMap<ServerId, AppendEntries>,
 }
 
-fn peer(id: Id) -> Peer {
-    Peer { id: ServerId(id.into()), address: id.to_string() }
+fn peer(id: Id) -> PeerIdentity {
+    PeerIdentity { id: ServerId(id.into()), address: id.to_string() }
 }
 
 fn configuration_entry(term: Term, voters: &[Id]) -> Entry {
-    let voter = |Peer { id, address }| raft::Server { id, address, role: Role::Voter };
+    let voter = |PeerIdentity { id, address }| raft::ConfiguredServer { id, address, role: RaftRole::Voter };
     let servers = voters.iter().map(|id| voter(peer(*id))).collect();
     Entry { term, kind: EntryKind::Change, payload: Configuration { servers }.encode() }
 }
 
-fn options(id: Id, settings: Settings, starts: u64) -> Options {
+fn options(id: Id, settings: Settings, starts: u64) -> RaftOptions {
     let is_short = settings.short_promise == Some(id) && starts > 1;
-    Options {
+    RaftOptions {
         id: peer(id).id,
         address: peer(id).address,
         election_timeout_ms: if is_short { 200 } else { ELECTION_TIMEOUT_MS },
@@ -199,7 +199,7 @@ impl Step {
             }
             Event::TransferTo(to) => self.input(Input::Transfer { token: OTHER, to: Some(peer(to).id) }),
             Event::Demote(id) => {
-                let change = MembershipChange::Assign { id: peer(id).id, role: Role::Standby };
+                let change = MembershipChange::Assign { id: peer(id).id, role: RaftRole::Standby };
                 self.input(Input::Change { token: OTHER, change });
             }
             Event::Contact(id) => self.input(Input::Contact { id: peer(id).id }),
@@ -256,7 +256,7 @@ impl Step {
             has_amnesia,
             has_losses,
             has_lease_mark,
-            recollection: Recollection { lost_commit, ..Recollection::default() },
+            recorded_commits: RecordedCommits { lost_commit, ..RecordedCommits::default() },
         }));
     }
 

@@ -3,7 +3,7 @@
 use crate::Reordering;
 use crate::lane::{Lane, LaneGuard, LaneRequest};
 use crate::leadership::Leadership;
-use crate::read_leases::{Promise, Promised, ReadLease};
+use crate::read_leases::{LeaseGuarantee, PendingGuarantee, ReadLease};
 use crate::surroundings::Resources;
 use crate::wrappers::Instant;
 use loom::future::block_on;
@@ -73,10 +73,12 @@ fn is_ready(future: impl Future) -> bool {
 }
 
 /// Returns a leader, and the promise of its Raft thread with which a session grants a read lease.
-fn promised_leader() -> (Arc<Resources>, Promised) {
+fn promised_leader() -> (Arc<Resources>, LeaseGuarantee) {
     let resources = Arc::new(Resources::default());
     resources.leadership.begin();
-    let promised = Promise::try_ask(&resources).and_then(Promise::if_given).expect("it is answered at once");
+    let promised = PendingGuarantee::try_ask(&resources)
+        .and_then(PendingGuarantee::if_given)
+        .expect("it is answered at once");
     (resources, promised)
 }
 

@@ -2,7 +2,7 @@
 //! handshake. It is behind a read-write lock, as in `src/vfs/database.rs`.
 
 use crate::leadership::Leadership;
-use crate::read_leases::{LeaseFigures, ReadLeases};
+use crate::read_leases::{DatabaseLeases, LeaseStats};
 use crate::wrappers::oneshot;
 use loom::sync::RwLock;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ pub enum DatabaseDefect {
 pub struct ReplicatedDatabase {
     pub name: (),
     pub vfs: Vfs,
-    pub leases: ReadLeases,
+    pub leases: DatabaseLeases,
 }
 
 impl ReplicatedDatabase {
@@ -60,9 +60,9 @@ impl ReplicatedDatabase {
 
 /// Registry with one database.
 #[derive(Default)]
-pub struct Registry(pub Arc<ReplicatedDatabase>);
+pub struct DatabaseRegistry(pub Arc<ReplicatedDatabase>);
 
-impl Registry {
+impl DatabaseRegistry {
     pub fn open(&self, _: &()) -> Option<Arc<ReplicatedDatabase>> {
         Some(self.0.clone())
     }
@@ -73,8 +73,8 @@ impl Registry {
 #[derive(Default)]
 pub struct Resources {
     pub leadership: Leadership,
-    pub leases: Arc<LeaseFigures>,
-    pub registry: Registry,
+    pub leases: Arc<LeaseStats>,
+    pub registry: DatabaseRegistry,
 }
 
 impl Resources {
@@ -83,12 +83,12 @@ impl Resources {
         let _ = done.send(Ok(Duration::from_millis(LEASE_MS_MAX)));
     }
 
-    pub fn try_read_place(&self) -> Option<ReadPlace> {
-        Some(ReadPlace)
+    pub fn try_read_permit(&self) -> Option<ReadPermit> {
+        Some(ReadPermit)
     }
 
-    pub async fn read_place(&self) -> ReadPlace {
-        ReadPlace
+    pub async fn read_permit(&self) -> ReadPermit {
+        ReadPermit
     }
 
     pub fn renew_lease(&self) {}
@@ -96,15 +96,15 @@ impl Resources {
 
 pub enum SessionRequest {
     ReadLease {
-        done: oneshot::Sender<Result<Duration, Refused>>,
+        done: oneshot::Sender<Result<Duration, RequestRefusal>>,
         #[expect(dead_code, reason = "only the code under test names it")]
-        place: ReadPlace,
+        place: ReadPermit,
     },
 }
 
-pub struct ReadPlace;
+pub struct ReadPermit;
 
-pub enum Refused {
+pub enum RequestRefusal {
     NotLeader,
 }
 

@@ -6,9 +6,9 @@ use crate::databases::{Event, Fate, World, trace};
 use crate::settings::{address_of, id_of};
 use dqlite::internals::db::{ClientState, DatabaseConnection};
 use dqlite::internals::node::raft_thread::applier::ReplyTo;
-use dqlite::internals::node::replica::{self, OrderKind};
+use dqlite::internals::node::replica::{self, AdminAction};
 use dqlite::internals::raft::MembershipChange;
-use dqlite::internals::wire::tuple::Params;
+use dqlite::internals::wire::tuple::WireParams;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
@@ -30,7 +30,7 @@ impl World {
                 self.crash(leader);
                 self.schedule(500, Event::Restart { node: leader });
             }
-            1 => self.order(leader, OrderKind::Transfer(None)),
+            1 => self.order(leader, AdminAction::Transfer(None)),
             2 => self.change_configuration(leader),
             3 => self.write_on(leader, 0),
             _ => self.prepare_abdication(leader),
@@ -53,9 +53,9 @@ impl World {
         self.pages.processes.iter().for_each(|process| process.route.late_us.set(0));
     }
 
-    fn order(&mut self, node: usize, kind: OrderKind) {
+    fn order(&mut self, node: usize, kind: AdminAction) {
         trace!(self, "server {} is asked for {kind:?}", node + 1);
-        self.handle(node, replica::Event::Order(kind, ReplyTo::Order(oneshot::channel().0)));
+        self.handle(node, replica::ReplicaEvent::Admin(kind, ReplyTo::Admin(oneshot::channel().0)));
     }
 
     fn change_configuration(&mut self, leader: usize) {
@@ -65,7 +65,7 @@ impl World {
             None => MembershipChange::Add { id: id_of(SPARE), address: address_of(SPARE) },
         };
         self.count("change of the configuration");
-        self.order(leader, OrderKind::Change(change));
+        self.order(leader, AdminAction::Change(change));
     }
 
     /// Cuts a follower off from its leader until it campaigns. When it gets through again, the leader steps
@@ -123,7 +123,7 @@ impl World {
             let watch = Arc::new(|| ClientState::Waiting);
             if resources.leadership.is_leading() {
                 let mut connection = DatabaseConnection::open(&resources, &name, watch).expect("it opens");
-                let _ = connection.exec_sql(sql.into(), Params::none()).await;
+                let _ = connection.exec_sql(sql.into(), WireParams::none()).await;
             }
         });
     }

@@ -1,10 +1,10 @@
 //! Page clients beside the SQL clients, and their checks.
 //!
 //! The code that ships decides on both sides: `PageConnection` and `PageLease` on the servers, and `Cache`,
-//! `Demand` and `CommitRetry` in the clients. The loops around them, which have sockets and threads in the
-//! product, are those of `session.rs` and `process.rs`. The VFS of the extension blocks and cannot be polled.
-//! In its place, a writer gives all pages of its snapshot to a real SQLite, and a reader looks at some of
-//! them.
+//! `LeasePolicy` and `CommitRetry` in the clients. The loops around them, which have sockets and threads in
+//! the product, are those of `session.rs` and `process.rs`. The VFS of the extension blocks and cannot be
+//! polled. In its place, a writer gives all pages of its snapshot to a real SQLite, and a reader looks at
+//! some of them.
 //!
 //! The log is the serial order, so a history is strictly serializable if:
 //!
@@ -21,9 +21,9 @@ mod session;
 
 use super::reference::{NAMES, hash_of_page, new_vfs};
 use super::{Fate, World};
-use dqlite::internals::db::{Command, command_mark, decode_command};
-use dqlite::internals::pages::Page;
-use dqlite::internals::pages::core::Snapshot;
+use dqlite::internals::db::{LogCommand, command_mark, decode_command};
+use dqlite::internals::pages::PageImage;
+use dqlite::internals::pages::core::CacheSnapshot;
 use dqlite::internals::raft::{Entry, EntryKind, Index};
 use dqlite::internals::wire::pages::Version;
 use process::Process;
@@ -86,8 +86,8 @@ impl World {
     pub(super) fn check_entry_for_pages(&mut self, entry: &Entry) -> Result<(), String> {
         let command = (entry.kind == EntryKind::Command).then(|| decode_command(entry.payload.clone()));
         let changed = match command {
-            Some(Ok(Command::Frames(frames))) => frames.database,
-            Some(Ok(Command::StagedCommit(commit))) => commit.database,
+            Some(Ok(LogCommand::Frames(frames))) => frames.database,
+            Some(Ok(LogCommand::StagedCommit(commit))) => commit.database,
             _ => return Ok(()),
         };
         let database = NAMES.iter().position(|name| *name == changed).ok_or("an unknown database")?;
@@ -117,7 +117,7 @@ impl World {
     }
 
     /// Checks the snapshot of a transaction that began when `since` was the newest committed entry.
-    fn check_snapshot(&mut self, database: usize, since: Index, snapshot: &Snapshot) {
+    fn check_snapshot(&mut self, database: usize, since: Index, snapshot: &CacheSnapshot) {
         let index = Index(snapshot.version.index);
         let last = self.reference.last();
         if index > last {
@@ -136,9 +136,10 @@ impl World {
     }
 
     /// Checks the pages that a transaction has got.
-    fn check_pages(&mut self, database: usize, version: Version, pages: &[(u32, Page)]) {
+    fn check_pages(&mut self, database: usize, version: Version, pages: &[(u32, PageImage)]) {
         let expected = &self.reference.at(Index(version.index), database).pages;
-        let is_wrong = |(number, page): &&(u32, Page)| expected[*number as usize - 1] != hash_of_page(page);
+        let is_wrong =
+            |(number, page): &&(u32, PageImage)| expected[*number as usize - 1] != hash_of_page(page);
         let wrong = pages.iter().find(is_wrong).map(|(number, _)| number);
         self.judge(wrong.map_or(Ok(()), |number| Err(format!("page {number} is not that of {version:?}"))));
     }

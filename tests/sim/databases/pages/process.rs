@@ -6,11 +6,15 @@ use crate::databases::World;
 use crate::databases::link::{Link, Route};
 use crate::databases::reference::{NAMES, execute_on};
 use crate::databases::tasks::Sim;
-use dqlite::internals::pages::core::{Attempt, Cache, CommitRetry, Decision, Demand, Snapshot};
-use dqlite::internals::pages::{PAGE_SIZE, Page};
+use dqlite::internals::pages::core::{
+    Cache, CacheSnapshot, CommitAttempt, CommitDecision, CommitRetry, LeasePolicy,
+};
+use dqlite::internals::pages::{PAGE_SIZE, PageImage};
 use dqlite::internals::vfs::Vfs;
 use dqlite::internals::wire::failure::{CODE_FORGOTTEN, CODE_LEADERSHIP_LOST, CODE_NOT_LEADER};
-use dqlite::internals::wire::pages::{Commit, Committed, Current, Operation, Version, Wants};
+use dqlite::internals::wire::pages::{
+    CommittedResponse, Operation, PageCommit, Version, VersionResponse, Wants,
+};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -27,7 +31,7 @@ pub struct Process {
     pub route: Rc<Route>,
     sim: Sim,
     cache: RefCell<Cache>,
-    demand: RefCell<Demand>,
+    demand: RefCell<LeasePolicy>,
     is_watched: Cell<bool>,
     /// Speed of the clock, in thousandths of the true speed.
     rate: u64,
@@ -80,7 +84,7 @@ impl Process {
             cache.plant(defect);
         }
         // Slow answers make a process ask for a firm lock whenever it writes twice in a row.
-        let mut demand = Demand::default();
+        let mut demand = LeasePolicy::default();
         (0..10).for_each(|_| demand.note_round_trip(Duration::MAX));
         let delay_us = random.one_of(&[(20, 200), (20, 200), (100, election_us / 30)]);
         Process {
@@ -212,7 +216,7 @@ impl Connection {
     }
 
     /// Begins a transaction with the idle lock, without waiting for the answer. Returns its version.
-    fn use_idle_lock(&mut self, snapshot: &Snapshot) -> Option<Version> {
+    fn use_idle_lock(&mut self, snapshot: &CacheSnapshot) -> Option<Version> {
         let LinkLease::Held { idle_lock: Some(held) } = self.lease else { return None };
         if held.digest != snapshot.version.digest {
             return None;
@@ -234,7 +238,7 @@ impl Connection {
     }
 
     /// Sends a request to a server that regards itself as the leader. Sometimes the connection breaks.
-    async fn call(&mut self, operation: Operation) -> Result<Answer, Attempt> {
+    async fn call(&mut self, operation: Operation) -> Result<Answer, CommitAttempt> {
         self.end_lease_before(&operation);
         let skipped = std::mem::take(&mut self.skipped_answers);
         let wants = self.wants(&operation);
@@ -245,7 +249,9 @@ impl Connection {
             Some(link) => link,
             None => {
                 sim.sleep(sim.between((0, 3000))).await;
-                sim.with(move |world| world.connect_to_leader(&route, name)).await.ok_or(Attempt::NotSent)?
+                sim.with(move |world| world.connect_to_leader(&route, name))
+                    .await
+                    .ok_or(CommitAttempt::NotSent)?
             }
         };
         let risk = if matches!(operation, Operation::Commit(_)) { 200 } else { 10 };
@@ -258,18 +264,18 @@ impl Connection {
             }
             link.receive().await
         };
-        let answer = sim.within(limit_us, answer).await.flatten().ok_or(Attempt::Lost)?;
+        let answer = sim.within(limit_us, answer).await.flatten().ok_or(CommitAttempt::Lost)?;
         if !matches!(answer, Answer::Failed(CODE_NOT_LEADER | CODE_LEADERSHIP_LOST)) {
             self.link = Some(link);
         }
         match answer {
-            Answer::Failed(code) if EXPECTED.contains(&code) => Err(Attempt::Failed(code)),
+            Answer::Failed(code) if EXPECTED.contains(&code) => Err(CommitAttempt::Failed(code)),
             Answer::Failed(code) => panic!("a page client gets the failure {code}"),
             answer => Ok(answer),
         }
     }
 
-    async fn current(&mut self, operation: Operation) -> Option<Current> {
+    async fn current(&mut self, operation: Operation) -> Option<VersionResponse> {
         match self.call(operation).await.ok()? {
             Answer::Current(current) => {
                 if !current.images.is_empty() {
@@ -316,7 +322,7 @@ impl Connection {
     }
 
     /// Begins a transaction: under the lease, with VERSION, or with LOCK if it `waits_for_lock`.
-    async fn begin(&mut self, waits_for_lock: bool) -> Option<Snapshot> {
+    async fn begin(&mut self, waits_for_lock: bool) -> Option<CacheSnapshot> {
         let process = self.process.clone();
         let sim = &process.sim;
         let cache = &process.cache;
@@ -359,7 +365,12 @@ impl Connection {
     }
 
     /// Returns consecutive pages of a snapshot, from the cache, from any server or from the leader.
-    async fn pages(&mut self, snapshot: &Snapshot, first: u32, last: u32) -> Option<Vec<(u32, Page)>> {
+    async fn pages(
+        &mut self,
+        snapshot: &CacheSnapshot,
+        first: u32,
+        last: u32,
+    ) -> Option<Vec<(u32, PageImage)>> {
         let process = self.process.clone();
         let version = snapshot.version;
         let database = process.database;
@@ -373,7 +384,7 @@ impl Connection {
             let images = match self.fetch(Operation::Read { version, first: next, count }).await {
                 Ok(Answer::Pages(images)) if images.len() == count as usize * PAGE_SIZE => images,
                 Ok(other) => panic!("{other:?} in the place of {count} pages"),
-                Err(Attempt::Failed(517)) => {
+                Err(CommitAttempt::Failed(517)) => {
                     process.count("version of a page client lost");
                     return None;
                 }
@@ -392,7 +403,7 @@ impl Connection {
     }
 
     /// Sends a READ, sometimes to any server first.
-    async fn fetch(&mut self, read: Operation) -> Result<Answer, Attempt> {
+    async fn fetch(&mut self, read: Operation) -> Result<Answer, CommitAttempt> {
         let Process { sim, route, database, lease_us, .. } = &*self.process;
         let route = route.clone();
         let name = NAMES[*database];
@@ -452,14 +463,14 @@ impl Connection {
             .map_or(snapshot.size, |page| u32::from_be_bytes(page[28..32].try_into().unwrap()));
         let images = written.values().flat_map(|page| page.iter().copied()).collect();
         let commit =
-            Commit { base: snapshot.version, id, size, numbers: written.into_keys().collect(), images };
+            PageCommit { base: snapshot.version, id, size, numbers: written.into_keys().collect(), images };
         sim.with(move |world| world.note_commit(id, database, snapshot.version, value)).await;
         let told = self.commit(&snapshot, commit).await?;
         sim.with(move |world| world.check_outcome(id, told)).await;
         matches!(told, Told::Committed(_)).then_some(())
     }
 
-    fn take_lease_of(&mut self, committed: &Committed, sent: Duration) {
+    fn take_lease_of(&mut self, committed: &CommittedResponse, sent: Duration) {
         let (Some(version), 1..) = (committed.version(), committed.lease_us) else { return };
         let lease = Duration::from_micros(committed.lease_us);
         self.process.cache.borrow_mut().take_lease(version, lease, sent, self.process.clock());
@@ -469,7 +480,7 @@ impl Connection {
     }
 
     /// Sends a commit until its outcome is known. Returns `None` if it stays unknown.
-    async fn commit(&mut self, snapshot: &Snapshot, commit: Commit) -> Option<Told> {
+    async fn commit(&mut self, snapshot: &CacheSnapshot, commit: PageCommit) -> Option<Told> {
         let process = self.process.clone();
         let mut copies = CommitRetry::default();
         for _ in 0..COPIES_MAX {
@@ -489,12 +500,14 @@ impl Connection {
                 Err(attempt) => attempt,
             };
             match copies.decide(attempt) {
-                Decision::Retry => process.sim.sleep(process.sim.between((0, process.timeout_us / 10))).await,
-                Decision::Conflict | Decision::Refused => {
+                CommitDecision::Retry => {
+                    process.sim.sleep(process.sim.between((0, process.timeout_us / 10))).await
+                }
+                CommitDecision::Conflict | CommitDecision::Refused => {
                     process.count("page commit refused");
                     return Some(Told::Refused);
                 }
-                Decision::Unknown => break,
+                CommitDecision::Unknown => break,
             }
         }
         process.count("page commit given up");

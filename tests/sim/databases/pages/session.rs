@@ -3,9 +3,9 @@
 
 use crate::databases::link::Link;
 use bytes::{Bytes, BytesMut};
-use dqlite::internals::db::{Failure, PageConnection, PageLease, Resources};
+use dqlite::internals::db::{PageConnection, PageLease, RequestFailure, Resources};
 use dqlite::internals::wire::failure;
-use dqlite::internals::wire::pages::{Committed, Current, Operation, Version, Wants};
+use dqlite::internals::wire::pages::{CommittedResponse, Operation, Version, VersionResponse, Wants};
 use dqlite::internals::wire::result_code::{BUSY, BUSY_SNAPSHOT};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,9 +19,9 @@ pub type Asked = (Operation, Wants);
 /// Response to a request.
 #[derive(Debug)]
 pub enum Answer {
-    Current(Current),
+    Current(VersionResponse),
     Pages(Bytes),
-    Committed(Committed),
+    Committed(CommittedResponse),
     Empty,
     Failed(u64),
 }
@@ -105,7 +105,7 @@ impl Session {
         answer
     }
 
-    async fn answer(&mut self, operation: Operation, wants: Wants) -> Result<Answer, Failure> {
+    async fn answer(&mut self, operation: Operation, wants: Wants) -> Result<Answer, RequestFailure> {
         if operation == Operation::Unlock {
             self.pages.iter_mut().for_each(PageConnection::unlock_and_return_lease);
             return Ok(Answer::Empty);

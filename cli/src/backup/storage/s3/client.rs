@@ -3,10 +3,10 @@
 //! Each request is signed in its headers with AWS Signature Version 4. The signature covers a SHA-256 hash of
 //! the body, so the server rejects an upload that was corrupted in transit.
 //!
-//! A backup runs for months, and must survive short outages and expiring credentials. [`Client::send`]
+//! A backup runs for months, and must survive short outages and expiring credentials. [`S3Client::send`]
 //! repeats a request at once if the server says that the bucket is in a different region, or that the
-//! credentials have expired. For other transient failures, callers wrap their requests in [`persist`], which
-//! retries with exponential backoff for about half a minute.
+//! credentials have expired. For other transient failures, callers wrap their requests in [`with_retries`],
+//! which retries with exponential backoff for about half a minute.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom};
@@ -23,11 +23,11 @@ use ring::digest;
 use ureq::http::{self, HeaderValue, Method, Response};
 use ureq::{Body, SendBody};
 
-use super::answers::{Failure, Listing, Refusal};
 use super::credentials::Credentials;
 use super::http::Http;
 use super::profile::AwsConfig;
-use super::settings::{Settings, is_region};
+use super::responses::{S3ErrorResponse, S3Failure, S3Listing};
+use super::settings::{BucketSettings, is_region};
 
 /// Maximum number of attempts for a request. The pause between attempts starts at one second and doubles, so
 /// the pauses add up to 31 seconds.
@@ -43,8 +43,8 @@ const LIST_PAGES_MAX: u32 = 10_000;
 
 /// An S3 client for the objects under one key prefix.
 #[derive(Clone)]
-pub struct Client {
-    pub settings: Settings,
+pub struct S3Client {
+    pub settings: BucketSettings,
     http: Http,
     credentials: Arc<Credentials>,
     /// The region of the bucket. Starts as the configured region, and is corrected if the server names a
@@ -53,23 +53,23 @@ pub struct Client {
 }
 
 /// A request for the object `name`, or for the bucket itself if `name` is empty.
-pub struct Request<'a> {
+pub struct S3Request<'a> {
     method: Method,
     name: &'a str,
     pub query: Vec<(&'static str, String)>,
     pub headers: Vec<(&'static str, String)>,
-    pub content: Option<&'a Content<'a>>,
+    pub content: Option<&'a RequestBody<'a>>,
 }
 
-impl<'a> Request<'a> {
+impl<'a> S3Request<'a> {
     /// Creates a request without query parameters, extra headers or a body.
-    pub fn new(method: Method, name: &'a str) -> Request<'a> {
-        Request { method, name, query: Vec::new(), headers: Vec::new(), content: None }
+    pub fn new(method: Method, name: &'a str) -> S3Request<'a> {
+        S3Request { method, name, query: Vec::new(), headers: Vec::new(), content: None }
     }
 }
 
 /// The place from which the body of a request is read.
-pub enum Source<'a> {
+pub enum BodySource<'a> {
     Memory(&'a [u8]),
     /// A range of a file.
     File {
@@ -79,11 +79,11 @@ pub enum Source<'a> {
     },
 }
 
-impl Source<'_> {
+impl BodySource<'_> {
     fn reader(&self) -> io::Result<Box<dyn Read + '_>> {
         match *self {
-            Source::Memory(bytes) => Ok(Box::new(bytes)),
-            Source::File { mut file, offset, size } => {
+            BodySource::Memory(bytes) => Ok(Box::new(bytes)),
+            BodySource::File { mut file, offset, size } => {
                 file.seek(SeekFrom::Start(offset))?;
                 Ok(Box::new(file.take(size)))
             }
@@ -92,8 +92,8 @@ impl Source<'_> {
 }
 
 /// The body of a request, with its size and checksums.
-pub struct Content<'a> {
-    source: Source<'a>,
+pub struct RequestBody<'a> {
+    source: BodySource<'a>,
     size: u64,
     sha256: String,
     /// The value for `Content-MD5`. A bucket with Object Lock requires a checksum, and MD5 is the only
@@ -101,9 +101,9 @@ pub struct Content<'a> {
     md5: String,
 }
 
-impl<'a> Content<'a> {
+impl<'a> RequestBody<'a> {
     /// Reads `source` once to compute its size and checksums.
-    pub fn new(source: Source<'a>) -> io::Result<Content<'a>> {
+    pub fn new(source: BodySource<'a>) -> io::Result<RequestBody<'a>> {
         let mut sha256 = digest::Context::new(&digest::SHA256);
         let mut md5 = md5::Context::new();
         let mut size = 0;
@@ -116,7 +116,7 @@ impl<'a> Content<'a> {
             size += count as u64;
         }
         drop(reader);
-        Ok(Content {
+        Ok(RequestBody {
             source,
             size,
             sha256: hex::encode(sha256.finish()),
@@ -125,18 +125,18 @@ impl<'a> Content<'a> {
     }
 }
 
-impl Client {
+impl S3Client {
     /// Creates a client for `path`, which has the form `BUCKET/PREFIX`. Sends no request yet.
-    pub fn new(path: &str, env: &StaticEnv) -> Result<Client> {
+    pub fn new(path: &str, env: &StaticEnv) -> Result<S3Client> {
         let config = AwsConfig::read(env)?;
-        let settings = Settings::new(path, &config)?;
+        let settings = BucketSettings::new(path, &config)?;
         let http = Http::new(env, config.get("ca_bundle").map(PathBuf::from), SILENCE_MAX)?;
         let credentials = Arc::new(Credentials::new(&config, settings.is_aws(), &http)?);
-        Ok(Client { region: Mutex::new(settings.region.clone()).into(), settings, http, credentials })
+        Ok(S3Client { region: Mutex::new(settings.region.clone()).into(), settings, http, credentials })
     }
 
     /// Returns a client whose prefix is extended by the subdirectory `name`.
-    pub fn folder(&self, name: &str) -> Client {
+    pub fn folder(&self, name: &str) -> S3Client {
         let mut client = self.clone();
         client.settings.prefix += &format!("{name}/");
         client
@@ -144,8 +144,8 @@ impl Client {
 
     /// Sends a request, and returns the response if its status is a success. Repeats the request once if the
     /// server names a different region, and once if fresh credentials may help. Other retries are left to
-    /// [`persist`].
-    pub fn send(&self, request: &Request) -> Result<Response<Body>, Failure> {
+    /// [`with_retries`].
+    pub fn send(&self, request: &S3Request) -> Result<Response<Body>, S3Failure> {
         let mut may_move = true;
         let mut may_renew = true;
         loop {
@@ -156,7 +156,7 @@ impl Client {
                 return Ok(answer);
             }
             let named = header(&answer, "x-amz-bucket-region");
-            let refusal = Refusal::parse(&text(answer).unwrap_or_default());
+            let refusal = S3ErrorResponse::parse(&text(answer).unwrap_or_default());
             let named = named.or(refusal.region.clone()).filter(|named| is_region(named) && *named != region);
             match named {
                 Some(named) if may_move && matches!(status.as_u16(), 301 | 307 | 400) => {
@@ -173,15 +173,15 @@ impl Client {
 
     /// Lists everything directly under the prefix, and returns what `pick` extracts from each page. Retries
     /// transient failures.
-    pub fn list<T>(&self, pick: fn(&Listing) -> Vec<T>) -> io::Result<Vec<T>> {
+    pub fn list<T>(&self, pick: fn(&S3Listing) -> Vec<T>) -> io::Result<Vec<T>> {
         let mut entries = Vec::new();
         let mut token = None;
         for _ in 0..LIST_PAGES_MAX {
-            let mut request = Request::new(Method::GET, "");
+            let mut request = S3Request::new(Method::GET, "");
             let prefix = self.settings.prefix.clone();
             request.query = vec![("list-type", "2".into()), ("delimiter", "/".into()), ("prefix", prefix)];
             request.query.extend(token.map(|token| ("continuation-token", token)));
-            let page = persist(|| Listing::parse(&text(self.send(&request)?)?))?;
+            let page = with_retries(|| S3Listing::parse(&text(self.send(&request)?)?))?;
             entries.extend(pick(&page));
             match page.next_token() {
                 Some(next) => token = Some(next),
@@ -196,10 +196,10 @@ impl Client {
     /// If a policy allows listing only one prefix, a server may reply "access denied" for an object that
     /// merely does not exist. This method then lists the prefix to tell the two cases apart, and fails with
     /// `NotFound` if the object is missing.
-    pub fn get(&self, request: &Request) -> Result<Response<Body>, Failure> {
+    pub fn get(&self, request: &S3Request) -> Result<Response<Body>, S3Failure> {
         match self.send(request) {
-            Err(Failure::Permanent(error)) if error.kind() == ErrorKind::PermissionDenied => {
-                if self.list(Listing::entries)?.iter().all(|entry| entry.name != request.name) {
+            Err(S3Failure::Permanent(error)) if error.kind() == ErrorKind::PermissionDenied => {
+                if self.list(S3Listing::entries)?.iter().all(|entry| entry.name != request.name) {
                     return Err(io::Error::new(ErrorKind::NotFound, error).into());
                 }
                 // The object exists, but may have been created after the first request. Try once more.
@@ -209,15 +209,15 @@ impl Client {
         }
     }
 
-    /// Classifies an error response. See [`Refusal::failure`].
-    pub fn failure(&self, refusal: &Refusal, status: u16) -> Failure {
+    /// Classifies an error response. See [`S3ErrorResponse::failure`].
+    pub fn failure(&self, refusal: &S3ErrorResponse, status: u16) -> S3Failure {
         refusal.failure(status, &self.credentials.name)
     }
 
     /// Sends a PUT request, and returns the ETag of the stored object. A response without an ETag is a
     /// transient failure, because a gateway can also reply with the status 200 without having stored
     /// anything.
-    pub fn put(&self, request: &Request) -> Result<String, Failure> {
+    pub fn put(&self, request: &S3Request) -> Result<String, S3Failure> {
         let answer = self.send(request)?;
         let tag = header(&answer, "etag");
         let kind = header(&answer, "content-type").unwrap_or_default();
@@ -227,13 +227,13 @@ impl Client {
         {
             return Ok(tag);
         }
-        let page = super::answers::shown(&page);
+        let page = super::responses::shown(&page);
         let text = format!("the answer does not confirm that {} is stored: {page}", request.name);
-        Err(Failure::Transient(text))
+        Err(S3Failure::Transient(text))
     }
 
-    fn exchange(&self, request: &Request, region: &str) -> Result<Response<Body>, Failure> {
-        let Request { method, name, query, headers, content } = request;
+    fn exchange(&self, request: &S3Request, region: &str) -> Result<Response<Body>, S3Failure> {
+        let S3Request { method, name, query, headers, content } = request;
         let hash = content.map_or(EMPTY_STRING_SHA256, |content| &content.sha256);
         let mut message = http::Request::builder()
             .method(method)
@@ -263,28 +263,30 @@ pub fn header(answer: &Response<Body>, name: &str) -> Option<String> {
 }
 
 /// Reads the body of a response as text. Fails if the body is larger than 10 MB.
-pub fn text(answer: Response<Body>) -> Result<String, Failure> {
+pub fn text(answer: Response<Body>) -> Result<String, S3Failure> {
     let content = answer.into_body().read_to_vec();
     let content =
-        content.map_err(|error| Failure::Transient(format!("an answer is interrupted: {error}")))?;
+        content.map_err(|error| S3Failure::Transient(format!("an answer is interrupted: {error}")))?;
     Ok(String::from_utf8_lossy(&content).into_owned())
 }
 
 /// Runs `action`, and retries it with exponential backoff after a transient failure, for up to
 /// [`ATTEMPTS_MAX`] attempts in total.
-pub fn persist<T>(mut action: impl FnMut() -> Result<T, Failure>) -> io::Result<T> {
+pub fn with_retries<T>(mut action: impl FnMut() -> Result<T, S3Failure>) -> io::Result<T> {
     let mut pause = FIRST_PAUSE;
     for _ in 1..ATTEMPTS_MAX {
         match action() {
             Ok(done) => return Ok(done),
-            Err(Failure::Permanent(error)) => return Err(error),
-            Err(Failure::Transient(problem)) => eprintln!("Trying again in {} s: {problem}", pause.as_secs()),
+            Err(S3Failure::Permanent(error)) => return Err(error),
+            Err(S3Failure::Transient(problem)) => {
+                eprintln!("Trying again in {} s: {problem}", pause.as_secs())
+            }
         }
         std::thread::sleep(pause);
         pause *= 2;
     }
     action().map_err(|failure| match failure {
-        Failure::Transient(problem) => io::Error::other(format!("{problem}, {ATTEMPTS_MAX} times")),
-        Failure::Permanent(error) => error,
+        S3Failure::Transient(problem) => io::Error::other(format!("{problem}, {ATTEMPTS_MAX} times")),
+        S3Failure::Permanent(error) => error,
     })
 }

@@ -1,10 +1,10 @@
 //! Fetches and caches the credentials for S3, and signs requests with them.
 //!
-//! The module `identity` chooses one source of credentials, such as fixed keys or an IAM role. Many sources
-//! issue temporary credentials, whereas a continuous backup runs for months. So [`Credentials`] fetches new
-//! credentials shortly before the cached ones expire. If that refresh fails, the cached credentials stay in
-//! use until they actually expire. If the S3 server rejects the cached credentials, new credentials are
-//! fetched at once, and a failure of that fetch is an error.
+//! The module `credential_source` chooses one source of credentials, such as fixed keys or an IAM role. Many
+//! sources issue temporary credentials, whereas a continuous backup runs for months. So [`Credentials`]
+//! fetches new credentials shortly before the cached ones expire. If that refresh fails, the cached
+//! credentials stay in use until they actually expire. If the S3 server rejects the cached credentials, new
+//! credentials are fetched at once, and a failure of that fetch is an error.
 //!
 //! The crate `reqsign` implements the signatures and the protocols of the sources, but does no I/O and no
 //! hashing itself. The rest of this file implements the traits through which `reqsign` reads files, runs
@@ -34,10 +34,10 @@ use ring::{digest, hmac};
 use ureq::http::request::Parts;
 use ureq::http::{Request, Response};
 
-use super::answers::{Failure, shown};
+use super::credential_source::{CredentialSource, IamRole, NONE, select};
 use super::http::Http;
-use super::identity::{NONE, Role, Source, select};
 use super::profile::AwsConfig;
+use super::responses::{S3Failure, shown};
 use super::settings::DEFAULT_REGION;
 use crate::error::render;
 
@@ -71,7 +71,7 @@ fn context(config: &AwsConfig, http: Http) -> Context {
     Context::new().with_env(env).with_file_read(System).with_crypto(System).with_http_send(http)
 }
 
-fn web_identity(role: Role, token_file: String) -> WebIdentity {
+fn web_identity(role: IamRole, token_file: String) -> WebIdentity {
     let mut provider = WebIdentity::with_config(role.arn, token_file.into()).with_sts_endpoint(role.sts_url);
     if let Some(name) = role.session_name {
         provider = provider.with_role_session_name(name);
@@ -79,7 +79,7 @@ fn web_identity(role: Role, token_file: String) -> WebIdentity {
     provider
 }
 
-fn assume_role(role: Role, keys: &Credential, region: String, context: &Context) -> AssumeRole {
+fn assume_role(role: IamRole, keys: &Credential, region: String, context: &Context) -> AssumeRole {
     let mut fixed = StaticCredentialProvider::new(&keys.access_key_id, &keys.secret_access_key);
     if let Some(token) = &keys.session_token {
         fixed = fixed.with_session_token(token);
@@ -98,12 +98,12 @@ fn assume_role(role: Role, keys: &Credential, region: String, context: &Context)
     provider
 }
 
-fn ask(provider: impl ProvideCredential<Credential = Credential>, context: &Context) -> Fetched {
+fn ask(provider: impl ProvideCredential<Credential = Credential>, context: &Context) -> FetchResult {
     let found = block_on(provider.provide_credential(context))?;
     found.ok_or_else(|| Error::config_invalid("it has none, or only a part of them"))
 }
 
-type Fetched = reqsign_core::Result<Credential>;
+type FetchResult = reqsign_core::Result<Credential>;
 
 fn invalid_config(error: anyhow::Error) -> Error {
     Error::config_invalid(render(&error))
@@ -116,8 +116,8 @@ impl Credentials {
         let (source, name) = select(config, is_aws)?;
         Ok(Credentials {
             name,
-            is_of_environment: matches!(source, Source::Environment(_)),
-            is_of_instance: matches!(source, Source::Instance),
+            is_of_environment: matches!(source, CredentialSource::Environment(_)),
+            is_of_instance: matches!(source, CredentialSource::Instance),
             env: config.env.clone(),
             is_aws,
             http: http.clone(),
@@ -137,7 +137,7 @@ impl Credentials {
 
     /// Fetches credentials from the source. Reads the configuration files again, because other programs may
     /// rotate the keys in those files.
-    fn fetch(&self) -> Fetched {
+    fn fetch(&self) -> FetchResult {
         let config = AwsConfig::read(&self.env).map_err(invalid_config)?;
         let (source, name) = select(&config, self.is_aws).map_err(invalid_config)?;
         if name != self.name {
@@ -146,36 +146,38 @@ impl Credentials {
         self.fetch_from(source, &config)
     }
 
-    fn fetch_from(&self, source: Source, config: &AwsConfig) -> Fetched {
+    fn fetch_from(&self, source: CredentialSource, config: &AwsConfig) -> FetchResult {
         let http = match source {
             // Bypass any proxy, which would reach the metadata service of its own machine.
-            Source::Container | Source::Instance => {
+            CredentialSource::Container | CredentialSource::Instance => {
                 Http::new(&StaticEnv::default(), None, METADATA_TIMEOUT).map_err(invalid_config)?
             }
             _ => self.http.clone(),
         };
         let context = context(config, http);
         match source {
-            Source::Environment(keys) | Source::Keys(keys) => Ok(keys),
-            Source::Process(words) => ask(
+            CredentialSource::Environment(keys) | CredentialSource::Keys(keys) => Ok(keys),
+            CredentialSource::Process(words) => ask(
                 ProcessCredentialProvider::new().with_command("credential_process"),
                 &context.with_command_execute(Process(words)),
             ),
-            Source::SingleSignOn(profile) => ask(self.single_sign_on.clone().with_profile(profile), &context),
-            Source::WebIdentity(role, token_file) => ask(web_identity(role, token_file), &context),
-            Source::Role(role, source) => {
+            CredentialSource::SingleSignOn(profile) => {
+                ask(self.single_sign_on.clone().with_profile(profile), &context)
+            }
+            CredentialSource::WebIdentity(role, token_file) => ask(web_identity(role, token_file), &context),
+            CredentialSource::Role(role, source) => {
                 let keys = self.fetch_from(*source, config)?;
                 let region = config.region().unwrap_or_else(|| DEFAULT_REGION.into());
                 let provider = assume_role(role, &keys, region.clone(), &context);
                 ask(provider, &context.with_http_send(FormPoster { http: self.http.clone(), keys, region }))
             }
-            Source::Container => ask(ECSCredentialProvider::default(), &context),
-            Source::Instance => ask(IMDSv2CredentialProvider::new(), &context),
+            CredentialSource::Container => ask(ECSCredentialProvider::default(), &context),
+            CredentialSource::Instance => ask(IMDSv2CredentialProvider::new(), &context),
         }
     }
 
     /// Signs a request for `region` by adding headers. Fetches credentials first if necessary.
-    pub fn sign(&self, request: &mut Parts, region: &str) -> Result<(), Failure> {
+    pub fn sign(&self, request: &mut Parts, region: &str) -> Result<(), S3Failure> {
         let signer = RequestSigner::new("s3", region);
         let credential = self.get()?;
         let context = Context::new().with_crypto(System);
@@ -183,7 +185,7 @@ impl Credentials {
         signed.map_err(|error| io::Error::other(format!("cannot sign a request: {}", explain(&error))).into())
     }
 
-    fn get(&self) -> Result<Credential, Failure> {
+    fn get(&self) -> Result<Credential, S3Failure> {
         let mut current = self.current.lock();
         if let Some((credential, false)) = &*current
             && credential.is_valid()
@@ -200,7 +202,7 @@ impl Credentials {
             // The instance role is the last resort. Most likely this machine is not an EC2 instance, and the
             // user forgot to configure credentials.
             None if self.is_of_instance => Err(io::Error::other(format!("{NONE} ({text})")).into()),
-            _ if error.is_retryable() => Err(Failure::Transient(text)),
+            _ if error.is_retryable() => Err(S3Failure::Transient(text)),
             _ => Err(io::Error::other(text).into()),
         }
     }
@@ -218,8 +220,8 @@ impl HttpSend for Http {
             false => self.send(Request::from_parts(head, &content[..])),
         };
         let answer = answer.map_err(|failure| match failure {
-            Failure::Transient(text) => Error::unexpected(text).set_retryable(true),
-            Failure::Permanent(error) => Error::unexpected(error.to_string()),
+            S3Failure::Transient(text) => Error::unexpected(text).set_retryable(true),
+            S3Failure::Permanent(error) => Error::unexpected(error.to_string()),
         });
         let (head, mut body) = answer?.into_parts();
         let content = body.read_to_vec().map_err(|error| Error::unexpected(error.to_string()))?;

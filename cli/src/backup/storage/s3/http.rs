@@ -26,7 +26,7 @@ use ureq::unversioned::transport::{
 };
 use ureq::{Agent, AsSendBody, Body, Error, Proxy, ProxyProtocol};
 
-use super::answers::Failure;
+use super::responses::S3Failure;
 use crate::foreign_messages;
 
 /// Number of idle connections that are kept open. A backup of all databases writes up to that many databases
@@ -70,7 +70,7 @@ impl Http {
 
     /// Sends a request, and returns the response whatever its status is. An untrusted certificate and an
     /// invalid proxy setting are permanent failures, and other errors are transient.
-    pub fn send(&self, request: Request<impl AsSendBody>) -> Result<Response<Body>, Failure> {
+    pub fn send(&self, request: Request<impl AsSendBody>) -> Result<Response<Body>, S3Failure> {
         let uri = request.uri();
         let mut server = uri.authority().map(ToString::to_string).unwrap_or_default();
         let agent = match &self.proxied[usize::from(uri.scheme_str() == Some("https"))] {
@@ -85,7 +85,7 @@ impl Http {
                 let advice = "AWS_CA_BUNDLE names a file with the certificate of its authority";
                 std::io::Error::other(format!("{text}. {advice}")).into()
             }
-            text => Failure::Transient(text),
+            text => S3Failure::Transient(text),
         })
     }
 }

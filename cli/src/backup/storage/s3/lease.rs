@@ -52,10 +52,10 @@ use ring::rand::{SystemRandom, generate};
 use serde::{Deserialize, Serialize};
 use ureq::http::Method;
 
-use super::answers::{Failure, shown};
-use super::client::{Client, Content, Request, Source, header, persist, text};
+use super::client::{BodySource, RequestBody, S3Client, S3Request, header, text, with_retries};
+use super::responses::{S3Failure, shown};
 use crate::backup::signals;
-use crate::backup::storage::interface::{LOCK, Lock, Notes, SET_NOTE};
+use crate::backup::storage::interface::{LOCK, Notes, SET_NOTE, WriterLock};
 
 /// Interval between the starts of two renewals. The margin makes sure that the requests arrive at least ten
 /// seconds apart.
@@ -76,7 +76,7 @@ const WRONG_TAG: &str = "\"00000000000000000000000000000000\"";
 /// The content of the lease object, as JSON.
 #[derive(Serialize, Deserialize, Default, Clone)]
 #[serde(default)]
-struct Record {
+struct LeaseRecord {
     /// A random name that identifies the writer.
     writer: String,
     host: String,
@@ -97,29 +97,29 @@ struct Record {
 
 /// The content and the ETag of the lease object, as last read or written.
 #[derive(PartialEq, Eq)]
-struct Found {
+struct LeaseObject {
     content: String,
     tag: Option<String>,
 }
 
-impl Found {
+impl LeaseObject {
     /// Parses the content. Content that cannot be parsed counts as the lease of an unknown writer.
-    fn record(&self) -> Record {
+    fn record(&self) -> LeaseRecord {
         serde_json::from_str(&self.content).unwrap_or_default()
     }
 }
 
 /// A lease that this process holds.
 pub struct WriterLease {
-    holder: Arc<Mutex<Holder>>,
+    holder: Arc<Mutex<WriterLeaseState>>,
     notes: Notes,
     is_in_set: bool,
 }
 
 /// The state of the lease that the writer shares with the renewing thread.
-struct Holder {
-    client: Arc<Client>,
-    record: Record,
+struct WriterLeaseState {
+    client: Arc<S3Client>,
+    record: LeaseRecord,
     /// When the last successful renewal started.
     renewed_at: Instant,
     /// Whether writes are sent with a condition. Becomes false if the server turns out to reject conditional
@@ -131,7 +131,7 @@ struct Holder {
     /// write reveals that another writer has taken over.
     has_refused: bool,
     /// The object as this process last wrote it, if that write succeeded.
-    written: Option<Found>,
+    written: Option<LeaseObject>,
     notes: Notes,
 }
 
@@ -141,7 +141,7 @@ struct Holder {
 /// `set_notes` is given for a subdirectory of a backup of all databases. Such a lease gets no thread, and is
 /// renewed only before a write, because regular renewals for thousands of databases would be expensive.
 pub fn acquire(
-    client: Arc<Client>,
+    client: Arc<S3Client>,
     work: &File,
     waiting: &dyn Fn(&str),
     set_notes: Option<&Notes>,
@@ -158,9 +158,9 @@ pub fn acquire(
     let work = if in_set { writer.clone() } else { format!("{boot}-{}-{}", work.dev(), work.ino()) };
     let host = read("hostname").unwrap_or_default();
     let notes = set_notes.cloned().unwrap_or_default();
-    let mut holder = Holder {
+    let mut holder = WriterLeaseState {
         client,
-        record: Record { writer, host, pid: std::process::id(), work, in_set, ..Record::default() },
+        record: LeaseRecord { writer, host, pid: std::process::id(), work, in_set, ..LeaseRecord::default() },
         renewed_at: Instant::now(),
         has_conditions: true,
         has_refused: false,
@@ -177,7 +177,7 @@ pub fn acquire(
     Ok(WriterLease { holder, notes, is_in_set: in_set })
 }
 
-fn keep_renewing(holder: &Weak<Mutex<Holder>>) {
+fn keep_renewing(holder: &Weak<Mutex<WriterLeaseState>>) {
     let mut pause = Duration::ZERO;
     loop {
         std::thread::sleep(pause);
@@ -190,45 +190,45 @@ fn keep_renewing(holder: &Weak<Mutex<Holder>>) {
     }
 }
 
-fn read(client: &Client, name: &str) -> Result<Option<Found>, Failure> {
-    match client.get(&Request::new(Method::GET, name)) {
-        Ok(answer) => Ok(Some(Found { tag: header(&answer, "etag"), content: text(answer)? })),
-        Err(Failure::Permanent(error)) if error.kind() == ErrorKind::NotFound => Ok(None),
+fn read(client: &S3Client, name: &str) -> Result<Option<LeaseObject>, S3Failure> {
+    match client.get(&S3Request::new(Method::GET, name)) {
+        Ok(answer) => Ok(Some(LeaseObject { tag: header(&answer, "etag"), content: text(answer)? })),
+        Err(S3Failure::Permanent(error)) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(failure) => Err(failure),
     }
 }
 
 /// Reads the lease of the enclosing backup of all databases. Finds none if the credentials give access only
 /// to this subdirectory.
-fn read_of_set(client: &Client) -> io::Result<Option<Found>> {
-    persist(|| read(client, &format!("../{LOCK}")))
+fn read_of_set(client: &S3Client) -> io::Result<Option<LeaseObject>> {
+    with_retries(|| read(client, &format!("../{LOCK}")))
 }
 
 /// Reads the notes from the lease. For a subdirectory of a backup of all databases, reads the notes of that
 /// backup's lease.
-pub fn read_notes(client: &Client) -> Option<BTreeMap<String, String>> {
-    let own = persist(|| read(client, LOCK)).ok()??.record();
+pub fn read_notes(client: &S3Client) -> Option<BTreeMap<String, String>> {
+    let own = with_retries(|| read(client, LOCK)).ok()??.record();
     Some(if own.in_set { read_of_set(client).ok()??.record().notes } else { own.notes })
 }
 
-fn describe(record: &Record) -> String {
+fn describe(record: &LeaseRecord) -> String {
     format!("process {} on {}", record.pid, shown(&record.host))
 }
 
-impl Holder {
+impl WriterLeaseState {
     /// Takes over the lease, together with the previous writer's notes.
     ///
     /// Does so at once if there is no lease, if the previous writer has released it, or if that writer had
-    /// the same work directory (see [`Record::work`]). Otherwise watches the lease for [`EXPIRY`], and fails
-    /// if it changes.
+    /// the same work directory (see [`LeaseRecord::work`]). Otherwise watches the lease for [`EXPIRY`], and
+    /// fails if it changes.
     fn take(&mut self, waiting: &dyn Fn(&str)) -> io::Result<()> {
-        let mut watched: Option<([Option<Found>; 2], Instant)> = None;
+        let mut watched: Option<([Option<LeaseObject>; 2], Instant)> = None;
         let deadline = Instant::now() + 10 * EXPIRY;
         while Instant::now() < deadline && (watched.is_none() || !signals::is_stopping()) {
             let begun = Instant::now();
             let seen = self.look()?;
             let found = &seen[0];
-            let other = found.as_ref().map(Found::record);
+            let other = found.as_ref().map(LeaseObject::record);
             let other = other.filter(|other| !other.released && other.work != self.record.work);
             // This process holds the lease of the top directory, and so has already waited for the previous
             // writer of all subdirectories.
@@ -252,7 +252,7 @@ impl Holder {
             if is_free {
                 let notes = seen.iter().flatten().flat_map(|found| found.record().notes);
                 self.notes.lock().extend(notes.filter(|(key, _)| !self.record.in_set || key != SET_NOTE));
-                if persist(|| self.write(found.as_ref()))? {
+                if with_retries(|| self.write(found.as_ref()))? {
                     return Ok(());
                 }
             }
@@ -266,8 +266,8 @@ impl Holder {
 
     /// Reads the lease object. If it belongs to a subdirectory of another process's backup of all databases,
     /// also reads the lease of that backup, because only the latter shows whether that process is alive.
-    fn look(&self) -> io::Result<[Option<Found>; 2]> {
-        let found = persist(|| read(&self.client, LOCK))?;
+    fn look(&self) -> io::Result<[Option<LeaseObject>; 2]> {
+        let found = with_retries(|| read(&self.client, LOCK))?;
         let is_of_other_set =
             !self.record.in_set && found.as_ref().is_some_and(|found| found.record().in_set);
         Ok([found, if is_of_other_set { read_of_set(&self.client)? } else { None }])
@@ -280,11 +280,11 @@ impl Holder {
             return;
         }
         let Some(written) = &self.written else { return };
-        let answer = persist(|| self.put(&written.content, Some(("if-match", WRONG_TAG.into()))));
+        let answer = with_retries(|| self.put(&written.content, Some(("if-match", WRONG_TAG.into()))));
         self.has_refused = answer.is_err_and(|error| error.kind() == ErrorKind::AlreadyExists);
     }
 
-    fn renew(&mut self) -> Result<(), Failure> {
+    fn renew(&mut self) -> Result<(), S3Failure> {
         if self.record.released {
             return Err(io::Error::other("the backup has ended").into());
         }
@@ -293,7 +293,7 @@ impl Holder {
 
     /// Writes the record again, and fails if another writer has taken over. If the server checks conditions,
     /// this normally takes one request. Otherwise, or after a failed write, reads the object first.
-    fn rewrite(&mut self) -> Result<(), Failure> {
+    fn rewrite(&mut self) -> Result<(), S3Failure> {
         if let Some(written) = self.written.take()
             && self.has_conditions
             && self.has_refused
@@ -303,8 +303,8 @@ impl Holder {
         }
         let found = read(&self.client, LOCK)?;
         if let Some(found) = &found {
-            let other: Record = serde_json::from_str(&found.content).map_err(|_| {
-                Failure::Transient(format!("{LOCK} is not readable: {}", shown(&found.content)))
+            let other: LeaseRecord = serde_json::from_str(&found.content).map_err(|_| {
+                S3Failure::Transient(format!("{LOCK} is not readable: {}", shown(&found.content)))
             })?;
             if other.writer != self.record.writer {
                 return Err(
@@ -314,13 +314,13 @@ impl Holder {
         }
         match self.write(found.as_ref())? {
             true => Ok(()),
-            false => Err(Failure::Transient(format!("{LOCK} was changed meanwhile"))),
+            false => Err(S3Failure::Transient(format!("{LOCK} was changed meanwhile"))),
         }
     }
 
-    fn put(&self, content: &str, condition: Option<(&'static str, String)>) -> Result<String, Failure> {
-        let content = Content::new(Source::Memory(content.as_bytes()))?;
-        let mut request = Request::new(Method::PUT, LOCK);
+    fn put(&self, content: &str, condition: Option<(&'static str, String)>) -> Result<String, S3Failure> {
+        let content = RequestBody::new(BodySource::Memory(content.as_bytes()))?;
+        let mut request = S3Request::new(Method::PUT, LOCK);
         request.content = Some(&content);
         if self.has_conditions {
             request.headers.extend(condition);
@@ -331,7 +331,7 @@ impl Holder {
     /// Writes the record on the condition that the object is still `found`, where `None` means that there is
     /// no object. Returns false if the object has changed. If the server rejects the write although the
     /// object is unchanged, continues without conditions.
-    fn write(&mut self, found: Option<&Found>) -> Result<bool, Failure> {
+    fn write(&mut self, found: Option<&LeaseObject>) -> Result<bool, S3Failure> {
         let begun = Instant::now();
         self.record.renewals += 1;
         if !self.record.in_set {
@@ -344,11 +344,11 @@ impl Holder {
         };
         let error = match self.put(&content, condition) {
             Ok(tag) => {
-                self.written = Some(Found { content, tag: Some(tag) });
+                self.written = Some(LeaseObject { content, tag: Some(tag) });
                 self.renewed_at = begun;
                 return Ok(true);
             }
-            Err(Failure::Permanent(error)) if self.has_conditions => error,
+            Err(S3Failure::Permanent(error)) if self.has_conditions => error,
             Err(failure) => return Err(failure),
         };
         if !matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::NotFound | ErrorKind::Unsupported) {
@@ -366,11 +366,11 @@ impl Holder {
     }
 }
 
-impl Lock for WriterLease {
+impl WriterLock for WriterLease {
     fn confirm(&self) -> io::Result<()> {
         let mut holder = self.holder.lock();
         let is_fresh = holder.renewed_at.elapsed() < TRUSTED && !holder.record.released;
-        if is_fresh { Ok(()) } else { persist(|| holder.renew()) }
+        if is_fresh { Ok(()) } else { with_retries(|| holder.renew()) }
     }
 
     fn check(&self) -> io::Result<()> {

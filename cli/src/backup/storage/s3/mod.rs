@@ -8,22 +8,22 @@
 //! | module | job |
 //! |---|---|
 //! | `client` | signs and sends requests, and retries them |
-//! | `answers` | parses the server's XML responses, and classifies its errors |
+//! | `responses` | parses the server's XML responses, and classifies its errors |
 //! | `upload` | uploads a file, in several parts if it is large |
 //! | `lease` | makes sure that only one process writes to a backup |
 //! | `http` | HTTP, TLS and proxies |
 //! | `settings` | builds the URL of a bucket |
-//! | `identity`, `credentials` | choose the source of the credentials; fetch and refresh them |
+//! | `credential_source`, `credentials` | choose the source of the credentials; fetch and refresh them |
 //! | `profile`, `ini` | read the AWS configuration files; parse their syntax |
 
-mod answers;
 mod client;
+mod credential_source;
 mod credentials;
 mod http;
-mod identity;
 mod ini;
 mod lease;
 mod profile;
+mod responses;
 mod settings;
 mod upload;
 
@@ -35,17 +35,17 @@ use std::sync::Arc;
 
 use ureq::http::{Method, StatusCode};
 
-use super::interface::{Entry, Lock, Notes, Storage};
+use super::interface::{Notes, Storage, StorageEntry, WriterLock};
 use super::temporary;
 use crate::error::into_io;
 use crate::files::remove;
-use answers::{Failure, Listing};
-use client::{Client, Request, header, persist};
+use client::{S3Client, S3Request, header, with_retries};
+use responses::{S3Failure, S3Listing};
 pub use upload::{PART_SIZE, PART_SIZE_MAX, PART_SIZE_MIN};
 
 /// The objects of a bucket under one key prefix.
 pub struct Bucket {
-    client: Arc<Client>,
+    client: Arc<S3Client>,
     /// Files larger than this many bytes are uploaded in parts.
     part_size: u64,
 }
@@ -54,15 +54,15 @@ impl Bucket {
     /// Returns the storage for `path`, which has the form `BUCKET/PREFIX`. Takes the endpoint and the
     /// credentials from the environment and the AWS configuration files, as the AWS CLI does.
     pub fn from_environment(path: &str, part_size: u64) -> io::Result<Bucket> {
-        let client = Client::new(path, &profile::environment()).map_err(into_io)?;
+        let client = S3Client::new(path, &profile::environment()).map_err(into_io)?;
         Ok(Bucket { client: Arc::new(client), part_size })
     }
 
     /// Downloads the object `name` into `file`. If an earlier attempt has already written part of the object,
     /// requests only the rest.
-    fn receive_rest(&self, name: &str, file: &mut File) -> Result<(), Failure> {
+    fn receive_rest(&self, name: &str, file: &mut File) -> Result<(), S3Failure> {
         let begin = file.stream_position()?;
-        let mut request = Request::new(Method::GET, name);
+        let mut request = S3Request::new(Method::GET, name);
         if begin > 0 {
             request.headers.push(("range", format!("bytes={begin}-")));
         }
@@ -74,7 +74,7 @@ impl Bucket {
             file.set_len(0)?;
             file.rewind()?;
             if answer.status() == StatusCode::PARTIAL_CONTENT {
-                return Err(Failure::Transient(format!("the server sends a wrong part of {name}")));
+                return Err(S3Failure::Transient(format!("the server sends a wrong part of {name}")));
             }
         }
         match io::copy(&mut answer.into_body().into_reader(), file) {
@@ -82,7 +82,7 @@ impl Bucket {
             Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
                 Err(temporary::unwritable(error).into())
             }
-            Err(error) => Err(Failure::Transient(format!("{name} is interrupted: {error}"))),
+            Err(error) => Err(S3Failure::Transient(format!("{name} is interrupted: {error}"))),
         }
     }
 }
@@ -99,7 +99,7 @@ impl Storage for Bucket {
         work: &File,
         waiting: &dyn Fn(&str),
         set_notes: Option<&Notes>,
-    ) -> io::Result<Box<dyn Lock>> {
+    ) -> io::Result<Box<dyn WriterLock>> {
         Ok(Box::new(lease::acquire(Arc::clone(&self.client), work, waiting, set_notes)?))
     }
 
@@ -111,17 +111,17 @@ impl Storage for Bucket {
         lease::read_notes(&self.client).unwrap_or_default()
     }
 
-    fn list(&self) -> io::Result<Vec<Entry>> {
-        self.client.list(Listing::entries)
+    fn list(&self) -> io::Result<Vec<StorageEntry>> {
+        self.client.list(S3Listing::entries)
     }
 
     fn folders(&self) -> io::Result<Vec<String>> {
-        self.client.list(Listing::folders)
+        self.client.list(S3Listing::folders)
     }
 
     fn open(&self, name: &str) -> io::Result<File> {
         let mut file = tempfile::tempfile().map_err(temporary::unwritable)?;
-        persist(|| self.receive_rest(name, &mut file))?;
+        with_retries(|| self.receive_rest(name, &mut file))?;
         file.rewind()?;
         Ok(file)
     }
@@ -133,7 +133,7 @@ impl Storage for Bucket {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        match persist(|| self.client.send(&Request::new(Method::DELETE, name))) {
+        match with_retries(|| self.client.send(&S3Request::new(Method::DELETE, name))) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }

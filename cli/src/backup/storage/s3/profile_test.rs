@@ -3,8 +3,8 @@ use std::fs;
 
 use serde::Deserialize;
 
-use super::super::identity::{Source, select};
-use super::super::settings::Settings;
+use super::super::credential_source::{CredentialSource, select};
+use super::super::settings::BucketSettings;
 use super::*;
 use crate::error::render;
 
@@ -20,15 +20,17 @@ struct Case {
     refusal: Option<String>,
 }
 
-fn describe(source: &Source) -> String {
+fn describe(source: &CredentialSource) -> String {
     match source {
-        Source::Environment(keys) | Source::Keys(keys) => {
+        CredentialSource::Environment(keys) | CredentialSource::Keys(keys) => {
             let token = keys.session_token.as_deref().unwrap_or_default();
             format!("{}/{}/{token}", keys.access_key_id, keys.secret_access_key)
         }
-        Source::Process(words) => words.join("|"),
-        Source::WebIdentity(role, _) => format!("{} at {} by a token", role.arn, role.sts_url),
-        Source::Role(role, source) => format!("{} at {} by {}", role.arn, role.sts_url, describe(source)),
+        CredentialSource::Process(words) => words.join("|"),
+        CredentialSource::WebIdentity(role, _) => format!("{} at {} by a token", role.arn, role.sts_url),
+        CredentialSource::Role(role, source) => {
+            format!("{} at {} by {}", role.arn, role.sts_url, describe(source))
+        }
         other => format!("{other:?}"),
     }
 }
@@ -42,7 +44,7 @@ fn outcome(case: &Case) -> Result<String> {
     envs.insert("HOME".into(), home.path().display().to_string());
     envs.insert("AWS_EC2_METADATA_DISABLED".into(), "true".into());
     let config = AwsConfig::read(&StaticEnv { home_dir: Some(home.path().into()), envs })?;
-    let settings = Settings::new("bucket", &config)?;
+    let settings = BucketSettings::new("bucket", &config)?;
     let (source, _) = select(&config, settings.is_aws())?;
     Ok(format!("{} as {}", settings.url(&settings.region, "key", &[]), describe(&source)))
 }

@@ -31,7 +31,7 @@ const IN_PATH: &AsciiSet = &IN_QUERY.remove(b'/');
 
 /// The address of a bucket, and the key prefix of a backup in that bucket.
 #[derive(Clone)]
-pub struct Settings {
+pub struct BucketSettings {
     bucket: String,
     /// The prefix of all keys. It is either empty or ends with a slash.
     pub prefix: String,
@@ -53,9 +53,9 @@ pub fn is_region(text: &str) -> bool {
     (1..64).contains(&text.len()) && text.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_".contains(&c))
 }
 
-impl Settings {
+impl BucketSettings {
     /// Determines the settings for `path`, which has the form `BUCKET/PREFIX`.
-    pub fn new(path: &str, config: &AwsConfig) -> Result<Settings> {
+    pub fn new(path: &str, config: &AwsConfig) -> Result<BucketSettings> {
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
         if bucket.is_empty() {
             bail!("it has no bucket: s3://BUCKET/PREFIX is needed");
@@ -91,7 +91,7 @@ impl Settings {
             (true, _) => bail!("use_accelerate_endpoint excludes FIPS and a bucket in the path"),
         };
         let bucket = bucket.into();
-        Ok(Settings { bucket, prefix, region, endpoint, aws_service, is_dual_stack, is_virtual_hosted })
+        Ok(BucketSettings { bucket, prefix, region, endpoint, aws_service, is_dual_stack, is_virtual_hosted })
     }
 
     /// Returns whether the server belongs to AWS.
@@ -168,7 +168,7 @@ mod tests {
 
     fn url(path: &str, variables: &[(&str, &str)]) -> Result<String> {
         let envs = variables.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
-        let settings = Settings::new(path, &AwsConfig::read(&StaticEnv { home_dir: None, envs })?)?;
+        let settings = BucketSettings::new(path, &AwsConfig::read(&StaticEnv { home_dir: None, envs })?)?;
         Ok(settings.url(&settings.region, "x", &[]))
     }
 

@@ -14,8 +14,8 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use ureq::http::Method;
 
-use super::answers::{Failure, Refusal, document};
-use super::client::{Client, Content, Request, Source, header, persist, text};
+use super::client::{BodySource, RequestBody, S3Client, S3Request, header, text, with_retries};
+use super::responses::{S3ErrorResponse, S3Failure, document};
 
 /// Default size of a part, in bytes. A file up to this size is sent in one request.
 pub const PART_SIZE: u64 = 64 << 20;
@@ -25,7 +25,7 @@ pub const PART_SIZE_MAX: u64 = 5 << 30;
 const PARTS_MAX: u64 = 10_000;
 
 #[derive(Deserialize)]
-struct Begun {
+struct InitiatedUpload {
     #[serde(rename = "UploadId")]
     id: String,
 }
@@ -33,11 +33,11 @@ struct Begun {
 #[derive(Serialize)]
 struct CompleteMultipartUpload {
     #[serde(rename = "Part")]
-    parts: Vec<Part>,
+    parts: Vec<UploadedPart>,
 }
 
 #[derive(Serialize)]
-struct Part {
+struct UploadedPart {
     #[serde(rename = "PartNumber")]
     number: u64,
     #[serde(rename = "ETag")]
@@ -45,20 +45,21 @@ struct Part {
 }
 
 /// Stores `file` as the object `name`. Uses a multipart upload if the file is larger than `part_size` bytes.
-pub fn upload(client: &Client, file: &File, name: &str, part_size: u64) -> io::Result<()> {
+pub fn upload(client: &S3Client, file: &File, name: &str, part_size: u64) -> io::Result<()> {
     let size = file.metadata()?.len();
     if size <= part_size {
-        let content = Content::new(Source::File { file, offset: 0, size })?;
-        let mut request = Request::new(Method::PUT, name);
+        let content = RequestBody::new(BodySource::File { file, offset: 0, size })?;
+        let mut request = S3Request::new(Method::PUT, name);
         request.content = Some(&content);
-        return persist(|| client.put(&request)).map(drop);
+        return with_retries(|| client.put(&request)).map(drop);
     }
-    let nothing = Content::new(Source::Memory(&[]))?;
-    let mut request = Request::new(Method::POST, name);
+    let nothing = RequestBody::new(BodySource::Memory(&[]))?;
+    let mut request = S3Request::new(Method::POST, name);
     request.query = vec![("uploads", String::new())];
     request.content = Some(&nothing);
-    let Begun { id } = persist(|| document("InitiateMultipartUploadResult", &text(client.send(&request)?)?))?;
-    let upload = Upload { client, name, id };
+    let InitiatedUpload { id } =
+        with_retries(|| document("InitiateMultipartUploadResult", &text(client.send(&request)?)?))?;
+    let upload = MultipartUpload { client, name, id };
     let stored = upload.send_parts(file, size, part_size).and_then(|parts| upload.complete(parts, size));
     if stored.is_err() {
         // Abort the upload, because its parts would cost money. If this fails too, a lifecycle rule of the
@@ -77,41 +78,41 @@ fn parts(size: u64, wanted_size: u64) -> impl Iterator<Item = (u64, u64)> {
 }
 
 /// A multipart upload that has been initiated.
-struct Upload<'a> {
-    client: &'a Client,
+struct MultipartUpload<'a> {
+    client: &'a S3Client,
     name: &'a str,
     id: String,
 }
 
-impl Upload<'_> {
-    fn request(&self, method: Method) -> Request<'_> {
-        let mut request = Request::new(method, self.name);
+impl MultipartUpload<'_> {
+    fn request(&self, method: Method) -> S3Request<'_> {
+        let mut request = S3Request::new(method, self.name);
         request.query.push(("uploadId", self.id.clone()));
         request
     }
 
-    fn send_parts(&self, file: &File, size: u64, part_size: u64) -> io::Result<Vec<Part>> {
+    fn send_parts(&self, file: &File, size: u64, part_size: u64) -> io::Result<Vec<UploadedPart>> {
         let send = |(number, (offset, size)): (u64, _)| {
-            let content = Content::new(Source::File { file, offset, size })?;
+            let content = RequestBody::new(BodySource::File { file, offset, size })?;
             let mut request = self.request(Method::PUT);
             request.query.push(("partNumber", number.to_string()));
             request.content = Some(&content);
-            Ok(Part { number, tag: persist(|| self.client.put(&request))? })
+            Ok(UploadedPart { number, tag: with_retries(|| self.client.put(&request))? })
         };
         (1..).zip(parts(size, part_size)).map(send).collect()
     }
 
-    fn complete(&self, parts: Vec<Part>, size: u64) -> io::Result<()> {
+    fn complete(&self, parts: Vec<UploadedPart>, size: u64) -> io::Result<()> {
         let list = quick_xml::se::to_string(&CompleteMultipartUpload { parts }).map_err(io::Error::other)?;
-        let content = Content::new(Source::Memory(list.as_bytes()))?;
+        let content = RequestBody::new(BodySource::Memory(list.as_bytes()))?;
         let mut request = self.request(Method::POST);
         request.headers.push(("content-type", "application/xml".into()));
         request.content = Some(&content);
-        let completed = persist(|| {
+        let completed = with_retries(|| {
             // The server sends the status before it assembles the parts, so the body of a 200 response can be
             // an error.
             let answer = text(self.client.send(&request)?)?;
-            match Refusal::parse(&answer) {
+            match S3ErrorResponse::parse(&answer) {
                 refusal if !refusal.code.is_empty() => Err(self.client.failure(&refusal, 200)),
                 _ => document::<IgnoredAny>("CompleteMultipartUploadResult", &answer).map(drop),
             }
@@ -129,8 +130,8 @@ impl Upload<'_> {
     }
 
     /// Asks the server for the size of the stored object.
-    fn size(&self) -> Result<Option<u64>, Failure> {
-        let answer = self.client.send(&Request::new(Method::HEAD, self.name))?;
+    fn size(&self) -> Result<Option<u64>, S3Failure> {
+        let answer = self.client.send(&S3Request::new(Method::HEAD, self.name))?;
         Ok(header(&answer, "content-length").and_then(|size| size.parse().ok()))
     }
 }

@@ -34,7 +34,7 @@ use super::files::{self, FileError};
 use crate::net::text;
 use crate::values::Server;
 use crate::wire::role::Role;
-use syntax::{Entry, Field, Problem};
+use syntax::{YamlEntry, YamlField, YamlProblem};
 
 /// Permissions of new files, the same as in go-dqlite.
 const MODE: u32 = 0o600;
@@ -90,7 +90,7 @@ pub fn is_printable(address: &str) -> bool {
     !address.is_empty() && !address.chars().any(char::is_control)
 }
 
-fn read<T>(path: &Path, parse: impl Fn(&str) -> Result<T, Problem>) -> Result<Option<T>, FileError> {
+fn read<T>(path: &Path, parse: impl Fn(&str) -> Result<T, YamlProblem>) -> Result<Option<T>, FileError> {
     let Some(content) = files::read(path)? else { return Ok(None) };
     let decoded = text::decode(&content).ok_or((1, "the file is neither UTF-8 nor UTF-16"));
     let parsed = decoded.and_then(|text| parse(&text));
@@ -116,18 +116,18 @@ fn scalar(text: &str) -> String {
 }
 
 /// Parses a list leniently, as addresses to try.
-fn parse_servers(text: &str) -> Result<Vec<Server>, Problem> {
+fn parse_servers(text: &str) -> Result<Vec<Server>, YamlProblem> {
     syntax::parse(text)?.entries.iter().map(server).collect()
 }
 
 /// Parses a list strictly, as the configuration of a cluster.
-fn parse_configuration(text: &str) -> Result<Vec<Server>, Problem> {
+fn parse_configuration(text: &str) -> Result<Vec<Server>, YamlProblem> {
     let document = syntax::parse(text)?;
     if let Some(problem) = document.doubt {
         return Err(problem);
     }
     let has_roles = document.entries.iter().any(|entry| field(entry, "Role").is_some());
-    let member = |entry: &Entry| {
+    let member = |entry: &YamlEntry| {
         let server = identified(entry)?;
         let other = entry.fields.iter().find(|field| !KEYS.contains(&&*field.key));
         match (field(entry, "Role"), other) {
@@ -148,7 +148,7 @@ const KEYS: [&str; 3] = ["ID", "Address", "Role"];
 
 /// Converts an entry whose id must be right. Refuses misspelled or repeated keys, and an id that is missing
 /// or 0.
-fn identified(entry: &Entry) -> Result<Server, Problem> {
+fn identified(entry: &YamlEntry) -> Result<Server, YamlProblem> {
     for key in KEYS {
         let mut spellings = entry.fields.iter().filter(|field| field.key.eq_ignore_ascii_case(key));
         if let Some(wrong) = spellings.clone().find(|field| field.key != key) {
@@ -169,9 +169,9 @@ fn identified(entry: &Entry) -> Result<Server, Problem> {
     }
 }
 
-fn server(entry: &Entry) -> Result<Server, Problem> {
+fn server(entry: &YamlEntry) -> Result<Server, YamlProblem> {
     let mut server = Server { id: 0, address: String::new(), role: Role::Voter };
-    for Field { line, key, value } in &entry.fields {
+    for YamlField { line, key, value } in &entry.fields {
         match &**key {
             "ID" => {
                 let problem =
@@ -195,7 +195,7 @@ fn server(entry: &Entry) -> Result<Server, Problem> {
     Ok(server)
 }
 
-fn field<'a>(entry: &'a Entry, key: &str) -> Option<&'a Field> {
+fn field<'a>(entry: &'a YamlEntry, key: &str) -> Option<&'a YamlField> {
     entry.fields.iter().find(|field| field.key == key)
 }
 

@@ -10,11 +10,11 @@
 //! mistake.
 
 /// Syntax error, as its line number and its description.
-pub type Problem = (usize, &'static str);
+pub type YamlProblem = (usize, &'static str);
 
 /// One key of a mapping and its value, with any quotes removed.
 #[derive(Debug)]
-pub struct Field {
+pub struct YamlField {
     /// Number of the line that has the key.
     pub line: usize,
     /// Text before the colon.
@@ -25,27 +25,27 @@ pub struct Field {
 
 /// Mapping that describes one server.
 #[derive(Debug)]
-pub struct Entry {
+pub struct YamlEntry {
     /// Number of the line in which the mapping starts.
     pub line: usize,
     /// Keys and values in the order of the file, including repeated keys.
-    pub fields: Vec<Field>,
+    pub fields: Vec<YamlField>,
 }
 
 /// Parsed content of a file.
 #[derive(Debug, Default)]
 pub struct Document {
     /// Mappings in the order of the file.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<YamlEntry>,
     /// First place that go-dqlite would refuse or read differently. Such a file is still good enough as a
     /// source of addresses to try.
-    pub doubt: Option<Problem>,
+    pub doubt: Option<YamlProblem>,
 }
 
 const EXPECTED_FIELD: &str = "expected a line like \"Address: 10.0.0.1:9001\"";
 
 /// Parses a document. Its lines must end with line feeds.
-pub fn parse(text: &str) -> Result<Document, Problem> {
+pub fn parse(text: &str) -> Result<Document, YamlProblem> {
     let mut parser = Parser { rest: text, line: 1, column: 0, document: Document::default() };
     parser.document().map_err(|problem| (parser.line, problem))?;
     Ok(parser.document)
@@ -95,10 +95,10 @@ impl<'a> Parser<'a> {
     }
 
     fn begin_entry(&mut self) {
-        self.document.entries.push(Entry { line: self.line, fields: Vec::new() });
+        self.document.entries.push(YamlEntry { line: self.line, fields: Vec::new() });
     }
 
-    fn add(&mut self, field: Field) {
+    fn add(&mut self, field: YamlField) {
         if let Some(entry) = self.document.entries.last_mut() {
             entry.fields.push(field);
         }
@@ -127,7 +127,7 @@ impl<'a> Parser<'a> {
         {
             self.take_until(|c| c == '\n');
         }
-        self.add(Field { line, key, value });
+        self.add(YamlField { line, key, value });
         Ok(())
     }
 
@@ -140,7 +140,7 @@ impl<'a> Parser<'a> {
             let key = parser.key()?;
             parser.skip_blanks();
             let value = parser.scalar(",}")?;
-            parser.add(Field { line, key, value });
+            parser.add(YamlField { line, key, value });
             Ok(())
         })
     }

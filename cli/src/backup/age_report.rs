@@ -1,0 +1,84 @@
+//! Reports to the leader how recent the backup of a database is.
+//!
+//! The cluster exports the age of each database's backup as a metric, so that operators get an alert when
+//! backups stop. Backups are taken by a separate process, so that process must send the leader a report (a
+//! *notice*) of what it has stored.
+//!
+//! A lost notice does not harm the backup, but makes the backup look older than it is, and can raise a false
+//! alert. A continuous backup, which keeps running, sends a notice every 30 seconds in the background. It
+//! ignores a failure, because the next notice follows soon. A command that is about to exit, such as a
+//! one-time backup, gets no second chance. So such a command waits until the leader replies or the request
+//! times out, and prints a warning if the notice may not have arrived.
+
+use std::pin::Pin;
+use std::time::{Duration, Instant, SystemTime};
+
+use dqlite::{Client, Error, ReadMode};
+use tokio::runtime::Handle;
+
+use crate::cluster::arguments::explain_read;
+use crate::output::print_warning;
+
+/// Interval between two notices of a continuous backup.
+const NOTICE_PERIOD: Duration = Duration::from_secs(30);
+
+/// Prints a warning if `told`, the result of a command's last notice, shows that the notice may not have
+/// arrived. A refusal causes no warning, because it means that the leader has no such metric.
+pub fn warn_if_lost(told: Result<(), Error>) {
+    if let Err(error @ (Error::NotCommitted(_) | Error::Unknown(_))) = told {
+        let problem = explain_read(&error);
+        print_warning(&format!("the backup is stored, but the metric of its age is not updated: {problem}"));
+    }
+}
+
+/// Reports a stored single copy whose download started at `begun`. If `mode` allowed a stale read, the
+/// permitted staleness is added to the age. Reports nothing if the staleness has no bound.
+pub async fn report_copy(client: &Client, database: &str, mode: ReadMode, begun: Instant) {
+    let staleness = match mode {
+        ReadMode::Leader => Duration::ZERO,
+        ReadMode::MaxAge(staleness) => staleness,
+        _ => return,
+    };
+    let age = begun.elapsed().saturating_add(staleness);
+    warn_if_lost(client.note_backup(database, age).await);
+}
+
+/// Sends the periodic notices of a continuous backup. With the default value, the first notice is due at
+/// once.
+#[derive(Default)]
+pub struct Notices {
+    sent_at: Option<Instant>,
+}
+
+impl Notices {
+    /// Returns a sender whose first notice is due only after [`NOTICE_PERIOD`].
+    pub fn deferred() -> Notices {
+        Notices { sent_at: Some(Instant::now()) }
+    }
+
+    /// Runs [`report_stored`] in the background if a notice is due. Never blocks.
+    pub fn send_if_due<'a>(
+        &mut self,
+        client: &Client,
+        runtime: &Handle,
+        stored: impl IntoIterator<Item = (&'a str, u64)>,
+    ) {
+        if self.sent_at.is_some_and(|at| at.elapsed() < NOTICE_PERIOD) {
+            return;
+        }
+        self.sent_at = Some(Instant::now());
+        runtime.spawn(report_stored(&client.with_timeout(NOTICE_PERIOD), stored));
+    }
+}
+
+/// Returns a future that reports the ages of backups. `stored` has the name of each database, and the time up
+/// to which all its commits are stored, in milliseconds since 1970.
+pub fn report_stored<'a>(
+    client: &Client,
+    stored: impl IntoIterator<Item = (&'a str, u64)>,
+) -> Pin<Box<dyn Future<Output = Result<(), Error>> + Send>> {
+    let age = |ms| (SystemTime::UNIX_EPOCH + Duration::from_millis(ms)).elapsed().unwrap_or_default();
+    let ages: Vec<_> = stored.into_iter().map(|(name, time_ms)| (name.to_owned(), age(time_ms))).collect();
+    let client = client.clone();
+    Box::pin(async move { client.note_backups(&ages).await })
+}

@@ -1,0 +1,175 @@
+//! Restores a past state of a continuous backup into a plain SQLite file, for `dqlite restore --to-file`.
+//!
+//! The user selects the state by time (`--at`) or by Raft log index (`--index`). This module defines those
+//! two options, asks before it replaces an existing file, and prints which state was restored. The module
+//! `archive` reconstructs the state. The result gets its final name only after SQLite has checked it, so a
+//! failed restore leaves an existing file as it was.
+
+use std::io::{IsTerminal, stdin};
+use std::path::Path;
+use std::time::SystemTime;
+
+use anyhow::{Result, bail};
+use serde::Serialize;
+
+use crate::backup::archive::{self, Archive, RestoreTarget, RestoredState};
+use crate::backup::encryption::{EncryptionKey, warn_of_plain};
+use crate::backup::partial::{self, PartialFile};
+use crate::backup::signals;
+use crate::backup::time::{self, utc};
+use crate::error::reworded;
+use crate::output::consent::{self, Consent};
+use crate::output::{CommandOutcome, print_json};
+use crate::sqlite_file::{CheckedFile, unchecked_note};
+
+/// Options that name a state of a continuous backup.
+#[derive(clap::Args)]
+pub struct Moment {
+    /// Take the state of the backup at this time: "now" for the newest state, "10 minutes ago", "2027-01-31
+    /// 14:05:00" in UTC, or ISO 8601 with an offset. `backup list` shows which times there are.
+    #[arg(long, value_name = "TIME", conflicts_with = "index", value_parser = wanted_time)]
+    at: Option<WantedTime>,
+    /// Take the state after the transaction with this index, in place of --at.
+    #[arg(long, value_name = "INDEX")]
+    index: Option<u64>,
+}
+
+#[derive(Clone, Copy)]
+struct WantedTime {
+    time_ms: u64,
+    is_relative: bool,
+}
+
+fn wanted_time(text: &str) -> Result<WantedTime> {
+    Ok(WantedTime { time_ms: time::parse(text)?, is_relative: time::is_relative(text) })
+}
+
+impl Moment {
+    /// If `--at` was a relative time such as "10 minutes ago", prints the absolute time. An interrupted
+    /// restore must be continued with that absolute time, because the relative time would then mean a
+    /// different state.
+    pub fn print_absolute_time(&self) {
+        if let Some(WantedTime { time_ms, is_relative: true }) = self.at {
+            eprintln!("To repeat or continue this restore, use --at \"{} UTC\"", utc(time_ms));
+        }
+    }
+
+    /// Returns the state that `--at` or `--index` selects, or `None` if neither option was given.
+    pub fn target(&self) -> Option<RestoreTarget> {
+        self.at.map(|at| RestoreTarget::Time(at.time_ms)).or(self.index.map(RestoreTarget::Index))
+    }
+}
+
+/// The output of `dqlite restore --to-file --json`.
+#[derive(Serialize)]
+struct RestoreOutput {
+    file: String,
+    size: u64,
+    index: u64,
+    time: String,
+    known: String,
+    digest: String,
+    /// The tables and indexes whose content SQLite could not check, each with the reason.
+    unchecked: Option<String>,
+}
+
+/// Opens the backup of one database for `dqlite restore`. If `location` is neither a directory nor a URL, the
+/// error also explains the options for a source.
+pub fn open(location: &str, key: Option<&'static EncryptionKey>) -> Result<Archive> {
+    archive::open_one(location, key).map_err(|error| {
+        if location.contains("://") || Path::new(location).is_dir() {
+            return error;
+        }
+        let advice = "Name a continuous backup with --from-backup, or a SQLite file with --from-file";
+        reworded(error, |problem| format!("{problem}. {advice}"))
+    })
+}
+
+/// Returns a warning for the user if `target` is a time after `known_ms`, the time up to which the backup
+/// knows the history.
+pub fn unknown_time_note(target: RestoreTarget, known_ms: u64) -> Option<String> {
+    let RestoreTarget::Time(wanted_ms) = target else { return None };
+    if wanted_ms <= known_ms {
+        return None;
+    }
+    let is_future = wanted_ms != time::NEWEST && wanted_ms > time::milliseconds(SystemTime::now());
+    let advice = if is_future {
+        format!(
+            "{} UTC is in the future: a local time needs its offset, as in 15:05:00+01:00",
+            utc(wanted_ms)
+        )
+    } else {
+        "A backup that runs stores them within 10 s, or --store-every: wait, and run this again".into()
+    };
+    Some(format!(
+        "The backup knows nothing of the time between {} UTC and the wanted one, so this state may lack \
+         commits. {advice}",
+        utc(known_ms)
+    ))
+}
+
+/// Restores the state `target` of `archive` into `file`, and prints the result.
+pub fn run(
+    archive: &Archive,
+    file: &Path,
+    target: RestoreTarget,
+    consent: &Consent,
+) -> Result<CommandOutcome> {
+    let contents = archive.contents()?;
+    // Check that the state exists before asking the user for confirmation.
+    contents.plan(target)?;
+    // Replace an empty file, such as one from `mktemp`, without asking.
+    if !consent.yes && std::fs::metadata(partial::resolve(file)?).is_ok_and(|found| found.len() > 0) {
+        if consent.json || !stdin().is_terminal() {
+            bail!("{} exists. Name another file, or replace it with --yes", file.display());
+        }
+        if !consent::is_given(consent, &format!("{} exists and will be replaced.", file.display())) {
+            return Ok(CommandOutcome::Bad);
+        }
+    }
+    warn_of_plain(file, "a restore writes a plain SQLite file");
+    let partial = PartialFile::create(file)?;
+    signals::remove_on_signal(partial.path.clone())?;
+    let restored = archive.restore(&contents, target, &partial.file)?;
+    restored.print_deletion_hint();
+    let RestoredState { index, time_ms, digest, known_ms, .. } = restored;
+    let (size, CheckedFile { unchecked, .. }) = partial.complete(false, !consent.json)?;
+    let file = file.display().to_string();
+    let time = utc(time_ms);
+    let known = utc(known_ms);
+    if consent.json {
+        print_json(&RestoreOutput {
+            file,
+            size,
+            index,
+            time,
+            known,
+            digest: format!("{digest:016x}"),
+            unchecked,
+        });
+        return Ok(CommandOutcome::Good);
+    }
+    println!("{file} has the state of index {index}, committed at {time} UTC");
+    if let Some(unchecked) = unchecked {
+        println!("{}", unchecked_note("The state", &unchecked));
+    }
+    if let Some(note) = unknown_time_note(target, known_ms) {
+        println!("{note}");
+    }
+    Ok(CommandOutcome::Good)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_in_the_future_is_taken_for_a_local_one() {
+        let note = |wanted_ms| unknown_time_note(RestoreTarget::Time(wanted_ms), 1000);
+        let next_hour_ms = time::milliseconds(SystemTime::now()) + 3_600_000;
+        assert!(note(next_hour_ms).unwrap().contains("needs its offset"));
+        assert!(note(1001).unwrap().contains("run this again"));
+        assert!(note(time::NEWEST).unwrap().contains("run this again"));
+        assert_eq!(note(1000), None);
+    }
+}

@@ -1,0 +1,191 @@
+//! Implements `dqlite move`, which changes the address that a cluster's configuration has for a server.
+//!
+//! A server that restarts at a new address normally announces that address to the other servers. An operator
+//! needs this subcommand when that does not work, for example because the server runs C dqlite (Canonical's
+//! original implementation), which makes no such announcement.
+//!
+//! The danger is that the process at the new address was started from a copy of the data directory, while the
+//! original process still runs. Two processes with the same server id could vote twice in one term. So the
+//! subcommand first checks that the server responds at the new address, and that no second process with its
+//! id responds at the old address. Then the subcommand asks the leader to commit a configuration with the new
+//! address. `--force` skips both checks.
+//!
+//! # Without a leader
+//!
+//! Suppose that all three voters have restarted at new addresses, and that no announcement has succeeded.
+//! Each voter still looks for the other two at their old addresses, so no leader can be elected, and no
+//! configuration can be committed. `--force` also covers this case: the subcommand then sends the server's
+//! new address directly to every server that it can reach, and those servers use the address without a
+//! commit. The operator repeats the command for each voter. Once a majority of the voters can reach one
+//! another, they elect a leader, and the subcommand asks that leader to commit the address.
+
+use anyhow::{Result, anyhow, bail};
+use dqlite::tooling::clusters::{entries, guess};
+use dqlite::{Client, Error, Server, ServerView};
+
+use crate::cluster::arguments::address;
+use crate::cluster::change::{ChangeArguments, ClusterChange, member, refuse_wildcard, run};
+use crate::cluster::survey::{ClusterSurvey, SurveyedMember, ask};
+use crate::error::Reword;
+use crate::foreign_messages;
+use crate::output::CommandOutcome;
+
+/// Gives a server another address
+///
+/// A node of this library that returns with its directory at another address tells its cluster by itself.
+/// This command is for nodes of C dqlite or early 0.1.0, for spares that know no other server, for
+/// another name of a running node, and for cases in which the cluster cannot tell whether the server still
+/// runs at its old address. Start the node at the new address first.
+#[derive(clap::Args)]
+pub struct MoveArguments {
+    #[command(flatten)]
+    common: ChangeArguments,
+    /// Id or old address of the server
+    server: String,
+    /// New address of the server
+    #[arg(value_parser = address)]
+    address: String,
+    /// Check neither address, and do not insist on a leader. Writes may be lost if the server still runs at
+    /// its old address, or if the new node has an old copy of its directory
+    #[arg(long)]
+    force: bool,
+}
+
+/// Asks the node at `address` for the id and the address that it was started with. Returns `None` if the node
+/// does not respond, or runs C dqlite, which does not report them.
+async fn identity(client: &Client, address: &str) -> Option<(u64, String)> {
+    let rows = client.status_of(address, "dqlite_status").await.ok()?;
+    let row = rows.first()?;
+    Some((row.get::<i64>("id").ok()?.cast_unsigned(), row.get("address").ok()?))
+}
+
+/// Returns whether the node that reported `view` could be `server` of the surveyed cluster, judging by the
+/// node's list of servers.
+fn belongs(view: &ServerView, server: &Server, survey: &ClusterSurvey) -> bool {
+    let cluster = survey.members.iter().map(|member| (member.server.id, &*member.server.address));
+    guess::is_moved_server(server.id, cluster, entries(&view.servers))
+}
+
+impl MoveArguments {
+    pub fn run(&self) -> CommandOutcome {
+        run(&self.common, async |change| self.execute(change).await)
+    }
+
+    async fn execute(&self, change: &ClusterChange<'_>) -> Result<()> {
+        let address = &self.address;
+        refuse_wildcard(address)?;
+        let survey = match change.survey().await {
+            Ok((survey, _)) => survey,
+            Err(_) if self.force => change.survey_without_leader().await?,
+            Err(problem) => return Err(problem),
+        };
+        let server = member(&survey, &self.server)?.server.clone();
+        if survey.leader.is_none() {
+            return self.admit(change, &survey, &server).await;
+        }
+        let has_address =
+            |other: &&SurveyedMember| other.server.address == *address && other.server.id != server.id;
+        if let Some(SurveyedMember { server: other, .. }) = survey.members.iter().find(has_address) {
+            let command = change.command("move", &format!("--force {} ADDRESS", other.id));
+            bail!(
+                "server {} has the address {address}. First remove it, or give it its new address or an \
+                 unused one: {command}",
+                other.id
+            );
+        }
+        if !self.force {
+            self.check(change, &survey, &server).await?;
+        }
+        self.record(change, &server).await
+    }
+
+    /// Fails unless `server` runs at the new address, and no second node with its id runs at the old address.
+    /// Both addresses may lead to the same node, because a machine can have several names.
+    async fn check(&self, change: &ClusterChange<'_>, survey: &ClusterSurvey, server: &Server) -> Result<()> {
+        let client = &change.client;
+        let address = &self.address;
+        let id = server.id;
+        let (view, _) = ask(client, address).await.reword(|reason| {
+            format!("no node answers at {address}, so nothing was changed: {reason}. Start it there first")
+        })?;
+        let new = identity(client, address).await;
+        if let Some((other, _)) = new.as_ref().filter(|(other, _)| *other != id) {
+            bail!("the node at {address} is server {other}, not {id}");
+        }
+        if !belongs(&view, server, survey) {
+            bail!(
+                "the node at {address} has other servers than this cluster. If it has only missed changes, \
+                 use --force"
+            );
+        }
+        let old = member(survey, &server.address)?;
+        if server.address == *address || old.view().is_none_or(|view| !belongs(view, server, survey)) {
+            return Ok(());
+        }
+        match identity(client, &server.address).await {
+            Some(old) if old.0 != id || Some(&old) == new.as_ref() => Ok(()),
+            _ => Err(anyhow!(
+                "a node of this cluster still answers at {}, so the one at {address} may be a copy of it. \
+                 Stop one of the two. If they are the same node or different servers, use --force",
+                server.address
+            )),
+        }
+    }
+
+    /// Asks the leader to commit a configuration with the new address.
+    async fn record(&self, change: &ClusterChange<'_>, server: &Server) -> Result<()> {
+        let id = server.id;
+        let address = &self.address;
+        let is_done = |servers: &[Server]| servers.iter().any(|one| one.id == id && one.address == *address);
+        if let Err(error) = change.apply_and_confirm(change.client.move_server(id, address), is_done).await {
+            let leader = change.limited_client().leader().await.ok();
+            let is_refused =
+                matches!(&error, Error::Sql(error) if foreign_messages::is_unknown_format(&error.message));
+            return Err(match leader {
+                Some(leader) if is_refused || identity(&change.client, &leader.address).await.is_none() => {
+                    anyhow!(
+                        "server {id} was not moved: the leader {} runs C dqlite or an earlier release, which \
+                         cannot change addresses. Let another server lead ({}), or remove the server and add \
+                         it again",
+                        leader.address,
+                        change.command("transfer", "ADDRESS")
+                    )
+                }
+                _ => change.failure(&format!("server {id}"), "moved", &error),
+            });
+        }
+        change.report_step(format!("Server {id} has the address {address}."));
+        Ok(())
+    }
+
+    /// Handles a move while there is no leader. Tells every responding node to accept `server` at its new
+    /// address. If the nodes then elect a leader, commits the address too.
+    async fn admit(&self, change: &ClusterChange<'_>, survey: &ClusterSurvey, server: &Server) -> Result<()> {
+        let members = survey.members.iter().filter(|member| member.view().is_some());
+        let mut nodes: Vec<&String> = members.map(|member| &member.server.address).collect();
+        nodes.extend(survey.unlisted.iter().chain([&self.address]));
+        nodes.sort();
+        nodes.dedup();
+        let id = server.id;
+        let address = &self.address;
+        let mut accepting = Vec::new();
+        for node in nodes {
+            if change.limited_client().admit(node, id, address).await.is_ok() {
+                accepting.push(node.as_str());
+            }
+        }
+        if accepting.is_empty() {
+            let command = change.command("status", "");
+            bail!("the cluster has no leader, and no node accepts the address. See: {command}");
+        }
+        change.report_step(format!("The nodes at {} accept server {id} at {address}.", accepting.join(", ")));
+        if change.client.leader().await.is_ok() {
+            return self.record(change, server).await;
+        }
+        Err(anyhow!(
+            "the cluster has no leader yet, so the address is not recorded. Move the other voters too, or \
+             see: {}",
+            change.command("status", "")
+        ))
+    }
+}

@@ -1,0 +1,368 @@
+//! Implements four subcommands that act on one server of a running cluster: `dqlite drain`, `transfer`,
+//! `weight` and `describe`.
+//!
+//! * `drain` prepares a server for maintenance, and says whether it can be stopped safely.
+//! * `transfer` moves the leadership to another voter.
+//! * `weight` sets a server's *weight*. A leader can be configured to manage roles, which means that it
+//!   promotes and demotes servers by itself to keep a fixed number of voters. Such a leader prefers servers
+//!   with lower weights as voters.
+//! * `describe` prints a server's settings, and the leader and the servers that this server knows.
+//!
+//! # Draining
+//!
+//! Simply stopping a voter leaves the cluster with less fault tolerance, and stopping the leader also
+//! interrupts writes. So `drain` moves the server's vote and its leadership to other servers. For example,
+//! S1, S2 and S3 are voters, S1 leads, and S4 is a stand-by, which replicates the log but does not vote.
+//! Draining S1 takes these steps:
+//!
+//! 1. Check that S2 and S3 have caught up with the log and are able to vote.
+//! 2. Give S1 the highest weight. There will briefly be four voters in step 4, and a leader that manages
+//!    roles may then demote one of them. The weight makes that leader choose S1.
+//! 3. Transfer the leadership to S2.
+//! 4. Promote S4 to voter, and then demote S1 to stand-by.
+//! 5. Wait briefly and read the roles again, because a leader that manages roles may have undone step 4.
+//!    Report whether S1 can be stopped.
+//! 6. Restore the original weight of S1.
+//!
+//! In a cluster of only S1, S2 and S3, there is no server to promote, so S1 stays a voter. `drain` then
+//! reports that S1 can be stopped only if both S2 and S3 respond, because they must form the quorum without
+//! S1.
+
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, bail};
+use dqlite::tooling::data_directory::ServerId;
+use dqlite::tooling::role_management::successors;
+use dqlite::{Role, Server};
+use tokio::time::sleep;
+
+use crate::cluster::arguments::{role_name, runtime};
+use crate::cluster::change::{
+    ChangeArguments, ClusterChange, for_role_management, has_majority, member, reason, run,
+};
+use crate::cluster::json::member_json;
+use crate::cluster::readiness::unready_voters;
+use crate::cluster::status::voters;
+use crate::cluster::survey::{ClusterSurvey, SurveyedMember};
+use crate::error::render;
+use crate::interruption::Leftover;
+use crate::output::table::aligned;
+use crate::output::{CommandOutcome, failed, print_json, print_warning, printable};
+
+/// Time after which a leader with automatic role management has reacted to a change of roles. Such a leader
+/// checks the roles every second.
+pub const ROLE_PERIOD: Duration = Duration::from_millis(1500);
+
+/// Transfers the leadership
+#[derive(clap::Args)]
+pub struct TransferArguments {
+    #[command(flatten)]
+    common: ChangeArguments,
+    /// Id or address of the new leader, which must be a voter. By default any voter that answers
+    server: Option<String>,
+}
+
+/// Takes leadership and vote from a server, so that it can be stopped for maintenance
+#[derive(clap::Args)]
+pub struct Drain {
+    #[command(flatten)]
+    common: ChangeArguments,
+    /// Id or address of the server
+    server: String,
+}
+
+/// Changes the weight of a server until it stops
+///
+/// Where roles are managed, servers with a lower weight become voters first.
+#[derive(clap::Args)]
+pub struct Weight {
+    #[command(flatten)]
+    common: ChangeArguments,
+    /// Id or address of the server
+    server: String,
+    /// New weight
+    weight: u64,
+}
+
+/// Shows one server: failure domain, weight, and what it knows about the cluster
+#[derive(clap::Args)]
+pub struct Describe {
+    #[command(flatten)]
+    common: ChangeArguments,
+    /// Id or address of the server
+    server: String,
+}
+
+impl TransferArguments {
+    pub fn run(&self) -> CommandOutcome {
+        run(&self.common, async |change| self.transfer(change).await)
+    }
+
+    async fn transfer(&self, change: &ClusterChange<'_>) -> Result<()> {
+        let (survey, leader) = change.survey().await?;
+        let Some(wanted) = &self.server else { return change.lead_elsewhere(&survey, &leader).await };
+        let SurveyedMember { server, answer, .. } = member(&survey, wanted)?;
+        let Server { id, address, role } = server;
+        if leader.id == *id {
+            change.report_step(format!("{address} is the leader already."));
+            return Ok(());
+        }
+        if *role != Role::Voter {
+            let command = change.command("assign", &format!("{id} voter"));
+            bail!("{address} is a {}, and only a voter can lead. First: {command}", role_name(*role));
+        }
+        if let Err(reason) = answer {
+            bail!(
+                "{address} does not answer, so {} still leads: {reason}. Start it first, or name no server: \
+                 then any voter that answers takes over",
+                leader.address
+            );
+        }
+        change.lead(server).await
+    }
+}
+
+impl Drain {
+    pub fn run(&self) -> CommandOutcome {
+        run(&self.common, async |change| self.drain(change).await)
+    }
+
+    async fn drain(&self, change: &ClusterChange<'_>) -> Result<()> {
+        let (survey, leader) = change.survey().await?;
+        let found = member(&survey, &self.server)?;
+        let server = &found.server;
+        if !found.is_voter() {
+            let role = role_name(server.role);
+            change.report_step(format!(
+                "{} can be stopped: it is a {role}, which has no duties.",
+                server.address
+            ));
+            return Ok(());
+        }
+        check_others(change, &survey, server).await?;
+        let leads = leader.id == server.id;
+        let Some(weight) = found.view().map(|view| view.metadata.weight) else {
+            return take_duties(change, &survey, server, leads).await;
+        };
+        let address = &server.address;
+        let command = change.command("weight", &format!("{} {weight}", server.id));
+        let left = Leftover::new(format!(
+            "{address} may have the highest weight until it stops. To give it its old one back: {command}"
+        ));
+        let drain = async {
+            // While the roles change, a leader with automatic role management briefly sees one voter too many
+            // or too few, and corrects that. The highest weight makes that leader pick this server as the
+            // non-voter, as this subcommand does.
+            if let Err(error) = change.limited_client().set_weight(address, u64::MAX).await {
+                eprintln!("{}", printable(&format!("{address} keeps its weight: {}", reason(&error))));
+            }
+            take_duties(change, &survey, server, leads).await
+        };
+        let undo = async {
+            change.limited_client().set_weight(address, weight).await.map_err(|error| anyhow!(reason(&error)))
+        };
+        let (drained, undone) = left.undone_after(drain, undo).await;
+        if let Err(problem) = undone {
+            print_warning(&render(&problem));
+        }
+        drained
+    }
+}
+
+/// Moves the leadership and, where that helps, the vote away from the voter `server`. Then reports whether
+/// the server can be stopped. `leads` is whether the server is the leader.
+async fn take_duties(
+    change: &ClusterChange<'_>,
+    survey: &ClusterSurvey,
+    server: &Server,
+    leads: bool,
+) -> Result<()> {
+    if leads && others(survey, server).any(|other| other.is_voter() && other.view().is_some()) {
+        change.lead_elsewhere(survey, server).await?;
+    }
+    let left = Leftover::new(format!(
+        "Votes may have moved, but do not stop {} yet. Run drain again, or see the roles: {}",
+        server.address,
+        change.command("status", "")
+    ));
+    let with_leftover = |problem: anyhow::Error| left.after(problem);
+    let successor = promote_successor(change, survey, server).await;
+    let (survey, leader) = change.survey().await.map_err(with_leftover)?;
+    if leader.id == server.id {
+        change.lead_elsewhere(&survey, server).await.map_err(with_leftover)?;
+    }
+    // Without a successor, demote the server only if the number of voters is even. With four voters, that
+    // lowers the quorum from three to two. With three voters, the quorum would stay at two, so the demotion
+    // would gain nothing.
+    let is_useful = successor.is_some() || voters(survey.members.iter()).1 % 2 == 0;
+    let is_demoted = is_useful && has_vote(&survey, server) && has_majority(others(&survey, server));
+    if is_demoted {
+        change.assign(server, Role::Standby, true).await.map_err(with_leftover)?;
+    }
+    // A leader with automatic role management may undo the promotion and the demotion. So wait, and report
+    // only the final roles. The leader reacts later if some server does not respond.
+    let do_all_answer = survey.members.iter().all(|member| member.answer.is_ok());
+    sleep(if do_all_answer { ROLE_PERIOD } else { 2 * ROLE_PERIOD }).await;
+    let (survey, _) = change.survey().await.map_err(with_leftover)?;
+    if let Some(successor) = successor.filter(|successor| has_vote(&survey, successor)) {
+        change.report_step(format!("{} has a vote now.", successor.address));
+    }
+    report_drain_result(change, &survey, server, is_demoted)
+}
+
+/// Returns all members except `server`.
+fn others<'a>(survey: &'a ClusterSurvey, server: &Server) -> impl Iterator<Item = &'a SurveyedMember> {
+    let id = server.id;
+    survey.members.iter().filter(move |member| member.server.id != id)
+}
+
+fn has_vote(survey: &ClusterSurvey, server: &Server) -> bool {
+    survey.members.iter().any(|member| member.server.id == server.id && member.is_voter())
+}
+
+/// Checks, before anything is changed, that the cluster can do without the voter `server`. Fails if another
+/// responding voter is not ready. Also fails if the other responding voters are not a majority and no server
+/// could take over the vote.
+async fn check_others(change: &ClusterChange<'_>, survey: &ClusterSurvey, server: &Server) -> Result<()> {
+    let unready = unready_voters(&change.limited_client(), survey).await;
+    if let Some(other) = unready.iter().find(|other| other.address != server.address) {
+        bail!(
+            "do not stop {} yet: {}. Try again when this shows no problem: {}",
+            server.address,
+            other.text,
+            change.command("status", "")
+        );
+    }
+    let has_successor = others(survey, server).any(|other| !other.is_voter() && other.view().is_some());
+    if has_successor || has_majority(others(survey, server)) { Ok(()) } else { Err(too_few(survey, server)) }
+}
+
+/// Returns the error that the cluster would have no quorum without the voter `server`.
+fn too_few(survey: &ClusterSurvey, server: &Server) -> anyhow::Error {
+    let (_, all) = voters(survey.members.iter());
+    let (online, _) = voters(others(survey, server));
+    anyhow!(
+        "do not stop {}: the cluster needs {} of its {all} voters, and without this one only {online} would \
+         answer. Start the others or add a server first",
+        server.address,
+        all / 2 + 1
+    )
+}
+
+/// Promotes a server to voter in place of `server`, and returns it. Tries the candidates in the order that
+/// automatic role management prefers. Returns `None` if no promotion succeeds.
+async fn promote_successor(
+    change: &ClusterChange<'_>,
+    survey: &ClusterSurvey,
+    server: &Server,
+) -> Option<Server> {
+    let members = for_role_management(survey);
+    for id in successors(&members, ServerId(server.id), Role::Voter.into()) {
+        let Some(other) = survey.members.iter().find(|member| member.server.id == id.0) else { continue };
+        match change.assign(&other.server, Role::Voter, true).await {
+            Ok(()) => return Some(other.server.clone()),
+            // Print the error, and try the next candidate.
+            Err(why) => eprintln!("{}", printable(&render(&why))),
+        }
+    }
+    None
+}
+
+/// Reports that `server` can be stopped, or fails with the reason why it must not be. `was_demoted` is
+/// whether this subcommand has demoted the server, which the leader may have undone since.
+fn report_drain_result(
+    change: &ClusterChange<'_>,
+    survey: &ClusterSurvey,
+    server: &Server,
+    was_demoted: bool,
+) -> Result<()> {
+    let address = &server.address;
+    if !has_vote(survey, server) {
+        let command = change.command("assign", &format!("{} voter", server.id));
+        change.report_step(format!(
+            "{address} can be stopped: it has no vote any more. To give it back later: {command}"
+        ));
+        return Ok(());
+    }
+    let (_, all) = voters(survey.members.iter());
+    let (online, _) = voters(others(survey, server));
+    if (online, all) == (1, 2) {
+        bail!(
+            "do not stop {address} without a handover: the cluster needs both of its voters. `dqlite serve` \
+             gives up its vote by itself when it gets SIGTERM. For other programs, add a server first"
+        );
+    }
+    if online <= all / 2 {
+        return Err(too_few(survey, server));
+    }
+    let cause = if was_demoted {
+        "the leader manages the roles and gave it back"
+    } else {
+        "no other server can take it"
+    };
+    change.report_step(format!(
+        "{address} can be stopped. It keeps its vote, because {cause}. Until it is back, the cluster needs \
+         {} of the {online} other voters that answer.",
+        all / 2 + 1
+    ));
+    Ok(())
+}
+
+impl Weight {
+    pub fn run(&self) -> CommandOutcome {
+        run(&self.common, async |change| {
+            let survey = change.survey_without_leader().await?;
+            let SurveyedMember { server, answer, .. } = member(&survey, &self.server)?;
+            let address = &server.address;
+            if let Err(reason) = answer {
+                bail!("{address} does not answer, so it keeps its weight: {reason}. Start it first");
+            }
+            let done = change.client.set_weight(address, self.weight).await;
+            done.map_err(|error| anyhow!("{address} keeps its weight: {}", reason(&error)))?;
+            change.report_step(format!("{address} has the weight {} until it stops.", self.weight));
+            Ok(())
+        })
+    }
+}
+
+impl Describe {
+    pub fn run(&self) -> CommandOutcome {
+        let ChangeArguments { cluster, json } = &self.common;
+        let found = cluster.client().and_then(|client| {
+            let survey = runtime()?.block_on(cluster.survey(&client))?;
+            let member = member(&survey, &self.server)?;
+            match &member.answer {
+                Ok((view, _)) => Ok((member.server.clone(), view.clone())),
+                Err(reason) => Err(anyhow!(
+                    "{} does not answer: {reason}. What the others know: {}",
+                    member.server.address,
+                    cluster.command("status", "")
+                )),
+            }
+        });
+        let (server, view) = match found {
+            Ok(found) => found,
+            Err(problem) => return failed(*json, &printable(&render(&problem))),
+        };
+        if *json {
+            print_json(&member_json(&server, Ok(&view)));
+            return CommandOutcome::Good;
+        }
+        let leader = view.leader.as_ref().map_or("none", |leader| &leader.address);
+        let text = |label: &str, value: String| vec![label.to_owned(), printable(&value)];
+        let mut rows = vec![
+            text("address", server.address.clone()),
+            text("id", server.id.to_string()),
+            text("role", role_name(server.role).to_owned()),
+            text("failure domain", view.metadata.failure_domain.to_string()),
+            text("weight", view.metadata.weight.to_string()),
+            text("its leader", leader.to_owned()),
+            text("its servers", String::new()),
+        ];
+        for other in &view.servers {
+            rows.push(text("", format!("{} {}", other.address, role_name(other.role))));
+        }
+        print!("{}", aligned(rows));
+        CommandOutcome::Good
+    }
+}

@@ -1,0 +1,178 @@
+//! Detects that the application of `dqlite run --lock` can no longer use its database through `dqlite mount`.
+//!
+//! `dqlite run --lock` runs an application on one machine at a time, under a lock in the cluster. The
+//! application may open its database in a *mount*, a FUSE file system in which `dqlite mount` shows the
+//! cluster's databases as SQLite files. If the mount's process dies, `dqlite run` still renews the lock,
+//! because it has its own connection to the cluster. The application would then serve nobody, and no other
+//! machine could take over. So this module watches the mount. When the mount fails, `dqlite run` kills the
+//! application and releases the lock.
+//!
+//! No option tells `dqlite run` which mount the application uses, if any. But a mount can be asked whether
+//! the application has opened the database named by `--lock`, and whether its access to that database still
+//! works. So this module polls every dqlite mount on the machine, in two phases:
+//!
+//! 1. Poll the mount by its path, until the mount replies that the application has opened the database for
+//!    writing.
+//! 2. Keep a file descriptor that refers to the mount, and poll through that descriptor until the mount
+//!    reports a failure or is dead. Polling by path would miss a restart of the mount: the new mount at the
+//!    same path would look healthy, although the application's open files belong to the dead mount.
+//!
+//! Each mount is polled by a thread of its own, because a poll blocks for as long as the mount's process is
+//! stopped, for example by SIGSTOP.
+
+use std::collections::hash_map::{Entry, HashMap};
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+use std::{env, fs, thread};
+
+use dqlite_mount::{Usage, mount_points, usage_of};
+use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, open, statx};
+use tokio::sync::mpsc;
+
+use super::descendants::Descendants;
+
+/// Time between two polls of a mount.
+const PERIOD: Duration = Duration::from_millis(250);
+/// Time that the application is given to close a permanently failed connection. It also gets this much time
+/// after its start to open its database on some mount.
+const GRACE: Duration = Duration::from_secs(5);
+
+/// State that the polling threads of all mounts share.
+struct MountWatch {
+    database: String,
+    descendants: Descendants,
+    started_at: Instant,
+    /// Whether the application has used any mount.
+    has_mount: AtomicBool,
+}
+
+/// Waits until the application can no longer use `database` on its mount, and returns the reason for the
+/// user. Must be called when the application starts. Once a second, looks for mounts that have no polling
+/// thread yet.
+pub async fn failure(database: &str, descendants: Descendants) -> String {
+    let started_at = Instant::now();
+    let watch =
+        Arc::new(MountWatch { database: database.into(), descendants, started_at, has_mount: false.into() });
+    let (sender, mut failures) = mpsc::unbounded_channel();
+    let mut threads = HashMap::<_, thread::JoinHandle<()>>::new();
+    loop {
+        let paths = mount_points();
+        let is_only = paths.len() == 1;
+        threads.retain(|_, thread| !thread.is_finished());
+        for path in paths {
+            let Entry::Vacant(entry) = threads.entry(path.clone()) else { continue };
+            let watch = watch.clone();
+            let sender = sender.clone();
+            let follow = move || match watch.await_failure(&path, is_only) {
+                Usage::Unused => {}
+                usage => {
+                    let _ = sender.send(explain(usage, &path));
+                }
+            };
+            if let Ok(thread) = thread::Builder::new().name("dqlite/mount".into()).spawn(follow) {
+                entry.insert(thread);
+            }
+        }
+        if let Ok(Some(problem)) = tokio::time::timeout(4 * PERIOD, failures.recv()).await {
+            return problem;
+        }
+    }
+}
+
+fn explain(usage: Usage, path: &Path) -> String {
+    let path = path.display();
+    match usage {
+        Usage::Broken => format!("its connection on the mount {path} fails for good: see the mount's log"),
+        Usage::Unlinked => format!("a --link of the mount {path} was replaced: see the mount's log"),
+        _ => format!("its mount {path} has ended: start that again"),
+    }
+}
+
+impl MountWatch {
+    /// Polls the mount at `path` until the application can no longer use it, and returns the cause. Returns
+    /// [`Usage::Unused`] if the mount has disappeared and the application did not depend on it. `is_only` is
+    /// whether the machine had no other dqlite mount when polling began.
+    fn await_failure(&self, path: &Path, is_only: bool) -> Usage {
+        let place = match self.await_use(path, is_only) {
+            Ok(place) => place,
+            Err(usage) => return usage,
+        };
+        self.has_mount.store(true, Ordering::SeqCst);
+        let mut broken_since = None;
+        loop {
+            match usage_of(&self.database, &place) {
+                Usage::Unused | Usage::Working => broken_since = None,
+                Usage::Broken if broken_since.get_or_insert_with(Instant::now).elapsed() < GRACE => {}
+                usage => return usage,
+            }
+            thread::sleep(PERIOD);
+        }
+    }
+
+    /// Waits until the application has used the mount at `path`, and returns a descriptor inside the mount.
+    /// No descriptor is kept before that, because it would make `umount` fail for a mount that the
+    /// application does not use.
+    ///
+    /// A mount can also fail before the application manages to use it. That is reported as an error in two
+    /// cases:
+    ///
+    /// * The symbolic link that `dqlite mount --link` made for the database was replaced. This counts if the
+    ///   mount is the only one, or if the application has used no mount after [`GRACE`].
+    /// * The mount is dead, the command line or the environment names a path in the mount, and the
+    ///   application has used no mount after [`GRACE`].
+    ///
+    /// Fails with [`Usage::Unused`] if the mount is not named in that way and has been unmounted.
+    fn await_use(&self, path: &Path, is_only: bool) -> Result<OwnedFd, Usage> {
+        let folder = format!("{}/db/", path.display());
+        let mut words = env::args_os().chain(env::vars_os().map(|(_, value)| value));
+        let is_named = words.any(|word| word.to_string_lossy().contains(&folder));
+        let mut last_device = None;
+        loop {
+            let root = locate(path);
+            let usage = root.as_ref().map_or(Usage::Dead, |root| usage_of(&self.database, root));
+            let device = root.as_ref().filter(|_| usage != Usage::Dead).and_then(device_of);
+            // The mount of the previous poll may be gone without having reported any use: it died between two
+            // polls, or its release does not know the request. An open file of the application on the old
+            // device shows that the mount was used.
+            let gone = std::mem::replace(&mut last_device, device).filter(|last| Some(*last) != device);
+            if let Some(file) = gone.and_then(|gone| self.open_file_on(gone)) {
+                return Ok(file);
+            }
+            let has_none = self.started_at.elapsed() >= GRACE && !self.has_mount.load(Ordering::SeqCst);
+            match (usage, root) {
+                (Usage::Working | Usage::Broken, Some(root)) => return Ok(root),
+                (Usage::Unlinked, _) if is_only || has_none => return Err(usage),
+                (Usage::Dead, _) if is_named && has_none => return Err(usage),
+                (Usage::Dead, _) if !is_named && !mount_points().iter().any(|listed| listed == path) => {
+                    return Err(Usage::Unused);
+                }
+                // Close the descriptor before sleeping, so that it does not block an `umount`.
+                (_, root) => drop(root),
+            }
+            thread::sleep(PERIOD);
+        }
+    }
+
+    /// Returns a descriptor for any file that the application has open on the file system with this device
+    /// number.
+    fn open_file_on(&self, device: (u32, u32)) -> Option<OwnedFd> {
+        let folders = self.descendants.list().into_iter().map(|pid| PathBuf::from(format!("/proc/{pid}/fd")));
+        let files = folders.flat_map(fs::read_dir).flatten().flatten();
+        files.filter_map(|file| locate(&file.path())).find(|file| device_of(file) == Some(device))
+    }
+}
+
+/// Returns an `O_PATH` descriptor, which refers to a file without opening it.
+fn locate(path: &Path) -> Option<OwnedFd> {
+    open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()
+}
+
+/// Returns the major and minor device number of the file system that contains `file`. `STATX_DONT_SYNC`
+/// avoids a request to the mount, which may be paused or dead.
+fn device_of(file: &OwnedFd) -> Option<(u32, u32)> {
+    let found = statx(file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).ok()?;
+    Some((found.stx_dev_major, found.stx_dev_minor))
+}

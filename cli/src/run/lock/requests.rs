@@ -1,0 +1,303 @@
+//! Sends the requests with which `dqlite run --lock` acquires, renews and releases its lock.
+//!
+//! `dqlite run --lock` is started on several machines, and runs an application only on the machine that holds
+//! a lock. The lock is a row in a small database of the cluster. The protocol is in [`rules`](super::rules),
+//! which does no I/O. This module connects those rules to the cluster, in a loop:
+//!
+//! 1. Read the row of the lock, and pass it to the rules.
+//! 2. Do what the rules decide: write the row, wait for a change of the row, or give up because the lock is
+//!    lost.
+//! 3. While this process holds the lock, the rules compute a deadline until which the application may run,
+//!    and successful requests extend it. Pass each new deadline to the caller, which has the application
+//!    killed if the deadline passes.
+//!
+//! Failed requests are retried without limit. Retrying is safe, because a failed request never extends the
+//! deadline. The only exception is at startup: if the cluster rejects the certificate or the access rights of
+//! this process, the command fails.
+//!
+//! While the process waits for the lock, it prints who holds the lock. It also lists itself in a table of
+//! waiters, which `dqlite status` shows.
+
+use std::fs::File;
+use std::io;
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use dqlite::tooling::lock_database::{SCHEMA, lock_database_of};
+use dqlite::tooling::result_codes::{AUTH, READONLY};
+use dqlite::{Cause, Client, Database, Error, Watch};
+
+use super::clock::now;
+use super::exit_notes;
+use super::rules::{Contender, LockChange, LockRow, LockStep, Time};
+use super::statements::{ContenderIdentity, LockStatement, READ};
+use crate::cluster::arguments::explain_read;
+use crate::cluster::locks::{Instance, rows_of};
+use crate::database::drop_unused_lock;
+use crate::database::list::shown;
+use crate::output::{print_warning, program_name};
+
+/// Maximum time that one request waits for a change of the lock database. If the leader vanishes during the
+/// wait, that is noticed only afterwards.
+const WATCH_MAX: Duration = Duration::from_millis(500);
+/// Pause after a failed request.
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+/// Minimum timeout of a request, which may have to find the leader first.
+const REQUEST_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+/// Minimum time between two warnings about failed requests.
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Reason why [`LockRequests::contend`] has stopped.
+pub enum LockFailure {
+    /// The cluster has refused this process before any of its writes succeeded, and retrying would not help.
+    /// Contains the message for the user.
+    Refused(String),
+    /// This process has held the lock, but its row has been taken over or deleted.
+    Replaced,
+}
+
+/// The state and the connections with which this process competes for one lock.
+pub struct LockRequests {
+    /// Name of the locked database, formatted for messages.
+    pub name: String,
+    /// Cause of the latest failed request, for the message when the lock expires. Cleared by each write that
+    /// changes a row.
+    pub problem: Option<String>,
+    client: Client,
+    /// Name of the locked database.
+    database: String,
+    /// The separate database that stores the lock.
+    lock: Database,
+    /// The threads of [`LockRequests::announce_token`]. Each returns an open file, and the announcement to a
+    /// mount lasts as long as that file stays open. This is `Some` from the moment at which a read shows this
+    /// process as the holder.
+    announcements: Option<Vec<JoinHandle<io::Result<File>>>>,
+    watch: Watch,
+    identity: ContenderIdentity,
+    rules: Contender,
+    /// Token of the holder that the latest "waiting for the lock" message has named.
+    announced: Option<i64>,
+    /// Time at which this process must next refresh its row in the table `waiters`.
+    rejoin_at: Time,
+    /// Earliest time for the next warning about a failed request.
+    warn_at: Time,
+    /// Whether the cluster has accepted any write statement of this process.
+    has_written: bool,
+}
+
+impl LockRequests {
+    /// Prepares to compete for the lock of `database`. Sends no request yet.
+    pub fn new(client: &Client, database: &str, identity: ContenderIdentity) -> LockRequests {
+        // A request may take only a quarter of the lock's timeout, so that a request that hangs leaves time
+        // for retries.
+        let client = client.with_timeout(REQUEST_TIMEOUT_MIN.max(identity.timeout / 4));
+        LockRequests {
+            name: shown(database),
+            problem: None,
+            lock: client.database(&lock_database_of(database)),
+            client,
+            database: database.into(),
+            announcements: None,
+            watch: Watch::new(),
+            rules: Contender::new(identity.token, identity.timeout),
+            identity,
+            announced: None,
+            rejoin_at: Time::ZERO,
+            warn_at: Time::ZERO,
+            has_written: false,
+        }
+    }
+
+    /// Waits for the lock, takes it, and keeps renewing it. While this process holds the lock, `extend` is
+    /// called repeatedly with the time until which the application may run. Returns only when the lock is
+    /// lost or cannot be acquired.
+    pub async fn contend(&mut self, extend: impl Fn(Time)) -> LockFailure {
+        loop {
+            match self.round(&extend).await {
+                Ok(LockStep::GiveUp) => return LockFailure::Replaced,
+                Ok(_) => {}
+                Err(error) => match self.refusal(&error) {
+                    Some(refusal) => return LockFailure::Refused(refusal),
+                    None => self.back_off(&error).await,
+                },
+            }
+        }
+    }
+
+    /// Releases the lock if this process holds it, and removes this process from the table `waiters`. All
+    /// processes of the application must have ended.
+    ///
+    /// A holder first writes a marker file with [`exit_notes::write`]. If the release fails, the file remains
+    /// and lets the next `dqlite run` on this machine release the lock.
+    pub async fn leave(&mut self) -> Result<(), Error> {
+        if self.announcements.is_some() {
+            exit_notes::write(self.identity.token);
+        }
+        self.write(LockChange::Release(self.identity.token)).await?;
+        self.execute(self.identity.leave_waiters()).await?;
+        // This deletes the lock database if the locked database has been dropped. The lock is free even if
+        // that fails.
+        let _ = drop_unused_lock(&self.client, &self.database).await;
+        Ok(())
+    }
+
+    /// Sends the fencing token of this process to every `dqlite mount` on this machine.
+    ///
+    /// A mount attaches the token to the application's writes, so that the leader can refuse them once the
+    /// lock is lost. A mount normally reads the token from the application's environment in `/proc`, but a
+    /// mount in another container cannot see the application.
+    ///
+    /// A paused mount does not respond, so each mount gets a thread. This function waits for at most a
+    /// quarter of the lock's timeout. A mount that responds later still gets the token then.
+    async fn announce_token(&mut self) {
+        let announce = |directory: std::path::PathBuf| {
+            let token = self.identity.fencing_token(&self.database);
+            thread::Builder::new().spawn(move || dqlite_mount::announce(&directory, &token)).ok()
+        };
+        let threads: Vec<_> = dqlite_mount::mount_points().into_iter().filter_map(announce).collect();
+        let end = now() + self.identity.timeout / 4;
+        let threads = self.announcements.insert(threads);
+        while now() < end && !threads.iter().all(JoinHandle::is_finished) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
+
+    /// Reads the row of the lock once, carries out the step that the rules choose, and returns that step.
+    async fn round(&mut self, extend: impl Fn(Time)) -> Result<LockStep, Error> {
+        let sent = now();
+        let holder = self.read().await?;
+        let is_own = holder.as_ref().is_some_and(|(holder, _)| holder.token == self.identity.token);
+        // The mounts should know the token before the first deadline starts the application. So the rules do
+        // not see this read, and the next round reads again.
+        if is_own && self.announcements.is_none() {
+            self.announce_token().await;
+            return Ok(LockStep::Wait(Duration::ZERO));
+        }
+        if !is_own && self.rules.deadline().is_none() {
+            self.announcements = None;
+        }
+        let was_waiting = self.rules.deadline().is_none();
+        let step = self.rules.after_read(holder.as_ref().map(|(holder, _)| *holder), sent, now());
+        match (self.rules.deadline(), &holder) {
+            (Some(deadline), _) => {
+                if was_waiting && self.announced.is_some() {
+                    eprintln!("{}: got the lock of {}", program_name(), self.name);
+                    crate::serve::notify::notify("STATUS=");
+                }
+                extend(deadline);
+            }
+            (None, Some((holder, instance))) if self.announced != Some(holder.token) => {
+                self.announced = Some(holder.token);
+                eprintln!("{}: waiting for the lock of {}, held by {instance}", program_name(), self.name);
+                // Report readiness, because `systemctl start` must not block until this process gets the
+                // lock.
+                crate::serve::notify::notify("READY=1\nSTATUS=Waiting for the lock");
+            }
+            _ => {}
+        }
+        match step {
+            LockStep::Write(change) => {
+                self.write(change).await?;
+                if let Some(deadline) = self.rules.deadline() {
+                    extend(deadline);
+                }
+            }
+            LockStep::Wait(_) if self.rules.deadline().is_none() && now() >= self.rejoin_at => {
+                self.rejoin().await?
+            }
+            LockStep::Wait(limit) => {
+                self.lock.changed_within(&mut self.watch, limit.min(WATCH_MAX)).await?;
+            }
+            LockStep::GiveUp => {}
+        }
+        Ok(step)
+    }
+
+    /// Returns the row of the lock and the description of its holder, or `None` if the lock is free.
+    async fn read(&self) -> Result<Option<(LockRow, Instance)>, Error> {
+        let Some(row) = rows_of(&self.lock, READ).await?.pop() else { return Ok(None) };
+        let holder = LockRow {
+            token: row.get("token")?,
+            version: row.get("version")?,
+            is_warned: row.get("is_warned")?,
+            has_ended: self.rules.deadline().is_none() && exit_notes::exists(row.get("token")?),
+            timeout: Duration::from_millis(row.get::<u32>("timeout_ms")?.into()),
+        };
+        Ok(Some((holder, row.to()?)))
+    }
+
+    /// Executes a change of the lock's row, and reports it to the rules if the condition of the change was
+    /// met. Before taking the lock, creates the tables if they are missing.
+    async fn write(&mut self, change: LockChange) -> Result<(), Error> {
+        if let LockChange::Take(_) = change {
+            for sql in SCHEMA {
+                self.execute((sql.into(), Vec::new())).await?;
+            }
+        }
+        let sent = now();
+        if self.execute(self.identity.change(change)).await? {
+            self.rules.after_change(change, sent);
+        }
+        if let LockChange::Release(token) = change {
+            exit_notes::remove(token);
+        }
+        Ok(())
+    }
+
+    /// Refreshes the row of this process in the table `waiters`, so that `dqlite status` keeps showing it.
+    /// Also removes the rows of waiters that have stopped refreshing theirs.
+    async fn rejoin(&mut self) -> Result<(), Error> {
+        self.rejoin_at = now() + self.identity.timeout / 2;
+        self.execute(self.identity.join_waiters()).await?;
+        self.execute(ContenderIdentity::remove_silent_waiters()).await?;
+        Ok(())
+    }
+
+    /// Executes a write statement on the lock database, and returns whether it has changed a row.
+    async fn execute(&mut self, (sql, values): LockStatement) -> Result<bool, Error> {
+        let has_changed = self.lock.execute(&sql, values).await?.rows_affected > 0;
+        self.has_written = true;
+        if has_changed {
+            self.problem = None;
+        }
+        Ok(has_changed)
+    }
+
+    /// Returns the message for an error that retrying would not cure, namely missing rights or a rejected
+    /// certificate. Returns `None` if the request should be retried.
+    ///
+    /// Once a write has succeeded or the lock was held, every error is retried. The configuration was right
+    /// then, so the cause may be a single node with outdated certificate or rights files.
+    fn refusal(&self, error: &Error) -> Option<String> {
+        let cause = match error {
+            _ if self.has_written || self.rules.deadline().is_some() => return None,
+            Error::Sql(refusal) if matches!(refusal.code, AUTH | READONLY) => {
+                "that needs the right read-write to this database: check the name and the rights file".into()
+            }
+            Error::NotCommitted(cause) if cause.is_certificate() => explain_read(error),
+            _ => return None,
+        };
+        Some(format!("cannot take the lock of {}: {cause}", self.name))
+    }
+
+    /// Records a failed request, prints a warning unless one was printed recently, and pauses before the
+    /// retry.
+    async fn back_off(&mut self, error: &Error) {
+        let problem = match error {
+            Error::NotCommitted(cause @ Cause::Timeout) | Error::Unknown(cause @ Cause::Timeout) => {
+                format!("{cause}. If the cluster is slow, raise --lock-timeout")
+            }
+            Error::Unknown(cause) => cause.to_string(),
+            error => explain_read(error),
+        };
+        if now() >= self.warn_at {
+            self.warn_at = now() + WARNING_INTERVAL;
+            print_warning(&format!(
+                "a request for the lock of {} failed, and is retried: {problem}",
+                self.name
+            ));
+        }
+        self.problem = Some(problem);
+        tokio::time::sleep(RETRY_BACKOFF).await;
+    }
+}

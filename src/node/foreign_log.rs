@@ -1,0 +1,53 @@
+//! Keeps a node out of Raft until it has set aside a log that belongs to a cluster without this server.
+//!
+//! A data directory may contain a log in which no configuration has this server's id, for example after a
+//! first run under another id (a [`ForeignLog`]). The node then starts like a new, empty server. It must not
+//! append a leader's entries to the old files, because that would merge two unrelated logs. But it must not
+//! move the files at once either: the id may be a typing error, and the log may be the only copy of the data.
+//!
+//! So the task in this module intercepts all connections from other servers before they reach the Raft
+//! thread. It asks each connecting server for its configuration. Once a configuration contains this server,
+//! with its id and its address, a cluster has really added this server. The task then moves the old log into
+//! a subdirectory, and from then on forwards all connections to the Raft thread.
+
+use super::membership::probe::Probe;
+use super::raft_thread::inbound::Inbound;
+use super::shared::NodeHandles;
+use crate::store::ForeignLog;
+use tokio::sync::mpsc::{Receiver, Sender};
+
+/// Drops incoming server connections (`visitors`) until one comes from a cluster that has added this server.
+/// Then sets `log` aside, calls `on_empty`, and forwards that connection and all later ones to `raft`.
+///
+/// If the log cannot be set aside, the node halts.
+pub async fn await_cluster(
+    shared: NodeHandles,
+    log: ForeignLog,
+    mut visitors: Receiver<Inbound>,
+    raft: Sender<Inbound>,
+    on_empty: impl FnOnce(),
+) {
+    let NodeHandles { membership, connect, records, fence, .. } = shared;
+    let own = membership.own();
+    let first = loop {
+        let Some(visitor) = visitors.recv().await else { return };
+        let servers = async { Probe::open(&connect, &visitor.peer.address).await?.servers().await };
+        if servers.await.is_ok_and(|list| list.get(own.id).is_some_and(|it| it.address == own.address)) {
+            break visitor;
+        }
+    };
+    match tokio::task::spawn_blocking(move || log.set_aside()).await.unwrap_or_else(|e| Err(e.into())) {
+        Ok(folder) => records.journal.alert(format!(
+            "a cluster has added this server, so the data of the cluster without it is kept in {}",
+            folder.display()
+        )),
+        Err(error) => return fence.raise(format!("cannot move the log of another cluster aside: {error}")),
+    }
+    on_empty();
+    let mut next = Some(first);
+    while let Some(visitor) = next {
+        // Sending fails only while the node stops.
+        let _ = raft.send(visitor).await;
+        next = visitors.recv().await;
+    }
+}

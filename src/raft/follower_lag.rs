@@ -1,0 +1,80 @@
+//! Reports whether a follower is up to date and able to vote, for the readiness check of a node.
+//!
+//! During a rolling restart, an operator or orchestrator waits until one node is ready before stopping the
+//! next. A follower that is merely connected is not enough: if it still lacks committed entries or is barred
+//! from voting because it has lost data, stopping another voter could leave the cluster without a working
+//! quorum. [`Raft::follower_lag`] therefore returns the reason, if any, why the cluster cannot rely on this
+//! follower yet. The result is only reported, and no decision of the Raft algorithm depends on it.
+//!
+//! A follower judges its lag from the leader's messages, which show whether further entries are committed.
+//! While clients write, the slowest follower is often slightly behind. So a follower counts as up to date if
+//! it had all committed entries at some moment in the last two seconds.
+
+use super::message::AppendEntries;
+use super::types::{Index, Time};
+use super::{Raft, StateData};
+
+/// Time for which a follower that had all committed entries may lag before it is reported as behind, in
+/// milliseconds. While clients write, the slowest follower often lags briefly.
+const BEHIND_MS_MAX: u64 = 2000;
+
+/// Reason why the cluster cannot yet rely on a follower to stand in for another voter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FollowerLag {
+    /// The leader lacks entries that this server has applied; see [`lost_commits`](super::lost_commits).
+    Diverged,
+    /// The server lacks committed entries, or is installing a snapshot.
+    Behind,
+    /// The server may have lost data and therefore grants no votes; see [`amnesia`](super::amnesia).
+    Amnesia,
+}
+
+/// Record of when a follower last had all committed entries, as far as the messages of its leaders show.
+#[derive(Debug, Clone, Default)]
+pub struct Completeness {
+    /// Whether this server had all committed entries after the latest message.
+    is_complete: bool,
+    /// Last time at which this server had all committed entries.
+    complete_at: Option<Time>,
+}
+
+impl Completeness {
+    /// Records whether this server has all committed entries at the time `now`.
+    pub fn note(&mut self, is_complete: bool, now: Time) {
+        self.is_complete = is_complete;
+        if is_complete {
+            self.complete_at = Some(now);
+        }
+    }
+}
+
+/// Whether the leader may have committed entries beyond the end of this message.
+///
+/// A current leader of this library says so with a bit in the stamp. A C dqlite leader sends its real commit
+/// index. A leader of 0.1.0 lowers the commit index to the end of the message, so only its heartbeats can
+/// show that nothing further is committed.
+pub fn is_partial(message: &AppendEntries) -> bool {
+    let end = Index(message.prev_index.0 + message.entries.len() as u64);
+    if message.stamp.is_marked() {
+        return message.stamp.is_partial();
+    }
+    message.leader_commit > end || message.leader_commit == end && !message.entries.is_empty()
+}
+
+impl Raft {
+    /// Returns why the cluster cannot rely on this server yet, or `None` if the cluster can. Always `None` on
+    /// the leader.
+    pub fn follower_lag(&self) -> Option<FollowerLag> {
+        let Completeness { is_complete, complete_at } = self.completeness;
+        let was_complete = complete_at.is_some_and(|time| self.now.0 <= time.0 + BEHIND_MS_MAX);
+        if matches!(self.state, StateData::Leader(_)) {
+            None
+        } else if self.lost_commits.has_diverged {
+            Some(FollowerLag::Diverged)
+        } else if self.installation.is_some() || !(is_complete || was_complete) {
+            Some(FollowerLag::Behind)
+        } else {
+            self.has_amnesia().then_some(FollowerLag::Amnesia)
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Preserves a server's snapshot and log in a subdirectory before a leader overwrites committed entries.
+//!
+//! Raft normally guarantees that a leader has every committed entry. That guarantee breaks if a voter is
+//! restored from a backup, or if an operator forces a new configuration onto a log that is not the newest. A
+//! follower of [such a leader](crate::raft::lost_commits) may hold the only copy of committed transactions,
+//! and following the leader would delete them. So before the log is changed, the thread that writes the log
+//! saves it in the subdirectory `dropped-INDEX-TERM`, named after the last entry that the follower knew to be
+//! committed.
+//!
+//! The subdirectory is itself a data directory, except that it has no files that identify a server or a
+//! cluster. Its snapshot and log files are hard links, which take no extra space until the originals are
+//! removed. Its term file `metadata1` is written last, and so shows that the subdirectory is complete.
+//!
+//! Only an operator removes these subdirectories. C dqlite (Canonical's original C implementation) and our
+//! release 0.1.0 ignore them.
+
+use super::error::{Error, synced};
+use super::file_names::DataDirectoryListing;
+use super::fs::{Disk, Fs, write_file};
+use super::metadata::RaftMetadata;
+use super::position_files::TERM_STARTS;
+use crate::raft::{Index, Term};
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// Prefix of the names of the subdirectories.
+const DROPPED_PREFIX: &str = "dropped-";
+
+/// Returns the path of the subdirectory of `dir` that preserves a log whose last known commit is at `index`
+/// and `term`.
+pub fn dropped_path(dir: &Path, index: Index, term: Term) -> PathBuf {
+    dir.join(format!("{DROPPED_PREFIX}{index}-{term}"))
+}
+
+/// Returns the paths of all subdirectories `dropped-INDEX-TERM` in `dir`, sorted by name.
+pub fn find_dropped(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut names = Disk.list(dir)?;
+    names.retain(|name| name.to_str().is_some_and(is_dropped));
+    names.sort();
+    Ok(names.into_iter().map(|name| dir.join(name)).collect())
+}
+
+/// Returns whether `name` has the form `dropped-INDEX-TERM`.
+pub(super) fn is_dropped(name: &str) -> bool {
+    let position = name.strip_prefix(DROPPED_PREFIX).and_then(|rest| rest.split_once('-'));
+    position.is_some_and(|(index, term)| index.parse::<u64>().is_ok() && term.parse::<u64>().is_ok())
+}
+
+/// Durably links the newest snapshot and the closed segments of `dir` into the directory `aside`, and writes
+/// `term` there as the current term. The call may be retried after a failure or a crash.
+pub(super) fn keep_aside(fs: &dyn Fs, dir: &Path, aside: &Path, term: Term) -> Result<(), Error> {
+    let keep = || {
+        unless_it_exists(fs.create_dir(aside))?;
+        let listing = DataDirectoryListing::scan(fs, dir)?;
+        let snapshot = listing.snapshots.last().into_iter().flat_map(|name| [name.to_string(), name.meta()]);
+        for name in snapshot.chain(listing.closed.iter().map(ToString::to_string)) {
+            unless_it_exists(fs.link(&dir.join(&name), &aside.join(&name)))?;
+        }
+        synced(fs.sync_dir(aside))?;
+        write_file(fs, aside, "metadata1", &RaftMetadata::first(term).encode())?;
+        // The recorded starts of terms describe the old log, and may be wrong for the log that replaces it.
+        let _ = fs.remove(&dir.join(TERM_STARTS));
+        synced(fs.sync_dir(dir))
+    };
+    keep().map_err(|e| Error::disk("keep the log in", aside, &e))
+}
+
+fn unless_it_exists(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == io::ErrorKind::AlreadyExists { Ok(()) } else { Err(error) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::{Configuration, ConfiguredServer, Entry, EntryKind, RaftRole, Seq, ServerId};
+    use crate::store::{AutoRecovery, DataDirectory, Store, StoreOptions};
+
+    fn terms_in(path: &Path) -> Vec<u64> {
+        let loaded = DataDirectory::open(path).unwrap().lock().unwrap().load(AutoRecovery::Off).unwrap();
+        assert_eq!(loaded.notes, Vec::<String>::new());
+        loaded.log.headers().map(|(_, entry)| entry.term.0).collect()
+    }
+
+    #[test]
+    fn a_log_that_is_kept_aside_outlasts_its_truncation() {
+        let temporary = tempfile::tempdir().unwrap();
+        let path = temporary.path();
+        let mut directory = DataDirectory::open(path).unwrap().lock().unwrap();
+        let own = ConfiguredServer { id: ServerId(1), address: "one".into(), role: RaftRole::Voter };
+        directory.bootstrap(&Configuration { servers: vec![own] }).unwrap();
+        let loaded = directory.load(AutoRecovery::Off).unwrap();
+        let store =
+            Store::start(directory, &loaded, StoreOptions { segment_size: 4096 }, Box::new(drop)).unwrap();
+        let entry = |term| Entry { term: Term(term), kind: EntryKind::Command, payload: vec![7; 8].into() };
+        store.persist_vote(Term(3), None, Seq(1));
+        store.append(Index(2), vec![entry(2); 3], Seq(2));
+        store.keep_aside(Index(4), Term(2));
+        store.keep_aside(Index(4), Term(2));
+        store.truncate(Index(3), Seq(3));
+        store.append(Index(3), vec![entry(3)], Seq(4));
+        store.stop().unwrap();
+        assert_eq!(terms_in(path), [1, 2, 3]);
+        assert_eq!(find_dropped(path).unwrap(), [path.join("dropped-4-2")]);
+        assert_eq!(terms_in(&path.join("dropped-4-2")), [1, 2, 2, 2]);
+    }
+}
