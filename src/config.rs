@@ -4,8 +4,10 @@
 //! files share it. A number that only one file uses is defined in that file. The limits that clients need too
 //! come from `dqlite_protocol::config`, and are re-exported here.
 //!
-//! Several values must match C dqlite, Canonical's original C implementation, because the two implementations
-//! can share a cluster and a data directory. The comment of such a constant says so.
+//! Several values must match [C dqlite], Canonical's original C implementation, because the two
+//! implementations can share a cluster and a data directory. The comment of such a constant says so.
+//!
+//! [C dqlite]: ../docs/glossary.md#c-dqlite
 
 use std::ops::RangeInclusive;
 

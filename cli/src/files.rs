@@ -3,10 +3,12 @@
 //! SQLite creates `-wal`, `-shm` and `-journal` files next to a database file. [`remove`] deletes them
 //! together with the database, so that a later database at the same path does not pick them up.
 //!
-//! A path may also hold a *link file*: a small text file that stands in place of an SQLite file and names a
+//! A path may also hold a *[link file]*: a small text file that stands in place of an SQLite file and names a
 //! database in a cluster. This module has functions to recognise and read link files. It also catches a
 //! likely mistake: a user passes the path of a link file, such as `app.db`, to a subcommand that expects the
 //! name of a database in the cluster.
+//!
+//! [link file]: ../../docs/glossary.md#link-file
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};

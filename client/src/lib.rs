@@ -26,7 +26,7 @@
 //!
 //! # The page client
 //!
-//! A page client runs its own SQLite and exchanges database pages, not SQL, with the cluster. This lets an
+//! A [page client] runs its own SQLite and exchanges database pages, not SQL, with the cluster. This lets an
 //! unmodified SQLite application use a cluster.
 //!
 //! * `pages` fetches, caches and commits the pages. It shares `rules` and the search for the leader with the
@@ -34,6 +34,8 @@
 //! * `main_file` presents these pages to SQLite as a database file with a write-ahead log.
 //! * `link_file` parses the small text files that stand in place of an SQLite file and name a database in a
 //!   cluster.
+//!
+//! [page client]: ../../docs/glossary.md#page-client
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Recognises, parses and formats link files.
+//! Recognises, parses and formats [link files].
 //!
 //! A link file is a small text file that stands in place of an SQLite database file, and names a database in
 //! a dqlite cluster. When an application with our SQLite extension opens that path, it works on the
@@ -32,6 +32,8 @@
 //!
 //! The `LD_PRELOAD` library of the command `dqlite run` compiles this source file too, so the file must not
 //! use anything else from this crate.
+//!
+//! [link files]: ../../docs/glossary.md#link-file
 
 use std::ffi::OsString;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Lets the mount learn the fencing token of an application whose process the mount cannot see.
+//! Lets the [mount] learn the fencing token of an application whose process the mount cannot see.
 //!
 //! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
 //!
@@ -30,6 +30,8 @@
 //! lock has moved. So when the announcement has ended, the mount removes the token from the connection before
 //! its next transaction. Removing the token is safe: the announcement lasts until `dqlite run` exits, and A
 //! never outlives `dqlite run`. A connection that starts a transaction afterwards therefore cannot be A's.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::fs::File;
 use std::io::{self, Write};

@@ -1,4 +1,4 @@
-//! Keeps `mv` from deleting a database when a user moves it out of the mount.
+//! Keeps `mv` from deleting a database when a user moves it out of the [mount].
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! In the mount, a database appears as a symbolic link. To move a link to another file system, `mv` reads the
@@ -8,6 +8,8 @@
 //! The mount therefore remembers each link that was read but whose target was never looked up. If the same
 //! thread removes that database within 30 seconds, the removal is refused. An application that opens the
 //! database does look the target up, and so is not affected.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

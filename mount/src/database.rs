@@ -1,4 +1,4 @@
-//! Tracks what the mount knows about one database, for all connections to that database.
+//! Tracks what the [mount] knows about one database, for all connections to that database.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! Lookups and `stat` calls need to know whether the database exists in the cluster, and how large it is.
@@ -19,6 +19,8 @@
 //!
 //! So the mount remembers the processes that have seen the name before the first commit, and keeps showing a
 //! regular file to them. They see the link once none of them has looked the name up for two seconds.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

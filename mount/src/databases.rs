@@ -1,5 +1,5 @@
-//! Connects the mount to its cluster, and keeps a table of the databases whose names applications have looked
-//! up.
+//! Connects the [mount] to its cluster, and keeps a table of the databases whose names applications have
+//! looked up.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! Its *worker* is the process that answers the kernel's requests.
@@ -11,6 +11,8 @@
 //! The mount is given only server addresses, and an address may later be reused by another cluster. To keep
 //! applications from silently switching to other data, the mount remembers the id of the first cluster that
 //! replies, and refuses any other cluster. That id survives a restart of the mount's worker process.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;

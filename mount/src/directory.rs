@@ -1,4 +1,4 @@
-//! Implements lookup, open, create and unlink for the two directories of the mount that show databases.
+//! Implements lookup, open, create and unlink for the two directories of the [mount] that show databases.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! `DIR` stands for its mount point. In `DIR/db`, each database is a symbolic link whose target is a new
@@ -20,6 +20,8 @@
 //! the cluster, it can delay other applications that use the directory. So step 1 does not ask the cluster if
 //! the mount has recently learned that the database exists, and uses the cached size. The mount asks the
 //! cluster for current information in step 2, because reading a link does not lock the directory.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::collections::HashMap;
 use std::ffi::OsStr;

@@ -1,4 +1,4 @@
-//! Converts between database names and the file names in the mount's subdirectory `db`.
+//! Converts between database names and the file names in the [mount]'s subdirectory `db`.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! Every SQLite connection needs files of its own, so that the mount sees all its locks. A database therefore
@@ -16,6 +16,8 @@
 //! other forms, such as `app-wal`. Its file name then uses percent escapes, as in a URL: `a/b` appears as
 //! `a%2Fb`. The mount escapes a slash, a leading `@`, and the hyphen of a final `-wal`, `-shm` or other
 //! suffix that SQLite uses.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::ffi::OsStr;
 use std::fs;

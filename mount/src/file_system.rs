@@ -1,4 +1,4 @@
-//! Dispatches the kernel's FUSE requests to the parts of the mount that implement them.
+//! Dispatches the kernel's FUSE requests to the parts of the [mount] that implement them.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! This module is its entry point for each file operation: it decodes the arguments, calls the module that is
@@ -12,6 +12,8 @@
 //!
 //! `fsync` is not implemented, and after the first `ENOSYS` the kernel stops sending it. No sync is needed,
 //! because a commit is on the disks of the cluster when SQLite's write to the WAL returns.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;

@@ -1,4 +1,4 @@
-//! Holds back new transactions while the mount's worker process is about to be replaced.
+//! Holds back new transactions while the [mount]'s worker process is about to be replaced.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! Its *worker* is the process that answers the kernel's requests.
@@ -12,6 +12,8 @@
 //! current writers time to finish. While the gate is closed, the worker does not reply to SQLite's requests
 //! for a file lock that would start a new transaction or a new write. The next worker runs those requests
 //! again, so the application notices only a pause.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::thread;
 use std::time::{Duration, Instant};

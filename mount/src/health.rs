@@ -1,7 +1,7 @@
 //! Implements the liveness and readiness probes of a mount, and their client `dqlite mount --check`.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Service managers and container platforms need to know whether the mount works, but an application's
+//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
+//! files. Service managers and container platforms need to know whether the mount works, but an application's
 //! container may lack the `dqlite` command. So the probes are two files in the root of the mount. `.health`
 //! checks that `dqlite mount` is running. `.ready` also checks that the cluster replies, and that the
 //! symbolic links requested with `--link` are in place.
@@ -10,6 +10,8 @@
 //! is a complete probe. An error number cannot give the reason, however. `dqlite mount --check` therefore
 //! opens the file with `O_DSYNC`, a flag that no ordinary reader uses. That open always succeeds, and a read
 //! then returns "ok" or a description of the problem.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};

@@ -1,4 +1,4 @@
-//! Stores the WAL-index (the `-shm` file) of one SQLite connection on the mount, and edits its header to
+//! Stores the WAL-index (the `-shm` file) of one SQLite connection on the [mount], and edits its header to
 //! steer SQLite.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
@@ -28,6 +28,8 @@
 //! make no lock call. It would never notice that the mount is gone, and would read its outdated cache
 //! forever. A different lock forces a lock call, which fails. [`WalIndexEdit`] shows how the mount controls
 //! SQLite's choice.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::ops::Range;
 

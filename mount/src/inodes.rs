@@ -1,4 +1,4 @@
-//! Assigns the mount's inode numbers, and remembers the inodes that were looked up but not opened yet.
+//! Assigns the [mount]'s inode numbers, and remembers the inodes that were looked up but not opened yet.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! Its *worker* is the process that answers the kernel's requests.
@@ -15,6 +15,8 @@
 //! Most offers are never opened, because every `stat` creates one too. The table in this module therefore
 //! keeps only the newest offers and links, and starts empty when the worker is replaced. Forgetting an inode
 //! is safe: a request for an unknown inode fails with `ESTALE`, and the kernel then looks the name up again.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;

@@ -1,9 +1,9 @@
 //! Implements `dqlite mount`, a FUSE file system that shows the databases of a cluster as SQLite files.
 //!
-//! The mount lets an unmodified application use a cluster, even if the application has its own copy of SQLite
-//! built in. The application opens `DIR/db/app`, where `DIR` is the mount point and `app` is the name of a
-//! database in the cluster. The application's own SQLite executes the SQL. The mount serves the reads with
-//! pages from the cluster, and turns each transaction that SQLite writes to its WAL into a commit in the
+//! The [mount] lets an unmodified application use a cluster, even if the application has its own copy of
+//! SQLite built in. The application opens `DIR/db/app`, where `DIR` is the mount point and `app` is the name
+//! of a database in the cluster. The application's own SQLite executes the SQL. The mount serves the reads
+//! with pages from the cluster, and turns each transaction that SQLite writes to its WAL into a commit in the
 //! cluster.
 //!
 //! # One set of files for each connection
@@ -57,6 +57,8 @@
 //!     * `migration`: takes over the connections of a worker of release 0.1.2.
 //! * `records` and `shared_memory`: the memory in which a worker saves its state.
 //! * `log`: explains errors on standard error.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 mod announcements;
 mod attributes;

@@ -1,7 +1,7 @@
 //! Takes over the open connections of a mount whose worker process is of release 0.1.2.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Its *worker* is the process that answers the kernel's requests.
+//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
+//! files. Its *worker* is the process that answers the kernel's requests.
 //!
 //! When `dqlite mount` is upgraded, a new worker continues the applications' SQLite connections from the
 //! state that the old worker has saved in shared memory. Release 0.1.2 uses another format for that state,
@@ -11,6 +11,8 @@
 //! moment without transactions before it exits. A transaction that is still open then fails, and the
 //! application must reopen its connection. A commit that the old worker had already sent is the exception:
 //! the new worker asks the cluster for its outcome, so the application learns whether it was applied.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::collections::HashMap;
 use std::io;

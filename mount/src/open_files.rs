@@ -1,4 +1,4 @@
-//! Records which files of a SQLite connection are open on the mount, and who has opened them.
+//! Records which files of a SQLite connection are open on the [mount], and who has opened them.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! Its *worker* is the process that answers the kernel's requests.
@@ -11,6 +11,8 @@
 //! The records have a second use when the mount shuts down for good. SQLite would take the lock errors of a
 //! dead mount for "busy", and keep retrying. So [`fail_connections`] finds each open WAL-index in the
 //! records, and overwrites its header with one that makes SQLite fail at once.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::io;
 use std::sync::Arc;

@@ -1,9 +1,11 @@
 //! Defines what the `dqlite` command passes to this crate to run a mount.
 //!
-//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
+//! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
 //! [`MountSettings`] holds the parsed options of `dqlite mount`. [`Catalog`] is a callback interface for
 //! listing and deleting databases. These two operations need the asynchronous SQL client, so the command
 //! implements them, and this crate only exchanges database pages with the cluster.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -1,10 +1,10 @@
 //! Gives each SQLite connection its own WAL and WAL-index, even if several connections have opened the same
 //! file name.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! The mount needs private files for each connection in order to follow its locks. Normally the path of a
-//! database is a symbolic link that yields a unique file name each time SQLite resolves it. But connections
-//! can still share a name:
+//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
+//! files. The mount needs private files for each connection in order to follow its locks. Normally the path
+//! of a database is a symbolic link that yields a unique file name each time SQLite resolves it. But
+//! connections can still share a name:
 //!
 //! * An application may resolve the link once, and open the result several times.
 //! * A database that does not exist yet has no link, so all connections that create it open the same path.
@@ -23,6 +23,8 @@
 //!
 //! The mount delays B's `fstat` and not B's lock call, because SQLite holds a mutex during the lock call. If
 //! A is in the same process, A may need that mutex to finish its turn, and the two would deadlock.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

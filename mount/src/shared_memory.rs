@@ -1,4 +1,4 @@
-//! Maps parts of the mount's in-memory files (memfds) into the address space of its worker process.
+//! Maps parts of the [mount]'s in-memory files (memfds) into the address space of its worker process.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! Its *worker* is the process that answers the kernel's requests.
@@ -6,6 +6,8 @@
 //! The worker keeps unanswered FUSE requests and the state of open connections in such files. Its parent
 //! process holds the files too, so the data survives a crash of the worker. Mapping a file is `unsafe` in
 //! Rust, and this module holds the crate's only unsafe block.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::fs::File;
 use std::io;

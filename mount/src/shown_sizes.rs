@@ -1,10 +1,10 @@
 //! Keeps archivers from making a truncated copy of a database that changes between their `stat` and their
 //! `open`.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! A tool such as `tar` gets the size of a file by name, opens the file later, and reads exactly that many
-//! bytes. On the mount, an open file shows one committed state of the database, by default the newest. If the
-//! database has grown since the `stat`, the copy would be cut off, and so be corrupt.
+//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
+//! files. A tool such as `tar` gets the size of a file by name, opens the file later, and reads exactly that
+//! many bytes. On the mount, an open file shows one committed state of the database, by default the newest.
+//! If the database has grown since the `stat`, the copy would be cut off, and so be corrupt.
 //!
 //! The mount therefore remembers which state each `stat` has shown to each process. If that process then
 //! opens the database for reading and the size has changed, the process gets the state that it was shown. For
@@ -14,6 +14,8 @@
 //! The mount does not serve the earlier state if that could mislead the reader, for example if the process
 //! has itself committed since the `stat`, and so expects to see its own write. The open then fails once,
 //! which is better than a corrupt copy, and the next attempt gets the newest state.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Stores SQLite's super-journals, the only files of the mount that are kept on the local disk.
+//! Stores SQLite's super-journals, the only files of the [mount] that are kept on the local disk.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! An application may attach local database files to a connection whose main database is on the mount. To
@@ -9,6 +9,8 @@
 //! A super-journal is therefore a real file, and every change to it is synced. It is stored in the local
 //! directory that the mount covers, through a descriptor for that directory. Its inode number in the mount is
 //! a hash of its name, so a restarted mount process finds the file without any saved state.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::ffi::{CString, OsStr};
 use std::os::fd::OwnedFd;

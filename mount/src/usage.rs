@@ -1,6 +1,6 @@
 //! Lets `dqlite run --lock` ask a mount whether its application can still use a database there.
 //!
-//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
+//! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
 //!
 //! `dqlite run --lock` runs an application on one machine at a time, while other machines wait for the lock.
 //! If the application's mount dies or its connection fails permanently, the lock should pass to another
@@ -13,6 +13,8 @@
 //!
 //! Replying with an error number has two advantages. The poll keeps no file open in the mount. And a mount of
 //! an older release, which does not know the special name, naturally replies with the harmless `ENOENT`.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::os::fd::OwnedFd;
 

@@ -1,6 +1,6 @@
 //! Creates and checks the symbolic links that the option `--link PATH=NAME` of `dqlite mount` asks for.
 //!
-//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
+//! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
 //! Some applications insist on a fixed path for their database. A symbolic link at that path leads them to
 //! the database `NAME` in the mount. But an application may replace the link by a regular file, for example
 //! when it restores a backup, as PocketBase does. Its writes then go to the local disk and are not
@@ -10,6 +10,8 @@
 //! readiness probe. It also reports the link to `dqlite run --lock`, the command that runs an application on
 //! one machine at a time, so that another machine can take over. The mount never repairs a replaced link,
 //! because the local file may hold the newest data.
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::fs;
 use std::io::ErrorKind;

@@ -1,8 +1,10 @@
 //! Defines the limits and default timeouts that both nodes and clients use.
 //!
 //! Each constant gives the reason for its value where there is one. Several values are dictated by
-//! compatibility with C dqlite, Canonical's original implementation. Limits that concern only nodes are in
+//! compatibility with [C dqlite], Canonical's original implementation. Limits that concern only nodes are in
 //! the module `config` of the crate `dqlite`.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 /// Page size of all databases in bytes. The format of replicated commands allows other sizes, but no public
 /// function can set one.

@@ -1,4 +1,4 @@
-//! Computes the digest of a database, a 64-bit checksum of its entire content.
+//! Computes the [digest] of a database, a 64-bit checksum of its entire content.
 //!
 //! Nodes compare digests to detect replicas that have diverged. Clients that cache database pages use the
 //! digest, together with a Raft log index, to name the exact state that they hold.
@@ -11,6 +11,8 @@
 //! Because the digest is a sum, a commit can update it without reading the whole database: for each changed
 //! page, it subtracts the old term and adds the new term. The factor makes the digest depend on the position
 //! of each page.
+//!
+//! [digest]: ../../docs/glossary.md#digest
 
 use twox_hash::XxHash3_64;
 

@@ -1,5 +1,5 @@
-//! Keeps the library from disturbing the file descriptors, signals and thread stacks of the host application,
-//! the program that embeds it.
+//! Keeps the library from disturbing the file descriptors, signals and thread stacks of the [host
+//! application], the program that embeds it.
 //!
 //! * If the host application has closed its standard output, the library's next file or socket could get
 //!   descriptor 1, and whatever the application prints would corrupt that file.
@@ -8,6 +8,8 @@
 //!   the library. [`without_signals`] starts threads with signals blocked.
 //! * A thread of the host application may have a very small stack. [`run_on_own_thread`] moves work to a
 //!   thread with a normal stack.
+//!
+//! [host application]: ../../docs/glossary.md#host-application
 
 use std::os::fd::{AsRawFd, IntoRawFd};
 use std::panic::resume_unwind;

@@ -1,4 +1,4 @@
-//! Implements the *write lane*: the per-database FIFO lock that a writer holds on the leader while it
+//! Implements the *[write lane]*: the per-database FIFO lock that a writer holds on the leader while it
 //! executes writes.
 //!
 //! SQLite allows one writer at a time, and refuses other writers with `SQLITE_BUSY`. If clients had to retry,
@@ -38,6 +38,8 @@
 //! * At 43 ms, W2's client sends an INSERT, which ends at 44 ms. The pause was shorter than 5 ms, so W3 still
 //!   waits.
 //! * At 49 ms, W2's client has been silent for 5 ms. W3 fails with [`Busy::Transaction`].
+//!
+//! [write lane]: ../../docs/glossary.md#write-lane
 
 use super::fairness::budget::ClientWatch;
 use crate::wire::failure::{self, Failure};

@@ -3,16 +3,16 @@
 //!
 //! This layer connects SQLite to Raft. It has two kinds of caller. A *session* is the task that serves one
 //! client connection. The *Raft thread* runs consensus, and never executes SQL. Clients either send SQL, or
-//! are *page clients*, which run their own SQLite and exchange database pages with the cluster.
+//! are *[page clients]*, which run their own SQLite and exchange database pages with the cluster.
 //!
 //! # The path of a write
 //!
 //! Raft replicates the pages that a transaction has changed, not its SQL. So the leader must execute a
 //! transaction before it knows whether Raft will commit it, and readers must not see the result until then.
-//! Each database therefore has two views. The *committed view* is what readers see. The *speculative view*
-//! also contains the transactions that SQLite has executed and Raft has not committed yet.
+//! Each database therefore has two views. The *[committed view]* is what readers see. The *[speculative
+//! view]* also contains the transactions that SQLite has executed and Raft has not committed yet.
 //!
-//! 1. A session takes the database's *write lane*, a FIFO lock for writers, and executes the transaction in
+//! 1. A session takes the database's *[write lane]*, a FIFO lock for writers, and executes the transaction in
 //!    the speculative view.
 //! 2. The session sends the changed pages to the Raft thread as a [`Proposal`], and releases the lane. The
 //!    next writer can execute on top of this transaction at once.
@@ -38,6 +38,11 @@
 //! | `size_limits` | limits how large a database may grow |
 //! | `registry`, `resources` | the databases by name, and the node-wide state that all sessions share |
 //! | `replication` | the format of log entries and snapshots, and the state machine that applies them |
+//!
+//! [committed view]: ../../docs/glossary.md#committed-view
+//! [page clients]: ../../docs/glossary.md#page-client
+//! [speculative view]: ../../docs/glossary.md#speculative-view
+//! [write lane]: ../../docs/glossary.md#write-lane
 
 mod blockers;
 mod connection;

@@ -1,6 +1,7 @@
-//! Implements read leases, which let clients read their cached database pages without contacting the leader.
+//! Implements [read leases], which let clients read their cached database pages without contacting the
+//! leader.
 //!
-//! A *page client* runs its own SQLite on cached pages. For a linearizable read, it would have to ask the
+//! A *[page client]* runs its own SQLite on cached pages. For a linearizable read, it would have to ask the
 //! leader before every transaction whether its cache is current. A *read lease* saves that round trip: the
 //! leader promises that nothing is committed to the database for up to [`LEASE_MS_MAX`] (150 ms). A client
 //! that has a lease is called a *holder*.
@@ -65,6 +66,9 @@
 //! Writers then wait for that lease to expire *before* they execute, so that their entry does not block the
 //! log. Second, after a holder has delayed a commit by more than 2 ms, the database grants no leases for ten
 //! times the excess.
+//!
+//! [page client]: ../../docs/glossary.md#page-client
+//! [read leases]: ../../docs/glossary.md#read-lease
 
 use super::{ReadPermit, ReplicatedDatabase, RequestRefusal, Resources, SessionRequest};
 use crate::config::LEASE_MS_MAX;

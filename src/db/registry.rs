@@ -9,7 +9,7 @@
 //!
 //! The leader executes a transaction before Raft has committed it. Such a *speculative* transaction is
 //! visible only to later writers, until the Raft thread *publishes* it to readers after the commit. If the
-//! node loses the leadership or installs a snapshot, all speculative transactions become *void*: they are
+//! node loses the leadership or installs a snapshot, all [speculative transactions] become *void*: they are
 //! dropped, and nothing that was built on them may be proposed. [`ReplicatedDatabase::void_count`] counts
 //! these events. A session reads the count before it writes, and later compares it to detect that its work is
 //! void.
@@ -20,6 +20,8 @@
 //! Deleting the database or restoring a snapshot changes the object's content, but never replaces the object.
 //! Otherwise a session of an earlier leadership could keep the old object, and after this node has become the
 //! leader again, write to a database that nobody replicates.
+//!
+//! [speculative transactions]: ../../docs/glossary.md#speculative-view
 
 use super::fencing::FencingState;
 use super::lane::Lane;

@@ -11,13 +11,15 @@
 //! ```
 //!
 //! Because this is an ordinary database, every server stores the limits, even a server that runs the original
-//! C dqlite. And because a limit is stored outside the database that it applies to, the limit survives when
+//! [C dqlite]. And because a limit is stored outside the database that it applies to, the limit survives when
 //! that database is deleted or restored from a backup. Each node caches the table, and reads it again when
 //! the limits database has changed.
 //!
 //! In the column `database`, `*` is a wildcard for any text, so `tenant-*` limits each database whose name
 //! starts with `tenant-`. A limit for the exact name takes precedence. Otherwise the smallest limit of all
 //! matching patterns applies.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use std::collections::HashMap;
 

@@ -1,11 +1,14 @@
 //! Runs the waits and checks that every writer must pass before it may change a database.
 //!
-//! A writer needs the database's *write lane*, the FIFO lock that admits one writer at a time on the leader.
-//! But the lock alone is not enough. There must also be memory and disk space for the transaction, and a new
-//! leader must have applied the entries of earlier terms, or the writer would build on a stale state.
+//! A writer needs the database's *[write lane]*, the FIFO lock that admits one writer at a time on the
+//! leader. But the lock alone is not enough. There must also be memory and disk space for the transaction,
+//! and a new leader must have applied the entries of earlier terms, or the writer would build on a stale
+//! state.
 //!
 //! Clients that send SQL and clients that send database pages wait for the lock in different ways, but need
 //! the same checks in the same order. [`enter_lane`] implements that sequence once for both.
+//!
+//! [write lane]: ../../docs/glossary.md#write-lane
 
 use super::lane::LaneGuard;
 use super::{ReplicatedDatabase, RequestFailure, RequestProgress, RequestStage, Resources};

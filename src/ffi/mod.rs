@@ -1,6 +1,6 @@
 //! Implements the C API: all symbols that `libdqlite.so` exports.
 //!
-//! The library is a drop-in replacement for C dqlite (Canonical's original C implementation), so it exports
+//! The library is a drop-in replacement for [C dqlite] (Canonical's original C implementation), so it exports
 //! the same functions with the same ABI, and adds some of its own. This layer holds no Raft or database
 //! logic. An exported function checks and converts its arguments, calls one method of a Rust object, and
 //! converts the result to a return code. It also catches panics, which would otherwise abort the application
@@ -40,6 +40,8 @@
 //! | `connect`, `log` | call the application's connect function and log function |
 //! | `process` | keeps the library's threads from interfering with signals and `fork` |
 //! | `version`, `tracing`, `vfs_compat` | version, debugging and obsolete symbols of C dqlite |
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 #![allow(clippy::missing_safety_doc)]
 

@@ -1,10 +1,12 @@
-//! Exports the debugging symbols of C dqlite (Canonical's original C implementation), which this library
+//! Exports the debugging symbols of [C dqlite] (Canonical's original C implementation), which this library
 //! replaces.
 //!
 //! These symbols are not declared in `dqlite.h`, but C dqlite exports them, so debuggers and test programs
 //! may use them. A program that refers to one would fail to link or load if the symbol were missing. Two of
 //! the symbols switch logging to standard error on and off, and the other two print a stack trace or a notice
 //! that no crash trace is kept.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use std::ffi::c_int;
 use std::os::fd::BorrowedFd;

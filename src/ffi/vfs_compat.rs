@@ -1,10 +1,12 @@
 //! Exports stubs for the obsolete `dqlite_vfs_*` functions, so that old applications still load with this
 //! library.
 //!
-//! Releases 1.6 to 1.18.1 of C dqlite (Canonical's original C implementation) exported these functions, which
-//! gave direct access to its replicating VFS. No known application calls them, apart from C dqlite's own
-//! tests. But the dynamic linker can refuse to load a program that merely refers to a missing symbol. The
+//! Releases 1.6 to 1.18.1 of [C dqlite] (Canonical's original C implementation) exported these functions,
+//! which gave direct access to its replicating VFS. No known application calls them, apart from C dqlite's
+//! own tests. But the dynamic linker can refuse to load a program that merely refers to a missing symbol. The
 //! stubs do nothing, and return `DQLITE_ERROR` if they return a value.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 // The unused parameters keep their names, because cbindgen copies the names into the C header.
 #![allow(unused_variables)]

@@ -3,8 +3,8 @@
 //!
 //! A server must keep its id across restarts. With the low-level `dqlite_node_create`, the application passes
 //! the id and the address at every start. The higher-level APIs store both in the data directory instead,
-//! next to a list of the cluster's servers. There are two formats, for compatibility with go-dqlite and C
-//! dqlite (Canonical's Go library and original C implementation):
+//! next to a list of the cluster's servers. There are two formats, for compatibility with go-dqlite and [C
+//! dqlite] (Canonical's Go library and original C implementation):
 //!
 //! | format | identity | list of servers | used by |
 //! |---|---|---|---|
@@ -21,6 +21,8 @@
 //!
 //! go-dqlite and C dqlite ignore `recovered.yaml`. On a server that runs one of them, the operator has to
 //! correct the identity file by hand.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use std::fs;
 use std::io;

@@ -7,8 +7,10 @@
 //!
 //! So the node's threads catch their panics and record each failure in a shared [`FailStop`]. The `FailStop`
 //! keeps the reason of the first failure and notifies its subscribers, and `dqlite_node_stop` returns that
-//! reason. With `DQLITE_ABORT_ON_PANIC=1` in the environment, the process aborts instead, as it does with C
-//! dqlite, Canonical's original implementation.
+//! reason. With `DQLITE_ABORT_ON_PANIC=1` in the environment, the process aborts instead, as it does with [C
+//! dqlite], Canonical's original implementation.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::report::NodeRecords;
 use std::any::Any;

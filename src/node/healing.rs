@@ -1,5 +1,5 @@
 //! Repairs a damaged data directory automatically at startup, if the rest of the cluster has a leader. We
-//! call this *healing*.
+//! call this *[healing]*.
 //!
 //! When a node finds a corrupt log segment, snapshot or metadata file, it cannot load its directory. Failing
 //! the start would be safe, but would need an operator, although the other servers usually have all the data.
@@ -24,7 +24,7 @@
 //!
 //! 1. S3 finds the addresses of S1 and S2 in the readable part of its log, and polls both every 200 ms.
 //! 2. S1 replies that it leads, and its configuration has S3 at S3's address. S2 replies that it follows S1.
-//!    Neither S1 nor S2 has amnesia, so they are a quorum that can commit without S3.
+//!    Neither S1 nor S2 has [amnesia], so they are a quorum that can commit without S3.
 //! 3. S3 keeps the entries 1 to 700, moves the damaged files into a subdirectory, marks itself as having
 //!    amnesia, and loads its directory again.
 //! 4. S1 sends the entries from 701 on. The amnesia ends, and S3 votes again, once S3 has caught up and S1
@@ -34,6 +34,9 @@
 //! therefore not heal. It would wait for a few seconds and then fail to start, with its files untouched.
 //!
 //! [`Healing::run`] lists further rules, which ensure that healing does not make a second failure worse.
+//!
+//! [amnesia]: ../../docs/glossary.md#amnesia
+//! [healing]: ../../docs/glossary.md#healing
 
 use super::Error;
 use super::loading::{Loading, listen};

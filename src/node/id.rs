@@ -3,7 +3,9 @@
 //!
 //! Each server of a cluster needs its own 64-bit id, and must choose it without asking the other servers. The
 //! id is therefore a hash of the server's address and the current time, so a collision is very unlikely. The
-//! formula is the same as in C dqlite, Canonical's original implementation.
+//! formula is the same as in [C dqlite], Canonical's original implementation.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use sha1_smol::Sha1;
 use std::time::{SystemTime, UNIX_EPOCH};

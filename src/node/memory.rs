@@ -4,13 +4,15 @@
 //!   for reuse, so without this task the process would stay at its peak size after a large transaction or a
 //!   burst of connections. The task acts when much memory has been freed, when the process is idle and has
 //!   grown, and about every 30 s under constant writes.
-//! * [`move_pages`] runs only in disk mode, the setting for databases that are larger than memory. It moves
+//! * [`move_pages`] runs only in [disk mode], the setting for databases that are larger than memory. It moves
 //!   database pages from memory to a temporary file.
 //! * [`watch_databases`] runs only without disk mode. It warns when the databases take more than half of the
 //!   available memory.
 //!
 //! Returning memory and moving pages take milliseconds or more, which would delay heartbeats and commits on
 //! the Raft thread. So the tasks run on the tokio runtime that serves clients.
+//!
+//! [disk mode]: ../../docs/glossary.md#disk-mode
 
 use super::fault::FailStop;
 use crate::config::{

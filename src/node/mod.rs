@@ -1,6 +1,6 @@
 //! Runs one server of a dqlite cluster, from its creation to its stop.
 //!
-//! The lower layers of this crate each do one job: `raft` is the consensus state machine (the *Raft core*),
+//! The lower layers of this crate each do one job: `raft` is the consensus state machine (the *[Raft core]*),
 //! `store` keeps the log and the snapshots in the data directory, `db` holds the SQLite databases, and `net`
 //! has the sockets. This module is the only place that connects these layers and starts the threads that
 //! drive them. Its entry point is [`RawNode`], on which both the C API and the Rust API are built.
@@ -71,6 +71,8 @@
 //!   database. The queue still cannot grow indefinitely, because each database allows only
 //!   `PIPELINE_TRANSACTIONS_MAX` uncommitted transactions.
 //! * **Locks** are taken in the order that `src/lock_order.rs` defines.
+//!
+//! [Raft core]: ../../docs/glossary.md#raft-core
 
 mod fault;
 pub mod follower_reads;

@@ -13,8 +13,8 @@
 //!
 //! # The solution
 //!
-//! A server that may have forgotten votes or acknowledged entries has *amnesia*. Such a server stores entries
-//! like any follower, but for every quorum it counts as if it were down:
+//! A server that may have forgotten votes or acknowledged entries has *[amnesia]*. Such a server stores
+//! entries like any follower, but for every quorum it counts as if it were down:
 //!
 //! * The server grants no votes and no pre-votes, and does not campaign, even if the leader asks it to.
 //! * Its replies do not help a leader to confirm linearizable reads.
@@ -119,9 +119,12 @@
 //!   amnesia has ended. Otherwise no leader can be elected, because an election needs the vote of the server
 //!   with amnesia. If both voters have amnesia, `roll_call` lets them elect the one with the more complete
 //!   log.
-//! * **C dqlite, Canonical's original C implementation, ignores `past-unknown`.** An emptied server that runs
-//!   C dqlite votes and acknowledges as soon as it has a configuration, and can thus cause the loss described
-//!   above.
+//! * **[C dqlite], Canonical's original C implementation, ignores `past-unknown`.** An emptied server that
+//!   runs C dqlite votes and acknowledges as soon as it has a configuration, and can thus cause the loss
+//!   described above.
+//!
+//! [amnesia]: ../../docs/glossary.md#amnesia
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::election::FollowerState;
 use super::input::{PeerIdentity, Start};

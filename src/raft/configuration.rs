@@ -3,8 +3,8 @@
 //!
 //! Each server is a voter (replicates the log and votes), a stand-by (replicates without voting) or a spare
 //! (does neither). Only voters count towards a quorum. A configuration is stored in log entries and in the
-//! metadata of snapshots, and is sent between servers. The encoding must match that of C dqlite, Canonical's
-//! original C implementation, so that both can read the same data directory and share a cluster:
+//! metadata of snapshots, and is sent between servers. The encoding must match that of [C dqlite],
+//! Canonical's original C implementation, so that both can read the same data directory and share a cluster:
 //!
 //! ```text
 //!  0        1                 9
@@ -18,6 +18,8 @@
 //! Integers are little-endian and not aligned. The whole encoding is padded to a multiple of 8 bytes, and a
 //! reader ignores everything after the last server. Other implementations leave garbage in the padding, so
 //! compare decoded configurations, never their bytes.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::types::{RaftRole, ServerId};
 use crate::codec::{Reader, Truncated, Writer, pad8};

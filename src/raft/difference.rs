@@ -5,7 +5,7 @@
 //!
 //! Standard Raft sends a lagging follower all missing log entries, or the whole snapshot if those entries
 //! were compacted. Both can be wasteful: the entries may rewrite the same pages many times, and the follower
-//! already has most pages of the snapshot. *Catch-up by difference* is a third way. The two servers compare
+//! already has most pages of the snapshot. *[Catch-up by difference]* is a third way. The two servers compare
 //! page hashes, and the leader sends only the pages that differ. `db::replication::difference` implements
 //! that transfer, and this module decides when to use it.
 //!
@@ -39,6 +39,8 @@
 //! from a file. The difference ends at an applied index, so its content is committed and the leader's log
 //! continues from there. That index is never in the middle of a transaction that spans several entries
 //! ([`Raft::settled_index`]).
+//!
+//! [Catch-up by difference]: ../../docs/glossary.md#catch-up-by-difference
 
 use super::message::AppendEntriesResult;
 use super::output::Outputs;

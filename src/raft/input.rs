@@ -1,6 +1,6 @@
 //! Defines [`Input`], the events that drive the Raft state machine.
 //!
-//! The state machine (`Raft`, also called the Raft core) has no clock, sockets or files, so that tests can
+//! The state machine (`Raft`, also called the [Raft core]) has no clock, sockets or files, so that tests can
 //! run it deterministically. Everything that happens outside therefore reaches it as an `Input`, which the
 //! caller passes to `Raft::step`. There are four kinds: timer ticks, messages and connection events from
 //! other servers, requests such as a write or a membership change, and reports that the caller has finished
@@ -8,6 +8,8 @@
 //!
 //! A request carries a token that the caller chooses, and the output with the result repeats that token. The
 //! first input must be [`Input::Start`], with the state that was loaded from disk.
+//!
+//! [Raft core]: ../../docs/glossary.md#raft-core
 
 use super::configuration::Configuration;
 use super::lost_commits::RecordedCommits;

@@ -79,9 +79,11 @@
 //!    * A leader of a term after T requested the election. That leader was elected before U, which is
 //!      impossible because U is the first leader after T.
 //!
-//! The proof assumes that all voters observe the voting rule. Servers that run C dqlite, Canonical's original
-//! C implementation, do not. So a leader with such a voter takes no lease, and confirms every read by a
-//! round.
+//! The proof assumes that all voters observe the voting rule. Servers that run [C dqlite], Canonical's
+//! original C implementation, do not. So a leader with such a voter takes no lease, and confirms every read
+//! by a round.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::configuration::Configuration;
 use super::leader::LeaderState;

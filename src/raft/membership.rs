@@ -28,7 +28,9 @@
 //!
 //! A [read lease](super::read_leases) is the leader's promise to a client that a database will not change for
 //! a short time. A transfer or a configuration change could let another leader commit a write during that
-//! time. So both start only after all read leases have ended.
+//! time. So both start only after all [read leases] have ended.
+//!
+//! [read leases]: ../../docs/glossary.md#read-lease
 
 use super::configuration::{Configuration, ConfiguredServer};
 use super::input::{MembershipChange, PeerIdentity};

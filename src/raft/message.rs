@@ -4,7 +4,7 @@
 //! The six message types are those of the Raft dissertation (figure 3.1, and sections 3.10, 5 and 9.6). A
 //! reply does not name its sender, because the receiver knows the sender from the connection.
 //!
-//! A cluster may mix this library with its older releases, with C dqlite (Canonical's original C
+//! A cluster may mix this library with its older releases, with [C dqlite] (Canonical's original C
 //! implementation), and with cowsql (a fork of C dqlite). So a field that some servers do not send has a
 //! value that means "absent", and every message is usable without such fields. Our extensions must also not
 //! disturb those servers, and therefore use only space that C dqlite fills with garbage or zeros and never
@@ -22,6 +22,8 @@
 //!
 //! [`lease`](super::lease) explains how these fields make reads linearizable. [`amnesia`](super::amnesia)
 //! explains how they keep a server that has lost data from voting.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::configuration::Configuration;
 use super::input::SnapshotPoint;

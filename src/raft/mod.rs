@@ -1,15 +1,16 @@
 //! Implements the Raft consensus algorithm for one server, as a state machine without clock, I/O or threads.
 //!
-//! This state machine, [`Raft`], is called the *Raft core*. Consensus bugs depend on rare orders of messages,
-//! timeouts and crashes, which a test with real sockets and disks cannot reproduce. The Raft core therefore
-//! performs no action itself. Its caller passes one [`Input`] at a time to [`Raft::step`], for example a
-//! message from another server. The Raft core returns [`Output`]s, such as a message to send or entries to
-//! write, and the caller carries them out in order before the next step. In a running node the caller is
-//! `node::replica` (the *replica*). In tests it is a simulator, which can replay any failure from a seed.
+//! This state machine, [`Raft`], is called the *[Raft core]*. Consensus bugs depend on rare orders of
+//! messages, timeouts and crashes, which a test with real sockets and disks cannot reproduce. The Raft core
+//! therefore performs no action itself. Its caller passes one [`Input`] at a time to [`Raft::step`], for
+//! example a message from another server. The Raft core returns [`Output`]s, such as a message to send or
+//! entries to write, and the caller carries them out in order before the next step. In a running node the
+//! caller is `node::replica` (the *[replica]*). In tests it is a simulator, which can replay any failure from
+//! a seed.
 //!
 //! The algorithm follows Diego Ongaro's dissertation "Consensus: Bridging Theory and Practice". Comments cite
-//! its sections in the form "dissertation 3.6.2". Messages and membership rules are compatible with C dqlite,
-//! Canonical's original C implementation, so that one cluster can mix both implementations.
+//! its sections in the form "dissertation 3.6.2". Messages and membership rules are compatible with [C
+//! dqlite], Canonical's original C implementation, so that one cluster can mix both implementations.
 //!
 //! # Rules
 //!
@@ -56,6 +57,10 @@
 //! | | `lost_commits` | detecting a leader that lacks committed entries |
 //! | | `past_members` | recognising servers that belong to another cluster |
 //! | tests | `planted` | deliberate bugs that the simulator must find |
+//!
+//! [Raft core]: ../../docs/glossary.md#raft-core
+//! [replica]: ../../docs/glossary.md#replica
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 pub mod amnesia;
 mod announced_commits;

@@ -1,6 +1,6 @@
 //! Defines [`Output`], the actions that the Raft state machine asks its caller to carry out.
 //!
-//! The state machine (`Raft`, also called the Raft core) performs no I/O, so that tests can run it
+//! The state machine (`Raft`, also called the [Raft core]) performs no I/O, so that tests can run it
 //! deterministically. Instead, each call of `Raft::step` appends actions to a list: write these entries, send
 //! this message, apply entries up to this index. The caller must carry out all actions in order before it
 //! calls `step` again.
@@ -19,6 +19,8 @@
 //! All other actions may be carried out at once. In particular, `Commit` and a successful `Complete` are
 //! emitted only when a quorum stores the entries durably. This server counts towards that quorum only after
 //! its own `Input::Persisted` (section 10.2.1 of the Raft dissertation).
+//!
+//! [Raft core]: ../../docs/glossary.md#raft-core
 
 use super::configuration::Configuration;
 use super::input::{PeerIdentity, SnapshotPoint};

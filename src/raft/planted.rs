@@ -5,10 +5,12 @@
 //! findings means little unless the simulator would have noticed a real bug. So each variant of
 //! [`RaftDefect`] breaks one rule of the algorithm, and a test requires the simulator to report a violation.
 //! Many variants reproduce real bugs of other implementations. Their descriptions then name the source in
-//! parentheses: the crate async-raft, or C dqlite, Canonical's original C implementation.
+//! parentheses: the crate async-raft, or [C dqlite], Canonical's original C implementation.
 //!
 //! The code tests for a bug with `Raft::has`. Without the cargo feature `planted-bugs`, that function is the
 //! constant `false`, so the compiler removes the bugs from normal builds.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::configuration::{Configuration, ConfiguredServer};
 use super::message::{AppendEntries, Features, Message, RequestVote};

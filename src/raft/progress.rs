@@ -26,7 +26,7 @@
 //!
 //! # Failed snapshots
 //!
-//! A follower that runs C dqlite, Canonical's original C implementation, silently ignores a snapshot that
+//! A follower that runs [C dqlite], Canonical's original C implementation, silently ignores a snapshot that
 //! arrives while it is writing a snapshot of its own. The leader detects this from later replies, because
 //! messages stay in order: if the follower still rejects an AppendEntries that was sent after the snapshot,
 //! it has ignored the snapshot. The replies of C dqlite do not name their requests, so [`ReplyCounter`]
@@ -35,6 +35,8 @@
 //! After a failure, the next snapshot is delayed by the time that the failed snapshot took. So a follower
 //! that is busy for a long time spends at most half of that time receiving snapshots. There is also a minimum
 //! delay, which doubles with each failure, because a follower without disk space refuses a snapshot at once.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::difference::Differences;
 use super::log::RaftLog;

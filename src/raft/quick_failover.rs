@@ -1,4 +1,4 @@
-//! Implements *quick failover*: replaces a leader that has gone silent, long before the election timeout.
+//! Implements *[quick failover]*: replaces a leader that has gone silent, long before the election timeout.
 //!
 //! # The problem
 //!
@@ -45,6 +45,8 @@
 //! its own only while its followers have promised not to vote (its *lease*), and a follower keeps that
 //! promise even after its silence deadline. So the proofs in [`lease`](super::lease) and
 //! [`read_leases`](super::read_leases) depend on nothing in this module.
+//!
+//! [quick failover]: ../../docs/glossary.md#quick-failover
 
 use super::leader::LeaderState;
 use super::message::{Message, RequestVote};

@@ -1,4 +1,4 @@
-//! Works out which request a reply belongs to, for followers that run C dqlite (Canonical's original C
+//! Works out which request a reply belongs to, for followers that run [C dqlite] (Canonical's original C
 //! implementation).
 //!
 //! A leader has many AppendEntries in flight, and must sometimes know which of them a reply refers to: for
@@ -18,6 +18,8 @@
 //! For example, the leader counts six outstanding replies, sends a marker, and then sends one heartbeat. When
 //! the rejection of the marker arrives, the six replies can no longer come. The leader resets the count to 1,
 //! for the heartbeat.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::log::INDEX_MAX;
 use super::types::Index;

@@ -4,14 +4,14 @@
 //! # The problem
 //!
 //! A server that may have forgotten votes or acknowledged entries has [*amnesia*](super::amnesia), and must
-//! not vote. Amnesia normally ends when the other voters commit a new entry without that server. That never
+//! not vote. [Amnesia] normally ends when the other voters commit a new entry without that server. That never
 //! happens if the voters without amnesia are too few for a quorum, for example if two of three voters have
 //! lost the end of their logs, or if all nodes were restored from backups. The cluster would then be without
 //! a leader for ever, although the most complete surviving log is the best that any server could offer.
 //!
 //! # The solution
 //!
-//! A voter with amnesia holds a *roll call*: it polls all voters to find the most complete log, and then
+//! A voter with amnesia holds a *[roll call]*: it polls all voters to find the most complete log, and then
 //! helps to elect only a candidate with such a log.
 //!
 //! 1. Once in each election timeout, the server starts a round. It asks every other voter for the voter's
@@ -58,6 +58,9 @@
 //!
 //! The price of this safety is that a single voter that does not reply blocks the roll call, and the cluster
 //! stays without a leader.
+//!
+//! [Amnesia]: ../../docs/glossary.md#amnesia
+//! [roll call]: ../../docs/glossary.md#roll-call
 
 use super::input::PeerIdentity;
 use super::message::{Message, Nonce, RequestVote, RollCall};

@@ -1,4 +1,4 @@
-//! Lets followers that run C dqlite, Canonical's original C implementation, take part in confirming
+//! Lets followers that run [C dqlite], Canonical's original C implementation, take part in confirming
 //! linearizable reads.
 //!
 //! Before a leader answers a read, it must check that it is still the leader (see [`lease`](super::lease)).
@@ -25,6 +25,8 @@
 //! [`reply_counter`](super::reply_counter) also provokes rejections, in order to match ordinary replies
 //! with their requests. It uses a different range of indexes, so the two kinds of rejection cannot be
 //! confused.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::types::{Index, Stamp, Term, Time};
 

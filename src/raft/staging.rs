@@ -1,15 +1,15 @@
 //! Keeps snapshots and older servers safe when one large transaction is replicated as several log entries.
 //!
-//! A single huge log entry would delay the commits of all other databases. *Staging* avoids that: the leader
-//! replicates the pages of a large transaction as many small entries, the *pieces*, and then appends a final
-//! entry, the *staged commit*, which applies all pieces at once. `db/replication/staging.rs` implements
+//! A single huge log entry would delay the commits of all other databases. *[Staging]* avoids that: the
+//! leader replicates the pages of a large transaction as many small entries, the *pieces*, and then appends a
+//! final entry, the *staged commit*, which applies all pieces at once. `db/replication/staging.rs` implements
 //! staging and explains why it is safe. This module adds the three rules that staging needs from Raft.
 //!
 //! 1. **A snapshot never ends between a piece and its staged commit.** A snapshot does not store pending
 //!    pieces, so a server that started from such a snapshot could not apply the staged commit. Snapshots
 //!    therefore end at the *settled index*: the highest applied index at which no staged transaction was
 //!    unfinished.
-//! 2. **A staged commit is sent only to servers that understand it.** C dqlite (Canonical's original C
+//! 2. **A staged commit is sent only to servers that understand it.** [C dqlite] (Canonical's original C
 //!    implementation) and releases of this library before 0.1.2 do not know this kind of entry, and would be
 //!    stuck at it for ever. So the leader sends that entry only to a server that has announced support on its
 //!    current connection. A server that replies without that announcement gets a snapshot that already
@@ -31,6 +31,9 @@
 //! Later, S3 connects. S3 runs C dqlite, and its log ends at 90. Its first reply does not announce support
 //! for staging, so S1 must not send entry 105. S1 takes a snapshot that includes 105, unless it has one
 //! already, sends that snapshot to S3, and continues with the entries after the snapshot.
+//!
+//! [Staging]: ../../docs/glossary.md#staging
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::output::Outputs;
 use super::types::{Entry, EntryKind, Index, RaftRole, ServerId};

@@ -10,7 +10,7 @@
 //! Connections are opened with `SQLITE_OPEN_NOMUTEX`. Instead, every call for a connection or one of its
 //! statements takes our own lock for that connection, so the types can be used from any thread.
 //!
-//! The library shares SQLite with the *host application*, the program that embeds the library. That program
+//! The library shares SQLite with the *[host application]*, the program that embeds the library. That program
 //! may have put SQLite into single-thread mode, in which even different connections must not be used at the
 //! same time. [`initialize`] detects this mode, and a single process-wide lock then replaces the
 //! per-connection locks. Statements then run one at a time, but Raft is not affected, because it executes no
@@ -32,6 +32,8 @@
 //! | `loadable` | loads SQLite extensions that the operator has configured |
 //! | `complete` | tells whether a text ends with a complete statement |
 //! | `ffi` | the raw declarations |
+//!
+//! [host application]: ../../docs/glossary.md#host-application
 
 #[cfg(feature = "mimalloc")]
 mod allocator;

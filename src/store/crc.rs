@@ -1,12 +1,14 @@
 //! Computes the checksum that protects the log files and the snapshot metadata in a data directory.
 //!
-//! The files must be readable by C dqlite (Canonical's original C implementation), which does not use the
+//! The files must be readable by [C dqlite] (Canonical's original C implementation), which does not use the
 //! common CRC-32 of zlib. Its CRC-32 has the polynomial 0x04C11DB7, processes the most significant bit first,
 //! starts at 0 and does not invert the result. Apart from that final inversion, this is the CRC of POSIX
 //! `cksum`, which the `crc-fast` crate computes with carry-less multiplication.
 //!
 //! On x86-64, that crate processes 4 KiB at 8.4 GB/s, where a slicing-by-8 table reaches 1.4 GB/s. Tiny
 //! inputs are slower: 24 bytes take 32 ns instead of 13 ns.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use crc_fast::{CrcAlgorithm, CrcParams, checksum, checksum_with_params};
 use std::sync::LazyLock;

@@ -5,13 +5,15 @@
 //! turns that into a [`LockedDirectory`], and only a locked directory can be bootstrapped (given the first
 //! configuration of a new cluster) or loaded. All steps run on the caller's thread.
 //!
-//! The lock is an `flock` on the empty file `dqlite-lock`. C dqlite (Canonical's original C implementation)
+//! The lock is an `flock` on the empty file `dqlite-lock`. [C dqlite] (Canonical's original C implementation)
 //! has used the same lock since 1.16.5, so the two implementations exclude each other. An `flock` also
 //! excludes a second node in the same process. Temporary files of an interrupted run are removed only under
 //! the lock, so merely creating a node on a directory that is in use changes nothing.
 //!
 //! This module also names the *marker files*, whose mere existence records a fact about the server, for
 //! example that the server must not vote.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::error::{Error, describe, synced};
 use super::file_names::{ClosedName, DataDirectoryListing};

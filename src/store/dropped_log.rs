@@ -11,8 +11,10 @@
 //! cluster. Its snapshot and log files are hard links, which take no extra space until the originals are
 //! removed. Its term file `metadata1` is written last, and so shows that the subdirectory is complete.
 //!
-//! Only an operator removes these subdirectories. C dqlite (Canonical's original C implementation) and our
+//! Only an operator removes these subdirectories. [C dqlite] (Canonical's original C implementation) and our
 //! release 0.1.0 ignore them.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::error::{Error, synced};
 use super::file_names::DataDirectoryListing;

@@ -5,8 +5,10 @@
 //! every failed sync, the content is unknown and the node must halt.
 //!
 //! The messages of startup errors, such as `raft_init(): io: directory '...' does not exist`, are copied from
-//! C dqlite (Canonical's original C implementation). Applications that use the C API compare these messages,
-//! so each message has a test and must not change.
+//! [C dqlite] (Canonical's original C implementation). Applications that use the C API compare these
+//! messages, so each message has a test and must not change.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use rustix::io::Errno;
 use std::io;

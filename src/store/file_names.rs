@@ -19,9 +19,11 @@
 //! `dqlite-lock` and those of [`position_files`](super::position_files), also count as unrecognised here; the
 //! modules that own them open them by name.
 //!
-//! When it stopped, our release 0.1.2 gave some old segments the prefix `hidden-`, so that C dqlite
+//! When it stopped, our release 0.1.2 gave some old segments the prefix `hidden-`, so that [C dqlite]
 //! (Canonical's original C implementation) would not read them after a downgrade. Such a segment is still
 //! part of the log, and a start restores its usual name.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::fs::Fs;
 use crate::raft::{Index, Term};

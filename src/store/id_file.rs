@@ -1,15 +1,18 @@
 //! Reads and writes the file `cluster-id`, in which a server remembers which cluster it belongs to.
 //!
-//! The cluster id is a random number that identifies a cluster. Servers compare their ids, so that a wrong
+//! The [cluster id] is a random number that identifies a cluster. Servers compare their ids, so that a wrong
 //! address or a swapped disk cannot mix two clusters. The id is kept in a file of its own, and not in the
-//! Raft log, so that it survives a temporary downgrade. C dqlite (Canonical's original C implementation) and
-//! our release 0.1.0 do not know cluster ids. They would lose an id in the log when they replace the log by a
-//! snapshot, but they leave an unknown file alone.
+//! Raft log, so that it survives a temporary downgrade. [C dqlite] (Canonical's original C implementation)
+//! and our release 0.1.0 do not know cluster ids. They would lose an id in the log when they replace the log
+//! by a snapshot, but they leave an unknown file alone.
 //!
 //! The file holds the text of an [`IdRecord`](crate::cluster_id::record), followed by a last line
 //! `checksum N` with the CRC of that text. Without the checksum, a single damaged digit would make the server
 //! look like a member of another cluster. Releases up to 0.1.2 write no checksum, so a file without that line
 //! is accepted.
+//!
+//! [cluster id]: ../../docs/glossary.md#cluster-id
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::crc::crc;
 use super::directory::{DataDirectoryLock, LockedDirectory};

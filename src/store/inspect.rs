@@ -7,7 +7,9 @@
 //!
 //! If the lock file `dqlite-lock` exists, the inspection holds the lock, and fails if a node is using the
 //! directory. A missing lock file is not created. In that case it is unknown whether a node is running,
-//! because C dqlite (Canonical's original C implementation) takes no lock before release 1.16.5.
+//! because [C dqlite] (Canonical's original C implementation) takes no lock before release 1.16.5.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::directory::{AMNESIA_MARK, DataDirectoryLock, ENCRYPTION_MARK, LOCK_NAME, REMOVED_PREFIX, exists};
 use super::error::{Error, describe};

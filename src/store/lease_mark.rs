@@ -1,5 +1,5 @@
 //! Maintains the empty file `read-leases`, which tells a restarted server that its clients may still hold
-//! read leases.
+//! [read leases].
 //!
 //! A [read lease](crate::raft::read_leases) is the leader's promise to a client that a database will not
 //! change for a short time, so that the client can read from its own cache. The leader tracks these promises
@@ -8,8 +8,11 @@
 //!
 //! So the file is made durable before the first lease is granted, and a clean stop removes the file after the
 //! last lease has ended. So if a starting server finds the file, it has crashed, and it neither writes nor
-//! votes until every lease must have expired. C dqlite (Canonical's original C implementation) and early
+//! votes until every lease must have expired. [C dqlite] (Canonical's original C implementation) and early
 //! builds of 0.1.0 ignore the file.
+//!
+//! [read leases]: ../../docs/glossary.md#read-lease
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::directory::LockedDirectory;
 use super::error::Error;

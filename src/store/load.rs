@@ -43,7 +43,7 @@
 //!   acknowledged. The load fails.
 //! * **The last closed segment, 201-300, has a wrong checksum.** If the application allows automatic recovery
 //!   ([`AutoRecovery::On`]), the loader renames that segment and `open-1` to `corrupt-*`, and S1 starts with
-//!   a log that ends at 200. Before the renaming, S1 is durably marked as having *amnesia*: it may have
+//!   a log that ends at 200. Before the renaming, S1 is durably marked as having *[amnesia]*: it may have
 //!   forgotten acknowledged entries, and so does not vote until a leader has brought it up to date.
 //! * **The segment 101-200 is damaged or missing.** The load fails, because the loader only ever drops the
 //!   last files of a log.
@@ -51,6 +51,8 @@
 //! After a failed load, the node may still discard a larger part of its log and load the directory again. It
 //! does so only while the other servers have a leader that can resend the entries (see
 //! `src/node/healing.rs`).
+//!
+//! [amnesia]: ../../docs/glossary.md#amnesia
 
 use super::directory::{LockedDirectory, create_removed_directory, has_amnesia_mark, set_amnesia_mark};
 use super::error::{Error, describe, is_no_space};

@@ -7,7 +7,7 @@
 //! and is never the file that is being replaced. For example, if `metadata1` has version 7 and `metadata2`
 //! has version 6, the next vote is written to `metadata2` as version 8.
 //!
-//! The format is that of C dqlite (Canonical's original C implementation):
+//! The format is that of [C dqlite] (Canonical's original C implementation):
 //!
 //! ```text
 //!  0          8           16         24            32
@@ -22,6 +22,8 @@
 //!
 //! The metadata is read when a node is created, and again under the directory's lock when the node starts.
 //! While the node runs, only the thread that writes the log writes the metadata.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::error::{Error, is_no_space, is_shortage};
 use super::fs::{Fs, overwrite_file, write_file};

@@ -4,7 +4,7 @@
 //! that runs Raft must never wait for a disk. So [`Store`] only queues requests, background threads carry the
 //! requests out, and a callback reports when they are durable.
 //!
-//! The files have the formats of C dqlite 1.11 to 1.18 (Canonical's original C implementation), and each
+//! The files have the formats of [C dqlite] 1.11 to 1.18 (Canonical's original C implementation), and each
 //! implementation can start from a directory of the other. The log is split into files called *segments*. An
 //! *open* segment is being appended to, a *closed* segment is complete, and a *spare* segment is an empty
 //! file whose disk space is reserved in advance. Each module that owns a file format has a drawing of the
@@ -69,6 +69,8 @@
 //!   nothing else.
 //! * *Damage.* Checksums detect damaged segments and snapshots. The files with the term and the vote have no
 //!   checksum, and rely on atomic renaming.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 mod aligned_buffer;
 mod crc;

@@ -17,7 +17,7 @@
 //!   loss of a quorum. Such a log may be copied to other servers without the files that hold the vote, so
 //!   missing vote files are normal at the first start. That start records the forced entry in
 //!   `recovery-started`. From then on the server may have voted, so missing vote files mean a lost vote.
-//! * `past-unknown` exists while the server has *amnesia*: it may have forgotten votes or acknowledged
+//! * `past-unknown` exists while the server has *[amnesia]*: it may have forgotten votes or acknowledged
 //!   entries, and so must not vote. If the log has lost committed entries, this file names the last such
 //!   entry that is known.
 //!
@@ -33,6 +33,8 @@
 //! recovery-started   one record, with the flag 0
 //! past-unknown       one record with the flag 0, or empty
 //! ```
+//!
+//! [amnesia]: ../../docs/glossary.md#amnesia
 
 use super::Store;
 use super::crc::crc;

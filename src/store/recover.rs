@@ -11,7 +11,7 @@
 //! its next start the survivor needs only a majority of the *new* voters, both to be elected and to commit
 //! the entry.
 //!
-//! The recovery also replaces the cluster id, a random number that servers compare when they connect. A
+//! The recovery also replaces the [cluster id], a random number that servers compare when they connect. A
 //! server that was left out still has the old id, so it is refused if it returns with its old directory.
 //!
 //! # The term of the forced entry
@@ -32,6 +32,8 @@
 //!   second survivor, whose log ends with entry 480 of term 6. That server gets entry 481 of term 1,000,006.
 //!   Because the step is a constant, the log of S1 is still the more up-to-date one, and S1 wins the election
 //!   between the two.
+//!
+//! [cluster id]: ../../docs/glossary.md#cluster-id
 
 use super::directory::{
     CLONE_MARK, DataDirectory, LockedDirectory, OTHER_CLUSTER_MARK, set_amnesia_mark, write_closed,

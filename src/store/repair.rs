@@ -35,9 +35,11 @@
 //!
 //! A starting node instead *heals* its directory ([`HealingPlan`]), and only while the other servers have a
 //! leader; `src/node/healing.rs` has the rules. That leader has all committed entries and can resend them.
-//! Healing takes the same steps, but does not raise the term in step 4. Instead, a server that loses entries
-//! or its vote gets [`amnesia`](crate::raft::amnesia): it does not vote until the leader has brought it up to
-//! date.
+//! [Healing] takes the same steps, but does not raise the term in step 4. Instead, a server that loses
+//! entries or its vote gets [`amnesia`](crate::raft::amnesia): it does not vote until the leader has brought
+//! it up to date.
+//!
+//! [Healing]: ../../docs/glossary.md#healing
 
 use super::directory::{
     self, DataDirectory, REMOVED_PREFIX, create_removed_directory, has_amnesia_mark, set_amnesia_mark,

@@ -3,7 +3,7 @@
 //!
 //! There are two reasons for this. The [scrub](super::scrub), which rereads the files in the background, may
 //! have found a damaged or missing file, with which the next start would fail. Or the log may contain entries
-//! that C dqlite (Canonical's original C implementation) cannot apply, and must be rid of them before the
+//! that [C dqlite] (Canonical's original C implementation) cannot apply, and must be rid of them before the
 //! operator can switch back to C dqlite. In both cases the databases in memory are still intact.
 //!
 //! The background thread that writes snapshots asks the node for a snapshot that contains all entries that
@@ -14,6 +14,8 @@
 //!
 //! For example, the scrub finds that the log file with the entries 101 to 200 is damaged. The node takes a
 //! snapshot at its current index 350. The older snapshots and the log up to entry 200 are then removed.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::StoreEvent;
 use super::error::Error;

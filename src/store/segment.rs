@@ -1,6 +1,6 @@
 //! Encodes and parses *segments*, the files in which the Raft log is stored.
 //!
-//! The format is that of C dqlite (Canonical's original C implementation). A segment is a sequence of
+//! The format is that of [C dqlite] (Canonical's original C implementation). A segment is a sequence of
 //! *batches*, each of which holds the entries of one write, protected by two checksums. An *open* segment is
 //! still being appended to and ends in zeros; a *closed* segment ends with its last batch. Parsing stops at
 //! the first invalid batch and describes what follows, so that the caller can tell a write that a crash
@@ -41,6 +41,8 @@
 //! is gone and the log before it ends at 100. At startup, the node computes the places for 101 and 105. Both
 //! stored places differ from the computed places by the same amount, which proves that the segment starts
 //! elsewhere.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::crc::crc;
 use crate::codec::{Reader, Truncated};

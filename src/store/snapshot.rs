@@ -1,8 +1,8 @@
 //! Writes and reads snapshot files, which hold the state of all databases at one index of the Raft log.
 //!
 //! A snapshot consists of two files: the *content*, which is opaque to this module and may be compressed with
-//! LZ4, and a small `.meta` file with the cluster configuration. The format is that of C dqlite (Canonical's
-//! original C implementation).
+//! LZ4, and a small `.meta` file with the cluster configuration. The format is that of [C dqlite]
+//! (Canonical's original C implementation).
 //!
 //! A snapshot can be gigabytes large, so the content is streamed in both directions. Writing syncs every few
 //! megabytes, because one large sync would delay the commits of the log. Both files are written under
@@ -32,6 +32,8 @@
 //! The XXH3 checksum of raw (uncompressed) content is our extension. C dqlite ignores it, like all bytes
 //! after the configuration. Raw content that was written by C dqlite or by our releases up to 0.1.2 has no
 //! checksum.
+//!
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::crc::crc;
 use super::error::{Error, is_shortage};

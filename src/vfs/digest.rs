@@ -1,4 +1,4 @@
-//! Maintains a *digest* for each database: a 64-bit checksum of its committed content that is updated with
+//! Maintains a *[digest]* for each database: a 64-bit checksum of its committed content that is updated with
 //! every transaction.
 //!
 //! After the same Raft log entry, all servers must have identical databases. A bug or faulty memory could
@@ -13,6 +13,8 @@
 //! Servers are queried one after another, and a busy database changes in between. So each database also
 //! remembers some earlier digests, with the range of log indexes for which each was valid. Two servers can
 //! then be compared at any index for which both know a digest.
+//!
+//! [digest]: ../../docs/glossary.md#digest
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;

@@ -1,9 +1,9 @@
 //! Gives each SQLite connection its own consistent view of an in-memory database that many connections share.
 //!
 //! The connections of one database must see different states. A reader may see only what Raft has committed
-//! (the *committed view*). A writer must also see the transactions that have been executed and are still
-//! being replicated (the *speculative view*). SQLite's shared WAL-index cannot express this, because it has a
-//! single "last commit" for all connections. There is a second problem: SQLite can use a page of the main
+//! (the *[committed view]*). A writer must also see the transactions that have been executed and are still
+//! being replicated (the *[speculative view]*). SQLite's shared WAL-index cannot express this, because it has
+//! a single "last commit" for all connections. There is a second problem: SQLite can use a page of the main
 //! file in place, but copies every page that it finds in the write-ahead log (WAL).
 //!
 //! So SQLite only believes that it shares a WAL and a WAL-index. In fact each connection has a [`MainHandle`]
@@ -40,6 +40,9 @@
 //! For example, a connection has cached pages of revision 7, and revision 8 is now current. At SQLite's first
 //! request for the read lock, the handle only changes the header. SQLite notices the change, starts over and
 //! drops its cache. The second request gets revision 8.
+//!
+//! [committed view]: ../../docs/glossary.md#committed-view
+//! [speculative view]: ../../docs/glossary.md#speculative-view
 
 use std::ffi::{c_int, c_void};
 use std::sync::Arc;

@@ -1,10 +1,10 @@
 //! Records the recent transactions of each database, so that clients with their own page cache can refresh
 //! that cache or keep reading an older state.
 //!
-//! A *page client* runs its own SQLite and fetches database pages from the cluster. It names the state that
-//! it has cached by a *version*: a Raft log index together with the *digest* (a checksum of the content) at
-//! that index. The client has two questions. Which pages have changed since my version? And what did a page
-//! contain at my version, on which my transaction is still running? The current database alone answers
+//! A *[page client]* runs its own SQLite and fetches database pages from the cluster. It names the state that
+//! it has cached by a *[version]*: a Raft log index together with the *[digest]* (a checksum of the content)
+//! at that index. The client has two questions. Which pages have changed since my version? And what did a
+//! page contain at my version, on which my transaction is still running? The current database alone answers
 //! neither.
 //!
 //! So while a database has page clients, the node keeps a *history*. For each transaction, the history holds
@@ -29,6 +29,10 @@
 //!
 //! One lock protects all histories. A thread that also needs the lock of a database must take the database's
 //! lock first.
+//!
+//! [digest]: ../../docs/glossary.md#digest
+//! [page client]: ../../docs/glossary.md#page-client
+//! [version]: ../../docs/glossary.md#version
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;

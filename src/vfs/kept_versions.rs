@@ -1,11 +1,11 @@
 //! Keeps old versions of a database alive for clients whose read transactions outlast the database's history
 //! of recent changes.
 //!
-//! A *page client* runs its own SQLite and fetches pages from the cluster on demand. Each of its transactions
-//! reads one fixed *version*, which is named by a Raft log index and a checksum of the content. The node
-//! serves old pages from a history of recent transactions (see `history`), but that history has a size limit.
-//! Without this module, a long read would fail as soon as other clients had written enough. So when a version
-//! drops out of the history, its pages are kept if a client may still be reading them.
+//! A *[page client]* runs its own SQLite and fetches pages from the cluster on demand. Each of its
+//! transactions reads one fixed *[version]*, which is named by a Raft log index and a checksum of the
+//! content. The node serves old pages from a history of recent transactions (see `history`), but that history
+//! has a size limit. Without this module, a long read would fail as soon as other clients had written enough.
+//! So when a version drops out of the history, its pages are kept if a client may still be reading them.
 //!
 //! The difficulty is that the node does not know which transactions are open, because a client can start and
 //! end a transaction without sending a message. Only if a transaction stays open does the client send the
@@ -17,6 +17,9 @@
 //! push that version out of the history, and it is kept without a claim. If the client's KEEP arrives by 3 s,
 //! the version stays until the client releases it, or until the memory limit for old pages is exceeded.
 //! Otherwise the version is dropped.
+//!
+//! [page client]: ../../docs/glossary.md#page-client
+//! [version]: ../../docs/glossary.md#version
 
 use std::collections::BTreeMap;
 use std::ops::Range;

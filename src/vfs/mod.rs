@@ -7,8 +7,8 @@
 //! commit only one transaction per network round trip and disk sync. So this VFS shows each database in two
 //! *views*:
 //!
-//! * The **committed view** contains the transactions that Raft has committed. Readers use this view.
-//! * The **speculative view** also contains the transactions that SQLite has executed and Raft has not
+//! * The **[committed view]** contains the transactions that Raft has committed. Readers use this view.
+//! * The **[speculative view]** also contains the transactions that SQLite has executed and Raft has not
 //!   committed yet. These *speculative transactions* form a FIFO queue, the *pipeline*. The next writer uses
 //!   this view.
 //!
@@ -18,7 +18,7 @@
 //! # Example
 //!
 //! On the leader, a row holds the value 100, and the WAL has 3 committed frames. The sessions A and B write,
-//! and the session R reads. Writers take turns through the *write lane*, a per-database FIFO lock in the
+//! and the session R reads. Writers take turns through the *[write lane]*, a per-database FIFO lock in the
 //! layer above.
 //!
 //! 1. A takes the write lane, calls [`VfsConnection::set_view`] with [`View::Speculative`], and updates the
@@ -55,6 +55,10 @@
 //! | `transaction_limits`, `file_size` | limits for the size of a transaction |
 //! | `scratch` | a temporary file for databases that are larger than memory |
 //! | `planted` | deliberate bugs that the simulator must detect |
+//!
+//! [committed view]: ../../docs/glossary.md#committed-view
+//! [speculative view]: ../../docs/glossary.md#speculative-view
+//! [write lane]: ../../docs/glossary.md#write-lane
 
 mod capture;
 mod checkpoint;

@@ -1,7 +1,7 @@
 //! Moves database pages from memory into a temporary file, so that a node's databases can be larger than its
 //! memory.
 //!
-//! By default, all pages of all databases are in memory. In *disk mode*, which the application can turn on,
+//! By default, all pages of all databases are in memory. In *[disk mode]*, which the application can turn on,
 //! most pages are in one *scratch file* instead, and the kernel's page cache keeps as many of them in memory
 //! as fit. The type [`VfsPage`] hides the difference: it refers either to memory or to a slot of the file.
 //!
@@ -28,6 +28,8 @@
 //! The file is accessed with `pread` and `pwrite`, and not with `mmap`, for three reasons. A disk error in a
 //! mapping raises a signal, which would kill the application that embeds us. A page fault would block a
 //! thread while it holds locks. And a 32-bit process has no address space for a large database.
+//!
+//! [disk mode]: ../../docs/glossary.md#disk-mode
 
 use std::collections::VecDeque;
 use std::fs::File;

@@ -14,8 +14,10 @@
 //! mixed.
 //!
 //! The thread that runs Raft adds and takes the pages. If the node keeps its databases in a temporary file
-//! (*disk mode*), another thread moves the collected pages to that file meanwhile, so that a transaction can
-//! be larger than memory.
+//! (*[disk mode]*), another thread moves the collected pages to that file meanwhile, so that a transaction
+//! can be larger than memory.
+//!
+//! [disk mode]: ../../docs/glossary.md#disk-mode
 
 use std::collections::BTreeMap;
 use std::io;

@@ -3,8 +3,8 @@
 //!
 //! When SQLite commits on the leader, the transaction is not replicated yet and may still be lost. So its
 //! frames stay in the in-memory write-ahead log (WAL) as a *speculative* transaction, in a queue called the
-//! *pipeline*. Readers see the *committed view*, which ends before the pipeline. The next writer sees the
-//! *speculative view*, which includes the pipeline, and so need not wait for the replication.
+//! *pipeline*. Readers see the *[committed view]*, which ends before the pipeline. The next writer sees the
+//! *[speculative view]*, which includes the pipeline, and so need not wait for the replication.
 //!
 //! ```text
 //! WAL frames   1 ......... committed | speculative 1 | speculative 2 | open transaction (spilled) |
@@ -28,6 +28,9 @@
 //!
 //! A follower has no pipeline. It adds the pages of each committed entry directly to the committed view, with
 //! [`VfsDatabase::append_with`].
+//!
+//! [committed view]: ../../docs/glossary.md#committed-view
+//! [speculative view]: ../../docs/glossary.md#speculative-view
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;

@@ -1,7 +1,7 @@
-//! Answers the requests of page clients about the current and the earlier contents of one database.
+//! Answers the requests of [page clients] about the current and the earlier contents of one database.
 //!
 //! A *page client* runs its own SQLite and caches database pages that it fetches from the cluster. It names a
-//! state of the database by a *version*: a Raft log index together with the *digest* (a checksum of the
+//! state of the database by a *[version]*: a Raft log index together with the *[digest]* (a checksum of the
 //! content) at that index. This module gives such a client the current version ([`CurrentVersion`]), the
 //! pages that have changed since the version in its cache, and the contents of pages at the version that its
 //! transaction is reading. Only data that Raft has committed is ever shown. To answer for earlier versions,
@@ -11,6 +11,10 @@
 //! generates a page 1 (SQLite's header page) for it. That page can differ between servers, for example in the
 //! SQLite version number, and a client that switches servers would then see different digests for the same
 //! state. So for such a database, every server shows page clients the same fixed page 1 instead of its own.
+//!
+//! [digest]: ../../docs/glossary.md#digest
+//! [page clients]: ../../docs/glossary.md#page-client
+//! [version]: ../../docs/glossary.md#version
 
 use std::collections::VecDeque;
 use std::sync::LazyLock;

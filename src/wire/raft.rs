@@ -1,6 +1,6 @@
 //! Encodes and decodes the Raft messages that servers send each other.
 //!
-//! The format is that of C dqlite, Canonical's original C implementation, so that one cluster can mix both
+//! The format is that of [C dqlite], Canonical's original C implementation, so that one cluster can mix both
 //! implementations. Our extensions use only bits that C dqlite ignores, or are sent only to servers that have
 //! announced support. This module works on byte buffers, without sockets or a clock. [`super::raft_decoder`]
 //! splits a stream into messages, and [`crate::raft::message`] explains the meaning of each field.
@@ -22,11 +22,11 @@
 //! * A *stamp* is a sequence number in AppendEntries that the reply repeats. The reply also promises not to
 //!   vote for some milliseconds. While the promises of a quorum last, the leader has a *lease*, and answers
 //!   reads without contacting other servers.
-//! * *Amnesia* is the state of a server that may have lost data and must not vote. Such a server asks the
+//! * *[Amnesia]* is the state of a server that may have lost data and must not vote. Such a server asks the
 //!   leader where its log ends, in order to learn when it has caught up. If too many voters have amnesia, it
-//!   polls all voters for the most complete log, in a *roll call*.
-//! * *Staging* replicates one large transaction as several entries.
-//! * *Quick failover* replaces a silent leader before the election timeout.
+//!   polls all voters for the most complete log, in a *[roll call]*.
+//! * *[Staging]* replicates one large transaction as several entries.
+//! * *[Quick failover]* replaces a silent leader before the election timeout.
 //!
 //! ```text
 //! type 1, AppendEntries
@@ -93,6 +93,12 @@
 //! cowsql, a fork of C dqlite, puts a message version into bits 16 to 23 of the type. It uses bits 0 to 31 of
 //! the features of type 2, and bits 16 to 47 of the flags of type 4, for its own features and its free disk
 //! space. Its stamp is always 0.
+//!
+//! [Amnesia]: ../../docs/glossary.md#amnesia
+//! [Quick failover]: ../../docs/glossary.md#quick-failover
+//! [roll call]: ../../docs/glossary.md#roll-call
+//! [Staging]: ../../docs/glossary.md#staging
+//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 

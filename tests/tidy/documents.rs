@@ -10,7 +10,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use crate::{LINE_WIDTH_MAX, report};
+use crate::{LINE_WIDTH_MAX, report, sources};
 
 /// Larger files make every clone slow for ever.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -321,6 +321,28 @@ fn what_documents_name_exists() {
 }
 
 #[test]
+fn links_from_comments_to_the_glossary_lead_to_an_entry() {
+    let mut findings = Vec::new();
+    let mut count = 0;
+    for source in sources() {
+        let path = source.path.to_string_lossy();
+        for line in source.text.lines().filter(|line| line.starts_with("//! [")) {
+            // A definition of a link looks like `[amnesia]: ../../docs/glossary.md#amnesia`.
+            if let Some((_, link)) = line.split_once("]: ")
+                && link.contains("glossary.md")
+            {
+                count += 1;
+                if !broken_links(&path, &format!("[]({link})")).is_empty() {
+                    findings.push(format!("{path}: {link}"));
+                }
+            }
+        }
+    }
+    assert!(count > 0, "no link to the glossary was found");
+    report("Links that lead to no entry of the glossary", &findings);
+}
+
+#[test]
 fn commands_of_documents_are_run() {
     let repository = &*REPOSITORY;
     let tests: Vec<_> = repository.code.iter().filter(|(path, _)| path.contains("tests/")).collect();
@@ -333,8 +355,8 @@ fn commands_of_documents_are_run() {
 
 #[test]
 fn every_dependency_has_a_reason() {
-    let architecture = fs::read_to_string("docs/ARCHITECTURE.md").expect("the architecture is UTF-8");
-    let reasons: Vec<&str> = architecture.lines().filter(|line| line.starts_with("| `")).collect();
+    let decisions = fs::read_to_string("docs/decisions.md").expect("the page is UTF-8");
+    let reasons: Vec<&str> = decisions.lines().filter(|line| line.starts_with("| `")).collect();
     let mut is_dependency = false;
     let mut findings = Vec::new();
     for line in ["Cargo.toml", "cli/Cargo.toml"].iter().flat_map(|path| REPOSITORY.code[*path].lines()) {
@@ -350,7 +372,7 @@ fn every_dependency_has_a_reason() {
             }
         }
     }
-    report("Dependencies without a row in docs/ARCHITECTURE.md, section 12", &findings);
+    report("Dependencies without a row in docs/decisions.md", &findings);
 }
 
 #[test]

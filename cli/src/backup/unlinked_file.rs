@@ -12,9 +12,11 @@
 //! first read SQLite would try to open a write-ahead log (WAL) by name. Before the connection is used, this
 //! module therefore changes the header to rollback-journal mode, in which a read needs no second file.
 //!
-//! A server that runs C dqlite, Canonical's original implementation, sends a database as a main file and a
+//! A server that runs [C dqlite], Canonical's original implementation, sends a database as a main file and a
 //! WAL. SQLite would not see that WAL, so this module first copies the WAL's committed frames into the main
 //! file.
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use std::fs::File;
 use std::io;

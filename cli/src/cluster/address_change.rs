@@ -1,7 +1,7 @@
 //! Implements `dqlite move`, which changes the address that a cluster's configuration has for a server.
 //!
 //! A server that restarts at a new address normally announces that address to the other servers. An operator
-//! needs this subcommand when that does not work, for example because the server runs C dqlite (Canonical's
+//! needs this subcommand when that does not work, for example because the server runs [C dqlite] (Canonical's
 //! original implementation), which makes no such announcement.
 //!
 //! The danger is that the process at the new address was started from a copy of the data directory, while the
@@ -18,6 +18,8 @@
 //! new address directly to every server that it can reach, and those servers use the address without a
 //! commit. The operator repeats the command for each voter. Once a majority of the voters can reach one
 //! another, they elect a leader, and the subcommand asks that leader to commit the address.
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::clusters::{entries, guess};

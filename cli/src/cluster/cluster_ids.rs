@@ -1,4 +1,4 @@
-//! Collects the cluster id that each server reports, for the output of `dqlite status`.
+//! Collects the [cluster id] that each server reports, for the output of `dqlite status`.
 //!
 //! A cluster id is a random number that identifies a cluster, so that servers and clients notice when an
 //! address leads to the wrong cluster. A new cluster starts without an id. Its leader proposes one, and the
@@ -8,6 +8,8 @@
 //! Servers can therefore report different ids, but `dqlite status` must also show one id for the cluster as a
 //! whole. This module chooses the id that the leader reports. If there is no leader, it chooses the settled
 //! id that most servers report.
+//!
+//! [cluster id]: ../../../docs/glossary.md#cluster-id
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Checks for `dqlite status` that all servers have the same data.
 //!
 //! Raft keeps the logs equal, but a bug or faulty memory can still make a server's databases differ. So each
-//! server keeps a *digest* of each database, which is a checksum of its content. Servers apply the log at
+//! server keeps a *[digest]* of each database, which is a checksum of its content. Servers apply the log at
 //! different speeds, so their current digests can differ even if nothing is wrong. Each server therefore
 //! reports its recent digests, each with the range of log indexes during which the database had that digest.
 //!
@@ -11,6 +11,8 @@
 //!
 //! Each server also verifies the checksums of the database pages in its own memory. If a server has found a
 //! corrupt page, this module reports that page too.
+//!
+//! [digest]: ../../../docs/glossary.md#digest
 
 pub use dqlite::tooling::digests::Comparison;
 use dqlite::tooling::digests::{ReportedDigest, ReportedDigests, compare_all};

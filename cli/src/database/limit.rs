@@ -5,11 +5,13 @@
 //! `size_limits` in a special replicated database, [`LIMITS_DATABASE`]. Each row has a size, and a database
 //! name or a pattern such as `shop-*`. This command inserts or deletes one row with ordinary SQL.
 //!
-//! Some servers do not support size limits: those that run C dqlite (Canonical's original implementation) or
-//! an old release of this implementation. Such a leader would store the row but ignore it, and the
+//! Some servers do not support size limits: those that run [C dqlite] (Canonical's original implementation)
+//! or an old release of this implementation. Such a leader would store the row but ignore it, and the
 //! administrator would rely on a limit that has no effect. So the command first finds out which servers
 //! support limits. If the current leader does not, the command refuses to set the limit. If another server
 //! does not, the command prints a warning, because that server may become the leader later.
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use anyhow::{Context, Result, anyhow, bail};
 use dqlite::tooling::result_codes::{AUTH, READONLY};

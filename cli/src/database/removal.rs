@@ -8,9 +8,11 @@
 //! * `drop` executes `PRAGMA delete_database`, an extension of dqlite that removes the database from all
 //!   servers.
 //!
-//! A cluster may include servers that run C dqlite, Canonical's original implementation. Before release
+//! A cluster may include servers that run [C dqlite], Canonical's original implementation. Before release
 //! 1.18.5, such a server fails at its next snapshot after a database was deleted. So unless `--force` is
 //! given, `drop` refuses to run while any server may be running C dqlite. `reset` is safe with every release.
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use std::path::Path;
 

@@ -5,7 +5,9 @@
 //!
 //! Two functions also serve the text report of `dqlite check`. [`kind`] says what each file in the directory
 //! is, such as a snapshot or a part of the Raft log. [`c_obstacle`] says whether the operator can safely
-//! downgrade the node, by starting C dqlite (Canonical's original implementation) with this directory.
+//! downgrade the node, by starting [C dqlite] (Canonical's original implementation) with this directory.
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use std::path::Path;
 

@@ -6,7 +6,7 @@
 //! The data can travel in two ways:
 //!
 //! * **As pages.** The command uploads the file's raw pages. The copy is exact, and the servers need not
-//!   understand the schema. But pages can only replace a whole database, and a leader that runs C dqlite
+//!   understand the schema. But pages can only replace a whole database, and a leader that runs [C dqlite]
 //!   (Canonical's original implementation) does not accept them.
 //! * **As SQL.** Where pages are not possible, the command sends CREATE and INSERT statements, which every
 //!   release of dqlite understands. SQL can alter data silently, for example by converting the type of a
@@ -25,6 +25,8 @@
 //! * [`ddl`] sends the CREATE statements, and [`rows`] sends the INSERT statements.
 //! * [`exact_reads`] reads the database back, [`compare`] compares it with the file, and [`fingerprint`]
 //!   hashes rows for that comparison.
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 mod all_databases;
 mod compare;

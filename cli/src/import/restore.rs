@@ -5,7 +5,7 @@
 //! replacement is atomic: clients see the old content until one commit makes all of the new content visible.
 //!
 //! [`RestoreDestination::fill`] first tries to upload the file's raw pages with [`super::pages`], which gives
-//! an exact copy. Not every leader accepts pages. For example, a leader that runs C dqlite, Canonical's
+//! an exact copy. Not every leader accepts pages. For example, a leader that runs [C dqlite], Canonical's
 //! original implementation, accepts only SQL. The fallback is a single SQL transaction, which:
 //!
 //! 1. drops all tables and views of the database;
@@ -18,6 +18,8 @@
 //! The command can also restore an earlier state from a backup instead of a file. [`run`] passes that work to
 //! other modules. [`PointInTimeRestore`] restores one database of the cluster, [`AllDatabases`] restores all
 //! databases, and the module [`restore_to_file`] writes the restored state to a local SQLite file.
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use std::collections::HashSet;
 use std::fs::File;

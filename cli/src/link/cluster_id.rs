@@ -1,14 +1,17 @@
-//! Waits until a new cluster has an id, so that `dqlite link` can write that id into a link file.
+//! Waits until a new cluster has an id, so that `dqlite link` can write that id into a [link file].
 //!
 //! A link file stands in place of an application's SQLite file, and names a database and the addresses of its
 //! servers. An SQLite extension in the application reads the link file and connects to those servers. The
 //! addresses may later belong to a different cluster, and the application would then write to the wrong
-//! database. So the link file also stores the *cluster id*, a random number that identifies the cluster, and
-//! the extension refuses servers that have another cluster id.
+//! database. So the link file also stores the *[cluster id]*, a random number that identifies the cluster,
+//! and the extension refuses servers that have another cluster id.
 //!
 //! Usually the command learns the id when it first connects. But the servers of a new cluster need a moment
 //! to agree on their id, so this module polls the leader for up to 10 seconds. If there is still no id, the
 //! link file is written without an id, and the user gets a warning.
+//!
+//! [cluster id]: ../../../docs/glossary.md#cluster-id
+//! [link file]: ../../../docs/glossary.md#link-file
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Defines the arguments of `dqlite link`, and implements its basic form, which writes a link file.
+//! Defines the arguments of `dqlite link`, and implements its basic form, which writes a [link file].
 //!
 //! A *link file* is a small text file that stands in place of an application's SQLite file, and names a
 //! database in a cluster. A mistake here could destroy the application's data or leave it with a link that
@@ -14,6 +14,8 @@
 //! Two options also transfer the data. With `--move`, the path may hold an SQLite database, and [`MoveIn`]
 //! copies that database into the cluster before it writes the link file. `--move-back` is the reverse, and is
 //! implemented by [`MoveBack`].
+//!
+//! [link file]: ../../../docs/glossary.md#link-file
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};

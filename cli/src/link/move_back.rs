@@ -1,13 +1,13 @@
 //! Implements `dqlite link --move-back`, which returns an application from a cluster to a local SQLite file.
 //!
-//! The application's database path holds a *link file*: a small text file that names a database in a cluster.
-//! An SQLite extension in the application follows that link. This command replaces the link file with an
-//! ordinary SQLite file, in WAL mode, that has the content of the database. The database also stays in the
-//! cluster.
+//! The application's database path holds a *[link file]*: a small text file that names a database in a
+//! cluster. An SQLite extension in the application follows that link. This command replaces the link file
+//! with an ordinary SQLite file, in WAL mode, that has the content of the database. The database also stays
+//! in the cluster.
 //!
 //! The danger is a transaction that commits in the cluster during the move, because the new file would lack
-//! it. The leader maintains a checksum of each database's content, called its *digest*, by which the command
-//! detects such a commit:
+//! it. The leader maintains a checksum of each database's content, called its *[digest]*, by which the
+//! command detects such a commit:
 //!
 //! 1. The command refuses to start while other clients are connected to the database, unless `--yes` is
 //!    given.
@@ -23,6 +23,9 @@
 //! move, that application would still send its writes to the cluster. The extension prevents this: each time
 //! that it has taken the write lock, it checks whether an SQLite file has replaced the link file. If so, the
 //! write fails with `SQLITE_READONLY_DBMOVED`.
+//!
+//! [digest]: ../../../docs/glossary.md#digest
+//! [link file]: ../../../docs/glossary.md#link-file
 
 use std::fs::File;
 use std::io::{self, Write};

@@ -1,9 +1,9 @@
 //! Implements `dqlite link --move`, which moves an application's SQLite file into a cluster.
 //!
 //! The command copies the file's content into a database of the cluster. Then it replaces the file with a
-//! *link file*, a small text file that names that database. An SQLite extension in the application reads the
-//! link file and connects to the cluster. No committed transaction may be lost, even if the application is
-//! started during the move or the command is interrupted. The steps are:
+//! *[link file]*, a small text file that names that database. An SQLite extension in the application reads
+//! the link file and connects to the cluster. No committed transaction may be lost, even if the application
+//! is started during the move or the command is interrupted. The steps are:
 //!
 //! 1. Take SQLite's exclusive lock on the file, and hold it to the end, so that nobody can commit to the
 //!    file.
@@ -14,6 +14,8 @@
 //! Until the rename, the original file remains the application's database, so an interruption loses nothing.
 //! If the command is run again, it compares checksums to find out how much of the file the cluster already
 //! has, and uploads only the rest.
+//!
+//! [link file]: ../../../docs/glossary.md#link-file
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! Writes a link file and its hidden backup copy to disk, each of them atomically.
+//! Writes a [link file] and its hidden backup copy to disk, each of them atomically.
 //!
 //! A *link file* is a small text file that stands in place of an application's SQLite file, and names a
 //! database in a cluster. An SQLite extension in the application reads the link file and connects to the
@@ -11,6 +11,8 @@
 //! file. So the two functions also write a hidden copy of the link file, called its *record*. For `app.db`,
 //! the record is `.app.db.dqlite`. If the extension finds the link file missing or empty, it restores the
 //! link file from the record.
+//!
+//! [link file]: ../../../docs/glossary.md#link-file
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};

@@ -5,10 +5,12 @@
 //! soon as the database has changed again. A log index means the same on every server, so no commit is missed
 //! during a failover.
 //!
-//! Some leaders do not know this PRAGMA, such as C dqlite (Canonical's original implementation). The client
+//! Some leaders do not know this PRAGMA, such as [C dqlite] (Canonical's original implementation). The client
 //! then polls `PRAGMA data_version` instead. The values of that PRAGMA are comparable only within one
 //! connection, so after a reconnect the watch cannot tell whether it has missed a commit. It then reports a
 //! change, even though there may have been none.
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use std::fmt;
 use std::sync::{Arc, Weak};

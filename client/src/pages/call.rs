@@ -1,4 +1,4 @@
-//! Delivers one request of a page client to the current leader, and retries it until its timeout.
+//! Delivers one request of a [page client] to the current leader, and retries it until its timeout.
 //!
 //! A page client runs its own SQLite, and asks the leader for database pages, for the write lock and for
 //! commits. The leader can fail at any time, and the application should not notice a failover. For each
@@ -8,6 +8,8 @@
 //!
 //! A crashed or partitioned leader closes no connection. So while a response is outstanding, the call
 //! periodically checks whether the cluster has elected a different leader, and if so abandons the attempt.
+//!
+//! [page client]: ../../../docs/glossary.md#page-client
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Sends requests and receives responses on one blocking connection, a *channel*, between a page client and a
-//! server.
+//! Sends requests and receives responses on one blocking connection, a *channel*, between a [page client] and
+//! a server.
 //!
 //! A page client fetches and commits database pages for an application's own SQLite. It runs inside SQLite's
 //! file operations, on the application's threads, so it cannot rely on an async runtime. [`PageChannel`]
@@ -8,6 +8,8 @@
 //!
 //! Whenever the socket is not ready, the channel calls a [`SocketWait`] function that the caller supplies.
 //! This lets the caller enforce a deadline, or check for a new leader while the server is silent.
+//!
+//! [page client]: ../../../docs/glossary.md#page-client
 
 use std::io::{self, ErrorKind, Write};
 use std::sync::Arc;

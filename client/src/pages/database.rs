@@ -8,10 +8,12 @@
 //!
 //! The caches are behind one read-write lock, and taking that lock at the start of every short transaction
 //! would be costly. So [`PageDatabase`] mirrors two values of its cache in atomics. One is a counter of the
-//! changes to the cache. The other is the end of the *read lease*, the leader's promise that the database
+//! changes to the cache. The other is the end of the *[read lease]*, the leader's promise that the database
 //! will not change for a short time. If the lease is still valid and the counter is the same as in a
 //! connection's previous transaction, the connection begins its next transaction on the same state, without
 //! taking the lock.
+//!
+//! [read lease]: ../../../docs/glossary.md#read-lease
 
 use std::collections::BTreeMap;
 use std::ops::Range;

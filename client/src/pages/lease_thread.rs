@@ -1,4 +1,4 @@
-//! Runs the background thread that returns and renews the read leases of a process.
+//! Runs the background thread that returns and renews the [read leases] of a process.
 //!
 //! A read lease is the leader's promise that a database will not change for a short time. It lets the
 //! application's SQLite read cached pages without asking the leader. When another client wants to commit, the
@@ -13,6 +13,8 @@
 //! The thread has one more job. After the application has closed a database, the connections to the servers
 //! stay open for a while, in case the database is opened again. The thread closes them when that time is
 //! over. It exits when no database is open and no connection is left.
+//!
+//! [read leases]: ../../../docs/glossary.md#read-lease
 
 use std::io::{Read, Write};
 use std::sync::Arc;

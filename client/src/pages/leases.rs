@@ -1,4 +1,4 @@
-//! Acquires, renews and returns the read leases that a process holds on one database.
+//! Acquires, renews and returns the [read leases] that a process holds on one database.
 //!
 //! An application's own SQLite reads a replicated database from a local page cache. For reads to be
 //! linearizable, every transaction would first have to ask the leader whether the database has changed. A
@@ -42,6 +42,8 @@
 //! when the channel loses the flag.
 //!
 //! All of this code runs under a process-wide mutex, and never waits for a server.
+//!
+//! [read leases]: ../../../docs/glossary.md#read-lease
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Implements the page client, which lets an application's own SQLite work on a replicated database by
+//! Implements the [page client], which lets an application's own SQLite work on a replicated database by
 //! exchanging database pages, not SQL, with the cluster.
 //!
 //! Many applications have SQLite built in and cannot be changed to use a network client. Our SQLite extension
@@ -7,9 +7,9 @@
 //!
 //! # A transaction
 //!
-//! 1. At the start of a transaction, the client asks the leader for the current *version* of the database: a
-//!    Raft log index and a checksum of the content. It skips this request while it holds a *read lease*, the
-//!    leader's promise that the database will not change for a short time.
+//! 1. At the start of a transaction, the client asks the leader for the current *[version]* of the database:
+//!    a Raft log index and a checksum of the content. It skips this request while it holds a *[read lease]*,
+//!    the leader's promise that the database will not change for a short time.
 //! 2. The client serves SQLite's reads from a cache, and fetches missing pages of that version from a server.
 //! 3. Before SQLite writes, the client takes the database's write lock on the leader.
 //! 4. At the commit, the client sends the changed pages together with the version that the transaction has
@@ -39,6 +39,10 @@
 //! fork, process      keep the client usable in the child of a fork()
 //! options, error     URI parameters; errors with SQLite's result codes
 //! ```
+//!
+//! [page client]: ../../../docs/glossary.md#page-client
+//! [read lease]: ../../../docs/glossary.md#read-lease
+//! [version]: ../../../docs/glossary.md#version
 
 mod call;
 mod channel;

@@ -7,9 +7,11 @@
 //! its page requests (READ) to that follower.
 //!
 //! **Reads stay linearizable.** Only the leader decides which version of the database a transaction reads.
-//! READ names that version by its digest, a checksum of the whole content, and a server responds only with
+//! READ names that version by its [digest], a checksum of the whole content, and a server responds only with
 //! pages of a state that has this digest. A follower that lags behind refuses the request. After any failure,
 //! the caller asks the leader instead.
+//!
+//! [digest]: ../../../docs/glossary.md#digest
 
 use std::time::Duration;
 

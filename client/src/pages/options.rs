@@ -20,9 +20,11 @@
 //!
 //! `linger` defaults to `5s` in our SQLite extension, and to `0` elsewhere.
 //!
-//! The URI often comes from a *link file*, a small text file that stands in place of an SQLite file. The
+//! The URI often comes from a *[link file]*, a small text file that stands in place of an SQLite file. The
 //! command `dqlite link` writes such files, and uses `_cluster` in them. A copy of a link file still leads to
 //! the same database, which would surprise an application that believes that it has copied its data.
+//!
+//! [link file]: ../../../docs/glossary.md#link-file
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -8,9 +8,11 @@
 //! * The page cache and the addresses of the leader and the servers stay while the database is among the 16
 //!   most recently closed ones.
 //! * The network connections stay open for the time that the option `linger` sets.
-//! * During that time the process also keeps its *read lease*, the leader's promise that the database will
+//! * During that time the process also keeps its *[read lease]*, the leader's promise that the database will
 //!   not change for a short time. So a newly opened SQLite connection can read from the cache without any
 //!   request. A background thread renews the lease for as long as transactions use it.
+//!
+//! [read lease]: ../../../docs/glossary.md#read-lease
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,5 +1,5 @@
-//! Finds the leader and opens connections for a page client, which exchanges database pages with the cluster
-//! for an application's own SQLite.
+//! Finds the leader and opens connections for a [page client], which exchanges database pages with the
+//! cluster for an application's own SQLite.
 //!
 //! The page client uses blocking sockets, but the search for the leader is async code that it shares with the
 //! SQL client. A permanent async runtime is not an option, because the application may fork, and a runtime
@@ -10,6 +10,8 @@
 //! [`ClusterRoute`] also connects to servers other than the leader: to a nearby follower for fetching pages,
 //! and to a fallback server for reads that accept stale data. It always checks that the server belongs to the
 //! right cluster.
+//!
+//! [page client]: ../../../docs/glossary.md#page-client
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

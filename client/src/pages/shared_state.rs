@@ -3,12 +3,14 @@
 //! The client fetches and commits database pages for an application's own SQLite. If each SQLite connection
 //! had its own sockets, every newly opened connection would have to find the leader and connect again. So the
 //! process keeps one [`SharedDatabaseState`] for each database. It has a pool of idle connections
-//! (*channels*) to the leader, the known servers, and the *read leases*, which are the leader's promises that
-//! the database will not change for a short time. It also records which SQLite connection of the process is
-//! writing.
+//! (*channels*) to the leader, the known servers, and the *[read leases]*, which are the leader's promises
+//! that the database will not change for a short time. It also records which SQLite connection of the process
+//! is writing.
 //!
 //! All entries are behind the one mutex of the process-wide registry, so nothing here may wait for the
 //! network.
+//!
+//! [read leases]: ../../../docs/glossary.md#read-lease
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -5,7 +5,8 @@
 //! its disk may have bootstrapped a new cluster, or an address may have been reassigned. A client that simply
 //! followed the first leader to respond could then read and write the wrong database. So the search for the
 //! leader collects a [`ServerClaim`] from each server, with that server's leader, its list of members and its
-//! cluster id (a random number that identifies a cluster). This module evaluates the claims. It does no I/O.
+//! [cluster id] (a random number that identifies a cluster). This module evaluates the claims. It does no
+//! I/O.
 //!
 //! # Choosing a cluster
 //!
@@ -29,6 +30,8 @@
 //!
 //! The choice can only use the responses that have arrived. If all servers of the right cluster are too slow
 //! for the search, a new client can choose the wrong cluster.
+//!
+//! [cluster id]: ../../../docs/glossary.md#cluster-id
 
 use std::cmp::Reverse;
 

@@ -5,8 +5,8 @@
 //! search, which starts only in these cases:
 //!
 //! * The remembered leader refuses the connection, stays silent, or no longer leads.
-//! * It reports a different cluster id (the random number that identifies a cluster), or its list of servers
-//!   lacks a server that the client knows. Another cluster may then have taken over its address.
+//! * It reports a different [cluster id] (the random number that identifies a cluster), or its list of
+//!   servers lacks a server that the client knows. Another cluster may then have taken over its address.
 //! * The client needs a new connection to a cluster of several servers, and its list of servers is older than
 //!   two seconds. In the meantime, an operator may have rebuilt the cluster without that leader, which only
 //!   the other servers would know.
@@ -16,6 +16,8 @@
 //! the list on each new connection, and before a statement if the list is older than two seconds. While the
 //! client is idle, a background task fetches the list every 30 s. The C API and the blocking client run their
 //! async runtime only during calls, so for them this task does not run while they are idle.
+//!
+//! [cluster id]: ../../../docs/glossary.md#cluster-id
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};

@@ -7,7 +7,7 @@
 //! # Algorithm
 //!
 //! The search asks all known addresses, up to ten at a time, for their leader, their list of servers and
-//! their cluster id (the random number that identifies a cluster). A leader that a server names is asked as
+//! their [cluster id] (the random number that identifies a cluster). A leader that a server names is asked as
 //! well. A server is accepted as the leader only if both of these conditions hold:
 //!
 //! * The server names itself, because the word of any other server may be outdated.
@@ -30,6 +30,8 @@
 //! 3. At 400 ms, S2 wins the election, and its next response names S2 itself.
 //! 4. The grace period for S1 is 50 ms. S1 has already had 400 ms to respond, so the search returns the
 //!    connection to S2 at once.
+//!
+//! [cluster id]: ../../../docs/glossary.md#cluster-id
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,6 +1,6 @@
 //! Makes the decisions about retries and failures that this crate's two clients have in common.
 //!
-//! The SQL client sends statements and is async. The page client, which runs its own SQLite and exchanges
+//! The SQL client sends statements and is async. The [page client], which runs its own SQLite and exchanges
 //! database pages with the cluster, uses blocking sockets. So they cannot share I/O code, but they must treat
 //! failures in the same way. The code here therefore uses no sockets and no clock: received bytes, errors and
 //! the current time are passed in as arguments. This also makes it easy to test.
@@ -13,6 +13,8 @@
 //! | `outcome` | what the result of an SQL statement is after its response was lost |
 //! | `page_commit` | whether a commit of pages is sent again, and whether it may have succeeded |
 //! | `certificate` | how TLS certificate failures are reported |
+//!
+//! [page client]: ../../../docs/glossary.md#page-client
 
 pub mod certificate;
 pub(crate) mod framing;

@@ -1,4 +1,4 @@
-//! Decides whether a page client sends its commit again after a failure, and whether that commit may have
+//! Decides whether a [page client] sends its commit again after a failure, and whether that commit may have
 //! succeeded.
 //!
 //! A page client runs its own SQLite, and commits a transaction by sending the changed pages to the leader in
@@ -35,6 +35,8 @@
 //! | has another client's write at index 41 | `BUSY_SNAPSHOT` | [`CommitDecision::Conflict`]: not committed |
 //! | refuses for another reason | for example `FULL` | [`CommitDecision::Retry`]: still in doubt |
 //! | has forgotten which ids were committed after index 40 | `CODE_FORGOTTEN` | [`CommitDecision::Unknown`] |
+//!
+//! [page client]: ../../../docs/glossary.md#page-client
 
 use std::io;
 

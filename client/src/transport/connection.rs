@@ -2,7 +2,7 @@
 //!
 //! [`ServerConnection`] encodes a request, sends it, and decodes the response, one request at a time. It
 //! caches prepared statements, so that a repeated statement costs only one round trip. When it opens a
-//! database, it negotiates this library's protocol extensions. A server that runs C dqlite (Canonical's
+//! database, it negotiates this library's protocol extensions. A server that runs [C dqlite] (Canonical's
 //! original implementation) grants none of them, and the connection then falls back to the plain protocol.
 //!
 //! The connection never retries. But it records whether the last statement was sent completely, so that its
@@ -16,6 +16,8 @@
 //!
 //! The submodule `batches` sends a whole transaction in one request, and `backups` has the requests that
 //! backups need.
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 mod backups;
 mod batches;

@@ -1,6 +1,6 @@
 //! Lets an unmodified SQLite application open databases that are stored in a dqlite cluster.
 //!
-//! An application reaches such a database through a link file: a small text file that stands in place of an
+//! An application reaches such a database through a [link file]: a small text file that stands in place of an
 //! SQLite file and names a database in a cluster. Plain SQLite refuses a link file as "not a database". Our
 //! SQLite extension, `vfs.so`, can follow link files, but an unmodified application never loads that
 //! extension. The command `dqlite run` therefore starts the application with this library, `preload.so`, in
@@ -21,6 +21,8 @@
 //!   functions.
 //! * The other modules are source files that this library shares with the extension and with the client
 //!   crate.
+//!
+//! [link file]: ../../../docs/glossary.md#link-file
 
 #[allow(dead_code, reason = "the extension uses the rest")]
 #[path = "../../vfs/src/c_types.rs"]

@@ -1,8 +1,8 @@
 //! Installs stub VFS methods that start our SQLite extension only when an application first needs it.
 //!
 //! The command `dqlite run` preloads this library into an unmodified application, so that the application can
-//! use databases in a dqlite cluster. Such a database is named by a URI that lists servers, or by a link
-//! file: a small text file that stands in place of an SQLite file and contains such a URI. Plain SQLite
+//! use databases in a dqlite cluster. Such a database is named by a URI that lists servers, or by a [link
+//! file]: a small text file that stands in place of an SQLite file and contains such a URI. Plain SQLite
 //! understands neither. Our SQLite extension `vfs.so` does, once it has been started by a call of its entry
 //! point.
 //!
@@ -15,6 +15,8 @@
 //! When the extension starts, it overwrites the stubs with its own methods, in the same `sqlite3_vfs`
 //! objects. So no connection ever has to switch to another VFS, not even a connection that was opened before
 //! the extension started.
+//!
+//! [link file]: ../../../docs/glossary.md#link-file
 
 use std::cell::Cell;
 use std::ffi::{CStr, OsStr, c_char, c_int, c_void};

@@ -2,10 +2,10 @@
 //! stored in a dqlite cluster.
 //!
 //! The application keeps running its SQL locally. The extension is a VFS that fetches database pages from the
-//! cluster and, at each commit, sends the changed pages back. It does so through the page client
+//! cluster and, at each commit, sends the changed pages back. It does so through the [page client]
 //! (`dqlite_client::pages`), the library that exchanges pages rather than SQL with the cluster. A database is
-//! in a cluster if its URI lists servers, or if its path holds a link file: a small text file that stands in
-//! place of an SQLite file and names a database in a cluster. All other files stay local.
+//! in a cluster if its URI lists servers, or if its path holds a [link file]: a small text file that stands
+//! in place of an SQLite file and names a database in a cluster. All other files stay local.
 //!
 //! The extension must work with whichever SQLite the application has. So it links no SQLite, and calls the
 //! copy that loaded it through the `sqlite3_api_routines` table. It is not part of `libdqlite.so`.
@@ -24,6 +24,9 @@
 //! | `process_hooks`, `memory` | handle signals, `fork`, `exit` and allocation failures in the application |
 //! | `diagnostics`, `standard_error` | report errors and warnings |
 //! | `routines`, `c_types` | declare SQLite's functions, structures and constants |
+//!
+//! [link file]: ../../../docs/glossary.md#link-file
+//! [page client]: ../../../docs/glossary.md#page-client
 
 mod busy;
 mod c_types;

@@ -1,4 +1,4 @@
-//! Follows link files, and copes with applications that delete, empty, replace or copy them.
+//! Follows [link files], and copes with applications that delete, empty, replace or copy them.
 //!
 //! A link file is a small text file that stands in place of an SQLite file and contains the URI of a database
 //! in a dqlite cluster. An application takes it for the database itself. If the application deleted the file
@@ -21,6 +21,8 @@
 //! `backup.db` fails instead.
 //!
 //! `client/src/link_file.rs` defines the file formats.
+//!
+//! [link files]: ../../../docs/glossary.md#link-file
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Write};

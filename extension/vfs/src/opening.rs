@@ -4,14 +4,16 @@
 //! SQLite opens passes through here. A main database is in a cluster in three cases:
 //!
 //! * Its URI has a `servers` parameter, as in `file:app?vfs=dqlite&servers=10.0.0.1:9001`.
-//! * Its path holds a link file: a small text file that stands in place of an SQLite file and contains such a
-//!   URI.
+//! * Its path holds a [link file]: a small text file that stands in place of an SQLite file and contains such
+//!   a URI.
 //! * Its path held a link file that has been deleted or emptied. The command `dqlite link` keeps the URI in a
 //!   second, hidden file for this case, so that SQLite does not silently create an unreplicated database
 //!   there.
 //!
 //! Such a database and its WAL get the extension's own `sqlite3_io_methods`, which exchange pages with the
 //! cluster. All other files, including journals and temporary files, are opened by SQLite's original method.
+//!
+//! [link file]: ../../../docs/glossary.md#link-file
 
 use std::ffi::{CStr, OsStr, c_char, c_int};
 use std::os::unix::ffi::OsStrExt;

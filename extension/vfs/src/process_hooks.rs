@@ -11,9 +11,11 @@
 //!   state. The child then closes its copies of the sockets. The cluster's leader releases a client's write
 //!   lock when the client's connection closes. If the parent were killed during a write, a copy of the socket
 //!   in the child would keep that connection open, and other writers would stay locked out.
-//! * **`exit`.** The client may hold read leases. A read lease is the leader's promise that a database will
+//! * **`exit`.** The client may hold [read leases]. A read lease is the leader's promise that a database will
 //!   not change for a short time, so that the client can read from its cache. A writer has to wait until all
 //!   leases are returned or have expired, so the client returns its leases when the application exits.
+//!
+//! [read leases]: ../../../docs/glossary.md#read-lease
 
 use std::mem::MaybeUninit;
 use std::os::fd::BorrowedFd;

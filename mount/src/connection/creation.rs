@@ -1,9 +1,9 @@
 //! Makes `PRAGMA auto_vacuum` work on a database that does not exist yet, without letting `PRAGMA page_size`
 //! take effect.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! The cluster supports only pages of 4096 bytes. SQLite cannot change the page size of a file that has
-//! pages, so the mount normally shows a new database as a file that already has a page 1.
+//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
+//! files. The cluster supports only pages of 4096 bytes. SQLite cannot change the page size of a file that
+//! has pages, so the mount normally shows a new database as a file that already has a page 1.
 //!
 //! But SQLite also turns `auto_vacuum` on only for a file without pages. That pragma runs two transactions:
 //! the first loads the schema, and the second writes the setting. The mount sees no SQL, so it shows an empty
@@ -27,6 +27,8 @@
 //!
 //! If SQLite deviates from this sequence, for example by reading 8192 bytes in round 1, the mount shows the
 //! true page 1 from then on. The page size then stays 4096, and `auto_vacuum` stays off.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 use dqlite_client::main_file::{PAGE_SIZE, first_page};
 

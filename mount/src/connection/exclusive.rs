@@ -1,9 +1,9 @@
 //! Supports connections in SQLite's exclusive locking mode (`locking_mode=EXCLUSIVE` or `vfs=unix-excl`).
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! The mount normally learns of each transaction from SQLite's locks, and makes SQLite drop its page cache
-//! when another client has written. In exclusive mode neither is possible: SQLite locks the main file once,
-//! takes no locks for transactions, and never drops its cache.
+//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
+//! files. The mount normally learns of each transaction from SQLite's locks, and makes SQLite drop its page
+//! cache when another client has written. In exclusive mode neither is possible: SQLite locks the main file
+//! once, takes no locks for transactions, and never drops its cache.
 //!
 //! So no other client may write while the mode lasts, and the connection holds the database's write lock in
 //! the cluster for all that time. The connection reads a single state of the database, which only its own
@@ -12,6 +12,8 @@
 //! The write lock can still be lost, for example when the leader changes, and another client may then write.
 //! That cannot corrupt the database: each commit names the state on which it is based, and the leader refuses
 //! the commit if the database has changed since.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 use std::collections::BTreeMap;
 

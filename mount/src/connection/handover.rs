@@ -1,4 +1,4 @@
-//! Saves a SQLite connection's state, and restores it in the mount's next worker process.
+//! Saves a SQLite connection's state, and restores it in the [mount]'s next worker process.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! The worker, which answers the kernel's requests, can crash or be replaced for an upgrade while
@@ -6,6 +6,8 @@
 //! call. This file has the methods of `MountConnection` that write the record and rebuild a connection from
 //! it, without contacting the cluster. [`super::record`] defines the record, and explains why a transaction
 //! survives.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 use dqlite_client::main_file::first_page::Cookie;
 use dqlite_client::main_file::wal::ConnectionWal;

@@ -1,5 +1,5 @@
 //! Keeps a copy of a SQLite connection's open transaction in shared memory, so that the transaction survives
-//! a crash of the mount's worker process.
+//! a crash of the [mount]'s worker process.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! Its *worker* is the process that answers the kernel's FUSE requests. If the worker dies, its parent
@@ -7,7 +7,7 @@
 //! pause.
 //!
 //! To continue a transaction, the new worker needs the connection's locks, the WAL frames that are not
-//! committed yet, and the *version* that the transaction reads: a state of the database, named by its Raft
+//! committed yet, and the *[version]* that the transaction reads: a state of the database, named by its Raft
 //! log index. The *record* defined here holds the locks and the version, and the frames are saved next to it.
 //!
 //! # Why a crash is safe at any moment
@@ -40,6 +40,9 @@
 //!
 //! If W2 chose a new id, the leader would refuse in the first case too, because the database is past version
 //! 41. The application would get an error for a transaction that is committed.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
+//! [version]: ../../../docs/glossary.md#version
 
 use std::io;
 use std::sync::Arc;

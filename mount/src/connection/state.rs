@@ -1,4 +1,4 @@
-//! Defines the plain data that describes one SQLite connection on the mount.
+//! Defines the plain data that describes one SQLite connection on the [mount].
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! Its *worker* is the process that answers the kernel's requests.
@@ -7,6 +7,8 @@
 //! holds, and whether SQLite is opening, using or closing its WAL. [`SqliteFileState`] holds these
 //! conclusions. It is serialized into shared memory after each call, so that another worker process can
 //! continue the connection after a crash or an upgrade.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 use std::ops::RangeInclusive;
 

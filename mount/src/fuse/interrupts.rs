@@ -1,4 +1,4 @@
-//! Lets a signal terminate an application that is waiting for the mount, without failing its calls on
+//! Lets a signal terminate an application that is waiting for the [mount], without failing its calls on
 //! harmless signals.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
@@ -20,6 +20,8 @@
 //!   signal was harmless, SQLite retries the call after `EINTR`, so the application notices nothing.
 //! * Any other request keeps waiting, because `EINTR` would make the application's operation fail. An
 //!   application that is killed during such a request exits only when the cluster is reachable again.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 use std::thread;
 use std::time::{Duration, Instant};

@@ -1,16 +1,19 @@
 //! Runs the pool of threads that read FUSE requests from the kernel and reply to them.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Each of its request threads, called *readers*, handles the request that it has read, even if that means a
-//! long wait for the cluster. A pool of fixed size could deadlock. For example, while the mount handles a
-//! lock request, it writes into the kernel's page cache for SQLite's WAL-index. That write may have to wait
-//! for a page fault or a write-back of the same page, which is another FUSE request and needs another reader.
+//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
+//! files. Each of its request threads, called *readers*, handles the request that it has read, even if that
+//! means a long wait for the cluster. A pool of fixed size could deadlock. For example, while the mount
+//! handles a lock request, it writes into the kernel's page cache for SQLite's WAL-index. That write may have
+//! to wait for a page fault or a write-back of the same page, which is another FUSE request and needs another
+//! reader.
 //!
 //! So the pool grows on demand: when the last idle reader receives a request, it starts another reader before
 //! it handles the request. If too many readers are idle, a reader exits after finishing its request.
 //!
 //! The process that serves the mount is replaced if it crashes. So when the pool starts, it first runs the
 //! requests that the previous process has read but not answered.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 use std::io;
 use std::sync::Arc;

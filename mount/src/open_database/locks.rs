@@ -1,4 +1,4 @@
-//! Handles the kernel's lock requests for the files of one SQLite connection on the mount.
+//! Handles the kernel's lock requests for the files of one SQLite connection on the [mount].
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! Its *worker* is the process that answers the kernel's requests.
@@ -18,6 +18,8 @@
 //! An application's own `fcntl` locks, on bytes that SQLite does not use, are refused. Every open of a
 //! database has a private inode, so such a lock would exclude nobody. `flock` does work, because the mount
 //! keeps one table of those locks for each database.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

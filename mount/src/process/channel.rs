@@ -1,6 +1,6 @@
 //! Carries messages and file descriptors between the two processes of a mount.
 //!
-//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
+//! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
 //! The supervisor process of `dqlite mount` starts, replaces and stops a worker process, which answers the
 //! kernel's FUSE requests. Their messages are JSON, sent over a Unix socket of type `SOCK_SEQPACKET`, which
 //! preserves message boundaries. After an upgrade the two processes are of different releases, so a message
@@ -9,6 +9,8 @@
 //! The socket also tells each process when the other has died, because the socket closes only after the last
 //! thread of a process has exited. The supervisor waits for that before it lets the next worker serve, so two
 //! workers never handle requests at the same time.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 use std::ffi::OsString;
 use std::io::{self, IoSlice, IoSliceMut};

@@ -1,7 +1,7 @@
 //! Bundles the file descriptors that keep a mount alive, so that one process can pass them to another.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Its *worker* is the process that answers the kernel's requests.
+//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
+//! files. Its *worker* is the process that answers the kernel's requests.
 //!
 //! Applications keep their open databases when the worker is replaced, or when `dqlite mount` is restarted.
 //! For that, the new process needs these descriptors:
@@ -13,6 +13,8 @@
 //! There can be more than one open `/dev/fuse`. Stopping `dqlite mount` detaches the file system from its
 //! directory, but the kernel still sends the requests for files that are already open to the old descriptor.
 //! The next `dqlite mount` mounts again with a new descriptor, and serves both.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

@@ -1,10 +1,12 @@
 //! Provides the thread and signal helpers that both processes of a mount use.
 //!
-//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
+//! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
 //! The supervisor process and its worker process each run an event loop on the main thread, which reads from
 //! one channel. Background threads wait for signals and messages, and send them to that channel. This module
 //! starts such threads. It also makes a panic on any thread abort the process, so that the other process
 //! notices the failure and keeps the mount alive.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 use std::sync::mpsc::Sender;
 use std::thread;

@@ -1,7 +1,7 @@
 //! Provides the Unix socket through which a restarted `dqlite mount` takes over the open files of its
 //! predecessor.
 //!
-//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
+//! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
 //! When `dqlite mount` stops while applications have databases open, its worker process stays behind with the
 //! descriptors of the FUSE mount. The worker listens on this socket. The next `dqlite mount` for the same
 //! directory finds the socket by a name derived from the mount point, and receives the descriptors.
@@ -15,6 +15,8 @@
 //! * Each side checks that its peer has the same user id. Root in a container has the same user id as root
 //!   outside, so each side also compares the peer's mount namespace with its own. That comparison is skipped
 //!   if `/proc` does not show the peer's namespace.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 use std::fs::{self, Permissions};
 use std::io;

@@ -1,5 +1,5 @@
 //! Runs `dqlite mount` as two processes, so that applications keep their open databases through crashes,
-//! upgrades and restarts of the mount.
+//! upgrades and restarts of the [mount].
 //!
 //! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files. A
 //! FUSE file system dies when the last descriptor of its `/dev/fuse` connection is closed, and all files that
@@ -39,6 +39,8 @@
 //! * `descriptors` is the set of descriptors that the processes pass on.
 //! * `handover_socket` is the socket on which a lingering worker waits for the next supervisor.
 //! * `mount_point` prepares the directory, and `mount_table` mounts and unmounts.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 mod channel;
 mod descriptors;

@@ -1,6 +1,6 @@
 //! Prepares the directory on which `dqlite mount` mounts its file system.
 //!
-//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
+//! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
 //! Before mounting, this module removes dead FUSE mounts that a killed process has left on the directory. It
 //! refuses a directory that another mount is using, or that contains files which the mount would hide.
 //!
@@ -9,6 +9,8 @@
 //! directory `db`, and then silently use an empty local database. Permissions cannot prevent that if the
 //! application runs as root. So the guard is a regular file named `db`. While nothing is mounted, every path
 //! `DIR/db/NAME` fails with `ENOTDIR`. While the file system is mounted, it hides the guard.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 use std::fs::{self, File};
 use std::io::ErrorKind;

@@ -1,7 +1,7 @@
 //! Implements the supervisor process of `dqlite mount`, which mounts the file system and keeps one worker
 //! process serving it.
 //!
-//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
+//! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
 //! The worker, a child process, answers the kernel's FUSE requests. The supervisor holds the same
 //! descriptors, so the mount and the applications' open databases survive when the worker exits. The
 //! supervisor runs an event loop on its main thread:
@@ -17,6 +17,8 @@
 //! A replacement has two steps. The new worker is first *prepared*: it starts, and checks its settings. Only
 //! then is the old worker told to exit, and the new worker gets the descriptors once the old worker is gone.
 //! So a failed upgrade leaves the old worker serving, and two workers never serve at once.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 use std::collections::VecDeque;
 use std::os::unix::process::{CommandExt, ExitStatusExt};

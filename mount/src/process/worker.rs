@@ -1,7 +1,7 @@
 //! Implements the main thread of the worker, the process of `dqlite mount` that answers the kernel's FUSE
 //! requests.
 //!
-//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
+//! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
 //! The worker is a child of a supervisor process, which replaces the worker after a crash or for an upgrade.
 //! The worker receives the mount's descriptors from the supervisor, restores the connections that earlier
 //! workers have saved, and starts the threads that handle requests. The main thread then executes the
@@ -16,6 +16,8 @@
 //! the supervisor decides what they mean. A lingering worker has no supervisor, so it does end the mount on
 //! SIGTERM or SIGINT. It still ignores these signals in its first two seconds of lingering, when they are
 //! probably the worker's copy of the signal that has stopped the supervisor.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 use std::convert::Infallible;
 use std::fs::File;

@@ -1,8 +1,8 @@
 //! Stores small JSON records in an in-memory file, so that each record stays intact if the writing process is
 //! killed.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Its *worker* is the process that answers the kernel's requests.
+//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
+//! files. Its *worker* is the process that answers the kernel's requests.
 //!
 //! The mount's worker process saves its state in this file, and its successor reads the state after a crash
 //! or an upgrade. The file is an array of *cells* of a fixed size, each with one record. A record lives as
@@ -22,6 +22,8 @@
 //!
 //! A short record leaves both areas of its cell free. The module `transaction` uses such areas for raw data,
 //! such as WAL frames.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 use std::fs::File;
 use std::io;

@@ -1,5 +1,5 @@
-//! Stores the state of the mount in shared memory, so that a new worker process can continue where a crashed
-//! worker has stopped.
+//! Stores the state of the [mount] in shared memory, so that a new worker process can continue where a
+//! crashed worker has stopped.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! The worker answers the kernel's FUSE requests. The worker keeps *records* of everything that its successor
@@ -11,6 +11,8 @@
 //! `cells` divides the file into cells of a fixed size, each with one record that seldom changes.
 //! `transaction` builds faster and larger storage on top of cells, for the data that every transaction
 //! changes.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 mod cells;
 mod transaction;

@@ -1,4 +1,4 @@
-//! Provides crash-safe storage in shared memory for the data that every SQLite transaction on the mount
+//! Provides crash-safe storage in shared memory for the data that every SQLite transaction on the [mount]
 //! changes.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
@@ -23,6 +23,8 @@
 //!
 //! A [`RecordStream`] is a byte array of any length, such as the content of a WAL. It is spread over as many
 //! cells as it needs.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,5 +1,5 @@
-//! Defines the cluster id, a random 128-bit number, and uses it to decide whether a server belongs to a given
-//! cluster.
+//! Defines the [cluster id], a random 128-bit number, and uses it to decide whether a server belongs to a
+//! given cluster.
 //!
 //! Addresses get reused. Without an id, a client or node that dials a known address could reach a server of
 //! another cluster, and read or write the wrong data. So clients and nodes remember their cluster's id, and
@@ -11,13 +11,16 @@
 //! as a former id. A client that knows Y refuses a server that still has X, because that server was left out
 //! of the recovery and lacks the later writes.
 //!
-//! Some servers report no id: those of C dqlite (Canonical's original implementation) and of our release
+//! Some servers report no id: those of [C dqlite] (Canonical's original implementation) and of our release
 //! 0.1.0, and those of a new cluster in its first moments. [`compare`] then returns
 //! [`ClusterMatch::Unknown`]. Only in that case may a caller fall back on [`guess`], which checks whether the
 //! two sides list the same cluster members.
 //!
 //! [`record`] defines how a server stores and sends the id. Nothing in this module uses a clock, files or
 //! sockets.
+//!
+//! [cluster id]: ../../../docs/glossary.md#cluster-id
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 pub mod guess;
 pub mod record;

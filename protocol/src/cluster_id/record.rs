@@ -1,4 +1,4 @@
-//! Defines the record in which a server keeps its cluster id, and compares the records of two servers.
+//! Defines the record in which a server keeps its [cluster id], and compares the records of two servers.
 //!
 //! The cluster id is a random number by which servers refuse connections from other clusters. A leader first
 //! *proposes* an id. The id is *settled*, which means final, once a majority of the voters has stored it.
@@ -24,6 +24,8 @@
 //! former 91ab...           a line for each id that the cluster had before a recovery
 //! unheard 2 10.0.0.2:9001  server id and address of each member that has not been seen with this id yet
 //! ```
+//!
+//! [cluster id]: ../../../docs/glossary.md#cluster-id
 
 use std::fmt;
 

@@ -8,13 +8,15 @@
 //! | `127.1:9001` | short form: the last number fills the remaining bytes, so 127.0.0.1 |
 //! | `@name`, `@` | abstract Unix socket; without a name the kernel chooses one |
 //!
-//! All of these mean the same in C dqlite, Canonical's original implementation, so existing configurations
+//! All of these mean the same in [C dqlite], Canonical's original implementation, so existing configurations
 //! keep working. C dqlite also accepts some texts that can only be mistakes. These are errors here:
 //!
 //! * a port above 65535 (C dqlite wraps it around);
 //! * a missing port after the colon (C dqlite uses 0);
 //! * spaces, and octal or hexadecimal numbers;
 //! * a number without a dot (C dqlite reads it as an IPv4 address).
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

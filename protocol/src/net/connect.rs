@@ -1,5 +1,5 @@
-//! Opens outgoing connections to servers, either directly over TCP or through a function that the host
-//! application supplies.
+//! Opens outgoing connections to servers, either directly over TCP or through a function that the [host
+//! application] supplies.
 //!
 //! The host application, the program that embeds this library, may need its own way to reach other nodes, for
 //! example through a proxy that encrypts. [`Connect`] names the method to use, so that the code that sends
@@ -9,6 +9,8 @@
 //! The built-in TCP method has two variants. One accepts only the numeric IPv4 and IPv6 addresses of
 //! [`super::addr`], and is used by nodes that were created with `dqlite_node_create` of the C API. The other
 //! also accepts host names, which it looks up with [`super::resolver`].
+//!
+//! [host application]: ../../../docs/glossary.md#host-application
 
 use std::collections::HashSet;
 use std::io;

@@ -1,8 +1,10 @@
 //! Defines [`Access`], the four levels of access that a TLS client can have to all databases of a cluster.
 //!
 //! This is the simple form of access rights in the public API. [`super::rights`] has the general form, which
-//! can limit a right to some databases. Without TLS, every client has all rights, as in C dqlite (Canonical's
-//! original implementation).
+//! can limit a right to some databases. Without TLS, every client has all rights, as in [C dqlite]
+//! (Canonical's original implementation).
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 /// A level of access to all databases, which a node grants to a DNS name in a client's certificate. Each
 /// level includes the levels before it.

@@ -1,4 +1,4 @@
-//! Encodes and decodes the requests CHANGES and DIGEST, with which a client follows the committed
+//! Encodes and decodes the requests CHANGES and [DIGEST], with which a client follows the committed
 //! transactions of a database.
 //!
 //! A continuous backup first takes a copy of a database, together with the copy's position (index and term)
@@ -8,8 +8,8 @@
 //! 50. Its next request names 50, and waits if nothing is new.
 //!
 //! Both requests are sent as the request CLUSTER (which normally lists the servers) with a special value in
-//! its `format` field. C dqlite, Canonical's original implementation, replies with the failure for an unknown
-//! format, or up to version 1.11 with the list of servers.
+//! its `format` field. [C dqlite], Canonical's original implementation, replies with the failure for an
+//! unknown format, or up to version 1.11 with the list of servers.
 //!
 //! # CHANGES
 //!
@@ -44,6 +44,9 @@
 //! response   u64 digest              of the database after this entry, as in the table `dqlite_digests`
 //!            u64 known               0 if the server has forgotten it, or if it is the current digest
 //! ```
+//!
+//! [DIGEST]: ../../../docs/glossary.md#digest
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use std::time::{Duration, SystemTime};
 

@@ -1,4 +1,5 @@
-//! Encodes and decodes the request PART, which splits a large commit of a page client into several requests.
+//! Encodes and decodes the request PART, which splits a large commit of a [page client] into several
+//! requests.
 //!
 //! A page client runs its own SQLite, and normally sends all pages that a transaction has changed to the
 //! leader in one COMMIT request. But a request is limited to 512 MiB, and a transaction may be larger.
@@ -23,6 +24,8 @@
 //! with "the database has changed" even if the change is the client's own first attempt. So after that
 //! failure the client skips to the last part, whose response gives the true outcome. The client does the same
 //! if a part fails because it has lost the right to write.
+//!
+//! [page client]: ../../../docs/glossary.md#page-client
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -1,10 +1,10 @@
 //! Encodes and decodes the request KEEP, with which a client asks a server to retain old versions of a
 //! database.
 //!
-//! A page client runs its own SQLite, and fetches database pages from the cluster as it needs them. All reads
-//! of one transaction must come from one version, which is identified by a Raft log index and a checksum of
-//! the content (the digest). Servers normally discard old versions, which would make a long transaction fail.
-//! So the client lists the versions that its long transactions are reading.
+//! A [page client] runs its own SQLite, and fetches database pages from the cluster as it needs them. All
+//! reads of one transaction must come from one version, which is identified by a Raft log index and a
+//! checksum of the content (the [digest]). Servers normally discard old versions, which would make a long
+//! transaction fail. So the client lists the versions that its long transactions are reading.
 //!
 //! KEEP is sent as the request CLUSTER (which normally lists the servers) with a special value in its
 //! `format` field. Followers accept it as well as the leader, and the response is EMPTY. Brackets mark
@@ -26,6 +26,9 @@
 //! `token` is a fencing token. It is sent by applications under `dqlite run --lock`, the command that runs an
 //! application on one machine at a time, so that a machine that has been replaced cannot reserve the write
 //! lock.
+//!
+//! [digest]: ../../../docs/glossary.md#digest
+//! [page client]: ../../../docs/glossary.md#page-client
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -1,6 +1,6 @@
 //! Encodes and decodes MEMBERS, an extension that returns the list of servers together with the cluster's id.
 //!
-//! The cluster id is a random number by which a client notices that a reused address has led it to another
+//! The [cluster id] is a random number by which a client notices that a reused address has led it to another
 //! cluster. MEMBERS extends CLUSTER, the ordinary request for the list of servers, with a second word:
 //!
 //! ```text
@@ -12,13 +12,16 @@
 //! A cluster gets a new id when an operator forces it to continue after the loss of a quorum. The former ids
 //! let a client from before that recovery recognise its cluster.
 //!
-//! C dqlite (Canonical's original implementation) and our release 0.1.0 ignore the second word, and send
+//! [C dqlite] (Canonical's original implementation) and our release 0.1.0 ignore the second word, and send
 //! SERVERS. The client still gets the list, so asking for the id never costs an extra round trip. A node that
 //! has not learned its cluster's id yet also sends SERVERS.
 //!
 //! The leader of a newly created cluster, which has not chosen an id yet, sends MEMBERS with n = 0 instead. A
 //! client that remembers an id can then refuse this cluster, because the client's own cluster already has an
 //! id.
+//!
+//! [cluster id]: ../../../docs/glossary.md#cluster-id
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use bytes::{BufMut, BytesMut};
 

@@ -7,9 +7,9 @@
 //! frame              header (8 bytes, `frame::FrameHeader`), body (whole 8-byte words)
 //! ```
 //!
-//! The protocol is that of C dqlite, Canonical's original implementation, so clients and servers of both work
-//! together. Our extensions add no request types, because an old server may never reply to an unknown type.
-//! Instead they reuse the request CLUSTER, which normally lists the servers, with special values in its
+//! The protocol is that of [C dqlite], Canonical's original implementation, so clients and servers of both
+//! work together. Our extensions add no request types, because an old server may never reply to an unknown
+//! type. Instead they reuse the request CLUSTER, which normally lists the servers, with special values in its
 //! `format` field. A server without the extension replies with a failure or with the list of servers, from
 //! which the client learns that the extension is missing.
 //!
@@ -31,6 +31,8 @@
 //! | [`members`], [`address_change`] | extensions: the cluster's id, and address changes of servers |
 //! | [`pages`], [`commit_parts`], [`keep`] | extensions for clients that run their own SQLite |
 //! | [`token`], [`program`] | optional request suffixes: a fencing token, and the client's process name |
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 pub mod access;
 pub mod address_change;

@@ -4,7 +4,7 @@
 //! Our clients must also work with servers that lack these features. So after it has opened a database, a
 //! client sends the flags of the features that it wants, and the server replies with the flags that are in
 //! force. OPTIONS is sent as the request CLUSTER (type 16, which normally lists the servers) with a special
-//! value in its `format` field. C dqlite (Canonical's original implementation) and early builds of our
+//! value in its `format` field. [C dqlite] (Canonical's original implementation) and early builds of our
 //! release 0.1.0 reply with a failure or with the list of servers, which means that no feature is available.
 //!
 //! The numbers at the left are the message types in the frame header:
@@ -28,6 +28,8 @@
 //! only if [`Options::limits_waits`] is in force.
 //!
 //! Receivers ignore unknown flags and additional words, so that a later release can add both.
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use bytes::{BufMut, BytesMut};
 

@@ -1,10 +1,10 @@
-//! Encodes and decodes the requests of page clients, which run their own SQLite and exchange database pages,
-//! not SQL, with the cluster.
+//! Encodes and decodes the requests of [page clients], which run their own SQLite and exchange database
+//! pages, not SQL, with the cluster.
 //!
-//! A page client caches pages, and names the state of a database by a *version*: a Raft log index and a
-//! checksum of the content (the digest). A transaction reads the pages of one version. Its commit names that
-//! version, and succeeds only if the database has not changed since. So a commit can be sent again after a
-//! lost response without being applied twice.
+//! A page client caches pages, and names the state of a database by a *[version]*: a Raft log index and a
+//! checksum of the content (the [digest]). A transaction reads the pages of one version. Its commit names
+//! that version, and succeeds only if the database has not changed since. So a commit can be sent again after
+//! a lost response without being applied twice.
 //!
 //! | request | purpose | response |
 //! |---|---|---|
@@ -15,9 +15,9 @@
 //! | UNLOCK | release the write lock | EMPTY |
 //! | COMMIT | store the changed pages, and release the write lock | COMMITTED |
 //!
-//! A *read lease* is the leader's promise that the database will not change for a short time, during which
+//! A *[read lease]* is the leader's promise that the database will not change for a short time, during which
 //! the client reads its cache without any request. With a lease, the leader can also let the client keep the
-//! write lock between its transactions, which is called an *idle lock*.
+//! write lock between its transactions, which is called an *[idle lock]*.
 //!
 //! # Example
 //!
@@ -60,6 +60,12 @@
 //!
 //! The flags are listed at the types that hold them: [`Wants`], [`VersionResponse`] for the response VERSION,
 //! and [`Committed`].
+//!
+//! [digest]: ../../../docs/glossary.md#digest
+//! [idle lock]: ../../../docs/glossary.md#idle-lock
+//! [page clients]: ../../../docs/glossary.md#page-client
+//! [read lease]: ../../../docs/glossary.md#read-lease
+//! [version]: ../../../docs/glossary.md#version
 
 use std::hash::Hasher;
 use std::ops::Range;

@@ -1,8 +1,8 @@
 //! Encodes and decodes the requests that clients send to a node.
 //!
-//! The request types and their layouts are those of C dqlite, Canonical's original implementation. The number
-//! is the type in the frame header, and [`RequestType`] says what each request does. Brackets mark optional
-//! fields, and a `tuple` is a list of SQL parameters (see [`super::tuple`]).
+//! The request types and their layouts are those of [C dqlite], Canonical's original implementation. The
+//! number is the type in the frame header, and [`RequestType`] says what each request does. Brackets mark
+//! optional fields, and a `tuple` is a list of SQL parameters (see [`super::tuple`]).
 //!
 //! ```text
 //!  0 LEADER     u64 unused                       10 INTERRUPT  u64 db
@@ -34,7 +34,7 @@
 //! * [`super::changes`], [`super::options`], [`super::outcome`], [`super::reads`], [`super::pages`],
 //!   [`super::keep`] and [`super::address_change`] describe most other formats.
 //!
-//! Two standard requests have optional additional words for the *cluster id*, the random number that
+//! Two standard requests have optional additional words for the *[cluster id]*, the random number that
 //! identifies a cluster. CLUSTER with format 1 can ask for that id ([`super::members`]). CONNECT, which opens
 //! a Raft connection, can state the sender's id: the word [`CLUSTER_ID_WORD`], followed by an [`IdRecord`] as
 //! text.
@@ -45,6 +45,9 @@
 //! same order: the type, the schema, the fields of the body, and the count and types of the SQL parameters.
 //! Checks that need the node's state, such as whether it is the leader, come later, in
 //! `src/node/session/gateway/mod.rs`.
+//!
+//! [cluster id]: ../../../docs/glossary.md#cluster-id
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use bytes::{BufMut, Bytes, BytesMut};
 

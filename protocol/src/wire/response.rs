@@ -1,8 +1,8 @@
 //! Encodes and decodes the responses that a node sends to clients.
 //!
-//! Types 0 to 10 are those of C dqlite, Canonical's original implementation. Types from 128 on belong to our
-//! extensions, and are sent only to clients that ask for them. The number is the type in the frame header,
-//! and [`ResponseType`] says which request each response answers. Brackets mark fields that only some
+//! Types 0 to 10 are those of [C dqlite], Canonical's original implementation. Types from 128 on belong to
+//! our extensions, and are sent only to clients that ask for them. The number is the type in the frame
+//! header, and [`ResponseType`] says which request each response answers. Brackets mark fields that only some
 //! variants of a response have.
 //!
 //! ```text
@@ -25,6 +25,8 @@
 //!
 //! A node encodes with the free functions of this module. Each appends a complete frame to a buffer, except
 //! those for FILES, whose content the caller appends. A client decodes with [`Response::decode`].
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -11,11 +11,13 @@
 //!
 //! A row is never split. A frame is full when it has at least one row and at least [`ROWS_FRAME_SIZE`] bytes
 //! including its header. The node checks this before it asks SQLite for the next row. So if the last row
-//! fills a frame, another frame without rows follows. The frames are divided like those of C dqlite,
+//! fills a frame, another frame without rows follows. The frames are divided like those of [C dqlite],
 //! Canonical's original implementation, and existing clients depend on the exact bytes.
 //!
 //! The one difference is the requirement of at least one row. C dqlite checks only the size, and sends empty
 //! frames endlessly if the column names alone fill a frame.
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use std::cell::Cell;
 use std::sync::Arc;

@@ -7,7 +7,7 @@
 //! safety.
 //!
 //! The token consists of the holder's random number and the name of the locked database. `dqlite run` passes
-//! it to the application in an environment variable, as a text such as `77:shop`. Only page clients, which
+//! it to the application in an environment variable, as a text such as `77:shop`. Only [page clients], which
 //! run their own SQLite and exchange database pages with the cluster, send the token:
 //!
 //! ```text
@@ -17,6 +17,8 @@
 //! The token is appended to the body of each request that takes or reserves a database's write lock (LOCK and
 //! KEEP), or that commits pages (COMMIT and PART). [`super::pages`] and [`super::keep`] show its exact place.
 //! Servers that do not know tokens ignore the additional words.
+//!
+//! [page clients]: ../../../docs/glossary.md#page-client
 
 use std::{fmt, fs, io};
 

@@ -21,10 +21,12 @@
 //!              NULL_BOOLEAN 13          one word
 //! ```
 //!
-//! The types up to 11 are those of C dqlite, Canonical's original implementation. They alter two kinds of
+//! The types up to 11 are those of [C dqlite], Canonical's original implementation. They alter two kinds of
 //! value: a text is cut off at its first NUL, and NULL in a BOOLEAN column becomes 0. The types 12 and 13
 //! preserve these values. They are used only on connections whose client has asked for *exact values*; see
 //! [`super::options`].
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -3,13 +3,13 @@
 //!
 //! On the leader, SQLite executes a write before Raft has committed it. The result must stay hidden until the
 //! commit, but the next writer should not have to wait that long. So a database has two views. Readers use
-//! the *committed view*. Writers use the *speculative view*, which also contains the transactions that are
-//! executed but not yet committed. [`DatabaseConnection`] chooses the view for each statement, and delays
+//! the *[committed view]*. Writers use the *[speculative view]*, which also contains the transactions that
+//! are executed but not yet committed. [`DatabaseConnection`] chooses the view for each statement, and delays
 //! each reply until everything that the reply reveals is committed.
 //!
 //! # Writes
 //!
-//! 1. [`DatabaseConnection::enter`] waits for the database's *write lane*, a FIFO lock for writers, and
+//! 1. [`DatabaseConnection::enter`] waits for the database's *[write lane]*, a FIFO lock for writers, and
 //!    switches to the speculative view.
 //! 2. SQLite executes the statement.
 //! 3. If the statement has completed a transaction, [`DatabaseConnection::propose`] sends the changed pages
@@ -45,6 +45,10 @@
 //! | `state` | reports the counters and the memory use of the connection |
 //! | `progress`, `totals`, `shape` | timing of requests, and statistics for each kind of statement |
 //! | `timeouts` | timeouts that can be changed at run time |
+//!
+//! [committed view]: ../../../docs/glossary.md#committed-view
+//! [speculative view]: ../../../docs/glossary.md#speculative-view
+//! [write lane]: ../../../docs/glossary.md#write-lane
 
 use super::blockers::WriteTransaction;
 use super::connection::progress::{RequestProgress, RequestStage, RequestText, shortened};

@@ -4,9 +4,11 @@
 //! produces only about 64 KiB of rows at a time, and encodes them directly into the connection's send buffer.
 //! The caller writes that chunk to the socket, and then asks for the next chunk.
 //!
-//! The encoding is that of C dqlite, the original C implementation, so that existing drivers understand it.
+//! The encoding is that of [C dqlite], the original C implementation, so that existing drivers understand it.
 //! Besides SQLite's five value types, that encoding has types for dates and booleans. This module uses them
 //! for columns that are declared as DATE, DATETIME, TIMESTAMP or BOOLEAN.
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use super::statement_savepoint::StatementSavepoint;
 use crate::config::{ANSWER_MEMORY_MAX, COLUMN_NAMES_SIZE_MAX, ROWS_CHUNK_SIZE};

@@ -1,6 +1,6 @@
 //! Makes a SQL statement wait until it may write, and reports the cause if the wait times out.
 //!
-//! A write first waits for the database's *write lane*, the FIFO lock that admits one writer at a time. The
+//! A write first waits for the database's *[write lane]*, the FIFO lock that admits one writer at a time. The
 //! previous writer releases the lane before Raft has committed its transaction, and the next writer normally
 //! executes on top of those uncommitted changes. In two cases, the next writer must also wait for Raft to
 //! commit them:
@@ -12,6 +12,8 @@
 //!
 //! A bare "database is locked" would not tell the user what to fix. So a wait that times out fails with
 //! `SQLITE_BUSY` and a message that names the obstacle, such as another client's open transaction.
+//!
+//! [write lane]: ../../../docs/glossary.md#write-lane
 
 use super::DatabaseConnection;
 use crate::db::lane::{Busy, LaneGuard, LaneRequest};

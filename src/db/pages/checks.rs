@@ -1,9 +1,9 @@
 //! Validates the database pages that a client submits as a commit, before they enter the Raft log.
 //!
-//! A *page client* runs its own SQLite and sends the leader changed pages instead of SQL. A buggy or hostile
-//! client can send anything. Every server must be able to apply a committed entry, and to restore a snapshot
-//! that contains its pages. That includes servers that run C dqlite, the original C implementation. An entry
-//! that cannot be applied would stop them all.
+//! A *[page client]* runs its own SQLite and sends the leader changed pages instead of SQL. A buggy or
+//! hostile client can send anything. Every server must be able to apply a committed entry, and to restore a
+//! snapshot that contains its pages. That includes servers that run [C dqlite], the original C
+//! implementation. An entry that cannot be applied would stop them all.
 //!
 //! So this module checks everything that replication depends on: the page numbers, the header in page 1, and
 //! that a commit which enlarges the database leaves no gaps among the new pages. It does not check the
@@ -11,6 +11,9 @@
 //! therefore corrupt the database that it writes to. And because it sends no SQL, the node's restrictions on
 //! SQL do not apply to it. For these reasons, a client may commit pages only if it has the access right
 //! `write-pages`, which is separate from the right to write with SQL.
+//!
+//! [page client]: ../../../docs/glossary.md#page-client
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use super::upload::CommitUpload;
 use crate::config::{PAGE_SIZE, TRANSACTION_PAGES_MAX};

@@ -1,7 +1,7 @@
 //! Tells clients after a failover that another client's open transaction may have lost its write lock, so
 //! that they can let that transaction commit first.
 //!
-//! A *page client* runs its own SQLite, and takes a database's write lock on the leader for each write
+//! A *[page client]* runs its own SQLite, and takes a database's write lock on the leader for each write
 //! transaction. The lock does not survive a failover. The open transaction can still commit on the new
 //! leader, but only if nobody else writes first. But other processes of the same application are often
 //! waiting for the lock, and would get it from the new leader at once.
@@ -19,6 +19,8 @@
 //! * A transaction loses a lock that the new leader has granted, for example because its client hangs and
 //!   times out. Clients cannot tell that transaction from one that was open before the failover, and must not
 //!   keep yielding to it.
+//!
+//! [page client]: ../../../docs/glossary.md#page-client
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Ends the write transaction of a page client against the client's will, after a timeout or at an operator's
-//! request.
+//! Ends the write transaction of a [page client] against the client's will, after a timeout or at an
+//! operator's request.
 //!
 //! A *page client* runs its own SQLite, takes the database's write lock on the leader, and later sends the
 //! changed pages as a commit. If the client hangs in between, it blocks all other writers. When the client
@@ -11,6 +11,8 @@
 //! leader changes the database before it frees the lock, by committing page 1 with its current content. That
 //! alters no data, but it advances the log index of the database's last change. Every leader then refuses the
 //! client's commit as a conflict.
+//!
+//! [page client]: ../../../docs/glossary.md#page-client
 
 use super::upload::CommitUpload;
 use super::{PageConnection, PageWriteLock};

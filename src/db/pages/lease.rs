@@ -1,17 +1,17 @@
-//! Grants read leases to clients that cache database pages, and lets such a client keep the write lock
+//! Grants [read leases] to clients that cache database pages, and lets such a client keep the write lock
 //! between its transactions. The purpose is to save round trips to the leader.
 //!
-//! A *page client* runs its own SQLite on cached database pages. Normally it must ask the leader before each
-//! read transaction whether its cache is current, and must take the database's write lock before each write
-//! transaction. A *read lease* removes the first round trip: it is the leader's promise that the database
-//! will not change for a short time. `db::read_leases` keeps that promise by delaying commits. This module
-//! attaches leases to the replies to three requests: VERSION and WATCH, which ask for the current state of
-//! the database, and COMMIT.
+//! A *[page client]* runs its own SQLite on cached database pages. Normally it must ask the leader before
+//! each read transaction whether its cache is current, and must take the database's write lock before each
+//! write transaction. A *read lease* removes the first round trip: it is the leader's promise that the
+//! database will not change for a short time. `db::read_leases` keeps that promise by delaying commits. This
+//! module attaches leases to the replies to three requests: VERSION and WATCH, which ask for the current
+//! state of the database, and COMMIT.
 //!
 //! # Idle locks
 //!
-//! For a client that is the only writer, a lease can include the write lock. The client then keeps this *idle
-//! lock* between its transactions, until another writer asks for the lock or the lease ends.
+//! For a client that is the only writer, a lease can include the write lock. The client then keeps this
+//! *[idle lock]* between its transactions, until another writer asks for the lock or the lease ends.
 //!
 //! Even with an idle lock, the client sends a LOCK request when it starts a write transaction. LOCK tells the
 //! leader that the lock is now in use, and must outlast the lease. Without LOCK, a client that is suspended
@@ -30,6 +30,10 @@
 //!
 //! Safety does not depend on the idle lock. The client has the newest state because of the lease, and the
 //! leader checks its commit for conflicts like any other.
+//!
+//! [idle lock]: ../../../docs/glossary.md#idle-lock
+//! [page client]: ../../../docs/glossary.md#page-client
+//! [read leases]: ../../../docs/glossary.md#read-lease
 
 use super::upload::CommitUpload;
 use super::{PageConnection, PageWriteLock};

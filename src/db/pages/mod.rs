@@ -1,4 +1,4 @@
-//! Serves *page clients*: clients that run their own SQLite and exchange database pages, not SQL, with the
+//! Serves *[page clients]*: clients that run their own SQLite and exchange database pages, not SQL, with the
 //! cluster.
 //!
 //! This lets an unmodified SQLite application use a replicated database, through our SQLite extension or our
@@ -6,8 +6,8 @@
 //! the leader. The leader must ensure that these pages were computed from the current content of the
 //! database, and that a commit which the client retries is applied only once.
 //!
-//! A *version* names one state of a database. It consists of a Raft log index and the database's *digest* (a
-//! checksum of its content) at that index. [`PageConnection`] executes these requests:
+//! A *[version]* names one state of a database. It consists of a Raft log index and the database's *[digest]*
+//! (a checksum of its content) at that index. [`PageConnection`] executes these requests:
 //!
 //! | request | purpose |
 //! |---|---|
@@ -70,6 +70,10 @@
 //! | `failover`, `reservation` | help a client whose lock was lost with the previous leader |
 //! | `forced_end` | takes the lock from a client that hangs |
 //! | `schema_prefetch` | sends the schema's pages to a client whose cache is empty |
+//!
+//! [digest]: ../../../docs/glossary.md#digest
+//! [page clients]: ../../../docs/glossary.md#page-client
+//! [version]: ../../../docs/glossary.md#version
 
 mod checks;
 mod failover;

@@ -1,6 +1,6 @@
 //! Keeps clients that poll for a database's write lock from starving.
 //!
-//! A *page client* runs its own SQLite and asks the leader for the write lock with a LOCK request. Most
+//! A *[page client]* runs its own SQLite and asks the leader for the write lock with a LOCK request. Most
 //! writers wait for the lock in a FIFO queue on the leader. But if the application has installed its own
 //! SQLite busy handler, LOCK must not wait there, because the application expects that handler to be called,
 //! for example to let its other threads run. Such a client, a *poller*, is refused at once and tries again
@@ -16,6 +16,8 @@
 //! For example, two SQL clients write continuously, and poller P tries every 10 ms. At P's fourth refusal,
 //! the task joins the queue. When its turn comes, the task holds the lock for up to 40 ms: twice P's longest
 //! interval, plus 20 ms of slack. P's next attempt arrives within 10 ms and gets the lock.
+//!
+//! [page client]: ../../../docs/glossary.md#page-client
 
 use crate::db::ReplicatedDatabase;
 use crate::db::lane::{LaneGuard, LaneRequest, STALL_MS};

@@ -2,7 +2,7 @@
 //! stack.
 //!
 //! SQLite resolves views and generated columns recursively, and has no limit for their nesting. The node
-//! therefore refuses SQL that would nest them too deeply. But a *page client* runs its own SQLite, which
+//! therefore refuses SQL that would nest them too deeply. But a *[page client]* runs its own SQLite, which
 //! lacks that limit, and sends the leader finished pages. Without this check, it could store a schema that
 //! crashes the node as soon as a SQL client uses the database.
 //!
@@ -16,6 +16,8 @@
 //! without changing the cookie. For those clients the check is *strict*: it runs whenever a page of
 //! `sqlite_schema` changes. It also refuses any unusual encoding in which SQLite might find another SQL text
 //! than this module does.
+//!
+//! [page client]: ../../../docs/glossary.md#page-client
 
 use super::checks::malformed;
 use super::upload::CommitUpload;

@@ -1,9 +1,11 @@
 //! Sends a database's schema pages to a client whose cache is empty, before the client asks for them.
 //!
-//! A *page client* runs its own SQLite and fetches database pages from the cluster on demand. SQLite reads
+//! A *[page client]* runs its own SQLite and fetches database pages from the cluster on demand. SQLite reads
 //! the whole schema before its first statement. The schema's pages are scattered over the file, so a newly
 //! started client would pay a network round trip for each of them. The client's first request asks for the
 //! current version of the database anyway, so the server adds the schema pages to that reply.
+//!
+//! [page client]: ../../../docs/glossary.md#page-client
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Collects the pages of a client's commit on the leader, and turns them into a transaction that Raft can
 //! replicate.
 //!
-//! A *page client* runs its own SQLite and commits by sending the changed pages. A large commit arrives in
+//! A *[page client]* runs its own SQLite and commits by sending the changed pages. A large commit arrives in
 //! several requests, called *parts*. [`CommitUpload`] checks that each part continues the previous part, and
 //! applies the limits for size and memory from the first part on, so that an oversized commit fails early.
 //!
@@ -11,8 +11,11 @@
 //! buffer must have been freed by then. It is reference-counted, so no code may keep a slice of it, not even
 //! the database name.
 //!
-//! In *disk mode*, the setting for databases that are larger than memory, the pages of a large commit are
+//! In *[disk mode]*, the setting for databases that are larger than memory, the pages of a large commit are
 //! written to a temporary file as they arrive.
+//!
+//! [disk mode]: ../../../docs/glossary.md#disk-mode
+//! [page client]: ../../../docs/glossary.md#page-client
 
 use super::SMALL_COMMIT_PAGES_MAX;
 use super::checks::malformed;

@@ -1,9 +1,10 @@
 //! Encodes and decodes *commands*, the payloads of the Raft log entries that change databases.
 //!
 //! A write transaction is replicated as one FRAMES command, which contains the pages that the transaction has
-//! changed. The format is that of C dqlite, Canonical's original implementation, so that both implementations
-//! can run in one cluster and read each other's logs. Our additions use only fields and trailing bytes that C
-//! dqlite ignores. The one exception is the staged commit, which is described under "Large transactions".
+//! changed. The format is that of [C dqlite], Canonical's original implementation, so that both
+//! implementations can run in one cluster and read each other's logs. Our additions use only fields and
+//! trailing bytes that C dqlite ignores. The one exception is the staged commit, which is described under
+//! "Large transactions".
 //!
 //! # Format
 //!
@@ -46,6 +47,8 @@
 //!  staged commit  "\x01Staged\0", u64 index of the first piece, u64 pages in all pieces, then FRAMES from
 //!                 byte 8 on, without pages
 //! ```
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use crate::codec::{Reader, Truncated, Writer, pad8};
 use crate::config::{DATABASE_NAME_MAX, PAGE_SIZE};

@@ -1,4 +1,4 @@
-//! Implements *catch-up by difference*: a snapshot transfer that sends only the pages that differ from the
+//! Implements *[catch-up by difference]*: a snapshot transfer that sends only the pages that differ from the
 //! follower's.
 //!
 //! A follower that is too far behind for the leader's log needs a snapshot. The snapshot may have gigabytes,
@@ -63,6 +63,8 @@
 //! In the drawing, `|` separates consecutive fields. A long catalog is sent in several parts, and has no end
 //! marker. The follower knows the snapshot's total size before the transfer starts, and asks for further
 //! parts until the listed databases add up to that size.
+//!
+//! [catch-up by difference]: ../../../docs/glossary.md#catch-up-by-difference
 
 use super::snapshot::{HEAD_SIZE, Snapshot, SnapshotError, database_head, head};
 use crate::codec::{Reader, Truncated, Writer};

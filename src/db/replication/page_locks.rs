@@ -1,6 +1,6 @@
 //! Lets clients finish their write transactions before the leader transfers its leadership or stops.
 //!
-//! A *page client* runs its own SQLite, and holds a database's write lock on the leader from the start of a
+//! A *[page client]* runs its own SQLite, and holds a database's write lock on the leader from the start of a
 //! write transaction until its commit. The lock does not pass to the next leader. Another writer could get
 //! there first, and the open transaction would then fail with a conflict, which a SQLite application does not
 //! expect after `BEGIN IMMEDIATE`.
@@ -10,6 +10,8 @@
 //! the leader calls [`PageLocks::drain`], which *pauses* the granting of new locks and waits up to 3 s for
 //! the count to reach zero. Requests for new locks wait during the pause, and are then redirected to the next
 //! leader.
+//!
+//! [page client]: ../../../docs/glossary.md#page-client
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

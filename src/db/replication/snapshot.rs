@@ -1,7 +1,7 @@
 //! Encodes and decodes the content of a Raft snapshot: all databases of a node at one log index.
 //!
 //! A snapshot replaces the older part of the log, and brings a lagging follower up to date. The format is
-//! that of C dqlite, Canonical's original implementation, so that each implementation can load the other's
+//! that of [C dqlite], Canonical's original implementation, so that each implementation can load the other's
 //! snapshots, from disk or from a leader. The `store` module handles the files and their compression.
 //!
 //! ```text
@@ -23,6 +23,8 @@
 //! C dqlite up to 1.16 does write a WAL. When such a snapshot is read, this module applies the WAL to the
 //! main file, like a checkpoint: each page gets the content of its last frame, and the last frame of the WAL
 //! states the size of the database.
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use crate::codec::{Truncated, Writer};
 use crate::config::{DATABASE_NAME_MAX, MOVED_PAGES_MAX, PAGE_SIZE};

@@ -1,4 +1,4 @@
-//! Implements *staging*: replicates one large transaction as many small log entries, and a final entry that
+//! Implements *[staging]*: replicates one large transaction as many small log entries, and a final entry that
 //! applies them.
 //!
 //! All databases of a cluster share one Raft log. If a transaction of hundreds of megabytes were a single
@@ -49,7 +49,7 @@
 //!    ([`Fsm::capture`](super::fsm::Fsm::capture)). A server that starts from that snapshot finds all pieces
 //!    in the log after it. An endless series of overlapping stagings would keep snapshots from advancing, so
 //!    [`Stager::admit`] ensures that there are regular moments without any pieces.
-//! 6. **Older servers never show wrong data.** C dqlite (Canonical's original implementation) and our
+//! 6. **Older servers never show wrong data.** [C dqlite] (Canonical's original implementation) and our
 //!    releases before 0.1.2 do not know staging. They ignore a piece, and they stop applying the log at a
 //!    staged commit. So the leader does not stage while it has such a follower, and uses a single large entry
 //!    instead. If such a server joins later, the leader sends it a snapshot that already contains the
@@ -57,6 +57,9 @@
 //! 7. **Pieces do not fill the disks of a quorum.** Because of rule 5, log compaction cannot remove the
 //!    pieces of an unfinished staging. So the leader asks the voters whether they have room before it starts,
 //!    and gives the transaction up when their disks are nearly full.
+//!
+//! [staging]: ../../../docs/glossary.md#staging
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use super::command::{self, Additions};
 use crate::config::{DISK_FULL_RETRY_MS, PAGE_SIZE, TRANSACTION_PAGES_MAX};

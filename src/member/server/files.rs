@@ -2,9 +2,9 @@
 //! other servers of its cluster.
 //!
 //! After a restart, the server needs these files to use the same id and to find its cluster again. They have
-//! the format of C dqlite (Canonical's original C implementation), so that an application can switch between
-//! the two libraries and keep its data directory. Both files are text, with one value on each line, and every
-//! line ends with a line feed:
+//! the format of [C dqlite] (Canonical's original C implementation), so that an application can switch
+//! between the two libraries and keep its data directory. Both files are text, with one value on each line,
+//! and every line ends with a line feed:
 //!
 //! ```text
 //! server-info     "v1", this server's address, this server's id
@@ -13,6 +13,8 @@
 //!
 //! Ids are decimal. An empty file counts as missing, because C dqlite creates the files before it has
 //! anything to write to them.
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use std::path::{Path, PathBuf};
 

@@ -5,7 +5,7 @@
 //! two logs or count one vote twice. So [`Decisions::gate`] sorts each new connection into one of three
 //! classes:
 //!
-//! * **Refuse.** A connecting server sends its *cluster id*, the random number that identifies its cluster.
+//! * **Refuse.** A connecting server sends its *[cluster id]*, the random number that identifies its cluster.
 //!   If the id differs from this node's, the connection is closed unread.
 //! * **Read.** The connection is read at once if the server has the id and address that the Raft
 //!   configuration lists, or if the server has passed a check before.
@@ -19,6 +19,8 @@
 //! This node may also be a clone itself. So [`Decisions`] records whether this node may take part in Raft at
 //! all, besides the admissions of other servers. Background tasks update `Decisions`, and the thread that
 //! runs Raft enforces it.
+//!
+//! [cluster id]: ../../../docs/glossary.md#cluster-id
 
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
-//! Decides how the servers of a cluster agree on a single *cluster id*, the random number that identifies
+//! Decides how the servers of a cluster agree on a single *[cluster id]*, the random number that identifies
 //! their cluster.
 //!
 //! Servers and clients refuse a peer that has a different cluster id, so that a reused address or disk cannot
 //! mix two clusters. Therefore all servers of one cluster must get the same id, despite crashes and
-//! elections. The obvious place for the id is the Raft log. But a cluster may contain servers that run C
-//! dqlite (Canonical's original implementation) or version 0.1.0 of this library, and their snapshots would
+//! elections. The obvious place for the id is the Raft log. But a cluster may contain servers that run [C
+//! dqlite] (Canonical's original implementation) or version 0.1.0 of this library, and their snapshots would
 //! drop the id. So each server keeps the id in a file of its own, and the servers agree on it outside the
 //! log.
 //!
@@ -52,6 +52,9 @@
 //!
 //! The documentation of [`Agreement`] covers clusters that contain older servers, which do not know cluster
 //! ids.
+//!
+//! [cluster id]: ../../../docs/glossary.md#cluster-id
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use super::admissions::Decisions;
 use super::identity::NodeIdentity;

@@ -1,4 +1,4 @@
-//! Obtains the *cluster id*, the random number that identifies a cluster, and keeps it in the node's data
+//! Obtains the *[cluster id]*, the random number that identifies a cluster, and keeps it in the node's data
 //! directory.
 //!
 //! Servers and clients use the cluster id to refuse peers from other clusters, so all servers of a cluster
@@ -11,6 +11,8 @@
 //! Rounds that change nothing are repeated with exponential backoff. The rounds stop when every server is
 //! known to have the id. They resume when another server reports that its own stored id may have changed. The
 //! task also rewrites the file if the file is lost or damaged while the node runs.
+//!
+//! [cluster id]: ../../../docs/glossary.md#cluster-id
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

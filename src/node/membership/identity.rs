@@ -3,7 +3,7 @@
 //! Raft's messages do not say enough to tell whether the node at some address is the expected member, a clone
 //! that runs on a copy of that member's disk, or a server of another cluster. So a server can send the
 //! request IDENTIFY to any address, and the node there replies with its [`NodeIdentity`]: its server id and
-//! address, its Raft state, the servers of its cluster, and its *cluster id*, the random number that
+//! address, its Raft state, the servers of its cluster, and its *[cluster id]*, the random number that
 //! identifies that cluster. This module builds, encodes, decodes and compares such identities.
 //!
 //! # Encoding
@@ -29,6 +29,8 @@
 //! | 32 | the node has *amnesia*: it may have forgotten votes or entries, and so does not vote |
 //!
 //! `src/raft/roll_call.rs` implements the recovery that flag 16 announces.
+//!
+//! [cluster id]: ../../../docs/glossary.md#cluster-id
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -9,10 +9,12 @@
 //! client does, until it finds a leader whose configuration contains this server. The result is used only for
 //! the node's readiness check and for its status tables, from which clients can learn the leader. It never
 //! affects Raft. Nor does it affect the replies to the protocol requests LEADER and CLUSTER, which must stay
-//! as in C dqlite, Canonical's original implementation.
+//! as in [C dqlite], Canonical's original implementation.
 //!
 //! The module also defines [`Hints`], through which the code that starts a node passes in server addresses
 //! that it knows from outside the Raft log.
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use super::identity::NodeIdentity;
 use super::probe::Probe;

@@ -1,4 +1,4 @@
-//! Defines deliberate bugs in the handling of cluster ids, to prove that our simulation tests can find such
+//! Defines deliberate bugs in the handling of [cluster ids], to prove that our simulation tests can find such
 //! bugs.
 //!
 //! A *cluster id* is the random number by which servers recognise, and refuse, servers of other clusters. A
@@ -7,6 +7,8 @@
 //! [`IdentityDefect`] at a time, and expect the simulation to fail.
 //!
 //! Without the cargo feature `internals`, no defect can be switched on.
+//!
+//! [cluster ids]: ../../../docs/glossary.md#cluster-id
 
 use super::admissions::Decisions;
 

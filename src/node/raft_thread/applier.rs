@@ -10,9 +10,11 @@
 //!   the client.
 //! * The transaction was executed elsewhere. The applier copies its pages from the entry into the database.
 //!
-//! When this server loses the leadership, the applier drops all speculative transactions, because they may
+//! When this server loses the leadership, the applier drops all [speculative transactions], because they may
 //! never be committed. The applier also captures and restores snapshots, and tells the tasks that serve
 //! clients whether this node leads and so may execute writes. Only the Raft thread calls it.
+//!
+//! [speculative transactions]: ../../../docs/glossary.md#speculative-view
 
 use crate::config::PAGE_SIZE;
 use crate::db::{

@@ -1,8 +1,8 @@
 //! Connects the network, the databases and the disk for a snapshot transfer that sends only the pages that
 //! differ.
 //!
-//! A follower that is far behind needs a snapshot, but usually still has most of its pages. In a *catch-up by
-//! difference*, leader and follower compare page hashes, and the leader sends only the pages that the
+//! A follower that is far behind needs a snapshot, but usually still has most of its pages. In a *[catch-up
+//! by difference]*, leader and follower compare page hashes, and the leader sends only the pages that the
 //! follower lacks. `db::difference` has that algorithm, and `net::difference` carries its requests. These two
 //! layers must not depend on each other, so this module has the adapters between them.
 //!
@@ -19,6 +19,8 @@
 //!    writes it to a file, so that the snapshot survives a restart.
 //! 5. The result ([`Assembled`]) is installed like any other snapshot. Its pages are already in memory, so
 //!    the file need not be read back.
+//!
+//! [catch-up by difference]: ../../../docs/glossary.md#catch-up-by-difference
 
 use super::inbound::InboundEvent;
 use crate::db::difference::{Assembly, DifferenceKey, DifferenceSource, DifferenceStats};

@@ -1,5 +1,5 @@
-//! Keeps a data directory usable after a downgrade to C dqlite (Canonical's original implementation) or to a
-//! release of this library before 0.1.2.
+//! Keeps a data directory usable after a downgrade to [C dqlite] (Canonical's original implementation) or to
+//! a release of this library before 0.1.2.
 //!
 //! This library can *stage* a large transaction: it replicates the pages as several log entries, followed by
 //! a final entry that applies them. The older implementations can neither apply that final entry nor pass it
@@ -10,12 +10,15 @@
 //! The Raft thread calls [`DowngradeWatch::review`] after each event. That method alerts the operator when
 //! the log gets such an entry, and again when the last one is gone.
 //!
-//! An operator who plans a downgrade restarts the node with staging turned off. The node then removes such
+//! An operator who plans a downgrade restarts the node with [staging] turned off. The node then removes such
 //! entries as soon as it can, by [replacing](crate::store::Store::remove_log_through) that part of the log
 //! with a snapshot.
 //!
 //! When a node stops, [`store_last_snapshot`] writes a final snapshot if a staged transaction follows the
 //! last snapshot. It also does so if the log is very long, because C dqlite would replay that log slowly.
+//!
+//! [staging]: ../../../docs/glossary.md#staging
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use super::applier::Applier;
 use super::ports::NodePorts;

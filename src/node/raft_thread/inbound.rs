@@ -12,7 +12,7 @@
 //! # Checks
 //!
 //! No message is read until [`admissions`](crate::node::membership::admissions) has accepted the sender's
-//! address and its *cluster id*, the random but not secret number that identifies its cluster. After that,
+//! address and its *[cluster id]*, the random but not secret number that identifies its cluster. After that,
 //! the connection is closed if a message:
 //!
 //! * comes from a server with this server's own id;
@@ -26,6 +26,8 @@
 //! leader's heartbeats on that connection would wait too. Instead, the oldest incomplete message is dropped
 //! and its connection is closed. Messages from servers outside the Raft configuration are dropped first, so
 //! that such servers cannot displace the messages of members.
+//!
+//! [cluster id]: ../../../docs/glossary.md#cluster-id
 
 use super::differences::{ConnectionSpools, DifferenceOffer};
 use crate::cluster_id::record::IdRecord;

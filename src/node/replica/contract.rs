@@ -5,12 +5,14 @@
 //! deterministic test simulators. Its caller supplies the rest through the items in this module:
 //!
 //! * [`ReplicaEvent`] is everything that the caller can pass in, such as a timeout, a message from another
-//!   server, a finished disk write or a client's request. [`AcceptedEvents`] says which events the replica
+//!   server, a finished disk write or a client's request. [`AcceptedEvents`] says which events the [replica]
 //!   currently accepts.
 //! * [`StateMachine`] is the replicated data, to which committed entries are applied. On a real node, these
 //!   are the SQLite databases.
 //! * [`Ports`] is the replica's access to the disk, to the other servers, and to the queue of client
 //!   requests.
+//!
+//! [replica]: ../../../docs/glossary.md#replica
 
 use super::{HeldMessages, Replica};
 use crate::db::RequestRefusal;

@@ -1,6 +1,6 @@
 //! Drives the Raft state machine of one server, and applies the committed entries to the replicated data.
 //!
-//! [`Raft`], the *Raft core*, is a pure function from an input to a list of outputs, such as "append these
+//! [`Raft`], the *[Raft core]*, is a pure function from an input to a list of outputs, such as "append these
 //! entries" or "send this message". Its caller must carry out these outputs in the right order, and mistakes
 //! there lose data just as mistakes in Raft do. [`Replica`] is that caller. It passes each event to the core,
 //! carries out the outputs, applies committed entries to a [`StateMachine`], and reports the applied index
@@ -18,7 +18,7 @@
 //!   being installed. On a real node, a command is an SQLite transaction. The leader executes the transaction
 //!   before it appends the command to the log, so on the leader, applying the command only makes its result
 //!   visible to readers.
-//! * **The replica's thread is not woken for every finished write.** The thread that writes the log records
+//! * **The [replica]'s thread is not woken for every finished write.** The thread that writes the log records
 //!   which writes are durable, and the replica reads that record before it handles its next event. The
 //!   replica is woken for a write only if it is waiting for the disk.
 //! * **Every request from a client gets exactly one reply**, unless the node stops. While the disk has a
@@ -37,6 +37,9 @@
 //! | `held` | holds messages back until a disk write is durable |
 //! | `read_back` | reads committed entries from the disk if they are not in memory |
 //! | `planted` | has deliberate bugs with which the simulators are tested |
+//!
+//! [Raft core]: ../../../docs/glossary.md#raft-core
+//! [replica]: ../../../docs/glossary.md#replica
 
 mod contract;
 mod held;

@@ -1,7 +1,7 @@
 //! Compares the database checksums of several servers, to find a server whose data differs from the rest.
 //!
 //! Raft guarantees equal logs, but a bug or faulty memory can still make the databases differ. So each server
-//! keeps a *digest* of each database, a checksum of its content. Servers apply the log at different speeds,
+//! keeps a *[digest]* of each database, a checksum of its content. Servers apply the log at different speeds,
 //! so their current digests cannot be compared directly. Instead, each server reports its recent digests
 //! together with the range of log indexes for which each was valid (the table `dqlite_digests`).
 //! [`compare_all`] compares the digests at the indexes that at least two servers have reported. If they
@@ -19,6 +19,8 @@
 //! differs from the other two servers, so S3 is reported.
 //!
 //! The command `dqlite status` and the [periodic check](super::divergence) on each node both use this module.
+//!
+//! [digest]: ../../../docs/glossary.md#digest
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,12 +1,14 @@
 //! Periodically checks that all servers have the same database contents, and raises an alarm if they do not.
 //!
 //! A bug or faulty memory can make one server's databases differ from those of the other servers, and Raft
-//! would not notice. So a background task fetches the database checksums (*digests*) of every server that
+//! would not notice. So a background task fetches the database checksums (*[digests]*) of every server that
 //! replicates the log, and [compares](super::comparison) them. By default, it does so every 12 hours. Each of
 //! these servers runs the check, so the alarm does not depend on the faulty server.
 //!
 //! The alarm appears in the log, in the status tables and in the metrics. It ends once each server that
 //! differed has been found equal again, or no longer replicates the log.
+//!
+//! [digests]: ../../../docs/glossary.md#digest
 
 use super::comparison::{ReportedDigest, ReportedDigests, compare_all};
 use super::names::distinct;

@@ -14,13 +14,15 @@
 //!
 //! An end of file does not prove that the client has gone. After `shutdown(SHUT_WR)` the client still waits
 //! for its responses, and after `close` it does not. Over TCP, the node cannot tell the two apart until it
-//! sends something. So the node executes and answers all requests that it has received, as C dqlite
+//! sends something. So the node executes and answers all requests that it has received, as [C dqlite]
 //! (Canonical's original implementation) does. So that a client that has really gone cannot keep the node
 //! busy, the node adds two limits that C dqlite does not have:
 //!
 //! * After the end of file, the connection is closed if the node neither starts a request nor sends part of a
 //!   response for 10 s ([`HALF_CLOSED_TIMEOUT_MS`]).
 //! * A long statement is interrupted as soon as the socket is known to be closed in both directions.
+//!
+//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use crate::config::{
     ANSWER_MEMORY_MAX, CLIENT_DEAD_AFTER_MS, HALF_CLOSED_TIMEOUT_MS, LARGE_ALLOCATION,

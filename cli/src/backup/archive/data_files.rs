@@ -13,9 +13,11 @@
 //! ```
 //!
 //! All numbers are little-endian. A change is one transaction, with its Raft log index and its commit time in
-//! milliseconds since 1970. The digest is a checksum of the whole database after the last change, with which
-//! a restore checks its result. The trailer has the form of an LZ4 skippable frame, so other LZ4 tools ignore
-//! it.
+//! milliseconds since 1970. The [digest] is a checksum of the whole database after the last change, with
+//! which a restore checks its result. The trailer has the form of an LZ4 skippable frame, so other LZ4 tools
+//! ignore it.
+//!
+//! [digest]: ../../../../docs/glossary.md#digest
 
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::path::PathBuf;

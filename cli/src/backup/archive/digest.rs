@@ -1,4 +1,4 @@
-//! Computes the digest of a database from the files of its backup, without keeping the database itself.
+//! Computes the [digest] of a database from the files of its backup, without keeping the database itself.
 //!
 //! The *digest* is a 64-bit checksum of a database's content. The servers compute the same checksum for their
 //! databases. A continuous backup stores the pages that each transaction wrote, and these pages are useful
@@ -13,6 +13,8 @@
 //!
 //! Transactions can arrive while the backup is still reading the state that precedes them. [`DigestChange`]
 //! holds the new page hashes of one or more transactions until they can be applied to a `RunningDigest`.
+//!
+//! [digest]: ../../../../docs/glossary.md#digest
 
 use std::collections::BTreeMap;
 

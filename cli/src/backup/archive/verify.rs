@@ -6,7 +6,7 @@
 //!
 //! Intact files could still fail to fit together, for example if one of them was copied from the backup of
 //! another cluster. So this module also replays the history. Starting from the oldest base backup, it goes
-//! through the change files in order, and computes the *digest* of each resulting state, a checksum of the
+//! through the change files in order, and computes the *[digest]* of each resulting state, a checksum of the
 //! whole database. Each change file ends with the digest that the database had when the file was written, and
 //! the computed digest must equal that value. When the replay reaches the log index of a later base backup,
 //! the computed digest must also equal the digest of that base backup.
@@ -14,6 +14,8 @@
 //! A missing or corrupt file interrupts the replay, because the states after that file cannot be computed.
 //! The replay resumes at the next intact base backup. For the change files in between, only the checksums of
 //! each file are verified.
+//!
+//! [digest]: ../../../../docs/glossary.md#digest
 
 use std::collections::BTreeMap;
 

@@ -7,7 +7,7 @@
 //! data. Comparing the Raft index and term is not enough, because such a cluster can reach the same index and
 //! term with different data.
 //!
-//! So the backup compares *digests*, which are checksums of a database's whole content. The backup computes
+//! So the backup compares *[digests]*, which are checksums of a database's whole content. The backup computes
 //! the digest of its own state, and updates that digest with each transaction. On each new connection, the
 //! backup asks which digest the leader had at the last log index that the backup has received. The leader's
 //! reply, an index and a digest, is called a *claim*. The backup stores nothing from that connection until
@@ -33,8 +33,11 @@
 //! evidence of a wrong cluster:
 //!
 //! * An earlier run has recorded in the backup that it found a different history.
-//! * The *cluster id*, a random number that identifies a cluster, differs from the id that the backup has
+//! * The *[cluster id]*, a random number that identifies a cluster, differs from the id that the backup has
 //!   recorded.
+//!
+//! [cluster id]: ../../../../docs/glossary.md#cluster-id
+//! [digests]: ../../../../docs/glossary.md#digest
 
 use std::time::SystemTime;
 

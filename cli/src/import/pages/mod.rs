@@ -21,7 +21,7 @@
 //!
 //! # Verifying and resuming
 //!
-//! The leader maintains a *digest* of each database, which is a checksum of all its pages. This module
+//! The leader maintains a *[digest]* of each database, which is a checksum of all its pages. This module
 //! computes the same digest over the pages that it uploads. If the two digests are equal after the last
 //! commit, the copy is correct, and nothing has to be read back.
 //!
@@ -36,6 +36,8 @@
 //! * [`image`] reads the pages of the file.
 //! * [`header`] adjusts the file header in page 1.
 //! * [`pieces`] divides a large file into commits for an empty database.
+//!
+//! [digest]: ../../../../docs/glossary.md#digest
 
 mod header;
 mod image;

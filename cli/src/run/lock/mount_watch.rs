@@ -1,7 +1,7 @@
 //! Detects that the application of `dqlite run --lock` can no longer use its database through `dqlite mount`.
 //!
 //! `dqlite run --lock` runs an application on one machine at a time, under a lock in the cluster. The
-//! application may open its database in a *mount*, a FUSE file system in which `dqlite mount` shows the
+//! application may open its database in a *[mount]*, a FUSE file system in which `dqlite mount` shows the
 //! cluster's databases as SQLite files. If the mount's process dies, `dqlite run` still renews the lock,
 //! because it has its own connection to the cluster. The application would then serve nobody, and no other
 //! machine could take over. So this module watches the mount. When the mount fails, `dqlite run` kills the
@@ -19,6 +19,8 @@
 //!
 //! Each mount is polled by a thread of its own, because a poll blocks for as long as the mount's process is
 //! stopped, for example by SIGSTOP.
+//!
+//! [mount]: ../../../../docs/glossary.md#mount
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::os::fd::OwnedFd;

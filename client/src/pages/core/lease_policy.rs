@@ -1,4 +1,4 @@
-//! Decides when it pays for a page client to ask the leader for a read lease, or to keep the write lock
+//! Decides when it pays for a [page client] to ask the leader for a [read lease], or to keep the write lock
 //! between transactions.
 //!
 //! A page client runs its own SQLite on database pages from the cluster. Normally it asks the leader before
@@ -19,9 +19,9 @@
 //!
 //! # Idle lock
 //!
-//! A lease can include the write lock, which the process then keeps between its transactions. With this *idle
-//! lock*, the next write transaction gets the lock without queueing, and the lease stays valid until that
-//! transaction commits. But any other writer must wait while the leader asks for the lock back. So the
+//! A lease can include the write lock, which the process then keeps between its transactions. With this
+//! *[idle lock]*, the next write transaction gets the lock without queueing, and the lease stays valid until
+//! that transaction commits. But any other writer must wait while the leader asks for the lock back. So the
 //! process asks for the idle lock only when it writes twice in a row, with no other writer in between.
 //!
 //! # Firm lock
@@ -38,6 +38,10 @@
 //! For example, suppose that the round trip takes 1 ms. A process that commits every 100 ms waits for 1% of
 //! its time, and never asks for a firm lock. A process that commits every 5 ms waits for 20% of its time, and
 //! asks for a firm lock after its first few commits.
+//!
+//! [idle lock]: ../../../../docs/glossary.md#idle-lock
+//! [page client]: ../../../../docs/glossary.md#page-client
+//! [read lease]: ../../../../docs/glossary.md#read-lease
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
-//! Makes the caching decisions of a page client, without sockets, threads or clocks.
+//! Makes the caching decisions of a [page client], without sockets, threads or clocks.
 //!
 //! A page client runs its own SQLite, and fetches and commits database pages over the network. It caches
-//! these pages. It can also hold a *read lease*, the leader's promise that the database will not change for a
-//! short time, during which the client reads its cache without sending any request. A mistake in this logic
+//! these pages. It can also hold a *[read lease]*, the leader's promise that the database will not change for
+//! a short time, during which the client reads its cache without sending any request. A mistake in this logic
 //! would silently return stale data. So the logic is free of I/O, and the deterministic simulator runs the
 //! same code under network faults and clock drift. Times are passed in as a [`Duration`](std::time::Duration)
 //! since an arbitrary origin.
@@ -30,6 +30,9 @@
 //!   or with a commit        Demand::wants_for_commit, LOCK, COMMIT, Cache::committed, Cache::take_lease
 //! to give a lease back      EMPTY arrives, Cache::end_lease, any request
 //! ```
+//!
+//! [page client]: ../../../../docs/glossary.md#page-client
+//! [read lease]: ../../../../docs/glossary.md#read-lease
 
 mod cache;
 mod lease_policy;

@@ -11,16 +11,16 @@
 //! before the transaction begins.
 //!
 //! `begin_read` fixes the version of the database that the transaction sees. It asks the leader for the
-//! current version, unless the process holds a *read lease*, the leader's promise that the database will not
-//! change for a short time. `read` returns pages of that version. `lock` takes the database's write lock on
-//! the leader, and `commit` sends the changed pages.
+//! current version, unless the process holds a *[read lease]*, the leader's promise that the database will
+//! not change for a short time. `read` returns pages of that version. `lock` takes the database's write lock
+//! on the leader, and `commit` sends the changed pages.
 //!
 //! # Errors
 //!
 //! Applications retry a call that has failed with one of SQLite's BUSY codes, and SQLite then keeps their
 //! transaction open. With a local file, only beginning a transaction and taking the lock can fail with such a
 //! code. To behave like a local file, `read` and `commit` never return a BUSY code to SQLite. They do return
-//! one to `dqlite mount` when the cluster is unreachable, but the mount retries the call itself instead of
+//! one to `dqlite mount` when the cluster is unreachable, but the [mount] retries the call itself instead of
 //! passing the code on.
 //!
 //! # Submodules
@@ -33,6 +33,9 @@
 //! | `outcome`, `ticket` | find out whether a commit without a response has succeeded |
 //! | `failure` | maps failed requests to SQLite's result codes |
 //! | `resumable` | lets a transaction survive an outage or move to another process |
+//!
+//! [mount]: ../../../../docs/glossary.md#mount
+//! [read lease]: ../../../../docs/glossary.md#read-lease
 
 mod failure;
 mod fetched;

@@ -3,9 +3,9 @@
 //!
 //! `dqlite mount` is a FUSE file system that shows replicated databases as SQLite files. The application's
 //! SQLite runs in another process and believes that it has a local file. It does not expect a file lock to
-//! vanish at a failover, or a read to fail because the mount's worker process is restarted. The mount serves
-//! each SQLite connection through a [`PageSession`], which runs that connection's transactions against the
-//! cluster. [`PageSession::make_resumable`] makes such a session *resumable*, which adds three things:
+//! vanish at a failover, or a read to fail because the [mount]'s worker process is restarted. The mount
+//! serves each SQLite connection through a [`PageSession`], which runs that connection's transactions against
+//! the cluster. [`PageSession::make_resumable`] makes such a session *resumable*, which adds three things:
 //!
 //! * **Outages.** If a read times out, or a commit times out before it could be sent, the transaction stays
 //!   open and the mount can retry the call.
@@ -16,6 +16,8 @@
 //!
 //! None of this weakens consistency, because the leader still accepts a commit only if the database has not
 //! changed since the version that the transaction has read.
+//!
+//! [mount]: ../../../../docs/glossary.md#mount
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -16,9 +16,9 @@
 //! A write transaction normally waits for three round trips: one to learn the current version, one for LOCK
 //! and one for COMMIT. A process that is the only writer can save the first two.
 //!
-//! For that, the response to a COMMIT can grant a *read lease*, the leader's promise that the database will
-//! not change for a short time. The lease can include the write lock, which is then called an *idle lock*. If
-//! another client sends LOCK, the leader asks the process to return both.
+//! For that, the response to a COMMIT can grant a *[read lease]*, the leader's promise that the database will
+//! not change for a short time. The lease can include the write lock, which is then called an *[idle lock]*.
+//! If another client sends LOCK, the leader asks the process to return both.
 //!
 //! For example, process P commits many transactions in quick succession:
 //!
@@ -32,6 +32,9 @@
 //! 4. If these waits add up, P asks for a *firm* idle lock, which the leader keeps for several seconds after
 //!    the lease. A delayed LOCK then still arrives in time. So later transactions send LOCK without waiting
 //!    for the response, and wait only for their COMMIT.
+//!
+//! [idle lock]: ../../../../docs/glossary.md#idle-lock
+//! [read lease]: ../../../../docs/glossary.md#read-lease
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;

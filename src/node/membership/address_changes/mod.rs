@@ -9,7 +9,7 @@
 //!
 //! # Who checks
 //!
-//! The node at the new address first checks itself, because servers that run C dqlite (Canonical's original
+//! The node at the new address first checks itself, because servers that run [C dqlite] (Canonical's original
 //! implementation) accept any sender. During that check the node is *on hold*: it neither reads Raft messages
 //! nor campaigns. If no original answers at the old address for 3 s, the node ends its hold and announces its
 //! new address.
@@ -52,6 +52,8 @@
 //! their addresses at once. Each node then accepts the changes by itself, in memory, so that an election can
 //! take place. This case is safe only if the operator has started each server with its newest directory, and
 //! not with an outdated clone.
+//!
+//! [C dqlite]: ../../../../docs/glossary.md#c-dqlite
 
 pub mod clone_marker;
 pub mod rules;

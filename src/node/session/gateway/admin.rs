@@ -3,11 +3,13 @@
 //!
 //! Only the thread that runs Raft can make these changes, and only on the leader. So the task that serves the
 //! client passes each request to that thread and waits for the result. It then translates a refusal into the
-//! error code and text of C dqlite, Canonical's original implementation, because existing clients rely on
+//! error code and text of [C dqlite], Canonical's original implementation, because existing clients rely on
 //! them.
 //!
 //! This file also handles two requests that any node answers by itself. IDENTIFY asks the node who it is.
 //! ADMIT lets an operator force the node to accept a server at a new address.
+//!
+//! [C dqlite]: ../../../../docs/glossary.md#c-dqlite
 
 use std::time::Duration;
 

@@ -10,8 +10,11 @@
 //! reads slowly delays only itself. If the log does not have the position, for example because a snapshot has
 //! replaced that part of the log, the request fails, and the client must fetch a new copy.
 //!
-//! This file also handles two related requests. DIGEST returns the checksum that a database had at an earlier
-//! log index, with which a client verifies its copy. BACKUP_STORED reports a finished backup, for monitoring.
+//! This file also handles two related requests. [DIGEST] returns the checksum that a database had at an
+//! earlier log index, with which a client verifies its copy. BACKUP_STORED reports a finished backup, for
+//! monitoring.
+//!
+//! [DIGEST]: ../../../../docs/glossary.md#digest
 
 use super::databases::SessionMode;
 use super::staged_changes::StagedChange;

@@ -1,14 +1,17 @@
 //! Handles KEEP, the request with which a client asks a node to retain old versions of a database for its
 //! long transactions.
 //!
-//! A *page client* runs its own SQLite, and fetches database pages from the cluster as it needs them. Each of
-//! its transactions reads one fixed *version* of the database, that is, the database's state after one
+//! A *[page client]* runs its own SQLite, and fetches database pages from the cluster as it needs them. Each
+//! of its transactions reads one fixed *[version]* of the database, that is, the database's state after one
 //! particular Raft log entry. If other clients keep writing, a node eventually discards the pages of that
 //! version, and a slow transaction would fail. So the client lists the versions that it still reads in a KEEP
 //! request, and the node retains them until the next KEEP on that connection replaces the list.
 //!
 //! The client can send KEEP to followers too, and a node keeps the listed versions when the leader changes.
 //! So a slow transaction can continue on the next leader.
+//!
+//! [page client]: ../../../../docs/glossary.md#page-client
+//! [version]: ../../../../docs/glossary.md#version
 
 use super::GatewaySession;
 use crate::db::{LockReservation, RequestFailure};

@@ -11,8 +11,8 @@
 //! or if an operator asks for that.
 //!
 //! This file has the loop, the dispatch, and the handlers for SQL statements and database dumps. In the table
-//! of submodules, a *page client* is a client that runs its own SQLite and exchanges database pages, not SQL,
-//! with the cluster.
+//! of submodules, a *[page client]* is a client that runs its own SQLite and exchanges database pages, not
+//! SQL, with the cluster.
 //!
 //! | module | job |
 //! |---|---|
@@ -30,6 +30,8 @@
 //! | `blockers` | lets an operator end a transaction that blocks other writers |
 //! | `memory` | accounts for the session's memory, and frees it on demand |
 //! | `table_visibility` | hides other users' databases in the node's status tables |
+//!
+//! [page client]: ../../../../docs/glossary.md#page-client
 
 mod admin;
 mod batch;

@@ -1,7 +1,7 @@
-//! Handles the requests of *page clients*, which run their own SQLite and exchange database pages with the
+//! Handles the requests of *[page clients]*, which run their own SQLite and exchange database pages with the
 //! cluster instead of SQL.
 //!
-//! Each transaction of such a client reads one *version* of a database, that is, the database's state after
+//! Each transaction of such a client reads one *[version]* of a database, that is, the database's state after
 //! one particular Raft log entry. The client uses these requests:
 //!
 //! * VERSION returns the current version. WATCH does the same, and also asks to be notified before the
@@ -17,6 +17,9 @@
 //! Page clients send no request to open a database. Each request names its database, and the first request
 //! opens it. The database is closed when a request names another database, or when this node loses the
 //! leadership.
+//!
+//! [page clients]: ../../../../docs/glossary.md#page-client
+//! [version]: ../../../../docs/glossary.md#version
 
 use std::time::{Duration, Instant};
 

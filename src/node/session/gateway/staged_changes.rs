@@ -1,15 +1,17 @@
 //! Sends a very large transaction to a client that streams the changes of a database, such as a continuous
 //! backup.
 //!
-//! A large transaction is *staged*: the Raft log has its pages in several entries, called *pieces*, followed
-//! by a final entry that applies them. Clients know nothing about staging. So this file presents the pieces
-//! as one ordinary transaction, at the log position of the final entry, which clients of all releases
+//! A large transaction is *[staged]*: the Raft log has its pages in several entries, called *pieces*,
+//! followed by a final entry that applies them. Clients know nothing about staging. So this file presents the
+//! pieces as one ordinary transaction, at the log position of the final entry, which clients of all releases
 //! understand.
 //!
 //! The transaction may have gigabytes, so it must not be collected in memory. But the response format lists
 //! all page numbers before the first page. Therefore the pieces are read from the log twice, first for the
 //! page numbers and then for the page contents, and only a small part of the transaction is in memory at a
 //! time.
+//!
+//! [staged]: ../../../../docs/glossary.md#staging
 
 use super::{GatewaySession, Unanswered};
 use crate::config::{CHANGES_WAIT_MAX_MS, PAGE_SIZE, ROW_SIZE_MAX};

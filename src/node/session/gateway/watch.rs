@@ -1,10 +1,10 @@
-//! Grants a read lease to the client of one connection, and asks for the lease back when the database is
+//! Grants a [read lease] to the client of one connection, and asks for the lease back when the database is
 //! about to change.
 //!
-//! A *page client* runs its own SQLite on cached database pages. Normally it must ask the leader before each
-//! transaction whether its cache is current. A *read lease* saves that round trip: it is the leader's promise
-//! that the database will not change for a short time. A write must wait until all leases on its database are
-//! returned or have expired.
+//! A *[page client]* runs its own SQLite on cached database pages. Normally it must ask the leader before
+//! each transaction whether its cache is current. A *read lease* saves that round trip: it is the leader's
+//! promise that the database will not change for a short time. A write must wait until all leases on its
+//! database are returned or have expired.
 //!
 //! The client asks for a lease with the request WATCH, whose response names the current state of the
 //! database. The responses to some other requests, such as a commit, can include a lease too. When a write
@@ -26,6 +26,9 @@
 //!
 //! Closing the connection does not return the lease, because the client may not have noticed the closing and
 //! may still be reading its cache. A write then waits until the lease has expired.
+//!
+//! [page client]: ../../../../docs/glossary.md#page-client
+//! [read lease]: ../../../../docs/glossary.md#read-lease
 
 use super::{Closed, GatewaySession};
 use crate::db::{PageLease, RequestFailure};
