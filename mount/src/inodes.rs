@@ -8,9 +8,12 @@
 //! inode, called an *offer* until it is opened.
 //!
 //! Each offer has a serial number that is never reused. The main file, the WAL and the WAL-index of the
-//! resulting connection have the inodes `4 * serial`, `4 * serial + 1` and `4 * serial + 2`. The path that
-//! applications open is a symbolic link to the main file. Such a link takes a serial number from the same
-//! counter, and has the inode `4 * serial + 3`.
+//! resulting connection have the inodes `4 * serial`, `4 * serial + 1` and `4 * serial + 2`.
+//!
+//! Each connection also needs file names of its own, because SQLite finds the WAL by appending `-wal` to the
+//! name of the main file. So the mount shows each database as a symbolic link, whose target is a new file
+//! name every time the link is read. The link gets a serial number of its own, and has the inode `4 * serial
+//! + 3`.
 //!
 //! Most offers are never opened, because every `stat` creates one too. The table in this module therefore
 //! keeps only the newest offers and links, and starts empty when the worker is replaced. Forgetting an inode

@@ -10,7 +10,7 @@
 //! accumulate in a thread-local sum. The sum is booked, and checked against the node's limit, when it reaches
 //! 64 KiB. The remainder is booked when the poll ends.
 //!
-//! An account also carries commands in the other direction. When memory is short, the node leaves an
+//! The node also uses the account to send commands to the session. When memory is short, the node leaves a
 //! [`MemoryCommand`] in the account, which tells the session to shrink its caches or to close its databases.
 
 use std::cell::{Cell, RefCell};

@@ -7,7 +7,8 @@
 //! 3. It starts the four threads of the storage layer, which read and write the log and the snapshots.
 //! 4. It starts the thread `dqlite/raft`, which runs consensus and applies committed entries, and its helper
 //!    `dqlite/restore`, which processes snapshots received from a leader.
-//! 5. It spawns the background tasks, such as role management and the return of freed memory.
+//! 5. It spawns the background tasks. For example, one task promotes and demotes voters, and another returns
+//!    freed memory to the operating system.
 //! 6. It begins to accept connections.
 //!
 //! Accepting comes last, so that no client is served by a node whose start may still fail. The [parent

@@ -1,4 +1,5 @@
-//! Prevents any other server from becoming leader and committing writes while a client holds a [read lease].
+//! Keeps a change of leader or a restart from breaking a [read lease], the promise that a database will not
+//! change for a short time.
 //!
 //! # The problem
 //!
@@ -7,16 +8,16 @@
 //! message. The promise breaks if anything is committed to the database too early.
 //!
 //! The leader's own writes are handled elsewhere: `db::read_leases` delays their commits with
-//! [`Input::HoldCommits`](super::Input::HoldCommits). This module excludes the two other sources of commits:
-//! a later leader, and this server after a restart. Neither knows of the read leases. Either could commit a
-//! new write, or a write that is already in the log and whose commit was being delayed. The module knows
-//! nothing of databases or clients. It tracks only the time at which the last read lease ends.
+//! [`Input::HoldCommits`](super::Input::HoldCommits). Two other sources of commits remain: a later leader,
+//! and this server after a restart. Neither knows of the read leases. Either could commit a new write, or a
+//! write that is already in the log and whose commit was being delayed. This module prevents such commits
+//! until the last read lease has ended. It tracks only that time, and knows nothing of databases or clients.
 //!
 //! # The solution
 //!
 //! The leader has a [lease](super::lease) of its own: a period in which a quorum of voters has promised to
-//! elect no other server. A read lease is granted together with a linearizable read, and never lasts longer
-//! than the leader's lease. So the promises of the voters also protect the read lease.
+//! elect no other server. A read lease never lasts longer than the leader's lease. So the promises of the
+//! voters also protect the read lease.
 //!
 //! There is one difference. The leader can give up its own lease at any moment, simply by no longer using it,
 //! but a read lease is in the hands of a client. So everything that would end the leader's lease early must
@@ -133,8 +134,8 @@ impl Raft {
         if self.has(RaftDefect::VoteIgnoresReadLeases) { Time(0) } else { self.read_leases.end }
     }
 
-    /// Grants a read lease for a read that has just been confirmed. Returns the duration in milliseconds, or
-    /// 0 if no read lease can be granted.
+    /// Grants a read lease together with a linearizable read that has just been confirmed. Returns the
+    /// duration in milliseconds, or 0 if no read lease can be granted.
     pub(super) fn grant_read_lease(&mut self) -> u64 {
         if self.awaits_read_leases() && !self.has(RaftDefect::ReadLeasesStarveOrders) {
             return 0;

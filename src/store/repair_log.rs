@@ -1,19 +1,24 @@
 //! Chooses which entries of a damaged Raft log a [repair](super::repair) keeps.
 //!
-//! The log is split into files called *segments*. The name of a closed segment gives its first and last
-//! index, whereas an open segment gets its indexes from the files before it. After damage, some segments are
-//! partly unreadable or missing. The repaired log must still be contiguous, must connect to the snapshot (or
-//! start at index 1 if there is none), and must never give an entry a wrong index.
+//! The log is split into files called *segments*. A finished segment is *closed*, and its name gives its
+//! first and last index. An *open* segment was still being appended to, and gets its indexes from the files
+//! before it. After damage, some segments are partly unreadable or missing.
+//!
+//! The repaired log must be contiguous, and must never give an entry a wrong index. It must also *connect* to
+//! the snapshot: no entry may be missing between the snapshot and the log. Without a snapshot, the log must
+//! start at index 1.
 //!
 //! [`LogSelection`] therefore reads the intact beginning of each closed segment, and groups these parts into
 //! *runs* without gaps. It chooses the last run that connects to the snapshot, and extends that run with the
-//! open segments unless the run ends in damage. The result is a list of steps that shorten damaged files and
-//! move unconnected files away. This module changes no file itself.
+//! open segments unless the run ends in damage. This module changes no file itself. It returns a list of
+//! steps, each of which shortens a damaged file or moves an unusable file into a subdirectory for the
+//! operator.
 //!
 //! For example, there is a snapshot at index 100, and the closed segments are 1-40, 81-160, 161-240 and
 //! 241-300. The segment 161-240 is intact only up to entry 200. The runs are 1-40, 81-200 and 241-300. Only
-//! the run 81-200 connects to the snapshot. So 161-240 is shortened to 161-200, and 241-300 and the open
-//! segments with entries are moved away.
+//! the run 81-200 connects to the snapshot. So 161-240 is shortened to 161-200. The segment 241-300 and all
+//! non-empty open segments are moved into the subdirectory. The segment 1-40 can stay, because a start
+//! ignores it.
 
 use super::error::{Error, read_error};
 use super::file_names::{ClosedName, DataDirectoryListing, OpenName, SnapshotName};

@@ -4,26 +4,29 @@
 //! The log is split into files called *segments*. A truncation may have to delete several segments and
 //! shorten another, and a crash at any point must leave a valid log. So the segments are processed from the
 //! last to the first, which means that the log only ever gets shorter at its end. Each step is durable before
-//! the next. The thread that writes the log calls this module after it has closed all segments that have
-//! entries.
+//! the next.
 //!
 //! # Shortening a segment
 //!
-//! The name of a closed segment gives its first and last index, so its content and its name cannot be changed
-//! in one atomic step. The segment is therefore first renamed to an *open* segment, whose name `open-N` gives
-//! no indexes. A restart accepts an open segment of any length, and assumes that it continues the previous
-//! segment. A shorter file then replaces the open segment, and is renamed to its final name. For example, to
-//! remove the entries from 7 on:
+//! A finished segment is called *closed*, and its file name gives its first and last index. Shortening it
+//! must change both the content and the name, which cannot be done in one atomic step. A crash in between
+//! would leave a name that contradicts the content.
+//!
+//! The segment therefore temporarily becomes an *open* segment, whose name `open-N` gives no indexes. A
+//! restart accepts an open segment of any length, and assumes that it continues the previous segment. For
+//! example, to remove the entries from 7 on from a segment with the entries 4 to 9:
+//!
+//! 1. The entries 4 to 6 are written to a temporary file.
+//! 2. The segment is renamed to `open-2`.
+//! 3. The temporary file replaces `open-2`.
+//! 4. `open-2` is renamed to its final name.
 //!
 //! ```text
-//! 0000000000000004-0000000000000009      before
-//! open-2                                 first with the entries 4 to 9, then with 4 to 6
-//! 0000000000000004-0000000000000006      after
+//! before          0000000000000004-0000000000000009    entries 4 to 9
+//! after step 2    open-2                               entries 4 to 9
+//! after step 3    open-2                               entries 4 to 6
+//! after step 4    0000000000000004-0000000000000006    entries 4 to 6
 //! ```
-//!
-//! The shorter content is written under a temporary name into a *spare* segment, an empty file whose disk
-//! space was reserved earlier. So a truncation needs no further space on a full disk. If no spare segment is
-//! available, the segment stays as it is, and the caller tries again later.
 
 use super::error::{Error, describe, synced};
 use super::file_names::{ClosedName, DataDirectoryListing};
@@ -35,7 +38,11 @@ use std::io;
 use std::path::Path;
 
 /// Removes the entry `from` and all later entries from the closed segments. No open segment may contain
-/// entries.
+/// entries, so the thread that writes the log closes all such segments before it calls this function.
+///
+/// The temporary file for a shortened segment is a *spare* segment, an empty file whose disk space was
+/// reserved earlier. So a truncation needs no further space on a full disk. If no spare segment is available,
+/// the segment to be shortened stays as it is, and the caller tries again later.
 pub(super) fn truncate(fs: &dyn Fs, dir: &Path, from: Index, segments: &SegmentPool) -> Result<(), Error> {
     let failed = |e: io::Error| Error::disk("truncate the log in", dir, &e);
     let listing = DataDirectoryListing::scan(fs, dir).map_err(failed)?;

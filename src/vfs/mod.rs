@@ -54,7 +54,7 @@
 //! | `staged` | large transactions that are replicated as several log entries |
 //! | `transaction_limits`, `file_size` | limits for the size of a transaction |
 //! | `scratch` | a temporary file for databases that are larger than memory |
-//! | `planted` | deliberate bugs that the simulator must detect |
+//! | `planted` | deliberate bugs that tests switch on, to prove that the tests can detect them |
 //!
 //! [committed view]: ../../docs/glossary.md#committed-view
 //! [speculative view]: ../../docs/glossary.md#speculative-view

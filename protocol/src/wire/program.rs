@@ -6,13 +6,15 @@
 //! announced in the `extra` field of the frame header:
 //!
 //! ```text
-//! header     "pg" in the field `extra`
-//! body       the body of the request, u64 process id, 32 bytes: the name, padded with zeros
+//! header     `extra` is set to "pg"
+//! body       the request's ordinary body
+//!            8 bytes: the process id
+//!            32 bytes: the application's name, padded with zeros
 //! ```
 //!
-//! Servers that do not know this extension ignore both that field and the additional words, so no negotiation
-//! is needed. The name stays valid until the connection sends another name. A client can claim any name, so
-//! only reports may depend on it.
+//! Servers that do not know this extension ignore both `extra` and the 40 appended bytes, so no negotiation
+//! is needed. The name applies to the connection until the client sends another name. A client can claim any
+//! name, so the name is only for display, and must never decide what the client may do.
 
 use std::os::unix::ffi::OsStrExt;
 

@@ -18,8 +18,8 @@
 //! * [`files`] stores the server's id and the list of servers, in the format of go-dqlite (Canonical's Go
 //!   library).
 //! * `events` reports changes of the leader and of the cluster to the application.
-//! * [`contact`](crate::member::membership_thread), which the C API uses too, joins the cluster and refreshes
-//!   the list of servers.
+//! * [`membership_thread`](crate::member::membership_thread), which the C API uses too, joins the cluster and
+//!   refreshes the list of servers.
 
 mod builder;
 mod events;

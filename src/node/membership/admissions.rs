@@ -2,23 +2,24 @@
 //!
 //! Raft trusts every message. But the sender may belong to another cluster that reuses an address, or may be
 //! a clone: a second node that runs on a copy of a member's data directory. Reading its messages could mix
-//! two logs or count one vote twice. So [`Decisions::gate`] sorts each new connection into one of three
-//! classes:
+//! two logs or count one vote twice.
 //!
-//! * **Refuse.** A connecting server sends its *[cluster id]*, the random number that identifies its cluster.
-//!   If the id differs from this node's, the connection is closed unread.
-//! * **Read.** The connection is read at once if the server has the id and address that the Raft
-//!   configuration lists, or if the server has passed a check before.
-//! * **Check.** If the server uses another address, or is not in the configuration, its connection waits. A
-//!   background task ([`super::address_changes`]) meanwhile asks the node at the stated address who it is.
-//!   For a member, the task also asks whether another node still runs as that member at the listed address.
+//! A connecting server first sends its server id, its address and its *[cluster id]*, the random number that
+//! identifies its cluster. From these, [`Decisions::gate`] chooses one of three actions:
 //!
-//! In the code, an *address claim* is a server's unconfirmed statement that it runs at an address. An
-//! *admission* is the permission to use that address, which a successful check grants.
+//! * **Refuse.** If the cluster id differs from this node's, the connection is closed unread.
+//! * **Read.** If the Raft configuration lists that server id with that address, the connection is read at
+//!   once.
+//! * **Check.** An unknown server id or an unexpected address normally makes the connection wait while a
+//!   background task ([`super::address_changes`]) checks the sender. For example, the sender claims to be S3
+//!   at 10.0.0.9, but the configuration lists S3 at 10.0.0.3. The task asks the nodes at both addresses who
+//!   they are. If a different node still runs as S3 at 10.0.0.3, the sender is a clone, and the check fails.
 //!
-//! This node may also be a clone itself. So [`Decisions`] records whether this node may take part in Raft at
-//! all, besides the admissions of other servers. Background tasks update `Decisions`, and the thread that
-//! runs Raft enforces it.
+//! A successful check grants an *admission*: the permission for that server to use that address. Later
+//! connections of an admitted server are read at once.
+//!
+//! [`Decisions`] stores the admissions. It also stores whether this node itself may take part in Raft,
+//! because this node may be a clone too.
 //!
 //! [cluster id]: ../../../docs/glossary.md#cluster-id
 
@@ -127,7 +128,7 @@ pub enum ConnectionVerdict {
     Refuse,
 }
 
-/// Unconfirmed statement that a server runs at a certain address.
+/// An *address claim*: an unconfirmed statement that a server runs at a certain address.
 #[derive(Debug, Clone)]
 pub struct AddressClaim {
     /// Id of the server, and the claimed address.

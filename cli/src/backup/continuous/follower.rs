@@ -5,11 +5,12 @@
 //!
 //! A backup consists of *base backups* (full copies) and *change files* (the pages of later transactions).
 //! Each change file ends with a *[digest]*, a checksum of the whole database after the file's last
-//! transaction. We compute that digest by updating the previous digest with the written pages. So before the
-//! first change file of a run can be stored, two things are needed: the preceding state must be in the
-//! backup, and the digest of that state must be known. A background thread provides both. For a new backup,
-//! the thread takes a base backup. For an existing backup, the thread computes the digest from the stored
-//! files.
+//! transaction. We compute that digest by updating the previous digest with the written pages.
+//!
+//! So when the backup command starts, it cannot store a change file right away. The preceding state of the
+//! database must be in the backup, and the digest of that state must be known. A background thread provides
+//! both. For a new backup, the thread takes a base backup. For an existing backup, the thread computes the
+//! digest from the stored files.
 //!
 //! That thread can take minutes, and meanwhile the cluster could discard the Raft log entries that the backup
 //! needs next. So [`DatabaseFollower`] starts receiving transactions at once, and collects them in a

@@ -1,7 +1,8 @@
-//! Runs the transactions of one connection of an application's own SQLite against a replicated database.
+//! Lets the SQLite library inside an application run transactions on a replicated database.
 //!
-//! SQLite executes the SQL itself. Our SQLite extension, or the FUSE file system of `dqlite mount`,
-//! translates SQLite's file operations into calls of a [`PageSession`], in this order:
+//! SQLite executes the SQL itself, and needs only pages and locks from the cluster. Each SQLite connection
+//! has one [`PageSession`] that provides them. Our SQLite extension, or the FUSE file system of `dqlite
+//! mount` (the *[mount]*), translates SQLite's file operations into calls of that session, in this order:
 //!
 //! ```text
 //! [wait_for_lock]  begin_read  read...  [lock  read...  commit or unlock]...  end
@@ -17,11 +18,13 @@
 //!
 //! # Errors
 //!
-//! Applications retry a call that has failed with one of SQLite's BUSY codes, and SQLite then keeps their
-//! transaction open. With a local file, only beginning a transaction and taking the lock can fail with such a
-//! code. To behave like a local file, `read` and `commit` never return a BUSY code to SQLite. They do return
-//! one to `dqlite mount` when the cluster is unreachable, but the [mount] retries the call itself instead of
-//! passing the code on.
+//! A BUSY code tells an application that it may retry the failed call, and SQLite keeps the transaction open
+//! for that retry. With a local file, applications get such a code only when they begin a transaction or take
+//! the write lock. A replicated database must behave the same way, so SQLite never gets a BUSY code from
+//! `read` or `commit`.
+//!
+//! The mount uses a BUSY code internally: when the cluster is unreachable, `read` and `commit` return that
+//! code to the mount, which retries the call without telling SQLite.
 //!
 //! # Submodules
 //!
