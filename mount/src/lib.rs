@@ -35,17 +35,21 @@
 //! * `file_system`: dispatches each request.
 //!   * `health`: the files that liveness and readiness probes read.
 //!   * `watched_link`: creates symbolic links to databases at fixed paths (`--link`).
-//!   * `usage`: tells `dqlite run --lock`, which runs an application on one machine at a time, whether
-//!     that application can still use the mount.
+//!   * `usage`: reports whether an application can still use its database. `dqlite run --lock` asks this in
+//!     order to move the application to another machine after a failure.
 //!   * `super_journals`: SQLite's super-journals, the only files that are stored locally.
 //!   * `directory`: lookup, open, create and unlink of databases.
 //!     * `attributes`: owners and modes.
 //!     * `caller`: what `/proc` says about the calling thread.
-//!     * `copied_links`: keeps `mv` from deleting a database.
-//!     * `announcements`: learns an application's fencing token if `/proc` does not show it.
-//!     * `shown_sizes`: keeps `tar` from truncating a database that grows while it is archived.
+//!     * `copied_links`: stops `mv` to another file system from deleting a database, since `mv` would copy
+//!       only the symbolic link and then remove the original.
+//!     * `announcements`: receives fencing tokens from `dqlite run --lock`. The tokens let the cluster refuse
+//!       an application's writes once another machine has taken over.
+//!     * `shown_sizes`: lets `tar` archive a complete copy of a database that grows between `stat` and
+//!       `open`.
 //!     * `file_name` and `inodes`: file names and inode numbers.
-//!     * `shared_file_name`: keeps connections apart that have opened the same file name.
+//!     * `shared_file_name`: gives connections private files even if the application resolves the link once
+//!       and opens its target several times.
 //!     * `databases`: connects to the cluster, and keeps a table of its databases.
 //!     * `database`: caches the existence and size of one database.
 //!     * `flocks`: locks of `flock(2)`.

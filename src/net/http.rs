@@ -1,11 +1,11 @@
 //! Implements the minimal HTTP server through which a node serves metrics and health checks.
 //!
-//! The endpoint has no authentication and runs inside the database server, so its callers must not be able to
-//! slow the node down. Every cost is therefore limited: the number of concurrent connections, the rate of new
-//! connections, the size of a request, and the total time for a request and its response. A client that
+//! The endpoint has no authentication and runs inside the database server, so HTTP clients must not be able
+//! to slow the node down. Every cost is therefore limited: the number of concurrent connections, the rate of
+//! new connections, the size of a request, and the total time for a request and its response. A client that
 //! exceeds a limit loses its connection. Abusive clients can delay other HTTP clients, but not the node.
 //!
-//! Only GET and HEAD are supported, and each connection carries a single request. The caller supplies a
+//! Only GET and HEAD are supported, and each connection carries a single request. The node passes [`serve`] a
 //! function that maps a path to a short text response.
 
 use super::listen::{DescriptorHeadroom, ListeningSocket};

@@ -18,7 +18,7 @@
 //! |---|---|
 //! | `settings`, `id` | validate the options of a node; generate server ids |
 //! | `loading`, `healing` | load the data directory; repair it if it is damaged |
-//! | `foreign_log` | sets aside a log that belongs to a cluster without this server |
+//! | `foreign_log` | moves an old log aside if none of its Raft configurations lists this server |
 //! | `running`, `stopping`, `threads` | start and stop the threads and background tasks |
 //! | `shared` | bundles the handles that the background tasks need |
 //! | `replica` | drives the Raft core and carries out its outputs, without doing I/O itself |
@@ -26,10 +26,10 @@
 //! | `session` | serves client connections |
 //! | `follower_reads` | lets followers answer queries |
 //! | `membership` | decides which servers belong to this cluster, and at which addresses |
-//! | `roles` | decides which servers vote, and hands duties over before a stop |
+//! | `roles` | decides which servers vote; transfers leadership and voting rights before a stop |
 //! | `report`, `status` | describe the node to operators, and to the program that embeds it |
 //! | `network_warnings` | warns of problems with the node's address and TLS setup |
-//! | `memory`, `memory_pressure` | return freed memory to the system; enforce the limit on clients' memory |
+//! | `memory`, `memory_pressure` | return freed memory to the system; limit the memory used for clients |
 //! | `fault` | halts the node, but not the process, after a panic or a disk failure |
 //!
 //! # Threads
@@ -40,12 +40,12 @@
 //! | thread | work | may wait for |
 //! |---|---|---|
 //! | `dqlite/raft` | runs the Raft core, applies entries, serves the sockets of peers | its next event |
-//! | `dqlite/disk` | writes the log, term and vote; then sends the acknowledgements | the disk |
+//! | `dqlite/disk` | writes the log, term and vote; then sends the replies to peers | the disk |
 //! | `dqlite/segments` | preallocates empty log segment files, and closes full ones | the disk |
 //! | `dqlite/snap` | writes snapshots; rereads stored files to find corruption | disk, compression |
 //! | `dqlite/read` | reads old log entries; stores the position of the last commit | the disk |
 //! | `dqlite/restore` | moves received snapshots between socket, disk and memory | the disk |
-//! | `dqlite/client-N` | decode requests, run SQL, encode responses; dial peers | sockets, short SQL |
+//! | `dqlite/client-N` | decode requests, run SQL, encode responses; dial peers | sockets, SQLite |
 //!
 //! The `dqlite/client-N` threads form a tokio runtime, called the *client runtime*, which also runs the
 //! node's background tasks.
@@ -57,7 +57,8 @@
 //!   applies a committed entry by copying the entry's pages into the database, which takes microseconds. It
 //!   reads and writes the sockets of peers itself, because waking another thread costs more than the system
 //!   call.
-//! * **The disk thread** writes everything that is queued and then syncs once (group commit).
+//! * **The disk thread** writes everything that is queued and then syncs once (group commit). Replies to
+//!   peers that must wait for that sync, such as a granted vote, are sent by this thread too.
 //! * **Client threads** never touch the Raft state or the log. Each client connection is one task, and the
 //!   thread that reads a request also executes it. A write sends one message to the Raft thread and gets one
 //!   reply. A read normally sends no message. The leader may answer reads without asking its followers while

@@ -4,7 +4,8 @@
 //! A server cannot keep its whole Raft log in memory, yet a follower that has fallen behind may need old
 //! entries. So when the log exceeds its memory limit, the oldest entries are *evicted*: their payloads are
 //! dropped from memory and remain on disk (see [`super::log`]). If a follower needs an evicted entry, the
-//! leader asks its caller to read a batch from disk, and sends that batch when it arrives.
+//! leader must read it back. The Raft state machine does no I/O itself, so it outputs a request to read a
+//! batch of entries from disk. When the batch arrives as an input, the leader sends it to the follower.
 //!
 //! # Eviction
 //!
@@ -14,8 +15,9 @@
 //!
 //! * After a start with a long log, a server needs time to apply the old entries from its disk. New entries
 //!   from the leader must wait behind those.
-//! * A follower may be unable to apply entries for a while, because its databases are busy. The leader keeps
-//!   sending entries meanwhile.
+//! * A follower may be unable to apply entries for a while, for example because it was the leader until
+//!   recently, and a client's transaction from that time still holds a database lock. The current leader
+//!   keeps sending entries meanwhile.
 //!
 //! # Reading back
 //!

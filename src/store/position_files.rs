@@ -1,8 +1,8 @@
 //! Reads and writes four small files that record positions (index and term) in the Raft log.
 //!
 //! The log itself does not say which of its entries are committed, and a log that has lost its last file
-//! looks like a log that was always shorter. These files give a restarting node that knowledge. They are only
-//! hints: each file may be out of date, damaged or missing, and a record with a wrong checksum is ignored.
+//! looks like a log that was always shorter. These files give a restarting node that knowledge. The node must
+//! cope with a position that is out of date or missing, and it ignores a record with a wrong checksum.
 //!
 //! * `committed` names a recent entry that is both committed and durable. If a node restarts and finds no
 //!   leader, it can apply its log up to that entry and show the result to readers that accept old data. The
@@ -13,13 +13,15 @@
 //!   its own committed entries, and so notices if the leader [lacks committed
 //!   entries](crate::raft::lost_commits), as can happen after a restore from a backup. Like `committed`, this
 //!   file is never synced.
-//! * `recovery-started` concerns `dqlite recover`, which forces a new configuration onto the log after the
-//!   loss of a quorum. Such a log may be copied to other servers without the files that hold the vote, so
-//!   missing vote files are normal at the first start. That start records the forced entry in
-//!   `recovery-started`. From then on the server may have voted, so missing vote files mean a lost vote.
+//! * `recovery-started` tells whether it is harmless that the files with the server's term and vote are
+//!   missing. After the loss of a quorum, an operator runs `dqlite recover`, which appends an entry with a
+//!   new configuration to the log. The operator may then copy that log to another server, without the vote
+//!   files. At that server's first start their absence is harmless, and the server writes the position of the
+//!   new entry to `recovery-started`. If the vote files are missing at a later start, the server may have
+//!   voted and forgotten its vote.
 //! * `past-unknown` exists while the server has *[amnesia]*: it may have forgotten votes or acknowledged
-//!   entries, and so must not vote. If the log has lost committed entries, this file names the last such
-//!   entry that is known.
+//!   entries, and so must not vote. If `committed` names an entry that the log has lost, that position is
+//!   copied into `past-unknown`.
 //!
 //! # Format
 //!

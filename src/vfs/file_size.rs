@@ -6,8 +6,9 @@
 //! and the signal's disposition belongs to the application that embeds us. So instead of ignoring the signal
 //! for the whole process, the threads that write files block the signal with [`FileSizeSignalBlock`].
 //!
-//! In addition, [`fits_in_file`] lets a transaction fail early if its Raft log entry could never be written
-//! under the limit.
+//! A leader that fails to write an entry to its Raft log must step down. So before a transaction is proposed
+//! to Raft, [`fits_in_file`] checks that its entry fits within the limit. If not, only that transaction
+//! fails.
 
 use std::marker::PhantomData;
 

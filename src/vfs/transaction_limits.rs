@@ -1,9 +1,12 @@
-//! Limits the size of a single transaction according to the node's free memory, its free disk space and the
-//! capabilities of its followers.
+//! Limits the size of a single transaction to what fits in the node's memory and on its disk, and to what its
+//! followers can accept.
 //!
 //! All pages of a transaction are held until the transaction has been written to the Raft log. Without
 //! limits, a runaway statement such as an endless `INSERT ... SELECT` would exhaust the memory or fill the
-//! disk. And a transaction that some follower cannot accept would fail only after all its work was done.
+//! disk.
+//!
+//! A follower that runs an old version of dqlite accepts only transactions that fit in a single log entry.
+//! Without a limit, a bigger transaction would fail only after all its work was done.
 //!
 //! So the VFS checks these limits repeatedly while a transaction grows, and makes SQLite's next write fail
 //! when a [`Limit`] is exceeded. SQLite can then still roll the transaction back cleanly. The checks that

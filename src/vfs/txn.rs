@@ -1,5 +1,4 @@
-//! Carries a write transaction from SQLite's commit to Raft's commit, and makes it visible to readers only
-//! then.
+//! Keeps a write transaction invisible to readers between its commit in SQLite and its commit in Raft.
 //!
 //! When SQLite commits on the leader, the transaction is not replicated yet and may still be lost. So its
 //! frames stay in the in-memory write-ahead log (WAL) as a *speculative* transaction, in a queue called the
@@ -8,18 +7,18 @@
 //!
 //! ```text
 //! WAL frames   1 ......... committed | speculative 1 | speculative 2 | open transaction (spilled) |
-//! committed view ------------------^                                 |
+//! committed view ------------------^
 //! speculative view --------------------------------------------------^
 //! ```
 //!
-//! The last part of the drawing stands for pages that SQLite has spilled from its cache before its commit.
-//! Only the writing connection sees them.
+//! Each `^` marks the end of a view. The open transaction at the right consists of pages that SQLite has
+//! spilled from its cache before its commit. Only the writing connection sees them.
 //!
 //! For example, the frames 1 to 3 are committed, and SQLite commits a transaction T1 with the frames 4 and 5,
 //! and then T2 with frame 6:
 //!
-//! 1. After each of SQLite's commits, the session calls [`VfsDatabase::take_transaction`] and proposes the
-//!    pages as a Raft log entry.
+//! 1. After each of SQLite's commits, the task that serves the client calls [`VfsDatabase::take_transaction`]
+//!    and proposes the pages as a Raft log entry.
 //! 2. When Raft has committed T1's entry, [`VfsDatabase::publish_next`] extends the committed view to
 //!    frame 5. No page is copied. Transactions must be published in order, because T2 was computed on top of
 //!    T1.

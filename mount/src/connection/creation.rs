@@ -6,13 +6,15 @@
 //! has pages, so the mount normally shows a new database as a file that already has a page 1.
 //!
 //! But SQLite also turns `auto_vacuum` on only for a file without pages. That pragma runs two transactions:
-//! the first loads the schema, and the second writes the setting. The mount sees no SQL, so it shows an empty
-//! file to the first two transactions of every connection to a new database.
+//! the first loads the schema, and the second writes the setting. Both must find an empty file. The mount
+//! sees no SQL and cannot recognize the pragma, so it treats the first two transactions of every connection
+//! to a new database as if they were these two.
 //!
-//! An empty file is dangerous in the second transaction. If the application has run `PRAGMA page_size=8192`,
-//! SQLite would create the database with that size. So the mount first checks which page size SQLite intends
-//! to use. Only the length of a page read reveals that size, and SQLite reads no page from an empty file. The
-//! file must therefore have a page at first, and become empty afterwards.
+//! The first transaction simply gets an empty file. In the second transaction that would be dangerous: if the
+//! application has run `PRAGMA page_size=8192`, SQLite would create the database with that size. So the mount
+//! first checks which page size SQLite intends to use. Only the length of a page read reveals that size, and
+//! SQLite reads no page from an empty file. The second transaction must therefore see a file with a page
+//! first, and an empty file only after the check.
 //!
 //! To get SQLite to look at the file again, the mount uses a property of SQLite: if page 1 states another
 //! page size than SQLite expects, SQLite adopts that size and restarts the transaction, but keeps its
@@ -20,8 +22,8 @@
 //!
 //! 1. The file has a page 1. SQLite reads 4096 bytes, so it intends to use the right size. The mount returns
 //!    a page 1 that states a page size of 1024, which forces a restart.
-//! 2. SQLite reads 1024 bytes. The mount returns the true page 1, so SQLite goes back to 4096 and restarts
-//!    again.
+//! 2. SQLite has adopted the wrong size, and reads 1024 bytes. To undo that, the mount returns the true page
+//!    1, so SQLite goes back to 4096 and restarts again.
 //! 3. The mount shows an empty file. SQLite creates the database with 4096-byte pages and with the
 //!    application's `auto_vacuum` setting.
 //!

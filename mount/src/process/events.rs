@@ -1,10 +1,15 @@
-//! Provides the thread and signal helpers that both processes of a mount use.
+//! Provides the thread and signal helpers for the two processes of `dqlite mount`.
 //!
 //! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
-//! The supervisor process and its worker process each run an event loop on the main thread, which reads from
-//! one channel. Background threads wait for signals and messages, and send them to that channel. This module
-//! starts such threads. It also makes a panic on any thread abort the process, so that the other process
-//! notices the failure and keeps the mount alive.
+//! A *worker* process answers the kernel's requests, and a *supervisor* process replaces the worker if the
+//! worker dies.
+//!
+//! Each process runs an event loop on its main thread, and the loop reads from one channel. Background
+//! threads wait for signals and messages, and send them to that channel. This module starts such threads.
+//!
+//! If a panic ended only one thread of the worker, that thread's FUSE request would never get a reply, and
+//! the supervisor would not notice. So [`abort_at_panic`] makes a panic on any thread abort the whole
+//! process.
 //!
 //! [mount]: ../../../docs/glossary.md#mount
 

@@ -22,9 +22,12 @@
 //! descriptors, and holds back new transactions. The next `dqlite mount` for the same directory gets the
 //! descriptors from the lingering worker, which then drains and exits. Applications notice only a pause.
 //!
-//! After SIGUSR2 or a crash of the supervisor, the file system stays mounted during that pause. After
-//! SIGTERM, SIGINT or `umount`, it is detached from its directory. Files that are already open survive that,
-//! and the next `dqlite mount` mounts the directory again.
+//! Whether the file system stays mounted during that pause depends on how the supervisor has ended:
+//!
+//! * If the supervisor has crashed or was stopped with SIGUSR2, the file system stays mounted.
+//! * If the supervisor was stopped with SIGTERM, SIGINT or `umount`, the file system is detached from its
+//!   directory. Files that are already open stay usable, and the next `dqlite mount` mounts the directory
+//!   again.
 //!
 //! # Permanent failure
 //!

@@ -9,11 +9,12 @@
 //!
 //! So once a poller has been refused [`STARVING_REFUSALS`] times in a row, a background task joins the lock's
 //! queue on behalf of all pollers of the database. When the task gets the lock, it *reserves* the lock: it
-//! holds the lock until the next attempt of the longest-waiting poller is due, judging by that poller's past
-//! intervals. That poller's next LOCK then takes the lock over. If the poller has given up, the reservation
-//! expires, and the lock passes to the next writer in the queue.
+//! holds the lock so that the longest-waiting poller can take it over with its next LOCK. That poller may
+//! have given up, so the reservation has a time limit, which is computed from the intervals between the
+//! poller's attempts. At that limit the reservation expires, and the lock passes to the next writer in the
+//! queue.
 //!
-//! For example, two SQL clients write continuously, and poller P tries every 10 ms. At P's fourth refusal,
+//! For example, two writers keep the queue occupied, and poller P tries every 10 ms. At P's fourth refusal,
 //! the task joins the queue. When its turn comes, the task holds the lock for up to 40 ms: twice P's longest
 //! interval, plus 20 ms of slack. P's next attempt arrives within 10 ms and gets the lock.
 //!

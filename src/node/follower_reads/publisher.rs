@@ -1,9 +1,9 @@
-//! Reports how far this node has applied the Raft log to the queries that it answers locally, and saves that
+//! Tells the queries that run on this node how much of the Raft log the node has applied, and saves that
 //! position for the next start.
 //!
 //! A query on a follower waits until the follower has applied the log up to a certain index. Only the Raft
-//! thread knows the applied index. So that thread calls [`Publisher`] after each event, which passes the
-//! index to the waiting queries through [`LocalCopy`].
+//! thread knows the applied index. So that thread calls [`Publisher`] after each event, and the publisher
+//! passes the index to the waiting queries through [`LocalCopy`].
 //!
 //! Raft does not persist the commit index. After a restart, a node's databases have only the state of its
 //! last snapshot until a leader says which entries are committed, so a query that tolerates stale data could

@@ -16,10 +16,11 @@
 //!   512-byte sector of a write is a separate change, and so is each change of a file's size and each
 //!   creation, renaming and removal. There is one exception: changes that involve the same file name keep
 //!   their order. For example, the renaming of a new file survives only if its creation does.
-//! * **The write of a sector may be torn** at any byte. Only the part before or after that byte then has the
-//!   new content, and the other part has the old content or zeros. But a byte that the write would not have
-//!   changed always keeps its value. The log relies on this, because each append rewrites the unchanged end
-//!   of the previous append in the same block.
+//! * **The write of a sector may be torn** at any byte. The bytes on one side of the tear have the new
+//!   content. The bytes on the other side have the old content or are zeros.
+//! * **A tear damages only the range from the first to the last changed byte** of the sector. The Raft log
+//!   relies on this: an append writes whole blocks, and so writes the end of the previous append again with
+//!   the same content.
 //! * **Renaming is atomic.** A rename into another directory is durable when either directory is synced.
 //! * Bytes that were never written read as 0.
 //!
