@@ -1,10 +1,13 @@
-//! Exports the debugging symbols of [C dqlite] (Canonical's original C implementation), which this library
-//! replaces.
+//! Exports three functions and a variable that programs use to debug [C dqlite] (Canonical's original C
+//! implementation), which this library replaces.
 //!
 //! These symbols are not declared in `dqlite.h`, but C dqlite exports them, so debuggers and test programs
-//! may use them. A program that refers to one would fail to link or load if the symbol were missing. Two of
-//! the symbols switch logging to standard error on and off, and the other two print a stack trace or a notice
-//! that no crash trace is kept.
+//! may use them. A program that refers to one would fail to link or load if the symbol were missing.
+//!
+//! * `dqliteTracingMaybeEnable` and the variable `_dqliteTracingEnabled` switch logging to standard error on
+//!   and off.
+//! * `dqlite_print_trace` prints a stack trace.
+//! * `dqlite_print_crash_trace` only prints a notice that this library does not support the feature.
 //!
 //! [C dqlite]: ../../docs/glossary.md#c-dqlite
 

@@ -1,14 +1,17 @@
 //! Reads Raft messages from a connection that another server has opened to this node.
 //!
-//! Connections between servers are one-way, so this side only reads, and its responses go out on a connection
-//! of its own ([`super::peer`]). The async task that serves the connection calls [`receive`], which decodes
-//! the messages and delivers them in order, one at a time. Nothing is read while a delivery is in progress,
-//! so TCP flow control slows down a sender that is too fast, and memory stays bounded.
+//! Connections between servers are one-way. This node only reads from such a connection, and sends its
+//! responses over a second connection, which it opens itself ([`super::peer`]). The async task that serves
+//! the incoming connection calls [`receive`], which decodes the messages and passes them to a callback, one
+//! at a time. Nothing is read until the callback has finished, so TCP flow control slows down a sender that
+//! is too fast, and memory stays bounded.
 //!
 //! A snapshot can be larger than memory, so it is written to a temporary file while it arrives. The node
-//! receives only one snapshot at a time, and other connections that bring a snapshot wait. If the leader
-//! offers to send only the pages that differ from this node's, [`difference`] runs that exchange. That is the
-//! only case in which this side writes to the connection.
+//! receives only one snapshot at a time, and other connections that bring a snapshot wait.
+//!
+//! Instead of a whole snapshot, the leader may offer to send only the database pages that this node lacks.
+//! This node then replies with hashes of its pages (see [`difference`]). That is the only case in which this
+//! node writes to the incoming connection.
 
 use std::future::Future;
 use std::io;

@@ -5,23 +5,21 @@
 //! reply does not name its sender, because the receiver knows the sender from the connection.
 //!
 //! A cluster may mix this library with its older releases, with [C dqlite] (Canonical's original C
-//! implementation), and with cowsql (a fork of C dqlite). So a field that some servers do not send has a
-//! value that means "absent", and every message is usable without such fields. Our extensions must also not
-//! disturb those servers, and therefore use only space that C dqlite fills with garbage or zeros and never
-//! reads:
+//! implementation), and with cowsql (a fork of C dqlite). Those servers do not send all the fields that this
+//! library sends. So each such field has a value that means "absent", and every message is usable without
+//! these fields.
+//!
+//! The fields that we have added must not disturb those servers either. So they occupy only bytes that C
+//! dqlite fills with garbage or zeros and never reads:
 //!
 //! * [`AppendEntries::stamp`] is a sequence number that the follower repeats in its reply, so that the leader
-//!   knows which message was acknowledged. The stamp is the last word of the message header, after the entry
-//!   headers. Only its low 48 bits are the number; the high bits carry flags (see [`Stamp::marked`]). Leaders
-//!   of the other implementations are not disturbed when a follower repeats this word. A C dqlite leader
-//!   sends uninitialised memory in it, and ignores the repeated value. A cowsql leader always sends 0, and so
-//!   gets back the 0 that it expects.
-//! * [`Features`] is a word in AppendEntriesResult, where C dqlite sends 0. It carries the repeated stamp and
-//!   the capabilities of the follower.
-//! * RequestVote and its reply have additional flag bits, which C dqlite sends as 0.
+//!   knows which message was acknowledged.
+//! * [`Features`] is a 64-bit field in AppendEntriesResult. It carries the repeated sequence number and the
+//!   capabilities of the follower.
+//! * RequestVote and its reply have additional flag bits.
 //!
-//! [`lease`](super::lease) explains how these fields make reads linearizable. [`amnesia`](super::amnesia)
-//! explains how they keep a server that has lost data from voting.
+//! The added fields help to make reads linearizable (see [`lease`](super::lease)), and to keep a server that
+//! has lost data from voting (see [`amnesia`](super::amnesia)).
 //!
 //! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
@@ -146,6 +144,13 @@ pub struct AppendEntries {
     pub entries: Vec<Entry>,
     /// Sequence number that the reply repeats, with the flag bits of [`Stamp::marked`]. C dqlite sends 0 or
     /// an arbitrary value.
+    ///
+    /// The stamp is the last 8 bytes before the data of the entries. Only its low 48 bits are the sequence
+    /// number.
+    ///
+    /// Repeating the stamp does not disturb a leader of another implementation. A C dqlite leader sends
+    /// uninitialised memory as the stamp, and ignores the repeated value. A cowsql leader always sends 0, and
+    /// so gets back the 0 that it expects.
     pub stamp: Stamp,
 }
 

@@ -1,12 +1,9 @@
 //! Computes the checksum that protects the log files and the snapshot metadata in a data directory.
 //!
 //! The files must be readable by [C dqlite] (Canonical's original C implementation), which does not use the
-//! common CRC-32 of zlib. Its CRC-32 has the polynomial 0x04C11DB7, processes the most significant bit first,
-//! starts at 0 and does not invert the result. Apart from that final inversion, this is the CRC of POSIX
-//! `cksum`, which the `crc-fast` crate computes with carry-less multiplication.
-//!
-//! On x86-64, that crate processes 4 KiB at 8.4 GB/s, where a slicing-by-8 table reaches 1.4 GB/s. Tiny
-//! inputs are slower: 24 bytes take 32 ns instead of 13 ns.
+//! common CRC-32 of zlib. C dqlite's CRC-32 has the polynomial 0x04C11DB7, processes the most significant bit
+//! first, and starts at 0. The CRC of POSIX `cksum` is the same, except that `cksum` inverts all bits of the
+//! result. So this module computes the `cksum` CRC with the crate `crc-fast`, and inverts the result back.
 //!
 //! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
@@ -14,6 +11,10 @@ use crc_fast::{CrcAlgorithm, CrcParams, checksum, checksum_with_params};
 use std::sync::LazyLock;
 
 /// Returns the checksum of `bytes`.
+///
+/// `crc-fast` uses carry-less multiplication. On x86-64, it processes 4 KiB at 8.4 GB/s, where a slicing-by-8
+/// table reaches 1.4 GB/s. The table is faster for tiny inputs: it needs 13 ns for 24 bytes, and `crc-fast`
+/// needs 32 ns.
 pub(super) fn crc(bytes: &[u8]) -> u32 {
     if cfg!(debug_assertions) { by_parameters(bytes) } else { by_name(bytes) }
 }

@@ -1,22 +1,24 @@
 //! Protects an open write transaction that has lost its write lock in a failover, so that the transaction can
 //! still commit.
 //!
-//! An application's own SQLite takes the write lock of a replicated database from the leader. That lock is
-//! lost when the leader changes or the socket breaks. The transaction can still commit afterwards, provided
-//! that no other client writes first. But the application's other SQLite connections are often waiting for
-//! the lock, and would get it from the new leader at once. The commit would then fail. Some drivers cope
-//! badly with that: sqlite-jdbc, for example, leaves its connection in autocommit mode after a failed commit.
+//! An application can run SQLite in its own process, on a database whose pages are stored in the cluster.
+//! Each write transaction then asks the leader for the database's write lock. That lock is lost when the
+//! leader changes or the socket breaks. The transaction can still commit afterwards, provided that no other
+//! client writes first. But the application's other SQLite connections are often waiting for the lock, and
+//! would get it from the new leader at once. The commit would then fail. Some drivers cope badly with that:
+//! sqlite-jdbc, for example, leaves its connection in autocommit mode after a failed commit.
 //!
-//! So each write transaction is registered in its process as a [`OpenWriter`]. A connection that gets the
-//! lock checks whether another connection still has an open write transaction on the same version of the
-//! database. If so, it releases the lock again and reports `SQLITE_BUSY`. Connections yield in this way for
-//! up to 3 s ([`LOST_LOCK_GRACE`]), so that a stuck transaction cannot block them forever.
+//! So each write transaction is registered in its process as an [`OpenWriter`]. A connection that gets the
+//! lock checks whether another connection has an open write transaction, and whether the database is
+//! unchanged since that transaction began. If both are true, the connection releases the lock again and
+//! reports `SQLITE_BUSY`. Connections yield in this way for up to 3 s ([`LOST_LOCK_GRACE`]), so that a stuck
+//! transaction cannot block them forever.
 //!
 //! For example, connections A and B belong to one connection pool. A is in a write transaction when the
 //! leader S1 crashes. B gets the lock from the new leader S2, finds A's `OpenWriter`, and releases the lock.
 //! A's commit then succeeds on S2, and B writes afterwards.
 //!
-//! A `OpenWriter` is visible only within one process. For applications that write from several processes, a
+//! An `OpenWriter` is visible only within one process. For applications that write from several processes, a
 //! transaction can also set a [`MachineMark`], which all processes on the machine can see and yield to.
 //!
 //! All of this only avoids refused commits. Safety does not depend on it, because the leader still checks

@@ -3,8 +3,10 @@
 //!
 //! That file system shows a cluster's databases as SQLite files, and an ordinary user must be able to mount
 //! it. But the `mount` and `umount` system calls need privileges. This module tries them first, and falls
-//! back to libfuse's setuid helper `fusermount3`. Lookups read only the kernel's mount table, and so do not
-//! block on a mount whose process is suspended or dead.
+//! back to libfuse's setuid helper `fusermount3`.
+//!
+//! An access to a FUSE mount can block or fail if the mount's process is suspended or dead. So lookups read
+//! only the kernel's mount table.
 
 use std::ffi::CString;
 use std::fs::{self, File};

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | [`addr`] | parses numeric addresses |
 //! | [`resolver`] | looks up host names in the background, and caches the results |
-//! | [`connect`] | opens a connection, directly or through a function of the embedding application |
+//! | [`connect`] | opens a connection, with TCP or with a callback that the library's user supplies |
 //! | [`stream`] | reads and writes a TCP, Unix or TLS socket |
 //! | [`framed`] | splits the received bytes into protocol frames |
 //! | [`caller`] | a minimal client, with which a node sends requests to other servers |
@@ -14,7 +14,7 @@
 //! | `encrypted` | a TLS connection after its handshake |
 //! | [`handshakes`] | limits the number of unfinished TLS handshakes |
 //! | [`grants`] | maps the names in client certificates to access rights |
-//! | [`text`] | decodes configuration files that may be in UTF-16 |
+//! | [`text`] | converts certificate files and server lists to UTF-8, in case they were saved on Windows |
 //!
 //! Without the Cargo feature `tls`, a stub that refuses to load certificates replaces [`tls`].
 

@@ -1,30 +1,37 @@
 //! Encodes and decodes SQL values, and the two kinds of tuple that contain them: the parameters of a
 //! statement, and a row of a result.
 //!
-//! A tuple starts with the type codes of its values, and the values follow. A word has 8 bytes. `schema` is
-//! the layout version in the request's frame header, and `text` and `blob` are the padded encodings of
-//! [`crate::codec`].
+//! A tuple starts with the type codes of its values, and the values follow. It is padded to *words* of 8
+//! bytes. Parameters have two layouts, and the field `schema` in the header of the request says which one is
+//! used.
 //!
 //! ```text
 //! parameters   schema 0: u8 count  |  schema 1: u32 count
 //!              count x u8 type code, zeros up to a whole word
 //!              count x value
-//! row          columns x 4-bit type code, even ones in the low half of a byte, zeros up to a word
-//!              columns x value
-//! value        INTEGER 1, UNIXTIME 9    i64
-//!              FLOAT 2                  f64
-//!              TEXT 3, ISO8601 10       text
-//!              BLOB 4                   blob
-//!              NULL 5                   one word
-//!              BOOLEAN 11               u64
-//!              SIZED_TEXT 12            blob
-//!              NULL_BOOLEAN 13          one word
+//! row          one 4-bit type code per column, zeros up to a whole word
+//!              (columns 0, 2, 4, ... use the low half of a byte)
+//!              one value per column
+//!
+//! type           code   encoding of the value
+//! INTEGER        1      i64
+//! FLOAT          2      f64
+//! TEXT           3      text
+//! BLOB           4      blob
+//! NULL           5      one word
+//! UNIXTIME       9      i64
+//! ISO8601        10     text
+//! BOOLEAN        11     u64
+//! SIZED_TEXT     12     blob
+//! NULL_BOOLEAN   13     one word
 //! ```
 //!
-//! The types up to 11 are those of [C dqlite], Canonical's original implementation. They alter two kinds of
-//! value: a text is cut off at its first NUL, and NULL in a BOOLEAN column becomes 0. The types 12 and 13
-//! preserve these values. They are used only on connections whose client has asked for *exact values*; see
-//! [`super::options`].
+//! [`crate::codec`] defines the encodings `text` and `blob`.
+//!
+//! The codes up to 11 are those of [C dqlite], Canonical's original implementation. With only these codes,
+//! information is lost in two cases: a text is cut off at its first NUL, and NULL in a BOOLEAN column becomes
+//! 0. The codes 12 and 13 preserve such values. A connection uses these two codes only if its client has
+//! asked for them, with the option *exact values* (see [`super::options`]).
 //!
 //! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 

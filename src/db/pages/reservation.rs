@@ -1,20 +1,20 @@
 //! Reserves a database's write lock for an application that uses the database exclusively, so that it regains
 //! the lock after a failover.
 //!
-//! An application in SQLite's exclusive locking mode assumes that nobody else writes. If it opens a
-//! replicated database through our FUSE file system, the file system acts as its client towards the cluster,
-//! and keeps the database's write lock on the leader. But that lock ends when the connection breaks or the
-//! leader changes. Another writer that is already waiting would then get the lock first, and the
-//! application's next commit would fail with a conflict.
+//! An application in SQLite's exclusive locking mode assumes that nobody else writes. Such an application may
+//! open a replicated database through our FUSE file system. The process that serves the file system is a
+//! client of the cluster, and holds the database's write lock on the leader for the application. But that
+//! lock ends when the connection breaks or the leader changes. Another writer that is already waiting would
+//! then get the lock first, and the application's next commit would fail with a conflict.
 //!
-//! So the client also registers a *reservation* ([`LockReservation`]) on every server, because any of them
-//! may be the next leader. The reservation is a flag in KEEP, a request that the client sends to each server
-//! periodically. If a leader has a reservation for a lock that is free, it keeps other writers out for
-//! [`GRACE`] (3 s). In that time the client reconnects and *renews* its lock: it sends a lock request that is
-//! marked as a renewal, and reservations do not hold such requests back.
+//! So this client also registers a *reservation* ([`LockReservation`]) on every server, because any of them
+//! may be the next leader. It does so by periodically sending each server the request KEEP, with a flag set.
+//! If a lock is free but reserved, the leader keeps other writers out for [`GRACE`] (3 s). In that time the
+//! client reconnects and *renews* its lock: it sends a lock request that is marked as a renewal, and
+//! reservations do not hold such requests back.
 //!
 //! For example, leader S1 crashes, and S2 is elected. Another writer reaches S2 first. The lock is free, but
-//! S2 has the reservation, so it makes that writer wait, and checks again every 20 ms. The exclusive client
+//! reserved, so S2 makes that writer wait, and checks again every 20 ms. The client with the reservation
 //! arrives 100 ms later and renews its lock. If it had not come within 3 s, the other writer would have
 //! proceeded.
 //!

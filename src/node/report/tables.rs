@@ -2,10 +2,12 @@
 //! `dqlite_servers` and `dqlite_connections`.
 //!
 //! The tables store nothing. Each has a list of columns, and a function that computes the rows from the
-//! node's current state whenever a client reads the table. On the leader, clients query the tables with SQL.
-//! Other servers normally execute no SQL, so a client can also fetch a whole table from any server with an
-//! extension of the protocol request CLUSTER, whose response [`answer`] encodes. The Prometheus metrics are
-//! derived from the same tables.
+//! node's current state whenever a client reads the table. The Prometheus metrics are derived from the same
+//! tables.
+//!
+//! On the leader, clients query the tables with SQL. The other servers normally execute no SQL, so the client
+//! protocol also has a request that fetches a whole table from any server. The function [`answer`] encodes
+//! the response to that request.
 //!
 //! `docs/status.md` describes every column.
 

@@ -1,9 +1,10 @@
 //! Checks that a change of the schema has not nested views so deeply that SQLite would overflow its stack.
 //!
 //! Each `CREATE VIEW` may be harmless by itself, but thousands of views that each select from the previous
-//! view form a chain that SQLite resolves recursively. SQLite makes no callback while it loads a schema or
-//! resolves its views, so a later query of the last view could not be stopped in time, and would crash the
-//! server. The statement that makes the chain too long must therefore be refused.
+//! view form a chain that SQLite resolves recursively. We can stop SQLite only from a callback, and SQLite
+//! makes no callback while it loads a schema or resolves its views. So a later query of the last view could
+//! not be stopped in time, and would crash the server. The statement that makes the chain too long must
+//! therefore be refused.
 //!
 //! So after each statement that may deepen the schema, and before its commit,
 //! [`SqliteConnection::check_schemas`] reads the stored definitions and estimates the stack that the deepest

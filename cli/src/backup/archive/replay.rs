@@ -7,12 +7,13 @@
 //!
 //! The checksums inside a file show that the file is intact, but not that it belongs after the preceding
 //! file. A file from another cluster could yield a database that never existed. So each change file ends with
-//! the *[digest]* of the database at that point, a checksum of the database's whole content. The replay
-//! computes the digest as it goes, and fails if the two values differ.
+//! the *[digest]* of the database at that point: the sum of the hashes of all its pages. The replay keeps its
+//! own digest, by remembering the hash of each page and replacing that hash when a transaction writes the
+//! page. At the end of each change file, the replay fails if the two digests differ.
 //!
 //! For example, a base backup is at index 100, and a change file has the transactions 110, 130 and 150. To
-//! restore index 130, we write the pages of 110 and 130 to the output file. We still read transaction 150 and
-//! add it to our digest, because the stored digest describes the state after 150.
+//! restore index 130, we write the pages of 110 and 130 to the output file. The stored digest describes the
+//! state after 150, so we also hash the pages of 150, but do not write them.
 //!
 //! [digest]: ../../../../docs/glossary.md#digest
 

@@ -15,8 +15,8 @@
 //! error.
 //!
 //! A leader remembers digests only for the last 16,384 entries that it has applied, and forgets them when it
-//! restarts. If the leader does not know the digest at the requested index, the claim is for the next later
-//! index at which the leader knows one.
+//! restarts. If the leader does not know the digest at the requested index, it replies with a later index:
+//! the first one whose digest it knows.
 //!
 //! # Example
 //!
@@ -28,9 +28,11 @@
 //!
 //! If the leader has also discarded the log entries after 500, the backup cannot compute its digest at 620.
 //! The backup then continues with a new full copy of the database. That cannot corrupt anything, because
-//! later transactions are applied to the new copy and not to the earlier files. But the copy might come from
-//! the wrong cluster, and the earlier files would expire in time. So the backup stops with an error if it has
-//! evidence of a wrong cluster:
+//! later transactions are applied to the new copy and not to the earlier files.
+//!
+//! But the new copy might come from the wrong cluster. The backup deletes files that are older than its
+//! retention period, so it would eventually hold only the wrong cluster's data. The backup therefore stops
+//! with an error, instead of taking the copy, in either of these cases:
 //!
 //! * An earlier run has recorded in the backup that it found a different history.
 //! * The *[cluster id]*, a random number that identifies a cluster, differs from the id that the backup has

@@ -12,10 +12,10 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `lifecycle` | the outer loop for one database: handles its deletion and a full disk |
+//! | `lifecycle` | the outer loop for one database: goes on if the database is deleted or the disk fills up |
 //! | `follower` | the inner loop for one database: decides when a base backup is needed |
 //! | `stream` | receives transactions, and writes change files |
-//! | `history` | checks that the cluster has the same history as the backup |
+//! | `history` | checks that the cluster's data is a continuation of the data in the backup |
 //! | `base_backup` | takes a base backup in a background thread |
 //! | `pruning` | removes old files in a background thread |
 //! | `context` | settings, clients and progress messages that these modules share |

@@ -1,14 +1,17 @@
 //! Decides when a database needs attention, in a continuous backup of all databases.
 //!
-//! Such a backup cannot afford a thread for each of thousands of databases. So a scheduler (the module
-//! `scheduler`) gives a database a thread only while there is work, which is called a *turn*. The scheduler
-//! keeps a [`BackupTask`] for each database, with the [`BackupTaskState`] in which the last turn left the
-//! database's backup.
+//! Such a backup cannot afford a thread for each of thousands of databases. So one thread receives the
+//! transactions of all databases, and buffers them in memory. A scheduler (the module `scheduler`) gives a
+//! database a thread only while there is work, such as writing those transactions to a file. Each such period
+//! is called a *turn*. Between turns, a [`BackupTask`] remembers the state of the database's backup
+//! ([`BackupTaskState`]).
 //!
 //! About once a second, the scheduler calls [`BackupTask::need`] for every database. The result is the reason
-//! for a turn ([`TurnReason`]), if there is one. For example, a database needs a turn when its received
-//! transactions have waited long enough to be stored, when its next full copy is due, or when its backup
-//! failed a minute ago and should be retried.
+//! for a turn ([`TurnReason`]), if there is one. For example, a database needs a turn in these cases:
+//!
+//! * Its transactions have been buffered for the longest time allowed.
+//! * Its next periodic full copy is due.
+//! * Its backup failed a minute ago, and should be retried.
 
 use std::time::{Duration, Instant, SystemTime};
 

@@ -1,15 +1,17 @@
-//! Detects that the application of `dqlite run --lock` can no longer use its database through `dqlite mount`.
+//! Detects that an application started by `dqlite run --lock` has lost access to its database, because the
+//! FUSE file system that contains the database has failed.
 //!
-//! `dqlite run --lock` runs an application on one machine at a time, under a lock in the cluster. The
-//! application may open its database in a *[mount]*, a FUSE file system in which `dqlite mount` shows the
-//! cluster's databases as SQLite files. If the mount's process dies, `dqlite run` still renews the lock,
-//! because it has its own connection to the cluster. The application would then serve nobody, and no other
-//! machine could take over. So this module watches the mount. When the mount fails, `dqlite run` kills the
-//! application and releases the lock.
+//! `dqlite run --lock DATABASE` runs an application on one machine at a time, under a lock in the cluster.
+//! The application may open `DATABASE` in a *[mount]*, a FUSE file system in which `dqlite mount` shows the
+//! cluster's databases as SQLite files. If the mount's process dies, `dqlite run` still renews the lock over
+//! a separate connection to the cluster. The application would then serve nobody, and no other machine could
+//! take over. So this module watches the mount. When the mount fails, `dqlite run` kills the application and
+//! releases the lock.
 //!
-//! No option tells `dqlite run` which mount the application uses, if any. But a mount can be asked whether
-//! the application has opened the database named by `--lock`, and whether its access to that database still
-//! works. So this module polls every dqlite mount on the machine, in two phases:
+//! No option tells `dqlite run` which mount the application uses, if any. So this module polls every dqlite
+//! mount on the machine. A poll is a `stat` of a special file name ([`usage_of`]). The mount's reply says
+//! whether the application has opened `DATABASE`, and whether the application can still use it. Polling has
+//! two phases:
 //!
 //! 1. Poll the mount by its path, until the mount replies that the application has opened the database for
 //!    writing.

@@ -1,9 +1,11 @@
 //! Converts the date and time types of the crate `chrono` to and from SQLite values.
 //!
-//! SQLite has no date type, so parameters are stored as text. The format is that of the crate `rusqlite`,
-//! such as `2026-12-26 19:05:00.250+00:00`, so databases that were written with either library are
-//! compatible. For reading, [`form`] tells the row deserializer whether the requested type needs a date, a
-//! time, or both.
+//! SQLite has no date type, so a date or time that is bound to a statement is stored as text, such as
+//! `2026-12-26 19:05:00.250+00:00`. The crate `rusqlite` uses the same format, so each library can read the
+//! dates that the other has written.
+//!
+//! When an application reads a column into a `chrono` type, the module [`super::moment`] parses the stored
+//! value. The function [`form`] here only says whether that `chrono` type holds a date, a time, or both.
 
 use chrono::{DateTime, FixedOffset, NaiveDate, NaiveDateTime, NaiveTime, TimeZone};
 

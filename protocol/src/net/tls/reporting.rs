@@ -1,8 +1,11 @@
 //! Extracts information from TLS certificates for a node's status tables and metrics.
 //!
-//! Operators need to see when the node's certificate expires, which DNS names each connected client has, and
-//! whether the configured access rights are consistent. The functions here only report. They never decide
-//! whether a certificate is accepted; the module `trust` does that.
+//! Operators need to see when the node's certificate expires, and which DNS names are in the certificate of
+//! each connected client. A node grants access rights to such names, so operators also need a warning if a
+//! configured right does not have the intended effect.
+//!
+//! The functions here only report. They never decide whether a certificate is accepted; the module `trust`
+//! does that.
 
 use std::time::{Duration, SystemTime};
 
