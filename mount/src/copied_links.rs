@@ -1,13 +1,17 @@
 //! Keeps `mv` from deleting a database when a user moves it out of the [mount].
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! In the mount, a database appears as a symbolic link. To move a link to another file system, `mv` reads the
-//! link, creates a copy of the link, and removes the original name. If the option `--allow-remove` is set,
-//! that removal would delete the database from the cluster, and the user would be left with a dangling link.
+//! In the mount, the name of a database is a symbolic link, which points to the database file elsewhere in
+//! the mount. If the mount has the option `--allow-remove`, removing that link deletes the database from the
+//! cluster.
 //!
-//! The mount therefore remembers each link that was read but whose target was never looked up. If the same
-//! thread removes that database within 30 seconds, the removal is refused. An application that opens the
-//! database does look the target up, and so is not affected.
+//! To move a link to another file system, `mv` reads the link, creates a copy of the link, and removes the
+//! original. The user would lose the database, and be left with a dangling link.
+//!
+//! The mount recognises a move because `mv` reads the link but never follows it. This module records which
+//! thread has read which link, and drops the record when the link is followed. If a thread tries to remove a
+//! link that it has read in the last 30 seconds and has not followed, the removal is refused. An application
+//! that opens the database follows the link, and so is not affected.
 //!
 //! [mount]: ../../docs/glossary.md#mount
 

@@ -7,22 +7,23 @@
 //! starts a second instance. The first instance may not know that yet, or its last commit may still be in the
 //! network. Without fencing, that commit could be applied after the second instance has started.
 //!
-//! The application runs its own SQLite and sends changed pages to the leader. As with Chubby's sequencers, a
-//! [`FencingToken`] with the number of the holder is attached to each request that commits pages (COMMIT,
-//! PART), or that takes or reserves the write lock of the application's database (LOCK, KEEP). A token is
-//! *fenced* if the lock database shows that its holder has had the lock and no longer has it. The leader
-//! refuses requests with a fenced token.
+//! Each contender identifies itself by a random number, and passes that number to its application in a
+//! [`FencingToken`], similar to a sequencer in Chubby. The application runs its own SQLite and sends changed
+//! pages to the leader. It attaches the token to each request that commits pages or asks for a database's
+//! write lock. A token is *fenced* if the lock database shows that the token's contender was the holder and
+//! no longer is. The leader refuses requests with a fenced token.
 //!
-//! That check alone is not enough, because the lock can change hands between the check and the commit. So the
-//! leader follows two rules:
+//! That check alone is not enough, because the holder can change between the check and the commit. So for
+//! each lock database, the leader keeps an in-memory list of the connections that use a token, and follows
+//! two rules:
 //!
-//! * **Admission.** The leader first adds the client's connection to an in-memory list for that lock
-//!   ([`TokenAdmission`]). Only then does it check the token, against a state of the lock database that
-//!   contains all earlier commits. The connection stays listed while it uses this token, and until Raft has
-//!   committed or refused its last commit.
-//! * **Eviction.** Whenever any client queries a lock database, the leader closes the listed connections
-//!   whose tokens are fenced. It completes the reply to the query only when those connections have left the
-//!   list ([`DatabaseRegistry::evict`]).
+//! * **Admission.** The leader first adds the client's connection to the list ([`TokenAdmission`]). Only then
+//!   does it check the token, against a state of the lock database that contains all earlier commits. The
+//!   connection stays in the list while it uses this token, and until Raft has committed or refused its last
+//!   commit.
+//! * **Eviction.** Whenever any client queries a lock database, the leader closes those connections in the
+//!   list whose tokens are fenced. It completes the reply to the query only when those connections have left
+//!   the list ([`DatabaseRegistry::evict`]).
 //!
 //! # Example
 //!
@@ -38,20 +39,21 @@
 //!
 //! # Why this is safe
 //!
-//! A contender starts its application only after a query has shown it its own row. After the reply to that
-//! query, no commit of an earlier holder can appear, and no connection of an earlier holder has a write lock.
-//! Consider the leader that replies, and any connection of an earlier holder:
+//! A contender starts its application only after a query has shown that the contender is the holder. We must
+//! show that after the reply to that query, no commit of an earlier holder can appear, and no connection of
+//! an earlier holder has a write lock. Let L be the leader that replies to the query. A connection of an
+//! earlier holder is admitted in one of three ways:
 //!
-//! * **The connection is listed after the eviction has started, or on a later leader.** The contender's row
-//!   was committed before the query, so the check that follows the listing finds the token fenced.
-//! * **The connection was listed on this leader before the eviction.** The eviction closes the connection,
-//!   and waits until its commit is visible or refused. If the leadership ends first, the contender has to
-//!   query the next leader, and the next case applies.
-//! * **The connection was listed on an earlier leader.** A leader replies to queries only after it has
-//!   applied all committed entries of earlier leaders. Their remaining entries can never be committed.
+//! * **L admits it after starting the eviction, or a later leader admits it.** The new holder's row was
+//!   committed before the query. The token is checked after the admission, so the check sees that row and
+//!   finds the token fenced.
+//! * **L admitted it before starting the eviction.** The eviction closes the connection, and waits until the
+//!   connection's commit is visible or refused. If L loses the leadership first, the contender has to query
+//!   the next leader, and the next case applies.
+//! * **An earlier leader admitted it.** L replies to queries only after it has applied all committed entries
+//!   of earlier leaders. The remaining entries of those leaders can never be committed.
 //!
-//! The argument depends neither on how long a request was delayed nor on any clock. A simulation test of the
-//! lock exercises these rules.
+//! The argument depends neither on how long a request was delayed nor on any clock.
 
 use std::sync::{Arc, Weak};
 
@@ -76,6 +78,10 @@ pub(super) struct FencingState {
 
 /// The registration of a session that uses a fencing token. The session shares it with its undecided
 /// proposal, so the registration ends only when both are gone.
+///
+/// A token comes with the requests that commit pages (COMMIT, PART), and with those that take or reserve a
+/// database's write lock (LOCK, KEEP). A simulation test of `dqlite run --lock` exercises the rules for
+/// admission and eviction.
 pub struct TokenAdmission {
     pub(super) token: FencingToken,
     client: Weak<dyn WatchedClient>,

@@ -1,12 +1,16 @@
 //! Validates and resolves advertised addresses: the `HOST:PORT` strings at which other servers and clients
 //! reach a node.
 //!
-//! A socket can be bound only to a numeric address ([`super::addr`]), but an advertised address may contain a
-//! host name. That raises several questions when a server starts. [`resolve`] finds the address of this
-//! machine on which to listen for a name, and [`look_up_servers`] finds the servers behind a name that has
-//! several addresses. [`canonical`] checks and normalizes an address, so that two spellings compare equal.
-//! [`is_wildcard`] recognizes addresses such as `0.0.0.0:9001`, which are valid for listening but useless to
-//! advertise, because every machine that connects to one reaches itself.
+//! An advertised address may contain a host name, but a socket can be bound only to a numeric address
+//! ([`super::addr`]). A host name may also have several spellings, or stand for several servers. A starting
+//! server handles its addresses with these functions:
+//!
+//! * [`resolve`] looks up the server's own host name, and picks an IP address that belongs to this machine,
+//!   so that the server can listen on that address.
+//! * [`look_up_servers`] expands a host name that has several IP addresses into a list of servers.
+//! * [`canonical`] checks and normalizes an address, so that two spellings compare equal.
+//! * [`is_wildcard`] recognizes addresses such as `0.0.0.0:9001`. A server can listen on such an address but
+//!   must not advertise it, because a machine that connects to `0.0.0.0` reaches itself.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

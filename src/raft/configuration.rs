@@ -9,8 +9,8 @@
 //! ```text
 //!  0        1                 9
 //! +--------+-----------------+---------------------------------------------+-----------+
-//! | u8     | u64             | servers, one after the other:               | zeros up  |
-//! | format | count           |   u64 id | address bytes, NUL | u8 role     | to 8 x n  |
+//! | u8     | u64             | servers, one after the other:               | padding   |
+//! | format | count           |   u64 id | address bytes, NUL | u8 role     | (zeros)   |
 //! | = 1    |                 |   role: 0 stand-by, 1 voter, 2 spare        |           |
 //! +--------+-----------------+---------------------------------------------+-----------+
 //! ```

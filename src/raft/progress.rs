@@ -12,12 +12,11 @@
 //!   snapshot is under way.
 //!
 //! ```text
-//!              success                         rejected, connection lost
-//!   Probe ----------------> Pipeline ---------------------------------> Probe
-//!     |                        |
-//!     |  entries it needs are only in the snapshot
-//!     v                        v
-//!   Snapshot ---- installed ----> Pipeline;  failed, ignored, timed out ----> Probe
+//! Probe              ---- the follower accepts a message ------------------------> Pipeline
+//! Pipeline           ---- the follower rejects a message, or is disconnected ----> Probe
+//! Probe or Pipeline  ---- the follower needs entries that the log has dropped ---> Snapshot
+//! Snapshot           ---- the follower has installed the snapshot ---------------> Pipeline
+//! Snapshot           ---- the snapshot fails, is ignored, or times out ----------> Probe
 //! ```
 //!
 //! For example, a new leader whose log ends at 100 probes S2 with an AppendEntries after index 100. S2

@@ -1,11 +1,13 @@
 //! Classifies the tokens of a SQL text for the checks that run before SQLite compiles it.
 //!
-//! The node estimates in advance how deeply a statement is nested and how large it becomes, because a hostile
-//! statement could overflow SQLite's stack or take minutes to compile. These estimates cannot use SQLite's
-//! parser, since running that parser is the danger. They also do not need a full grammar.
+//! A hostile statement could overflow SQLite's stack or take minutes to compile. So the node estimates in
+//! advance how deeply a statement is nested, and how large the statement will be once SQLite has expanded its
+//! views and common table expressions. These estimates cannot use SQLite's parser, since running that parser
+//! is the danger. They work on tokens instead.
 //!
-//! `sql_tokens` splits a text into words and symbols. This module maps each of them to one of the few kinds
-//! that matter for the estimates: parentheses, separators, operators and a dozen keywords.
+//! The tokenizer in the module [`sql_tokens`] only splits a text into words and symbols. This module maps
+//! each word or symbol to one of the few kinds that matter for the estimates: parentheses, separators,
+//! operators and a dozen keywords.
 
 use crate::sql_tokens::{self, next_token};
 

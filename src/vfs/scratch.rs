@@ -19,9 +19,11 @@
 //!
 //! The thread that runs Raft must not wait for a disk, so it never accesses the file. Committed pages stay in
 //! memory at first. When more than 16 MiB have accumulated, the node calls [`Vfs::move_pages`] on a thread
-//! that may block, which writes the oldest pages to the file. If the disk falls behind by 64 MiB, new
-//! transactions wait on the leader and are not applied on a follower: see [`VfsDatabase::has_room`]. The
-//! pages of a restored snapshot go to the file at once.
+//! that may block, and that call writes the oldest pages to the file. The pages of a restored snapshot go to
+//! the file at once.
+//!
+//! A slow disk must not let pages pile up in memory. So while 64 MiB are waiting to be written, a leader
+//! delays new transactions, and a follower delays applying them: see [`VfsDatabase::has_room`].
 //!
 //! # Why the file is not mapped
 //!

@@ -19,14 +19,15 @@
 //! * `blockers`: `end-transaction`, which rolls back a transaction that blocks other writers.
 //! * `status`: `status`, which shows the servers and diagnoses problems.
 //!
-//! # Checks of `dqlite status`
+//! # Parts of `dqlite status`
 //!
-//! * `readiness`: voters that respond, but lag behind the leader or refuse to vote.
-//! * `digests`: servers whose databases differ.
-//! * `memory`: servers near their memory limits, and databases near their size limits.
-//! * `rights`: servers that give clients different access rights.
-//! * `cluster_ids`: the random id by which each server identifies its cluster.
-//! * `locks`: who holds each lock of `dqlite run --lock`, which runs an application on one machine at a time.
+//! * `readiness`: finds voters that respond, but lag behind the leader or refuse to vote.
+//! * `digests`: finds servers whose databases differ.
+//! * `memory`: finds servers near their memory limits, and databases near their size limits.
+//! * `rights`: finds servers that disagree about the access rights of clients.
+//! * `cluster_ids`: collects the cluster id, a random number that identifies the cluster, from each server.
+//! * `locks`: shows the state of `dqlite run --lock`. That command uses a lock to run an application on only
+//!   one machine at a time, and this module reads which process holds the lock.
 
 pub mod address_change;
 pub mod arguments;

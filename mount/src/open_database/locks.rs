@@ -3,21 +3,20 @@
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! Its *worker* is the process that answers the kernel's requests.
 //!
-//! The mount infers transactions from SQLite's `fcntl` locks on the main file and the WAL-index. This module
-//! passes these locks to the state machine in `connection`, and deals with what can happen around such a
-//! call:
+//! The mount sees no SQL, so it infers transactions from SQLite's `fcntl` locks on the main file and the
+//! WAL-index. This module passes each lock request to the state machine in `connection`, and handles three
+//! special cases:
 //!
-//! * If the cluster is unreachable, this module repeats the call, so the application just waits.
+//! * If the cluster is unreachable, this module retries the request, so the application just waits.
 //! * If a signal has interrupted the application's lock call, the application believes that it did not get
 //!   the lock, and will never release it. This module then releases the lock itself.
 //! * If the worker is about to be replaced, a request that would start a transaction is left for the next
 //!   worker to answer.
-//! * If several connections have opened the same file name, a lookup of the WAL's name does not say which
-//!   connection is asking. This module then lets only one of them at a time open its WAL.
 //!
-//! An application's own `fcntl` locks, on bytes that SQLite does not use, are refused. Every open of a
-//! database has a private inode, so such a lock would exclude nobody. `flock` does work, because the mount
-//! keeps one table of those locks for each database.
+//! An application may also lock a database file for its own purposes. But the mount creates a separate inode
+//! each time the file is opened, so an `fcntl` lock would exclude nobody. This module therefore refuses
+//! `fcntl` locks on bytes that SQLite does not use. `flock` does work, because the mount keeps one table of
+//! `flock` locks for each database.
 //!
 //! [mount]: ../../../docs/glossary.md#mount
 
@@ -128,6 +127,10 @@ impl OpenDatabase {
 
     /// Called at an `fstat` of the main file. If SQLite is about to open its WAL, waits until the connection
     /// has the turn at its file name; see the module `shared_file_name`.
+    ///
+    /// Each connection has its own WAL. If several connections have opened the same file name, their WALs
+    /// have the same name too, and the kernel's lookup of that name does not say which connection is asking.
+    /// So only one of these connections at a time, the one that has the turn, may open its WAL.
     pub fn await_turn(&self) -> Result<(), Errno> {
         if self.main_lock().turn != NameTurn::Needed {
             return Ok(());

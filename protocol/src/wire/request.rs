@@ -1,13 +1,14 @@
 //! Encodes and decodes the requests that clients send to a node.
 //!
-//! The request types and their layouts are those of [C dqlite], Canonical's original implementation. The
-//! number is the type in the frame header, and [`RequestType`] says what each request does. Brackets mark
+//! A request consists of a frame header, which contains the request's type, and a body. The types and the
+//! layouts of their bodies are those of [C dqlite], Canonical's original implementation. The table shows the
+//! number, name and body of each type, and [`RequestType`] says what each request does. Brackets mark
 //! optional fields, and a `tuple` is a list of SQL parameters (see [`super::tuple`]).
 //!
 //! ```text
 //!  0 LEADER     u64 unused                       10 INTERRUPT  u64 db
 //!  1 CLIENT     u64 client id                    11 CONNECT    u64 server id, text address
-//!  2 HEARTBEAT  (unknown, see below)             12 ADD        u64 server id, text address
+//!  2 HEARTBEAT  (obsolete)                       12 ADD        u64 server id, text address
 //!  3 OPEN       text name, u64 flags, text vfs   13 ASSIGN     u64 server id [, u64 role]
 //!  4 PREPARE    u64 db, text sql                 14 REMOVE     u64 server id
 //!  5 EXEC       u32 db, u32 statement [, tuple]  15 DUMP       text name
@@ -17,27 +18,30 @@
 //!  9 QUERY_SQL  u64 db, text sql [, tuple]       19 WEIGHT     u64 weight
 //! ```
 //!
-//! Words after these fields are ignored. HEARTBEAT was removed before C dqlite 1.18, and counts as an unknown
-//! type.
+//! Any bytes after these fields are ignored. HEARTBEAT was removed before C dqlite 1.18, so the decoder
+//! rejects it as an unknown type.
 //!
-//! The frame header also has a *schema*, the version of the body's layout. Requests 4, 5, 6, 8 and 9 exist in
-//! schemas 0 and 1, and all others only in schema 0. The exceptions are CONNECT, which is accepted with any
-//! schema, and the lists of statements in [`super::batch`].
+//! The frame header also has a *schema*, the version of the body's layout. Every request exists in schema 0,
+//! and requests 4, 5, 6, 8 and 9 also exist in schema 1. The schema of CONNECT is not checked.
 //!
 //! # Extensions
 //!
-//! CLUSTER with format 0 or 1 lists the servers. The requests that this implementation adds are all sent as
-//! CLUSTER with other values of `format`. They do not get types of their own, because C dqlite 1.11 never
-//! replies to an unknown type, and its later releases could assign the same numbers.
+//! CLUSTER with format 0 or 1 lists the servers. This implementation sends its additional requests as CLUSTER
+//! with other values of `format`. They do not get types of their own, because C dqlite 1.11 never replies to
+//! an unknown type, and its later releases could assign the same numbers.
 //!
-//! * Formats from [`STATUS_FORMAT`] on return [`STATUS_TABLES`], which describe the node for monitoring.
+//! * The format [`STATUS_FORMAT`] + `n` returns table `n` of the [`STATUS_TABLES`], which describe the node
+//!   for monitoring.
 //! * [`super::changes`], [`super::options`], [`super::outcome`], [`super::reads`], [`super::pages`],
 //!   [`super::keep`] and [`super::address_change`] describe most other formats.
 //!
-//! Two standard requests have optional additional words for the *[cluster id]*, the random number that
-//! identifies a cluster. CLUSTER with format 1 can ask for that id ([`super::members`]). CONNECT, which opens
-//! a Raft connection, can state the sender's id: the word [`CLUSTER_ID_WORD`], followed by an [`IdRecord`] as
-//! text.
+//! Three standard requests are extended too:
+//!
+//! * EXEC_SQL with schema 128 carries a list of SQL statements ([`super::batch`]).
+//! * CLUSTER with format 1 can also ask for the *[cluster id]*, the random number that identifies a cluster
+//!   ([`super::members`]).
+//! * CONNECT, which opens a Raft connection, can state the sender's cluster id. Two fields then follow the
+//!   address: the u64 constant [`CLUSTER_ID_WORD`], and an [`IdRecord`] as text.
 //!
 //! # Order of checks
 //!

@@ -2,10 +2,13 @@
 //! itself.
 //!
 //! A bare node ([`RawNode`]) needs the application to supply its id and to add it to a cluster, and cannot be
-//! started again once it has stopped. A [`Server`] needs only a directory and some addresses. Its first start
-//! chooses an id, and stores id and address in the file `server-info`. Later starts read both from that file.
-//! The file `node-store` remembers the other servers, so that a restarted server finds its cluster. Each
-//! start creates a new `RawNode`, so a stopped `Server` can be started again.
+//! started again once it has stopped. A [`ManagedServer`] needs only a directory, its own address, and the
+//! addresses of the servers to join. Each start creates a new `RawNode`, so a stopped `ManagedServer` can be
+//! started again.
+//!
+//! The first start chooses an id, and stores the id and the server's address in the file `server-info`. Later
+//! starts read both from that file. The file `node-store` lists the cluster's servers, so that a restarted
+//! server finds its cluster.
 //!
 //! ```text
 //! start ─▶ read files ─▶ start node ─▶ write server-info ─▶ join ─▶ write node-store ─▶ running ─▶ stop
@@ -13,9 +16,11 @@
 //!   └───────────────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! [`files`] reads and writes the two files. If the application supplies the addresses of all servers, the
-//! first start polls those servers to learn whether a cluster exists and which id to use ([`bootstrap`]).
-//! [`contact`](super::membership_thread) joins the cluster and keeps `node-store` current.
+//! * [`files`] reads and writes the two files.
+//! * [`bootstrap`] is used if the application supplies the addresses of all servers. At the first start, it
+//!   polls those servers to learn whether a cluster exists and which id to use.
+//! * [`membership_thread`](super::membership_thread) runs a background thread that joins the cluster and then
+//!   keeps `node-store` up to date.
 
 pub mod files;
 
@@ -67,7 +72,7 @@ struct RunningManagedServer {
     contact: MembershipThreadHandle,
 }
 
-/// An error from starting, stopping or handing over a [`Server`].
+/// An error from starting, stopping or handing over a [`ManagedServer`].
 #[derive(Debug, thiserror::Error)]
 pub enum ManagedServerError {
     /// The server is already running.
@@ -165,7 +170,7 @@ impl ManagedServer {
     }
 
     /// Sets the address on which the server listens, if that differs from the address of
-    /// [`Server::set_address`].
+    /// [`ManagedServer::set_address`].
     pub fn set_bind_address(&self, address: &str) {
         self.settings.lock().bind_address = Some(address.to_owned());
     }
@@ -330,7 +335,7 @@ impl ManagedServer {
     }
 
     /// Stops the server, which can be started again afterwards. If several threads call this at once, one
-    /// stops the server and the others get [`Error::NotRunning`].
+    /// stops the server and the others get [`ManagedServerError::NotRunning`].
     pub fn stop(&self) -> Result<(), ManagedServerError> {
         self.check_process()?;
         let mut running = self.running.lock();
@@ -341,7 +346,7 @@ impl ManagedServer {
     }
 }
 
-/// Adapts the files and settings of a [`Server`] to the shared startup procedure.
+/// Adapts the files and settings of a [`ManagedServer`] to the shared startup procedure.
 struct ServerHome<'a> {
     server: &'a ManagedServer,
     settings: &'a ManagedServerSettings,

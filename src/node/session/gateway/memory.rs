@@ -1,15 +1,18 @@
 //! Accounts for the memory that one client connection uses, and frees that memory when the node asks for it.
 //!
 //! A node has a budget for the memory that its clients can make it allocate. Each connection has an
-//! [`Account`] in that budget. When the budget is used up, the largest user is refused more memory. A user
-//! could avoid being the largest by spreading work over many connections. So connections that use the same
-//! database, or the same TLS certificate, are counted together as one *tenant*. This file assigns each
-//! connection to its tenant, and keeps the connection's account up to date.
+//! [`Account`] in that budget, which this file keeps up to date.
 //!
-//! When memory runs short, the node tells a connection to empty its caches, or *evicts* it, which closes its
-//! databases and rolls back its transaction. An evicted client still believes that its transaction is open,
-//! so its remaining statements would be committed one by one. To prevent that, its next request gets an
-//! error, and then its connection is closed, just as after a transaction timeout.
+//! When the budget is used up, the node refuses more memory to the client that holds the most. A client could
+//! evade that by spreading its work over many connections. So the node adds up the accounts of related
+//! connections, and calls such a group a *tenant*. Normally, all connections to the same database form a
+//! tenant. But if a client's TLS certificate gives access only to particular databases, all connections with
+//! that certificate form a tenant. This file assigns each connection to its tenant.
+//!
+//! When memory runs short, the node tells a connection to empty its caches, or *evicts* the connection, which
+//! closes its databases and rolls back its transaction. The client still believes that its transaction is
+//! open, so its remaining statements would be committed one by one. To prevent that, the client's next
+//! request gets an error, and then the connection is closed.
 
 use std::sync::{Arc, Weak};
 
@@ -23,6 +26,8 @@ use crate::wire::failure;
 const ESTIMATE_STEP_DIVISOR: u64 = 256;
 
 /// A session's account in the memory budget. Dropping this value closes the account.
+///
+/// If the session is evicted during a transaction, its client is treated as after a transaction timeout.
 pub(super) struct SessionMemory {
     pub account: Arc<Account>,
     /// Size of SQLite's whole heap when the SQL connection was last estimated, or 0 if it never was.
