@@ -6,19 +6,24 @@
 //! whichever client happens to allocate next, even a client that uses almost nothing.
 //!
 //! [`MemoryBudget`] therefore tracks who holds the memory. There are two [`MemoryPool`]s, each with its own
-//! limit: SQLite's heap, and the node's buffers for requests, rows and transactions. Each session (client
-//! connection) has an [`Account`] of its share. Sessions are grouped into *tenants*, either all sessions of
-//! one database or all sessions with one TLS certificate, so that a client gains nothing by opening many
-//! connections.
+//! limit. One pool is SQLite's heap. The other holds the node's buffers for requests, rows and transactions.
+//! Each session (client connection) has an [`Account`] that records how much memory the session holds.
 //!
-//! When a pool is full, only its *largest holder* is refused: the largest session of the largest tenant.
-//! Other sessions still get memory, until the pool is at 150% of its limit or the two pools together reach
-//! the sum of their limits. If a pool stays above its limit, `node/memory_pressure.rs` takes memory back by
-//! *evicting* the largest holders, which makes those sessions close their databases.
+//! A client must gain nothing by opening many connections, so sessions are grouped into *tenants*. Normally,
+//! all sessions of one database form a tenant. If a client may access only particular databases, all sessions
+//! with its TLS certificate form a tenant instead. The *largest holder* of a pool is the largest session of
+//! the largest tenant.
+//!
+//! When a pool reaches its limit, the largest holder gets no more memory. Other sessions may take the pool
+//! above its limit for a while. If the pool stays above its limit, `node/memory_pressure.rs` *evicts* the
+//! largest holder: that session must close its database, which frees its memory.
 //!
 //! For example, the buffer pool has a limit of 100 MiB, of which session A holds 95 MiB and session B, of
 //! another tenant, holds 5 MiB. If A asks for one more MiB, A is refused. If B asks, B gets the memory, and A
 //! is evicted unless the usage soon falls below the limit.
+//!
+//! Two hard bounds apply to every session. No request may take a pool above 150% of its limit. And no request
+//! may take the total of both pools above the sum of their limits.
 
 mod account;
 

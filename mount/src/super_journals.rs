@@ -7,8 +7,8 @@
 //! would look like that removal, and the local databases would keep half a transaction.
 //!
 //! A super-journal is therefore a real file, and every change to it is synced. It is stored in the local
-//! directory that the mount covers, through a descriptor for that directory. Its inode number in the mount is
-//! a hash of its name, so a restarted mount process finds the file without any saved state.
+//! directory that serves as the mount point. The mount hides the contents of that directory, so this module
+//! accesses them through an open file descriptor of the directory instead of by path.
 //!
 //! [mount]: ../../docs/glossary.md#mount
 
@@ -27,6 +27,9 @@ const BYTES_MAX: u64 = 1 << 20;
 const FILES_MAX: usize = 1024;
 
 /// The directory beneath the mount, which holds the super-journals.
+///
+/// The inode number of a super-journal in the mount is a hash of its name, so a restarted mount process finds
+/// the file without any saved state.
 pub struct SuperJournals(pub OwnedFd);
 
 impl SuperJournals {

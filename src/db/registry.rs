@@ -1,9 +1,9 @@
 //! Keeps a node's databases by name, with the state that client sessions and the Raft thread share about each
 //! database.
 //!
-//! Sessions, the tasks that serve clients, open databases and execute transactions on them. The Raft thread
-//! applies log entries and snapshots to the same databases. Both find a [`ReplicatedDatabase`] in the
-//! [`DatabaseRegistry`].
+//! A *session* is the task that serves one client. Sessions open databases and execute transactions on them.
+//! The Raft thread applies log entries and snapshots to the same databases. Both look up a
+//! [`ReplicatedDatabase`] by name in the [`DatabaseRegistry`].
 //!
 //! # Speculative transactions
 //!
@@ -16,10 +16,13 @@
 //!
 //! # One object for each name
 //!
-//! As long as any session has a name open, that name refers to the same [`ReplicatedDatabase`] object.
-//! Deleting the database or restoring a snapshot changes the object's content, but never replaces the object.
-//! Otherwise a session of an earlier leadership could keep the old object, and after this node has become the
-//! leader again, write to a database that nobody replicates.
+//! As long as any session has a database open, the name of that database refers to the same
+//! [`ReplicatedDatabase`] object. Deleting the database or restoring a snapshot changes the object's content,
+//! but never replaces the object. Otherwise this could happen:
+//!
+//! 1. A session opens a database while this node is the leader.
+//! 2. The node loses the leadership and installs a snapshot, which replaces the object in the registry.
+//! 3. The node becomes the leader again. The session writes to the old object, which is no longer replicated.
 //!
 //! [speculative transactions]: ../../docs/glossary.md#speculative-view
 

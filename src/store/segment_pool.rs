@@ -1,12 +1,14 @@
 //! Prepares empty log files in advance and closes full log files, so that appends to the Raft log wait for
 //! neither.
 //!
-//! The log is split into files called *segments*. Creating a segment, reserving its disk space and later
-//! renaming it each take syncs, which would stall commits if the disk thread (which appends the entries) had
-//! to perform them. So the thread `dqlite/segments` keeps two *spare* segments ready. A spare segment has its
-//! space reserved, and is durable under its name `open-N`. When a segment is full, the same thread *closes*
-//! it: it truncates the file to its content and renames the file after its first and last index. Segments are
-//! handed out and closed in the order of N, which is the order of the log.
+//! The log is split into files called *segments*. Creating a segment, reserving its disk space with
+//! `fallocate` and later renaming it each take syncs. These syncs would stall commits if the *disk thread*,
+//! which appends the entries, had to perform them.
+//!
+//! So a second thread, `dqlite/segments`, keeps two empty *spare* segments ready. A spare segment has its
+//! space reserved, and is durable under the name `open-N`, where N is a counter. When a segment is full, the
+//! second thread *closes* it: it cuts off the unused space, and gives the file a name made of its first and
+//! last log index. Segments are used and closed in the order of N, which is the order of the log.
 //!
 //! Every segment starts with a number that identifies the file format. In a spare segment, that number is
 //! made durable in advance too. If it were written with the first entries, a crash could leave a part of
@@ -15,28 +17,31 @@
 //!
 //! # Filling segments with zeros
 //!
-//! An append into blocks that already contain zeros changes neither the size of the file nor the state of its
-//! blocks, so its sync writes only data. On ext4 on a virtual disk, a synced append of 4256 bytes takes 170
-//! to 220 us into zeroed blocks, and 280 to 320 us into blocks that are only reserved. But the zeros double
-//! the bytes that reach the disk.
+//! The file system marks reserved blocks as unwritten. The first write into such a block clears that mark, so
+//! its sync must write file system metadata as well as data. If the block was filled with zeros beforehand,
+//! the sync writes only data. On ext4 on a virtual disk, a synced append of 4256 bytes takes 170 to 220 us
+//! into zeroed blocks, and 280 to 320 us into unwritten blocks. But the zeros double the bytes that reach the
+//! disk.
 //!
-//! So zeros are used only while small writes follow each other closely, which [`WriteRate`] detects. Under
-//! such a load, spare segments are filled with zeros in advance. If the current segment was prepared without
-//! zeros, the disk thread itself writes zeros ahead of its appends, for many appends at a time. Under any
-//! other load, entries are written into blocks that are only reserved.
+//! So zeros are used only while small appends follow each other closely, which [`WriteRate`] detects. Under
+//! such a load, spare segments are filled with zeros in advance. The segment in use may have been prepared
+//! before that load began. The disk thread then fills it with zeros in steps of 128 KiB, and each step serves
+//! many appends. Under any other load, entries are written directly into unwritten blocks.
 //!
-//! # The first sync of reserved blocks is not trusted
+//! # The first sync of unwritten blocks is not trusted
 //!
-//! The first write into reserved blocks needs the journal of the file system. If ext4 aborts its journal
-//! after an error, it may still report success for one such sync, although the blocks read as zeros
-//! afterwards. We saw this on Linux 6.18 with `trigger_fs_error` in every fourth attempt, but never with
-//! zeroed blocks. Acknowledged entries would be lost.
+//! A write into unwritten blocks changes metadata, and so needs the journal of the file system. If ext4
+//! aborts its journal after an error, it may still report success for one such sync, although the blocks read
+//! as zeros afterwards. Acknowledged entries would then be lost. We saw this in every fourth attempt when we
+//! injected errors with ext4's `trigger_fs_error` on Linux 6.18. We never saw it with zeroed blocks.
 //!
-//! After such an abort, the next operation on the file does fail. So nothing is acknowledged until one more
-//! operation has succeeded after the first write. If the first write was zeros, the later append of the
-//! entries serves as that check. If the entries were written directly, we call `fallocate` for a block that
-//! the file already has. This call changes nothing and does not wait for the disk, but it uses the journal
-//! and so fails after an abort.
+//! After such an abort, the next operation on the file does fail. So after a write into unwritten blocks, a
+//! second operation must succeed before any entry is acknowledged:
+//!
+//! * If we wrote zeros, the second operation is the append that later overwrites those zeros with entries.
+//! * If we wrote entries, the second operation is an extra `fallocate` for a block that the file already has.
+//!   This call changes nothing and does not wait for the disk, but it uses the journal and so fails after an
+//!   abort.
 
 use super::aligned_buffer::{AlignedBuffer, BLOCK_SIZE};
 use super::directory::LOCK_NAME;

@@ -7,38 +7,35 @@
 //!
 //! # One batch at a time
 //!
-//! The log is split into files called *segments*, and a group is written as one *batch* (entries with common
-//! checksums), or as several batches if the group does not fit in the current segment. The next batch is
-//! written only when the previous batch is durable.
+//! The log is split into files called *segments*. A segment is a sequence of *batches*, and each batch holds
+//! one or more entries together with checksums that cover them. A group commit normally writes one batch. If
+//! its entries do not fit in the current segment, it writes several batches. The next batch is written only
+//! when the previous batch is durable.
 //!
 //! This lets a restart tell a harmless torn write from real damage. Only the last batch can be torn by a
 //! crash. So if batch 5 is invalid and batch 6 is valid, batch 5 was once durable and has been damaged since.
 //! If the two batches could be in flight together, a power failure could also tear batch 5 and keep batch 6.
 //! A restart could then not tell whether acknowledged entries were lost.
 //!
-//! An entry that is larger than a segment gets a batch and a segment of its own, and is copied and written
-//! piece by piece. A crash between two pieces leaves a torn batch, just as a crash within one write does.
-//!
 //! # Direct I/O
 //!
-//! The log is written in whole blocks, bypassing the page cache (`O_DIRECT` and `RWF_DSYNC`). On ext4, an
-//! append of two blocks into a zeroed part of the file takes 175 us, of which 66 us are processor time. With
-//! the page cache and `fdatasync`, it takes 208 us and 86 us (medians of interleaved runs on a virtual disk).
-//! File systems without direct I/O get ordinary writes of the same blocks.
+//! The log is written in whole blocks, bypassing the page cache (`O_DIRECT` and `RWF_DSYNC`), because that is
+//! faster. File systems without direct I/O get ordinary writes of the same blocks.
 //!
-//! The first block of a write usually contains the end of the previous batch, which is rewritten with the
-//! same bytes. The kernel does the same with the blocks of its page cache. This is safe because a disk may
-//! tear a sector, but does not change bytes that are overwritten with the same value. The last block is
-//! padded with zeros, which is what readers expect after the last batch.
+//! A batch usually ends in the middle of a block. The rest of that block is filled with zeros, because
+//! readers expect zeros after the last batch. The next write starts with the same block, and so writes the
+//! end of the previous batch a second time. A power failure during this write cannot damage the previous
+//! batch: we rely on the disk to leave each byte with either its old or its new value, and here the two
+//! values are equal. Writes through the page cache rewrite whole blocks in the same way.
 //!
 //! # Errors
 //!
 //! After a failed write or sync, the content of the disk is unknown. Nothing is retried or written from then
 //! on, and all later requests are refused.
 //!
-//! A *shortage* of disk space, file descriptors or memory is different, because the durable content is still
-//! known. The partly written blocks are zeroed again, and [`StoreEvent::Full`] is sent. Further appends are
-//! dropped until the caller has handled that event and calls `Store::resume`.
+//! Running out of disk space, file descriptors or memory is different, because the durable content is still
+//! known. The thread overwrites the partly written batch with zeros, and sends [`StoreEvent::Full`]. Further
+//! appends are dropped until the caller has handled that event and calls `Store::resume`.
 
 use super::aligned_buffer::{AlignedBuffer, BLOCK_SIZE};
 use super::directory::set_amnesia_mark;
@@ -95,6 +92,10 @@ struct AppendGroup {
 }
 
 /// The state of the disk thread.
+///
+/// The thread uses direct I/O for speed. On ext4, an append of two blocks into a part of the file that was
+/// filled with zeros in advance takes 175 us, of which 66 us are processor time. With the page cache and
+/// `fdatasync`, it takes 208 us and 86 us (medians of interleaved runs on a virtual disk).
 pub(super) struct LogWriter {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
@@ -393,6 +394,10 @@ impl LogWriter {
     }
 
     /// Durably writes one batch with as many of `entries` as fit in a segment, and returns their number.
+    ///
+    /// An entry that is larger than a segment gets a batch and a segment of its own, and is copied and
+    /// written piece by piece. A crash between two pieces leaves a torn batch, just as a crash within one
+    /// write does.
     fn write_batch(&mut self, entries: &[Entry]) -> Result<usize, Error> {
         let (mut current, count) = self.make_room(entries)?;
         let entries = &entries[..count];

@@ -10,8 +10,9 @@
 //! * A row of `sqlite_master` has a form that no release writes, such as an index whose SQL does not start
 //!   with CREATE.
 //! * A statement fails with an error that new syntax does not explain, such as "duplicate column name".
-//! * SQLite's error about the file names a table or other object, but the statement of that object does not
-//!   fail in memory. Unknown syntax is then not the reason why SQLite has rejected the file.
+//! * The original error, "malformed database schema (t1)", blames an object `t1` whose CREATE statement
+//!   succeeds in the in-memory database. SQLite evidently knows that syntax, so the error must have another
+//!   cause.
 //!
 //! Otherwise the failing statements are assumed to come from a newer SQLite. The command accepts the file,
 //! and tells the user which objects it could not check.

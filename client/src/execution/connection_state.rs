@@ -13,11 +13,13 @@
 //!   After their loss, the next statement fails with an explanation.
 //!
 //! The dangerous case is a temporary table that shadows a real table. Suppose that the application has
-//! created `temp.jobs` while `main.jobs` exists, and then the leader changes. On the new connection,
-//! `DELETE FROM jobs` would empty the real table. So `TemporaryObjects` refuses every statement with the
-//! unqualified name `jobs`, until the application creates the temporary table again or drops it. On the
-//! server, `DROP TABLE jobs` would drop the real table, so the client reports success for that statement
-//! without sending it.
+//! created `temp.jobs` while `main.jobs` exists, and then the leader changes. On the new connection, `DELETE
+//! FROM jobs` would empty the real table. So `TemporaryObjects` refuses statements that use the unqualified
+//! name `jobs`. The application can end this protection in two ways:
+//!
+//! * It creates the temporary table again.
+//! * It runs `DROP TABLE jobs`, meaning the temporary table. The client reports success but does not send
+//!   this statement, because the server would drop the real table.
 
 use crate::values::sql::{Control, ParsedPragma, SqlKind, SqlOutline, created_name, has_unqualified_name};
 use crate::values::{Error, OutgoingStatement, SqlError};

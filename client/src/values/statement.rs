@@ -3,7 +3,7 @@
 //! The layers that send and retry a statement need more than its text and parameters. They must know what the
 //! statement does, to decide whether a retry is safe. They must know which results the caller wants, to
 //! choose the request. And they must know whether the application wrote the statement, or whether the client
-//! added it, like the BEGIN around a batch. A `OutgoingStatement` carries all of this, so the text is
+//! added it, like the BEGIN around a batch. An `OutgoingStatement` carries all of this, so the text is
 //! analysed only once.
 
 use super::error::{Error, RoundTripError};

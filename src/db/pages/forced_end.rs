@@ -6,11 +6,13 @@
 //! has been silent for the configured transaction timeout, the leader simply takes the lock away.
 //!
 //! An operator who ends a transaction expects more: the transaction must never commit. Taking the lock away
-//! does not ensure that. A commit does not require the earlier lock: any leader accepts it, on any
-//! connection, if the database has not changed since the transaction read it. So in the operator's case, the
-//! leader changes the database before it frees the lock, by committing page 1 with its current content. That
-//! alters no data, but it advances the log index of the database's last change. Every leader then refuses the
-//! client's commit as a conflict.
+//! does not ensure that, because a client can commit without holding the lock. The leader accepts the commit
+//! if the database has not changed since the transaction read it. This holds even after a reconnect or a
+//! change of leader.
+//!
+//! So in the operator's case, the leader makes a dummy change before it frees the lock: it commits page 1
+//! with its current content. The data stays the same, but the Raft log now records a newer change to the
+//! database. If the client's commit arrives later, this leader or any future leader refuses it as a conflict.
 //!
 //! [page client]: ../../../docs/glossary.md#page-client
 

@@ -9,9 +9,8 @@
 //!
 //! SQLite has finished the transaction before the first piece is made, so a ROLLBACK leaves nothing in the
 //! log. One background task on the leader makes all pieces. It proposes at most [`TURN_PIECES`] (4) pieces at
-//! a time and waits for their commit, so a write to another database never waits behind more than that. If
-//! the transaction's pages are in a temporary file, this task reads them, so the thread that runs Raft never
-//! waits for that file.
+//! a time and waits for their commit, so a write to another database never waits behind more than four
+//! pieces.
 //!
 //! # Example
 //!
@@ -36,27 +35,29 @@
 //! 2. **Order.** Earlier transactions of the same database were proposed before the first piece. Later
 //!    transactions wait in a queue ([`StagingLine`]) until the staged commit is proposed. So the database
 //!    does not change between the pieces and their commit.
-//! 3. **Pieces of different transactions never mix.** Once an entry of a staging is refused, or the
-//!    leadership ends, the leader appends no further entry of that staging. On every server, a first piece
-//!    drops all earlier pieces of its database, and each further piece must continue the previous piece. A
-//!    server that still lacks pages at a staged commit halts rather than apply a part of a transaction.
-//! 4. **Abandoned pieces do not stay.** A server drops its pieces when it applies an entry of a later term or
-//!    another transaction of their database, or installs a snapshot. Those events can be a long time away if
-//!    the leader gives a staging up, or if the only voter restarts without a new term. So a leader that finds
-//!    pieces which it is not continuing appends a *discard* entry, which drops them on all servers.
-//! 5. **No snapshot divides a staging.** The snapshot format cannot store pieces. So while any pieces are set
-//!    aside, a snapshot has the state from before the first piece
+//! 3. **Pieces of different transactions never mix.** If the leader fails to append a piece, or loses its
+//!    leadership, it appends no further entry of that transaction. When a server applies the first piece of a
+//!    transaction, it drops any older pieces of the same database. Each further piece must start where the
+//!    previous piece ended. If pages are missing at the staged commit, the server halts rather than apply a
+//!    part of a transaction.
+//! 4. **Abandoned pieces do not stay.** A server drops a database's pieces when it applies another
+//!    transaction of that database, applies an entry of a later term, or installs a snapshot. The wait for
+//!    such an event can be long: the leader can abort a transaction and remain the leader, and the sole
+//!    voter of a cluster can restart in the same term. So the leader looks for pieces whose transaction is no
+//!    longer in progress. It then appends a *discard* entry, which makes all servers drop those pieces.
+//! 5. **No snapshot contains a part of a transaction.** The snapshot format cannot store pieces. So while any
+//!    pieces are set aside, a snapshot has the state from before the first piece
 //!    ([`Fsm::capture`](super::fsm::Fsm::capture)). A server that starts from that snapshot finds all pieces
-//!    in the log after it. An endless series of overlapping stagings would keep snapshots from advancing, so
-//!    [`Stager::admit`] ensures that there are regular moments without any pieces.
+//!    in the log after it. If large transactions kept overlapping, snapshots could never advance. So
+//!    [`Stager::admit`] delays some of these transactions, to create regular moments without any pieces.
 //! 6. **Older servers never show wrong data.** [C dqlite] (Canonical's original implementation) and our
 //!    releases before 0.1.2 do not know staging. They ignore a piece, and they stop applying the log at a
 //!    staged commit. So the leader does not stage while it has such a follower, and uses a single large entry
 //!    instead. If such a server joins later, the leader sends it a snapshot that already contains the
 //!    transaction (`raft/staging.rs`).
 //! 7. **Pieces do not fill the disks of a quorum.** Because of rule 5, log compaction cannot remove the
-//!    pieces of an unfinished staging. So the leader asks the voters whether they have room before it starts,
-//!    and gives the transaction up when their disks are nearly full.
+//!    pieces of an unfinished transaction. So before the first piece, the leader asks the voters whether they
+//!    have room. It aborts the transaction if their disks are nearly full.
 //!
 //! [staging]: ../../../docs/glossary.md#staging
 //! [C dqlite]: ../../../docs/glossary.md#c-dqlite
@@ -214,6 +215,9 @@ impl Resources {
 /// * An older implementation could not start from a log that contains a staged commit (rule 6). So a node
 ///   that may be downgraded avoids staging (`node/raft_thread/downgrade.rs`). Nodes that are started through
 ///   the C API do so by default, unless they have a memory budget.
+///
+/// If the pages of a transaction are in a temporary file, this task reads them, so the thread that runs Raft
+/// never waits for that file.
 struct Stager {
     resources: Arc<Resources>,
     small_pages_max: usize,

@@ -2,15 +2,18 @@
 //! directory.
 //!
 //! Servers and clients use the cluster id to refuse peers from other clusters, so all servers of a cluster
-//! need the same id. The id is not in the Raft log. Instead, the leader proposes an id and the other servers
-//! copy it from the leader, by the rules in [`super::agreement`]. The background task in this module does the
-//! I/O for these rules. In each round, a leader asks the other servers for their ids, and a follower asks its
-//! leader. The task passes the replies to the rules, and writes the result to the file `cluster-id`. It
-//! publishes a result to the rest of the node only once the result is durable.
+//! need the same id. The id is not in the Raft log. The servers agree on it with a separate protocol, whose
+//! rules are the pure functions in [`super::agreement`]. The background task in this module does the I/O for
+//! that protocol, by repeating these steps:
 //!
-//! Rounds that change nothing are repeated with exponential backoff. The rounds stop when every server is
-//! known to have the id. They resume when another server reports that its own stored id may have changed. The
-//! task also rewrites the file if the file is lost or damaged while the node runs.
+//! 1. Ask other servers which id they have stored. A leader asks all other servers, because an earlier leader
+//!    may already have chosen an id. A follower asks only its leader.
+//! 2. Pass the replies to `agreement`, which decides which id this node should store.
+//! 3. Write that id to the file `cluster-id`, and sync the file.
+//! 4. Only then make the id visible to the rest of the node.
+//!
+//! While the replies bring nothing new, the task repeats the steps with exponential backoff. It stops asking
+//! when every server is known to have the id.
 //!
 //! [cluster id]: ../../../docs/glossary.md#cluster-id
 
@@ -39,6 +42,10 @@ const MIXED_BACKOFF_MIN: Duration = Duration::from_secs(1);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Background task that obtains and stores the cluster id.
+///
+/// One poll of the other servers, with the resulting write, is called a *round*. After the rounds have
+/// stopped, they resume when another server reports that it has started or has stored a new record. The task
+/// also rewrites the file `cluster-id` if the file is lost or damaged while the node runs.
 pub struct IdTask {
     /// Handles to the rest of the node.
     pub shared: NodeHandles,

@@ -1,9 +1,12 @@
-//! Passes a server's leadership and role to other servers before the server is stopped on purpose.
+//! Lets other servers take over from a server that is about to be stopped on purpose.
 //!
-//! If a leader simply stops, writes pause until an election is over. If any voter simply stops, the cluster
-//! tolerates one failure less until that voter is replaced. A *handover* avoids both. The server transfers
-//! its leadership, has another server promoted to its own role, and then becomes a *spare*, a member that
-//! neither votes nor replicates the log.
+//! Each server has one of three *roles*. A *voter* replicates the log and votes, a *stand-by* replicates
+//! without voting, and a *spare* does neither. If a leader simply stops, writes pause until an election is
+//! over. If any voter simply stops, the cluster tolerates one failure less until that voter is replaced.
+//!
+//! A *handover* avoids both problems. The stopping server transfers its leadership, if it is the leader.
+//! Another server, the *successor*, is promoted to the role of the stopping server. The stopping server then
+//! becomes a spare.
 //!
 //! ```text
 //! leader with other voters:  transfer the leadership ─▶ continue like a follower
@@ -11,16 +14,15 @@
 //! follower:                  check which servers are online ─▶ promote a successor ─▶ become a spare
 //! ```
 //!
-//! For example, S1 leads the voters S1, S2 and S3, and S4 is a *stand-by*, which replicates the log without
-//! voting. S1 transfers the leadership to S2. Then S1 asks S2 to make S4 a voter, and finally to make S1 a
-//! spare. When S1 stops, the cluster still has three running voters.
+//! For example, S1, S2 and S3 are voters, S1 is the leader, and S4 is a stand-by. S1 transfers the leadership
+//! to S2. Then S1 asks S2 to make S4 a voter, and finally to make S1 a spare. When S1 stops, the cluster
+//! still has three running voters.
 //!
-//! The leadership is transferred first, so that clients need not wait for the other steps. If no other server
-//! can take over the role, the server keeps its role. If it became a spare anyway, it would still be a spare
-//! after its restart, and the cluster would have lost a voter or stand-by.
+//! The leadership is transferred first, so that clients need not wait for the other steps.
 //!
-//! The handover runs as an async task. While this server leads, the task sends its changes to the local Raft
-//! thread. Afterwards it sends them to the new leader, as a client does.
+//! If there is no successor, the stopping server keeps its role. Roles persist across restarts, so giving up
+//! the role would leave the cluster short of a voter or stand-by even after the server is back.
+//! [`Handover::run`] describes an exception for clusters with two voters.
 
 use super::health::{HealthChecker, server};
 use super::manager::RoleSettings;
@@ -44,6 +46,9 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// Everything that a server needs to hand over its leadership and role.
+///
+/// The handover runs as an async task. While this server leads, the task sends its role changes to the local
+/// Raft thread. Afterwards it sends them to the new leader, as a client does.
 pub struct Handover {
     /// Handles to the rest of the node.
     pub shared: NodeHandles,

@@ -1,19 +1,24 @@
-//! Decides what an application's own SQLite is told when a request to the cluster fails: whether the client
-//! retries, and which SQLite result code it reports.
+//! Decides whether the client retries a failed request to the cluster, and which SQLite result code it
+//! reports.
 //!
-//! This covers the requests that change no data: beginning a transaction, reading pages and taking the write
-//! lock. The application reacts to the result code, so the code must match the situation:
+//! In this part of the client, the application runs SQLite in its own process, and the database pages come
+//! from the cluster's leader. This module covers the requests that change no data: beginning a transaction,
+//! reading pages and taking the write lock. The application reacts to the result code, so the code must match
+//! the situation:
 //!
-//! * A temporary failure is retried until the timeout. Beginning a transaction or locking then returns
-//!   `BUSY_RECOVERY`, which the application may retry. A read returns `IOERR_READ`, which fails the
-//!   transaction.
-//! * A failure that no retry can fix, such as a missing right, is reported at once with a code such as
+//! * A temporary failure is retried until the client's request timeout. Beginning a transaction or locking
+//!   then returns `BUSY_RECOVERY`, which the application may retry. A read returns `IOERR_READ`, which fails
+//!   the transaction.
+//! * A failure that no retry can fix, such as a missing permission, is reported at once with a code such as
 //!   `CANTOPEN` or `READONLY`.
 //!
-//! SQLite's busy handler repeats a busy call dozens of times, and counts only its own sleeps toward the busy
-//! timeout. If each repetition waited for the full timeout of the client, an outage would block the
-//! application for many minutes. So after one timeout, immediate repetitions fail at once, and the cluster is
-//! probed only once a second.
+//! After `BUSY_RECOVERY`, SQLite's busy handler repeats the call dozens of times. The busy timeout does not
+//! bound the total time, because SQLite counts only the sleeps between the calls. If each call waited for the
+//! whole request timeout, an outage would block the application for many minutes.
+//!
+//! So only the first call waits that long. Most of the repeated calls fail at once, without contacting the
+//! cluster. Once a second, a repeated call does send its request, with a short timeout, to find out whether
+//! the outage is over.
 
 use std::time::Duration;
 
