@@ -1,19 +1,20 @@
 //! Runs the startup procedure of a server that bootstraps or joins its cluster by itself.
 //!
-//! The Rust API (`Node`) and the C API (`dqlite_server`) both offer such servers. They store the server's
-//! identity (its id and address) in different files, which the [`MemberDirectory`] trait abstracts. The
-//! caller reads the stored identity or chooses a new one, and then [`Setup::start`] does the following on the
+//! Both the Rust API (`Node`) and the C API (`dqlite_server`) use this procedure. Each API has its own files
+//! for the server's *identity* (its id and address), and the [`MemberDirectory`] trait hides that difference.
+//!
+//! The caller reads the stored identity or chooses a new one. [`Setup::start`] then takes these steps on the
 //! calling thread:
 //!
-//! 1. It creates the node and binds its socket.
-//! 2. If the server is started with another address than the stored one, it checks that the server is not
-//!    still running at the old address. Otherwise a cloned data directory would give two running servers the
-//!    same id, and that id could vote twice.
+//! 1. Create the [`RawNode`], the object that runs Raft and serves clients, and bind its socket.
+//! 2. If the server's address differs from the stored address, check that the server is not still running at
+//!    the stored address. Otherwise a cloned data directory would give two running servers the same id, and
+//!    that id could vote twice.
 //! 3. If the application has supplied the addresses of all servers and this server has not joined a cluster
-//!    yet, it polls those servers (`founding`). Their replies determine whether this server bootstraps or
-//!    joins, and under which id. That id replaces the caller's choice, and is stored at once.
-//! 4. It starts the node.
-//! 5. It stores the identity, if the identity is new or the address has changed.
+//!    yet, poll those servers (see [`BootstrapOrJoin`]). Their replies determine whether this server
+//!    bootstraps or joins, and under which id. That id replaces the caller's choice, and is stored at once.
+//! 4. Start the `RawNode`.
+//! 5. Store the identity, if the identity is new or the address has changed.
 //!
 //! Only then does the caller ask the leader to add the server ([`Started::contact`]). The order matters: if
 //! the server joined first and crashed before it had stored its id, the next start would choose a new id and

@@ -1,11 +1,16 @@
 //! Appends barriers, which is dqlite's name for Raft's no-op log entries.
 //!
-//! A leader sometimes needs to commit an entry although no client is writing. A new leader does not know
-//! which entries of earlier terms are committed until it has committed an entry of its own term, and cannot
-//! serve reads before that (section 6.4 of the Raft dissertation). Likewise, a server that has lost data must
-//! not vote until the other servers have committed a new entry, which proves that its forgotten votes cannot
-//! decide an election any more (see [`amnesia`](super::amnesia)). In both cases the leader appends a barrier.
-//! The barrier changes no database, but its commit proves that all entries before it are committed.
+//! A barrier changes no database. A leader appends a barrier when it needs to commit a new entry even if no
+//! client is writing. There are two such cases:
+//!
+//! * **The leader has just been elected.** It cannot serve reads until it knows which entries of earlier
+//!   terms are committed (section 6.4 of the Raft dissertation). Committing a barrier settles that question,
+//!   because all entries before a committed entry are committed too.
+//! * **A follower has restarted after losing its data.** The follower may have voted for a candidate before
+//!   the loss, and a second vote in the same term could elect a second leader. So the follower does not vote
+//!   until the other servers have committed an entry that was appended after the restart. The earlier
+//!   candidate lacks that entry, so the majority that has stored the entry will not vote for that candidate.
+//!   [`amnesia`](super::amnesia) has the full proof.
 
 use super::Raft;
 use super::output::Outputs;

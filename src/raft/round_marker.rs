@@ -14,7 +14,9 @@
 //! and so proves that the follower was still in the leader's term after the round started.
 //!
 //! ```text
-//! bits 60 to 63: 3 | bits 44 to 59: the leader's term, modulo 2^16 | bits 0 to 43: the stamp
+//! bits 60 to 63   the constant 3, which identifies the index as a round marker
+//! bits 44 to 59   the leader's term, modulo 2^16
+//! bits  0 to 43   the stamp
 //! ```
 //!
 //! The index also contains the term, because stamps start again from 1 in each term. For example, S1 sends a

@@ -5,32 +5,45 @@
 //! (Canonical's original C implementation).
 //!
 //! A snapshot can be gigabytes large, so the content is streamed in both directions. Writing syncs every few
-//! megabytes, because one large sync would delay the commits of the log. Both files are written under
-//! temporary names, and the content is renamed last, so a crash never leaves a partial snapshot that looks
-//! complete. Reading fails unless the content has the expected size and checksum. [`super::snapshot_writer`]
-//! decides which snapshots are kept.
+//! megabytes, because one large sync would delay the writes of the Raft log to the same disk. Both files are
+//! written under temporary names, and the content is renamed last, so a crash never leaves a partial snapshot
+//! that looks complete. Reading fails if the content does not match a size or checksum that was stored with
+//! it. [`super::snapshot_writer`] decides which snapshots are kept.
 //!
 //! # Format
 //!
-//! ```text
-//! snapshot-T-I-S.meta   term T and index I exist only in the name; S is a timestamp
-//!  0          8              16                24            32
-//! +----------+--------------+-----------------+-------------+---------------------------+
-//! | format=1 | u32 CRC, 0,0 | configuration   | u64 size c, | c bytes: configuration    |
-//! |          | of 16 .. end | index           | <= 1 MiB    |                           |
-//! +----------+--------------+-----------------+-------------+---------------------------+
-//! for raw content also  "xxh3sum\0" | u64 XXH3 of the content
+//! The files are named `snapshot-T-I-S` and `snapshot-T-I-S.meta`. T and I are the term and the index of the
+//! last log entry that the snapshot covers, and are stored only in the names. S is a timestamp.
 //!
-//! snapshot-T-I-S        the content, raw or as one LZ4 frame (told apart by the frame's magic number)
-//! LZ4 frame             04 22 4d 18 | 4c: linked blocks, content size, content checksum | 40: 64 KiB blocks
-//!                       | u64 content size | header checksum | blocks | end mark | content checksum
+//! The `.meta` file has these fields, with little-endian numbers:
+//!
+//! ```text
+//! offset   size   field
+//! 0        8      format version, always 1
+//! 8        4      CRC of the bytes from offset 16 to the end of the configuration
+//! 12       4      zeros
+//! 16       8      log index of the configuration
+//! 24       8      C, the size of the configuration in bytes (at most 1 MiB)
+//! 32       C      the configuration
+//! 32 + C   8      "xxh3sum\0"                    (only if the content is uncompressed)
+//! 40 + C   8      XXH3 checksum of the content   (only if the content is uncompressed)
+//! ```
+//!
+//! The content file is either uncompressed or one LZ4 frame. A reader recognises a frame by its magic number.
+//! We write the frame as follows:
+//!
+//! ```text
+//! magic number       the bytes 0x04 0x22 0x4d 0x18
+//! FLG byte           0x4c: blocks are linked, and the frame has a content size and a content checksum
+//! BD byte            0x40: a block holds up to 64 KiB
+//! remaining fields   u64 content size, header checksum, blocks, end mark, content checksum
 //! ```
 //!
 //! The content size of an LZ4 frame is optional, but we always write it, because C dqlite treats a frame
 //! without that size as empty.
 //!
-//! The XXH3 checksum of raw (uncompressed) content is our extension. C dqlite ignores it, like all bytes
-//! after the configuration. Raw content that was written by C dqlite or by our releases up to 0.1.2 has no
+//! The XXH3 checksum is our extension. C dqlite ignores all bytes after the configuration, and so can still
+//! read our files. Uncompressed content that was written by C dqlite or by our releases up to 0.1.2 has no
 //! checksum.
 //!
 //! [C dqlite]: ../../docs/glossary.md#c-dqlite

@@ -6,7 +6,8 @@
 //! * `weight` sets a server's *weight*. A leader can be configured to manage roles, which means that it
 //!   promotes and demotes servers by itself to keep a fixed number of voters. Such a leader prefers servers
 //!   with lower weights as voters.
-//! * `describe` prints a server's settings, and the leader and the servers that this server knows.
+//! * `describe` prints a server's settings. It also prints that server's view of the cluster: which server
+//!   leads, and which servers are members.
 //!
 //! # Draining
 //!

@@ -4,12 +4,17 @@
 //! the write lock of the database with [`PageCopy::lock`], and then commits the pages with
 //! [`PageCopy::commit`].
 //!
-//! The module `pages` sends the same requests on behalf of an application's SQLite, but it holds all pages of
-//! a transaction in memory. A file can be larger than memory, so this module streams the pages from the file
-//! to the socket, and reads them again if it has to retry. A retry is safe because every attempt names the
-//! same version of the database, and the leader accepts a commit only while that version is current. So once
-//! one attempt is committed, no other attempt can be. All attempts also have the same commit id, by which the
-//! leader recognises that an earlier attempt has succeeded (see `rules::page_commit`).
+//! The module `pages` also commits pages, but holds all pages of a transaction in memory. A file can be
+//! larger than memory, so this module streams the pages from the file to the socket, and reads them again if
+//! it has to retry.
+//!
+//! A retry cannot commit the pages twice. `lock` returns the *version* of the database, which identifies the
+//! database's state before the upload. Every attempt carries that version, and the leader accepts an attempt
+//! only if the database still has that version. Once one attempt is committed, the version has changed, so no
+//! other attempt can be committed.
+//!
+//! All attempts also carry the same random id. If an attempt was committed but its reply was lost, the leader
+//! recognises the id in the next attempt and reports success (see `rules::page_commit`).
 
 use std::io;
 use std::time::Duration;

@@ -1,12 +1,13 @@
-//! Stores small JSON records in an in-memory file, so that each record stays intact if the writing process is
-//! killed.
+//! Stores small JSON records in a memfd (an in-memory file), so that each record stays intact if the writing
+//! process is killed.
 //!
 //! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
-//! files. Its *worker* is the process that answers the kernel's requests.
+//! files. Its *worker* is the process that answers the kernel's requests. After a crash or an upgrade, a new
+//! worker must continue with the state of the old worker. So the worker saves its state as records in a
+//! memfd. The worker's parent process keeps the memfd open, and passes it to the new worker.
 //!
-//! The mount's worker process saves its state in this file, and its successor reads the state after a crash
-//! or an upgrade. The file is an array of *cells* of a fixed size, each with one record. A record lives as
-//! long as its [`RecordCell`] value.
+//! The memfd is an array of *cells* of a fixed size. Each cell holds one record, which is erased when the
+//! worker drops the corresponding [`RecordCell`].
 //!
 //! ```text
 //! cell:   head (4096 bytes)   area 1 (32 KiB)   area 2 (32 KiB)
@@ -17,11 +18,8 @@
 //!
 //! A short record is stored in the head. The head is replaced by a single `write` call within one memory
 //! page, which no signal can cut short. A record that does not fit into the head is first written to the area
-//! that is not in use, and the head is then replaced to point to that area. Either way, the successor finds
+//! that is not in use, and the head is then replaced to point to that area. Either way, the new worker finds
 //! the old record or the new record, never a mixture.
-//!
-//! A short record leaves both areas of its cell free. The module `transaction` uses such areas for raw data,
-//! such as WAL frames.
 //!
 //! [mount]: ../../../docs/glossary.md#mount
 
@@ -153,6 +151,9 @@ impl MountRecords {
 
     /// Allocates a cell for raw data, which starts as zeros. `record` identifies the data, and must fit into
     /// the head.
+    ///
+    /// Such a short record leaves both areas of the cell free, and the data is stored there. The module
+    /// `transaction` uses this for data such as WAL frames.
     pub(super) fn data_cell(self: &Arc<Self>, kind: MountRecordKind, record: &impl Serialize) -> RecordCell {
         let cell = self.cell(kind);
         cell.free_data();

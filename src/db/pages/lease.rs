@@ -10,26 +10,30 @@
 //!
 //! # Idle locks
 //!
-//! For a client that is the only writer, a lease can include the write lock. The client then keeps this
-//! *[idle lock]* between its transactions, until another writer asks for the lock or the lease ends.
+//! For a client that is the only writer, a lease can include the write lock. The client then holds the lock
+//! even between its transactions, while it is not writing. Such a lock is called an *[idle lock]*. The client
+//! keeps an idle lock until another writer asks for the lock or the lease ends.
 //!
-//! Even with an idle lock, the client sends a LOCK request when it starts a write transaction. LOCK tells the
-//! leader that the lock is now in use, and must outlast the lease. Without LOCK, a client that is suspended
-//! in the middle of a transaction would look idle, and would lose its lock at the end of the lease.
+//! A transaction may last longer than the lease, for example if the client is suspended, and should not lose
+//! the lock halfway. So even with an idle lock, the client sends a LOCK request when it starts a write
+//! transaction. When the leader receives LOCK, it stops treating the lock as idle, and no longer frees the
+//! lock at the end of the lease.
 //!
-//! But LOCK may be delayed in the network until after the end of the lease. The client chooses between two
-//! ways to handle that:
+//! But the network may delay LOCK until the lease has ended. The client chooses between two kinds of idle
+//! lock, which handle that delay differently:
 //!
-//! * With an *ordinary* idle lock, the leader frees the lock at the end of the lease. So the client must wait
-//!   for the reply to LOCK, to learn whether it still has the lock. This kind does not save the round trip of
-//!   LOCK. It only lets the lease continue during the transaction, so that the client's other threads can go
-//!   on reading.
-//! * With a *firm* idle lock, the leader waits for a late LOCK for [`LATE_LOCK_WAIT`] (10 s) after the lease.
-//!   So the client sends LOCK and proceeds at once, which saves the round trip of LOCK. The price is that a
-//!   client which hangs delays other writers for seconds.
+//! * A *firm* idle lock stays reserved for the client for another 10 s ([`LATE_LOCK_WAIT`]) after the lease
+//!   has ended. So the client sends LOCK and proceeds without waiting for the reply, which saves a round
+//!   trip. The price is that a client which hangs delays other writers for seconds.
+//! * An *ordinary* idle lock is freed as soon as the lease ends. So the client must wait for the reply to
+//!   LOCK, to learn whether it still has the lock.
 //!
-//! Safety does not depend on the idle lock. The client has the newest state because of the lease, and the
-//! leader checks its commit for conflicts like any other.
+//! Both kinds have a further benefit. Without an idle lock, a LOCK request ends the client's read lease. With
+//! an idle lock, the lease continues during the write transaction, so the client's other threads can still
+//! read without a round trip.
+//!
+//! Safety does not depend on the idle lock. The lease ensures that the client's cache is current, and the
+//! leader checks every commit for conflicts with other writes.
 //!
 //! [idle lock]: ../../../docs/glossary.md#idle-lock
 //! [page client]: ../../../docs/glossary.md#page-client

@@ -8,16 +8,23 @@
 //!
 //! # Format
 //!
-//! Numbers are little-endian. A text ends with a NUL and is padded to a multiple of 8 bytes.
+//! Numbers are little-endian. A command starts with a header of 8 bytes: one byte for the format version,
+//! which is always 1, one byte for the type, and 6 zero bytes. A FRAMES command has the type 2, and its
+//! header is followed by this *body*:
 //!
 //! ```text
-//!  0        u8 format = 1, u8 type, 6 bytes zero
-//!  FRAMES (type 2), L = padded name, N pages of P bytes
-//!  8        text  database name                    L bytes
-//!  8+L      u64   transaction id        u32 truncate = 0    u8 is_commit = 1    u8 flags    2 bytes zero
-//! 24+L      u32   N                     u16 P = 4096        2 bytes zero
-//! 32+L      N x u64 page number, then N x P bytes of page image, in the same order
-//!  end      16 bytes: receipt, only for a SQL request with an id
+//! L bytes          database name, ended by a NUL and padded so that L is a multiple of 8
+//! u64              transaction id
+//! u32              `truncate`: written as 0, and ignored by our decoder
+//! u8               `is_commit`: 1, which means that the transaction is complete
+//! u8               flags
+//! 2 bytes          zeros
+//! u32              N, the number of pages
+//! u16              page size, always 4096
+//! 2 bytes          zeros
+//! N x u64          page numbers
+//! N x 4096 bytes   page images, in the same order
+//! 16 bytes         receipt (only if the client's SQL request had an id)
 //! ```
 //!
 //! Pages are applied in order, so if a page occurs twice, its last image counts. The types OPEN (1), UNDO (3)
@@ -36,16 +43,25 @@
 //!
 //! # Large transactions
 //!
-//! A large transaction is [staged](super::staging): its pages are sent in several entries, the *pieces*, and
-//! a final *staged commit* applies them. A *discard* drops the pieces of an abandoned transaction. Pieces and
-//! discards are encoded as UNDO commands, so C dqlite ignores them. C dqlite cannot apply a staged commit, so
-//! a leader does not stage while it has a follower that runs C dqlite.
+//! A large transaction is [staged](super::staging): its pages are sent in several log entries, the *pieces*.
+//! A final entry, the *staged commit*, applies all pieces. If the transaction is abandoned, a *discard* entry
+//! drops the pieces instead.
+//!
+//! Pieces and discards have the header of an UNDO command, so C dqlite ignores them. A staged commit has a
+//! header that C dqlite does not know, so a leader does not stage while it has a follower that runs C dqlite.
 //!
 //! ```text
-//!  piece          an UNDO with the id "stagedpg", u64 pages in earlier pieces, then FRAMES from byte 8 on
-//!  discard        a first piece without pages
-//!  staged commit  "\x01Staged\0", u64 index of the first piece, u64 pages in all pieces, then FRAMES from
-//!                 byte 8 on, without pages
+//! piece           8 bytes   header with the type UNDO
+//!                 8 bytes   "stagedpg", which distinguishes a piece from a real UNDO
+//!                 u64       number of pages in the earlier pieces of the transaction
+//!                 the rest  a FRAMES body with the pages of this piece
+//!
+//! discard         encoded as a piece in which both the number of earlier pages and N are 0
+//!
+//! staged commit   8 bytes   "\x01Staged\0", in place of the usual header
+//!                 u64       log index of the first piece
+//!                 u64       number of pages in all pieces
+//!                 the rest  a FRAMES body with N = 0
 //! ```
 //!
 //! [C dqlite]: ../../../docs/glossary.md#c-dqlite

@@ -2,26 +2,26 @@
 //! 2 ms.
 //!
 //! Each batch of log entries has a fixed cost: a wake-up of the thread that runs Raft, a message to each
-//! follower, and on each server a disk write, which costs about two disk blocks in addition to the entries. A
-//! lone transaction should pay that cost at once, for low latency. But in two situations an early commit
-//! gains nothing, and a transaction waits to form a *group* with later transactions:
+//! follower, and a disk write on each server. Normally a transaction goes to Raft as soon as SQLite has
+//! executed it, for low latency. But in two situations the bottleneck is not Raft, so a short delay costs no
+//! throughput. The transaction then waits for later transactions, and they go to Raft together as a *group*:
 //!
-//! * **At least three other writers are queued for the same database.** SQLite executes one writer at a time,
-//!   so SQLite limits the throughput, not Raft. An early commit would only let the client rejoin that queue
-//!   earlier. So the transaction waits while the queued writers execute. The group ends when it has two
-//!   transactions for each writer that is still queued, or when fewer than three writers are queued. The
-//!   remaining writers keep SQLite busy while Raft commits the group.
-//! * **All threads that serve clients are busy.** Processor time then limits the throughput, whichever
-//!   databases the clients use, and fewer batches save processor time. The transaction waits until one of
-//!   these threads runs out of work.
+//! * **At least three other writers are queued for the same database.** SQLite is the bottleneck, because it
+//!   executes one writer at a time. So the transaction waits while SQLite executes the queued writers, and
+//!   their transactions join the group. The group is sent before the queue is empty, so that SQLite has work
+//!   while Raft commits the group. Precisely, the group is sent once it is at least twice as long as the
+//!   queue, or once fewer than three writers are queued.
+//! * **All threads that serve clients are busy.** Processor time is the bottleneck, whichever databases the
+//!   clients use, and fewer batches save processor time. The group is sent when one of these threads runs out
+//!   of work.
 //!
-//! For example, ten writers each have a small transaction for one database. The first transaction is executed
-//! with nine writers in the queue, and waits. So do the next five. The seventh leaves three writers in the
-//! queue. The group then has at least two transactions for each queued writer, so all seven go to Raft
-//! together, while SQLite executes the other three.
+//! For example, ten writers each have a small transaction for one database. After SQLite has executed the
+//! first transaction, nine writers are queued, so that transaction waits. After the sixth, the group has six
+//! transactions and the queue has four writers, so the group still waits. After the seventh, the group has
+//! seven transactions and the queue has three writers. The group is now more than twice as long as the queue,
+//! so it goes to Raft, while SQLite executes the remaining three writers.
 //!
-//! In all other situations a transaction is proposed at once, and a read never waits. A group also ends when
-//! it reaches [`GROUP_BYTES_MAX`] (256 KiB).
+//! A group is also sent when its size reaches [`GROUP_BYTES_MAX`] (256 KiB). Reads never wait for a group.
 
 use crate::config::IDLE_PROPOSALS_CAPACITY;
 use crate::db::SessionRequest;
@@ -38,7 +38,8 @@ use tokio::time::{Instant, timeout_at};
 const GROUP_WRITERS_MIN: usize = 3;
 /// A group ends when it has this many transactions for each writer that is still in the queue.
 const GROUP_PER_WRITER: usize = 2;
-/// The size at which a group ends, in bytes. The overhead of its disk write is then about 3 percent.
+/// The size at which a group ends, in bytes. A disk write costs about two disk blocks in addition to the
+/// entries, so its overhead is then about 3 percent.
 const GROUP_BYTES_MAX: usize = 256 << 10;
 /// The longest time that a transaction waits for its group to end, in milliseconds. The timer may add another
 /// millisecond.
@@ -46,6 +47,8 @@ const GROUP_WAIT_MS: u64 = 1;
 
 /// The sessions' side of the grouping: decides whether a transaction may wait, and signals when the group has
 /// ended. A node has one group at a time, for all databases.
+///
+/// A group *ends* when it stops waiting for further transactions and goes to Raft.
 ///
 /// A group ends early when a session needs the group's commit in order to continue ([`ProposalGroup::end`]).
 /// For example, a session that has executed BEGIN on top of uncommitted transactions replies only after their

@@ -4,7 +4,8 @@
 //! A database name may be any sequence of bytes, but Prometheus and other readers of a node's status accept
 //! only UTF-8. `String::from_utf8_lossy` would turn all invalid bytes into the same character, so two
 //! databases could end up with the same name and the same metric labels. [`distinct`] instead writes each
-//! invalid byte as the replacement character U+FFFD followed by the byte's value in hexadecimal.
+//! invalid byte as the replacement character U+FFFD followed by the byte's value in hexadecimal. If a name
+//! already contains U+FFFD, the bytes of that character are escaped in the same way.
 
 use std::char::REPLACEMENT_CHARACTER;
 
