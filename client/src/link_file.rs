@@ -24,9 +24,8 @@
 //!
 //! * It writes the URI a second time, into a hidden file in the same directory. A removed link file is
 //!   restored from this hidden file.
-//! * It stores the link file's own path in the URI ([`ORIGINAL`]), so that the extension can recognise a copy
-//!   and warn about it. Moving the whole directory changes that path too, but makes no copy. To tell the two
-//!   cases apart, the hidden file has the inode of the directory ([`DIRECTORY`]), which a move preserves.
+//! * It stores the link file's own path in the URI ([`ORIGINAL`]). A copy still contains the path of the
+//!   original, so the extension can recognise the copy and warn about it.
 //!
 //! # Dependencies
 //!
@@ -54,8 +53,10 @@ pub const START_BYTES: usize = 4096;
 /// This name and [`DIRECTORY`] begin with `_`. Every release ignores unknown parameters of that form, so
 /// older releases can read files that have them.
 pub const ORIGINAL: &str = "_original";
-/// Parameter in the hidden record of a link file, with the inode of its directory. The inode stays the same
-/// when the directory is moved or mounted elsewhere.
+/// Parameter in the hidden record of a link file, with the inode number of its directory.
+///
+/// After the whole directory is moved or mounted elsewhere, the link file is no longer at the path in
+/// [`ORIGINAL`], and would look like a copy. The unchanged inode number shows that it is still the original.
 pub const DIRECTORY: &str = "_directory";
 /// Parameter that says what happens when an application opens a copy of the link file: `warn` or `refuse`.
 pub const COPIES: &str = "copies";

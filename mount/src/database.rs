@@ -1,4 +1,4 @@
-//! Tracks what the [mount] knows about one database, for all connections to that database.
+//! Tracks what the [mount] knows about one database, for all SQLite connections to that database.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! Lookups and `stat` calls need to know whether the database exists in the cluster, and how large it is.
@@ -7,18 +7,22 @@
 //!
 //! # Creating a database
 //!
-//! Applications open the database `app` as `DIR/db/app`, where `DIR` is the mount point. Normally that name
-//! is a symbolic link, through which the mount gives each connection a private file. But the cluster stores a
-//! database only from its first commit on. Until then, the name either does not exist, or is an empty regular
-//! file that an application has created and that only this mount knows.
+//! Applications open the database `app` as `DIR/db/app`, where `DIR` is the mount point. Normally that path
+//! is a symbolic link whose target is a new file name each time the link is read. Each SQLite connection thus
+//! opens a file of its own, which lets the mount see the locks of each connection separately.
+//!
+//! A new database is different, because the cluster stores a database only from its first commit on. When an
+//! application creates `app`, the mount shows an empty regular file, which other machines do not see. The
+//! first commit turns that file into the symbolic link.
 //!
 //! The change from a regular file to a link could break an open that is in progress. SQLite first checks
 //! whether a path is a link, and if not, opens the path with `O_NOFOLLOW`. For example, process A finds that
 //! `app` is not a link, and process B then makes the first commit. If `app` became a link at once, A's open
 //! would fail with `ELOOP`.
 //!
-//! So the mount remembers the processes that have seen the name before the first commit, and keeps showing a
-//! regular file to them. They see the link once none of them has looked the name up for two seconds.
+//! So the mount remembers the processes that have looked up `app` before the first commit, and keeps showing
+//! a regular file to them. When two seconds pass without a lookup of `app` by any of these processes, the
+//! mount shows them the link too.
 //!
 //! [mount]: ../../docs/glossary.md#mount
 

@@ -1,4 +1,4 @@
-//! Implements `flock(2)` for the name of one database in the [mount].
+//! Implements `flock(2)` for the database files in the [mount].
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! The kernel keeps `flock` locks for each inode. But the mount gives every open of a database an inode of

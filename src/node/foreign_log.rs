@@ -1,9 +1,10 @@
-//! Keeps a node out of Raft until it has set aside a log that belongs to a cluster without this server.
+//! Handles a server that starts with another cluster's Raft log in its data directory.
 //!
-//! A data directory may contain a log in which no configuration has this server's id, for example after a
-//! first run under another id (a [`ForeignLog`]). The node then starts like a new, empty server. It must not
-//! append a leader's entries to the old files, because that would merge two unrelated logs. But it must not
-//! move the files at once either: the id may be a typing error, and the log may be the only copy of the data.
+//! A log counts as a [`ForeignLog`] if none of its Raft configurations contains this server's id. That
+//! happens, for example, if the directory was first used with another id. The server then ignores the log,
+//! and waits for a cluster to add it as a new member. The server must not append a leader's entries to the
+//! old files, because that would merge two unrelated logs. But it must not move the files at once either: the
+//! id may be a typing error, and the log may be the only copy of the data.
 //!
 //! So the task in this module intercepts all connections from other servers before they reach the Raft
 //! thread. It asks each connecting server for its configuration. Once a configuration contains this server,

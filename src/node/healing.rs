@@ -14,8 +14,12 @@
 //! # Why this is safe
 //!
 //! A leader has every committed entry, so nothing committed is lost. A server that loses entries or its
-//! stored vote is put into a state called [amnesia](crate::raft::amnesia): it does not vote, and its
-//! acknowledgements commit nothing, until it has caught up with the leader.
+//! stored vote is put into a state called [amnesia](crate::raft::amnesia). In that state it does not vote,
+//! and its acknowledgements commit nothing.
+//!
+//! The amnesia ends when the other voters have committed a new entry without this server, and this server has
+//! received the log up to that entry. The new commit proves that the leader has not been replaced, so the
+//! leader's log contains every committed entry that this server has forgotten.
 //!
 //! # Example
 //!
@@ -23,17 +27,17 @@
 //! finds that its segment file is corrupt from entry 701 on.
 //!
 //! 1. S3 finds the addresses of S1 and S2 in the readable part of its log, and polls both every 200 ms.
-//! 2. S1 replies that it leads, and its configuration has S3 at S3's address. S2 replies that it follows S1.
-//!    Neither S1 nor S2 has [amnesia], so they are a quorum that can commit without S3.
+//! 2. S1 replies that it leads, and that S3 is still a member with an unchanged address. S2 replies that it
+//!    follows S1. Neither S1 nor S2 has [amnesia], so they are a quorum that can commit without S3.
 //! 3. S3 keeps the entries 1 to 700, moves the damaged files into a subdirectory, marks itself as having
 //!    amnesia, and loads its directory again.
-//! 4. S1 sends the entries from 701 on. The amnesia ends, and S3 votes again, once S3 has caught up and S1
-//!    and S2 have committed a new entry without the help of S3.
+//! 4. S1 sends the entries from 701 on. S1 and S2 commit a new entry, 901. When S3 has stored entry 901 and
+//!    learns that it is committed, the amnesia ends and S3 votes again.
 //!
 //! If S2 were down, S1 alone could not commit that new entry, so the amnesia of S3 could not end. S3 would
 //! therefore not heal. It would wait for a few seconds and then fail to start, with its files untouched.
 //!
-//! [`Healing::run`] lists further rules, which ensure that healing does not make a second failure worse.
+//! [`Healing::run`] lists further safety rules.
 //!
 //! [amnesia]: ../../docs/glossary.md#amnesia
 //! [healing]: ../../docs/glossary.md#healing

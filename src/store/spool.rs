@@ -1,13 +1,13 @@
 //! Writes a snapshot that is arriving from the leader to a temporary file in the data directory.
 //!
 //! A snapshot may be too large to buffer in memory, and the transfer may break off, so the existing log must
-//! stay untouched until all of the snapshot is durable. [`Spools::begin`] creates a [`UnfinishedSpool`], to
+//! stay untouched until all of the snapshot is durable. [`Spools::begin`] creates an [`UnfinishedSpool`], to
 //! which the receiver appends the content. [`UnfinishedSpool::finish`] syncs the file and yields a
 //! [`Spooled`]. The file already has the encoding of a stored snapshot, so [installing](super::install) it
 //! only takes a rename. Only one snapshot is received or installed at a time.
 //!
 //! The threads that receive the content may block on the disk. But the last owner of an unwanted file may be
-//! the thread that runs Raft, which must never block. So dropping a `UnfinishedSpool` or a `Spooled` only
+//! the thread that runs Raft, which must never block. So dropping an `UnfinishedSpool` or a `Spooled` only
 //! asks a background thread to remove the file. If the process crashes first, the next start removes the
 //! file.
 

@@ -1,4 +1,4 @@
-//! Defines deliberate bugs that tests can switch on in the path of a transaction from SQLite to its readers.
+//! Defines deliberate bugs that tests can switch on in the code that commits and reads transactions.
 //!
 //! Our test simulator runs whole clusters with random faults and checks the results that clients see. A
 //! passing run means little unless those checks can really detect bugs. So the code in the VFS and in the
@@ -6,7 +6,7 @@
 //! committed. A test enables one [`DatabaseDefect`] for all databases of a VFS, and requires the simulator to
 //! find it.
 //!
-//! The switches work only with the Cargo feature `planted-bugs`. In all other builds each check is the
+//! The switches work only with the Cargo feature `planted-bugs`. In all other builds every switch is the
 //! constant `false`, so the compiler removes the faulty code.
 
 use super::{Vfs, VfsDatabase, VfsPage, View};

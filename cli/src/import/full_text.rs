@@ -6,8 +6,8 @@
 //! make such an index wrong in two ways:
 //!
 //! * The load has copied the index from the file, but `docs` already existed in the database. The index then
-//!   lacks the rows that `docs` had before. And if the file's row ids were taken, the loaded rows have
-//!   received new row ids, while the index still has the old row ids.
+//!   lacks the rows that `docs` had before. Also, the load gives rows new row ids if their ids are already in
+//!   use in `docs`. The copied index still refers to these rows by their old ids.
 //! * The index already existed in the database, and the load has added rows to `docs`. Unless a trigger
 //!   maintains the index, the index lacks the loaded rows.
 //!

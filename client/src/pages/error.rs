@@ -1,9 +1,11 @@
-//! Defines the errors that an application's own SQLite gets when it reads or commits pages in a cluster.
+//! Defines the errors of the client that connects an application's SQLite to a cluster.
 //!
-//! These failures surface inside SQLite's file operations, and SQLite can pass only a numeric result code on
-//! to the application. So each [`Error`] has an SQLite result code, and a message with the cause and the
-//! remedy for the log. [`Denial`] picks out the errors that come from missing permissions, which no retry can
-//! fix.
+//! The application runs SQLite in its own process. This client implements SQLite's file operations, by
+//! fetching and committing database pages over the network. When a file operation fails, SQLite can pass only
+//! a numeric result code on to the application. So each [`Error`] has two parts: an SQLite result code, and a
+//! message that can be logged. The message says what went wrong and how to fix it.
+//!
+//! [`Denial`] picks out the errors that come from missing permissions, which no retry can fix.
 
 pub(super) use crate::wire::result_code::int::*;
 

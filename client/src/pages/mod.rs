@@ -28,14 +28,15 @@
 //! channel, socket    one blocking connection to a server
 //! read_ahead         fetches the next pages of a scan while SQLite works
 //! nearby             fetches pages from a follower that is closer than the leader
-//! registry, entry    the sockets and known servers that all SQLite connections of a process share
+//! registry           the table of the databases that the process has opened
+//! shared_state       the sockets and known servers that all SQLite connections of a process share
 //! database           the page cache that all SQLite connections of a process share
-//! core               cache, prefetch and lease policy, without I/O
+//! core               decides what to cache, what to prefetch and when to ask for a lease; does no I/O
 //! leases             read leases, and the connections on which they are held
-//! lease_thread       returns and renews leases while the application does something else
-//! slow_readers       asks the servers to keep the versions that long transactions read
+//! lease_thread       renews leases in the background, and gives them back when the leader asks
+//! long_transactions  asks the servers to keep the versions that long transactions read
 //! turn               decides locally which SQLite connection of the process may write
-//! writer             protects an open write transaction that has lost its lock
+//! open_writer        makes other writers wait for a transaction that has lost its lock in a failover
 //! fork, process      keep the client usable in the child of a fork()
 //! options, error     URI parameters; errors with SQLite's result codes
 //! ```

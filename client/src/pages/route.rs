@@ -1,5 +1,7 @@
-//! Finds the leader and opens connections for a [page client], which exchanges database pages with the
-//! cluster for an application's own SQLite.
+//! Finds the cluster's leader, and opens the network connections of a [page client].
+//!
+//! A *page client* runs inside an application that uses SQLite. It fetches the pages that SQLite reads from
+//! the cluster, and sends back the pages that SQLite writes.
 //!
 //! The page client uses blocking sockets, but the search for the leader is async code that it shares with the
 //! SQL client. A permanent async runtime is not an option, because the application may fork, and a runtime
@@ -7,9 +9,10 @@
 //! with the search. The search's connection to the leader is then converted into a blocking connection (a
 //! *channel*), which saves connecting a second time.
 //!
-//! [`ClusterRoute`] also connects to servers other than the leader: to a nearby follower for fetching pages,
-//! and to a fallback server for reads that accept stale data. It always checks that the server belongs to the
-//! right cluster.
+//! [`ClusterRoute`] also connects to servers other than the leader. For example, the client may fetch pages
+//! from a nearby follower. And if no leader is found, a reader that accepts stale data may use any server.
+//! Another cluster may have taken over a server's address, so `ClusterRoute` always checks which cluster it
+//! has reached.
 //!
 //! [page client]: ../../../docs/glossary.md#page-client
 

@@ -2,7 +2,7 @@
 //! cluster.
 //!
 //! A VFS is never told that a transaction begins or commits. It sees only locks, reads and writes, and must
-//! infer the transactions from those. A [`ExtensionConnection`] does this for one SQLite connection. It
+//! infer the transactions from those. An [`ExtensionConnection`] does this for one SQLite connection. It
 //! presents the database to SQLite as a file in WAL mode. Reads of the main file fetch pages from the cluster
 //! ([`MainFile`]). The WAL and the WAL-index exist only in the memory of the `ExtensionConnection`, and are
 //! not shared with other SQLite connections.
@@ -25,7 +25,7 @@
 //! 5. SQLite releases its last lock, and the `ExtensionConnection` marks the WAL as checkpointed. From then
 //!    on SQLite reads all pages from the main file, that is, from the cluster, which has the committed pages.
 //!
-//! All of this runs on the application's threads. SQLite calls a `ExtensionConnection` from one thread at a
+//! All of this runs on the application's threads. SQLite calls an `ExtensionConnection` from one thread at a
 //! time.
 
 use std::path::PathBuf;

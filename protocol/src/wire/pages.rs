@@ -31,25 +31,30 @@
 //!
 //! # Layouts
 //!
-//! Each request is sent as the request CLUSTER (type 16, which normally lists the servers) with a word in
-//! ASCII as its `format` field. A server that does not support page clients replies with a failure or with
-//! the list of servers. Receivers ignore unknown flags and additional words, so new flags need no
+//! These requests have no message types of their own. They all reuse type 16, the request CLUSTER, which
+//! normally asks for the list of servers. Its 8-byte field `format` selects the operation, and holds an ASCII
+//! name that is padded with zero bytes. A server that does not support page clients replies with a failure or
+//! with the list of servers. The responses have the message types 131 to 133.
+//!
+//! Receivers ignore unknown flags and any extra fields at the end of a message, so new flags need no
 //! negotiation.
 //!
 //! ```text
 //! request 16     u64 format, text name of the database, and then
-//!   "version\0"  cached version, u64 maximum staleness in milliseconds, [wants]
-//!   "watch\0.."  cached version, [wants]
+//!   "version"    cached version, u64 maximum staleness in milliseconds, [wants]
+//!   "watch"      cached version, [wants]
 //!   "readpage"   version, u32 first page, u32 count
 //!   "lockpage"   cached version, u64 microseconds to wait, [wants, [token]]
-//!   "unlock\0."  nothing
-//!   "commit\0."  version, u64 id, u32 size, u32 n, n x u32 page number, zeros up to a word, n x page,
+//!   "unlock"     nothing
+//!   "commit"     version, u64 id, u32 size, u32 n, n x u32 page number, padding, n x page,
 //!                [token], [u64 checksum]
-//! 131 VERSION    version, u64 flags, u64 lease in microseconds, u32 size, u32 n, n x u32 page number, zeros,
-//!                n x page if the flags say so
+//! 131 VERSION    version, u64 flags, u64 lease in microseconds, u32 size, u32 n, n x u32 page number,
+//!                padding, n x page if the flags say so
 //! 132 PAGES      u64 n, n x page
 //! 133 COMMITTED  version, u64 flags, u64 lease in microseconds if the flags say so
 //! version        u64 index, u64 digest
+//! cached version the version of the pages in the client's cache
+//! padding        zero bytes up to the next multiple of 8 bytes
 //! wants          u32 largest number of pages to include in the response, u32 flags
 //! ```
 //!

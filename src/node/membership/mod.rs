@@ -3,14 +3,16 @@
 //! Raft assumes that each server id stands for exactly one data directory in exactly one cluster. Operators
 //! break this assumption: they reuse addresses for another cluster, clone disks, replace disks with empty
 //! ones, and move servers to new addresses. Unnoticed, such mistakes could merge two logs or let one server
-//! vote twice. The submodules detect them before a message reaches the Raft state machine:
+//! vote twice. This module detects them before a message reaches the Raft state machine.
+//!
+//! It also contains other code that queries servers outside the Raft protocol. The submodules are:
 //!
 //! | module | job |
 //! |---|---|
 //! | [`agreement`], [`id_task`] | agree on the *cluster id*, a random number that identifies the cluster |
 //! | [`admissions`] | decides whether the messages of a connecting server may be read |
-//! | [`address_changes`] | tells a server that has changed its address from a clone of its disk |
-//! | [`split_brain`] | detects that a server with an emptied disk has created its cluster a second time |
+//! | [`address_changes`] | decides whether a node at a new address has moved or runs on a cloned disk |
+//! | [`split_brain`] | detects that the cluster's first server has lost its disk and started a new cluster |
 //! | [`leader_polling`] | finds the leader for a server that gets no Raft messages |
 //! | [`space`] | asks the voters whether their disks have room for a large transaction |
 //! | [`probe`], [`identity`] | ask the node at an address who it is, for all of the modules above |

@@ -1,16 +1,19 @@
-//! Publishes a copy of the Raft thread's state, from which other threads compute a node's status tables and
-//! readiness.
+//! Publishes a copy of the Raft thread's state, so that other threads can report the node's status.
+//!
+//! Those threads use the copy to answer status queries and the HTTP health check `/readyz`, which tells
+//! whether the node is ready to serve clients.
 //!
 //! Only the Raft thread may read the Raft state, and copying that state after every event would be too
 //! expensive. So the Raft thread calls [`Watcher::refresh`] before it waits for its next event, and that
 //! method decides whether to publish a new [`RaftView`]:
 //!
-//! * It publishes at once after an important change, such as a new leader, a new configuration, a change of
-//!   readiness or a new snapshot.
+//! * It publishes at once after an important change, such as a new leader, a new configuration, a new
+//!   snapshot, or a change in whether the node is ready.
 //! * Otherwise it publishes at most every 100 ms ([`VIEW_INTERVAL_MS`]).
 //! * If an update was skipped, a timer wakes the thread within 500 ms ([`VIEW_DELAY_MS`]) to publish it.
 //!
-//! So a view is never more than 500 ms out of date, and an idle thread is not woken at all.
+//! So the published copy is never more than 500 ms out of date. The timer runs only after a skipped update,
+//! so it does not keep waking an idle Raft thread.
 //!
 //! The watcher also records facts that Raft itself does not keep, such as when each server was last heard,
 //! and writes notable events to the node's list of recent events.

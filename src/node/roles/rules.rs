@@ -34,11 +34,12 @@
 //!
 //! # Keeping an offline voter
 //!
-//! If too few servers are online to reach the target number of voters, the plan may be left with an even
-//! number of voters. One offline voter then keeps its role, which makes the number odd. For example, a
-//! cluster has only the voters S1, S2 and S3, and S3 fails. Demoting S3 would gain nothing, because two
-//! voters tolerate no failure either. But if S2 fails too, a cluster that has kept S3 works again as soon as
-//! either S2 or S3 returns.
+//! Sometimes too few servers are online to reach the target number of voters. If demoting all offline voters
+//! would then leave an even number of voters, one offline voter keeps its role.
+//!
+//! For example, a cluster has only the voters S1, S2 and S3, and S3 fails. Suppose that S2 fails later too.
+//! The cluster then loses its quorum, whether or not S3 was demoted. If S3 was demoted, the cluster must wait
+//! for S2. If S3 is still a voter, the cluster works again as soon as either S2 or S3 returns.
 //!
 //! # Why the quorum is safe
 //!

@@ -1,6 +1,7 @@
 //! Defines the names of the files of a continuous backup, and how encryption changes those names.
 //!
-//! A backup can be encrypted in the format of the tool age, and the names of its files then end in `.age`.
+//! A continuous backup is a directory to which a database's transactions are written as a series of files.
+//! The files can be encrypted in the format of the encryption tool `age`, and their names then end in `.age`.
 //! For example, the file `database`, which holds the name of the database, is stored as `database.age`. The
 //! rest of the code always uses the plain name, and this module converts between the two forms.
 //!
@@ -8,8 +9,8 @@
 //!
 //! * An encrypted backup must not contain a plain file where an encrypted one belongs. Anybody with write
 //!   access to the directory could have created that file, without knowing the key.
-//! * A plain backup must not contain an encrypted file that covers later transactions than all its plain
-//!   files. A restore would ignore that file, and would return an old state as if it were the newest.
+//! * In a plain backup, the newest transactions must not be in an encrypted file. A restore would ignore that
+//!   file, and would return an old state as if it were the newest.
 
 use super::contents::BackupContents;
 use crate::backup::storage::{LOCK, SET_NOTE_FILE, StorageEntry};

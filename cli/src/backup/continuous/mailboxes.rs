@@ -8,15 +8,15 @@
 //!
 //! A backup must never skip a transaction, but a mailbox may lack old ones, such as those from before the
 //! feed started. So each mailbox has a *low watermark*, the log index after which the mailbox is complete.
-//! Every transaction of the database between the low watermark and the feed's current index is covered by an
-//! item in the mailbox. An empty mailbox therefore proves that the database has not changed in that range. If
-//! a backup needs transactions from before the low watermark, `next` tells the backup to fetch them from the
-//! leader over a connection of its own.
+//! From there up to the log index that the feed has reached, no transaction of the database is missing. An
+//! empty mailbox therefore proves that the database has not changed in that range. If a backup needs
+//! transactions from before the low watermark, `next` tells the backup to fetch them from the leader over a
+//! connection of its own.
 //!
-//! An item normally holds the pages that the transaction wrote. It can also be a *placeholder* without pages,
-//! which again tells the backup to fetch the transaction from the leader. A transaction becomes a placeholder
-//! if the feed did not receive its pages, as for a very large transaction, or if the pages are dropped
-//! because the mailboxes use too much memory.
+//! A mailbox normally holds a transaction together with the pages that it wrote. But it may hold only a
+//! *placeholder* without pages, and the backup must then fetch that transaction from the leader. A
+//! transaction becomes a placeholder if the feed did not receive its pages, as for a very large transaction,
+//! or if the pages are dropped because the mailboxes use too much memory.
 //!
 //! For example, the mailbox of `shop` has the low watermark 100, the transaction 120, and a placeholder
 //! for 150. The feed is at 200. A backup at index 100 gets transaction 120 from memory, fetches 150 from the
@@ -25,10 +25,11 @@
 //! # Reconnects
 //!
 //! After a reconnect, the same address might lead to a different cluster, whose pages would corrupt the
-//! backups. So the feed numbers its connections, and each item carries the number of its connection, the
-//! *epoch*. At the start of an epoch, the feed fetches the leader's checksum of each database, and puts it
-//! into the database's mailbox. A backup computes the same checksum from the data that it has, and stores
-//! transactions of the new epoch only after the two checksums have matched.
+//! backups. So the feed numbers its connections, and marks each transaction with the number of the connection
+//! on which it arrived. This number is called the *epoch*. On each new connection, the feed first fetches the
+//! leader's checksum of each database, and puts it into the database's mailbox. A backup computes the same
+//! checksum from the data that it has, and stores transactions of the new epoch only after the two checksums
+//! have matched.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};

@@ -1,7 +1,8 @@
 //! Finds and kills all descendants of this process.
 //!
-//! When `dqlite run --lock` loses its lock, another machine will start the same application. So every process
-//! of the local application must be killed first, including the processes that the application has started.
+//! `dqlite run --lock` runs an application on only one machine at a time, namely the machine that holds a
+//! lock in the cluster. When this machine loses the lock, another machine will start the application. Before
+//! that happens, the local application must be killed, together with all processes that it has started.
 //! Killing a process group is not enough, because daemons leave their group.
 //!
 //! This module therefore makes the current process a subreaper (`PR_SET_CHILD_SUBREAPER`). A descendant whose

@@ -1,5 +1,8 @@
-//! Tracks what one connection of an application's own SQLite knows about the write lock of a replicated
-//! database.
+//! Tracks whether one SQLite connection holds the write lock of a replicated database.
+//!
+//! The application runs SQLite in its own process, and this client fetches and commits the database's pages
+//! over the network. Before SQLite writes, the client takes the database's write lock on the cluster's
+//! leader.
 //!
 //! With a local file, holding the write lock and being in a write transaction are the same thing. In a
 //! cluster they are not. The leader grants the lock to a network connection, so a failover can take the lock

@@ -2,16 +2,19 @@
 //! of the connection.
 //!
 //! All three look alike in SQL, but the client must treat them differently. A read such as
-//! `PRAGMA table_info(t)` is always safe to retry. A write such as `PRAGMA user_version = 3` may have been
-//! committed when its response is lost. A setting such as `PRAGMA foreign_keys = OFF` must be restored after
-//! a reconnect, and must not leak to other users of a pooled connection.
+//! `PRAGMA table_info(t)` is always safe to retry. A write such as `PRAGMA user_version = 3` is not: if its
+//! response is lost, it may already have been committed. A setting such as `PRAGMA foreign_keys = OFF` must
+//! be restored after a reconnect, and must not leak to other users of a pooled connection.
 //!
-//! The classification uses lists of names. Some lists are shared with the server, and the constants below add
-//! to them. An unknown PRAGMA with an argument is assumed to change the connection.
+//! This module classifies a PRAGMA by its name and by whether it has an argument. To be safe, an unknown
+//! PRAGMA with an argument is assumed to change a setting.
 
 use super::kind::SqlKind;
 use crate::sql_tokens::pragmas::{ANSWERING_SETTINGS, OFF, REPORTS, SILENT_SETTINGS};
 use crate::sql_tokens::{SqlToken, is_one_of, next_token};
+
+// The lists of names in `sql_tokens::pragmas` are shared with the server. The `OTHER_*` lists below extend
+// them for the client.
 
 /// Connection settings whose PRAGMA returns no row, in addition to `SILENT_SETTINGS`.
 const OTHER_SILENT_SETTINGS: [&str; 5] =

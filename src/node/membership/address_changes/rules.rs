@@ -13,18 +13,21 @@
 //!   Raft configuration.
 //!
 //! For example, the leader lists S3 at 10.0.0.3, and gets a connection from a node that claims to be S3 at
-//! 10.0.0.9. The reply at 10.0.0.3 decides:
+//! 10.0.0.9. The leader then asks the node at 10.0.0.3 for its id and its address:
 //!
-//! | at 10.0.0.3 | verdict |
+//! | result at 10.0.0.3 | verdict |
 //! |---|---|
-//! | the node from 10.0.0.9 replies here too | accept: the two addresses are aliases |
-//! | another node replies as S3 | refuse: the node at 10.0.0.9 is a clone |
+//! | the reply is "S3 at 10.0.0.9" | accept: both addresses lead to the same node |
+//! | the reply is "S3 at 10.0.0.3" | refuse: the node at 10.0.0.9 is a clone |
 //! | a process accepts the connection, but is silent | wait: the process may be the paused original |
 //! | nothing runs, or the address is unreachable | accept the address change |
 //!
-//! The last row has two further conditions. First, the node at 10.0.0.9 must itself have searched for its
-//! original and found none. Second, the unreachable voters must not be a majority, because such a majority
-//! could be working with the original on the other side of a network partition.
+//! In the last case, the original might still be running behind a network partition. So the leader accepts
+//! the change only under two further conditions:
+//!
+//! * The node at 10.0.0.9 has also searched for another running S3, and has found none.
+//! * The voters that the leader cannot reach are not a majority. Otherwise they could be running the cluster
+//!   together with the original.
 
 use crate::cluster_id::ClusterMatch;
 use crate::cluster_id::record::IdRecord;
