@@ -2,9 +2,9 @@
 //!
 //! If the connection breaks or the leader fails during a write, the client cannot know whether it may retry:
 //! the retry might execute the write twice. So our clients give each request an id, which is stored in the
-//! request's log entry, and every server remembers the ids of recent entries. The client sends an OUTCOME
-//! request to the current leader, with a [`OutcomeRequest`] that contains three numbers: the id of the lost
-//! request, an id that identifies the old connection, and a log index from before the lost request.
+//! request's log entry, and every server remembers the ids of recent entries. After losing a reply, the
+//! client sends the current leader an [`OutcomeRequest`] with three numbers: the id of the lost request, an
+//! id that identifies the old connection, and a log index from before the lost request.
 //! [`crate::wire::outcome`] describes the messages.
 //!
 //! Searching for the id is not enough, because the lost request may still be under way, and could commit just
@@ -12,21 +12,22 @@
 //!
 //! 1. If the old connection is on this node, the leader closes it. The leader then waits until the connection
 //!    is gone, and each of its transactions is committed or refused.
-//! 2. The leader confirms with Raft that it is still the leader. That covers an old connection to an earlier
-//!    leader, or to this node in an earlier term. A connection can propose entries only until its node loses
-//!    the leadership, so that connection proposes nothing more. And a confirmed leader has applied all
-//!    committed entries of earlier terms, while their other entries can never be committed.
-//! 3. The leader searches the ids of all entries after the ticket's index.
+//! 2. The leader confirms with Raft that it is still the leader. This step matters if the lost request was
+//!    sent to the leader of an earlier term, which may have been this same node. A connection cannot propose
+//!    entries after its node has lost the leadership, so the old connection proposes nothing more. Any entry
+//!    that it did propose is from an earlier term. Once the confirmation succeeds, each such entry has either
+//!    been applied on this node or can never be committed.
+//! 3. The leader searches for the request's id in all entries after the index that the client has sent.
 //!
-//! Only a limited number of ids is kept in memory. If they do not reach back to the ticket's index, this
+//! Only a limited number of ids is kept in memory. If they do not reach back to the client's index, this
 //! module returns [`OutcomeResponse::Forgotten`], and the task that serves the client goes on to search the
 //! log on disk.
 //!
 //! # Example
 //!
 //! A client's connection to leader S1 is identified by the id 5000, and the client has seen log index 90. Its
-//! third request, an INSERT, has the id 5003. No reply arrives, so the client sends the ticket (connection
-//! 5000, request 5003, index 90) on a new connection. There are three possible cases:
+//! third request, an INSERT, has the id 5003. No reply arrives, so the client sends an `OutcomeRequest`
+//! (request 5003, connection 5000, index 90) on a new connection. There are three possible cases:
 //!
 //! * S1 has replicated the INSERT as entry 93, and has then crashed. The new leader S2 applies entry 93
 //!   before step 2 succeeds. It finds id 5003 and replies "committed", with the row id and the number of

@@ -4,10 +4,13 @@
 //! # The problem
 //!
 //! A server that may have forgotten votes or acknowledged entries has [*amnesia*](super::amnesia), and must
-//! not vote. [Amnesia] normally ends when the other voters commit a new entry without that server. That never
-//! happens if the voters without amnesia are too few for a quorum, for example if two of three voters have
-//! lost the end of their logs, or if all nodes were restored from backups. The cluster would then be without
-//! a leader for ever, although the most complete surviving log is the best that any server could offer.
+//! not vote. [Amnesia] normally ends when the other voters commit a new entry without that server's help, and
+//! the server receives the log up to that entry. The server then has every committed entry again.
+//!
+//! That never happens if the voters without amnesia are too few for a quorum. For example, two of three
+//! voters may have lost the end of their logs, or all nodes may have been restored from backups. The cluster
+//! would then be without a leader for ever. Waiting brings no data back, so the cluster should instead
+//! continue with the most complete log that has survived.
 //!
 //! # The solution
 //!
@@ -42,16 +45,16 @@
 //!
 //! 1. No round succeeds while a quorum of voters is free of amnesia, or while only one voter has amnesia. So
 //!    a single server that was restored from a backup never gets to vote through a roll call.
-//! 2. Each reply repeats a nonce that identifies the round, so all replies were sent after the polling
-//!    server's start, and thus after its loss.
-//! 3. A candidate stores its term before it requests votes. So if a candidate holds a vote that the polling
-//!    server has forgotten, the reply of that candidate shows that term or a later one. The polling server
-//!    therefore never votes in that term again, and rejects the leaders of older terms.
+//! 2. Each reply repeats a nonce that identifies the round. So all replies were sent after the polling server
+//!    started, and thus after it lost its data.
+//! 3. Suppose that the polling server voted for a candidate in term t, and has forgotten that vote. A
+//!    candidate stores its term before it requests votes, so the candidate's reply shows term t or a later
+//!    one. The polling server therefore never votes in term t again, and rejects the leaders of older terms.
 //! 4. A log that reaches the required position is at least as up-to-date as the log of every voter. So that
 //!    log has every committed entry that any voter still has.
 //! 5. A leader that is still running may yet commit an entry by counting an acknowledgement that the polling
-//!    server sent before its loss. That leader is one of the polled voters and has the entry in its log, so
-//!    step 4 covers such an entry too.
+//!    server sent before it lost its data. That leader is one of the polled voters and has the entry in its
+//!    log. So a log that reaches the required position has that entry too.
 //!
 //! So the only entries that can be lost are entries that **no** voter has any more. The node warns the
 //! operator of that possibility (see [`Raft::may_have_lost_commits`]).

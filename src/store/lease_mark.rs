@@ -6,13 +6,11 @@
 //! only in memory. If the leader crashed, restarted quickly and accepted a write or voted for another leader,
 //! the client would read stale data.
 //!
-//! So the file is made durable before the first lease is granted, and a clean stop removes the file after the
-//! last lease has ended. So if a starting server finds the file, it has crashed, and it neither writes nor
-//! votes until every lease must have expired. [C dqlite] (Canonical's original C implementation) and early
-//! builds of 0.1.0 ignore the file.
+//! The leader therefore creates the file durably before it grants the first lease. A clean stop removes the
+//! file after the last lease has ended. A server that finds the file at startup assumes that it has crashed
+//! with leases outstanding. It waits for the maximum duration of a lease before it accepts writes or votes.
 //!
 //! [read leases]: ../../docs/glossary.md#read-lease
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::directory::LockedDirectory;
 use super::error::Error;
@@ -21,7 +19,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Name of the marker file, which is always empty.
+/// Name of the marker file, which is always empty. Canonical's original C implementation and early builds of
+/// our release 0.1.0 ignore the file.
 pub(super) const LEASE_MARK: &str = "read-leases";
 
 /// A handle to the file `read-leases` of one data directory.

@@ -8,14 +8,14 @@
 //! * `xFullPathname` handles URIs such as `file:app?servers=10.0.0.1:9001`. It returns a path that includes
 //!   the servers, so that SQLite does not confuse databases of the same name in two clusters.
 //! * `xOpen` decides whether a database is local or in a cluster (`opening.rs`).
-//! * `xAccess` reports that the WAL of a database in a cluster exists, although the extension keeps that WAL
-//!   only in memory.
+//! * `xAccess` tells SQLite whether a file exists. For a database in a cluster, the extension keeps the WAL
+//!   only in memory, so this method reports the WAL as existing to make SQLite open it.
 //! * `xSleep` turns the sleeps of the busy handler into a wait in the leader's queue for the database's write
 //!   lock (`busy.rs`).
 //!
 //! The methods are patched into the existing `sqlite3_vfs` object, so that connections opened before and
-//! after loading the extension use the same VFS (`overlay.rs`). Copies of that VFS are registered as `dqlite`
-//! and under the alias `dqlite-links`, for applications that ask for a VFS by name.
+//! after loading the extension use the same VFS (`overlay.rs`). A copy of that VFS is registered as `dqlite`,
+//! for applications that ask for a VFS by name.
 
 use std::cell::RefCell;
 use std::ffi::{CStr, CString, c_char, c_int};
@@ -81,7 +81,8 @@ pub fn is_registered(routines: &Routines) -> bool {
 }
 
 /// Installs the extension's methods in this copy of SQLite, permanently. They overwrite the stub methods of
-/// the preloaded library, if there are any.
+/// the preloaded library, if there are any. The VFS `dqlite` is also registered under the alias
+/// `dqlite-links`, for compatibility.
 pub fn register(routines: Routines) -> Result<(), String> {
     let local = local(&routines)?;
     let ours = Sqlite3Vfs { open, access, full_path, sleep, ..local };

@@ -3,16 +3,18 @@
 //! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
 //! files. Its *worker* is the process that answers the kernel's requests.
 //!
-//! Applications keep their open databases when the worker is replaced, or when `dqlite mount` is restarted.
-//! For that, the new process needs these descriptors:
+//! Applications must be able to keep their databases open while the worker is replaced, or while `dqlite
+//! mount` is restarted. If `dqlite mount` stops while files are open, its worker therefore stays alive, and
+//! hands over to the next `dqlite mount`. A process that takes over needs descriptors for:
 //!
 //! * the in-memory file in which workers save the state of all SQLite connections;
-//! * the local directory that the mount covers, in which the mount stores SQLite's super-journals;
-//! * each open `/dev/fuse`, together with the in-memory file that holds its unanswered requests.
+//! * the local directory beneath the mount point, in which the mount stores SQLite's super-journals;
+//! * each open `/dev/fuse`, together with an in-memory file of the requests that were read from it and are
+//!   not answered yet.
 //!
-//! There can be more than one open `/dev/fuse`. Stopping `dqlite mount` detaches the file system from its
-//! directory, but the kernel still sends the requests for files that are already open to the old descriptor.
-//! The next `dqlite mount` mounts again with a new descriptor, and serves both.
+//! There can be more than one open `/dev/fuse`. Stopping `dqlite mount` detaches the file system from the
+//! mount point. But for files that are already open, the kernel still sends requests to the old descriptor.
+//! The next `dqlite mount` mounts again with a new descriptor, and serves both descriptors.
 //!
 //! [mount]: ../../../docs/glossary.md#mount
 

@@ -1,16 +1,17 @@
-//! Provides crash-safe storage in shared memory for the data that every SQLite transaction on the [mount]
-//! changes.
+//! Saves the state of open SQLite transactions in shared memory, so that they survive a crash of the process
+//! that serves the [mount].
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! Its *worker* is the process that answers the kernel's requests.
 //!
-//! The worker saves each connection's state after every call, so that a successor can continue open
-//! transactions after a crash. The state is in an in-memory file, which the module `cells` divides into
-//! fixed-size slots called *cells*. A cell normally holds one JSON record. JSON would be too slow for data
-//! that changes with every call, and one cell is too small for a WAL.
+//! If the worker crashes, a new worker must continue the applications' open transactions. So before the
+//! worker answers a request, it saves what the request has changed, such as the locks or the WAL of an SQLite
+//! connection. It saves this state in an in-memory file that outlives the worker.
 //!
-//! This module therefore stores raw bytes in cells, and uses each cell's JSON record only as a label that
-//! says to which connection the bytes belong. It offers two kinds of storage.
+//! The module `cells` divides that file into fixed-size slots called *cells*, each with one JSON record. But
+//! JSON is too slow for data that changes in every transaction, and one cell is too small for a WAL. This
+//! module therefore puts only a short JSON label into a cell, and stores raw bytes in the cell's remaining
+//! space. The label says to which SQLite connection the bytes belong. There are two kinds of such storage.
 //!
 //! A [`MappedRecord`] is a small value in mapped memory, which is stored without a system call:
 //!
@@ -18,8 +19,8 @@
 //! mapped record:   copy in use (1 byte: 1 or 2)   copy 1   copy 2
 //! ```
 //!
-//! A new value is written to the copy that is not in use, and then the first byte is switched. So the
-//! successor finds a complete value, at whichever moment the worker was killed.
+//! A new value is written to the copy that is not in use, and then the first byte is switched. So the new
+//! worker finds a complete value, at whichever moment the old worker was killed.
 //!
 //! A [`RecordStream`] is a byte array of any length, such as the content of a WAL. It is spread over as many
 //! cells as it needs.

@@ -4,28 +4,24 @@
 //! A [page client] runs its own SQLite, and fetches database pages from the cluster as it needs them. All
 //! reads of one transaction must come from one version, which is identified by a Raft log index and a
 //! checksum of the content (the [digest]). Servers normally discard old versions, which would make a long
-//! transaction fail. So the client lists the versions that its long transactions are reading.
+//! transaction fail. So the client sends KEEP with the versions that its long transactions are reading. The
+//! server keeps the pages of these versions until the next KEEP on the same connection, or until shortly
+//! after that connection closes. Followers accept KEEP as well as the leader.
 //!
-//! KEEP is sent as the request CLUSTER (which normally lists the servers) with a special value in its
-//! `format` field. Followers accept it as well as the leader, and the response is EMPTY. Brackets mark
-//! optional fields:
+//! KEEP has no request type of its own. It is sent as request type 16 (CLUSTER, which normally lists the
+//! servers), with a special value in the first field. The response has the type EMPTY. The request's body is:
 //!
 //! ```text
-//! request 16   u64 "keepview", text name, u64 n, n x (u64 index, u64 digest), [u64 flags, [token]]
+//! u64                          the 8 ASCII bytes "keepview", read as a big-endian number
+//! text                         name of the database
+//! u64                          n, the number of versions
+//! n x (u64 index, u64 digest)  the versions
+//! u64                          flags (optional): the value 1 sets `Keep::reserves_lock`
+//! token                        `Keep::token` (optional, and only after the flags)
 //! ```
 //!
-//! The server keeps the pages of these versions until the connection's next KEEP, or until shortly after the
-//! connection closes.
-//!
-//! The flag 1 in `flags` is for a client in SQLite's exclusive locking mode, which holds the database's write
-//! lock between transactions. Such a client loses the lock if its connection breaks or the leader changes,
-//! and cannot continue if another client writes before it has the lock back. The flag asks the leader to keep
-//! other writers out for a short time after such a loss. The reservation lasts as long as the listed versions
-//! are kept.
-//!
-//! `token` is a fencing token. It is sent by applications under `dqlite run --lock`, the command that runs an
-//! application on one machine at a time, so that a machine that has been replaced cannot reserve the write
-//! lock.
+//! With the two optional fields, a client can ask to be the first to get the database's write lock after a
+//! failover. [`Keep`] describes these fields.
 //!
 //! [digest]: ../../../docs/glossary.md#digest
 //! [page client]: ../../../docs/glossary.md#page-client
@@ -49,10 +45,17 @@ pub struct Keep {
     pub name: Bytes,
     /// The versions that the client's transactions are reading.
     pub versions: Vec<Version>,
-    /// Whether the client reserves the write lock, because it uses the database exclusively and will take the
-    /// lock again after a loss.
+    /// Whether the client reserves the write lock. This is for a client in SQLite's exclusive locking mode,
+    /// which holds the write lock between transactions. Such a client loses the lock if its connection breaks
+    /// or the leader changes, and cannot continue if another client writes before it has the lock back.
+    ///
+    /// A server remembers the reservation for as long as it keeps `versions`. If that server is the leader
+    /// and the reserved lock is free, it keeps other writers out for a short time, so that the client can
+    /// take the lock again.
     pub reserves_lock: bool,
     /// Fencing token of the `dqlite run --lock` holder on whose behalf the client reserves the write lock.
+    /// That command runs an application on one machine at a time. The token keeps a machine that has been
+    /// replaced from reserving the write lock.
     pub token: Option<FencingToken>,
 }
 

@@ -6,14 +6,16 @@
 //! server polls all servers in its configured list, and [`BootstrapInputs::decide`] applies these rules to
 //! the replies:
 //!
-//! * If any server has a cluster, join that cluster. The new server may have been a member before it lost its
-//!   disk, and must then reuse its old id. So unless it has stored an id, it waits for a reply from the
-//!   leader, and looks up its own address in the leader's configuration. A follower's configuration could be
-//!   out of date.
+//! * If any server is already a member of a cluster, join that cluster.
 //! * If every listed server replies that it is waiting too, compute the first Raft configuration (the *plan*)
-//!   and store it. Start with the plan once every other server reports the same plan.
+//!   and store it. Once every other server reports the same plan, start the Raft node with that
+//!   configuration.
 //! * Otherwise wait, and give the operator the reason. For example, a listed server is down, the servers were
 //!   given different lists, or the replies come from two different clusters.
+//!
+//! A joining server may have been a member before it lost its disk, and must then reuse its old server id. To
+//! find that id, it looks up its own address in the leader's configuration. It waits for the leader's reply,
+//! because a follower's configuration could be out of date.
 //!
 //! The rules do no I/O, so they can be tested without a network. The parent module has an example and the
 //! argument for safety.
@@ -169,7 +171,9 @@ impl BootstrapInputs<'_> {
         ))
     }
 
-    /// Decides for the case that at least one polled server has a cluster.
+    /// Decides for the case that at least one polled server has a cluster. Waits for a leader's reply, unless
+    /// a polled server confirms an id that this server has stored, either in its plan or during an earlier
+    /// attempt to join.
     fn join(&self) -> BootstrapStep {
         let place = |id, servers: &[Server]| ClusterPlacement { id, servers: servers.to_vec(), record: None };
         // If this server already has its id, from the plan or from an earlier start, do not wait for a

@@ -9,21 +9,22 @@
 //! unchanged. With thousands of databases, a file for each, or even one full list, would be too expensive to
 //! write that often.
 //!
-//! The record therefore has two parts, each a [`IdleRecord`] in JSON:
+//! The record therefore has two parts, each an [`IdleRecord`] in JSON:
 //!
-//! * The *table* is large and rarely rewritten. For each database, it has the index at which the database's
-//!   files end, and a checksum of the database's content at that index. The table is the file `.idle`.
-//! * The *note* is small and rewritten every few seconds. It has one index up to which the databases of the
-//!   table are unchanged. It also lists the *exceptions*: databases that have changed, appeared or
-//!   disappeared since the table was written, or whose backup has not reached that index. The note is the
-//!   file `.progress`. In S3 the note is instead part of the lease object that keeps out a second backup
-//!   process, because that object must be rewritten regularly anyway.
+//! * The *table* (the file `.idle`) is large and rarely rewritten. For each database, it has the index at
+//!   which the database's files end, and a checksum of the database's content at that index.
+//! * The *note* (the file `.progress`) is small and rewritten every few seconds. It has a single index, and
+//!   states that each database is unchanged from the end of its files up to that index.
+//!
+//! The note also lists *exceptions*, which override the table. A database is an exception if it was changed,
+//! created or deleted after the table was written. It is also an exception if its backup has not yet reached
+//! the note's index.
 //!
 //! For example, the table lists 1,000 databases, and says that the files of `shop` end at index 40. Then
-//! `shop` commits a transaction at index 870, which the backup stores in a new file. The next note says: "Up
-//! to index 900, no database has changed since the end of its files. The files of `shop` end at 870, and all
-//! others end where the table says." When there are more than [`NOTED_MAX`] exceptions, the backup stores a
-//! new table, and the note becomes short again.
+//! `shop` commits a transaction at index 870, which the backup stores in a new file. The next note has the
+//! index 900 and one exception: the files of `shop` now end at 870. So `shop` is unchanged from 870 to 900,
+//! and each other database is unchanged from its index in the table to 900. When there are more than
+//! [`NOTED_MAX`] exceptions, the backup stores a new table, and the note becomes short again.
 //!
 //! Losing either part loses no transaction. The backup of an idle database then merely appears to end with
 //! its last file.
@@ -137,7 +138,10 @@ impl SetProgress {
     }
 
     /// Replaces the record with the progress in `all`. A database takes no space in the note if it is
-    /// unchanged up to `end` and matches its entry in the table. In a bucket, the next renewal of the lease
+    /// unchanged up to `end` and matches its entry in the table.
+    ///
+    /// In S3 the note is not a file of its own. It is part of the lease object, which serves as a lock
+    /// against a second backup process and must be rewritten regularly anyway. The next renewal of the lease
     /// stores the note.
     pub(super) fn store(
         &mut self,

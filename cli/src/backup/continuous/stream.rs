@@ -1,11 +1,12 @@
 //! Receives the transactions of one database from the leader, and stores them in the change files of a
 //! continuous backup.
 //!
-//! A *change file* has the pages that a series of transactions wrote. A file for each transaction would be
-//! too expensive, especially in S3. So [`ChangeStream`] appends received transactions to a temporary file,
-//! and stores that file when it is old enough (`--store-every`) or large enough. A crash loses only the
-//! temporary file. The next run fetches those transactions again, as long as the leader's Raft log still has
-//! them.
+//! `dqlite backup --continuous` copies every committed transaction to a directory or an S3 bucket. A *change
+//! file* holds the pages that a series of transactions wrote. A file for each transaction would be too
+//! expensive, especially in S3. So [`ChangeStream`] appends received transactions to a temporary file, and
+//! stores that file in the backup when it is old enough (`--store-every`) or large enough. A crash loses only
+//! the temporary file. The next run fetches those transactions again, as long as the leader's Raft log still
+//! has them.
 //!
 //! Any new connection might lead to a different cluster at the same address, whose pages would corrupt the
 //! backup. So the stream maintains a checksum of the database's content, which it updates with each received
@@ -14,15 +15,12 @@
 //! this comparison.
 //!
 //! If nothing is committed, the stream still records up to which log index and time the database is
-//! unchanged. Otherwise a restore could not tell an idle database from a backup that has stopped. In a
-//! directory, that record is an empty change file. In S3, the record goes into the lease object that keeps
-//! out a second backup process, because that object is rewritten regularly anyway. With `--all`, the module
-//! `scheduler` writes one such record for all idle databases.
+//! unchanged. Without that record, a restore could not tell an idle database from a backup that has stopped.
 //!
-//! When the command backs up a single database, the stream has its own connection to the leader. With
-//! `--all`, another thread receives the transactions of all databases over one connection, and buffers them
-//! in memory. Each stream then reads from that buffer. It opens its own connection only for transactions that
-//! the buffer lacks, such as very large ones.
+//! In a backup of a single database, the stream has its own connection to the leader. In a backup of all
+//! databases (`--all`), one thread receives the transactions of all databases over one connection, and
+//! buffers them in memory. Each stream then reads from that buffer. A stream opens its own connection only
+//! for transactions that the buffer lacks, such as very large ones.
 
 use std::io::ErrorKind;
 use std::time::{Duration, Instant, SystemTime};
@@ -367,6 +365,10 @@ impl ChangeStream {
 
     /// Stores the current change file if it is old or large enough. If there is none, records the idle time
     /// when that is due.
+    ///
+    /// In a directory, that record is an empty change file. In S3, the record goes into the lease object,
+    /// which serves as a lock against a second backup process and is rewritten regularly anyway. With
+    /// `--all`, the module `scheduler` writes one such record for all idle databases.
     pub fn store_if_due(&mut self, context: &Context) -> Result<()> {
         if self.note_progress(context) {
             return context.archive.check_writer();

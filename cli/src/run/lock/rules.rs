@@ -16,16 +16,18 @@
 //! conditional SQL statement. The row contains:
 //!
 //! * the identity of the holder, and the holder's timeout T (`--lock-timeout`);
-//! * a *[version]*, which every change replaces with a new random number;
+//! * a *version*, which every change replaces with a new random number;
 //! * a *warning flag*, by which a waiter announces that it is about to take over.
 //!
 //! The holder follows these rules. A new deadline counts only if it is later than the current one.
 //!
 //! * It *renews* the row every T/10, which changes the version and clears the warning flag. If a renewal that
 //!   was sent at time s succeeds, the deadline becomes s + T.
-//! * Between renewals, it reads the row. If a read that was sent at time s shows the holder's row without the
-//!   warning flag, the deadline becomes s + T/2.
-//! * If a read shows that the row is gone or has another holder, it kills its application.
+//! * Renewals fail while the cluster refuses all writes, for example because its disks are full. To keep the
+//!   application running in that case, the holder also reads the row between renewals. If a read that was
+//!   sent at time s shows the holder's identity and no warning flag, the deadline becomes s + T/2.
+//! * If a read shows that the row is gone or has another holder, the holder kills its application, and never
+//!   tries to take the lock again.
 //! * It deletes the row after its application has ended.
 //!
 //! A waiter reads the row repeatedly, and follows these rules. M is a margin of one second, which gives
@@ -38,10 +40,9 @@
 //! Setting the flag and replacing the row succeed only if the row still has the version that the waiter has
 //! seen.
 //!
-//! Reads extend the deadline so that the application keeps running while the cluster refuses all writes, for
-//! example because its disks are full. But a waiter cannot see the holder's reads. This is why a takeover has
-//! two steps: the waiter first sets the warning flag, which stops reads from extending the deadline, and then
-//! waits until the deadline from any earlier read has passed.
+//! A takeover has these two steps because a waiter cannot see the holder's reads. The waiter first sets the
+//! warning flag, which stops reads from extending the deadline. It then waits until the deadline from any
+//! earlier read has passed.
 //!
 //! # Example
 //!
@@ -69,11 +70,11 @@
 //! 1. A process whose row was replaced or deleted never holds the lock again. So every renewal and every read
 //!    that extended the deadline was executed by the cluster before the takeover. Each was also executed
 //!    after its time s. A late reply does no harm, because the deadline is counted from s.
-//! 2. The takeover replaces a row that has the warning flag. Call the write that set this flag the *warning*.
-//!    The warning in turn changed a row without the flag, with some version v. Only the holder writes such
-//!    rows, when it takes or renews the lock. Versions never repeat, and the warning and the takeover each
-//!    require an unchanged version. So the last three writes were the holder's write of v, the warning, and
-//!    the takeover, with no renewal between them.
+//! 2. At the takeover, the warning flag is set. Call the write that set the flag the *warning*. Just before
+//!    the warning, the flag was clear and the row had some version v. The holder wrote v, because only taking
+//!    or renewing the lock leaves the flag clear. The warning and the takeover each require an unchanged
+//!    version, and versions never repeat. So the last three writes were the holder's write of v, the warning,
+//!    and the takeover, with no renewal between them.
 //! 3. Consider a successful renewal sent at s. By step 2, it was the write of v or an earlier write, so no
 //!    waiter saw v before s. The warning came at least T/2 after a waiter saw v, and the takeover at least
 //!    T/2 + M after the warning. So the takeover came no earlier than s + T + M.
@@ -94,8 +95,6 @@
 //! therefore delays its reply to the new holder's next read of the row until all such writes have committed
 //! or failed. The new application must not start before that reply. This is why B, in the example, gets its
 //! first deadline from the read at 111.3, and not from the takeover at 111.2.
-//!
-//! [version]: ../../../../docs/glossary.md#version
 
 use std::time::Duration;
 

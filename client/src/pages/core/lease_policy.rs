@@ -20,23 +20,25 @@
 //! # Idle lock
 //!
 //! A lease can include the write lock, which the process then keeps between its transactions. With this
-//! *[idle lock]*, the next write transaction gets the lock without queueing, and the lease stays valid until
-//! that transaction commits. But any other writer must wait while the leader asks for the lock back. So the
-//! process asks for the idle lock only when it writes twice in a row, with no other writer in between.
+//! *[idle lock]*, a write transaction does not queue for the lock, and the process's other threads can go on
+//! reading under the lease during that transaction. But any other writer must wait while the leader asks for
+//! the lock back. So the process asks for the idle lock only when it writes twice in a row, with no other
+//! writer in between.
 //!
 //! # Firm lock
 //!
-//! An idle lock expires with its lease, unless a transaction has started to use it. So each write transaction
-//! still sends LOCK to announce itself. It also waits for the response, because the LOCK might arrive after
-//! the expiry.
+//! An idle lock does not save the round trip of LOCK. The leader frees an unused idle lock when the lease
+//! expires, so a write transaction must send LOCK to report that the lock is now in use. The transaction must
+//! also wait for the response, because the LOCK might reach the leader after the expiry.
 //!
-//! A *firm lock* is an idle lock that the leader keeps for up to 10 s after the lease. A delayed LOCK then
-//! still arrives in time, so the transaction need not wait for the response. But if the process hangs, other
-//! writers are blocked for those 10 s. So the process asks for a firm lock only if the round trip to the
-//! leader takes at least 0.4 ms, and if waiting for LOCK would take more than 2% of its time.
+//! A *firm lock* is an idle lock that the leader keeps for up to 10 s after the lease has expired. A delayed
+//! LOCK then still arrives in time, so the transaction need not wait for the response. But if the process
+//! hangs, other writers are blocked for those 10 s. So the process asks for a firm lock only if the round
+//! trip to the leader takes at least 0.4 ms, and if the process would otherwise spend more than 2% of the
+//! elapsed time waiting for LOCK.
 //!
 //! For example, suppose that the round trip takes 1 ms. A process that commits every 100 ms waits for 1% of
-//! its time, and never asks for a firm lock. A process that commits every 5 ms waits for 20% of its time, and
+//! the time, and never asks for a firm lock. A process that commits every 5 ms waits for 20% of the time, and
 //! asks for a firm lock after its first few commits.
 //!
 //! [idle lock]: ../../../../docs/glossary.md#idle-lock
