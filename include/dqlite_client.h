@@ -1,9 +1,12 @@
 /*
- * dqlite_client: SQL for clusters of dqlite, in the manner of SQLite's C API.
+ * dqlite_client: executes SQL on a dqlite cluster, with an API that is modelled on SQLite's.
  *
- * The leader of a cluster executes all reads and writes. A client finds the leader, also when it changes. The
- * client needs the addresses of some servers, or a node in the same process. With dqlite_client_open_reader,
- * any node reads its own copy instead.
+ * The cluster's leader executes all reads and writes. A client finds the leader, and finds it again when
+ * the leader changes. For that it needs either the addresses of some servers or a node in the same process.
+ * A client from dqlite_client_open_reader instead reads the local copy of a node that need not be the
+ * leader.
+ *
+ * A complete program:
  *
  *     #include <dqlite_client.h>
  *     #include <stdio.h>
@@ -33,96 +36,125 @@
  *
  *     cc people.c $(pkg-config --cflags --libs dqlite) -o people
  *
- * Errors say what happened to the changes of the call:
+ * Errors
+ *
+ * The error code tells you what happened to the changes that the call was meant to make:
  *
  *     DQLITE_ERROR                  SQLite or the server refused the call; nothing was changed
- *     DQLITE_MISUSE                 the program made a mistake; nothing was changed
- *     DQLITE_CLIENT_NOT_COMMITTED   nothing was changed, and the call can be repeated
- *     DQLITE_CLIENT_UNKNOWN         the changes may be committed, or become so a moment later
+ *     DQLITE_MISUSE                 the application used the API incorrectly; nothing was changed
+ *     DQLITE_CLIENT_NOT_COMMITTED   nothing was changed, and the call can be retried
+ *     DQLITE_CLIENT_UNKNOWN         the changes may have been committed, or may be committed shortly
  *
- * The client repeats a call that the cluster has certainly not executed, until the time limit of the call. If
- * the connection or the leader is lost during a commit, it asks the next leader, and then succeeds with the
- * true result or repeats the call. DQLITE_CLIENT_UNKNOWN remains if no leader answers in time, if its history
- * does not reach back, if it runs C dqlite or early 0.1.0, and after an interruption. Then look at the
- * data before you repeat the call.
+ * If the cluster has definitely not executed a call, the client retries it automatically until the call's
+ * timeout. If the connection or the leader is lost during a commit, the client asks the next leader whether
+ * the commit succeeded, and then either returns the real result or retries the call. So
+ * DQLITE_CLIENT_UNKNOWN is returned only in these cases:
  *
- * Transactions: pass "BEGIN", and at the end "COMMIT" or "ROLLBACK", to dqlite_client_exec. Nothing is
- * committed before COMMIT, so only COMMIT can return DQLITE_CLIENT_UNKNOWN. If any other call of a
- * transaction returns DQLITE_CLIENT_NOT_COMMITTED, the transaction is lost: call ROLLBACK and begin again.
- * If SQLite rolls a transaction back after an error, statements fail until ROLLBACK, COMMIT or BEGIN. Outside
- * of a transaction, each call is a transaction of its own.
+ * - No leader answers in time.
+ * - The leader's history does not reach back far enough.
+ * - The leader runs C dqlite (Canonical's original implementation) or an early build of release 0.1.0 of
+ *   this library.
+ * - The call was interrupted.
  *
- * A client is like one SQLite connection: PRAGMA settings, temporary tables and the last row id last, and
- * several statements may be open. When the leader changes, the client restores the settings and the row id.
- * Temporary tables and attached databases are lost then, or when a call is interrupted. The next statement
- * returns DQLITE_ERROR and says so, and so does every later one that would reach a table which a temporary
- * one had hidden, until that name is created or dropped again.
+ * After DQLITE_CLIENT_UNKNOWN, check the data before you retry the call.
  *
- * Threads: a client and its statements serve one thread at a time. Threads may take turns. If two threads use
- * them at once, the second gets DQLITE_MISUSE. Only dqlite_client_interrupt is meant for other threads.
- * Threads that work at the same time need a client each.
+ * Transactions
  *
- * The calling thread does all the work. The client starts a thread only for a moment: to look up a host name,
- * and to call a function of dqlite_node_set_connect_func. Such a thread receives no signals. The client
- * changes no signal handler and causes no SIGPIPE. A process made by fork cannot use the clients of its
- * parent. While answers come within 60 microseconds, the calling thread polls for them and does not sleep.
- * A slow lookup goes on after the call. If the program has closed one of the descriptors 0 to 2, /dev/null
- * takes its place.
+ * Outside of a transaction, each call is a transaction of its own. For a longer transaction, pass "BEGIN"
+ * to dqlite_client_exec, and finally "COMMIT" or "ROLLBACK". Nothing is committed before COMMIT, so within
+ * a transaction only COMMIT can return DQLITE_CLIENT_UNKNOWN. If any other call returns
+ * DQLITE_CLIENT_NOT_COMMITTED, the transaction is lost: execute ROLLBACK and start again. If SQLite itself
+ * rolls the transaction back after an error, all statements fail until you execute ROLLBACK, COMMIT or
+ * BEGIN.
  *
- * A handle that is NULL, closed or no handle at all is refused with DQLITE_MISUSE. Strings are UTF-8 and end
- * with a NUL. Strings that a function returns belong to the library.
+ * Connection state
  *
- * Canonical's C library does not have these functions. This file is generated: to change it, edit src/ffi or
- * cbindgen-client.toml, and run make fix.
+ * A client behaves like one SQLite connection. PRAGMA settings, temporary tables and the last inserted
+ * rowid persist from call to call, and several statements may be open at once.
+ *
+ * When the leader changes, the client restores the settings and the rowid. But temporary tables and
+ * attached databases are lost when the leader changes or a call is interrupted. The next statement then
+ * returns DQLITE_ERROR with a message that says so. If a lost temporary table had the same name as a
+ * permanent table, later statements could reach the permanent table by mistake. Such statements also return
+ * DQLITE_ERROR, until a table of that name is created or dropped again.
+ *
+ * Threads
+ *
+ * A client and its statements may be used by only one thread at a time, although threads may take turns. If
+ * two threads use them at once, the second gets DQLITE_MISUSE. The exception is dqlite_client_interrupt,
+ * which is meant to be called from another thread. Threads that work concurrently need one client each.
+ *
+ * Effects on your process
+ *
+ * - The calling thread does all the work. As long as responses arrive within 60 microseconds, it busy-polls
+ *   for them instead of sleeping.
+ * - The client starts short-lived threads only to look up host names and to call the function of
+ *   dqlite_node_set_connect_func. These threads block signals. A slow lookup may continue after the call
+ *   has returned.
+ * - The client changes no signal handlers and never raises SIGPIPE.
+ * - After fork, the child process cannot use its parent's clients.
+ * - If the application has closed one of the file descriptors 0 to 2, the client opens /dev/null in its
+ *   place.
+ *
+ * Handles and strings
+ *
+ * A handle that is NULL, closed or otherwise invalid is refused with DQLITE_MISUSE. Strings are
+ * NUL-terminated UTF-8. Strings that a function returns belong to the library, and must not be freed.
+ *
+ * C dqlite does not have the functions in this file.
+ *
+ * This file is generated. To change it, edit src/ffi or cbindgen-client.toml, and run make fix.
  */
 #ifndef DQLITE_CLIENT_H
 #define DQLITE_CLIENT_H
 
 #include <dqlite.h>
 
-/* Further results of functions of type int. */
+/* Result codes in addition to those of dqlite.h. */
 enum {
-    DQLITE_CLIENT_ROW = 100,           /* dqlite_client_step: there is a row */
-    DQLITE_CLIENT_DONE = 101,          /* dqlite_client_step: there is no further row */
-    DQLITE_CLIENT_NOT_COMMITTED = 102, /* nothing was changed, and the call can be repeated */
-    DQLITE_CLIENT_UNKNOWN = 103        /* the changes may be committed: look at the data first */
+    DQLITE_CLIENT_ROW = 100,           /* dqlite_client_step: a row is available */
+    DQLITE_CLIENT_DONE = 101,          /* dqlite_client_step: there are no more rows */
+    DQLITE_CLIENT_NOT_COMMITTED = 102, /* nothing was changed, and the call can be retried */
+    DQLITE_CLIENT_UNKNOWN = 103        /* the changes may have been committed; check before retrying */
 };
 
-/* Age for dqlite_client_open_reader with which every committed state is accepted. */
+/* The value of max_age_ms in dqlite_client_open_reader that accepts any committed state, however old. */
 enum { DQLITE_CLIENT_ANY_AGE = -1 };
 
 /**
- * A connection to one database of a cluster.
+ * A client: a connection to one database of a cluster. It follows the leader when the leader changes.
  */
 typedef struct dqlite_client dqlite_client;
 
 /**
- * A prepared statement of a client.
+ * A prepared statement. It belongs to the client that prepared it.
  */
 typedef struct dqlite_client_stmt dqlite_client_stmt;
 
 /**
- * One statement of dqlite_client_commit.
+ * One statement of a transaction for dqlite_client_commit, with fields for its results.
  */
 typedef struct dqlite_client_batch_item {
     /**
-     * Statement with its parameters bound. It must be new or reset, and may occur only once.
+     * The statement, with its parameters bound. It must be newly prepared or reset, and may occur only once
+     * in the array.
      */
     struct dqlite_client_stmt *stmt;
     /**
-     * Unless this is 0, the transaction fails if the statement changes another number of rows.
+     * The number of rows that the statement must change. If it changes a different number, the transaction
+     * fails. 0 disables this check, unless `has_expected_changes` is set.
      */
     uint64_t expected_changes;
     /**
-     * Unless this is 0, `expected_changes` is demanded also if it is 0.
+     * Set this to a nonzero value to check `expected_changes` even if that is 0.
      */
     int has_expected_changes;
     /**
-     * Set by the call: the number of rows that the statement has changed.
+     * Output: the number of rows that the statement changed.
      */
     int64_t changes;
     /**
-     * Set by the call: the row id of the last INSERT after the statement.
+     * Output: the rowid of the most recent INSERT, as of the end of this statement.
      */
     int64_t last_insert_rowid;
 } dqlite_client_batch_item;
@@ -132,15 +164,18 @@ extern "C" {
 #endif // __cplusplus
 
 /**
- * Opens a database of a cluster. `addresses` has the addresses of one or more of its servers, separated by
- * commas: "10.0.0.1:9001,10.0.0.2:9001". Host names are allowed, and "@name" is an abstract Unix socket. One
- * server that can be reached is enough: the client learns the others and finds the leader.
+ * Opens the database named `database` in a cluster, and stores a new client in `*client`. Close the client
+ * with dqlite_client_close.
  *
- * The function copies its arguments and does not wait for the network: the first call connects. The first
- * write creates the database. Close the client with dqlite_client_close.
+ * `addresses` lists one or more servers of the cluster, separated by commas, for example
+ * "10.0.0.1:9001,10.0.0.2:9001". Host names are allowed, and "@name" means an abstract Unix socket. One
+ * reachable server is enough: the client learns the other servers from it and finds the leader.
  *
- * Returns DQLITE_OK; DQLITE_MISUSE if an argument is NULL or there is no address; DQLITE_ERROR if the system
- * has no more file descriptors. `*client` is NULL after a failure.
+ * This function copies its arguments and does not use the network. The client connects during the first call
+ * that needs the cluster. If the database does not exist, the first write creates it.
+ *
+ * Returns DQLITE_OK; DQLITE_MISUSE if an argument is NULL or `addresses` contains no address; or
+ * DQLITE_ERROR if the system is out of file descriptors. After a failure `*client` is NULL.
  */
 DQLITE_API
 int dqlite_client_open(const char *addresses,
@@ -148,12 +183,14 @@ int dqlite_client_open(const char *addresses,
                        struct dqlite_client **client);
 
 /**
- * Opens a database of a cluster whose servers encrypt their connections, as after dqlite_node_set_tls. Is
- * otherwise like dqlite_client_open. `certificate` and `key` are PEM files: those of the cluster, or a
- * certificate of this client that the cluster accepts. The client reads them again when they have changed.
+ * Like dqlite_client_open, but for a cluster that uses TLS (see dqlite_node_set_tls).
  *
- * Returns the codes of dqlite_client_open, and also DQLITE_ERROR if a file cannot be used or the library was
- * built without TLS.
+ * `certificate` and `key` are the paths of PEM files. They hold either the cluster's own certificate and
+ * key, or a client certificate that the cluster accepts and its key. The client reloads the files when they
+ * change.
+ *
+ * Returns the same codes as dqlite_client_open. Also returns DQLITE_ERROR if a file cannot be used or the
+ * library was built without TLS.
  */
 DQLITE_API
 int dqlite_client_open_tls(const char *addresses,
@@ -163,13 +200,16 @@ int dqlite_client_open_tls(const char *addresses,
                            struct dqlite_client **client);
 
 /**
- * Opens a database of the cluster to which a node of this process belongs. The client asks the node for the
- * leader, and connects to the other servers as the node does: encrypted after dqlite_node_set_tls, and with
- * the connect function of dqlite_node_set_connect_func if there is one. Set these two before this call. The
- * connect function must stay valid until the client is closed.
+ * Like dqlite_client_open, but finds the cluster through `node`, a node in this process.
  *
- * Returns the codes of dqlite_client_open. The client may be opened before the node is started, and may stay
- * open after the node has stopped.
+ * The client asks that node for the leader, and connects to other servers in the same way as the node does.
+ * It uses TLS if dqlite_node_set_tls was called, and the connect function if dqlite_node_set_connect_func
+ * was called. Call those two functions before this one. The connect function must stay valid until the
+ * client is closed.
+ *
+ * The client may be opened before the node is started, and may stay open after the node has stopped.
+ *
+ * Returns the same codes as dqlite_client_open.
  */
 DQLITE_API
 int dqlite_client_open_node(dqlite_node *node,
@@ -177,20 +217,28 @@ int dqlite_client_open_node(dqlite_node *node,
                             struct dqlite_client **client);
 
 /**
- * Opens a second client for the database of `client`, which only reads, and needs no leader to execute its
- * statements. The first of the addresses answers from its own copy, or the node of dqlite_client_open_node;
- * if that one cannot, another server does. `max_age_ms` says how old a result may be:
+ * Opens a reader, and stores it in `*reader`. A reader is a second, read-only client for the database of
+ * `client`, whose statements do not have to run on the leader.
  *
- * * 0: it has every commit that was acknowledged before the call, as on the leader.
- * * A positive number: it has every commit that was acknowledged so many milliseconds before.
- * * DQLITE_CLIENT_ANY_AGE: any committed state, also without a leader or a majority.
+ * The reader's statements run on the local copy of the database at the first server in the address list, or
+ * at the node that was passed to dqlite_client_open_node. If that server cannot answer, another server does.
+ * `max_age_ms` says how stale a result may be:
  *
- * The reader never sees an older state than `client` and its other readers have read or written. Statements
- * that write return DQLITE_ERROR, and so do all if the database does not exist. The reader begins with the
- * time limit of `client`. Each of the two may be used by another thread, and may be closed first.
+ * * 0: the result includes every commit that was acknowledged before the call, as on the leader.
+ * * A positive number: the result includes every commit that was acknowledged at least that many
+ *   milliseconds before the call.
+ * * DQLITE_CLIENT_ANY_AGE: the result may come from any committed state. This works even if the cluster has
+ *   no leader or has lost its majority.
  *
- * Returns DQLITE_OK; DQLITE_MISUSE if `reader` is NULL or the age is another negative number; DQLITE_ERROR
- * if the system has no more file descriptors. `*reader` is NULL after a failure.
+ * In all cases, the reader never sees a state older than one that `client` or another of its readers has
+ * read or written. Statements that write return DQLITE_ERROR. If the database does not exist, all statements
+ * return DQLITE_ERROR.
+ *
+ * The reader starts with the timeout of `client`. The two may be used by different threads, and may be
+ * closed in any order.
+ *
+ * Returns DQLITE_OK; DQLITE_MISUSE if `reader` is NULL or `max_age_ms` is any other negative number; or
+ * DQLITE_ERROR if the system is out of file descriptors. After a failure `*reader` is NULL.
  */
 DQLITE_API
 int dqlite_client_open_reader(struct dqlite_client *client,
@@ -198,48 +246,61 @@ int dqlite_client_open_reader(struct dqlite_client *client,
                               struct dqlite_client **reader);
 
 /**
- * Closes a client. An open transaction is rolled back, and a call of another thread is interrupted. The
- * statements of the client can then only be finalized. NULL is allowed.
+ * Closes a client. An open transaction is rolled back, and a call that another thread is making with the
+ * client is interrupted. Afterwards, the only valid operation on the client's statements is
+ * dqlite_client_finalize. Passing NULL does nothing.
  */
 DQLITE_API
 void dqlite_client_close(struct dqlite_client *client);
 
 /**
- * Sets the time limit of each call in milliseconds. It includes the search for the leader, waiting for other
- * writers, and all retries. 0 restores the default of 20 seconds. An open transaction keeps the limit
- * with which it began.
+ * Sets the timeout for each call on this client, in milliseconds. The timeout covers finding the leader,
+ * waiting for other writers, and all retries. 0 restores the default of 20 seconds. An open transaction
+ * keeps the timeout that was in force when it began.
  */
 DQLITE_API
 int dqlite_client_set_timeout(struct dqlite_client *client,
                               unsigned int milliseconds);
 
 /**
- * Executes SQL without parameters, and ignores the rows. If the text has several statements and one of them
- * fails, none has an effect. In an open transaction, the statements before the one that fails stay.
+ * Executes one or more SQL statements that have no parameters, and discards any rows that they return.
  *
- * A text with its own BEGIN or COMMIT among other statements runs as a script of sqlite3 does. Statements
- * that cannot act in a transaction, such as "PRAGMA foreign_keys" and VACUUM, run outside of one: in the
- * middle of a text, they commit what is before them. In both cases, what was committed before an error
- * stays, and the text of the error says so.
+ * Several statements in one string are atomic: if one fails, none has an effect. There are three exceptions:
  *
- * As a text of its own, "BEGIN" takes the write lock, unless the client may only read. "BEGIN DEFERRED"
- * takes it at the first write. "COMMIT" and "ROLLBACK" end a transaction, also if they fail.
+ * - In an open transaction, the statements before the failing one keep their effect.
+ * - A string that has its own BEGIN or COMMIT among other statements runs like a script in the sqlite3
+ *   shell.
+ * - Some statements do not work inside a transaction, such as "PRAGMA foreign_keys" and VACUUM, and so run
+ *   outside of one. In the middle of a string, such a statement commits the statements before it.
+ *
+ * In the last two cases, whatever was committed before an error stays committed, and the error message says
+ * so.
+ *
+ * A string that is just "BEGIN" starts a transaction and takes the write lock at once, unless the client is
+ * read-only. "BEGIN DEFERRED" takes the write lock at the first write. "COMMIT" and "ROLLBACK" end the
+ * transaction even if they fail.
+ *
+ * Returns DQLITE_OK, or one of the error codes described at the top of this file.
  */
 DQLITE_API
 int dqlite_client_exec(struct dqlite_client *client,
                        const char *sql);
 
 /**
- * Waits until something is committed to the database that no earlier call of this function has reported, at
- * most for `milliseconds`; with 0 it only looks. Sets `*changed` to 1 if so, and to 0 if the time is over.
- * The first call reports a change at once. So a loop that waits and then reads misses no commit, also if the
- * leader changes. One report may stand for several commits, and after a change of the leader for none.
+ * Waits for a commit to the database that no earlier call of this function has reported. Waits at most
+ * `milliseconds`; with 0 the function only checks. Sets `*changed` to 1 if there is such a commit, and to 0
+ * if the time ran out.
  *
- * The wait uses a second connection. A leader that runs the C library or early 0.1.0 is asked ten
- * times a second.
+ * The first call reports a change immediately. So a loop that calls this function and then reads the
+ * database misses no commit, even if the leader changes. One report may stand for several commits. After a
+ * change of the leader, there may be a report without any commit.
  *
- * Returns DQLITE_OK; DQLITE_MISUSE in a transaction or if `changed` is NULL; DQLITE_CLIENT_NOT_COMMITTED if
- * the call is interrupted, or no leader responds within the time limit of dqlite_client_set_timeout.
+ * The function uses a second connection to the leader. If the leader runs C dqlite or an early build of
+ * release 0.1.0 of this library, the function polls ten times a second.
+ *
+ * Returns DQLITE_OK; DQLITE_MISUSE if a transaction is open or `changed` is NULL; or
+ * DQLITE_CLIENT_NOT_COMMITTED if the call is interrupted or no leader responds within the timeout of
+ * dqlite_client_set_timeout.
  */
 DQLITE_API
 int dqlite_client_wait(struct dqlite_client *client,
@@ -247,21 +308,23 @@ int dqlite_client_wait(struct dqlite_client *client,
                        int *changed);
 
 /**
- * Returns the row id of the last INSERT of this client, or 0.
+ * Returns the rowid of the most recent INSERT on this client, or 0 if there has been none.
  */
 DQLITE_API int64_t dqlite_client_last_insert_rowid(struct dqlite_client *client);
 
 /**
- * Returns the number of rows that the last INSERT, UPDATE or DELETE of this client has changed. The result
- * is 0 after a text with several statements.
+ * Returns the number of rows that the most recent INSERT, UPDATE or DELETE on this client changed. Returns 0
+ * after a string with several statements was executed.
  */
 DQLITE_API
 int64_t dqlite_client_changes(struct dqlite_client *client);
 
 /**
- * Interrupts the call that another thread makes with this client at this moment, if any. That call returns
- * DQLITE_CLIENT_NOT_COMMITTED or DQLITE_CLIENT_UNKNOWN, and an open transaction is lost. Allowed from every
- * thread at every time, also after the client was closed.
+ * Interrupts the call that another thread is currently making with this client, if there is one. The
+ * interrupted call returns DQLITE_CLIENT_NOT_COMMITTED or DQLITE_CLIENT_UNKNOWN, and an open transaction is
+ * lost.
+ *
+ * Any thread may call this function at any time, even after the client was closed.
  *
  * Returns DQLITE_OK, or DQLITE_MISUSE if the client is not open.
  */
@@ -269,26 +332,29 @@ DQLITE_API
 int dqlite_client_interrupt(struct dqlite_client *client);
 
 /**
- * Returns a text in English that describes the last failure of a call for this client or one of its
- * statements. The text is "" if no call has failed. It is valid until the next call of this function or
- * until the client is closed.
+ * Returns an English message that describes the most recent failed call on this client or on one of its
+ * statements. Returns "" if no call has failed.
+ *
+ * The string is valid until this function is called again on the client, or until the client is closed.
  */
 DQLITE_API
 const char *dqlite_client_errmsg(struct dqlite_client *client);
 
 /**
- * Returns the extended result code of SQLite for the last call that failed, for instance 2067 for a violated
- * UNIQUE constraint. The result is 0 if SQLite was not the reason.
+ * Returns SQLite's extended result code for the most recent failed call, for example
+ * SQLITE_CONSTRAINT_UNIQUE (2067). Returns 0 if the failure did not come from SQLite.
  */
-DQLITE_API
-int dqlite_client_errcode(struct dqlite_client *client);
+DQLITE_API int dqlite_client_errcode(struct dqlite_client *client);
 
 /**
- * Prepares one statement. The leader checks its text, so mistakes in it are found here. The statement is
- * used like one of SQLite: bind its parameters, step through its rows, reset it to execute it again, and
- * finalize it. It stays valid if the leader changes.
+ * Prepares a single SQL statement and stores it in `*stmt`. The leader compiles the SQL, so errors in the
+ * SQL are reported by this call.
  *
- * Returns DQLITE_OK, or an error as described at the top of this file. `*stmt` is NULL after a failure.
+ * Use the statement like one of SQLite: bind its parameters, step through its rows, reset it to execute it
+ * again, and finalize it at the end. The statement stays valid when the leader changes.
+ *
+ * Returns DQLITE_OK, or one of the error codes described at the top of this file. After a failure `*stmt` is
+ * NULL.
  */
 DQLITE_API
 int dqlite_client_prepare(struct dqlite_client *client,
@@ -296,11 +362,11 @@ int dqlite_client_prepare(struct dqlite_client *client,
                           struct dqlite_client_stmt **stmt);
 
 /**
- * Sets a parameter to an integer. `number` is the position of the parameter, counted from 1. Parameters are
- * NULL until they are set, and keep their values when the statement is reset.
+ * Binds an integer to a parameter. `number` is the position of the parameter, starting at 1. A parameter is
+ * NULL until it is bound, and keeps its value when the statement is reset.
  *
- * This function and the three that follow return DQLITE_OK, or DQLITE_MISUSE if the statement has no such
- * parameter or was not reset after its last execution.
+ * All bind functions return DQLITE_OK, or DQLITE_MISUSE if the statement has no such parameter or has not
+ * been reset since it was last executed.
  */
 DQLITE_API
 int dqlite_client_bind_int64(struct dqlite_client_stmt *stmt,
@@ -308,12 +374,13 @@ int dqlite_client_bind_int64(struct dqlite_client_stmt *stmt,
                              int64_t value);
 
 /**
- * Sets a parameter to a floating-point number.
+ * Binds a floating-point number to a parameter. See dqlite_client_bind_int64.
  */
 DQLITE_API int dqlite_client_bind_double(struct dqlite_client_stmt *stmt, int number, double value);
 
 /**
- * Sets a parameter to a copy of a text in UTF-8, or to NULL if `value` is NULL.
+ * Binds a copy of the NUL-terminated UTF-8 string `value` to a parameter. Binds SQL NULL if `value` is NULL.
+ * See dqlite_client_bind_int64.
  */
 DQLITE_API
 int dqlite_client_bind_text(struct dqlite_client_stmt *stmt,
@@ -321,7 +388,8 @@ int dqlite_client_bind_text(struct dqlite_client_stmt *stmt,
                             const char *value);
 
 /**
- * Sets a parameter to a copy of `size` bytes, or to NULL if `value` is NULL.
+ * Binds a copy of the `size` bytes at `value` to a parameter, as a blob. Binds SQL NULL if `value` is NULL.
+ * See dqlite_client_bind_int64.
  */
 DQLITE_API
 int dqlite_client_bind_blob(struct dqlite_client_stmt *stmt,
@@ -330,100 +398,115 @@ int dqlite_client_bind_blob(struct dqlite_client_stmt *stmt,
                             size_t size);
 
 /**
- * Executes a statement, or continues to its next row.
+ * Starts executing a statement, or advances it to its next row.
  *
- * Outside of a transaction, the first step of a statement that writes also commits it. The rows of a SELECT
- * arrive while the program reads them, so a result may have any size. Rows are kept in memory, up to 1 GiB,
- * if the statement writes, and if another statement runs before their end while the client has a transaction
- * or temporary tables.
+ * Outside of a transaction, the first step of a write statement also commits it.
  *
- * Returns DQLITE_CLIENT_ROW if there is a row, whose values the column functions return; DQLITE_CLIENT_DONE
- * after the last row; or the code of an error. After DQLITE_CLIENT_DONE and after an error, the statement
- * must be reset before it can be executed again.
+ * The rows of a SELECT are streamed while the application reads them, so a result may have any size. In two
+ * cases the rows are buffered in memory instead, up to 1 GiB: if the statement writes, and if another
+ * statement is executed before the last row was read while the client has an open transaction or temporary
+ * tables.
+ *
+ * Returns DQLITE_CLIENT_ROW if a row is available, which the column functions can then read;
+ * DQLITE_CLIENT_DONE after the last row; or an error code. After DQLITE_CLIENT_DONE or an error, the
+ * statement must be reset before it can be executed again.
  */
 DQLITE_API
 int dqlite_client_step(struct dqlite_client_stmt *stmt);
 
 /**
- * Ends the execution of a statement, so that it can be executed again. Rows that were not read are dropped.
+ * Resets a statement, so that it can be executed again. Rows that have not been read are discarded.
  *
- * Returns DQLITE_OK, or DQLITE_MISUSE.
+ * Returns DQLITE_OK or DQLITE_MISUSE.
+ */
+DQLITE_API int dqlite_client_reset(struct dqlite_client_stmt *stmt);
+
+/**
+ * Frees a statement. May be called in any state, even after the statement's client was closed. Passing NULL
+ * does nothing.
  */
 DQLITE_API
-int dqlite_client_reset(struct dqlite_client_stmt *stmt);
+void dqlite_client_finalize(struct dqlite_client_stmt *stmt);
 
 /**
- * Frees a statement, in every state and also after its client was closed. NULL is allowed.
- */
-DQLITE_API void dqlite_client_finalize(struct dqlite_client_stmt *stmt);
-
-/**
- * Returns the number of columns of the current row, or 0 if there is none.
+ * Returns the number of columns in the current row, or 0 if there is no current row.
  */
 DQLITE_API int dqlite_client_column_count(struct dqlite_client_stmt *stmt);
 
 /**
- * Returns the name of a column of the current row, or NULL if there is no such column. In all functions,
- * `index` counts from 0. The name is valid until the statement is finalized.
+ * Returns the name of a column of the current row, or NULL if there is no such column. In all column
+ * functions, `index` starts at 0. The string is valid until the statement is finalized.
  */
 DQLITE_API
 const char *dqlite_client_column_name(struct dqlite_client_stmt *stmt,
                                       int index);
 
 /**
- * Returns the type of a value: SQLITE_INTEGER, SQLITE_FLOAT, SQLITE_TEXT, SQLITE_BLOB or SQLITE_NULL. The
- * functions that follow convert values of other types, as far as that is possible.
+ * Returns the type of a column in the current row: SQLITE_INTEGER, SQLITE_FLOAT, SQLITE_TEXT, SQLITE_BLOB or
+ * SQLITE_NULL.
  *
- * They return 0 or NULL for the value NULL. They do the same if there is no current row or no such column;
- * dqlite_client_errmsg then has the reason.
+ * The column functions below convert a value of another type where that is possible. For an SQL NULL they
+ * return 0 or NULL. They also return 0 or NULL, and this function returns SQLITE_NULL, if there is no
+ * current row or no such column; dqlite_client_errmsg then gives the reason.
  */
 DQLITE_API
 int dqlite_client_column_type(struct dqlite_client_stmt *stmt,
                               int index);
 
 /**
- * Returns a value as an integer. A text that is not a number is 0.
+ * Returns a column of the current row as an integer. Text that is not a number gives 0.
  */
 DQLITE_API int64_t dqlite_client_column_int64(struct dqlite_client_stmt *stmt, int index);
 
 /**
- * Returns a value as a floating-point number. A text that is not a number is 0.
+ * Returns a column of the current row as a floating-point number. Text that is not a number gives 0.
  */
-DQLITE_API double dqlite_client_column_double(struct dqlite_client_stmt *stmt, int index);
+DQLITE_API
+double dqlite_client_column_double(struct dqlite_client_stmt *stmt,
+                                   int index);
 
 /**
- * Returns a value as a text that ends with a NUL. It may contain further NULs: dqlite_client_column_bytes
- * returns its size. It is valid until the next step, reset or finalize.
+ * Returns a column of the current row as a NUL-terminated string. The string may contain embedded NUL bytes;
+ * use dqlite_client_column_bytes to get its length. It is valid until the statement is stepped, reset or
+ * finalized.
  */
 DQLITE_API
 const char *dqlite_client_column_text(struct dqlite_client_stmt *stmt,
                                       int index);
 
 /**
- * Returns the bytes of a blob or text, or NULL if there are none. dqlite_client_column_bytes returns their
- * number. The bytes are valid until the next step, reset or finalize.
+ * Returns a pointer to the bytes of a blob or text column in the current row, or NULL for an empty blob.
+ * dqlite_client_column_bytes returns the number of bytes. The pointer is valid until the statement is
+ * stepped, reset or finalized.
  */
 DQLITE_API
 const void *dqlite_client_column_blob(struct dqlite_client_stmt *stmt,
                                       int index);
 
 /**
- * Returns the size of a blob or text in bytes, without the NUL at its end.
+ * Returns the size in bytes of a blob or text column in the current row, not counting the terminating NUL.
  */
-DQLITE_API size_t dqlite_client_column_bytes(struct dqlite_client_stmt *stmt, int index);
+DQLITE_API
+size_t dqlite_client_column_bytes(struct dqlite_client_stmt *stmt,
+                                  int index);
 
 /**
- * Executes `count` statements as one transaction, in one round trip, and commits it. Other writers wait only
- * while the leader executes them. The client must have no open transaction. A leader that runs the C library
- * or a release up to 0.1.2 gets the statements one by one, with the same result.
+ * Executes the `count` statements in `items` as one transaction and commits it, all in one round trip. Other
+ * writers have to wait only while the leader executes the statements. The client must not have an open
+ * transaction. If the leader runs C dqlite, or a release of this library up to 0.1.2, the client sends the
+ * statements one by one, with the same result.
  *
- * After DQLITE_OK, the transaction is committed, and dqlite_client_step returns the rows of each statement.
- * Reset the statements before their next use. If the answer was lost and the next leader has confirmed the
- * commit, all `changes` are -1, and dqlite_client_step returns DQLITE_ERROR.
+ * DQLITE_OK means that the transaction is committed. Call dqlite_client_step to read the rows that each
+ * statement returned, and reset the statements before you use them again. If the leader's reply was lost and
+ * the next leader has confirmed the commit, the results are not available: `changes` is -1 in all items, and
+ * dqlite_client_step returns DQLITE_ERROR.
  *
- * Other results are described at the top of this file; a wrong number of changes has the SQLite code 19.
- * The statements then need no reset. Unless `failed` is NULL, `*failed` is set to the position of the
- * statement that has failed, or to -1.
+ * The error codes are described at the top of this file. If a statement changed an unexpected number of
+ * rows, dqlite_client_errcode returns SQLITE_CONSTRAINT (19). After an error the statements do not need a
+ * reset.
+ *
+ * `failed` may be NULL. Otherwise `*failed` is set to the index of the item that failed, or to -1 if there
+ * is none.
  */
 DQLITE_API
 int dqlite_client_commit(struct dqlite_client *client,
