@@ -191,7 +191,7 @@ fn every_kind_of_file_is_in_the_manual() {
         .iter()
         .filter_map(|row| Some(row.cell("Kind")?.to_owned()).filter(|_| row.cell("File").is_some()))
         .collect();
-    for variant in variants("src/store/file_names.rs", "pub(super) enum Name {") {
+    for variant in variants("src/store/file_names.rs", "pub(super) enum StoreFileName {") {
         let name = variant.split('(').next().unwrap();
         let kind = in_capitals(name).to_lowercase().replace('_', " ").replace("foreign", "auxiliary");
         assert!(kinds.contains(&kind), "{DIRECTORY}: no row of kind {kind:?}, only {kinds:?}");
