@@ -20,7 +20,7 @@
 //! * `serve`: runs a node. `certificate`: creates TLS certificates.
 //! * `cluster`: shows and changes the servers of a running cluster. This module also has the connection
 //!   options that the other subcommands share.
-//! * `database`: lists, copies, limits and deletes databases.
+//! * `database`: lists, copies and deletes databases, and limits their size.
 //! * `backup`: makes backups. `import`: the subcommands `restore` and `load`, which copy data into a cluster.
 //! * `link`, `run` and `mount`: let unmodified SQLite applications use databases in a cluster.
 //! * `datadir`: the subcommands `check`, `repair` and `recover`, for the data directory of a stopped node.
@@ -33,7 +33,8 @@
 //! * `output` prints text, tables and JSON.
 //! * `error` and `failure` represent and format errors. `foreign_messages` recognises errors of other
 //!   components by their text.
-//! * `interruption` cleans up when a subcommand fails or is interrupted between two steps.
+//! * `interruption` deletes incomplete files and tells the user how to continue when a subcommand stops
+//!   halfway, for example after Ctrl-C.
 //! * `files` and `sqlite_file` handle local SQLite files. `quoting` writes names and values as SQL.
 
 // This module must come first. It redefines `println!` and the related macros, and a macro is visible only in

@@ -10,8 +10,9 @@
 //!
 //! So the worker tries to exit at a moment when no transaction is writing. It closes a *gate*, and gives the
 //! current writers time to finish. While the gate is closed, the worker does not reply to SQLite's requests
-//! for a file lock that would start a new transaction or a new write. The next worker runs those requests
-//! again, so the application notices only a pause.
+//! for a file lock that would start a new transaction or a new write. Unanswered requests are kept in shared
+//! memory, which outlives the worker. The next worker finds them there and answers them, so the application
+//! notices only a pause.
 //!
 //! [mount]: ../../docs/glossary.md#mount
 

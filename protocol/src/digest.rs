@@ -9,8 +9,8 @@
 //! ```
 //!
 //! Because the digest is a sum, a commit can update it without reading the whole database: for each changed
-//! page, it subtracts the old term and adds the new term. The factor makes the digest depend on the position
-//! of each page.
+//! page, it subtracts the page's old contribution and adds the new one. The factor `2 * page number + 1`
+//! makes the digest depend on the position of each page.
 //!
 //! [digest]: ../../docs/glossary.md#digest
 

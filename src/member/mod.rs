@@ -14,7 +14,7 @@
 //! | `start` | runs the startup procedure that both APIs share |
 //! | [`bootstrap`] | at the first start, decides with the other servers whether to bootstrap or to join |
 //! | [`membership_thread`] | runs the thread that joins the cluster and keeps the list of servers current |
-//! | [`identity`] | reads and writes both sets of files, and assigns ids after a forced recovery |
+//! | [`identity`] | reads and writes both sets of files, and updates them after `dqlite recover` |
 //! | `scrub` | rewrites those files if they are damaged while the server runs |
 
 pub mod app;

@@ -23,12 +23,13 @@
 //! ```text
 //! waiting --(something to send)--> connecting --> connected
 //!    ^                                 |              |
-//!    +------ delay, 20 ms to 1 s <-----+--- failed <--+      the queue is dropped, and Raft is notified
+//!    +------ delay, 20 ms to 1 s <-----+--- failed <--+
 //! ```
 //!
-//! Any message in the last 5 s counts as "something to send". So after a failure on a busy connection, the
-//! task reconnects without waiting for a new message, and a follower is cut off from its leader as briefly as
-//! possible.
+//! After a failure, the task drops its queued messages, and tells Raft that messages may have been lost. If
+//! Raft has queued any message for the server in the last 5 s, more are likely to follow. The task then
+//! reconnects right after the delay, even with an empty queue, so that the next message need not wait for a
+//! connection.
 //!
 //! The delay doubles after each failure. A server that is not ready accepts connections and then closes them,
 //! so merely connecting does not reset the delay. Only a connection that has lasted 1 s resets it to 20 ms.

@@ -1,9 +1,9 @@
 //! Bundles the handles that the background tasks of a running node need.
 //!
-//! A node runs several background tasks, for example to assign roles or to agree on the cluster's id. They
-//! all need the same few things: the databases, the current Raft configuration and leader, a queue to the
-//! Raft thread, and a way to connect to other servers. [`NodeHandles`] holds these handles, is cheap to
-//! clone, and is passed to each task when it is spawned.
+//! A node runs several background tasks, for example to choose which servers are voters. They all need the
+//! same few things: the databases, the current Raft configuration and leader, a queue to the Raft thread, and
+//! a way to connect to other servers. [`NodeHandles`] holds these handles, is cheap to clone, and is passed
+//! to each task when it is spawned.
 
 use super::fault::FailStop;
 use super::membership::Membership;

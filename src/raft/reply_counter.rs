@@ -3,7 +3,7 @@
 //!
 //! A leader has many AppendEntries in flight, and must sometimes know which of them a reply refers to: for
 //! example, whether a rejection was sent before or after the follower received a snapshot. A follower of this
-//! library repeats a sequence number from the request. A C dqlite follower does not, so the leader keeps an
+//! library repeats a sequence number from the request. A C dqlite follower does not, so the leader keeps a
 //! [`ReplyCounter`] in its [record of each follower](super::progress).
 //!
 //! Requests and replies stay in order on a connection, so counting both is enough as long as every request

@@ -1,7 +1,7 @@
 //! Examines the data directory of a stopped node without changing it, for commands such as `dqlite check`.
 //!
 //! An operator needs to know what a directory contains, and whether a node would start from it or lose data,
-//! before anything is modified. An [`DirectoryInspection`] classifies every file and then performs a dry run
+//! before anything is modified. A [`DirectoryInspection`] classifies every file and then performs a dry run
 //! of the code that loads the directory at startup. The dry run reports the resulting log, snapshot and
 //! configuration, and the repairs that a real start would make. Everything runs on the caller's thread.
 //!

@@ -2,9 +2,8 @@
 //!
 //! A node keeps only its newest entries in memory. Older entries are needed again when a follower lags far
 //! behind, when a client asks for the past changes of a database, and when a restarted node applies its log.
-//! These reads have their own thread, `dqlite/read`, because they must not delay the thread that writes the
-//! log, and the thread that writes snapshots may be busy for a long time. The same thread also writes the
-//! small hint files of [`position_files`](super::position_files).
+//! These reads have their own thread, `dqlite/read`, so that they neither delay writes to the log nor wait
+//! for a snapshot to be written.
 //!
 //! # Finding an entry
 //!
@@ -14,9 +13,9 @@
 //! segments.
 //!
 //! A truncation of the log, a new snapshot or a snapshot from the leader may rename or remove a segment at
-//! any time. If a file has disappeared, the directory is listed again. Callers request only durable entries,
-//! but those entries may have been replaced by the time they arrive, so a caller must compare them with its
-//! current log.
+//! any time. If a file has disappeared, the directory is listed again. Callers request only durable entries.
+//! But Raft may truncate the log and replace those entries while the read is in progress, so a caller must
+//! compare the result with its current log.
 //!
 //! # Caching
 //!
@@ -24,8 +23,10 @@
 //! only one message's worth of entries at a time, and its next request probably continues in the same
 //! segment, so the segment is cached. Followers at different positions each get their own cached segment. A
 //! follower receives copies of the entries, so that a slow network transfer does not keep a whole segment in
-//! memory. When a node reads entries in order to apply them to its own databases, it needs neither the cache
-//! nor the copies.
+//! memory.
+//!
+//! A node that applies its own log takes all remaining entries of a segment in one request, and drops them
+//! soon. Such a read is therefore neither cached nor copied.
 
 use super::error::Error;
 use super::file_names::{ClosedName, DataDirectoryListing};
@@ -71,7 +72,8 @@ pub(super) enum Portion {
     Segment,
 }
 
-/// A request to the read thread.
+/// A request to the read thread. Besides reading entries, that thread writes two of the small files that
+/// [`position_files`](super::position_files) describes.
 pub(super) enum ReadThreadRequest {
     /// Reads entries from `first` on, but none after `last`. All entries up to `last` must be durable.
     Entries { first: Index, last: Index, portion: Portion, reply: OnEntries },

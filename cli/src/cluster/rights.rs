@@ -1,4 +1,4 @@
-//! Checks for `dqlite status` that all servers give clients the same access rights.
+//! Checks that all servers give clients the same access rights, as part of `dqlite status`.
 //!
 //! In a cluster with TLS, the name in a client's certificate determines which databases the client may read
 //! or write. The operator grants these rights on each server separately, with the `--allow` options of

@@ -12,13 +12,16 @@
 //!
 //! * The server names itself, because the word of any other server may be outdated.
 //! * The server belongs to the right cluster. A client that already knows its cluster id ignores servers of
-//!   other clusters. A new client compares the responses, and picks the cluster that contains most of the
-//!   addresses that it knows ([`super::cluster_choice`]).
+//!   other clusters. A new client checks how many of its known addresses belong to each cluster, and picks
+//!   the cluster with the highest count ([`super::cluster_choice`]).
 //!
-//! When a leader is found, servers that have not responded yet get a short grace period, because their
-//! responses could reveal a second cluster. While no leader is found and some server is silent, the search
-//! keeps polling the servers that have responded. The silent server may be a crashed leader that they are
-//! about to replace.
+//! A server that does not respond may be a crashed leader, which the other servers are about to replace. So
+//! while some server is silent and no leader is found, the search keeps polling the servers that have
+//! responded.
+//!
+//! A silent server could also belong to a second cluster. So after finding a leader, the search normally
+//! waits a short time for the missing responses. If the leader was elected during the search, the time
+//! already spent waiting for those responses counts towards this wait.
 //!
 //! # Example
 //!
@@ -28,8 +31,8 @@
 //! 2. The search asks S2 and S3 again every 25 ms, instead of waiting 1500 ms for the request to S1 to time
 //!    out.
 //! 3. At 400 ms, S2 wins the election, and its next response names S2 itself.
-//! 4. The grace period for S1 is 50 ms. S1 has already had 400 ms to respond, so the search returns the
-//!    connection to S2 at once.
+//! 4. The search would now wait 50 ms for S1. But it has already waited 400 ms during the election, so it
+//!    returns the connection to S2 at once.
 //!
 //! [cluster id]: ../../../docs/glossary.md#cluster-id
 

@@ -1,8 +1,11 @@
 //! Defines [`Access`], the four levels of access that a TLS client can have to all databases of a cluster.
 //!
-//! This is the simple form of access rights in the public API. [`super::rights`] has the general form, which
-//! can limit a right to some databases. Without TLS, every client has all rights, as in [C dqlite]
-//! (Canonical's original implementation).
+//! Not every client should be able to change data or membership. A backup job, for example, only needs to
+//! copy databases. So an operator grants a level to the DNS name in a client's certificate: `dump` (copy
+//! databases), `read-only`, `read-write` or `admin`. To grant access to only some databases, use
+//! [`super::rights`] instead.
+//!
+//! Without TLS, every client has all rights, as in [C dqlite] (Canonical's original implementation).
 //!
 //! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 

@@ -4,21 +4,28 @@
 //! of the server's data directory. Two nodes with one id would vote twice. So before the cluster accepts the
 //! new address, it contacts both the new and the old address, to check that the server does not run at both.
 //!
-//! * IDENTIFY asks a node who it is, and is used for that check. The reply has the node's server id, address
-//!   and cluster, encoded as a FILES response (a list of named byte strings).
+//! * IDENTIFY asks a node who it is, and is used for that check. The reply has the node's server id and
+//!   address, and describes its cluster. It is encoded as a FILES response (a list of named byte strings).
 //! * MOVE asks the leader to write the new address into the Raft configuration.
 //! * ADMIT makes one node accept Raft messages from the new address without a check. It is needed when a
 //!   majority of the servers have changed their addresses: they cannot reach each other to elect a leader,
 //!   and without a leader MOVE is impossible. The operator's command `dqlite move` then sends ADMIT.
 //!
-//! Each is sent as the request CLUSTER (which normally lists the servers), with a word in ASCII as its
-//! `format` field:
+//! # Encoding
+//!
+//! The three requests have no type numbers of their own, because Canonical's original C implementation could
+//! later assign the same numbers to other requests. Instead they reuse the type of the request CLUSTER, which
+//! normally lists the servers. The body of CLUSTER starts with the u64 field `format`. Here that field holds
+//! the name of the request, as up to eight ASCII characters:
 //!
 //! ```text
 //! IDENTIFY   u64 "identify", u64 server id, text address     response: FILES
 //! MOVE       u64 "move",     u64 server id, text address     response: EMPTY
 //! ADMIT      u64 "admit",    u64 server id, text address     response: EMPTY
 //! ```
+//!
+//! The server id and address name the server that has moved and its new address. In IDENTIFY they ask the
+//! receiver to also check whether that server runs at that address. The id 0 skips this check.
 
 /// Says which of the three requests is meant. The discriminant is the `format` field of CLUSTER, a word in
 /// ASCII.

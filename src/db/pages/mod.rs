@@ -27,11 +27,13 @@
 //! have changed and changed back. So the leader also checks that the database's last change is not after the
 //! index of the base version.
 //!
-//! Once a commit is applied, the database has changed since its base version, and no duplicate of the commit
-//! can be proposed again. A client may therefore send a commit any number of times, to any leader. Each
-//! commit has a random id, which is stored in its log entry. If the database has changed since the base
-//! version, the cause may be an earlier attempt of the same commit. The leader then confirms that it is still
-//! the leader, so that its state is current, and looks for the commit's id among the applied entries.
+//! Applying a commit changes the database, so any duplicate of that commit fails the last condition. A client
+//! may therefore send a commit any number of times, to any leader.
+//!
+//! The leader must still tell such a duplicate from a conflict with another client. For this purpose each
+//! commit has a random id, which is stored in the commit's log entry. When the last condition fails, the
+//! leader first confirms that it is still the leader, because a deposed leader could lack recent entries. It
+//! then looks for the commit's id among the applied entries.
 //!
 //! For example, a client reads the version at index 40 and sends a commit with id 77. Leader S1 commits it as
 //! entry 43, and crashes before it replies. The client sends the same commit to the new leader S2. The
@@ -40,9 +42,9 @@
 //!
 //! # The write lock
 //!
-//! Each database has one write lock on the leader. It is the same FIFO lock for which clients that send SQL
-//! queue (`db::lane`). A client takes the lock with LOCK at the start of a write transaction, and releases it
-//! with COMMIT or UNLOCK. The lock is also lost when the connection breaks or the leader changes.
+//! Each database has one write lock on the leader. Page clients share this FIFO lock (`db::lane`) with the
+//! clients that send SQL. A page client takes the lock with LOCK at the start of a write transaction, and
+//! releases it with COMMIT or UNLOCK. The lock is also lost when the connection breaks or the leader changes.
 //!
 //! Losing the lock never harms data, because a COMMIT takes the lock by itself if necessary, and is checked
 //! as described above. Locking at the start of a transaction only avoids conflicts, which a SQLite
@@ -65,8 +67,8 @@
 //! |---|---|
 //! | `upload` | collects the pages of a commit |
 //! | `checks`, `schema` | validate those pages |
-//! | `lease` | lets a client skip VERSION, and keep the write lock between transactions |
-//! | `pollers` | keeps clients that retry LOCK without waiting from starving |
+//! | `lease` | lets a client trust its cache for a short time, and keep the write lock between transactions |
+//! | `pollers` | prevents starvation of clients that poll for the write lock instead of queuing for it |
 //! | `failover`, `reservation` | help a client whose lock was lost with the previous leader |
 //! | `forced_end` | takes the lock from a client that hangs |
 //! | `schema_prefetch` | sends the schema's pages to a client whose cache is empty |

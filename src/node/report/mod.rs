@@ -6,8 +6,9 @@
 //! state from time to time (a [`RaftView`]). All other facts are recorded in [`NodeRecords`] by the thread on
 //! which they occur. The tables are computed from both whenever somebody reads them.
 //!
-//! A client reads the tables of the leader with SQL, and those of any server with an extension of the
-//! protocol request CLUSTER (`wire/request.rs`). `docs/status.md` describes the columns.
+//! A client can query the leader's tables with SQL. It can also fetch the tables of any server, even if there
+//! is no leader, by sending that server a special request (see `wire/request.rs`). `docs/status.md` describes
+//! the columns.
 //!
 //! | module | job |
 //! |---|---|

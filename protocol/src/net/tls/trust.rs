@@ -3,7 +3,8 @@
 //! Each node and client has a *certificate file*, with its own certificate and the certificates that it
 //! trusts. A valid signature by a trusted certificate is not enough to accept a peer as a server, because
 //! clients and servers may have the same issuer. A client with limited rights could then pose as a server,
-//! and receive all data. So the rules also look at the DNS names in the peer's certificate.
+//! and receive all data. So the rules also look at the DNS names in the peer's certificate. Below, the *local
+//! file* is the certificate file of the side that does the checking.
 //!
 //! A cluster is set up in one of two ways. Either all servers share one self-signed certificate, which also
 //! signs the certificates of clients. Or a certificate authority gives each server a certificate of its own,
@@ -14,8 +15,8 @@
 //!
 //! The peer may be a client or another server. The first rule that matches applies:
 //!
-//! 1. If the peer's certificate is itself in the certificate file, the peer has all rights.
-//! 2. If the peer's certificate is not signed by a certificate in that file, the peer is refused.
+//! 1. If the peer's certificate is itself in the local file, the peer has all rights.
+//! 2. If the peer's certificate is not signed by a certificate in the local file, the peer is refused.
 //! 3. If the operator has configured rights for DNS names in the peer's certificate, the peer has those
 //!    rights. If they are `none`, the peer is refused.
 //! 4. If the peer's certificate has the cluster's name and is valid for server authentication, the peer
@@ -25,8 +26,8 @@
 //!
 //! # Outgoing connections
 //!
-//! The server's certificate is accepted if it is itself in the certificate file. Otherwise it must be signed
-//! by a certificate in that file, and must have one of these names:
+//! The server's certificate is accepted if it is itself in the local file. Otherwise it must be signed by a
+//! certificate in that file, and must have one of these names:
 //!
 //! * the cluster's name, which is what go-dqlite (Canonical's Go library) requires;
 //! * the host in the address that was dialed;
