@@ -13,16 +13,17 @@
 //! only from the layers below it:
 //!
 //! ```text
-//! api         what applications call: Client, Database, Transaction, Connection; the base of the C API
+//! api         defines what applications call: Client, Database, Transaction, Connection
 //! execution   runs a statement, retries it, and finds out whether a commit without a response has succeeded
 //! routing     chooses the server (the leader, or a follower for reads) and pools the connections
 //! transport   talks to one server, on the async runtime of the caller
-//! rules       decides about framing, backoff, unresponsive servers and lost commits, without any I/O
+//! rules       decides, without any I/O, where a response ends, when to retry, when to look for a new
+//!             leader, and what to report if a response was lost
 //! values      defines values, rows and errors, and classifies SQL text
 //! ```
 //!
-//! `blocking` wraps the SQL client for applications without an async runtime, and `config` has its defaults
-//! and limits.
+//! `blocking` wraps the SQL client for applications without an async runtime. The client's C API is built on
+//! `api::c_session`. `config` has the client's defaults and limits.
 //!
 //! # The page client
 //!

@@ -1,9 +1,13 @@
 //! Converts between database names and the file names in the [mount]'s subdirectory `db`.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Every SQLite connection needs files of its own, so that the mount sees all its locks. A database therefore
-//! has one *public name*, which applications use, and any number of *private names*, which contain a unique
-//! number. The public name is a symbolic link to a new private name each time it is read.
+//! The mount learns from SQLite's file locks where each transaction begins and ends. But if two connections
+//! of one process open the same file, SQLite handles most of their locks internally, and the mount would not
+//! see these locks. So every connection must open a different file.
+//!
+//! A database therefore has one *public name*, which applications use, and any number of *private names*,
+//! which contain a unique number. The public name is a symbolic link, and every `readlink` on it returns a
+//! new private name. SQLite resolves the link when it opens a connection, and then opens the private name.
 //!
 //! ```text
 //! app                public name of the database "app": a link to a new private name

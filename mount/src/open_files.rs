@@ -1,16 +1,15 @@
-//! Records which files of a SQLite connection are open on the [mount], and who has opened them.
+//! Records which files of a SQLite connection are open on the [mount], and which process has opened them.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! Its *worker* is the process that answers the kernel's requests.
 //!
-//! The mount's worker process can crash or be replaced while applications keep their files open, and the
-//! kernel does not repeat the opens for the next worker. So each change of this data is saved in shared
-//! memory, from which the next worker rebuilds the connection. The data changes seldom. The state of the
-//! connection's transaction, which changes with every call, has a separate record in `connection::record`.
+//! The worker can crash or be replaced while applications keep their files open, and the kernel does not
+//! repeat the opens for the next worker. So the worker keeps an [`OpenFilesRecord`] for each connection, and
+//! saves it in shared memory after each change. The next worker learns from these records which files are
+//! open.
 //!
-//! The records have a second use when the mount shuts down for good. SQLite would take the lock errors of a
-//! dead mount for "busy", and keep retrying. So [`fail_connections`] finds each open WAL-index in the
-//! records, and overwrites its header with one that makes SQLite fail at once.
+//! Files are seldom opened or closed, whereas the state of a transaction changes all the time. That state is
+//! therefore saved separately, by `connection::record`.
 //!
 //! [mount]: ../../docs/glossary.md#mount
 
@@ -145,6 +144,9 @@ impl OpenFiles {
 /// Makes the connections on `devices` fail from their next transaction on, by storing a header of an unknown
 /// format in each WAL-index. Otherwise SQLite would interpret the lock errors of a dead mount as "busy", and
 /// keep retrying.
+///
+/// Called when the mount shuts down for good, or gives up its oldest FUSE devices. The open WAL-indexes are
+/// found in the saved [`OpenFilesRecord`] of each connection.
 pub fn fail_connections(records: &MountRecords, devices: &[Arc<Device>]) -> io::Result<()> {
     for record in records.peek::<OpenFilesRecord>(MountRecordKind::Connection)? {
         let indexes = record.handles.iter().filter(|handle| handle.part == SqliteFileKind::Index);

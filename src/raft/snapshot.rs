@@ -16,8 +16,8 @@
 //! entries to keep. The threshold alone would rewrite a large database for a few small changes. So once the
 //! threshold is reached, a snapshot is taken only when one of these conditions holds too:
 //!
-//! * The log since the last snapshot is as large as that snapshot's file. For this comparison, the file
-//!   counts as at least one log file (8 MiB) and at most 256 MiB (`RaftOptions::snapshot_log_bytes`).
+//! * The log since the last snapshot has as many bytes as that snapshot's file. This required size is clamped
+//!   to the range from 8 MiB to 256 MiB (`RaftOptions::snapshot_log_bytes`).
 //! * The log since the last snapshot has four times `snapshot_trailing` entries.
 //!
 //! For example, with a threshold of 1024 entries, 8192 trailing entries, a last snapshot of 100 MiB and

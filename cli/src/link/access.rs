@@ -4,7 +4,7 @@
 //! cluster, and can also reverse that. It writes a new file and renames it over the old file. The new file
 //! would belong to the user who runs the command, often root, and have default permissions. The application
 //! could then lose access to its database, or other users could gain access. So the command reads the old
-//! file's metadata into an [`FileAccess`], and applies that metadata to the new file before the rename.
+//! file's metadata into a [`FileAccess`], and applies that metadata to the new file before the rename.
 
 use std::fs::{File, Metadata};
 use std::io;

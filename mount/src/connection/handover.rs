@@ -1,11 +1,15 @@
 //! Saves a SQLite connection's state, and restores it in the [mount]'s next worker process.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! The worker, which answers the kernel's requests, can crash or be replaced for an upgrade while
-//! applications have transactions open. Each connection therefore saves a record in shared memory after every
-//! call. This file has the methods of `MountConnection` that write the record and rebuild a connection from
-//! it, without contacting the cluster. [`super::record`] defines the record, and explains why a transaction
-//! survives.
+//! Its *worker* is the process that answers the kernel's FUSE requests. For each SQLite connection of an
+//! application, the worker has a [`MountConnection`], which tracks that connection's locks and transaction.
+//!
+//! The worker can crash or be replaced for an upgrade while applications have transactions open. So whenever
+//! a FUSE request changes a `MountConnection`, the worker saves the new state as a record in shared memory.
+//! The next worker rebuilds the `MountConnection` from that record, without contacting the cluster.
+//!
+//! This file has the methods for both steps. [`super::record`] defines the record, and explains why a
+//! transaction survives.
 //!
 //! [mount]: ../../../docs/glossary.md#mount
 

@@ -8,8 +8,8 @@
 //! 50. Its next request names 50, and waits if nothing is new.
 //!
 //! Both requests are sent as the request CLUSTER (which normally lists the servers) with a special value in
-//! its `format` field. [C dqlite], Canonical's original implementation, replies with the failure for an
-//! unknown format, or up to version 1.11 with the list of servers.
+//! its `format` field. [C dqlite], Canonical's original implementation, supports neither request. Up to
+//! version 1.11, it replies with the list of servers. Later versions reply with an error.
 //!
 //! # CHANGES
 //!
@@ -29,21 +29,25 @@
 //! it has, which may be out of date. With any other value, only the leader replies, after it has confirmed
 //! that it still leads.
 //!
-//! Unless the index is 0, a word of flags may follow the database name, for example to follow all databases
-//! at once. [`ChangesFlags`] describes the flags, and what they add to the response.
+//! Unless the index is 0, a u64 of flags may follow the database name. One flag, for example, asks for the
+//! changes of all databases. [`ChangesFlags`] describes the flags, and what they add to the response.
 //!
 //! # DIGEST
 //!
 //! A *digest* is a checksum of a database's content. DIGEST returns the digest that the database had at an
 //! earlier log index. The client compares it with the digest of its copy, to check that the copy really is a
-//! state in this cluster's history. The response reuses the type RESULT, which has two words.
+//! state in this cluster's history. The response reuses the type RESULT, which consists of two u64 fields.
 //!
 //! ```text
 //! request    u64 format              `DIGEST_FORMAT`
 //!            u64 index, text database
-//! response   u64 digest              of the database after this entry, as in the table `dqlite_digests`
-//!            u64 known               0 if the server has forgotten it, or if it is the current digest
+//! response   u64 digest              of the database after the entry `index`, or 0 if none was found
+//!            u64 found               1 if the server has found a digest, otherwise 0
 //! ```
+//!
+//! The server searches only a list of recent digests that a later transaction has replaced. So `found` is 0
+//! if `index` is too old, and also if the database has not changed since `index`. In the second case, the
+//! client can read the current digest from the server's status table `dqlite_digests`.
 //!
 //! [DIGEST]: ../../../docs/glossary.md#digest
 //! [C dqlite]: ../../../docs/glossary.md#c-dqlite

@@ -1,22 +1,24 @@
-//! Defines the fencing token with which a client says that it writes on behalf of a holder of
-//! `dqlite run --lock`.
+//! Defines the fencing token that lets the leader refuse writes from an application that has lost its lock.
 //!
-//! `dqlite run --lock DATABASE` runs an application on one machine at a time. A holder that was frozen may
-//! lose the lock without noticing, and keep writing. So the application's writes carry the holder's token,
-//! and the leader refuses them once that holder has lost the lock. `src/db/fencing.rs` has the argument for
-//! safety.
+//! `dqlite run --lock DATABASE` runs an application on one machine at a time. The `dqlite run` process takes
+//! a lock in the cluster, and is then called the *holder*. If the holder's machine freezes, the holder may
+//! lose the lock without noticing, and the application may later keep writing. So the application's writes
+//! carry a token that identifies the holder, and the leader refuses them once that holder has lost the lock.
+//! `src/db/fencing.rs` explains why this is safe.
 //!
 //! The token consists of the holder's random number and the name of the locked database. `dqlite run` passes
 //! it to the application in an environment variable, as a text such as `77:shop`. Only [page clients], which
 //! run their own SQLite and exchange database pages with the cluster, send the token:
 //!
 //! ```text
-//! token   u64 "fencetok", i64 number of the holder, text name of the locked database
+//! u64    marker: the 8 ASCII bytes "fencetok", read as a big-endian number
+//! i64    the holder's random number
+//! text   name of the locked database
 //! ```
 //!
-//! The token is appended to the body of each request that takes or reserves a database's write lock (LOCK and
-//! KEEP), or that commits pages (COMMIT and PART). [`super::pages`] and [`super::keep`] show its exact place.
-//! Servers that do not know tokens ignore the additional words.
+//! The token is appended to the body of the requests with which a page client writes: LOCK, COMMIT and PART
+//! (see [`super::pages`]). It is also appended to KEEP, with which a client can ask to be the first writer
+//! after a failover (see [`super::keep`]). Servers that do not know tokens ignore the additional bytes.
 //!
 //! [page clients]: ../../../docs/glossary.md#page-client
 

@@ -11,9 +11,10 @@
 //! restored when the call reaches the callback or ends. We use affinity because, unlike a lower priority, it
 //! can be undone without privileges.
 //!
-//! The module watches only the calls that start while all regular worker threads of the node are stuck. Only
-//! in that state does [`super::spare_worker`] give every new call a thread of its own, so that stuck threads
-//! can pile up.
+//! Confinement is needed only in one situation. SQL normally runs on a fixed number of tokio worker threads,
+//! which limits the number of stuck threads. But when all these workers are stuck, [`super::spare_worker`]
+//! keeps the node responsive by giving every new call a thread of its own. Any number of threads can then get
+//! stuck. So this module confines only the calls that start in that situation.
 //!
 //! Nothing is confined if the process runs under a seccomp filter. The filter might kill the process for
 //! calling `sched_setaffinity`, as systemd's `SystemCallFilter=~@resources` does.

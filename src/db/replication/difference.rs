@@ -37,32 +37,40 @@
 //!    the follower hashes the pages that it puts into the result. Each reply carries the leader's running
 //!    hash, and the follower stops if its own differs. A wrong result thus requires a collision of all 256
 //!    bits of BLAKE3.
-//! 4. **Clients cannot make the transfer fail by writing crafted pages.** A page is not sent if 64 bits of
-//!    its hash are equal on both sides. If a client could write two different pages with equal bits, the
-//!    verification in point 3 would fail at every attempt. But the follower draws the key only after the
-//!    pages of both sides are fixed. So whatever the pages contain, two different pages match with a
-//!    probability of 2^-64, and the next attempt uses another key. This is also why the transfer does not
-//!    reuse the unkeyed XXH3 checksums that a node already keeps for its pages and databases.
+//! 4. **Clients cannot make the transfer fail by writing crafted pages.** The leader omits a page if the
+//!    first 8 bytes of its hash match the follower's. Suppose that a client could craft two different pages
+//!    whose hashes begin with the same 8 bytes. The follower would keep the wrong page, and the verification
+//!    in point 3 would fail at every attempt. But the follower draws the key only after the pages of both
+//!    sides are fixed. So whatever the pages contain, two different pages match with a probability of 2^-64,
+//!    and the next attempt uses another key. This is also why the transfer does not reuse the unkeyed XXH3
+//!    checksums that a node already keeps for its pages and databases.
 //!
 //! # Messages
 //!
-//! The follower sends requests, and the leader replies to each in order. The pages of all databases form one
-//! sequence, which is cut into batches, so small databases cost no round trips of their own.
+//! The follower sends requests, and the leader replies to each in order. Every reply consists of the leader's
+//! running hash (32 bytes) and a *body*, which is compressed as one LZ4 block. The pages of all databases
+//! form one sequence, which is cut into batches, so small databases cost no round trips of their own.
 //!
 //! ```text
-//!                          request                          body of the reply
-//! first                    32 bytes: key                    part of the catalog
-//! for each further part    one byte: 0                      part of the catalog
-//! for each batch           8 bytes of each page's hash,     one byte for each page: 1 if it follows, else 0
-//!                          zeros for a missing page         | these pages
+//! first request
+//!     request   the key (32 bytes)
+//!     body      the first part of the catalog
 //!
-//! reply     32 bytes: hash of everything so far | body as one LZ4 block
-//! catalog   for each database: text name | u64 number of pages
+//! for each further part of the catalog
+//!     request   one zero byte
+//!     body      the next part of the catalog
+//!
+//! for each batch of pages
+//!     request   for each page: the first 8 bytes of its hash, or zeros if the follower lacks the page
+//!     body      for each page: one byte, which is 1 if the leader sends the page, and otherwise 0
+//!               then the contents of the pages that the leader sends
+//!
+//! catalog       for each database: its name (text), then its number of pages (u64)
 //! ```
 //!
-//! In the drawing, `|` separates consecutive fields. A long catalog is sent in several parts, and has no end
-//! marker. The follower knows the snapshot's total size before the transfer starts, and asks for further
-//! parts until the listed databases add up to that size.
+//! A long catalog is sent in several parts, and has no end marker. The follower knows the snapshot's total
+//! size before the transfer starts, and asks for further parts until the listed databases add up to that
+//! size.
 //!
 //! [catch-up by difference]: ../../../docs/glossary.md#catch-up-by-difference
 

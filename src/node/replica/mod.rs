@@ -18,9 +18,9 @@
 //!   being installed. On a real node, a command is an SQLite transaction. The leader executes the transaction
 //!   before it appends the command to the log, so on the leader, applying the command only makes its result
 //!   visible to readers.
-//! * **The [replica]'s thread is not woken for every finished write.** The thread that writes the log records
-//!   which writes are durable, and the replica reads that record before it handles its next event. The
-//!   replica is woken for a write only if it is waiting for the disk.
+//! * **A finished write wakes the [replica] only if the replica is waiting for the disk.** Otherwise, the
+//!   thread that writes the log merely records which writes are durable. The replica reads that record before
+//!   it handles its next event.
 //! * **Every request from a client gets exactly one reply**, unless the node stops. While the disk has a
 //!   backlog or a leadership transfer is in progress, the replica leaves new requests in their queue.
 //! * **A received snapshot replaces the data** only once the snapshot is on disk and no open transaction

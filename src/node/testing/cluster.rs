@@ -1,10 +1,12 @@
-//! Fakes a cluster for the unit tests of role management and of the handover that precedes a stop.
+//! Fakes a cluster for the unit tests of the code that promotes and demotes servers and transfers the
+//! leadership.
 //!
-//! The code under test promotes and demotes servers and transfers the leadership. [`Cluster`] runs no Raft:
-//! it carries out each such request at once, and records it as a line of text such as "server 2: voter",
-//! which the test compares with the expected steps. The code under test runs on server 1. The other servers
-//! are stubs that answer a few protocol requests, and a test can make one of them appear offline or refuse
-//! its role change.
+//! [`FakeCluster`] runs no Raft. It carries out each such change at once, and records it as a line of text
+//! such as "server 2: voter". The test compares these lines with the expected steps.
+//!
+//! The code under test is `roles::manager` or `roles::handover`, and runs on server 1. The other servers are
+//! stubs that answer a few protocol requests. A test can make a stub appear offline, or refuse to be promoted
+//! or demoted.
 
 use super::{NodeWithoutRaft, max_wait, next_frame, peer, set_leader};
 use crate::net::connect::{Connect, Connector};
