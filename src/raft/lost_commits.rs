@@ -15,16 +15,19 @@
 //! follower emits [`Output::CommitsContradicted`] before it changes its log. The node then saves a copy of
 //! its log and snapshot in a subdirectory, and alerts the operator.
 //!
-//! Raft forgets the commit index at a restart. So that the check also works afterwards, a running node
-//! records its commit index on disk about once a second, and reads it back at startup ([`RecordedCommits`]).
+//! Raft forgets the commit index at a restart, and must learn it again from a leader. So that the check also
+//! works right after a restart, a running node saves its commit index on disk about once a second
+//! ([`RecordedCommits`]). The node never applies an entry merely because the saved index covers it.
 //!
 //! After the report, the follower continues in one of two ways:
 //!
-//! * If the contradicted entries were committed before the restart and not again since, the follower has not
-//!   applied them to its databases in this run. So it truncates its log as usual, and follows the leader.
-//! * Otherwise the entries may already be in the databases, and applied entries cannot be undone. The
-//!   follower has *diverged*, and ignores the leader's entries. That state ends when the databases are
-//!   rebuilt: by a restart, or from a snapshot of the leader that ends after the follower's commit index.
+//! * If only the saved index shows that the contradicted entries are committed, the follower has not applied
+//!   them since it restarted. Its databases are rebuilt at each start, so they do not contain these entries.
+//!   The follower truncates its log as usual, and follows the leader.
+//! * If the current commit index covers the entries, they may already be in the databases, and applied
+//!   entries cannot be undone. The follower has *diverged*, and ignores the leader's entries. That state ends
+//!   when the follower restarts, or when the leader sends a snapshot that ends after the follower's commit
+//!   index.
 //!
 //! For example, S3 has committed and applied the entries up to 100 in term 4, and is then cut off. S1 and S2
 //! are restored from backups that end at index 90. They elect S1 in term 5, and write new entries from 91 on.

@@ -20,14 +20,14 @@
 //! * **A follower** starts the short timeout after each message with that flag. The end of the timeout is its
 //!   *silence deadline*. If the deadline passes without another message, the follower acts as if the
 //!   connection from the leader had closed: it campaigns soon, and grants votes to other candidates.
-//! * **A leader that gets no replies** from a quorum for a third of the short timeout stops sending, so that
-//!   the silence deadlines of its followers expire. After the whole timeout, the leader steps down. Without
-//!   this rule, a leader that can send but not receive would commit nothing, and yet its heartbeats would
-//!   keep the followers from electing another leader.
-//! * **The timeout adapts** to slow networks and machines. If a server sees a silence end with a late
-//!   message, it raises its timeout for a while to twice the length of that silence. If the silence has
-//!   already deposed a leader that was in fact alive, it was a *false alarm*. The factor is then three, and
-//!   the raised timeout lasts much longer.
+//! * **A leader that can send but not receive** commits nothing, and yet its heartbeats would keep the
+//!   followers from electing another leader. So if no quorum has replied for a third of the short timeout,
+//!   the leader stops sending, which lets the silence deadlines expire. If no quorum has replied for the
+//!   entire short timeout, the leader steps down.
+//! * **The short timeout adapts** to slow networks and machines. When a message arrives late, the receiver
+//!   measures how long the sender was silent. For a while, the receiver then uses twice that time as its
+//!   short timeout. A *false alarm* is a silence that has deposed a leader that was in fact alive. After a
+//!   false alarm, the factor is three instead of two, and the timeout stays raised for much longer.
 //!
 //! # Example
 //!
@@ -41,9 +41,10 @@
 //!
 //! # Why this is safe
 //!
-//! An expired silence deadline is only a hint that changes when elections start. A leader answers reads on
-//! its own only while its followers have promised not to vote (its *lease*), and a follower keeps that
-//! promise even after its silence deadline. So the proofs in [`lease`](super::lease) and
+//! An early election could endanger the leader's *lease*: the time during which the leader answers reads
+//! without contacting its followers, because they have promised not to vote. Each promise lasts at most 150
+//! ms, so by default it has ended before the silence deadline. If the deadline does come first, the follower
+//! still waits for the end of its promise before it votes. So the proofs in [`lease`](super::lease) and
 //! [`read_leases`](super::read_leases) depend on nothing in this module.
 //!
 //! [quick failover]: ../../docs/glossary.md#quick-failover

@@ -5,15 +5,17 @@
 //!
 //! 1. Ask every server directly for its leader and its list of servers. This shows which servers are down,
 //!    and which disagree with the rest.
-//! 2. Fetch the SQL tables in which the responding servers describe their own state. The neighbouring modules
-//!    check these tables for replication lag, differing data, damaged files, memory use and access rights.
+//! 2. Fetch the SQL tables in which the responding servers describe their own state. Check these tables for
+//!    replication lag, databases that differ between servers, damaged files, and trouble with memory or
+//!    access rights.
 //! 3. Print one row for each server and then the findings, as text or as JSON. Most findings also say what to
 //!    do.
 //!
 //! A finding is either a *problem* or a *warning*. A problem, such as a server that is down, makes the exit
 //! code 1, so scripts can use the command as a health check. A warning does not change the exit code.
 //!
-//! With `--table`, the command skips the diagnosis and prints one status table of every server.
+//! With `--table NAME`, the command skips the diagnosis. It fetches the SQL table `NAME` from each server,
+//! and prints the rows.
 
 use std::collections::HashMap;
 

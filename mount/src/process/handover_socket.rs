@@ -2,16 +2,18 @@
 //! predecessor.
 //!
 //! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
-//! When `dqlite mount` stops while applications have databases open, its worker process stays behind with the
-//! descriptors of the FUSE mount. The worker listens on this socket. The next `dqlite mount` for the same
-//! directory finds the socket by a name derived from the mount point, and receives the descriptors.
+//! If the mount's `/dev/fuse` descriptor is closed, all files that applications have open on the mount fail
+//! permanently. So when `dqlite mount` stops while files are open, its child process, the *worker*, keeps the
+//! mount's descriptors open and listens on this socket. The next `dqlite mount` for the same mount point
+//! connects and receives the descriptors.
 //!
-//! The descriptors give full control over the mount and over the directory beneath it, so no other user may
-//! get them:
+//! The descriptors give full control over the mount, and over the local directory that the mount hides. So no
+//! other user may get them:
 //!
 //! * The socket is a file in a new directory that only this user can enter.
-//! * The name of that directory ends with a random suffix, so another user cannot create the directory in
-//!   advance. The next `dqlite mount` searches for the rest of the name, and checks the owner and mode.
+//! * The name of that directory is a prefix derived from the mount point, plus a random suffix. The suffix
+//!   keeps another user from creating the directory in advance. The next `dqlite mount` searches for
+//!   directories with the prefix, and checks their owner and mode.
 //! * Each side checks that its peer has the same user id. Root in a container has the same user id as root
 //!   outside, so each side also compares the peer's mount namespace with its own. That comparison is skipped
 //!   if `/proc` does not show the peer's namespace.

@@ -3,31 +3,33 @@
 //!
 //! Our clients must also work with servers that lack these features. So after it has opened a database, a
 //! client sends the flags of the features that it wants, and the server replies with the flags that are in
-//! force. OPTIONS is sent as the request CLUSTER (type 16, which normally lists the servers) with a special
-//! value in its `format` field. [C dqlite] (Canonical's original implementation) and early builds of our
-//! release 0.1.0 reply with a failure or with the list of servers, which means that no feature is available.
+//! force.
 //!
-//! The numbers at the left are the message types in the frame header:
+//! OPTIONS and PATIENCE reuse the message type of the request CLUSTER, which normally lists the servers. The
+//! first field of CLUSTER, `format`, tells the three requests apart. A server that does not know OPTIONS,
+//! such as [C dqlite] (Canonical's original implementation), replies with a failure or with the list of
+//! servers. The client then knows that no feature is available.
 //!
 //! ```text
-//! request 16     u64 "options\0", u64 flags, i64 last insert id
-//! 129 OPTIONS    u64 flags that are in force
-//! 130 STATE      i64 last insert id, u64 rows affected, u64 flags: 1 in a transaction
-//! request 16     u64 "patience", u64 milliseconds
+//! message           type  body
+//! request OPTIONS   16    u64 format = "options\0", u64 wanted flags, i64 last insert id
+//! request PATIENCE  16    u64 format = "patience", u64 milliseconds
+//! response OPTIONS  129   u64 flags that are in force
+//! response STATE    130   i64 last insert id, u64 rows affected, u64 flags (bit 0: a transaction is open)
 //! ```
 //!
-//! STATE is an extra response frame. After a statement, it tells the client the state of the SQLite
-//! connection that the server runs for that client, such as whether a transaction is open. A client that
-//! reconnects gets a new SQLite connection. It sends its last insert id in OPTIONS, so that
-//! `last_insert_rowid()` keeps its value.
+//! The server runs one SQLite connection for each client. STATE is an extra response frame that reports the
+//! state of that SQLite connection after a statement. A client that reconnects gets a new SQLite connection.
+//! The client therefore sends its last insert id in OPTIONS, so that `last_insert_rowid()` keeps its value.
 //!
 //! PATIENCE limits how long each later request may wait for other writers to release the write lock. A client
-//! sets the limit below its own timeout. If the client timed out instead, it could not know whether its write
-//! was executed. With the limit, it gets an error from the server first, and knows that nothing was written.
-//! PATIENCE has no response, so it can precede a statement without costing a round trip. A client may send it
-//! only if [`Options::limits_waits`] is in force.
+//! that times out cannot know whether its write was executed. So the client sets the limit below its own
+//! timeout. It then gets an error from the server first, and knows that nothing was written. PATIENCE has no
+//! response, so it can precede a statement without costing a round trip. A client may send it only if
+//! [`ProtocolOptions::limits_waits`] is in force.
 //!
-//! Receivers ignore unknown flags and additional words, so that a later release can add both.
+//! Receivers ignore unknown flags and extra fields at the end of a message, so that a later release can add
+//! both.
 //!
 //! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
@@ -36,7 +38,8 @@ use bytes::{BufMut, BytesMut};
 use super::response::{self, ExecResult, ResponseType};
 use crate::codec::{Reader, Truncated};
 
-/// The `format` of CLUSTER that makes it the request OPTIONS: "options" in ASCII.
+/// The `format` of CLUSTER that makes it the request OPTIONS: "options" in ASCII. C dqlite and early builds
+/// of release 0.1.0 do not know this format.
 pub const OPTIONS_FORMAT: u64 = 0x6f70_7469_6f6e_7300;
 /// The `format` of CLUSTER that makes it the request PATIENCE: "patience" in ASCII.
 pub const PATIENCE_FORMAT: u64 = 0x7061_7469_656e_6365;

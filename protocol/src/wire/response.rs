@@ -1,26 +1,34 @@
 //! Encodes and decodes the responses that a node sends to clients.
 //!
-//! Types 0 to 10 are those of [C dqlite], Canonical's original implementation. Types from 128 on belong to
-//! our extensions, and are sent only to clients that ask for them. The number is the type in the frame
-//! header, and [`ResponseType`] says which request each response answers. Brackets mark fields that only some
-//! variants of a response have.
+//! Each response is a frame whose header has a type number. [`ResponseType`] says which request each type
+//! answers. Types 0 to 10 are those of [C dqlite], Canonical's original implementation. Their bodies are:
 //!
 //! ```text
-//! 0 FAILURE   u64 code, text message            6 RESULT    u64 last insert id, u64 rows affected
-//! 1 SERVER    u64 id, text address              7 ROWS      see module rows
-//!             (legacy: text address)            8 EMPTY     u64 zero
-//! 2 WELCOME   u64 heartbeat timeout ms          9 FILES     u64 n, n x { text name, u64 size, bytes }
-//! 3 SERVERS   u64 n, n x { u64 id, text         10 METADATA u64 failure domain, u64 weight
-//!             address [, u64 role] }
-//! 4 DB        u32 id, u32 zero
-//! 5 STMT      u32 db, u32 id, u64 parameters [, u64 offset of the remaining SQL text: schema 1]
-//! 128 CHANGES                                   see module changes
-//! 129 OPTIONS, 130 STATE                        see module options
-//! 131 VERSION, 132 PAGES, 133 COMMITTED         see module pages
-//! 140 TRACKING, 141 OUTCOME                     see module outcome
-//! 150 SEEN, 151 INDEX                           see module reads
-//! 160 MEMBERS                                   see module members
-//! 170 RESULTS, 171 FAILED_AT                    see module batch
+//! 0  FAILURE   u64 code, text message
+//! 1  SERVER    [u64 id,] text address
+//! 2  WELCOME   u64 heartbeat timeout in milliseconds
+//! 3  SERVERS   u64 n, n x { u64 id, text address [, u64 role, such as voter] }
+//! 4  DB        u32 database id, u32 zero
+//! 5  STMT      u32 database id, u32 statement id, u64 parameter count [, u64 offset of the remaining SQL]
+//! 6  RESULT    u64 last insert id, u64 rows affected
+//! 7  ROWS      see module rows
+//! 8  EMPTY     u64 zero
+//! 9  FILES     u64 n, n x { text name, u64 size, bytes }
+//! 10 METADATA  u64 failure domain, u64 weight (both guide the choice of voters)
+//! ```
+//!
+//! The fields in brackets are left out if the client uses an older version of the protocol or of the request.
+//!
+//! Types from 128 on belong to our extensions, and are sent only to clients that ask for them:
+//!
+//! ```text
+//! 128 CHANGES                              see module changes
+//! 129 OPTIONS, 130 STATE                   see module options
+//! 131 VERSION, 132 PAGES, 133 COMMITTED    see module pages
+//! 140 TRACKING, 141 OUTCOME                see module outcome
+//! 150 SEEN, 151 INDEX                      see module reads
+//! 160 MEMBERS                              see module members
+//! 170 RESULTS, 171 FAILED_AT               see module batch
 //! ```
 //!
 //! A node encodes with the free functions of this module. Each appends a complete frame to a buffer, except
@@ -213,7 +221,7 @@ pub fn welcome(out: &mut BytesMut, heartbeat_timeout_ms: u64) {
     put(out, ResponseType::Welcome, 0, |out| out.put_u64_le(heartbeat_timeout_ms));
 }
 
-/// Appends SERVERS, the list of servers in the response to CLUSTER.
+/// Appends SERVERS, the list of servers in the response to CLUSTER. Only format 1 includes the roles.
 pub fn servers<I, B>(out: &mut BytesMut, format: ClusterFormat, servers: I)
 where
     I: IntoIterator<Item = ServerEntry<B>, IntoIter: ExactSizeIterator>,

@@ -1,13 +1,13 @@
 //! Keeps a spare worker thread, so that clients are still served when all other workers are stuck inside
 //! SQLite.
 //!
-//! SQL statements run directly on the worker threads of a tokio runtime. A long statement normally moves its
-//! worker's other tasks to another thread, from SQLite's progress callback
-//! ([`Budget::check`](super::budget::Budget::check)). But SQLite does not call that callback while it
-//! compiles a statement or executes a single bytecode instruction, and either can take minutes. Examples are
-//! compiling a long chain of views that each use the previous view twice, running `instr` on megabytes of
-//! text, and dropping a large table. A few such statements would block all workers, and with them all
-//! clients.
+//! SQL statements run directly on the worker threads of a tokio runtime, so a long statement would delay the
+//! other tasks of its worker. Normally SQLite's progress callback
+//! ([`Budget::check`](super::budget::Budget::check)) notices a long statement, and moves those tasks to
+//! another thread. But SQLite does not call that callback while it compiles a statement or executes a single
+//! bytecode instruction, and either can take minutes. Examples are compiling a long chain of views that each
+//! use the previous view twice, running `instr` on megabytes of text, and dropping a large table. A few such
+//! statements would block all workers, and with them all clients.
 //!
 //! So the runtime has one worker more than it needs, the *reserve*. The task [`Reserve::watch`] deliberately
 //! blocks that worker, so that tokio cannot schedule a statement on it. Every few milliseconds, the task
@@ -20,8 +20,9 @@
 //! first moves the other tasks of its thread to a new thread ([`Reserve::call`]). That costs a thread switch
 //! for each call, which is why it is not done in normal operation.
 //!
-//! Many stuck threads can pile up in this way. [`Confinement`] keeps them off one processor, so that short
-//! statements still get processor time.
+//! Many stuck threads can pile up in this way, and could occupy all processors. [`Confinement`] therefore
+//! removes the first processor from their CPU affinity masks, which leaves that processor free for short
+//! statements.
 
 use super::confinement::Confinement;
 use super::turns::blocking_runtime;

@@ -1,24 +1,25 @@
 //! Tells clients after a failover that another client's open transaction may have lost its write lock, so
 //! that they can let that transaction commit first.
 //!
-//! A *[page client]* runs its own SQLite, and takes a database's write lock on the leader for each write
-//! transaction. The lock does not survive a failover. The open transaction can still commit on the new
-//! leader, but only if nobody else writes first. But other processes of the same application are often
-//! waiting for the lock, and would get it from the new leader at once.
+//! A *[page client]* is an application that runs its own SQLite on a replicated database, through our SQLite
+//! extension. For each write transaction, it takes the database's write lock on the leader. The lock does not
+//! survive a failover. An open transaction can still commit on the new leader, provided that nobody else
+//! writes first. But other processes of the same application are often waiting for the lock, and would get it
+//! from the new leader at once.
 //!
-//! So during a grace period, the new leader sets a flag in its reply to each lock request. Our SQLite
-//! extension, which makes an application a page client, reacts to the flag: it checks whether another process
-//! on its machine has an open write transaction. If so, the extension releases the lock again and reports
-//! `SQLITE_BUSY`. This only avoids failed commits; every commit is still checked for conflicts.
+//! So during a grace period, the new leader sets a flag in its reply to each lock request. When the extension
+//! sees the flag, it checks whether another process on its machine has an open write transaction. If so, the
+//! extension releases the lock again and reports `SQLITE_BUSY`. This only avoids failed commits; every commit
+//! is still checked for conflicts.
 //!
 //! The grace period starts when the new leader first grants the database's lock. It ends at the first of
 //! these events:
 //!
 //! * The database changes. The transaction from before the failover can then no longer commit.
 //! * [`FAILOVER_GRACE_MAX`] (60 s) has passed.
-//! * A transaction loses a lock that the new leader has granted, for example because its client hangs and
-//!   times out. Clients cannot tell that transaction from one that was open before the failover, and must not
-//!   keep yielding to it.
+//! * A client loses a lock that the new leader has granted. For example, process P gets the lock and hangs,
+//!   so the leader takes the lock away after a timeout. P's transaction is still open. If the flag stayed
+//!   set, the other processes on P's machine would keep releasing the lock in favour of P.
 //!
 //! [page client]: ../../../docs/glossary.md#page-client
 

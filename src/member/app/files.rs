@@ -1,5 +1,5 @@
-//! Reads and writes the files in which a server of the Rust API remembers its own id and address, and the
-//! other servers of its cluster.
+//! Reads and writes the files in which a server that is embedded in a Rust application stores its id, its
+//! address and a list of the cluster's servers.
 //!
 //! After a restart, a server must use the same id, and must know where to find its cluster. The Raft log is
 //! not enough for that, because a server may not have received any entries yet. The files have the format of
@@ -12,8 +12,9 @@
 //! join            an empty file that exists until the cluster has accepted this server
 //! ```
 //!
-//! The first start writes them in the order `join`, `info.yaml`, `cluster.yaml`. So if it crashes after the
-//! id is stored, the next start still sees that the server has yet to join.
+//! A new server that is to join a cluster writes the files in the order `join`, `info.yaml`, `cluster.yaml`.
+//! So if the server crashes after it has stored its id, the next start finds `join` and knows that the server
+//! has yet to join.
 
 use std::fs;
 use std::io;

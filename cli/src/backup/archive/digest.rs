@@ -11,9 +11,6 @@
 //! page, which needs 8 bytes of memory per page. For each page that a transaction writes, it subtracts the
 //! old hash from the sum and adds the new hash.
 //!
-//! Transactions can arrive while the backup is still reading the state that precedes them. [`DigestChange`]
-//! holds the new page hashes of one or more transactions until they can be applied to a `RunningDigest`.
-//!
 //! [digest]: ../../../../docs/glossary.md#digest
 
 use std::collections::BTreeMap;
@@ -25,6 +22,9 @@ pub const PAGE_SIZE: usize = 4096;
 pub type DatabasePage = [u8; PAGE_SIZE];
 
 /// The effect of one transaction, or of several consecutive transactions, on a [`RunningDigest`].
+///
+/// Transactions can arrive while the backup is still reading the state that precedes them. This type holds
+/// their new page hashes until the hashes can be applied to a `RunningDigest`.
 #[derive(Debug, Default)]
 pub struct DigestChange {
     /// Log index of the last transaction.

@@ -4,14 +4,11 @@
 //! them. *Pruning* removes the files that are no longer needed to restore any state within the retention
 //! period. Normally, the backup prunes right after it has stored a new base backup. But a full disk has no
 //! space for a new base backup, and so would never be freed. [`Pruner`] therefore also prunes when the
-//! command restarts on an existing backup, when a base backup has failed, and when the disk is full. On a
-//! full disk, `Pruner` also calls `Archive::rebase`, which replaces the oldest base backup and the expired
-//! transactions after it with one later base backup.
+//! command restarts on an existing backup, when a base backup has failed, and when the disk is full.
 //!
 //! Before `Pruner` removes anything, it reads the oldest base backup that would remain, to make sure that
-//! this file is intact. That can take long. If the backup stopped fetching transactions meanwhile, the
-//! cluster could discard the Raft log entries that the backup needs next. So `Pruner` works in its own
-//! thread.
+//! this file is intact. That can take long. Meanwhile the backup must keep fetching transactions from the
+//! cluster's Raft log, because the cluster discards old log entries. So `Pruner` works in its own thread.
 //!
 //! In a backup of all databases, each database has its own `Pruner`, but all share one disk. A write for one
 //! database may fail because the disk is full, while the expired files belong to another database. So the
@@ -75,8 +72,11 @@ pub fn print_result(context: &Context, stored_index: u64, removed: Result<usize>
     removed.unwrap_or(0)
 }
 
-/// Removes the files that no state within the retention period needs. If `is_disk_full` is set, also tries a
-/// rebase. Returns the number of removed files.
+/// Removes the files that no state within the retention period needs. Returns the number of removed files.
+///
+/// If `is_disk_full` is set, also tries a *rebase* (`Archive::rebase`), which replaces the oldest base backup
+/// and the expired transactions after it with one later base backup. The rebase builds that base backup in
+/// `TMPDIR`, and then removes old files to make room for it.
 pub fn prune(context: &Context, stored_index: u64, is_disk_full: bool) -> usize {
     let since_ms = context.settings.kept_since_ms();
     let count = print_result(context, stored_index, context.archive.prune_checked(since_ms));

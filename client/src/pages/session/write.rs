@@ -26,12 +26,15 @@
 //! 2. The second transaction begins on version 41, which P itself has written. So P seems to be the only
 //!    writer, and asks for the idle lock. The response to its COMMIT grants a lease on version 42 together
 //!    with the idle lock.
-//! 3. The third transaction begins under the lease, without asking for the version. It still sends LOCK,
-//!    because the leader frees an idle lock at the end of the lease unless it knows that a transaction is
-//!    using the lock. P waits for the response, because the LOCK might arrive too late.
-//! 4. If these waits add up, P asks for a *firm* idle lock, which the leader keeps for several seconds after
-//!    the lease. A delayed LOCK then still arrives in time. So later transactions send LOCK without waiting
-//!    for the response, and wait only for their COMMIT.
+//! 3. The third transaction begins under the lease, so it need not ask for the version. That saves the first
+//!    round trip.
+//! 4. The leader frees an unused idle lock when the lease ends. So the third transaction still sends LOCK, to
+//!    tell the leader that the lock is in use. The lease might end before this LOCK arrives, so P waits for
+//!    the response to learn whether it has the lock.
+//! 5. If P spends more than about 2% of its time waiting for a distant leader to respond to LOCK, P asks for
+//!    a *firm* idle lock. The leader keeps a firm lock for several seconds after the lease ends, so even a
+//!    delayed LOCK arrives in time. Later transactions therefore send LOCK without waiting for the response.
+//!    That saves the second round trip.
 //!
 //! [idle lock]: ../../../../docs/glossary.md#idle-lock
 //! [read lease]: ../../../../docs/glossary.md#read-lease
