@@ -6,16 +6,15 @@
 //! The state machine in `connection` decides what each read, write and lock means. This module wraps that
 //! state machine with everything that concerns the kernel and the waiting application:
 //!
-//! * It runs one call of the connection at a time, and saves the state after each call, so that the
-//!   connection survives a crash of the mount's worker process.
+//! * It passes the kernel's calls to the state machine one at a time. It saves the machine's state after each
+//!   call, so that the connection survives a crash of the mount's worker process.
 //! * It repeats a call while the cluster is unreachable, so that the application sees a pause and not an
 //!   error.
 //! * It turns errors into error numbers, and logs the reasons.
 //!
 //! The choice of error numbers matters. If a read fails with `EIO`, `ENXIO` or `ERANGE`, SQLite reports a
 //! corrupt database, and some applications then discard their database. So the mount normally reports a
-//! failed read with another number. It uses `EIO` only if SQLite might otherwise roll back the application's
-//! writes without reporting an error. [`OpenDatabase::fail_read`] has the exact conditions.
+//! failed read with another number. [`OpenDatabase::fail_read`] explains the one exception.
 //!
 //! The submodule `locks` handles the lock calls.
 //!

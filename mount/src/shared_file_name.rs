@@ -2,9 +2,11 @@
 //! file name.
 //!
 //! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
-//! files. The mount needs private files for each connection in order to follow its locks. Normally the path
-//! of a database is a symbolic link that yields a unique file name each time SQLite resolves it. But
-//! connections can still share a name:
+//! files. The mount sees no SQL, so it infers where a connection's transactions begin and end from the locks
+//! on the WAL-index. To tell the connections apart, it gives each connection private files.
+//!
+//! Normally the path of a database is a symbolic link that yields a unique file name each time SQLite
+//! resolves it. But connections can still share a name:
 //!
 //! * An application may resolve the link once, and open the result several times.
 //! * A database that does not exist yet has no link, so all connections that create it open the same path.

@@ -1,15 +1,16 @@
-//! Lets `dqlite run --lock` ask a mount whether its application can still use a database there.
+//! Lets `dqlite run --lock` check that the application that it has started can still use its database.
 //!
 //! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
 //!
 //! `dqlite run --lock` runs an application on one machine at a time, while other machines wait for the lock.
-//! If the application's mount dies or its connection fails permanently, the lock should pass to another
-//! machine. So `dqlite run` polls the mount with [`usage_of`], and the mount replies with [`answer`].
+//! The application opens its database through the mount. If the mount dies, or if the application's SQLite
+//! connection fails permanently, the lock should pass to another machine. So `dqlite run` polls the mount
+//! with [`usage_of`], and the mount replies with [`answer`].
 //!
 //! The request is a `stat` of `DIR/.usage@NAME`, where `DIR` is the mount point and `NAME` is the database.
 //! The call always fails, and its error number is the reply. For example, `EEXIST` means that the application
-//! has opened the database for writing, `EBADFD` that its connection has failed permanently, and `ENOENT`
-//! that it has not opened the database.
+//! has opened the database for writing, `EBADFD` that the application's SQLite connection has failed
+//! permanently, and `ENOENT` that the application has not opened the database.
 //!
 //! Replying with an error number has two advantages. The poll keeps no file open in the mount. And a mount of
 //! an older release, which does not know the special name, naturally replies with the harmless `ENOENT`.

@@ -6,16 +6,16 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | [`wire`] | encoding and decoding of requests and responses; the rights that each request needs |
-//! | [`codec`] | the numbers, texts and blobs of which all formats consist |
+//! | [`wire`] | encoding and decoding of messages; the access permissions that each request needs |
+//! | [`codec`] | encoding and decoding of single numbers, strings and blobs |
 //! | [`net`] | addresses, DNS lookups, sockets, TLS, and the splitting of a byte stream into frames |
 //! | [`cluster_id`] | the random id of a cluster, and tests of whether a server belongs to a cluster |
 //! | [`config`] | shared limits and timeouts |
 //! | [`digest`] | the checksum of a database's content |
-//! | [`wal_index`] | a private WAL-index for one SQLite connection |
+//! | [`wal_index`] | an in-memory replacement for SQLite's WAL-index (the `-shm` file) |
 //! | [`sql_tokens`] | a tokenizer for SQL |
-//! | [`lock_database`] | names and schema of the databases that hold the locks of `dqlite run --lock` |
-//! | [`host`] | protection of the embedding application's file descriptors and signals |
+//! | [`lock_database`] | names and schema of the databases in which `dqlite run` stores distributed locks |
+//! | [`host`] | keeps the library from taking an application's signals or its file descriptors 0 to 2 |
 //! | [`system_memory`] | free memory of the machine and of the process's cgroups |
 //! | [`units`] | parsing of durations and sizes |
 //! | [`terminal`] | escaping of untrusted text for a terminal |

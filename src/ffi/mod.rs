@@ -26,8 +26,9 @@
 //!
 //! `tests/tidy/header.rs` generates `include/dqlite.h` and `include/dqlite_client.h` from this directory with
 //! cbindgen; run `make fix` after a change. The doc comments of exported items are copied into the headers,
-//! so they must not contain C comment delimiters. `c-tests/abi.c` declares each function of C dqlite a second
-//! time, as C dqlite does, so that a different signature fails to compile.
+//! so they must not contain C comment delimiters. The test `c-tests/abi.c` includes our `dqlite.h`, and then
+//! repeats the function declarations of C dqlite. If one of our signatures differs, the test fails to
+//! compile.
 //!
 //! # Modules
 //!

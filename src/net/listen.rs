@@ -6,8 +6,9 @@
 //!
 //! A flood of clients must not use up the file descriptors that the node needs for its log and for other
 //! servers. So for each accepted connection, [`DescriptorHeadroom`] estimates how many descriptors are left.
-//! When they run low, the node serves only other servers and short connections from clients. When only a
-//! reserve for its own files is left, the node serves no new connection.
+//! When they run low, other servers can still connect as usual. A new client can ask which server leads, but
+//! cannot open a database, and is disconnected after one second. When the node needs all remaining
+//! descriptors for its own files, it closes every new connection at once.
 
 use std::io;
 use std::net::SocketAddr;

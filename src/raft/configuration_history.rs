@@ -7,9 +7,10 @@
 //! configuration at the snapshot's own index, which may be an older one.
 //!
 //! For example, the log has configurations at indexes 10 and 25, and is applied up to 20. Elections and
-//! commits use the configuration at 25, while a snapshot at 20 records the configuration at 10. Once a
-//! snapshot can no longer end before 25, the configuration at 10 is forgotten. If the log has no
-//! configuration entry, the history starts with the configuration of the last snapshot.
+//! commits use the configuration at 25, while a snapshot at 20 records the configuration at 10. Once all
+//! transactions up to index 25 are applied, every future snapshot will be at 25 or later, so the
+//! configuration at 10 is forgotten. If the log has no configuration entry, the history starts with the
+//! configuration of the last snapshot.
 
 use super::configuration::Configuration;
 use super::types::Index;

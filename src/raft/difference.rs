@@ -6,8 +6,8 @@
 //! Standard Raft sends a lagging follower all missing log entries, or the whole snapshot if those entries
 //! were compacted. Both can be wasteful: the entries may rewrite the same pages many times, and the follower
 //! already has most pages of the snapshot. *[Catch-up by difference]* is a third way. The two servers compare
-//! page hashes, and the leader sends only the pages that differ. `db::replication::difference` implements
-//! that transfer, and this module decides when to use it.
+//! page hashes, and the leader sends only the pages that differ, which we call a *difference*.
+//! `db::replication::difference` implements that transfer, and this module decides when to use it.
 //!
 //! # The decision
 //!
@@ -17,7 +17,8 @@
 //! therefore chooses the method, and reports the choice at once with
 //! [`Input::CloseGap`](super::Input::CloseGap).
 //!
-//! * If the leader's log no longer has the missing entries, a difference replaces the snapshot file.
+//! * If the leader's log no longer has the missing entries, the leader sends a difference instead of the
+//!   snapshot file.
 //! * If the log still has the entries, a difference is an option only under three conditions. The missing
 //!   entries exceed a minimum size. The follower has just started to reply after a silence, as opposed to
 //!   being continuously slow. And the other voters form a quorum without the follower, because the follower
@@ -36,9 +37,9 @@
 //! # Why this is safe
 //!
 //! To Raft, a difference is an ordinary snapshot, which the leader captures in memory instead of reading it
-//! from a file. The difference ends at an applied index, so its content is committed and the leader's log
-//! continues from there. That index is never in the middle of a transaction that spans several entries
-//! ([`Raft::settled_index`]).
+//! from a file. The leader captures its databases as of a log index that it has applied. So their content is
+//! committed, and the leader's log continues from that index. That index is never in the middle of a
+//! transaction that spans several entries ([`Raft::settled_index`]).
 //!
 //! [Catch-up by difference]: ../../docs/glossary.md#catch-up-by-difference
 

@@ -16,9 +16,11 @@
 //! receives entries emits `Append { seq: 7 }` and then an acknowledgement with `after: Some(7)`. The caller
 //! holds that message back until request 7 is durable.
 //!
-//! All other actions may be carried out at once. In particular, `Commit` and a successful `Complete` are
-//! emitted only when a quorum stores the entries durably. This server counts towards that quorum only after
-//! its own `Input::Persisted` (section 10.2.1 of the Raft dissertation).
+//! All other actions may be carried out at once. This includes `Commit`, which tells the caller to apply
+//! entries, and `Complete`, which reports the outcome of a request such as a write. Neither has to wait for
+//! the disk, because the state machine reports a commit or a successful write only after a quorum has stored
+//! the entries durably. This server counts towards that quorum only after its own `Input::Persisted` (section
+//! 10.2.1 of the Raft dissertation).
 //!
 //! [Raft core]: ../../docs/glossary.md#raft-core
 

@@ -7,15 +7,16 @@
 //! the committed pages without copying them, and leaves the speculative frames in the WAL, renumbered from 1.
 //!
 //! A checkpoint is attempted whenever a connection ends a transaction and whenever Raft commits a
-//! transaction. It is due at 16 committed frames (`CHECKPOINT_THRESHOLD_FRAMES`), but is put off while a
-//! transaction is open on the database.
+//! transaction. The checkpoint is due once the WAL has 16 committed frames (`CHECKPOINT_THRESHOLD_FRAMES`),
+//! but it normally waits until no transaction is open on the database.
 //!
 //! # Checkpoints past slow readers
 //!
 //! A checkpoint overwrites pages that an open read transaction may still need. But if checkpoints always
 //! waited, one forgotten reader would let the WAL grow without limit. So at 4000 committed frames, a
-//! checkpoint is *overdue* and *passes* the readers: it first saves the old versions of the pages that it
-//! replaces (see `old_states`), and the readers then use those saved pages.
+//! checkpoint is *overdue*, and runs although readers are open. We say that it *passes* these readers. The
+//! checkpoint first saves the old versions of the pages that it replaces (see `old_states`), and the readers
+//! then use those saved pages.
 //!
 //! For example, the reader R starts when the WAL has 10 committed frames:
 //!
@@ -32,8 +33,8 @@
 //! end (see `locks` and `handle`). The pages that such a reader already has in SQLite's cache all belong to
 //! its old view, so the reader gets an error and never a mixture of two states.
 //!
-//! A checkpoint passes only transactions that read committed data. It always waits for a write transaction,
-//! and for a read transaction that may see speculative frames.
+//! Even an overdue checkpoint waits for two kinds of transaction: a write transaction, and a read transaction
+//! that may see speculative frames.
 //!
 //! # SQLite's WAL-reset bug
 //!

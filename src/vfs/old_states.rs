@@ -2,9 +2,9 @@
 //!
 //! A read transaction sees the database as it was when the transaction started, however much is written
 //! meanwhile. Keeping every intermediate version of every page for such a reader would take unbounded memory.
-//! So each old state holds only the pages that were replaced between that state and the next old state, with
-//! the contents that they had in that state. All other pages are shared with newer states, and finally with
-//! the *base*, a complete newer state of the database.
+//! So only one recent state, the *base*, is complete. The *old states* that readers still need form a chain
+//! that ends at the base. Each old state stores its own version of a page only if that page was overwritten
+//! before the next state in the chain.
 //!
 //! ```text
 //! oldest state      middle state     base
@@ -21,10 +21,11 @@
 //! state takes over page 9, which its readers still need. It has its own page 2, so the middle state's page 2
 //! is freed.
 //!
-//! The structure has two users. For read transactions that run on this node (see `locks`), the base is the
-//! database's main file. Clients that run their own SQLite and fetch pages can already read recent states
-//! from a history of the last transactions (see `kept_versions`). For those clients, the base is the oldest
-//! state in that history.
+//! For read transactions that run on this node (see `locks`), the base is the database's main file.
+//!
+//! Some clients run SQLite in their own process, and fetch pages from the node. For these clients, the node
+//! keeps the state after each of the last few transactions (see `kept_versions`). Slow readers among them use
+//! a second chain of old states, whose base is the oldest state in `kept_versions`.
 //!
 //! The old states of all databases of a node share a memory limit ([`OldPages`]). Above that limit, the
 //! oldest state of a database is evicted and its readers fail. But each database may always keep old states

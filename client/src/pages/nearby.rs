@@ -1,10 +1,11 @@
 //! Fetches database pages from a follower that is much closer than the leader, such as a node on the
 //! application's own machine.
 //!
-//! The client fetches the pages that an application's own SQLite reads, and each cache miss costs a round
-//! trip. So when misses are frequent and the round trip to the leader takes at least 0.4 ms, the client looks
-//! for a closer server. If a follower accepts a connection within half of that round trip, the client sends
-//! its page requests (READ) to that follower.
+//! An application can run SQLite in its own process, on a database that is stored in the cluster. The client
+//! then fetches and caches the pages that SQLite reads. Each cache miss costs a round trip, normally to the
+//! leader. So when misses are frequent and the round trip to the leader takes at least 0.4 ms, the client
+//! looks for a closer server. If a follower accepts a connection within half of that round trip, the client
+//! sends its page requests (READ) to that follower.
 //!
 //! **Reads stay linearizable.** Only the leader decides which version of the database a transaction reads.
 //! READ names that version by its [digest], a checksum of the whole content, and a server responds only with

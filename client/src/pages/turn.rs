@@ -13,14 +13,8 @@
 //! locally. The leader sees only one writer, and lets the process keep the lock after A's commit. B's next
 //! attempt then starts a new turn and uses that lock.
 //!
-//! This is only an optimisation: the leader still checks every commit for conflicts. Three kinds of attempt
-//! by B do go to the leader during A's turn:
-//!
-//! * The first attempt of a series, so that the leader can show operators which client blocks which.
-//! * Any attempt once A's turn is older than 250 ms (`TURN_AGE_MAX`). A may have lost the lock by then, and
-//!   only the leader knows that.
-//! * Any attempt once B has been refused for a whole second (`STARVATION`). The local turns have no queue, so
-//!   B could otherwise starve. The leader queues clients fairly, and can take the lock away from its holder.
+//! This is only an optimisation: the leader still checks every commit for conflicts. [`WriteTurn`] lists the
+//! few cases in which an attempt does go to the leader during another connection's turn.
 
 use std::time::Duration;
 
@@ -40,6 +34,15 @@ const STARVATION: Duration = Duration::from_secs(1);
 ///
 /// Once the session has sent its commit, a session that is polling for the lock waits for the response before
 /// it tries again. So both sessions have the same chance at the next turn.
+///
+/// During the turn of a session A, three kinds of attempt by another session B do go to the leader:
+///
+/// * The first attempt after 250 ms (`POLL_GAP_MAX`) in which no attempt in the process has run into another
+///   session's turn. This lets the leader show operators which client blocks which.
+/// * Any attempt once A's turn is older than 250 ms (`TURN_AGE_MAX`). A may have lost the lock by then, and
+///   only the leader knows that.
+/// * Any attempt once B has been refused for a whole second (`STARVATION`). The local turns have no queue, so
+///   B could otherwise starve. The leader queues clients fairly, and can take the lock away from its holder.
 pub(super) struct WriteTurn {
     /// Value of [`process::forks`] when the turn began. A turn that was inherited from a parent process keeps
     /// nobody out.

@@ -11,10 +11,11 @@
 //! # Choosing a cluster
 //!
 //! Servers are grouped by their cluster id. A client that already knows the id of its cluster keeps to that
-//! cluster. A new client must choose, and goes by its *known servers* ([`Electorate`]). These are the
-//! addresses that the application has configured, plus the replicating members in the last list of members
-//! that the client received or loaded from disk. If the known servers all report the same id, the client
-//! adopts it. If they report two ids, the first of these rules that applies decides:
+//! cluster. A new client must choose, and goes by its *known servers* ([`Electorate`]). These include the
+//! addresses that the application has configured. If the client has received a list of members or loaded one
+//! from disk, they also include each server in that list that stores the Raft log. If the known servers all
+//! report the same id, the client adopts it. If they report two ids, the first of these rules that applies
+//! decides:
 //!
 //! 1. After a loss of the quorum, an operator can rebuild a cluster from a surviving server. The rebuilt
 //!    cluster gets a new id, and also reports its former id. It wins against any servers that still have the

@@ -5,11 +5,12 @@
 //! search, which starts only in these cases:
 //!
 //! * The remembered leader refuses the connection, stays silent, or no longer leads.
-//! * It reports a different [cluster id] (the random number that identifies a cluster), or its list of
-//!   servers lacks a server that the client knows. Another cluster may then have taken over its address.
-//! * The client needs a new connection to a cluster of several servers, and its list of servers is older than
-//!   two seconds. In the meantime, an operator may have rebuilt the cluster without that leader, which only
-//!   the other servers would know.
+//! * The remembered leader reports a different [cluster id] (the random number that identifies a cluster), or
+//!   its list of servers lacks a server that the client knows. Another cluster may then have taken over its
+//!   address.
+//! * The client opens a new connection, and its list has several servers and is older than two seconds. An
+//!   operator may meanwhile have forced a new membership on the other servers, which excludes the remembered
+//!   leader. That leader would still respond as before, so only a search can reveal the change.
 //!
 //! A search can only ask the servers that the client knows, and the membership of a cluster changes. So the
 //! list of servers must already be current at the moment when the leader fails. The client therefore fetches

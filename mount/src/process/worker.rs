@@ -3,13 +3,13 @@
 //!
 //! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
 //! The worker is a child of a supervisor process, which replaces the worker after a crash or for an upgrade.
-//! The worker receives the mount's descriptors from the supervisor, restores the connections that earlier
-//! workers have saved, and starts the threads that handle requests. The main thread then executes the
-//! supervisor's commands.
+//! The worker receives from the supervisor the file descriptors that keep the mount alive, such as that of
+//! `/dev/fuse`. It restores the state that earlier workers have saved for each open SQLite connection, and
+//! starts the threads that handle requests. The main thread then executes the supervisor's commands.
 //!
 //! If the supervisor stops or dies while the mount is in use, the worker *lingers*: it holds back new
-//! transactions, and waits to pass the descriptors to the next `dqlite mount`. Applications so keep their
-//! open databases across a restart. If no successor arrives within `--timeout`, the worker makes all
+//! transactions, and waits to pass the descriptors to the next `dqlite mount`. This lets applications keep
+//! their databases open across a restart. If no successor arrives within `--timeout`, the worker makes all
 //! connections fail, and exits.
 //!
 //! The worker normally ignores signals, because `pkill` and service managers send them to both processes, and

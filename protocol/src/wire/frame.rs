@@ -6,8 +6,8 @@
 //! ```text
 //! offset 0  u32  words    length of the body in 8-byte words
 //!        4  u8   kind     request or response type
-//!        5  u8   schema   version of the body's layout, counted for each type
-//!        6  u16  extra    normally 0; announces a checksum or a process name at the end of some requests
+//!        5  u8   schema   version of the body's layout; each type has its own version numbers
+//!        6  u16  extra    normally 0; a request can set it to say that its body ends with optional fields
 //! ```
 
 use bytes::{BufMut, BytesMut};
@@ -37,8 +37,8 @@ pub struct FrameHeader {
     pub kind: u8,
     /// Version of the body's layout.
     pub schema: u8,
-    /// Unused in C dqlite. Sent as 0, except in the cases that [`super::pages`] and [`super::program`]
-    /// describe.
+    /// Unused in C dqlite. Sent as 0, unless the request ends with a checksum (see [`super::pages`]) or with
+    /// the name of the client's process (see [`super::program`]).
     pub extra: u16,
 }
 

@@ -10,10 +10,12 @@
 //! * [`turns`] makes long statements take turns, so that one processor stays free for other work.
 //!
 //! Both rely on SQLite's progress callback. SQLite does not call it during a single slow bytecode
-//! instruction, or while it compiles a statement. Three more modules cover those cases:
+//! instruction, or while it compiles a statement. Either can take minutes, and we then call the statement and
+//! its thread *stuck*. Three more modules deal with stuck threads:
 //!
 //! * [`spare_worker`] keeps a spare worker that takes over when all other workers are stuck.
-//! * `confinement` keeps stuck threads off one processor.
+//! * `confinement` reserves one processor for short statements, by removing it from the CPU affinity mask of
+//!   each stuck thread.
 //! * [`watchdog`] interrupts a stuck statement whose result nobody needs any more.
 
 pub mod budget;

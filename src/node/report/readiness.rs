@@ -1,9 +1,11 @@
-//! Decides whether a node is ready, for the HTTP check `/readyz` and for the status tables.
+//! Decides whether a node is ready, for the HTTP check `/readyz` and for the SQL tables in which a node
+//! reports its status.
 //!
 //! A load balancer needs to know whether a node can serve clients. A rolling restart needs to know whether it
-//! may stop the next node without losing the quorum. That the process runs answers neither question. So a
-//! node is ready only if it has recently heard from a leader, has applied nearly all committed entries, and
-//! may vote. A node may not vote after it has lost its data directory, until it has caught up again.
+//! may stop the next node without losing the quorum. In both cases, it is not enough to know that the node's
+//! process is running. So a node is ready only if it has recently heard from a leader, has applied nearly all
+//! committed entries, and is allowed to vote. A node that has lost its data directory is not allowed to vote
+//! until it has caught up again.
 //!
 //! A *spare* is a member that neither votes nor replicates the log, and only redirects clients. It is ready
 //! if it has recently found a leader by polling the other servers.

@@ -10,22 +10,22 @@
 //!
 //! The files are in one directory or under one S3 prefix, the *destination*. The name of a file says which
 //! part of the history the file covers. `INDEX` and `TERM` identify an entry of the cluster's Raft log, and
-//! `TIME` is a moment at which that entry was the newest, in milliseconds since 1970. The three numbers
-//! together are called a *point*. Only one process at a time, the *writer*, may change a destination.
+//! `TIME` is a timestamp in milliseconds since 1970. At that time, the log had no newer entry. The three
+//! numbers together are called a *point*. Only one process at a time, the *writer*, may change a destination.
 //!
 //! ```text
 //! copy-INDEX-TERM-TIME.db.lz4         base backup: the database as the servers had it at this point
 //! changes-AFTER-INDEX-TERM-TIME.lz4   change file: the transactions after index AFTER, up to this point
 //! deleted-INDEX-TERM-TIME             the database had been deleted by this point
 //! untimed-INDEX-TERM-TIME-INDEX-TERM-TIME
-//!                                     the leader did not know when the transactions between these two
-//!                                     points were committed, so they can be restored only by index
+//!                                     the commit times between these two points are unknown, so a state
+//!                                     between them can be selected only by index, not by time
 //! format                              format version: "2", or "3" if encrypted; missing in version 1
 //! database                            name of the database
 //! cluster                             the random id of the cluster that the data comes from
 //! writer                              the writer's lock file; in S3, a lease that the writer keeps renewing
-//! diverged                            exists if the last cluster that a writer contacted did not have the
-//!                                     data in this backup, such as a new cluster at the same address
+//! diverged                            exists while the cluster's history contradicts the backup, for
+//!                                     example because a new cluster has taken over the address
 //! closed                              makes a writer refuse the destination, and contains the reason
 //! *.partial                           a file that is still being written; useless after a crash
 //! ```
@@ -59,10 +59,10 @@
 //! ```text
 //! format, writer      as above
 //! databases           names of the databases
-//! .progress, .idle    the shared record: the point up to which each database is known to be unchanged
+//! .progress, .idle    two parts of the shared record, which says up to which point each database was idle
 //! NAME/               a subdirectory for each database, with the files of a backup of one database
-//! NAME/.created       a point up to which the database had no tables; a restore of all databases to
-//!                     an earlier point skips this database
+//! NAME/.created       contains a point at which the database had no tables yet; if all databases are
+//!                     restored to an earlier point, this database is skipped
 //! ```
 //!
 //! # Submodules
@@ -77,7 +77,8 @@
 //! | `contents` | computes from the file names which states can be restored |
 //! | `replay`, `verify` | restore a state; check all files |
 //! | `digest` | computes a checksum of the database that can be compared with the servers' checksum |
-//! | `retention`, `rebase` | remove old files; free space on a full disk |
+//! | `retention` | removes old files |
+//! | `rebase` | frees space on a full disk, by merging old change files into a new base backup |
 //! | `idle_progress` | the files `.progress` and `.idle` |
 //! | `backup_id` | detects encrypted files that belong to a different backup |
 

@@ -3,9 +3,9 @@
 //! A page client runs its own SQLite, and fetches and commits database pages over the network. It caches
 //! these pages. It can also hold a *[read lease]*, the leader's promise that the database will not change for
 //! a short time, during which the client reads its cache without sending any request. A mistake in this logic
-//! would silently return stale data. So the logic is free of I/O, and the deterministic simulator runs the
-//! same code under network faults and clock drift. Times are passed in as a [`Duration`](std::time::Duration)
-//! since an arbitrary origin.
+//! would silently return stale data. So the logic is free of I/O, which lets deterministic tests run it under
+//! simulated network faults and clock drift. Times are passed in as a [`Duration`](std::time::Duration) since
+//! an arbitrary origin.
 //!
 //! * [`Cache`] holds the pages and the lease, and decides which transaction may use which page.
 //! * [`LeasePolicy`] decides when it pays to ask for a lease.
@@ -19,15 +19,16 @@
 //! * VERSION asks the leader for the current state of the database, and READ fetches pages of that state.
 //! * LOCK takes the database's write lock, and COMMIT sends the changed pages.
 //! * WATCH asks for a lease. The responses to VERSION and COMMIT can also grant a lease, if the client asks.
-//! * EMPTY is the leader's request to give the lease back. The client's next request, of any kind, does so.
+//! * The leader sends EMPTY when it wants the lease back. The leader then counts the client's next request,
+//!   of any kind, as the return of the lease.
 //!
 //! ```text
 //! to begin a transaction    Cache::leased; without a lease: Cache::snapshot, VERSION, Cache::apply
 //! to read a page            Cache::get; on a miss: Miss::pages_to_fetch, READ, Cache::insert
 //! to write                  LOCK, COMMIT (repeated while CommitRetry::decide says so), Cache::committed
-//! to get a lease by itself  Demand::note_read, WATCH, Cache::apply, Cache::take_lease
-//!   or with a read          Demand::wants_lease_with_read, VERSION, Cache::apply, Cache::take_lease
-//!   or with a commit        Demand::wants_for_commit, LOCK, COMMIT, Cache::committed, Cache::take_lease
+//! to ask only for a lease   LeasePolicy::note_read, WATCH, Cache::apply, Cache::take_lease
+//! to get one with a read    LeasePolicy::wants_lease_with_read, VERSION, Cache::apply, Cache::take_lease
+//! to get one with a commit  LeasePolicy::wants_for_commit, LOCK, COMMIT, Cache::committed, Cache::take_lease
 //! to give a lease back      EMPTY arrives, Cache::end_lease, any request
 //! ```
 //!

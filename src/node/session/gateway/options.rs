@@ -6,9 +6,10 @@
 //!
 //! * STATE reports the connection's last insert id, its number of changed rows, and whether a transaction is
 //!   open.
-//! * TRACKING reports the id from which the connection's requests are numbered, and a Raft log index. If the
-//!   response to a write is lost, the client can use these numbers to ask the leader whether the write was
-//!   committed.
+//! * TRACKING lets a client that has lost the response to a write ask the leader whether the write was
+//!   committed. The leader then searches its Raft log for the write's id. Client and node both assign these
+//!   ids by counting the connection's SQL requests. TRACKING reports the number at which the count starts,
+//!   and the index of a committed log entry, after which the search can begin.
 //!
 //! Each message is sent only when its content has changed, and is placed before the normal response. This
 //! file also handles PATIENCE, the request that limits how long a statement waits for other writers.

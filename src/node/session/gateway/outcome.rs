@@ -1,10 +1,10 @@
-//! Handles OUTCOME, the request with which a client asks the leader whether a write was committed after the
-//! response to that write was lost.
+//! Handles the request OUTCOME, which asks the leader whether an earlier write was committed.
 //!
-//! Without an answer, the client could not retry safely, because the write might then be executed twice. So a
-//! client can ask the node to give each of its SQL requests an id, which is stored in the request's log
-//! entry. The requests do not carry these ids. The node draws a random first id and sends it to the client
-//! once, and from then on both sides count the requests.
+//! If the response to a write is lost, the client cannot simply retry, because the write might then be
+//! executed twice. So a client can ask the node to number its SQL requests. The node picks a random starting
+//! number, and sends it to the client once. From then on, both sides count the requests, so both know the
+//! number of each request, its *id*. The node stores the id of a write in the write's log entry, and the
+//! client names that id in OUTCOME.
 //!
 //! [`crate::db::Resources::outcome`] answers the question in two steps. First, it makes sure that the write
 //! cannot still be committed later, for example by closing the client's old connection. Then it looks for the

@@ -6,8 +6,8 @@
 //! Acceleration.
 //!
 //! The name of the bucket is either part of the host name or the start of the path. By default, AWS gets the
-//! first form, and other servers get the second. For example, the file `format` of the backup
-//! `s3://data/shop` is at one of these URLs:
+//! first form, and other servers get the second. For example, the object `s3://data/shop/format` is in the
+//! bucket `data`, and has one of these URLs:
 //!
 //! ```text
 //! https://data.s3.us-east-1.amazonaws.com/shop/format
