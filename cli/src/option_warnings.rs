@@ -10,9 +10,6 @@
 //! An option can also be set through an environment variable, such as `DQLITE_SERVERS` for `--servers`. Such
 //! options cause no warning. A user typically exports a variable once and then runs many different
 //! subcommands, so an unused variable is not a sign of a mistake.
-//!
-//! [`warnings`] returns these warnings together with two kinds from other modules: numbers that were probably
-//! meant in another unit, and misspelt `DQLITE_` variables.
 
 use std::collections::HashSet;
 
@@ -162,8 +159,9 @@ fn parameter_names(given: &ArgMatches) -> impl Iterator<Item = &str> {
     given.get_many::<(String, String)>("parameters").into_iter().flatten().map(|(name, _)| name.as_str())
 }
 
-/// Returns all warnings about a command line: for options without effect, implausible numbers, and unknown
-/// environment variables.
+/// Returns all warnings about a command line. Besides options without effect, they cover two mistakes that
+/// other modules detect: misspelt `DQLITE_` environment variables, and numbers that were probably meant in
+/// another unit. For example, `--busy-timeout 5000` means seconds, but the user probably meant milliseconds.
 pub fn warnings(definition: &Command, matches: &ArgMatches) -> Vec<String> {
     let (command, given, names) = innermost(definition, matches);
     let unknown = environment::unknown_variables(definition, names.first().copied());

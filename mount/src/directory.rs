@@ -1,10 +1,13 @@
 //! Implements lookup, open, create and unlink for the two directories of the [mount] that show databases.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! `DIR` stands for its mount point. In `DIR/db`, each database is a symbolic link whose target is a new
-//! *private name* every time the link is read. That gives every SQLite connection files of its own, so that
-//! the mount sees all its locks. In `DIR/.snapshots`, each database is a read-only regular file, which backup
-//! tools can copy.
+//! `DIR` stands for its mount point. In `DIR/.snapshots`, each database is a read-only regular file, which
+//! backup tools can copy. Applications open the databases in `DIR/db`.
+//!
+//! The mount needs to see SQLite's file locks, to tell where transactions begin and end. But if two
+//! connections of one process open the same file, SQLite hides most of their lock calls from the file system.
+//! So each connection must open a different file. To achieve that, each database in `DIR/db` is a symbolic
+//! link. Every time the link is read, it returns a new target, called a *private name*.
 //!
 //! SQLite opens the database `app` in these steps:
 //!
@@ -17,9 +20,10 @@
 //! 5. The lookups of `@5f3a@app-wal` and `@5f3a@app-shm` return the WAL and the WAL-index of that connection.
 //!
 //! The kernel locks the directory during a lookup, a create and an unlink. If one of these calls waits for
-//! the cluster, it can delay other applications that use the directory. So step 1 does not ask the cluster if
-//! the mount has recently learned that the database exists, and uses the cached size. The mount asks the
-//! cluster for current information in step 2, because reading a link does not lock the directory.
+//! the cluster, it can delay other applications that use the directory. So the mount caches whether each
+//! database exists and how large it is, and a lookup answers from that cache if the information is recent.
+//! The mount refreshes the cache from the cluster in step 2, because reading a link does not lock the
+//! directory.
 //!
 //! [mount]: ../../docs/glossary.md#mount
 

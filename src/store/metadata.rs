@@ -16,12 +16,10 @@
 //! +----------+-----------+----------+-------------+
 //! ```
 //!
-//! This format has no checksum, so a partly written file could be mistaken for a valid file. We therefore
-//! write each version under a temporary name, and rename the file once it is durable. That costs two syncs
-//! instead of one during an election, which we accept because safety ranks above latency.
-//!
-//! The metadata is read when a node is created, and again under the directory's lock when the node starts.
-//! While the node runs, only the thread that writes the log writes the metadata.
+//! Two files alone are not enough: the format has no checksum, so a partly written file could be mistaken for
+//! the current version. We therefore write each version under a temporary name, and rename the file once it
+//! is durable. That costs two syncs instead of one during an election, which we accept because safety ranks
+//! above latency.
 //!
 //! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
@@ -162,6 +160,9 @@ impl RaftMetadata {
     }
 
     /// Reads both files, and returns the current term and vote.
+    ///
+    /// A starting node uses the values that it reads after it has locked its data directory. Opening the
+    /// directory may read the files earlier, but only to check them.
     pub(super) fn read(fs: &dyn Fs, dir: &Path) -> Result<RaftMetadata, Error> {
         RaftMetadata::read_both(fs, dir)
             .or_else(|error| RaftMetadata::read_beside_overflow(fs, dir).ok_or(error))
@@ -228,7 +229,10 @@ impl RaftMetadata {
         if self.version == 1 { self.write(fs, dir, self.term, self.voted_for) } else { Ok(()) }
     }
 
-    /// Durably writes `term` and `voted_for` as the next version, and updates `self` on success.
+    /// Durably writes `term` and `voted_for` as the next version, and updates `self` on success. While the
+    /// node runs, only the thread that writes the log calls this method.
+    ///
+    /// If the disk has no room for a temporary file, the older of the two files is overwritten in place.
     ///
     /// If damage has left the current version in the wrong file, such as version 8 in `metadata1`, the write
     /// skips a version, so that it still goes to the other file.

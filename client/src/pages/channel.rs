@@ -1,13 +1,13 @@
-//! Sends requests and receives responses on one blocking connection, a *channel*, between a [page client] and
-//! a server.
+//! Sends requests and receives responses on one connection between a [page client] and a server, without an
+//! async runtime. Such a connection is called a *channel*.
 //!
 //! A page client fetches and commits database pages for an application's own SQLite. It runs inside SQLite's
 //! file operations, on the application's threads, so it cannot rely on an async runtime. [`PageChannel`]
-//! therefore implements the framing of the client protocol, and optionally TLS, directly on a non-blocking
-//! [`GuardedSocket`].
+//! therefore implements the framing of the client protocol, and optionally TLS, directly on a socket.
 //!
-//! Whenever the socket is not ready, the channel calls a [`SocketWait`] function that the caller supplies.
-//! This lets the caller enforce a deadline, or check for a new leader while the server is silent.
+//! The socket is non-blocking. Whenever it is not ready, the channel calls a [`SocketWait`] function, which
+//! the caller supplies and which blocks the thread until the socket is ready. This lets the caller enforce a
+//! deadline, or check for a new leader while the server is silent.
 //!
 //! [page client]: ../../../docs/glossary.md#page-client
 

@@ -10,12 +10,13 @@
 //!
 //! A lease belongs to the network connection (the *channel*) on which it was granted.
 //!
-//! * The client asks for a lease with the request WATCH. It can also ask as part of VERSION, which fetches
-//!   the current version of the database, or as part of a commit.
+//! * The client asks for a lease with the request WATCH. It can also ask as part of a commit, or as part of
+//!   the request VERSION, which fetches the Raft log index of the database's current state.
 //! * The leader recalls a lease by sending the message EMPTY. It also does so when half of the lease is over,
 //!   so that the client can get a new lease before the old one expires.
-//! * The client returns the lease by sending its next request on that channel. That request is WATCH if the
-//!   client wants another lease, and UNLOCK if it does not.
+//! * The client returns the lease by sending its next request on that channel. If the client wants another
+//!   lease, it sends WATCH. Otherwise it sends UNLOCK, which normally releases the database's write lock, but
+//!   here only returns the lease.
 //!
 //! # Example
 //!
@@ -35,11 +36,13 @@
 //!
 //! # Invariant
 //!
-//! The cache must never use a lease that has been returned, or it would serve stale pages. A process can have
-//! leases on several channels at once, because an old lease may still await its return when a new lease
-//! arrives. So at most one channel has the flag `is_wanted`, and the cache uses only the lease of that
-//! channel. The cache stops using the lease before that channel sends a request that returns it, and also
-//! when the channel loses the flag.
+//! The cache must never use a lease that has been returned, or it would serve stale pages. So the cache stops
+//! using a lease before the request that returns the lease is sent.
+//!
+//! A process can have leases on several channels at once, because a new lease may arrive before an old lease
+//! has been returned. The cache uses only the newest lease, whose channel is marked with the flag
+//! `is_wanted`. When the process gives that lease up, the cache first stops using the lease, and then the
+//! flag is cleared. Leases on channels without the flag are only returned.
 //!
 //! All of this code runs under a process-wide mutex, and never waits for a server.
 //!
@@ -152,7 +155,7 @@ struct LeaseChannel {
     is_wanted: bool,
 }
 
-/// The message that a [`Watch`] expects next.
+/// The message that a [`LeaseChannel`] expects next.
 #[derive(Clone, Copy)]
 enum ExpectedMessage {
     /// None, because no request has been sent yet.

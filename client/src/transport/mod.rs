@@ -4,8 +4,9 @@
 //! request: the higher layers `routing` and `execution` do that.
 //!
 //! * `connection` speaks the client protocol, and caches prepared statements.
-//! * `dial` opens the byte stream, with TCP, TLS or a function of the application.
-//! * `waiting` provides a byte stream with lower latency for callers that block, such as the C API.
+//! * `dial` opens the byte stream, with TCP, TLS or a connect callback that the application supplies.
+//! * `waiting` serves synchronous callers, such as the C API. It waits for a response in a blocking read,
+//!   which needs fewer system calls than waiting through the async runtime.
 //! * `seen_index` tracks the highest log index that the client has seen, so that reads from followers never
 //!   go back in time.
 //! * `clock` computes deadlines and sleeps between retries.

@@ -3,9 +3,11 @@
 //!
 //! The application keeps running its SQL locally. The extension is a VFS that fetches database pages from the
 //! cluster and, at each commit, sends the changed pages back. It does so through the [page client]
-//! (`dqlite_client::pages`), the library that exchanges pages rather than SQL with the cluster. A database is
-//! in a cluster if its URI lists servers, or if its path holds a [link file]: a small text file that stands
-//! in place of an SQLite file and names a database in a cluster. All other files stay local.
+//! (`dqlite_client::pages`), the library that exchanges pages rather than SQL with the cluster.
+//!
+//! The application selects a database in a cluster in one of two ways. It can open a URI that lists the
+//! cluster's servers. Or it can open a [link file], which is a small text file that names a database in a
+//! cluster. All other files that the application opens stay local.
 //!
 //! The extension must work with whichever SQLite the application has. So it links no SQLite, and calls the
 //! copy that loaded it through the `sqlite3_api_routines` table. It is not part of `libdqlite.so`.
@@ -14,7 +16,8 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `vfs`, `overlay` | implement the `sqlite3_vfs` methods, and patch them into SQLite's default VFS |
+//! | `vfs` | implements the `sqlite3_vfs` methods |
+//! | `overlay` | installs those methods in SQLite's default VFS, so that they see every opened file |
 //! | `opening`, `link`, `file_name` | decide whether a name means a local file or a database in a cluster |
 //! | `file` | implements the `sqlite3_io_methods` of a database in a cluster |
 //! | `connection` | turns SQLite's locks and WAL writes into transactions of the page client |

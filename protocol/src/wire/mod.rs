@@ -7,11 +7,13 @@
 //! frame              header (8 bytes, `frame::FrameHeader`), body (whole 8-byte words)
 //! ```
 //!
-//! The protocol is that of [C dqlite], Canonical's original implementation, so clients and servers of both
-//! work together. Our extensions add no request types, because an old server may never reply to an unknown
-//! type. Instead they reuse the request CLUSTER, which normally lists the servers, with special values in its
-//! `format` field. A server without the extension replies with a failure or with the list of servers, from
-//! which the client learns that the extension is missing.
+//! The protocol is that of [C dqlite], Canonical's original implementation. So our clients work with its
+//! servers, and its clients work with our servers.
+//!
+//! Our extensions add no request types, because an old server may never reply to an unknown type. Instead
+//! they reuse the request CLUSTER, which normally lists the servers, with special values in its `format`
+//! field. A server without the extension replies with a failure or with the list of servers, from which the
+//! client learns that the extension is missing.
 //!
 //! Texts, SQL and blobs are byte strings and need not be valid UTF-8, because neither SQLite nor C dqlite
 //! checks this. Decoded values are slices of the received frame.
@@ -27,10 +29,13 @@
 //! | [`batch`] | extension: several statements in one request |
 //! | [`outcome`] | extension: finding out whether an unanswered request was committed |
 //! | [`reads`] | extension: reading from followers |
-//! | [`changes`] | extension: following the commits of a database, as backups do |
+//! | [`changes`] | extension: streaming the committed transactions of a database, for example to a backup |
 //! | [`members`], [`address_change`] | extensions: the cluster's id, and address changes of servers |
-//! | [`pages`], [`commit_parts`], [`keep`] | extensions for clients that run their own SQLite |
-//! | [`token`], [`program`] | optional request suffixes: a fencing token, and the client's process name |
+//! | [`pages`] | extension: reading and committing database pages, for clients that run their own SQLite |
+//! | [`commit_parts`] | extension: splitting a large commit of pages into several requests |
+//! | [`keep`] | extension: asking a server to retain old pages that a long transaction still reads |
+//! | [`token`] | optional request suffix: lets the leader refuse writes from a client that lost its lock |
+//! | [`program`] | optional request suffix: the client's process name |
 //!
 //! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 

@@ -4,18 +4,20 @@
 //! Each frame repeats the column names, and ends with a marker:
 //!
 //! ```text
-//! u64 columns, columns x text name
-//! any number of rows, see module tuple
+//! u64 number of columns
+//! the name of each column, as text
+//! any number of rows, encoded by the module `tuple`
 //! u64 ff..ff: the result is complete ("done")   or   u64 ee..ee: another frame follows ("part")
 //! ```
 //!
-//! A row is never split. A frame is full when it has at least one row and at least [`ROWS_FRAME_SIZE`] bytes
-//! including its header. The node checks this before it asks SQLite for the next row. So if the last row
-//! fills a frame, another frame without rows follows. The frames are divided like those of [C dqlite],
-//! Canonical's original implementation, and existing clients depend on the exact bytes.
+//! Existing clients depend on the exact bytes, so a result is divided into frames as in [C dqlite],
+//! Canonical's original implementation. A row is never split. A frame is full when it has reached
+//! [`ROWS_FRAME_SIZE`] bytes, including its header. The node sends a full frame before it asks SQLite whether
+//! there is another row. So if the last row fills a frame, that frame ends with "part", and a final frame
+//! follows with no rows and "done".
 //!
-//! The one difference is the requirement of at least one row. C dqlite checks only the size, and sends empty
-//! frames endlessly if the column names alone fill a frame.
+//! There is one difference from C dqlite. If the column names alone fill a frame, C dqlite endlessly sends
+//! frames without rows. Here, a frame counts as full only once it also has at least one row.
 //!
 //! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 

@@ -1,13 +1,13 @@
 //! Compiles the SQL of a client, and limits how many slow compilations run at the same time.
 //!
-//! A short statement can take very long to compile, because SQLite inserts a copy of every view and trigger
-//! that the statement uses. SQLite cannot be paused during a compilation, and it constantly takes the
-//! process-wide lock of its memory allocator. Many slow compilations at once would therefore delay all other
-//! statements on the node.
+//! A short statement can take very long to compile, because SQLite expands every view and trigger that the
+//! statement uses into a copy of its definition. SQLite cannot be paused during a compilation, and it
+//! constantly takes the process-wide lock of its memory allocator. Many slow compilations at once would
+//! therefore delay all other statements on the node.
 //!
-//! So the connection first estimates the size of the statement with those copies inserted. Above
-//! [`LONG_COMPILATION_SIZE`], it waits for one of a few node-wide permits ([`CompilationPermit`]). Ordinary
-//! statements compile at once.
+//! So the connection first estimates the size of the expanded statement. Above [`LONG_COMPILATION_SIZE`], it
+//! waits for one of a few node-wide permits ([`CompilationPermit`]). Ordinary statements compile without
+//! waiting.
 //!
 //! Compiling must also have no side effects, because a client may prepare a statement and run it much later,
 //! or never. But SQLite applies some pragmas already while it compiles them. So this module first compiles

@@ -5,8 +5,12 @@
 //! application's data. So the key is the normalized text, which we call the statement's *shape*.
 //!
 //! Each literal and each parameter becomes `?`. Lists of values and of rows are collapsed, so that their
-//! length does not matter. For example, `SELECT a FROM t WHERE b IN (1, 2, 3) AND c =
-//! 'x'` has the shape `SELECT a FROM t WHERE b IN (?, ...) AND c = ?`.
+//! length does not matter. For example:
+//!
+//! ```text
+//! statement   SELECT a FROM t WHERE b IN (1, 2, 3) AND c = 'x'
+//! shape       SELECT a FROM t WHERE b IN (?, ...) AND c = ?
+//! ```
 
 use crate::sql_tokens::{SqlToken, is_one_of, next_token};
 

@@ -5,16 +5,11 @@
 //! a voter that was demoted while it was down does not even know that it is a spare. Such a server could not
 //! answer a readiness check, or tell a client where the leader is.
 //!
-//! So whenever this node hears no leader, the background task [`LeaderPolling`] asks the other servers, as a
-//! client does, until it finds a leader whose configuration contains this server. The result is used only for
-//! the node's readiness check and for its status tables, from which clients can learn the leader. It never
-//! affects Raft. Nor does it affect the replies to the protocol requests LEADER and CLUSTER, which must stay
-//! as in [C dqlite], Canonical's original implementation.
-//!
-//! The module also defines [`Hints`], through which the code that starts a node passes in server addresses
-//! that it knows from outside the Raft log.
-//!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! So whenever a server hears from no leader, its background task [`LeaderPolling`] connects to the other
+//! servers as a client, and asks them for the leader. It looks for a leader whose configuration contains this
+//! server. The result never affects Raft. It is used only for the readiness check, and for the *status
+//! tables*: read-only SQL tables in which a server describes its state, and from which clients can learn the
+//! leader.
 
 use super::identity::NodeIdentity;
 use super::probe::Probe;
@@ -101,6 +96,9 @@ impl Hints {
 }
 
 /// Background task that polls the other servers for the leader.
+///
+/// Its result does not affect the replies to the protocol requests LEADER and CLUSTER, which must stay as in
+/// C dqlite, Canonical's original implementation.
 pub struct LeaderPolling {
     /// Handles to the rest of the node.
     pub shared: NodeHandles,

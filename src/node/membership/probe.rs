@@ -1,14 +1,15 @@
 //! Asks the node at a given address who it is, which leader it follows, and which servers its cluster has.
 //!
-//! Several checks need this information independently of Raft: for example, whether a server at a new address
-//! runs on a copy of the disk of a server that is still up, or whether a leader exists from which a damaged
-//! node could catch up. The functions here connect as an ordinary client, and run on the caller's async
-//! runtime.
+//! Several checks need this information independently of Raft. For example, a node connects from a new
+//! address and claims to be server S3. Either S3 has moved, or a second node runs on a copy of S3's disk, and
+//! S3 could then vote twice. To tell these cases apart, the check asks who now runs at S3's old address.
 //!
-//! [`probe`] and [`probe_all`] ask for a node's identity, and also classify failures as an [`ProbeResult`].
-//! The classes matter for safety. A refused connection shows that no node runs at an address. But a timeout
-//! does not, because the node may only be paused or cut off by the network. [`Probe`] is an open connection,
-//! for callers that send individual requests.
+//! [`probe`] asks one address, and [`probe_all`] asks several. Their [`ProbeResult`] distinguishes the kinds
+//! of failure, because these prove different things. A refused connection shows that no node runs at the
+//! address. A timeout does not, because the node may only be paused or cut off by the network.
+//!
+//! A caller that wants to send individual requests opens a connection with [`Probe`]. All functions here
+//! connect as an ordinary client, and run on the caller's async runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -168,7 +169,8 @@ pub async fn connect_in_cluster(
     }
 }
 
-/// Client connection on which a node is asked about itself and its cluster.
+/// Client connection on which a node is asked about itself and its cluster, for example to find a leader from
+/// which a damaged node could catch up.
 pub struct Probe(ServerCaller);
 
 impl Probe {

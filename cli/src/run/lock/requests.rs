@@ -8,12 +8,12 @@
 //! 2. Do what the rules decide: write the row, wait for a change of the row, or give up because the lock is
 //!    lost.
 //! 3. While this process holds the lock, the rules compute a deadline until which the application may run,
-//!    and successful requests extend it. Pass each new deadline to the caller, which has the application
-//!    killed if the deadline passes.
+//!    and successful requests extend it. Report each new deadline to the caller. If the deadline expires, the
+//!    application is killed.
 //!
-//! Failed requests are retried without limit. Retrying is safe, because a failed request never extends the
-//! deadline. The only exception is at startup: if the cluster rejects the certificate or the access rights of
-//! this process, the command fails.
+//! Failed requests are normally retried without limit. That is safe, because a failed request never extends
+//! the deadline. But if the cluster rejects this process's certificate or access rights at startup, the
+//! command fails instead of retrying.
 //!
 //! While the process waits for the lock, it prints who holds the lock. It also lists itself in a table of
 //! waiters, which `dqlite status` shows.

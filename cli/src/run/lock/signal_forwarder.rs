@@ -7,10 +7,9 @@
 //! process cannot tell whether a signal was sent to it alone or to its group.
 //!
 //! We therefore keep a helper process, which `ps` shows as `lock-witness`, in the application's process group
-//! and control group. The helper blocks all signals, so that they stay pending and can be examined. Users and
-//! service managers do not address the helper by its process ID, so a signal that reaches the helper was sent
-//! to the whole group. If the helper has received the same signal from the same sender as `dqlite run`, the
-//! application has therefore received it too. This module is the main loop of the helper.
+//! and control group. This module is the main loop of the helper. The helper blocks all signals, so that they
+//! stay pending and can be examined. Users and service managers do not address the helper by its process ID.
+//! So a signal that reaches the helper was sent to the whole group, and has reached the application too.
 //!
 //! For example, `dqlite run` receives SIGTERM from process 500, and reports that to the helper. The helper
 //! waits until 50 ms after the signal arrived, because a sender may signal the processes one by one. Then the

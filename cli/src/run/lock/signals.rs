@@ -10,8 +10,9 @@
 //!   wait only if standard error is a terminal, because the signal then means that the terminal was closed.
 //!   All other signals are discarded, because there is no application to receive them yet.
 //! * Once the application runs, the thread reports each signal over a socket to the [`guard`], the helper
-//!   process that has started the application. The guard has the signal delivered to the application, unless
-//!   the application has received it directly, as with Ctrl-C.
+//!   process that has started the application. From there, the signal is forwarded to the application. A
+//!   signal that has already reached the application directly, such as the SIGINT of Ctrl-C, is not
+//!   forwarded.
 
 use std::io::{self, IsTerminal};
 use std::os::unix::net::UnixStream;

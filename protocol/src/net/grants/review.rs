@@ -1,11 +1,15 @@
 //! Detects mistakes in a node's access rights for TLS clients, so that an operator learns of a revocation
 //! that does not work.
 //!
-//! The rights file gives rights to the DNS names in client certificates, and a line `NAME = none` revokes
-//! them. A valid file can still fail to do what its author expects. The findings of this module go to the
-//! log, to `dqlite status` and to the metrics. They never change what a client may do.
+//! A node gives access rights to the DNS names in client certificates. The operator lists these rights in
+//! options such as `--allow`, or in a *rights file* on the node. The file overrides the options, so a line
+//! `NAME = none` in the file revokes the rights of that name.
 //!
-//! There are two kinds of finding. A *problem* makes `dqlite status` fail. These are the problems:
+//! A valid file can still fail to do what its author expects. This module reports such findings in the log,
+//! in `dqlite status` and in the metrics. The findings never change what a client may do.
+//!
+//! There are two kinds of finding. A *problem* makes `dqlite status` exit with an error. These are the
+//! problems:
 //!
 //! * A revocation uses a pattern, such as `reports-* = none`. Names are compared literally, so the line
 //!   revokes nothing.
@@ -13,9 +17,9 @@
 //! * A revoked client's certificate is itself listed in the node's file of trusted certificates. Such a
 //!   certificate always has all rights.
 //! * The rights file has disappeared while the node was running, and its revocations with it.
-//! * There is no rights file, and in the last ten minutes the node has refused a validly signed certificate
-//!   for lack of rights. The operator has probably forgotten to copy the file to this node. If the refusal is
-//!   intended, an empty file clears the problem.
+//! * The node has no rights file, and in the last ten minutes it has refused a validly signed certificate to
+//!   which no option gives rights. The operator has probably forgotten to copy the file to this node. If the
+//!   refusal is intended, creating an empty file clears the problem.
 //!
 //! A *warning* only points out a likely mistake. An example is the revocation of a name that never had
 //! rights, which suggests a misspelling.

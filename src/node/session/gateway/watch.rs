@@ -6,11 +6,13 @@
 //! promise that the database will not change for a short time. A write must wait until all leases on its
 //! database are returned or have expired.
 //!
-//! The client asks for a lease with the request WATCH, whose response names the current state of the
-//! database. The responses to some other requests, such as a commit, can include a lease too. When a write
-//! arrives, the node *recalls* the lease by sending an unsolicited EMPTY response. It also does so when half
-//! of the lease's time has passed, so that the client can renew the lease before it expires. The client
-//! returns the lease simply by sending its next request.
+//! The client asks for a lease with the request WATCH. The response grants the lease, and contains the Raft
+//! log index and the checksum of the database's current state. The responses to some other requests, such as
+//! a commit, can include a lease too.
+//!
+//! When a write arrives, the node *recalls* the lease: it asks for the lease back by sending an unsolicited
+//! response of the type EMPTY. It also does so when half of the lease's time has passed, so that the client
+//! can renew the lease before it expires. The client returns the lease simply by sending its next request.
 //!
 //! ```text
 //! client                              node

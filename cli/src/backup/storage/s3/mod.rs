@@ -13,8 +13,10 @@
 //! | `lease` | makes sure that only one process writes to a backup |
 //! | `http` | HTTP, TLS and proxies |
 //! | `settings` | builds the URL of a bucket |
-//! | `credential_source`, `credentials` | choose the source of the credentials; fetch and refresh them |
-//! | `profile`, `ini` | read the AWS configuration files; parse their syntax |
+//! | `credential_source` | chooses where the credentials come from |
+//! | `credentials` | fetches and refreshes the credentials |
+//! | `profile` | reads the AWS configuration files |
+//! | `ini` | parses the syntax of those files |
 
 mod client;
 mod credential_source;

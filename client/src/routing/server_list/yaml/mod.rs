@@ -17,10 +17,8 @@
 //! * [`read_servers`] reads addresses to try, and is as lenient as go-dqlite. A missing id or role counts as
 //!   0, unknown keys are ignored, and the last of repeated keys wins.
 //! * [`read_configuration`] reads a list that an operator has edited to become the Raft configuration of a
-//!   cluster. Here a default would be dangerous: a typing error could give a server the id 0, or the role 0
-//!   and thus a vote. So it is an error if an id is missing or a key is repeated. A missing role is an error
-//!   if other servers in the list have a role, or if the entry has an unknown key, which may be a misspelled
-//!   `Role`.
+//!   cluster. Here leniency would be dangerous: a typing error could give a server the id 0, or the role 0
+//!   and thus a vote. So this function rejects likely typing errors, such as a missing id or a repeated key.
 //!
 //! The submodule `syntax` parses the small subset of YAML that these files need. A full YAML library would be
 //! a larger dependency, and would hide such typing errors.
@@ -47,6 +45,9 @@ pub fn read_servers(path: &Path) -> Result<Option<Vec<Server>>, FileError> {
 
 /// Reads a list of servers that is to become the configuration of a cluster, and refuses anything that looks
 /// like a typing error. Returns `None` if the file does not exist or is empty.
+///
+/// If no server has a role, all servers are voters. A missing role is an error in two cases: if other servers
+/// in the list have a role, or if the entry has an unknown key, which may be a misspelled `Role`.
 pub fn read_configuration(path: &Path) -> Result<Option<Vec<Server>>, FileError> {
     read(path, parse_configuration)
 }
