@@ -1,4 +1,4 @@
-//! Keeps a server that has lost data from voting, until the forgotten data can no longer matter.
+//! Stops a server from voting after it has lost data, until the lost data can no longer matter.
 //!
 //! # The problem
 //!
@@ -44,19 +44,22 @@
 //! Amnesia ends when the other voters have committed a new entry without the server's help, and the server
 //! has received that entry.
 //!
-//! Let W be the server with amnesia, and let W follow a leader L of term T. "New" means that L appended the
-//! entry after *W's start*, the restart at which W came back without its data. To recognise such an entry, W
-//! asks L for the index e at which the log of L currently ends ([`RequestVote::asks_log_end`]). The reply
-//! repeats a random nonce from the request, so it cannot be a delayed reply from before the restart. L then
-//! appends a no-op entry, so that there is an entry after e even if no client writes. The amnesia ends when W
-//! learns that an entry after e is committed.
+//! Let W be the server with amnesia, and let W follow a leader L of term T. *W's start* is the restart at
+//! which W came back without its data. An entry is *new* if L appended it after W's start. W recognises a new
+//! entry as follows:
+//!
+//! 1. W asks L for the index of the last entry in the log of L ([`RequestVote::asks_log_end`]).
+//! 2. L replies with that index, e. The reply repeats a random nonce from the request, so it cannot be a
+//!    delayed reply from before W's start. Every entry after index e is therefore new.
+//! 3. L appends a no-op entry, so that there is a new entry even if no client writes.
+//! 4. The amnesia ends when W learns that an entry after index e is committed.
 //!
 //! In the example above, suppose that S1 stays up. S3 asks S1 where its log ends. S1 replies with e = 100 and
 //! appends a no-op entry at index 101. S3 receives the log up to 101, but acknowledges at most 100. When S2
 //! has stored entry 101, S1 commits the entry and reports that to S3. S3 then removes `past-unknown` and may
 //! vote again.
 //!
-//! This rule cannot work if the other voters are no quorum without W, as in a cluster of two voters, or if L
+//! This rule cannot work if every quorum needs W, as in a cluster of two voters. It also cannot work if L
 //! runs software that does not reply to the request. `is_harmless_at` has the rules and the proofs for those
 //! two cases.
 //!
@@ -64,41 +67,45 @@
 //!
 //! ## Forgotten votes are harmless
 //!
-//! Let E be the entry after e. Let Q be the quorum of voters that stored E in term T and thereby committed E.
-//! Suppose that W, before its loss, voted for a candidate X in a term T' > T. (X may be W itself.) We show
-//! that X is never elected in T', so that a second vote of W in T' cannot produce a second leader.
+//! Let N be the new entry at index e + 1. Let Q be the quorum of voters that stored N in term T and thereby
+//! committed N. Suppose that W, before its loss, voted for a candidate X in a term T' > T. (X may be W
+//! itself.) We show that X is never elected in T', so that a second vote of W in T' cannot produce a second
+//! leader.
 //!
 //! 1. Q does not contain W, because the acknowledgements of W did not count.
-//! 2. X became a candidate before W's start, and a log does not change during a candidacy. L appended E after
-//!    W's start. So X lacks E.
-//! 3. No member of Q voted for X before storing E. Such a vote would have moved the member to term T', and
-//!    the member would then have rejected E, which was sent in term T.
-//! 4. After storing E, a member of Q votes only for a candidate whose log is at least as up-to-date as E. X
-//!    lacks E. So if the last entry of X is from term T, that entry comes before E, and the member refuses.
+//! 2. X became a candidate before W's start, and a log does not change during a candidacy. L appended N after
+//!    W's start. So X lacks N.
+//! 3. No member of Q voted for X before storing N. Such a vote would have moved the member to term T', and
+//!    the member would then have rejected N, which was sent in term T.
+//! 4. After storing N, a member of Q votes only for a candidate whose log is at least as up-to-date as N. X
+//!    lacks N. So if the last entry of X is from term T, that entry comes before N, and the member refuses.
 //!    The member also refuses if that entry is from an earlier term. This leaves only a last entry from a
 //!    term between T and T'.
-//! 5. X has no entry of such a term. The leader of that term needed the vote of a member of Q, because
-//!    quorums intersect. By the argument of step 3, that member had stored E before it voted. So that leader
-//!    was elected after W's start, when the log of X had already stopped changing.
+//! 5. X has no entry of a term between T and T'. The leader of such a term needed the vote of a member of Q,
+//!    because quorums intersect. That member had stored N before it voted, because afterwards it would have
+//!    rejected N as coming from an old term. So that leader was elected after W's start, when the log of X
+//!    had already stopped changing.
 //! 6. By steps 3 to 5, no member of Q votes for X. Every quorum contains a member of Q, so X is not elected,
 //!    whatever W does.
 //!
-//! Forgotten votes of term T itself are harmless too. W now has E, an entry of term T. The rivals of L in
-//! term T have no entry of that term, so their logs are less up-to-date and W refuses them. If no entry of
-//! term T is on the disk of W yet, W also stores a vote for L, so that W still refuses those rivals after a
-//! restart.
+//! Forgotten votes of term T itself are harmless too. W now has N, an entry of term T. The rivals of L in
+//! term T have no entry of that term, so their logs are less up-to-date and W refuses them. But W may so far
+//! have its entries of term T only in memory, and a crash would lose them. In that case W also stores a vote
+//! for L, so that W still refuses those rivals after a restart.
 //!
 //! ## Forgotten acknowledgements are harmless
 //!
-//! We show that every entry that was committed with a forgotten acknowledgement is in the log of W again.
+//! Suppose that a leader committed an entry with the help of an acknowledgement that W sent before its loss.
+//! We show that this entry is in the log of W again.
 //!
-//! 1. No leader of a term above T has committed such an entry. That leader would have needed the vote of a
-//!    member of Q, so it was elected after W's start and never received a forgotten acknowledgement.
+//! 1. The entry was committed in term T or earlier. A leader of a later term needed the vote of a member of
+//!    Q, who had stored N before voting. So such a leader was elected after W's start, and never received an
+//!    acknowledgement from before the loss.
 //! 2. L has all entries that were committed in terms up to T. This is the usual guarantee of Raft. The
 //!    guarantee holds because neither the election of L nor those commits relied on anything that W did after
 //!    the loss.
-//! 3. The committed entries that W acknowledged before the loss come before E in the log of L, because L
-//!    appended E after W's start. The log of W matches the log of L up to E, so W has these entries.
+//! 3. The committed entries that W acknowledged before the loss come before N in the log of L, because L
+//!    appended N after W's start. The log of W matches the log of L up to N, so W has these entries.
 //!
 //! The argument also holds if the configuration changes, because the quorums of successive configurations
 //! intersect, and all changes in between were committed without W.

@@ -13,16 +13,19 @@
 //!    restart recognises that the snapshot has superseded the log, and drops whatever remains of the log (see
 //!    [`super::load`]).
 //! 2. Remove the segments, from the last to the first.
-//! 3. Remove older snapshots, except for the newest of them.
+//! 3. Remove all snapshots except the new one and its predecessor, which is kept as a fallback in case the
+//!    new one cannot be read.
 //!
 //! # Why the last segment is removed first
 //!
 //! Suppose that the snapshot ends with entry 100 of term 5. The follower's old log has two segments, with the
-//! entries 1 to 100 and 101 to 120. That log conflicts with the snapshot: its entry 100 has term 4, and the
-//! later entries, of term 6, were never committed. If a crash interrupts step 2, the remaining log either
-//! still contains entry 100 with the wrong term, or ends before entry 100. Both cases tell the restart that
-//! the log is obsolete. In the opposite order, the crash could leave only the entries 101 to 120, which would
-//! look like a valid continuation of the snapshot.
+//! entries 1 to 100 and 101 to 120. Its entry 100 has term 4, so the log conflicts with the snapshot. Its
+//! entries 101 to 120 come from a leader of term 6 that was replaced before it could commit them.
+//!
+//! If a crash interrupts step 2, the remaining log either still contains entry 100 with the wrong term, or
+//! ends before entry 100. Both cases tell the restart that the log is obsolete. If the first segment were
+//! removed first, the crash could leave only the entries 101 to 120, which would look like a valid
+//! continuation of the snapshot.
 //!
 //! # Failures
 //!

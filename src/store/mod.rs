@@ -5,10 +5,11 @@
 //! requests out, and a callback reports when they are durable.
 //!
 //! The files have the formats of [C dqlite] 1.11 to 1.18 (Canonical's original C implementation), and each
-//! implementation can start from a directory of the other. The log is split into files called *segments*. An
-//! *open* segment is being appended to, a *closed* segment is complete, and a *spare* segment is an empty
-//! file whose disk space is reserved in advance. Each module that owns a file format has a drawing of the
-//! bytes in its header.
+//! implementation can start from a directory of the other. Each format is described in the documentation of
+//! the submodule that implements it.
+//!
+//! The log is split into files called *segments*. An *open* segment is being appended to, a *closed* segment
+//! is complete, and a *spare* segment is an empty file whose disk space is reserved in advance.
 //!
 //! # Life cycle
 //!
@@ -26,9 +27,12 @@
 //!   sequence number. `Persisted { seq }` covers all requests up to `seq`, and is sent only when those
 //!   requests would survive a power failure.
 //! * After [`StoreEvent::Failed`], nothing more is written, and the node must halt.
-//! * A full disk is not such a failure, because the content of the disk is still known. Appends are dropped
-//!   and reported: see [`StoreEvent::Full`] and [`StoreEvent::SpaceLow`]. Votes and truncations must not be
-//!   dropped, so they are retried until they succeed.
+//! * A full disk does not halt the node, because the content of the disk is still known. The store reports
+//!   the first append that does not fit with [`StoreEvent::Full`]. It discards that append and all later
+//!   appends until the caller calls [`Store::resume`]. The discarded appends stay lost, even if a later
+//!   `Persisted` has a higher sequence number. Votes and truncations are never discarded, but are retried
+//!   until they succeed.
+//! * [`StoreEvent::SpaceLow`] warns that the disk has no room for another spare segment.
 //!
 //! # Submodules
 //!
@@ -60,8 +64,8 @@
 //!   zeros in place of the new bytes. Bytes that are overwritten with the same value do not change.
 //! * *Zeros.* Bytes of a file that were never written read as zeros.
 //! * *Reserved blocks.* After a journal error, ext4 may falsely report success for the first sync of blocks
-//!   that were reserved with `fallocate`. So such a sync is trusted only after a further operation on the
-//!   file has succeeded (see `segment_pool`).
+//!   that were reserved with `fallocate`. The next write or `fallocate` on the file does report the error. So
+//!   the store trusts such a sync only after one of these calls has succeeded (see `segment_pool`).
 //! * *Failed syncs.* After a failed sync, the content of the disk is unknown, and a later successful sync
 //!   proves nothing. So the node halts, and its next start rewrites the data that the failed sync may have
 //!   covered (see `load`).

@@ -12,16 +12,17 @@
 //! being appended to. `repair_log` implements steps 2 and 3.
 //!
 //! 1. The newest snapshot that is intact is kept, and newer snapshots are moved away.
-//! 2. The log is kept from the snapshot on, or from index 1 if there is no snapshot, up to the first damaged
-//!    or missing entry after the snapshot. The segment with the damage is shortened to the entries before the
-//!    damage, and all later segments are moved away. Damage to entries that the snapshot also contains loses
-//!    nothing, and so does not end the log.
+//! 2. The log is kept up to its first damaged or missing entry. The segment with the damage is shortened to
+//!    the entries before the damage, and all later segments are moved away. Only entries after the snapshot
+//!    count here, because the snapshot replaces the earlier ones. Without a snapshot, all entries from index
+//!    1 count.
 //! 3. If the closed segments are intact to their end, the open segments are kept too, again up to the first
 //!    damaged or missing entry. If the resulting log ends before the snapshot, it adds nothing to the
 //!    snapshot and is dropped.
-//! 4. If the stored term and vote are damaged, missing or older than the log, they are replaced. The new term
-//!    is [`FORCED_TERM_STEP`](crate::config::FORCED_TERM_STEP) higher than any term found. The server cannot
-//!    have voted in such a term, so forgotten votes do not matter.
+//! 4. The stored term and vote are replaced if they are damaged or missing, or if the log contains an entry
+//!    of a higher term. The new term is the highest term found plus one million
+//!    ([`FORCED_TERM_STEP`](crate::config::FORCED_TERM_STEP)). Elections raise the term far less, so the
+//!    server cannot have voted in the new term, and forgotten votes do not matter.
 //!
 //! For example, a directory has a snapshot at index 100 and the segments 101-200, 201-300 and `open-1`, and
 //! the write that held entry 151 and later entries is damaged. The repair moves `open-1` and 201-300 away,
@@ -29,15 +30,15 @@
 //!
 //! # Repair and healing
 //!
-//! A server that has lost acknowledged entries may help to elect a leader that lacks those entries. So the
-//! steps above alone are taken only if an operator accepts that risk and runs `dqlite repair`
-//! ([`RepairPlan`]).
+//! A server that has lost acknowledged entries may help to elect a leader that lacks those entries. There are
+//! two ways to deal with that risk:
 //!
-//! A starting node instead *heals* its directory ([`HealingPlan`]), and only while the other servers have a
-//! leader; `src/node/healing.rs` has the rules. That leader has all committed entries and can resend them.
-//! [Healing] takes the same steps, but does not raise the term in step 4. Instead, a server that loses
-//! entries or its vote gets [`amnesia`](crate::raft::amnesia): it does not vote until the leader has brought
-//! it up to date.
+//! * An operator accepts the risk and runs `dqlite repair`, which takes the steps above ([`RepairPlan`]).
+//! * A starting node *heals* its own directory ([`HealingPlan`]). [Healing] takes the same steps, but does
+//!   not raise the term in step 4. Instead, a server that loses entries or its vote gets
+//!   [`amnesia`](crate::raft::amnesia): it does not vote until the leader has brought it up to date. A node
+//!   heals only while the other servers have a leader, because that leader has all committed entries and can
+//!   resend them. `src/node/healing.rs` has the rules.
 //!
 //! [Healing]: ../../docs/glossary.md#healing
 

@@ -14,19 +14,24 @@
 //! Integers are little-endian. Only the low 16 bits of the type are significant, and the other bits are sent
 //! as 0.
 //!
+//! # Extensions
+//!
+//! The headers have bits for these extensions, which C dqlite lacks:
+//!
+//! * *Leases.* Each AppendEntries carries a *stamp* with a sequence number. The reply repeats the number, and
+//!   promises not to vote for some milliseconds. While the promises of a quorum last, the leader has a
+//!   *lease*, and answers reads without contacting other servers.
+//! * *[Amnesia]* is the state of a server that may have lost data and must not vote. Such a server asks the
+//!   leader where the leader's log ends, in order to learn when it has caught up. If too many voters have
+//!   amnesia, the server polls all voters for the most complete log, in a *[roll call]*. Both the requests
+//!   and the replies of a roll call are RequestVote messages.
+//! * *[Staging]* replicates one large transaction as several entries.
+//! * *[Quick failover]* replaces a silent leader before the election timeout.
+//!
 //! # Headers
 //!
 //! In the layouts below, each field is preceded by its byte offset in the header, and is a u64 unless noted.
-//! "Old servers" are early releases of C dqlite. These extensions of ours appear in the flags:
-//!
-//! * A *stamp* is a sequence number in AppendEntries that the reply repeats. The reply also promises not to
-//!   vote for some milliseconds. While the promises of a quorum last, the leader has a *lease*, and answers
-//!   reads without contacting other servers.
-//! * *[Amnesia]* is the state of a server that may have lost data and must not vote. Such a server asks the
-//!   leader where its log ends, in order to learn when it has caught up. If too many voters have amnesia, it
-//!   polls all voters for the most complete log, in a *[roll call]*.
-//! * *[Staging]* replicates one large transaction as several entries.
-//! * *[Quick failover]* replaces a silent leader before the election timeout.
+//! "Old servers" are early releases of C dqlite. "Our 0.1.0" is release 0.1.0 of this implementation.
 //!
 //! ```text
 //! type 1, AppendEntries
@@ -35,14 +40,18 @@
 //!     payload: the entries without gaps; every size is a multiple of 8
 //!     kind:    1 command, 2 barrier (no-op), 3 configuration
 //!     stamp:   bits 0 to 47   sequence number
-//!              bits 48 to 63  0xd91e, or 0xd91f if entries beyond the message are committed;
-//!                             release 0.1.0 sends 0
-//!              bit 53         is also set for quick failover, if the receiver supports that
+//!              bits 48 to 63  the constant 0xd91e, which tells a stamp from uninitialised memory,
+//!                             combined by OR with the two flags below (our 0.1.0 sends 0 instead)
+//!              bit 48         flag: the leader has committed entries that come after those in this message
+//!              bit 53         flag for quick failover: the leader's next message will follow soon
+//!                             (sent only to servers that support quick failover)
 //!
 //! type 2, AppendEntriesResult
-//!     0 term | 8 rejected index | 16 last index | 24 features (absent from old servers; 0 from C dqlite)
+//!     0 term | 8 rejected | 16 last index | 24 features (absent from old servers; 0 from C dqlite)
+//!     rejected: 0 for success; else the "previous index" of the rejected AppendEntries,
+//!               or the last index of a snapshot that could not be installed
 //!     features: bits 0 to 47   sequence number of the stamp
-//!               bits 48 to 55  promised lease in milliseconds (0 from release 0.1.0)
+//!               bits 48 to 55  promised lease in milliseconds (our 0.1.0 sends 0)
 //!               bit 57         the disk is nearly full
 //!               bit 58         asks leaders to avoid staging
 //!               bit 59         accepts type 53759
@@ -65,7 +74,7 @@
 //!     0 term | 8 granted (nonzero for yes) | 16 flags (absent from old servers)
 //!     flags: bit 0          pre-vote; C dqlite sends all higher bits as 0
 //!            bit 1          supports leases
-//!            bit 2          the receiver has lost entries of its log
+//!            bit 2          not a vote: the leader tells a follower that the follower has lost entries
 //!            bit 3          reports the end of the log: nonce in bits 4 to 15, index in bits 16 to 63
 //!
 //! type 5, InstallSnapshot
@@ -76,7 +85,7 @@
 //! type 6, TimeoutNow
 //!     0 term | 8 last index | 16 last term
 //!
-//! type 53759, Difference: offers a snapshot of which only the pages are sent that the receiver lacks
+//! type 53759, Difference: like InstallSnapshot, but transfers only the pages that the receiver lacks
 //!     the header of type 5, with the size of the whole snapshot; sent only to servers with feature bit 59
 //!     no payload; the exchange described in `net::difference` follows instead
 //! ```
@@ -85,10 +94,12 @@
 //!
 //! # Other implementations
 //!
-//! C dqlite sends uninitialised memory in unused fields and in the stamp, and may omit the last word of
-//! AppendEntries and InstallSnapshot. This implementation sends unused fields as 0. A receiver ignores extra
-//! data after the fields of these two messages. The headers of the other types must have exactly one of the
-//! sizes above.
+//! C dqlite sends uninitialised memory in unused fields and in the stamp. This implementation sends unused
+//! fields as 0.
+//!
+//! C dqlite may omit the last word of the header of AppendEntries and of InstallSnapshot. In the headers of
+//! these two messages, the decoder also ignores extra bytes after the last field. In the headers of types 2,
+//! 3, 4 and 6, extra bytes are an error.
 //!
 //! cowsql, a fork of C dqlite, puts a message version into bits 16 to 23 of the type. It uses bits 0 to 31 of
 //! the features of type 2, and bits 16 to 47 of the flags of type 4, for its own features and its free disk

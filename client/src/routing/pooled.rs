@@ -1,13 +1,12 @@
-//! Wraps a connection to a server while a call is using it, and returns it to the client's pool afterwards.
+//! Wraps a connection that is borrowed from the client's pool, and decides afterwards whether it can be
+//! reused.
 //!
-//! A connection may be reused only if the next call cannot notice its previous use. [`PooledConnection`]
-//! therefore tracks whether the server still owes a response, and whether the connection has state such as a
-//! changed setting. When it is dropped, a clean connection goes back to the pool and any other connection is
-//! closed.
+//! A connection may be reused only if its next user cannot notice the previous use. [`PooledConnection`]
+//! therefore tracks whether the server still owes a response, and whether the connection has state such as an
+//! open transaction or a changed setting. When the wrapper is dropped, a connection with neither goes back to
+//! the pool, and any other connection is closed.
 //!
-//! The wrapper also runs each request under the call's deadline. Before a request that can commit, it checks
-//! that an idle connection is still alive, because a commit that is sent on a dead connection has an unknown
-//! outcome.
+//! The wrapper also applies the caller's deadline to each request.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -199,9 +198,9 @@ impl PooledConnection {
         router.supervise(peer, deadline, connection.interrupt()).await
     }
 
-    /// Checks that the server is still reachable, before a request whose lost response would leave a commit
-    /// in doubt. `is_fresh` says that the connection was just taken from the pool or opened, so its socket
-    /// has already been checked.
+    /// Checks that the server is still reachable, before a request that can commit. If that request were sent
+    /// on a dead connection, the client could not tell whether it had committed. `is_fresh` says that the
+    /// connection was just taken from the pool or opened, so its socket has already been checked.
     pub(crate) async fn check_idle(
         &mut self,
         is_fresh: bool,

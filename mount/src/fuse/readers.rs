@@ -1,17 +1,22 @@
 //! Runs the pool of threads that read FUSE requests from the kernel and reply to them.
 //!
 //! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
-//! files. Each of its request threads, called *readers*, handles the request that it has read, even if that
-//! means a long wait for the cluster. A pool of fixed size could deadlock. For example, while the mount
-//! handles a lock request, it writes into the kernel's page cache for SQLite's WAL-index. That write may have
-//! to wait for a page fault or a write-back of the same page, which is another FUSE request and needs another
-//! reader.
+//! files. A *reader* is a thread that reads a request and handles it, even if that means a long wait for the
+//! cluster. A pool with a fixed number of readers could deadlock, because one request can depend on another:
+//!
+//! 1. An application's SQLite locks a database that another machine has changed. The last idle reader
+//!    receives the lock request.
+//! 2. To make SQLite notice the change, the reader updates the database's `-shm` file in the kernel's page
+//!    cache.
+//! 3. The kernel is just reading or writing back the same page of that file, so the update must wait.
+//! 4. That read or write-back is itself a FUSE request, and no reader is left to handle it.
 //!
 //! So the pool grows on demand: when the last idle reader receives a request, it starts another reader before
 //! it handles the request. If too many readers are idle, a reader exits after finishing its request.
 //!
-//! The process that serves the mount is replaced if it crashes. So when the pool starts, it first runs the
-//! requests that the previous process has read but not answered.
+//! If the process that serves the mount crashes, a new process takes over. Readers keep their requests in
+//! shared memory that survives the crash (see [`Device`]). The new pool first handles the unanswered requests
+//! in that memory, so that no application waits forever.
 //!
 //! [mount]: ../../../docs/glossary.md#mount
 

@@ -11,8 +11,9 @@
 //! *first id* for each connection. Both sides count the connection's SQL requests from 1, and request number
 //! n has the first id plus n.
 //!
-//! The node sends the first id in an extra response frame, TRACKING. That frame also names a log index that
-//! is already committed. Every later request can only commit after that index, so the search can start there.
+//! When the client enables this feature on a connection, the node sends the first id in an extra response
+//! frame, TRACKING. That frame also names a log index that is already committed. Every later request can only
+//! commit after that index, so the search can start there.
 //!
 //! # Example
 //!
@@ -28,15 +29,17 @@
 //!
 //! # Layouts
 //!
-//! OUTCOME is sent as the request CLUSTER (type 16, which normally lists the servers) with a special value in
-//! its `format` field. The numbers at the left are the message types in the frame header:
+//! The request OUTCOME has no message type of its own. It shares type 16 with the request CLUSTER, which
+//! lists the servers. The constant [`OUTCOME_FORMAT`] in the first field distinguishes the two.
 //!
 //! ```text
-//! 140 TRACKING   u64 first id, u64 index
-//! request 16     u64 "outcome\0", u64 first id, u64 id, u64 index
-//! 141 OUTCOME    u64 result; if committed, a receipt
-//! result         0 not committed, 1 committed, 2 the leader's history does not reach back to the index
-//! receipt        i64 last insert id, u48 rows affected, u16 code for success or error
+//! response TRACKING (type 140)   u64 first id, u64 index
+//! request OUTCOME (type 16)      u64 OUTCOME_FORMAT, u64 first id, u64 id, u64 index
+//! response OUTCOME (type 141)    u64 result, followed by a receipt if the result is 1
+//!     result:   0  not committed
+//!               1  committed
+//!               2  unknown, because the leader does not remember the ids of all entries after the index
+//!     receipt:  i64 last insert id, u48 rows affected, u16 code for success or error
 //! ```
 
 use bytes::{BufMut, BytesMut};

@@ -2,14 +2,17 @@
 //! replicate.
 //!
 //! A *[page client]* runs its own SQLite and commits by sending the changed pages. A large commit arrives in
-//! several requests, called *parts*. [`CommitUpload`] checks that each part continues the previous part, and
-//! applies the limits for size and memory from the first part on, so that an oversized commit fails early.
+//! several requests, called *parts*. [`CommitUpload`] checks that each part continues the previous part. Each
+//! part states the total number of pages, so a commit that exceeds a size or memory limit fails at its first
+//! part.
 //!
-//! A commit can be very large, so the leader holds at most two copies of its pages at any time. While the
-//! commit arrives, the copies are the request's buffer and the `CommitUpload`. Afterwards they are the
-//! transaction, which takes over the pages of the `CommitUpload`, and the encoded log entry. The request's
-//! buffer must have been freed by then. It is reference-counted, so no code may keep a slice of it, not even
-//! the database name.
+//! A commit can be very large, so the leader holds at most two copies of each page at any time:
+//!
+//! 1. A request arrives in a buffer, and its pages are copied into the `CommitUpload`.
+//! 2. The request's buffer is freed. That buffer is reference-counted, so no code may keep a slice of it, not
+//!    even the database name.
+//! 3. After the last request, the collected pages are moved into a transaction without being copied.
+//! 4. The transaction is encoded as a log entry, which is now the second copy.
 //!
 //! In *[disk mode]*, the setting for databases that are larger than memory, the pages of a large commit are
 //! written to a temporary file as they arrive.

@@ -13,22 +13,23 @@
 //! ```text
 //! identity   u64 server id, u64 term, u64 flags, text address,
 //!            then the servers, encoded like a configuration in the log
-//! cluster    text: the cluster id, with the state of the servers' agreement on it
+//! cluster    text: the cluster id and whether it is final or only proposed, in the format of `IdRecord`
 //!            (only if the node has stored an id)
 //! room       u64 size in pages of the largest transaction that fits on the node's disk
-//!            (only if the node is running)
+//!            (only if the node knows its free disk space)
 //! ```
 //!
 //! | flag | meaning |
 //! |---|---|
-//! | 1 | the node takes part in its cluster, and is not waiting to find out whether it is a clone |
+//! | 1 | the node has not changed its address, or has checked since the change that it is not a clone |
 //! | 2 | the node is the leader |
 //! | 4 | the node is the leader, or has recently heard from the leader |
-//! | 8 | the node's release supports cluster ids |
-//! | 16 | the node's release can report flag 32, and can recover if most voters have that flag |
+//! | 8 | the node's software supports cluster ids |
+//! | 16 | the node's software supports flag 32 and roll calls (see below) |
 //! | 32 | the node has *amnesia*: it may have forgotten votes or entries, and so does not vote |
 //!
-//! `src/raft/roll_call.rs` implements the recovery that flag 16 announces.
+//! If too many voters have amnesia, a normal election is impossible. The voters then hold a *roll call*, in
+//! which they compare their logs to find the most complete one (see `src/raft/roll_call.rs`).
 //!
 //! [cluster id]: ../../../docs/glossary.md#cluster-id
 

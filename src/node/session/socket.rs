@@ -13,14 +13,17 @@
 //! # End of file
 //!
 //! An end of file does not prove that the client has gone. After `shutdown(SHUT_WR)` the client still waits
-//! for its responses, and after `close` it does not. Over TCP, the node cannot tell the two apart until it
-//! sends something. So the node executes and answers all requests that it has received, as [C dqlite]
-//! (Canonical's original implementation) does. So that a client that has really gone cannot keep the node
-//! busy, the node adds two limits that C dqlite does not have:
+//! for its responses, and after `close` it does not. Over TCP, both calls look the same to the node. So the
+//! node executes and answers all requests that it has received, as [C dqlite] (Canonical's original
+//! implementation) does.
+//!
+//! A client that has really gone could then keep the node busy. Unlike C dqlite, the node limits that work:
 //!
 //! * After the end of file, the connection is closed if the node neither starts a request nor sends part of a
 //!   response for 10 s ([`HALF_CLOSED_TIMEOUT_MS`]).
-//! * A long statement is interrupted as soon as the socket is known to be closed in both directions.
+//! * A long statement is interrupted as soon as `poll` reports a hang-up or an error on the socket. Over TCP,
+//!   that happens when the node sends data after the client's `close`, and the client's machine rejects the
+//!   data.
 //!
 //! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 

@@ -9,9 +9,10 @@
 //!
 //! The user can name the separator with `--separator`, and a file from Excel can name it in a first line such
 //! as `sep=;`. Otherwise the first rows are parsed four times: with commas, tabs, semicolons and `|`. A
-//! separator fits if it usually splits a row into as many fields as the table has columns. If the import
-//! creates the table, the first row supplies the column names, and so determines the number of columns. Among
-//! several separators that fit, the one that fits the most rows wins.
+//! separator *fits* if the most frequent number of fields in a row equals the table's number of columns. If
+//! the import creates the table, the first row supplies the column names, and so determines the number of
+//! columns. If several separators fit, the winner is the one that gives the most rows the right number of
+//! fields.
 //!
 //! For example, this file with decimal commas is imported into a new table:
 //!
@@ -21,9 +22,10 @@
 //! 2;3,75
 //! ```
 //!
-//! With semicolons, the table gets two columns, and both other rows have two fields. With commas, the table
-//! gets one column, but both other rows have two fields. So semicolons win. Without the line `id;price`, both
-//! separators would give two fields in every row, and the file would be refused.
+//! Split at semicolons, the first row names two columns, and each data row has two fields, so semicolons fit.
+//! Split at commas, the first row names only one column, but each data row has two fields, so commas do not
+//! fit. Without the line `id;price`, both separators would give two fields in every row, and the file would
+//! be refused.
 //!
 //! # Titles
 //!
