@@ -7,17 +7,29 @@
 //! maintains as usual for its own writes. When another connection has changed the database, dqlite writes a
 //! new header into that WAL-index, which makes SQLite drop its outdated page cache.
 //!
-//! Three components use this module: the SQLite VFS inside a node, the VFS that our loadable extension adds
-//! to an application's own SQLite, and the FUSE file system of `dqlite mount`.
+//! Three components use this module: the SQLite VFS inside a node, the VFS that an application can load into
+//! its own SQLite as an extension, and the FUSE file system of `dqlite mount`.
 //!
-//! This module writes only the first 34 words (see <https://sqlite.org/walformat.html>). They have 32 bits
-//! and are in native byte order. Each field below is preceded by the position of its first word:
+//! This module writes only the first 34 words of the WAL-index. Each word has 32 bits and is in native byte
+//! order. The layout is SQLite's (see <https://sqlite.org/walformat.html>):
 //!
 //! ```text
-//!   0  version   1  unused   2  changes   3  is valid (1 byte), 1 byte, page size (2 bytes)
-//!   4  frames    5  pages    6  checksum of the last frame   8  salt   10  checksum of words 0 to 9
-//!  12  a copy of words 0 to 11
-//!  24  frames that are checkpointed   25  read marks   30  locks   32  frames that a checkpoint has tried
+//! words      content
+//!  0         format version
+//!  1         unused
+//!  2         change counter
+//!  3         "is initialised" flag (1 byte), byte order of checksums (1 byte), page size (2 bytes)
+//!  4         number of committed frames in the WAL
+//!  5         number of pages in the database
+//!  6 to 7    checksum of the last frame
+//!  8 to 9    salt of the WAL
+//! 10 to 11   checksum of words 0 to 9
+//! 12 to 23   copy of words 0 to 11
+//! 24         number of frames that checkpoints have copied to the database file
+//! 25 to 29   read marks
+//! 30 to 31   bytes reserved for file locks
+//! 32         number of frames that checkpoints have attempted to copy
+//! 33         unused
 //! ```
 
 use std::ffi::c_void;

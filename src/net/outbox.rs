@@ -6,10 +6,10 @@
 //! limited in bytes and in number of messages, counting the messages that the task is writing. Once the queue
 //! has reached a limit, further messages are dropped, which is safe because Raft retransmits.
 //!
-//! A follower acknowledges entries from the thread that has written them to disk. Queuing such a message
-//! would mean waking the task on another thread. So as a fast path, [`Outbox::push_now`] writes a message
-//! directly to the socket, without blocking. It does so only while no other message is queued or being
-//! written, which keeps the messages in order.
+//! When a follower's disk-writing thread has stored new entries, that thread itself sends the acknowledgement
+//! to the leader. Queuing the acknowledgement would delay it until the async task has woken up. So as a fast
+//! path, [`Outbox::push_now`] writes a message directly to the socket, without blocking. It does so only
+//! while no other message is queued or being written, which keeps the messages in order.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, Read};

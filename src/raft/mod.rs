@@ -35,27 +35,30 @@
 //! |---|---|---|
 //! | interface | `input`, `output`, `error` | the arguments and results of `step` |
 //! | | `options`, `types`, `message` | settings, basic types, and the messages between servers |
-//! | | `report`, `follower_lag` | diagnostics for operators and for readiness checks |
+//! | | `report`, `follower_lag` | diagnostics, such as whether a follower is up to date |
 //! | startup | `start`, `stored_log` | restoring the state that was loaded from disk |
 //! | elections | `election`, `rng` | votes, pre-votes and randomised timers |
-//! | | `quick_failover` | replacing a silent leader before the election timeout |
+//! | | `quick_failover` | detecting a dead leader sooner, with frequent heartbeats |
 //! | replication | `leader`, `barrier` | appending commands and no-op entries on the leader |
 //! | | `replication`, `progress` | sending entries, and tracking the log of each follower |
-//! | | `reply_counter` | matching the replies of C dqlite with their requests |
+//! | | `reply_counter` | working out which request a C dqlite follower has answered |
 //! | | `follower` | receiving entries and snapshots |
-//! | | `commit`, `announced_commits` | advancing the commit index |
+//! | | `commit` | advancing the commit index |
+//! | | `announced_commits` | commits that a follower learns of outside of AppendEntries |
 //! | | `staging` | large transactions that span several entries |
 //! | storage | `log`, `read_back` | the log in memory, and entries that are only on disk |
 //! | | `persistence`, `disk_full` | disk requests in flight, and running out of space |
 //! | snapshots | `snapshot`, `snapshot_sizing` | when to take a snapshot, and how much log to keep |
-//! | | `difference` | when to send a follower only the pages that it lacks |
+//! | | `difference` | when to send only changed database pages instead of a snapshot |
 //! | membership | `configuration`, `configuration_history` | the current and the earlier configurations |
 //! | | `membership` | changing the configuration, and transferring leadership |
-//! | reads | `lease`, `round_marker` | linearizable reads on the leader |
-//! | | `read_leases` | linearizable reads from the cache of a client |
-//! | lost data | `amnesia`, `roll_call` | keeping a server that lost data from voting until that is safe |
+//! | reads | `lease` | linearizable reads on the leader |
+//! | | `round_marker` | confirming leadership for a read when followers run C dqlite |
+//! | | `read_leases` | delaying commits while clients may still read from their caches |
+//! | lost data | `amnesia` | keeping a server that lost data from voting until that is safe |
+//! | | `roll_call` | electing a leader when too few voters have intact data |
 //! | | `lost_commits` | detecting a leader that lacks committed entries |
-//! | | `past_members` | recognising servers that belong to another cluster |
+//! | | `past_members` | recording all past members, to recognise servers of another cluster |
 //! | tests | `planted` | deliberate bugs that the simulator must find |
 //!
 //! [Raft core]: ../../docs/glossary.md#raft-core

@@ -2,14 +2,15 @@
 //!
 //! Raft normally guarantees that a leader has every committed entry. That guarantee breaks if a voter is
 //! restored from a backup, or if an operator forces a new configuration onto a log that is not the newest. A
-//! follower of [such a leader](crate::raft::lost_commits) may hold the only copy of committed transactions,
-//! and following the leader would delete them. So before the log is changed, the thread that writes the log
-//! saves it in the subdirectory `dropped-INDEX-TERM`, named after the last entry that the follower knew to be
-//! committed.
+//! leader may then [lack committed entries](crate::raft::lost_commits). One of its followers may hold the
+//! only copy of those entries, and would delete them when it accepts the log of that leader. So before the
+//! log is changed, the thread that writes the log saves it in the subdirectory `dropped-INDEX-TERM`, named
+//! after the last entry that the follower knew to be committed.
 //!
 //! The subdirectory is itself a data directory, except that it has no files that identify a server or a
 //! cluster. Its snapshot and log files are hard links, which take no extra space until the originals are
-//! removed. Its term file `metadata1` is written last, and so shows that the subdirectory is complete.
+//! removed. The file `metadata1`, which holds the current Raft term, is written last. So if that file exists,
+//! the subdirectory is complete.
 //!
 //! Only an operator removes these subdirectories. [C dqlite] (Canonical's original C implementation) and our
 //! release 0.1.0 ignore them.

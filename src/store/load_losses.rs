@@ -2,21 +2,23 @@
 //! consistent.
 //!
 //! If the last file of a Raft log is deleted, the rest is still a valid log, only shorter. A server that
-//! started with that log as if nothing had happened could vote twice, or help to elect a leader that lacks
-//! committed entries. So after a start has read the snapshot and the log, this module compares them with the
-//! other files in the directory. There are three kinds of loss:
+//! started with that log as if nothing had happened could help to elect a leader that lacks committed
+//! entries. Likewise, a server that has lost the record of its vote could vote twice in one term. So at
+//! startup, this module compares the snapshot and the log with the other files in the directory. There are
+//! three kinds of loss:
 //!
-//! * **A snapshot is lost** if its content file is empty or lacks the accompanying `.meta` file. A crash
-//!   while the snapshot was written cannot explain this, because a content file gets its final name only when
+//! * **A snapshot is lost** if its data file is empty, or if the `.meta` file that describes the data file is
+//!   missing. A crash during writing cannot cause this, because the data file gets its final name only when
 //!   both files are complete. If the log does not reach that snapshot's index, the start is refused, because
 //!   the databases would revert to an earlier state.
 //! * **The end of the log is lost** if the file `committed`, in which a running node records a recent commit
 //!   index, names an entry after the end of the log. With the setting `AutoRecovery::On`, the server starts
 //!   without the missing entries; otherwise the start is refused. The file may be up to a second out of date,
 //!   so the loss of the very last commits can go unnoticed.
-//! * **The term and the vote are lost** if the stored term is lower than a term in the log, or if the two
-//!   files that hold them (`metadata1` and `metadata2`) contradict each other, or if one of the two is
-//!   missing or cut short.
+//! * **The term and the vote are lost** if the stored term is lower than a term in the log. Both are stored
+//!   alternately in the files `metadata1` and `metadata2`. Both also count as lost if one of these files is
+//!   missing or cut short, or if the files contradict each other, for example with two different votes in the
+//!   same term.
 //!
 //! A server that starts despite a loss gets [`amnesia`](crate::raft::amnesia): it does not vote until a
 //! leader has brought it up to date. (A cluster's only voter is exempt, because no other leader could ever do

@@ -1,16 +1,22 @@
 //! Gets rid of unwanted log and snapshot files in a running node, by writing a new snapshot from memory that
 //! makes them unnecessary.
 //!
-//! There are two reasons for this. The [scrub](super::scrub), which rereads the files in the background, may
-//! have found a damaged or missing file, with which the next start would fail. Or the log may contain entries
-//! that [C dqlite] (Canonical's original C implementation) cannot apply, and must be rid of them before the
-//! operator can switch back to C dqlite. In both cases the databases in memory are still intact.
+//! There are two cases in which files must be replaced:
 //!
-//! The background thread that writes snapshots asks the node for a snapshot that contains all entries that
-//! must go ([`StoreEvent::SnapshotNeeded`]), and repeats the request with a backoff. Only when such a
-//! snapshot is durable are all other snapshots and the log files with those entries removed. A directory
-//! normally has two snapshots, in case one gets damaged. So if there is room, a second copy of the new
-//! snapshot is written afterwards.
+//! * A file is damaged or missing, so the next start would fail. The [scrub](super::scrub), which rereads
+//!   the files in the background, detects this.
+//! * The operator wants to switch back to [C dqlite] (Canonical's original C implementation), and a file
+//!   contains log entries that C dqlite cannot apply.
+//!
+//! In both cases the databases in memory are still intact. The background thread that writes snapshots
+//! proceeds as follows:
+//!
+//! 1. It asks the node for a snapshot at or after the last entry of the unwanted log files
+//!    ([`StoreEvent::SnapshotNeeded`]). It repeats the request with a backoff until it has such a snapshot.
+//! 2. It makes the new snapshot durable.
+//! 3. It removes all other snapshots, and the log up to the end of the last unwanted file.
+//! 4. If the disk has room, it writes a second copy of the new snapshot. A data directory normally has two
+//!    snapshots, in case one gets damaged.
 //!
 //! For example, the scrub finds that the log file with the entries 101 to 200 is damaged. The node takes a
 //! snapshot at its current index 350. The older snapshots and the log up to entry 200 are then removed.

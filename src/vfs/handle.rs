@@ -3,8 +3,10 @@
 //! The connections of one database must see different states. A reader may see only what Raft has committed
 //! (the *[committed view]*). A writer must also see the transactions that have been executed and are still
 //! being replicated (the *[speculative view]*). SQLite's shared WAL-index cannot express this, because it has
-//! a single "last commit" for all connections. There is a second problem: SQLite can use a page of the main
-//! file in place, but copies every page that it finds in the write-ahead log (WAL).
+//! a single "last commit" for all connections.
+//!
+//! Sharing the write-ahead log (WAL) would also make reads slower. SQLite can read a page of the main file in
+//! place, through a pointer from `xFetch`, but it copies every page that it finds in the WAL.
 //!
 //! So SQLite only believes that it shares a WAL and a WAL-index. In fact each connection has a [`MainHandle`]
 //! with a private WAL-index, which lists only the frames that this connection has written itself. When SQLite
@@ -13,8 +15,8 @@
 //! the main file. Switching between the views therefore costs nothing, and SQLite can read every page in
 //! place.
 //!
-//! SQLite calls the handle on the thread that executes a statement. The owner of the connection calls the
-//! handle between statements, to choose the view and to permit writing.
+//! SQLite calls the handle on the thread that executes a statement. Between statements, the dqlite code that
+//! uses the connection calls the handle to choose the view and to permit writing.
 //!
 //! # Writes
 //!
@@ -22,8 +24,9 @@
 //! appends these frames to the database's real WAL, and translates the numbers:
 //!
 //! ```text
-//! WAL of the connection    1 ... checkpointed | frames written under the current read lock
-//! WAL of the database   1 ... revision's last | the same frames
+//!                          existing frames                      new frames
+//! WAL of the connection    1 to C, all marked as checkpointed   C + 1, C + 2, ...
+//! WAL of the database      1 to R, where the revision ends      R + 1, R + 2, ...
 //! ```
 //!
 //! For example, the connection's earlier transactions have written 5 frames, which its private WAL-index

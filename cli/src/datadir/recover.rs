@@ -6,8 +6,8 @@
 //!
 //! 1. It reads all directories, and refuses to continue if the log in one of them is corrupt, because that
 //!    log might be the newest.
-//! 2. It chooses the directory with the newest log: the highest term wins, and among equal terms the highest
-//!    last index.
+//! 2. It chooses the directory with the newest log: the log that contains the highest term. If several logs
+//!    contain that term, the log with the highest last index wins.
 //! 3. It prints the plan and asks for confirmation.
 //! 4. It appends the new list to the chosen log as a configuration entry. The other directories stay
 //!    unchanged.
@@ -21,7 +21,8 @@
 //! With fewer directories, the plan warns that transactions may be lost.
 //!
 //! The argument requires that each directory still holds every entry that its server has acknowledged. So a
-//! directory that shows signs of an earlier data loss does not count toward the half.
+//! directory does not count toward the half if its server may have lost entries, for example because the last
+//! log file is missing.
 //!
 //! For example, a cluster has the voters S1 to S5, and the disks of S1, S2 and S3 are destroyed. The log of
 //! S4 ends at index 510 in term 7, and the log of S5 ends at index 505 in term 8. The command chooses S5,

@@ -1,9 +1,10 @@
-//! Defines which SQLite result code an application gets for each kind of failure when its own SQLite works on
-//! a replicated database.
+//! Defines which SQLite result code an application gets for each kind of failure of the cluster.
 //!
-//! SQLite passes only a numeric code from its file layer to the application, and the application decides by
-//! that code whether to retry. So each failure of the cluster is mapped to the code that causes the right
-//! reaction. The `BUSY` codes invite a retry, and only `UNKNOWN` leaves open whether a commit has succeeded.
+//! An application can run SQLite in its own process, while this library stores the database pages in the
+//! cluster. SQLite passes only a numeric code from its file layer to the application, and the application
+//! decides by that code whether to retry. So each failure of the cluster is mapped to the code that causes
+//! the right reaction. The `BUSY` codes invite a retry, and only `UNKNOWN` leaves open whether a commit has
+//! succeeded.
 //!
 //! | code | meaning |
 //! |---|---|
@@ -14,7 +15,7 @@
 //! | `FULL` | the transaction or the disk has reached its size limit |
 //! | `IOERR_READ` | a read has failed, and the whole transaction with it |
 //! | `IOERR_WRITE` | a write has failed, and nothing is committed |
-//! | `IOERR_LOCK` | a lock is refused permanently |
+//! | `IOERR_LOCK` | a file lock is refused and a retry cannot help, for example in exclusive locking mode |
 //! | `UNKNOWN` | a commit may or may not have succeeded; this code is specific to dqlite |
 
 use crate::pages::Error;

@@ -1,12 +1,13 @@
-//! Defines [`Batch`], a list of statements that the cluster executes as one transaction in one round trip,
-//! and its results.
+//! Defines [`Batch`], a list of statements that the cluster executes as one transaction in one round trip.
+//! Also defines the types for the results of a batch.
 //!
 //! A transaction that sends one request for each statement holds the database's write lock during every round
 //! trip. A batch avoids this, but the application cannot look at intermediate results. So a statement can
 //! declare how many rows it must change, and the whole batch is rolled back if that number differs.
 //!
-//! Adding a statement never fails, so that calls can be chained. The batch remembers the first invalid
-//! statement, and reports it when the batch is committed.
+//! Some statements are not allowed in a batch, for example `BEGIN`. Adding such a statement returns no error,
+//! so that calls can be chained. Instead, the batch remembers the first such mistake, and returns it as an
+//! error when the application commits the batch.
 
 use super::error::{Error, RoundTripError, SqlError};
 use super::params::Params;

@@ -1,5 +1,4 @@
-//! Lets a signal terminate an application that is waiting for the [mount], without failing its calls on
-//! harmless signals.
+//! Lets a fatal signal terminate an application that is blocked in a file operation on the [mount].
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! The mount may wait for an unreachable cluster indefinitely. Once the mount has read a FUSE request, not

@@ -10,23 +10,33 @@
 //! from the follower S2 with the seen index 50. S2 has applied only 48, so it waits until it has applied
 //! entry 50, and the client sees its own write.
 //!
-//! * The client sends LOCAL, with both bounds, before it opens or copies a database. If the node can meet the
-//!   bounds, it serves this connection from its own data from then on.
-//! * The client sends AGE to replace the two bounds for later requests.
-//! * A follower sends INDEX to its leader, as in Raft's ReadIndex protocol. The response names the log
-//!   position that the follower must apply before its data is fresh enough.
-//! * A node sends SEEN, an extra response frame, to tell the client its new seen index. The client enables
-//!   SEEN with [`ProtocolOptions::reports_seen`](super::options::ProtocolOptions::reports_seen).
+//! # Requests
 //!
-//! Each request is sent as the request CLUSTER (which normally lists the servers), with a word in ASCII as
-//! its `format` field. The numbers 150 and 151 are response types:
+//! * A client sends LOCAL, with both bounds, before it opens or downloads a database. If the node can meet
+//!   the bounds, it serves this connection from its own data from then on. The response is EMPTY.
+//! * A client sends AGE to replace the two bounds for later requests. There is no response.
+//! * A follower sends INDEX to its leader, as in Raft's ReadIndex protocol. The response is a [`ReadIndex`].
+//!
+//! These three requests have no type numbers of their own. They share the type number of CLUSTER, the request
+//! that lists the servers. The first field of CLUSTER is a `u64` named `format`, and a special value in that
+//! field identifies each request:
 //!
 //! ```text
-//! LOCAL        u64 "local", u64 max staleness ms, u64 seen index, text database   response EMPTY
-//! AGE          u64 "maxage", u64 max staleness ms, u64 seen index                 no response
-//! INDEX        u64 "index", u64 id of the asking server, u64 id of its leader     response INDEX
-//! 150 SEEN     u64 index, u64 flags: 1 the client's seen index is beyond the end of the leader's log
-//! 151 INDEX    u64 index, u64 term, u64 flags: 1 the leader can answer without a round of heartbeats
+//! LOCAL   u64 LOCAL_FORMAT, u64 maximum staleness in ms, u64 seen index, text database name
+//! AGE     u64 AGE_FORMAT,   u64 maximum staleness in ms, u64 seen index
+//! INDEX   u64 INDEX_FORMAT, u64 id of the follower, u64 id of its leader
+//! ```
+//!
+//! # Responses
+//!
+//! * A [`SeenResponse`] tells the client its new seen index. A node sends it in addition to the normal
+//!   response to a request, if the client has enabled
+//!   [`ProtocolOptions::reports_seen`](super::options::ProtocolOptions::reports_seen).
+//! * A [`ReadIndex`] names the log entry that the follower must apply before its data is fresh enough.
+//!
+//! ```text
+//! SeenResponse (type 150)   u64 index, u64 flags (bit 0 is SeenResponse::is_lowered)
+//! ReadIndex    (type 151)   u64 index, u64 term, u64 flags (bit 0 is ReadIndex::has_lease)
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};

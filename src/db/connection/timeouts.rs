@@ -1,14 +1,13 @@
-//! Holds the timeouts that apply to all clients of a node, and the settings for reporting their requests.
+//! Holds four settings that apply to all clients of a node: two timeouts and two options for diagnostics.
 //!
-//! There are four settings:
+//! * The *busy timeout* is how long a write waits for other writers before it fails with `SQLITE_BUSY`.
+//! * The *transaction timeout* is how long a client may send nothing while it has a transaction open. After
+//!   that time, the node aborts the transaction.
+//! * A request that takes at least a certain time is reported to the operator as slow.
+//! * The SQL text of requests can be hidden from operators.
 //!
-//! * how long a write waits for other writers;
-//! * how long a client may send nothing while it has a transaction open;
-//! * how long a request must take to be reported as slow;
-//! * whether operators may see the SQL texts of clients' requests.
-//!
-//! The program that embeds this library may change them while the node runs, so they are atomics that are
-//! read each time they are needed.
+//! The program that embeds this library may change the settings while the node runs. So each setting is an
+//! atomic that is read every time it is needed.
 
 use crate::config::SLOW_REQUEST_MS;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};

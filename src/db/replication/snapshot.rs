@@ -5,20 +5,23 @@
 //! snapshots, from disk or from a leader. The `store` module handles the files and their compression.
 //!
 //! ```text
-//!  0    u64   format = 1
-//!  8    u64   number of databases
-//!  then for each database, in order of creation
-//!  +0   text  name                       L bytes
-//!  +L   u64   main_size in bytes         u64 wal_size in bytes
-//!  +..  main_size bytes: pages 1..n      wal_size bytes: a SQLite WAL, 32 + k * (24 + 4096), or none
+//! u64               format, always 1
+//! u64               number of databases
+//! then for each database, in order of creation:
+//!   text            name
+//!   u64             main_size
+//!   u64             wal_size
+//!   main_size bytes the main file
+//!   wal_size bytes  the write-ahead log (WAL), if any
 //! ```
 //!
 //! Numbers are little-endian. A name ends with a NUL and is padded to a multiple of 8 bytes.
 //!
-//! A database consists of its main file and an optional write-ahead log (WAL): a 32-byte header and `k`
-//! frames, each with a 24-byte header and one page. This implementation puts all pages into the main file, so
-//! its `wal_size` is always 0. `main_size` must equal the database size in the header of page 1, because C
-//! dqlite up to 1.18.2 uses that header to find where the WAL starts.
+//! A WAL has a 32-byte header, followed by frames. Each frame has a 24-byte header and one page of 4096
+//! bytes. This implementation puts all pages into the main file, so its `wal_size` is always 0.
+//!
+//! Page 1 of an SQLite database states how many pages the database has. The main file must have exactly that
+//! many pages, because C dqlite up to 1.18.2 uses that number to find the end of the main file.
 //!
 //! C dqlite up to 1.16 does write a WAL. When such a snapshot is read, this module applies the WAL to the
 //! main file, like a checkpoint: each page gets the content of its last frame, and the last frame of the WAL

@@ -2,12 +2,13 @@
 //! `dqlite_events`.
 //!
 //! An event is a sentence about something notable, such as a new leader or a full disk. Each event is also
-//! written to the log. But many programs that embed a node have logging turned off, and the journal still
-//! lets an operator see afterwards what has happened.
+//! logged through `tracing`. But many programs that embed a node have logging turned off, and the journal
+//! still lets an operator see afterwards what has happened.
 //!
 //! The journal holds 256 events. One problem that recurs every second, such as a failing connection, could
-//! push out all other events and flood the log. So an event replaces an identical event of the last minute,
-//! and only the first five occurrences in such a series are logged.
+//! push out all other events and flood the `tracing` output. So if an event recurs within a minute, the
+//! journal keeps only the newest occurrence. After five occurrences, the event is no longer logged, until it
+//! has not occurred for a minute.
 
 use crate::trace;
 use parking_lot::Mutex;

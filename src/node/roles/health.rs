@@ -5,10 +5,14 @@
 //! [`HealthChecker`] connects to every server as a client and sends the request DESCRIBE. A server that
 //! replies within 5 s is online.
 //!
-//! The reply contains two numbers that the operator can set to rank the candidates for a role: a *failure
-//! domain*, which servers share if they are likely to fail together, and a *weight*, of which lower values
-//! are preferred. The checks run on the tokio runtime that serves clients, so they never delay the Raft
-//! thread.
+//! The checks run on the tokio runtime that serves clients, so they never delay the Raft thread.
+//!
+//! The reply also helps to choose among the online servers. It contains two numbers that the operator can set
+//! for each server:
+//!
+//! * Servers that are likely to fail together have the same *failure domain*. Voters are spread over
+//!   different failure domains if possible.
+//! * If the failure domains do not decide, the server with the lowest *weight* is preferred.
 
 use super::rules::{CheckedServer, RoleMetadata};
 use crate::cluster_id::Lineage;

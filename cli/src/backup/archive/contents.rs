@@ -1,4 +1,5 @@
-//! Works out from the file names of a continuous backup which states it can restore, and from which files.
+//! Determines which past states of a database can be restored from a continuous backup, and which files each
+//! restore needs.
 //!
 //! A continuous backup consists of *base backups* (full copies of a database) and *change files* (the pages
 //! that later transactions wrote). The name of a base backup contains its Raft log index and its time. The
@@ -17,10 +18,11 @@
 //! ```
 //!
 //! The states from index 100 to 190 and from 300 to 320 can be restored. For index 160,
-//! [`BackupContents::plan`] selects the first base backup and both change files after it. Between 190 and 300
-//! there is a *gap*, perhaps because the backup was stopped for so long that the cluster discarded those log
-//! entries. A request for index 250 fails. We do not return the state at 190 instead, because transactions
-//! may have been committed between 190 and 250, and the user would silently lose them.
+//! [`BackupContents::plan`] selects the first base backup and both change files after it. The restore applies
+//! the second change file only up to index 160. Between 190 and 300 there is a *gap*, perhaps because the
+//! backup was stopped for so long that the cluster discarded those log entries. A request for index 250
+//! fails. We do not return the state at 190 instead, because transactions may have been committed between 190
+//! and 250, and the user would silently lose them.
 
 use std::collections::HashSet;
 use std::fmt;

@@ -1,10 +1,10 @@
-//! Holds the settings and handles that all parts of a continuous backup need, and prints the backup's
-//! progress messages.
+//! Holds the state that the threads of a continuous backup share, and prints the backup's progress messages.
 //!
 //! A continuous backup is a long-running command that fetches every transaction of a database from the
 //! cluster, and stores it in a directory or an S3 bucket. [`BackupSettings`] has the command-line options.
-//! [`Context`] adds the clients for the cluster and a handle for the backup files of one database, and is
-//! cloned into each thread that works for that database.
+//! [`Context`] combines those options with a client for the cluster and with the [`Archive`], which reads and
+//! writes the backup files of one database. Each thread that works on that database gets a clone of the
+//! `Context`.
 //!
 //! The command runs unattended, so it reports what it does as *events*. For example, `copied` says that a
 //! full copy of the database was stored, and `gap` says that some transactions could not be fetched any more.

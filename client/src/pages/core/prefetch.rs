@@ -1,20 +1,21 @@
 //! Decides how many database pages to fetch from the cluster when a page is missing from the client's cache.
 //!
-//! The client serves the page reads of an application's own SQLite. A network round trip costs as much as
+//! An application can run SQLite in its own process, while the database is stored in the cluster. This client
+//! library then fetches the pages that SQLite reads, and caches them. A network round trip costs as much as
 //! transferring dozens of pages, so fetching one page at a time would make a table scan very slow. But always
 //! fetching many pages would slow down a single lookup. So the number of pages in a request adapts to the
-//! recent cache misses:
+//! pattern of the cache misses:
 //!
 //! * If a miss continues where the previous request ended, SQLite is probably scanning. The client then
 //!   fetches twice as many pages as last time, up to 256. For example, a scan that starts at page 10 fetches
 //!   page 10, then 11 to 12, then 13 to 16, and so on.
-//! * If the misses are scattered, the client fetches half as many pages as there were recent misses, from
-//!   around the missing page. For example, after 20 recent misses, the next miss fetches 10 neighbouring
-//!   pages. The extra pages are only a guess, so they are fetched only while the cache has free room for
-//!   them.
+//! * If the misses are scattered, the client counts them, and halves the count for each full second without a
+//!   miss. The number of pages that it fetches is half of that count. For example, the 20th miss in quick
+//!   succession fetches the missing page and 9 neighbouring pages. The extra pages are only a guess, so they
+//!   are fetched only while the cache has free room for them.
 //!
-//! As a result, a single lookup fetches only the pages that it needs, and many lookups together cost about as
-//! much as one scan.
+//! As a result, a single lookup fetches only the pages that it needs. Many lookups in quick succession fill
+//! the cache with a few large requests, as a scan does.
 
 use std::ops::Range;
 use std::time::Duration;
