@@ -1,17 +1,16 @@
-//! Stores the WAL-index (the `-shm` file) of one SQLite connection on the [mount], and edits its header to
-//! steer SQLite.
+//! Stores the WAL-index (the `-shm` file) of one SQLite connection on the [mount], and edits it to control
+//! when SQLite drops its cache and which locks SQLite takes.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Its *worker* is the process that answers the kernel's requests.
 //!
 //! The application's SQLite maps the WAL-index into memory, so the current content is in the kernel's page
 //! cache. This module holds the backing copy, to which the kernel writes dirty pages back, and from which the
-//! kernel reads after an eviction. The copy is in shared memory, and survives a crash of the mount's worker
-//! process.
+//! kernel reads after an eviction.
 //!
-//! The mount changes only the first 136 bytes of the file, which hold the header and the counters that follow
-//! it. It makes each change both in the backing copy and in the page cache. For example, when another client
-//! has committed, the mount writes a new header, which makes SQLite drop its cached pages.
+//! The mount changes only the first 136 bytes of the file, which hold the WAL-index header, SQLite's read
+//! marks and its checkpoint counters. It makes each change both in the backing copy and in the page cache.
+//! For example, when another client has committed, the mount writes a new header, which makes SQLite drop its
+//! cached pages.
 //!
 //! # Late write-backs
 //!
@@ -22,12 +21,12 @@
 //!
 //! # Rotating the read locks
 //!
-//! The mount also edits the WAL-index so that consecutive transactions use different ones of SQLite's five
-//! read locks. Suppose that the mount dies during a transaction. SQLite's unlock then fails, and SQLite
-//! believes that it still holds the lock. If SQLite chose the same lock for its next transaction, it would
-//! make no lock call. It would never notice that the mount is gone, and would read its outdated cache
-//! forever. A different lock forces a lock call, which fails. [`WalIndexEdit`] shows how the mount controls
-//! SQLite's choice.
+//! The mount also edits the WAL-index so that consecutive transactions never use the same one of SQLite's
+//! five read locks. Suppose that the mount dies during a transaction. SQLite's unlock then fails, and SQLite
+//! believes that it still holds the lock. SQLite does not ask the kernel for a lock that it already holds. So
+//! if its next transaction used the same lock, SQLite would never notice that the mount is gone, and would
+//! read its outdated cache forever. For a different lock, SQLite must ask the kernel, and that call fails.
+//! [`WalIndexEdit`] shows how the mount controls SQLite's choice.
 //!
 //! [mount]: ../../docs/glossary.md#mount
 
@@ -99,7 +98,8 @@ pub fn failing_header() -> [u8; START_BYTES] {
     start_in_unknown_format(0)
 }
 
-/// The mount's copy of one WAL-index.
+/// The mount's copy of one WAL-index. The copy is in shared memory ([`crate::records`]), so that it survives
+/// a crash of the worker, the process that answers the kernel's requests.
 pub struct Index {
     /// The headers and read marks. `stream` may have older marks, which only make SQLite choose another read
     /// lock.

@@ -11,10 +11,10 @@
 //! time, and only the commit waits for the holders.
 //!
 //! ```text
-//! writer     propose ------ replication ------ commit
-//! leader        | recall              ^           | new lease, with the changed pages
-//! holder        +--> stops reading ---+ returns   +--> reads again
-//!                                       the lease
+//! writer   proposes ----------- replication -----------> commit
+//! leader      | recalls the lease          ^                | sends the changed pages and a new lease
+//!             v                            |                v
+//! holder   stops reading ---------> returns the lease    reads again
 //! ```
 //!
 //! So a holder stops reading once for each transaction. The writer normally loses little time, because the
@@ -39,11 +39,12 @@
 //! No transaction is committed while a client may still use a lease on an earlier state. Below, the
 //! *pipeline* of a database is the list of its transactions that are executed but not yet committed.
 //!
-//! 1. A lease is granted only while the pipeline is empty, and it covers the committed state. A writer first
-//!    adds its transaction to the pipeline, and then looks for holders to recall. A grant first registers its
-//!    new holder, and then checks the pipeline. So if the two race, either the writer sees the holder, or the
-//!    grant sees the transaction and fails. For the same reason, a client that has returned a recalled lease
-//!    gets no new lease until the transaction is committed or has failed.
+//! 1. A lease is granted only while the pipeline is empty, and it covers the committed state. A client that
+//!    has returned a recalled lease therefore gets no new lease until the transaction is committed or has
+//!    failed. A writer may race with the granting of a lease. The writer first adds its transaction to the
+//!    pipeline, and then looks for holders to recall. The granting code first registers the new holder, and
+//!    then checks the pipeline. So either the writer sees the holder, or the granting code sees the
+//!    transaction and refuses the lease.
 //! 2. Raft replicates the transaction, but does not commit it while the database has a holder. Delaying only
 //!    the reply to the writer would not be enough, because followers and other clients can see whatever is
 //!    committed.
@@ -53,8 +54,8 @@
 //!    first. A closed socket does not end a lease, because an application may close all its file descriptors
 //!    and still read its cache afterwards.
 //! 4. A later leader, or this server after a restart, knows nothing of the holders and could commit the
-//!    entry. Our Raft implementation prevents both from leading until the last lease has expired
-//!    ([`crate::raft::read_leases`]).
+//!    entry. So our Raft implementation elects no new leader, not even the restarted server, until the last
+//!    lease has expired ([`crate::raft::read_leases`]).
 //! 5. Clients receive only pages of committed states, so a transaction that fails leaves nothing in their
 //!    caches. A lagging server cannot send outdated pages either, because a request for pages names the
 //!    wanted state by a checksum of its content.
@@ -62,10 +63,12 @@
 //! # Slow holders
 //!
 //! Raft commits in log order, so an entry that waits for a holder also delays the later entries of other
-//! databases. Two rules limit the harm. First, a holder whose connection has closed cannot return its lease.
-//! Writers then wait for that lease to expire *before* they execute, so that their entry does not block the
-//! log. Second, after a holder has delayed a commit by more than 2 ms, the database grants no leases for ten
-//! times the excess.
+//! databases. Two rules limit the harm:
+//!
+//! * A holder whose connection has closed cannot return its lease. Writers then wait for that lease to expire
+//!   *before* they execute, so that their entry does not block the log.
+//! * If a holder delays a commit by more than 2 ms, the database grants no leases for a while: 10 ms for each
+//!   millisecond beyond those 2 ms. For example, a delay of 5 ms causes a pause of 30 ms.
 //!
 //! [page client]: ../../docs/glossary.md#page-client
 //! [read leases]: ../../docs/glossary.md#read-lease

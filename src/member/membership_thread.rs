@@ -1,24 +1,23 @@
 //! Runs the background thread that adds a server to its cluster and then keeps the server's list of peers up
 //! to date.
 //!
-//! A server that joins an existing cluster must ask the leader to add it. After a restart it needs current
-//! addresses to find the cluster again, and it cannot rely on its Raft log for those, because a spare (a
-//! server that neither votes nor replicates) receives no log.
+//! A server that joins an existing cluster must ask the leader to add it. After a restart, the server needs
+//! the current addresses of its peers to find the cluster again. The Raft log is not a reliable source for
+//! those addresses, because a *spare* (a server that neither votes nor replicates) receives no log.
 //!
-//! The thread `dqlite/server` therefore acts as an ordinary client of the cluster:
+//! So a background thread does both jobs, acting as an ordinary client of the cluster:
 //!
-//! 1. If this server may not have joined yet, the thread looks for the server in the leader's list of
-//!    servers, and asks the leader to add it if it is missing. The caller of [`MembershipThread::start`]
-//!    waits for this step.
-//! 2. The leader adds a server as a spare. If the cluster has fewer voters than [`MembershipThread::voters`]
-//!    and at least three servers, the thread asks the leader to make this server a voter.
-//! 3. Every 30 s, and whenever a new address appears in the node's Raft configuration, the thread fetches the
-//!    list of servers from the leader. It stores the list in the data directory and passes it to the node.
+//! 1. Unless this server is known to have joined already, the thread fetches the list of servers from the
+//!    leader. If this server is missing from the list, the thread asks the leader to add it.
+//!    [`MembershipThread::start`] returns only after this step.
+//! 2. A new server begins as a spare. The thread asks the leader to make it a voter if the cluster has fewer
+//!    voters than desired ([`MembershipThread::voters`]). It does so only if the cluster has at least three
+//!    servers, because with two voters the loss of either would stop the cluster.
+//! 3. The thread fetches the list of servers again every 30 s, and whenever a new address appears in this
+//!    server's Raft configuration. It stores the list in the data directory, and passes it to this server's
+//!    Raft node.
 //! 4. The thread periodically rereads the two files that store this server's id and the list of servers, and
 //!    rewrites a file that is damaged (`scrub.rs`).
-//!
-//! The thread has its own async runtime, and the Raft node never waits for it. Both the Rust API and the C
-//! API's `dqlite_server` use this thread.
 
 use std::io;
 use std::sync::Arc;
@@ -52,6 +51,9 @@ const FAST_POLL_PERIOD: Duration = Duration::from_secs(30);
 pub type StoreServers = Box<dyn FnMut(&[Server]) -> Result<(), FileError> + Send>;
 
 /// The configuration of the thread. [`MembershipThread::start`] starts the thread.
+///
+/// The thread is named `dqlite/server`. It has its own async runtime, and the Raft node never waits for it.
+/// Both the Rust API and the C API's `dqlite_server` use this thread.
 pub struct MembershipThread {
     /// The method of connecting to servers.
     pub connect: Connect,

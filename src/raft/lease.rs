@@ -28,8 +28,8 @@
 //! leader answers reads at once. There are three rules:
 //!
 //! * **The promise.** Each acknowledgement states the length p of the follower's promise, because servers may
-//!   have different settings ([`RaftOptions::lease_ms`](super::RaftOptions::lease_ms)). No release promises
-//!   more than [`LEASE_MS_MAX`], which is 150 ms.
+//!   have different settings ([`RaftOptions::lease_ms`](super::RaftOptions::lease_ms)). No version of this
+//!   library promises more than [`LEASE_MS_MAX`], which is 150 ms.
 //! * **The voting rule.** After a server has processed a message from a leader, the server grants no vote,
 //!   not even to itself, for a time called the [*vote window*](vote_window_ms). The window lasts p + p/8 + 2
 //!   ms, which is longer than the promise in order to allow for clock drift and rounding. A restart erases
@@ -58,11 +58,13 @@
 //! We show that while a leader X of term T has a lease, no leader of a later term has been elected. Let U be
 //! the first leader of a term after T. It is enough to show that the lease has ended when U is elected.
 //!
-//! 1. X and U use the same configuration (set of voters), or two configurations that are one membership
-//!    change apart. A further change would have needed another leader between X and U.
-//! 2. In both cases, every quorum of X overlaps every quorum of U. So some voter V both supports the lease of
-//!    X and votes for U. Say that X sent a message at time s, and that V acknowledged the message with
-//!    promise p. The support of V then ends at s + p.
+//! 1. When U is elected, X and U use the same configuration (set of voters), or two configurations that are
+//!    one membership change apart. The reason is that U has every committed entry, and that X starts a change
+//!    only after the previous change is committed. So U can lack only the latest change of X. Any further
+//!    change would have needed another leader between X and U.
+//! 2. In both cases, every quorum of X overlaps every quorum of U. Take the quorum that supports the lease of
+//!    X, and the quorum that votes for U. Some voter V is in both. Say that X sent a message at time s, and
+//!    that V acknowledged the message with promise p. The support of V then ends at s + p.
 //! 3. V processed that message before it voted for U. Otherwise V would have been in a later term, and would
 //!    have rejected the message. So the voting rule applied to the vote, which leaves the cases 4 to 6.
 //! 4. V waited for the end of its vote window. The window started no earlier than s, so it ended after s + p,
@@ -73,9 +75,8 @@
 //! 6. V did not wait, because a leader requested the election with TimeoutNow. There are three possibilities:
 //!    * X requested the election. X gives up its lease before it sends TimeoutNow, and **takes no further
 //!      lease in that term**, because the message may arrive arbitrarily late.
-//!    * A leader of a term before T requested the election. The receiver of TimeoutNow may bypass the voting
-//!      rule in only one election, in the term right after the requesting leader's term. That term is at most
-//!      T, so that election did not elect U.
+//!    * A leader of a term R before T requested the election. Its TimeoutNow suspends the voting rule only
+//!      for the election of term R + 1. That term is at most T, so that election did not elect U.
 //!    * A leader of a term after T requested the election. That leader was elected before U, which is
 //!      impossible because U is the first leader after T.
 //!

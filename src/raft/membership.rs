@@ -1,4 +1,5 @@
-//! Carries out requests to add, remove or reassign servers, and to transfer the leadership to another voter.
+//! Carries out requests to add or remove a server, to change its role (for example, to make it a voter), and
+//! to transfer the leadership to another voter.
 //!
 //! # Configuration changes
 //!
@@ -15,14 +16,15 @@
 //! # Leadership transfer
 //!
 //! A transfer (section 3.10) moves the leadership without leaving any write with an unknown outcome. The old
-//! leader stops accepting requests, commits its whole log, and waits until the target has all entries. It
+//! leader stops appending new entries, commits its whole log, and waits until the target has all entries. It
 //! then sends TimeoutNow, which makes the target start an election at once.
 //!
-//! The node holds back client requests during the transfer. At the first message from the new leader, the
-//! node refuses those requests with `NOT_LEADER`, and gives the new address to clients that ask who leads. A
-//! client therefore needs one more attempt, and its user sees no error. Only a client with an open
-//! transaction sees an error, because that transaction cannot move to the new leader. If the target is not
-//! elected within an election timeout, the old leader continues, and clients notice only a delay.
+//! Client requests that arrive during the transfer wait at the old leader. When the old leader first hears
+//! from the new leader, it refuses those requests with `NOT_LEADER`. The clients then ask who leads, and get
+//! the new leader's address. A client therefore needs one more attempt, and its user sees no error. Only a
+//! client with an open transaction sees an error, because that transaction cannot move to the new leader. If
+//! the target is not elected within an election timeout, the old leader continues, and clients notice only a
+//! delay.
 //!
 //! # Waiting for read leases
 //!

@@ -1,5 +1,5 @@
-//! Records the ids of all past members of a young cluster, so that its first server can recognise servers of
-//! another cluster.
+//! Records the ids of all past members of a cluster that has never had more than two voters, so that its
+//! first server can recognise servers of another cluster.
 //!
 //! The *bootstrap node* is the server that creates a cluster. If its data directory is lost, it creates a
 //! second, empty cluster at its next start, while the original cluster may still be running. The node must
@@ -9,8 +9,9 @@
 //! new cluster first. From then on, the bootstrap node needs another way to tell members from strangers.
 //!
 //! [`Raft::is_outsider`] provides that test. As long as a cluster has never had more than two voters, every
-//! quorum consists of all voters, so no other server can have been elected without the vote of the bootstrap
-//! node. So while the bootstrap node leads, its log contains every configuration (list of members) that the
+//! quorum consists of all voters. So while the bootstrap node is a voter, no other server can be elected or
+//! commit an entry without it. The cluster therefore cannot have gained members that are unknown to the
+//! bootstrap node. While that node leads, its log contains every configuration (list of members) that the
 //! cluster has ever had. A server that appears in none of these configurations must belong to another
 //! cluster.
 //!
@@ -18,8 +19,9 @@
 //! and S2 joins S1. When S3 connects, S1 finds that its new cluster only ever had S1 and S2. So S1 holds back
 //! the Raft messages of S3, and first asks S3 which cluster it belongs to.
 //!
-//! The argument fails once the cluster has had three voters, or if a snapshot has replaced the log with the
-//! earlier configurations. The record is then dropped, and `is_outsider` always returns `false`.
+//! The argument fails once the cluster has had three voters, or if a snapshot has replaced the log entries
+//! that held the earlier configurations. The record is then dropped, and `is_outsider` always returns
+//! `false`.
 
 use super::configuration::Configuration;
 use super::input::Start;

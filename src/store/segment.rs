@@ -3,8 +3,8 @@
 //! The format is that of [C dqlite] (Canonical's original C implementation). A segment is a sequence of
 //! *batches*, each of which holds the entries of one write, protected by two checksums. An *open* segment is
 //! still being appended to and ends in zeros; a *closed* segment ends with its last batch. Parsing stops at
-//! the first invalid batch and describes what follows, so that the caller can tell a write that a crash
-//! interrupted from real damage. Parsed entries are slices of the segment's buffer, not copies.
+//! the first invalid batch. The result also describes the remaining bytes ([`Tail`]), so that the caller can
+//! distinguish an interrupted write from real damage.
 //!
 //! ```text
 //! segment   u64 format = 1 | batch | batch | ... | zeros (open segments only)
@@ -19,8 +19,9 @@
 //! entry header   u64 term | u8 type: 1 command, 2 barrier, 3 change | 3 unused bytes | u32 payload size
 //! ```
 //!
-//! Numbers are little-endian, and the type "change" is a configuration change. C dqlite writes the format
-//! number together with the first batch; until then, that field is 0.
+//! Numbers are little-endian. A "command" changes a database, a "barrier" is a no-op, and a "change" is a new
+//! Raft configuration. C dqlite writes the format number together with the first batch; until then, that
+//! field is 0.
 //!
 //! # How an open segment records its first index
 //!
@@ -29,18 +30,19 @@
 //! wrong indexes.
 //!
 //! We therefore use the three unused bytes, which the checksum covers and C dqlite ignores. In the first
-//! entry header of each batch that is appended to the log, they hold the batch's *place*, a 24-bit
-//! fingerprint of the index of that entry: `(index * 0x9e3779 + CRC data) mod 2^24`. In all other headers we
+//! entry header of each batch that is appended to the log, they hold a 24-bit hash of that entry's index. We
+//! call this hash the batch's *place*: `(index * 0x9e3779 + CRC data) mod 2^24`. In all other headers we
 //! write zeros. Because the places are part of the content, they survive when the file is copied.
 //!
-//! Other writers may leave garbage in these bytes, so a place that does not match proves nothing by itself.
-//! But if a segment starts at another index than assumed, all its places are off by the same amount. The
-//! multiplication and the CRC make it practically impossible for garbage to show that pattern.
+//! At startup, the node computes the places from the assumed indexes, and compares them with the stored
+//! places. A single mismatch proves nothing, because a segment that another implementation has written may
+//! have garbage in these bytes. The node therefore looks for the same difference in at least two batches.
 //!
-//! For example, an open segment has two batches that start at the indexes 201 and 205, but the previous file
-//! is gone and the log before it ends at 100. At startup, the node computes the places for 101 and 105. Both
-//! stored places differ from the computed places by the same amount, which proves that the segment starts
-//! elsewhere.
+//! For example, an open segment has two batches that start at the indexes 201 and 205. The previous file is
+//! gone, and the remaining log ends at 100. So the node computes the places for 101 and 105. Both assumed
+//! indexes are 100 too low, so both stored places differ from the computed places by `100 * 0x9e3779` (mod
+//! 2^24). Garbage would practically never give the same difference twice, because each place also depends on
+//! its batch's CRC. The node concludes that the segment does not start at 101.
 //!
 //! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
@@ -288,7 +290,8 @@ pub(super) enum Tail {
     },
 }
 
-/// A parsed segment: its valid batches, and a description of what follows them.
+/// A parsed segment: its valid batches, and a description of what follows them. Parsed entries are slices of
+/// the segment's buffer, not copies.
 #[derive(Debug)]
 pub(super) struct Segment {
     bytes: Bytes,

@@ -9,13 +9,29 @@
 //! fields follow; see the sections 1.3 (database header) and 1.6 (b-tree pages) of the SQLite file format.
 //!
 //! ```text
-//! page 1, bytes 0..100: the database header (all integers big-endian)
-//!   0 magic (16)   16 page size u16   18 write version = 2 (WAL)   19 read version = 2
-//!  21 64  22 32  23 32   24 change counter   28 size in pages   32, 36 freelist   40 schema cookie
-//!  48 default cache size  52 autovacuum root  60 user version  64 incremental vacuum  68 application id
-//!  92 change counter at which 28 and 96 were valid   96 SQLite version number
-//! page 1, bytes 100..: the root of the schema table; empty: 0d, first free block 0000, cells 0000,
-//!   start of the cell area u16 (= page size), fragments 00
+//! offset  size  field (integers are big-endian)
+//!      0    16  magic string
+//!     16     2  page size
+//!     18     2  write version and read version: both 2, which means WAL mode
+//!     21     3  payload fractions: always 64, 32, 32
+//!     24     4  change counter
+//!     28     4  size of the database in pages
+//!     32     8  first page and length of the freelist
+//!     40     4  schema cookie
+//!     48     4  default cache size
+//!     52     4  largest root page, for auto-vacuum
+//!     60     4  user version
+//!     64     4  incremental vacuum flag
+//!     68     4  application id
+//!     92     4  value of the change counter when the size and the SQLite version were written
+//!     96     4  SQLite version number
+//!
+//! The root page of the schema table follows. For an empty schema:
+//!    100     1  page type: 0x0d, a leaf of a table
+//!    101     2  offset of the first free block: 0
+//!    103     2  number of cells: 0
+//!    105     2  start of the cell area: the page size
+//!    107     1  number of fragmented bytes: 0
 //! ```
 //!
 //! Each page is a separate small allocation, and glibc rarely returns such memory to the system by itself.

@@ -1,28 +1,34 @@
 //! Parses the URI with which an application's own SQLite opens a replicated database.
 //!
-//! Such an application has no other way to configure the client, so all settings are parameters of the URI,
-//! as in `file:app?vfs=dqlite&servers=10.0.0.1:9001`. An unknown parameter is an error, so that a typing
-//! error does not go unnoticed. SQLite's own parameters are accepted, and so are names that begin with `_`,
-//! which belong to database drivers.
+//! The application calls only SQLite, and never our client library. So all settings of the client are
+//! parameters of the URI, as in `file:app?vfs=dqlite&servers=10.0.0.1:9001`. An unknown parameter is an
+//! error, so that a typing error does not go unnoticed. SQLite's own parameters are accepted, and so are
+//! names that begin with `_`, which belong to database drivers.
 //!
 //! | parameter | meaning | default |
 //! |---|---|---|
-//! | `servers` | comma-separated addresses, or `file://PATH` of a `cluster.yaml` that lists them | |
+//! | `servers` | comma-separated addresses, or `file://PATH` of a YAML file that lists them | required |
 //! | `cert`, `key` | PEM files, for a cluster that uses TLS | none |
 //! | `timeout` | timeout of a request: seconds, or a duration such as `500ms`, `30s`, `2m` | `20s` |
 //! | `cache_size` | size of the page cache, with a unit, such as `500kB`, `64MiB` | `64MiB` |
-//! | `lease` | `1` lets reads skip the leader while it promises that nothing changes; `0` does not | `1` |
-//! | `linger` | how long sockets stay open after the database is closed: a duration, or `0` | see below |
-//! | `max_age` | accepted staleness of reads: milliseconds, a duration, or `any`; forbids writes | none |
-//! | `copies` | `warn` or `refuse` if the link file (see below) is a copy of another one | `warn` |
-//! | `cluster` | the random id that the cluster must have, to rule out a wrong cluster | the first id seen |
-//! | `_cluster` | like `cluster`, but release 0.1.0 ignores it instead of failing | |
+//! | `max_age` | how stale a read may be: milliseconds, a duration, or `any`; forbids writes | none |
 //!
-//! `linger` defaults to `5s` in our SQLite extension, and to `0` elsewhere.
+//! Four more parameters need some background:
 //!
-//! The URI often comes from a *[link file]*, a small text file that stands in place of an SQLite file. The
-//! command `dqlite link` writes such files, and uses `_cluster` in them. A copy of a link file still leads to
-//! the same database, which would surprise an application that believes that it has copied its data.
+//! * `lease` (`1` or `0`, default `1`) turns read leases on or off. A *read lease* is the leader's promise
+//!   that the database will not change for a short time. During that time, the client reads its cache without
+//!   contacting the leader.
+//! * `linger` (a duration, or `0`) is how long sockets stay open after the database is closed, in case the
+//!   application opens it again. The default is `5s` in our SQLite extension, and `0` in `dqlite mount` and
+//!   the other `dqlite` commands.
+//! * `cluster` is the random id that identifies the cluster. The client refuses servers with another id.
+//!   Without this parameter, the client expects the id that it learns when it first connects. `_cluster`
+//!   means the same, but also works with release 0.1.0, which rejects `cluster` as unknown and ignores
+//!   `_cluster`.
+//! * `copies` (`warn` or `refuse`, default `warn`) applies if the URI comes from a *[link file]*, a small
+//!   text file that stands in place of an SQLite file. A copy of a link file still leads to the same
+//!   database, so an application that copies the file has not copied its data. The parameter says whether
+//!   opening such a copy causes a warning or fails.
 //!
 //! [link file]: ../../../docs/glossary.md#link-file
 
@@ -86,6 +92,9 @@ pub(super) enum ServerSource {
 }
 
 /// Settings of a session: the name of the database and the parameters of its URI.
+///
+/// The URI often comes from a link file. The command `dqlite link` writes such files, and uses `_cluster` in
+/// them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UriOptions {
     pub(super) identity: DatabaseKey,

@@ -2,13 +2,15 @@
 //!
 //! The client fetches and commits database pages for an application's own SQLite. If each SQLite connection
 //! had its own sockets, every newly opened connection would have to find the leader and connect again. So the
-//! process keeps one [`SharedDatabaseState`] for each database. It has a pool of idle connections
-//! (*channels*) to the leader, the known servers, and the *[read leases]*, which are the leader's promises
-//! that the database will not change for a short time. It also records which SQLite connection of the process
-//! is writing.
+//! process keeps one [`SharedDatabaseState`] for each database. It contains:
 //!
-//! All entries are behind the one mutex of the process-wide registry, so nothing here may wait for the
-//! network.
+//! * a pool of idle sockets to the leader (*channels*);
+//! * the addresses of the known servers;
+//! * the *[read leases]*, which are the leader's promises that the database will not change for a short time;
+//! * a record of which SQLite connection of the process is writing.
+//!
+//! A single mutex in [`super::registry`] protects the states of all databases. So no function in this module
+//! may wait for the network, or it would block every database of the process.
 //!
 //! [read leases]: ../../../docs/glossary.md#read-lease
 

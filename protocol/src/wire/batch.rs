@@ -4,21 +4,21 @@
 //! With one request for each statement, a transaction holds the database's write lock during several round
 //! trips. With BEGIN and COMMIT in a batch, the whole transaction takes one round trip.
 //!
-//! A batch is EXEC_SQL, the ordinary request for executing SQL text, with the value 128 in the frame header's
-//! `schema` field. A client may send one only if the server has confirmed
-//! [`ProtocolOptions::runs_batches`](super::options::ProtocolOptions::runs_batches).
-//!
-//! The numbers at the left are the message types in the frame header:
+//! A batch is a variant of EXEC_SQL, the ordinary request for executing SQL text. The frame header has a
+//! field `schema`, which selects the layout of the body, and the value 128 marks a batch. A client may send a
+//! batch only if the server has reported that it supports batches
+//! ([`ProtocolOptions::runs_batches`](super::options::ProtocolOptions::runs_batches)).
 //!
 //! ```text
-//! request 8, schema 128   u64 database, u64 n, n x { u64 changes, text sql, blob parameters }
-//! 170 RESULTS             for each statement: its ROWS frames if it has columns, and a RESULT frame
-//! 171 FAILED_AT           u64 position of a statement, from 0
+//!            name        type   body
+//! request    EXEC_SQL       8   u64 database, u64 n, n x { u64 changes, text sql, blob parameters }
+//! response   RESULTS      170   for each statement: its ROWS frames if it has columns, and a RESULT frame
+//! response   FAILED_AT    171   u64 position of the failed statement, counted from 0
 //! ```
 //!
-//! `parameters` has the encoding that [`super::tuple`] calls schema 1. `changes` is the number of rows that
-//! the client expects the statement to change, or 2^64-1 for any number. The statement fails if it changes a
-//! different number of rows.
+//! `parameters` holds the values of the statement's parameters, encoded as [`Schema::V1`]. `changes` is the
+//! number of rows that the client expects the statement to change, or 2^64-1 for any number. The statement
+//! fails if it changes a different number of rows.
 //!
 //! If all statements succeed, the response is RESULTS, whose body holds the frames that each statement would
 //! have produced on its own. The first failure ends the request, and rolls back a transaction that began in

@@ -3,13 +3,15 @@
 //!
 //! A page client runs its own SQLite, and normally sends all pages that a transaction has changed to the
 //! leader in one COMMIT request. But a request is limited to 512 MiB, and a transaction may be larger.
-//! Clients send every transaction above 8 MiB in parts of 2 MiB, all on one connection. PART is sent as the
-//! request CLUSTER (which normally lists the servers) with a special value in its `format` field. Releases
-//! before 0.1.2 refuse that format as unknown.
+//! Clients send every transaction above 8 MiB in parts of 2 MiB, all on one connection.
+//!
+//! PART has no message type of its own. It is sent as the request CLUSTER (type 16, which normally lists the
+//! servers) with the special value `PART_FORMAT` in its `format` field. Releases before 0.1.2 refuse that
+//! format as unknown. The body is:
 //!
 //! ```text
-//! request 16   u64 format "commpart", text name, u32 pages in earlier parts, u32 pages in all parts,
-//!              and then the fields of a COMMIT with the next pages and its checksum
+//! u64 format, text database name, u32 pages in earlier parts, u32 pages in all parts,
+//! the fields of a COMMIT with only the pages of this part, u64 checksum of this request
 //! ```
 //!
 //! The first part takes the database's write lock, unless the connection already holds it. The leader
@@ -20,10 +22,17 @@
 //! # Retries
 //!
 //! A client that has lost its connection sends all parts again, although its first attempt may have been
-//! committed. The leader checks for such an earlier attempt only at the last part. An earlier part may fail
-//! with "the database has changed" even if the change is the client's own first attempt. So after that
-//! failure the client skips to the last part, whose response gives the true outcome. The client does the same
-//! if a part fails because it has lost the right to write.
+//! committed. Both attempts carry the same commit id, but the leader looks up that id only when it gets the
+//! last part. For example:
+//!
+//! 1. The leader commits the first attempt, but the response is lost.
+//! 2. The client sends the first part again. The leader refuses it, because the database has changed since
+//!    the transaction began. The client cannot tell whether that change was its own commit.
+//! 3. The client skips the middle parts and sends the last part. The leader finds the commit id, and replies
+//!    that the transaction is committed.
+//!
+//! The client also skips to the last part if a part is refused for lack of permission, because the first
+//! attempt may have been committed before the permission was withdrawn.
 //!
 //! [page client]: ../../../docs/glossary.md#page-client
 

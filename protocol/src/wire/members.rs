@@ -1,24 +1,26 @@
 //! Encodes and decodes MEMBERS, an extension that returns the list of servers together with the cluster's id.
 //!
 //! The [cluster id] is a random number by which a client notices that a reused address has led it to another
-//! cluster. MEMBERS extends CLUSTER, the ordinary request for the list of servers, with a second word:
+//! cluster. The client asks for the id with CLUSTER, the ordinary request for the list of servers, to which
+//! it appends an 8-byte marker. Without the marker, the response is SERVERS, which has only the list.
 //!
 //! ```text
-//! request    CLUSTER: u64 format 1, u64 "members"
-//! response   MEMBERS: the list of servers with their roles, as in the ordinary response SERVERS,
+//! request    CLUSTER: u64 format = 1 (list the servers with their roles), u64 marker = MEMBERS_WORD
+//! response   MEMBERS: the list of servers, as in SERVERS,
 //!            then u64 n, n x u128 id: first the current cluster id, then former ids
 //! ```
 //!
 //! A cluster gets a new id when an operator forces it to continue after the loss of a quorum. The former ids
 //! let a client from before that recovery recognise its cluster.
 //!
-//! [C dqlite] (Canonical's original implementation) and our release 0.1.0 ignore the second word, and send
-//! SERVERS. The client still gets the list, so asking for the id never costs an extra round trip. A node that
-//! has not learned its cluster's id yet also sends SERVERS.
+//! A server that cannot send an id responds in one of two ways:
 //!
-//! The leader of a newly created cluster, which has not chosen an id yet, sends MEMBERS with n = 0 instead. A
-//! client that remembers an id can then refuse this cluster, because the client's own cluster already has an
-//! id.
+//! * The leader of a newly created cluster knows that no id has been chosen yet. It sends MEMBERS with n = 0.
+//!   A client that remembers an id can then refuse this cluster, because the client's own cluster already has
+//!   an id.
+//! * Any other server that does not know the id sends SERVERS. So do [C dqlite] (Canonical's original
+//!   implementation) and our release 0.1.0, which ignore the marker. The client still gets the list, so
+//!   asking for the id never costs an extra round trip.
 //!
 //! [cluster id]: ../../../docs/glossary.md#cluster-id
 //! [C dqlite]: ../../../docs/glossary.md#c-dqlite

@@ -2,8 +2,11 @@
 //!
 //! SQLite has no date type, so parameters are stored as text. The format is that of the crate `rusqlite`,
 //! such as `2026-12-26 19:05:00.25+00:00`, so databases that were written with either library are compatible.
-//! By default, the types of `time` deserialize from a tuple of numbers and not from text. So for reading,
-//! [`numbers`] parses the column and returns the numbers that the requested type expects.
+//!
+//! The client converts the columns of a result to Rust values with `serde`. But by default, the types of
+//! `time` deserialize from a tuple of numbers and not from text. A `Date`, for example, expects the year and
+//! the day of the year. So [`numbers`] parses the column's text, and returns the numbers that the requested
+//! type expects.
 
 use time::{Date, OffsetDateTime, PrimitiveDateTime, Time, UtcDateTime, UtcOffset};
 

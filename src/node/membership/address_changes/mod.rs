@@ -9,18 +9,17 @@
 //!
 //! # Who checks
 //!
-//! The node at the new address first checks itself, because servers that run [C dqlite] (Canonical's original
-//! implementation) accept any sender. During that check the node is *on hold*: it neither reads Raft messages
-//! nor campaigns. If no original answers at the old address for 3 s, the node ends its hold and announces its
-//! new address.
+//! Servers that run [C dqlite] (Canonical's original implementation) accept Raft messages from any sender, so
+//! they would not keep a clone out. The node at the new address therefore first checks whether it is a clone
+//! itself. During that check the node is *on hold*: it neither reads Raft messages nor campaigns. If no
+//! original answers at the old address for 3 s, the node ends its hold and announces its new address.
 //!
 //! The other servers check too, because they may reach an original that the clone cannot reach. They ask who
 //! runs at the old and at the new address, and accept only one address for each server id at a time. Finally,
 //! the leader writes the new address into the Raft configuration.
 //!
-//! The background task [`AddressChangeTask`] sends these requests, and only while some server runs at an
-//! unconfirmed address. [`rules`] evaluates the replies, and [`clone_marker`] keeps a detected clone from
-//! starting again.
+//! The background task [`AddressChangeTask`] polls the addresses. [`rules`] evaluates the replies, and
+//! [`clone_marker`] keeps a detected clone from starting again.
 //!
 //! # Example
 //!
@@ -40,18 +39,19 @@
 //!
 //! # Why this is safe
 //!
-//! The dangerous case is an outdated clone that replaces an original which no server can reach, because the
-//! clone lacks entries that the original has acknowledged.
+//! Suppose that no server can reach the original, so that a clone passes all checks. If the clone was made
+//! from an old copy, it lacks entries that the original has acknowledged. Committed entries must not get lost
+//! when that clone replaces the original.
 //!
-//! **With a leader**, only the leader accepts an address change. If the other voters are a majority, they
-//! commit the change by themselves, as in step 4. Committing the change makes that majority store all earlier
-//! entries, including every committed entry that the original has acknowledged. That majority also ignores
-//! the original from then on. So nothing is lost.
+//! **With a leader**, only the leader accepts an address change. Normally the voters that kept their
+//! addresses are a majority, and they commit the change by themselves, as in step 4. Committing the change
+//! makes that majority store all earlier entries, including every committed entry that the original has
+//! acknowledged. That majority also ignores the original from then on. So nothing is lost.
 //!
 //! **Without a leader**, nobody can commit a change. This happens, for example, when all servers have changed
 //! their addresses at once. Each node then accepts the changes by itself, in memory, so that an election can
-//! take place. This case is safe only if the operator has started each server with its newest directory, and
-//! not with an outdated clone.
+//! take place. The checks cannot protect committed entries in this case. It is safe only if the operator has
+//! started each server with its newest directory, and not with an outdated clone.
 //!
 //! [C dqlite]: ../../../../docs/glossary.md#c-dqlite
 
@@ -190,7 +190,7 @@ fn outside(address: &str) -> String {
 }
 
 /// Background task that checks address changes, of this node and of other servers, and records them when this
-/// node leads.
+/// node leads. It sends requests only while the address of some server is in doubt.
 ///
 /// # Clones that are meant for another cluster
 ///

@@ -1,10 +1,11 @@
 //! Reads the AWS configuration: the profiles in `~/.aws/config` and `~/.aws/credentials`, and the `AWS_*`
 //! environment variables that override them.
 //!
-//! This configuration selects the S3 server and the identity of a backup. If we interpreted it differently
-//! from the AWS CLI, a backup could go to the wrong server. So this module follows botocore, the library on
-//! which the AWS CLI is built. The crate `reqsign`, which we use to sign requests, can read these files too,
-//! but its rules differ. So we read the files here, and pass only the resulting values to `reqsign`.
+//! This configuration selects the S3 server to which a backup is sent, and the credentials for that server.
+//! If we interpreted it differently from the AWS CLI, a backup could go to the wrong server. So this module
+//! follows botocore, the library on which the AWS CLI is built. The crate `reqsign`, which we use to sign
+//! requests, can read these files too, but its rules differ. So we read the files here, and pass only the
+//! resulting values to `reqsign`.
 //!
 //! For the same reason, a doubtful configuration is an error with an explanation, and is not silently
 //! ignored. Examples are a malformed file, a setting with two different values, a selected profile that does
