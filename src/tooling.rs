@@ -150,7 +150,7 @@ pub mod starting {
     pub use crate::node::StartObstacle;
     pub use crate::store::{OTHER_CLUSTER_MARK, read_mark};
 
-    /// Starts a node. If the start fails for a common reason, the error comes with an [`StartObstacle`] that
+    /// Starts a node. If the start fails for a common reason, the error comes with a [`StartObstacle`] that
     /// identifies the reason.
     pub async fn start(builder: NodeBuilder) -> Result<Node, (NodeError, Option<StartObstacle>)> {
         builder.start_explained().await

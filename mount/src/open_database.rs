@@ -70,7 +70,7 @@ pub struct OpenDatabase {
     index: Mutex<Index>,
     main_bytes: AtomicU64,
     is_committing: AtomicBool,
-    /// Copy of [`Connection::may_commit`] that can be read without locking `state`.
+    /// Copy of [`MountConnection::may_commit`] that can be read without locking `state`.
     may_commit: AtomicBool,
     is_broken: AtomicBool,
     state: Mutex<GuardedConnection>,

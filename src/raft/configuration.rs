@@ -120,7 +120,7 @@ impl Configuration {
     }
 
     /// Fails if this configuration would make its cluster unusable. Without a voter, no later configuration
-    /// could be committed. If the encoding is larger than [`CONFIGURATION_SIZE_MAX`], a snapshot that
+    /// could be committed. If the encoding is larger than `CONFIGURATION_SIZE_MAX`, a snapshot that
     /// contains it could not be read.
     pub fn check(&self) -> Result<(), String> {
         let size = self.encoded_len() as u64;

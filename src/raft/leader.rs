@@ -6,9 +6,9 @@
 //! followers without waiting for its own disk. The token then waits in a queue, in log order, and is
 //! completed when the last entry of the proposal is committed.
 //!
-//! [`Leader`] also holds the replication progress of each follower and the reads that are waiting. All of
-//! this state is dropped when the server steps down. Every waiting request then fails with "leadership lost",
-//! so that no client waits for ever; the next leader may or may not commit its entries.
+//! [`LeaderState`] also holds the replication progress of each follower and the reads that are waiting. All
+//! of this state is dropped when the server steps down. Every waiting request then fails with "leadership
+//! lost", so that no client waits for ever; the next leader may or may not commit its entries.
 
 use super::configuration::Configuration;
 use super::error::StepError;

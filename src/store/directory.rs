@@ -46,7 +46,7 @@ pub const OTHER_CLUSTER_MARK: &str = "other-cluster";
 /// directory. The file contains the explanation. C dqlite ignores the file.
 pub const CLONE_MARK: &str = "copied";
 
-/// Writes [`OTHER_CLUSTER_MARK`] or [`CLONE_MARK`] with the explanation `text`, atomically and durably. A
+/// Writes [`OTHER_CLUSTER_MARK`] or `CLONE_MARK` with the explanation `text`, atomically and durably. A
 /// failure is only logged, because the node is about to stop anyway.
 pub fn write_mark(directory: &Path, name: &str, text: &str) {
     if let Err(error) = write_file(&Disk, directory, name, format!("{text}\n").as_bytes()) {
@@ -54,7 +54,7 @@ pub fn write_mark(directory: &Path, name: &str, text: &str) {
     }
 }
 
-/// Returns the text of [`OTHER_CLUSTER_MARK`] or [`CLONE_MARK`], or `None` if the directory has no such file.
+/// Returns the text of [`OTHER_CLUSTER_MARK`] or `CLONE_MARK`, or `None` if the directory has no such file.
 ///
 /// The existence of the file is what keeps a node from starting. So a file that cannot be read counts too,
 /// and the returned text then describes the failure, in one line.

@@ -1,4 +1,4 @@
-//! Abstracts the file operations on a node's data directory behind the traits [`Fs`] and [`File`].
+//! Abstracts the file operations on a node's data directory behind the traits [`Fs`] and [`WritableFile`].
 //!
 //! Whether the Raft log survives a crash depends on the exact order of writes, syncs and renames. Tests must
 //! therefore be able to record these operations, make any one of them fail, and simulate a power failure
@@ -59,8 +59,8 @@ pub trait Fs: Send + Sync {
     fn free_space(&self, _dir: &Path) -> Option<u64> {
         None
     }
-    /// Returns the index that [`File::note_first_index`] has stored, or `None` if the file has no such
-    /// attribute.
+    /// Returns the index that [`WritableFile::note_first_index`] has stored, or `None` if the file has no
+    /// such attribute.
     fn first_index(&self, _path: &Path) -> Option<Index> {
         None
     }

@@ -153,7 +153,8 @@ use writer::{LogWriter, WriterContext};
 /// A result or a warning that the store passes to the [`OnEvent`] callback.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StoreEvent {
-    /// All requests up to `seq` are durable.
+    /// All requests up to `seq` are durable, except for appends that were discarded after a
+    /// [`StoreEvent::Full`].
     Persisted {
         /// Sequence number of the latest durable request.
         seq: Seq,

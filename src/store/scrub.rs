@@ -10,8 +10,8 @@
 //!
 //! 1. The thread that writes the log closes its current log file, so that all entries are in files that do
 //!    not change any more. That thread also rewrites the term and the vote if their files are damaged. It
-//!    then replies with a list of the log files (a [`Survey`]). A gap in the listed files shows that a file
-//!    is missing.
+//!    then replies with a list of the log files (a [`LogSurvey`]). A gap in the listed files shows that a
+//!    file is missing.
 //! 2. Every snapshot and every closed log file is dropped from the page cache, so that the disk itself is
 //!    tested, and is then read and checked against its checksums.
 //!

@@ -1,5 +1,5 @@
-//! Captures the committed content of an in-memory database as an [`Image`], and replaces databases by such
-//! images.
+//! Captures the committed content of an in-memory database as a [`DatabaseImage`], and replaces databases by
+//! such images.
 //!
 //! Raft snapshots and dumps for clients need a consistent copy of a whole database. Writing that copy takes
 //! long, and must not block transactions. Pages are immutable and reference-counted, so a capture copies only

@@ -144,7 +144,7 @@ impl VfsDatabase {
         Some(ExecutedTransaction { room, ..self.transaction_of(state, id, first, last) })
     }
 
-    /// Builds a `ExecutedTransaction` from the frames `first` to `last`. Even a small transaction may have
+    /// Builds an `ExecutedTransaction` from the frames `first` to `last`. Even a small transaction may have
     /// pages in the scratch file, if it was large before a `ROLLBACK TO`.
     fn transaction_of(
         &self,

@@ -263,8 +263,8 @@ impl EncryptionKey {
         String::from_utf8(out.finish()?.finish()?).map_err(io::Error::other)
     }
 
-    /// Decrypts what [`Key::encrypt_text`] has produced, and checks its seal against `label`. Returns the
-    /// text and the backup id.
+    /// Decrypts what [`EncryptionKey::encrypt_text`] has produced, and checks its seal against `label`.
+    /// Returns the text and the backup id.
     pub fn decrypt_text(&self, label: &str, from: impl Read) -> io::Result<(String, Option<BackupId>)> {
         let mut text = io::read_to_string(self.decrypt_any(from)?).map_err(changed)?;
         let (size, mark) = self.find_seal(label, text.as_bytes())?;
@@ -272,7 +272,7 @@ impl EncryptionKey {
         Ok((text, mark))
     }
 
-    /// Opens a file that a [`EncryptingSink`] has written, and checks its seal against `label`. Returns a
+    /// Opens a file that an [`EncryptingSink`] has written, and checks its seal against `label`. Returns a
     /// reader for the content without the seal, and the backup id.
     pub fn open_file(&self, label: &str, file: File) -> io::Result<(Plaintext, Option<BackupId>)> {
         let mut from = self.decrypt(BufReader::new(file))?;

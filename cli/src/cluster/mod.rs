@@ -25,9 +25,11 @@
 //! * `digests`: finds servers whose databases differ.
 //! * `memory`: finds servers near their memory limits, and databases near their size limits.
 //! * `rights`: finds servers that disagree about the access rights of clients.
-//! * `cluster_ids`: collects the cluster id, a random number that identifies the cluster, from each server.
+//! * `cluster_ids`: collects the [cluster id], a random number that identifies the cluster, from each server.
 //! * `locks`: shows the state of `dqlite run --lock`. That command uses a lock to run an application on only
 //!   one machine at a time, and this module reads which process holds the lock.
+//!
+//! [cluster id]: ../../../docs/glossary.md#cluster-id
 
 pub mod address_change;
 pub mod arguments;

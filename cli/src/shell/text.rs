@@ -44,7 +44,7 @@ pub const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum FileEncoding {
     /// UTF-8, or UTF-16 if the file has its byte order mark. The output of `.dump` is read as with
-    /// [`Encoding::Bytes`].
+    /// [`FileEncoding::Bytes`].
     #[default]
     Detected,
     /// The encoding that the user has named. A byte order mark in the file overrides it.
@@ -103,7 +103,8 @@ pub struct TextReader<'a> {
 
 impl<'a> TextReader<'a> {
     /// Creates a reader, and reads the first bytes of `input` to determine the encoding. With
-    /// [`Encoding::Detected`], fails if those bytes show an unsupported kind of file, such as a ZIP archive.
+    /// [`FileEncoding::Detected`], fails if those bytes show an unsupported kind of file, such as a ZIP
+    /// archive.
     pub fn new(input: impl Read + 'a, encoding: FileEncoding) -> Result<TextReader<'a>, LineProblem> {
         let mut text = TextReader {
             input: Box::new(input),

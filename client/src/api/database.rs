@@ -319,8 +319,8 @@ fn would_be_forgotten(what: &str) -> Error {
     ))
 }
 
-/// Builds the [`Statement`] for a call on a pooled connection. Fails unless `sql` is exactly one statement
-/// that makes sense without later statements on the same connection.
+/// Builds the [`OutgoingStatement`] for a call on a pooled connection. Fails unless `sql` is exactly one
+/// statement that makes sense without later statements on the same connection.
 fn alone<'a>(sql: &'a str, params: &'a [Value], want: Want) -> Result<OutgoingStatement<'a>, Error> {
     let statement = OutgoingStatement::new(sql, params, want).single()?;
     if statement.outline.control != Control::None {

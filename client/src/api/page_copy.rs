@@ -8,13 +8,15 @@
 //! larger than memory, so this module streams the pages from the file to the socket, and reads them again if
 //! it has to retry.
 //!
-//! A retry cannot commit the pages twice. `lock` returns the *version* of the database, which identifies the
-//! database's state before the upload. Every attempt carries that version, and the leader accepts an attempt
-//! only if the database still has that version. Once one attempt is committed, the version has changed, so no
-//! other attempt can be committed.
+//! A retry cannot commit the pages twice. `lock` returns the *[version]* of the database, which identifies
+//! the database's state before the upload. Every attempt carries that version, and the leader accepts an
+//! attempt only if the database still has that version. Once one attempt is committed, the version has
+//! changed, so no other attempt can be committed.
 //!
 //! All attempts also carry the same random id. If an attempt was committed but its reply was lost, the leader
 //! recognises the id in the next attempt and reports success (see `rules::page_commit`).
+//!
+//! [version]: ../../../docs/glossary.md#version
 
 use std::io;
 use std::time::Duration;

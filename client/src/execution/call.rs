@@ -198,7 +198,7 @@ impl<'a> SqlCall<'a> {
         self.end(result)
     }
 
-    /// Ends the transaction of a [`ApiKind::Transaction`] with COMMIT or ROLLBACK.
+    /// Ends the transaction of an [`ApiKind::Transaction`] with COMMIT or ROLLBACK.
     pub(crate) async fn end_transaction(&mut self, sql: &str) -> Result<(), Error> {
         self.session.end_rows(self.retry.deadline).await.map_err(RoundTripError::for_read)?;
         if self.session.transaction == ClientTransactionState::Aborted {

@@ -15,7 +15,7 @@
 //!
 //! Four more parameters need some background:
 //!
-//! * `lease` (`1` or `0`, default `1`) turns read leases on or off. A *read lease* is the leader's promise
+//! * `lease` (`1` or `0`, default `1`) turns [read leases] on or off. A *read lease* is the leader's promise
 //!   that the database will not change for a short time. During that time, the client reads its cache without
 //!   contacting the leader.
 //! * `linger` (a duration, or `0`) is how long sockets stay open after the database is closed, in case the
@@ -31,6 +31,7 @@
 //!   opening such a copy causes a warning or fails.
 //!
 //! [link file]: ../../../docs/glossary.md#link-file
+//! [read leases]: ../../../docs/glossary.md#read-lease
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -5,8 +5,10 @@
 //! it. But the `mount` and `umount` system calls need privileges. This module tries them first, and falls
 //! back to libfuse's setuid helper `fusermount3`.
 //!
-//! An access to a FUSE mount can block or fail if the mount's process is suspended or dead. So lookups read
+//! An access to a FUSE mount can block or fail if the [mount]'s process is suspended or dead. So lookups read
 //! only the kernel's mount table.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 use std::ffi::CString;
 use std::fs::{self, File};

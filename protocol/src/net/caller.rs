@@ -53,7 +53,7 @@ pub enum ServerCallError {
     /// The request cannot be encoded.
     #[error(transparent)]
     Request(#[from] EncodeError),
-    /// The response is larger than [`ANSWER_SIZE_MAX`].
+    /// The response is larger than `ANSWER_SIZE_MAX`.
     #[error("answer too large: {0}")]
     TooLarge(#[from] TooLarge),
     /// The response cannot be decoded.

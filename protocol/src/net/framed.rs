@@ -6,7 +6,7 @@
 //! announced size. The buffer at most doubles with each read. A large body gets an anonymous memory mapping,
 //! whose pages the kernel allocates only as they are written.
 //!
-//! While a node executes a request, it keeps reading up to [`READ_AHEAD_MAX`] bytes. That lets it notice when
+//! While a node executes a request, it keeps reading up to `READ_AHEAD_MAX` bytes. That lets it notice when
 //! the client disconnects, or sends INTERRUPT to cancel a running query.
 
 use std::io;
@@ -43,7 +43,7 @@ pub enum ReadOutcome {
     Eof,
     /// The peer closed its sending side within a frame.
     EofInFrame,
-    /// Nothing was read, because the buffer already contains [`READ_AHEAD_MAX`] bytes.
+    /// Nothing was read, because the buffer already contains `READ_AHEAD_MAX` bytes.
     Full,
 }
 

@@ -10,7 +10,7 @@
 //! | cached result | the caller waits | if the lookup is not done by then, the caller gets |
 //! |---|---|---|
 //! | none yet | until its own timeout | an error that names the lookup |
-//! | from a lookup that was quick | up to 200 ms ([`REFRESH_WAIT`]) | the cached result |
+//! | from a lookup that was quick | up to 200 ms (`REFRESH_WAIT`) | the cached result |
 //! | from a lookup that was slow | not at all | the cached result |
 //!
 //! For example, the first name server dies, and lookups of `db1` start to take 5 s. The next connection
@@ -136,7 +136,7 @@ struct HostCache {
 struct CachedHost {
     /// The result that callers get. `None` until the first lookup has finished.
     outcome: Option<LookupResult>,
-    /// Whether the last lookup took longer than [`REFRESH_WAIT`].
+    /// Whether the last lookup took longer than `REFRESH_WAIT`.
     is_slow: bool,
     used_at: Instant,
     lookup: Option<Lookup>,

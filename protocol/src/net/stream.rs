@@ -311,7 +311,7 @@ impl Stream {
     }
 
     /// Sets the TCP options for a connection to another server. The connection then fails within
-    /// [`PEER_DEAD_AFTER_MS`] after the peer's machine has disappeared, whether or not sent data is
+    /// `PEER_DEAD_AFTER_MS` after the peer's machine has disappeared, whether or not sent data is
     /// unacknowledged.
     pub fn notice_dead_host(&self) -> io::Result<()> {
         self.tcp().map_or(Ok(()), notice_dead_host)

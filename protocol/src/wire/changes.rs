@@ -138,7 +138,7 @@ pub struct ChangesFlags {
     /// Whether the client wants the changes of all databases that it may dump.
     pub all_databases: bool,
     /// Whether a response without changes should say if the server is still behind; see
-    /// [`Changes::has_backlog`].
+    /// [`ChangesResponse::has_backlog`].
     pub backlog: bool,
 }
 

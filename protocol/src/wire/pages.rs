@@ -64,7 +64,7 @@
 //! `checksum` protects a commit against an application that writes into the client's socket by mistake.
 //!
 //! The flags are listed at the types that hold them: [`Wants`], [`VersionResponse`] for the response VERSION,
-//! and [`Committed`].
+//! and [`CommittedResponse`].
 //!
 //! [digest]: ../../../docs/glossary.md#digest
 //! [idle lock]: ../../../docs/glossary.md#idle-lock
@@ -260,7 +260,7 @@ pub enum Operation {
     },
     /// UNLOCK, which releases the write lock and returns EMPTY.
     Unlock,
-    /// COMMIT, which stores a transaction, releases the write lock and returns [`Committed`].
+    /// COMMIT, which stores a transaction, releases the write lock and returns [`CommittedResponse`].
     Commit(PageCommit),
     /// PART, which carries one part of a large commit.
     Part(CommitPart),
@@ -303,8 +303,8 @@ impl PageCommit {
         self.numbers.iter().copied().zip(self.images.chunks_exact(PAGE_SIZE))
     }
 
-    /// Appends the frame of this request up to the page contents, and ignores [`Commit::images`]. This lets
-    /// the caller send the pages from where they are, without copying them.
+    /// Appends the frame of this request up to the page contents, and ignores [`PageCommit::images`]. This
+    /// lets the caller send the pages from where they are, without copying them.
     ///
     /// The caller must then send one page for each page number, pass each page to [`Checksum::add`], and
     /// finally send the result of [`Checksum::finish`].
@@ -317,8 +317,8 @@ impl PageCommit {
         self.encode_head_as(COMMIT_FORMAT, name, &[], token, out)
     }
 
-    /// Like [`Commit::encode_head`], for a request with another `format` and with additional `words` after
-    /// the database name.
+    /// Like [`PageCommit::encode_head`], for a request with another `format` and with additional `words`
+    /// after the database name.
     pub(super) fn encode_head_as(
         &self,
         format: u64,

@@ -41,7 +41,7 @@
 //! * CLUSTER with format 1 can also ask for the *[cluster id]*, the random number that identifies a cluster
 //!   ([`super::members`]).
 //! * CONNECT, which opens a Raft connection, can state the sender's cluster id. Two fields then follow the
-//!   address: the u64 constant [`CLUSTER_ID_WORD`], and an [`IdRecord`] as text.
+//!   address: the u64 constant `CLUSTER_ID_WORD`, and an [`IdRecord`] as text.
 //!
 //! # Order of checks
 //!

@@ -12,7 +12,7 @@
 //!
 //! Existing clients depend on the exact bytes, so a result is divided into frames as in [C dqlite],
 //! Canonical's original implementation. A row is never split. A frame is full when it has reached
-//! [`ROWS_FRAME_SIZE`] bytes, including its header. The node sends a full frame before it asks SQLite whether
+//! `ROWS_FRAME_SIZE` bytes, including its header. The node sends a full frame before it asks SQLite whether
 //! there is another row. So if the last row fills a frame, that frame ends with "part", and a final frame
 //! follows with no rows and "done".
 //!
@@ -39,7 +39,7 @@ const ROWS_FRAME_SIZE: usize = 4096;
 const DONE: u64 = 0xffff_ffff_ffff_ffff;
 const PART: u64 = 0xeeee_eeee_eeee_eeee;
 
-/// Initial capacity of a frame's buffer. A frame exceeds [`ROWS_FRAME_SIZE`] by a part of its last row.
+/// Initial capacity of a frame's buffer. A frame exceeds `ROWS_FRAME_SIZE` by a part of its last row.
 const FRAME_CAPACITY: usize = 2 * ROWS_FRAME_SIZE;
 
 thread_local! {
@@ -202,7 +202,7 @@ pub enum RowsStep {
 }
 
 impl ReceivedRows {
-    /// Decodes the column names at the start of a frame's body. [`Rows::step`] decodes the rows.
+    /// Decodes the column names at the start of a frame's body. [`ReceivedRows::step`] decodes the rows.
     pub fn decode(mut body: Reader) -> Result<ReceivedRows, Truncated> {
         let count = body.u64()?;
         // Each name takes at least one word, so a count that does not fit into the body is an error.

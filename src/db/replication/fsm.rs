@@ -26,8 +26,8 @@ use std::sync::Arc;
 
 type Pages = Vec<(u32, VfsPage)>;
 
-/// The reason why a committed entry or a snapshot cannot be applied. Except after [`Error::Busy`], the node
-/// must stop, because skipping an entry would make its databases differ from those of other servers.
+/// The reason why a committed entry or a snapshot cannot be applied. Except after [`FsmError::Busy`], the
+/// node must stop, because skipping an entry would make its databases differ from those of other servers.
 #[derive(Debug, thiserror::Error)]
 pub enum FsmError {
     /// The command cannot be decoded.
@@ -225,7 +225,7 @@ impl Fsm {
     }
 
     /// Replaces all databases with those of a snapshot, in one step. Databases that are not in the snapshot
-    /// are deleted. After [`Error::Busy`], nothing has changed, and the caller must try again.
+    /// are deleted. After [`FsmError::Busy`], nothing has changed, and the caller must try again.
     pub fn replace(&self, snapshot: &Snapshot) -> Result<(), FsmError> {
         let restored = self.registry.restore(&snapshot.databases);
         restored.map_err(|(name, source)| FsmError::of(&name, source))?;

@@ -28,10 +28,12 @@
 //! | 16 | the node's software supports flag 32 and roll calls (see below) |
 //! | 32 | the node has *amnesia*: it may have forgotten votes or entries, and so does not vote |
 //!
-//! If too many voters have amnesia, a normal election is impossible. The voters then hold a *roll call*, in
-//! which they compare their logs to find the most complete one (see `src/raft/roll_call.rs`).
+//! If too many voters have [amnesia], a normal election is impossible. The voters then hold a *[roll call]*,
+//! in which they compare their logs to find the most complete one (see `src/raft/roll_call.rs`).
 //!
 //! [cluster id]: ../../../docs/glossary.md#cluster-id
+//! [amnesia]: ../../../docs/glossary.md#amnesia
+//! [roll call]: ../../../docs/glossary.md#roll-call
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -9,8 +9,8 @@
 //! On the follower, a transfer takes these steps:
 //!
 //! 1. The task that reads the leader's connection receives an offer of a snapshot. It asks the Raft thread
-//!    whether the sender really is the leader ([`Offer`]), so that no other server can learn about the
-//!    follower's pages.
+//!    whether the sender really is the leader ([`DifferenceOffer`]), so that no other server can learn about
+//!    the follower's pages.
 //! 2. The task waits until the follower has applied the entries that it knows to be committed. Otherwise the
 //!    follower would fetch pages that are already in its own log.
 //! 3. The task compares page hashes with the leader. The hashes use a fresh random key, so that no client can

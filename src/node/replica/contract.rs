@@ -132,7 +132,7 @@ pub trait StateMachine {
 
 /// The replica's access to the disk, to the other servers and to the queue of requests.
 ///
-/// No method may block. The result of a longer operation arrives later as an [`ReplicaEvent`]. Each disk
+/// No method may block. The result of a longer operation arrives later as a [`ReplicaEvent`]. Each disk
 /// request has a sequence number `seq`, with which the store reports that the request is durable.
 pub trait Ports<M: StateMachine> {
     /// A message that waits until a disk request is durable, together with its connection.

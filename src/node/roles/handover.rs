@@ -344,7 +344,7 @@ mod tests {
         hand_over_with(Arc::default(), roles, leader, offline, refused).await
     }
 
-    /// Runs the handover of server 1, with the parameters of [`Cluster::new`]. Returns the result and the
+    /// Runs the handover of server 1, with the parameters of [`FakeCluster::new`]. Returns the result and the
     /// changes of the cluster.
     async fn hand_over_with(
         settings: Arc<RoleSettings>,

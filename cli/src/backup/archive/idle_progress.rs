@@ -49,8 +49,8 @@ const NOTED_MAX: usize = 128;
 /// The index, term and time of a [`Point`], as stored in JSON.
 type Numbers = [u64; 3];
 
-/// The entry of one database in a [`IdleRecord`]: the index at which its files end, its digest, and the point
-/// up to which it is unchanged. That point is `None` if it equals [`IdleRecord::end`].
+/// The entry of one database in an [`IdleRecord`]: the index at which its files end, its digest, and the
+/// point up to which it is unchanged. That point is `None` if it equals [`IdleRecord::end`].
 type IdleEntry = (u64, u64, Option<Numbers>);
 
 /// The JSON content of the table or of the note.

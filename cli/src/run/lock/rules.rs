@@ -16,7 +16,7 @@
 //! conditional SQL statement. The row contains:
 //!
 //! * the identity of the holder, and the holder's timeout T (`--lock-timeout`);
-//! * a *version*, which every change replaces with a new random number;
+//! * a *[version]*, which every change replaces with a new random number;
 //! * a *warning flag*, by which a waiter announces that it is about to take over.
 //!
 //! The holder follows these rules. A new deadline counts only if it is later than the current one.
@@ -95,6 +95,8 @@
 //! therefore delays its reply to the new holder's next read of the row until all such writes have committed
 //! or failed. The new application must not start before that reply. This is why B, in the example, gets its
 //! first deadline from the read at 111.3, and not from the takeover at 111.2.
+//!
+//! [version]: ../../../../docs/glossary.md#version
 
 use std::time::Duration;
 

@@ -50,7 +50,7 @@ pub struct CsvRecord {
 /// Malformed quoting that [`CsvReader::check_quotes`] has found.
 struct QuoteFlaw {
     problem: LineProblem,
-    /// Becomes [`Record::has_space_before_quote`].
+    /// Becomes [`CsvRecord::has_space_before_quote`].
     is_space_before_quote: bool,
 }
 

@@ -429,7 +429,7 @@ impl GatewaySession {
     }
 
     /// Sends `out` like [`GatewaySession::send`], but closes the connection if that takes longer than
-    /// [`Client::send_timeout`]. Used for the parts of a response that keeps much memory in use.
+    /// [`ConnectedClient::send_timeout`]. Used for the parts of a response that keeps much memory in use.
     async fn send_promptly(&mut self) -> Result<(), Closed> {
         timeout(self.client.send_timeout(), self.send()).await.unwrap_or(Err(Closed))
     }
