@@ -4,8 +4,9 @@
 //! The structs in this file mirror the JSON object, so their field names are a stable interface.
 //!
 //! Two functions also serve the text report of `dqlite check`. [`kind`] says what each file in the directory
-//! is, such as a snapshot or a part of the Raft log. [`c_obstacle`] says whether the operator can safely
-//! downgrade the node, by starting [C dqlite] (Canonical's original implementation) with this directory.
+//! is, such as a snapshot or a part of the Raft log. [`downgrade_obstacle`] says whether the operator can
+//! safely downgrade the node, by starting [C dqlite] (Canonical's original implementation) with this
+//! directory.
 //!
 //! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
