@@ -8,9 +8,8 @@
 //!
 //! Dropping these entries breaks no promise. An entry counts as stored on this server only once it is
 //! durable, and acknowledgements wait for that moment. So the entries can be removed from the log in memory,
-//! as in an ordinary truncation. Only entries that are already committed must not be removed. Such entries
-//! exist if a quorum of other servers stored them first. They stay in memory, and are written when there is
-//! space again.
+//! as in an ordinary truncation. The exception is an entry that is already committed, because a quorum of
+//! other servers stored it first. Such an entry stays in memory, and is written when there is space again.
 //!
 //! # On a leader
 //!
@@ -26,9 +25,9 @@
 //!
 //! # Elections
 //!
-//! A full disk does not keep a server from voting, because the storage layer reuses the space of an older
-//! vote. But a server campaigns only when its whole log is on disk, so a server that holds committed entries
-//! only in memory does not campaign.
+//! A server with a full disk can still vote. It stores the vote by overwriting an existing file, which needs
+//! no new space. But a server campaigns only when its whole log is on disk, so a server that holds committed
+//! entries only in memory does not campaign.
 //!
 //! While the disks of a majority are full, nothing can be committed. If the leader changes during that time,
 //! reads wait as well as writes, because a new leader may answer reads only after it has committed an entry

@@ -55,30 +55,35 @@
 //!
 //! # Proof
 //!
-//! We show that while a leader X of term T has a lease, no leader of a later term has been elected. Let U be
-//! the first leader of a term after T. It is enough to show that the lease has ended when U is elected.
+//! Let the server X be the leader of term T. We show that while X has a lease, no leader of a later term has
+//! been elected. Let U be the first server to win an election for a term after T. It is enough to show that
+//! the lease has ended when U is elected.
 //!
-//! 1. When U is elected, X and U use the same configuration (set of voters), or two configurations that are
-//!    one membership change apart. The reason is that U has every committed entry, and that X starts a change
-//!    only after the previous change is committed. So U can lack only the latest change of X. Any further
-//!    change would have needed another leader between X and U.
-//! 2. In both cases, every quorum of X overlaps every quorum of U. Take the quorum that supports the lease of
-//!    X, and the quorum that votes for U. Some voter V is in both. Say that X sent a message at time s, and
-//!    that V acknowledged the message with promise p. The support of V then ends at s + p.
+//! 1. When U is elected, the configurations (sets of voters) of X and U differ by at most one membership
+//!    change. X starts a change only after the previous change is committed, so all changes of X except the
+//!    latest are committed. U has every committed entry, so U can lack only that latest change. And U has no
+//!    newer change than X, because there was no leader between X and U who could have made one.
+//! 2. Configurations that differ by at most one change have overlapping quorums. So some voter V is both in
+//!    the quorum that supports the lease of X and in the quorum that votes for U. Say that X sent a message
+//!    at time s, and that V acknowledged the message with promise p. The support of V then ends at s + p.
 //! 3. V processed that message before it voted for U. Otherwise V would have been in a later term, and would
-//!    have rejected the message. So the voting rule applied to the vote, which leaves the cases 4 to 6.
-//! 4. V waited for the end of its vote window. The window started no earlier than s, so it ended after s + p,
-//!    even if the two clocks drift apart by an eighth and both are rounded to milliseconds. So the lease had
-//!    ended.
-//! 5. V restarted between the message and the vote. V then waited for the longest possible window after its
-//!    start, so the lease had ended as in case 4.
-//! 6. V did not wait, because a leader requested the election with TimeoutNow. There are three possibilities:
-//!    * X requested the election. X gives up its lease before it sends TimeoutNow, and **takes no further
-//!      lease in that term**, because the message may arrive arbitrarily late.
-//!    * A leader of a term R before T requested the election. Its TimeoutNow suspends the voting rule only
-//!      for the election of term R + 1. That term is at most T, so that election did not elect U.
-//!    * A leader of a term after T requested the election. That leader was elected before U, which is
-//!      impossible because U is the first leader after T.
+//!    have rejected the message. So the voting rule applied to the vote.
+//!
+//! The voting rule allows the vote of V in only three cases:
+//!
+//! * **V waited for the end of its vote window.** That window started no earlier than s. So the window ended
+//!   after s + p, even if the two clocks drift apart by an eighth and both are rounded to milliseconds. So
+//!   the lease had ended.
+//! * **V restarted between the message and the vote.** V then waited for the longest possible window after
+//!   its start, so the lease had ended as in the first case.
+//! * **V did not wait, because a leader requested the election with TimeoutNow.** There are three
+//!   possibilities:
+//!   * X requested the election. X gives up its lease before it sends TimeoutNow, and **takes no further
+//!     lease in that term**, because the message may arrive arbitrarily late.
+//!   * A leader of a term R before T requested the election. Its TimeoutNow suspends the voting rule only for
+//!     the election of term R + 1. That term is at most T, so that election did not elect U.
+//!   * A leader of a term after T requested the election. That leader was elected before U, which is
+//!     impossible because U is the first leader after T.
 //!
 //! The proof assumes that all voters observe the voting rule. Servers that run [C dqlite], Canonical's
 //! original C implementation, do not. So a leader with such a voter takes no lease, and confirms every read

@@ -1,7 +1,7 @@
 //! Holds a server's Raft log in memory, within a fixed budget for the payloads of entries.
 //!
-//! The log can be far larger than the memory that a node should spend on it (16 MiB), but Raft constantly
-//! needs the terms of old entries for its consistency checks. So old entries are *evicted*: the payload is
+//! The budget is 16 MiB, and the log can be far larger. Old entries cannot simply be forgotten, because Raft
+//! constantly needs their terms for its consistency checks. So old entries are *evicted*: the payload is
 //! dropped from memory and stays on disk, and only a small header with the term, kind and size remains.
 //!
 //! ```text
@@ -12,15 +12,13 @@
 //! ```
 //!
 //! The upper row shows how the log relates to the newest snapshot. *Trailing* entries are already contained
-//! in the snapshot. They are kept so that a slightly slow follower does not need the whole snapshot. Without
-//! a snapshot, the snapshot's index and term are 0. The lower row shows what is in memory: headers for the
-//! older entries, and complete entries for the newer ones. The two boundaries move independently.
+//! in the snapshot. They are kept so that a slightly slow follower does not need the whole snapshot. The
+//! lower row shows what is in memory: headers for the older entries, and complete entries for the newer ones.
+//! Eviction is independent of snapshots, so the headers can end before or after `snapshot_index`.
 //!
-//! An evicted payload is usually needed only for a slow follower, and is then read from disk; see
-//! [`super::read_back`]. A payload is also read back if its entry was evicted before it was applied, as
-//! happens when a server starts with a long log. Configurations stay available in decoded form in
-//! [`super::configuration_history`]. This module does not know which entries are durable; `persistence`
-//! tracks that.
+//! An evicted payload is read from disk ([`super::read_back`]) when a slow follower needs it. A payload is
+//! also read from disk if its entry was evicted before it was applied, as happens when a server starts with a
+//! long log.
 
 use super::stored_log::StoredLog;
 use super::types::{Entry, EntryKind, Index, Term};
@@ -60,7 +58,10 @@ impl EntryHeader {
 }
 
 /// Contiguous range of log entries, together with the position of the snapshot that precedes or overlaps
-/// them.
+/// them. Without a snapshot, the snapshot's index and term are 0.
+///
+/// Configurations stay available in decoded form in [`super::configuration_history`], even if their entries
+/// are evicted. The log does not know which entries are durable; `persistence` tracks that.
 #[derive(Debug, Clone)]
 pub struct RaftLog {
     snapshot_index: Index,

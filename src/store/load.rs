@@ -14,8 +14,9 @@
 //!
 //! # Steps
 //!
-//! 0. Sync the term, the vote and the names of all files, which a killed process may have left only in the
-//!    page cache.
+//! 0. Sync the directory, and the files that store the term and the vote. A killed process may have left
+//!    changes to them only in the page cache, and a power failure could undo those changes after this start
+//!    has relied on them.
 //! 1. Read the newest snapshot that has both its content file and its `.meta` file (with the cluster
 //!    configuration). If that snapshot is corrupt, fail instead of falling back to an older snapshot.
 //! 2. Read the closed segments ([`load_closed`](super::load_closed)), and check that no entry after the
@@ -23,10 +24,12 @@
 //! 3. Read the open segments in the order of N, and drop a torn write at the end of the last one. Segments
 //!    that this library has written also [record their first index](super::segment). If that index does not
 //!    continue the log, a file is missing.
-//! 4. Drop the whole log if it is obsolete, because a crash interrupted its replacement by a snapshot from
-//!    the leader (see `supersession`).
-//! 5. Compare the result with the other files, to find losses that the log does not reveal by itself
-//!    ([`load_losses`](super::load_losses)).
+//! 4. Drop the whole log if it ends before the snapshot's last entry or contradicts that entry (see
+//!    `supersession`). A follower replaces such a log when it installs a snapshot from the leader, but a
+//!    crash can leave the old log behind.
+//! 5. Look for losses that the log does not reveal by itself ([`load_losses`](super::load_losses)). For
+//!    example, the file `committed` records a recent commit index. If the log ends before that index, entries
+//!    are lost.
 //! 6. Only if all of this has succeeded, change the files: close the open segments, remove empty segments,
 //!    and rename damaged segments to `corrupt-*`. So a start that is refused renames and deletes no segment
 //!    or snapshot.

@@ -11,17 +11,30 @@
 //! * `term-starts` names the first entry of each recent term, even if a snapshot has replaced that entry. A
 //!   leader sends these positions to a follower before it sends a snapshot. The follower compares them with
 //!   its own committed entries, and so notices if the leader [lacks committed
-//!   entries](crate::raft::lost_commits), as can happen after a restore from a backup. Like `committed`, this
-//!   file is never synced.
-//! * `recovery-started` tells whether it is harmless that the files with the server's term and vote are
-//!   missing. After the loss of a quorum, an operator runs `dqlite recover`, which appends an entry with a
-//!   new configuration to the log. The operator may then copy that log to another server, without the vote
-//!   files. At that server's first start their absence is harmless, and the server writes the position of the
-//!   new entry to `recovery-started`. If the vote files are missing at a later start, the server may have
-//!   voted and forgotten its vote.
+//!   entries](crate::raft::lost_commits), as can happen after a restore from a backup.
 //! * `past-unknown` exists while the server has *[amnesia]*: it may have forgotten votes or acknowledged
-//!   entries, and so must not vote. If `committed` names an entry that the log has lost, that position is
-//!   copied into `past-unknown`.
+//!   entries, and so must not vote. If the log has lost the entry that `committed` names, `past-unknown`
+//!   records the position of that entry. The server can then tell whether another server's log reaches the
+//!   lost entry.
+//! * `recovery-started` records that the server has already started once after `dqlite recover`, as the next
+//!   section explains.
+//!
+//! `committed` and `term-starts` are never synced.
+//!
+//! # Starting after a recovery
+//!
+//! A server that has a log, but no files with its term and vote, may have forgotten a vote. There is one
+//! harmless case:
+//!
+//! 1. A cluster loses its quorum. The operator runs `dqlite recover` on S1, which appends a new configuration
+//!    to the log as entry 200.
+//! 2. The operator copies that log to S2, without the files with the term and vote.
+//! 3. S2 starts, and finds no `recovery-started` that names entry 200. So this is its first start since the
+//!    recovery, and S2 cannot have voted in the recovered cluster. S2 writes the position of entry 200 to
+//!    `recovery-started`.
+//!
+//! If the term and vote are missing at a later start, `recovery-started` shows S2 that it has run since the
+//! recovery, and so may have voted.
 //!
 //! # Format
 //!

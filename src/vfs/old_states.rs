@@ -3,8 +3,8 @@
 //! A read transaction sees the database as it was when the transaction started, however much is written
 //! meanwhile. Keeping every intermediate version of every page for such a reader would take unbounded memory.
 //! So only one recent state, the *base*, is complete. The *old states* that readers still need form a chain
-//! that ends at the base. Each old state stores its own version of a page only if that page was overwritten
-//! before the next state in the chain.
+//! that ends at the base. Each old state stores only the pages that changed between that state and the next
+//! newer state.
 //!
 //! ```text
 //! oldest state      middle state     base
@@ -21,11 +21,8 @@
 //! state takes over page 9, which its readers still need. It has its own page 2, so the middle state's page 2
 //! is freed.
 //!
-//! For read transactions that run on this node (see `locks`), the base is the database's main file.
-//!
-//! Some clients run SQLite in their own process, and fetch pages from the node. For these clients, the node
-//! keeps the state after each of the last few transactions (see `kept_versions`). Slow readers among them use
-//! a second chain of old states, whose base is the oldest state in `kept_versions`.
+//! For read transactions that run on this node, the base is the database's main file. Clients that run their
+//! own SQLite and fetch pages from the node use a second chain, which is described at `OldStates`.
 //!
 //! The old states of all databases of a node share a memory limit ([`OldPages`]). Above that limit, the
 //! oldest state of a database is evicted and its readers fail. But each database may always keep old states
@@ -87,6 +84,14 @@ struct OldState<Label> {
 
 /// The old states of one database. Each state has a numeric key, which is higher for newer states, and a
 /// `Label` that the user chooses.
+///
+/// A database has two such chains:
+///
+/// * `locks` has the chain for read transactions that run on this node. Its base is the main file.
+/// * `kept_versions` has the chain for clients that run their own SQLite and fetch pages from the node. These
+///   clients normally read from `history`, which can reconstruct the state before each recent transaction.
+///   The chain holds the states that have dropped out of that history, so its base is the oldest state in the
+///   history.
 ///
 /// Methods put the pages that are no longer needed into `unused`, which the caller must drop only after it
 /// has released all locks.

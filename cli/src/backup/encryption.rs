@@ -9,8 +9,8 @@
 //!
 //! A continuous backup consists of many files, whose names say which part of a database's history they hold.
 //! age detects changes to a file's content, but does not authenticate the file's author or name. So an
-//! attacker with write access to the storage could swap two files, or could add a forged file, for which the
-//! public key is enough. Either attack could make a restore return wrong data.
+//! attacker with write access to the storage could swap two files. The attacker could also add a forged file,
+//! because encrypting needs only the public key. Either attack could make a restore return wrong data.
 //!
 //! So in a continuous backup, the plaintext of each file ends with a *seal*. For each identity, the seal has
 //! a *tag*: an HMAC of the file's *label*, with the identity as the key. The label is the file's name,
@@ -22,8 +22,10 @@
 //! identity cannot read a tag and copy it into a forged file. Nor can the attacker change the content of a
 //! sealed file, because age detects that.
 //!
-//! Two backups that use the same key can have files with the same label. So the seal ends with a random
-//! *backup id* ([`BackupId`]), by which a reader recognizes a file from another backup.
+//! Two backups that use the same key can have files with the same label, so tags alone would not detect a
+//! file that was copied from one backup to the other. Each backup therefore has a random *backup id*
+//! ([`BackupId`]), which is the same in all its seals. A reader refuses a file whose id differs from that of
+//! the backup. The id is optional, because release 0.1 did not write one.
 //!
 //! # Format
 //!

@@ -24,8 +24,10 @@
 //! ADMIT      u64 "admit",    u64 server id, text address     response: EMPTY
 //! ```
 //!
-//! The server id and address name the server that has moved and its new address. In IDENTIFY they ask the
-//! receiver to also check whether that server runs at that address. The id 0 skips this check.
+//! The server id and address name the server that has moved and its new address. IDENTIFY does not need these
+//! two fields for its reply, so the id may be 0. With any other id, IDENTIFY also passes on the news of a
+//! move. For example, an IDENTIFY with the id of S3 and the address B tells the receiver that S3 is said to
+//! run at B. If the receiver knows S3 under another address, the receiver starts its own check of B.
 
 /// Says which of the three requests is meant. The discriminant is the `format` field of CLUSTER, a word in
 /// ASCII.

@@ -15,7 +15,7 @@
 //! | `admin_requests` | queues requests to change the configuration or to transfer the leadership |
 //! | `spools` | writes incoming snapshots to temporary files |
 //! | `differences` | lets a follower fetch only the pages of a snapshot that differ from its own |
-//! | `downgrade` | keeps the log usable after a downgrade to an older dqlite |
+//! | `downgrade` | reports log entries that an older dqlite could not apply, and removes them on request |
 
 pub(super) mod admin_requests;
 pub mod applier;

@@ -8,8 +8,11 @@
 //!
 //! A cluster is set up in one of two ways. Either all servers share one self-signed certificate, which also
 //! signs the certificates of clients. Or a certificate authority gives each server a certificate of its own,
-//! and all of these have a common DNS name. In both cases, each side takes the first DNS name of its own
-//! certificate as the *cluster's name*.
+//! and all of these have the same first DNS name.
+//!
+//! The *cluster's name* is not configured separately: a node or client assumes that it is the first DNS name
+//! of its own certificate. So `dqlite certificate client` writes two names into a client's certificate: first
+//! the cluster's name, and then the client's own name, to which the operator gives rights.
 //!
 //! # Incoming connections
 //!
