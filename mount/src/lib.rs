@@ -26,6 +26,9 @@
 //!
 //! # Modules
 //!
+//! Several modules support `dqlite run --lock`. That command runs an application on only one machine at a
+//! time: the machine that holds a lock in the cluster.
+//!
 //! Begin with `connection`, which follows SQLite's locks, and with `process`. An indented module serves the
 //! module above it.
 //!
@@ -35,8 +38,8 @@
 //! * `file_system`: dispatches each request.
 //!   * `health`: the files that liveness and readiness probes read.
 //!   * `watched_link`: creates symbolic links to databases at fixed paths (`--link`).
-//!   * `usage`: reports whether an application can still use its database. `dqlite run --lock` asks this in
-//!     order to move the application to another machine after a failure.
+//!   * `usage`: tells `dqlite run --lock` whether the application's SQLite connection has failed permanently,
+//!     in which case the lock should pass to another machine.
 //!   * `super_journals`: SQLite's super-journals, the only files that are stored locally.
 //!   * `directory`: lookup, open, create and unlink of databases.
 //!     * `attributes`: owners and modes.
@@ -44,9 +47,9 @@
 //!     * `copied_links`: stops `mv` to another file system from deleting a database, since `mv` would copy
 //!       only the symbolic link and then remove the original.
 //!     * `announcements`: receives fencing tokens from `dqlite run --lock`. The tokens let the cluster refuse
-//!       an application's writes once another machine has taken over.
-//!     * `shown_sizes`: lets `tar` archive a complete copy of a database that grows between `stat` and
-//!       `open`.
+//!       an application's writes once another machine holds the lock.
+//!     * `shown_sizes`: keeps `tar` from archiving a truncated database. `tar` reads only as many bytes as
+//!       `stat` has reported, so it is given the database as it was at the time of the `stat`.
 //!     * `file_name` and `inodes`: file names and inode numbers.
 //!     * `shared_file_name`: gives connections private files even if the application resolves the link once
 //!       and opens its target several times.

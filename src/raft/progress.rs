@@ -26,14 +26,15 @@
 //! # Failed snapshots
 //!
 //! A follower that runs [C dqlite], Canonical's original C implementation, silently ignores a snapshot that
-//! arrives while it is writing a snapshot of its own. The leader detects this from later replies, because
-//! messages stay in order: if the follower still rejects an AppendEntries that was sent after the snapshot,
-//! it has ignored the snapshot. The replies of C dqlite do not name their requests, so [`ReplyCounter`]
-//! matches them by counting.
+//! arrives while it is writing a snapshot of its own. The leader detects this from the next AppendEntries,
+//! which reaches the follower after the snapshot. A follower that has installed the snapshot accepts that
+//! message, so a rejection shows that the snapshot was ignored. [`ReplyCounter`] works out which message a
+//! rejection belongs to.
 //!
-//! After a failure, the next snapshot is delayed by the time that the failed snapshot took. So a follower
-//! that is busy for a long time spends at most half of that time receiving snapshots. There is also a minimum
-//! delay, which doubles with each failure, because a follower without disk space refuses a snapshot at once.
+//! After a failed snapshot, the leader pauses before it sends another. For example, if the failed attempt
+//! took 10 s, the leader pauses for 10 s. So a follower spends at most half of its time receiving snapshots
+//! in vain. A follower without disk space refuses a snapshot at once, which would make that pause very short.
+//! So the pause also has a minimum, which doubles with each failure.
 //!
 //! [C dqlite]: ../../docs/glossary.md#c-dqlite
 

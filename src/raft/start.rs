@@ -10,10 +10,14 @@
 //! committed. Without a snapshot, only entry 1 does, which is the initial configuration and is the same on
 //! all servers.
 //!
-//! Followers promise their leader not to vote for a short time, so that the leader can answer reads on its
-//! own. A restarted server has forgotten its promises, so it refuses votes for the longest time that it could
-//! have promised. If the disk shows signs of lost data, the server does not vote until that is safe again;
-//! see [`amnesia`](super::amnesia).
+//! Two rules keep the restarted server from voting too early:
+//!
+//! * A leader may hold a lease, during which it answers reads without contacting other servers. The lease
+//!   relies on the followers' promise not to vote until it has expired. That promise is not stored on disk,
+//!   so a restarted server refuses votes for the longest time that it could have promised.
+//! * If files with votes or entries are damaged or missing, the server could vote twice in a term, or help to
+//!   elect a leader that lacks committed entries. [`amnesia`](super::amnesia) then suspends its voting, and
+//!   decides when it may vote again.
 //!
 //! Finally the server starts as a follower. The exception is a server that has always been the only member of
 //! its cluster, which becomes leader at once.

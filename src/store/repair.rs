@@ -12,21 +12,20 @@
 //! being appended to. `repair_log` implements steps 2 and 3.
 //!
 //! 1. The newest snapshot that is intact is kept, and newer snapshots are moved away.
-//! 2. The log is kept up to its first damaged or missing entry. The segment with the damage is shortened to
-//!    the entries before the damage, and all later segments are moved away. Only entries after the snapshot
-//!    count here, because the snapshot replaces the earlier ones. Without a snapshot, all entries from index
-//!    1 count.
+//! 2. The closed segments are kept up to the first damaged or missing entry. The segment with the damage is
+//!    shortened to the entries before the damage, and all later segments are moved away. Damage among the
+//!    entries that the snapshot already covers does not end the log, because those entries are not needed.
+//!    Without a snapshot, every entry from index 1 is needed.
 //! 3. If the closed segments are intact to their end, the open segments are kept too, again up to the first
-//!    damaged or missing entry. If the resulting log ends before the snapshot, it adds nothing to the
-//!    snapshot and is dropped.
+//!    damaged or missing entry. If the snapshot is newer than every kept entry, only the snapshot is kept.
 //! 4. The stored term and vote are replaced if they are damaged or missing, or if the log contains an entry
 //!    of a higher term. The new term is the highest term found plus one million
 //!    ([`FORCED_TERM_STEP`](crate::config::FORCED_TERM_STEP)). Elections raise the term far less, so the
 //!    server cannot have voted in the new term, and forgotten votes do not matter.
 //!
-//! For example, a directory has a snapshot at index 100 and the segments 101-200, 201-300 and `open-1`, and
-//! the write that held entry 151 and later entries is damaged. The repair moves `open-1` and 201-300 away,
-//! and replaces 101-200 by 101-150.
+//! For example, a directory has a snapshot at index 100, the closed segments 101-200 and 201-300, and the
+//! open segment `open-1`. The first damaged entry is 151. The repair moves `open-1` and 201-300 away, and
+//! replaces 101-200 by 101-150.
 //!
 //! # Repair and healing
 //!

@@ -6,8 +6,9 @@
 //! splits a received stream into messages.
 //!
 //! Nothing here uses sockets, a clock or SQL, so the formats can be tested and fuzzed on plain byte buffers.
-//! This file itself converts between the two enums for a server's role, because the two protocols number the
-//! roles differently.
+//!
+//! Each server has a *role*, which says whether it votes and whether it replicates the log. The two protocols
+//! number the roles differently, so each has its own enum. This file converts between the two enums.
 
 pub mod raft;
 pub mod raft_decoder;

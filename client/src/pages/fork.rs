@@ -1,16 +1,16 @@
 //! Provides the `pthread_atfork` handlers that keep the dqlite client usable in the child of an application
 //! that forks.
 //!
-//! This part of the client is loaded into unmodified SQLite applications, to fetch and commit their database
-//! pages. Such an application does not know about the client, and may fork, as a pre-forking web server does.
+//! The client can be loaded into an unmodified SQLite application, to fetch and commit its database pages.
+//! Such an application does not know about the client, and may fork, as a pre-forking web server does.
+//!
 //! A child has only the thread that called `fork`. If another thread held one of the client's process-wide
 //! locks at that moment, the lock would stay locked in the child forever. So [`before_fork`] takes all these
-//! locks, and the other two handlers release them. The child keeps the page caches, but closes the parent's
-//! sockets and forgets the parent's background threads.
+//! locks, and the handlers that run after the fork release them in the parent and in the child. No thread
+//! waits for the network while it holds one of these locks, so taking them cannot block `fork` for long.
 //!
-//! No thread waits for the network while it holds one of these locks, so taking them all cannot block `fork`
-//! for long. They are locks of the standard library, which keep no state outside themselves. So the child can
-//! release them, no matter which threads were waiting for them in the parent.
+//! The child keeps the cached database pages, but closes the parent's sockets and forgets the parent's
+//! background threads.
 
 use std::cell::RefCell;
 use std::os::fd::RawFd;
@@ -25,6 +25,10 @@ use crate::net::resolver;
 
 /// Guards of all process-wide locks. The order of the fields is the order in which every thread must take the
 /// locks.
+///
+/// These are locks of the standard library, which keep no state outside the lock itself, such as a global
+/// queue of waiting threads. So the child can release them, no matter which threads were waiting for them in
+/// the parent.
 struct AllLocks {
     slots: MutexGuard<'static, ReaderSlots>,
     _certificates: MutexGuard<'static, ()>,

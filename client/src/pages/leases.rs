@@ -39,12 +39,10 @@
 //! The cache must never use a lease that has been returned, or it would serve stale pages. So the cache stops
 //! using a lease before the request that returns the lease is sent.
 //!
-//! A process can have leases on several channels at once, because a new lease may arrive before an old lease
-//! has been returned. The cache uses only the newest lease, whose channel is marked with the flag
-//! `is_wanted`. When the process gives that lease up, the cache first stops using the lease, and then the
-//! flag is cleared. Leases on channels without the flag are only returned.
+//! A new lease may arrive on one channel before an old lease on another channel has been returned. The cache
+//! then uses only the new lease. The old lease is returned, and is not renewed.
 //!
-//! All of this code runs under a process-wide mutex, and never waits for a server.
+//! The functions of this module run under a process-wide mutex, so they must never wait for a server.
 //!
 //! [read leases]: ../../../docs/glossary.md#read-lease
 
@@ -151,7 +149,9 @@ struct LeaseChannel {
     awaited: ExpectedMessage,
     /// Time at which the last request was sent.
     sent: Duration,
-    /// Whether the process wants to use and renew this channel's lease. Otherwise the lease is only returned.
+    /// Whether the process wants to use and renew this channel's lease. Otherwise the lease is returned and
+    /// not renewed. Only the channel with the newest lease has this flag. The cache must stop using that
+    /// lease before the flag is cleared.
     is_wanted: bool,
 }
 

@@ -3,19 +3,21 @@
 //!
 //! The addresses that a client knows can lead to more than one cluster. For example, a server that has lost
 //! its disk may have bootstrapped a new cluster, or an address may have been reassigned. A client that simply
-//! followed the first leader to respond could then read and write the wrong database. So the search for the
-//! leader collects a [`ServerClaim`] from each server, with that server's leader, its list of members and its
-//! [cluster id] (a random number that identifies a cluster). This module evaluates the claims. It does no
-//! I/O.
+//! followed the first leader to respond could then read and write the wrong database.
+//!
+//! So when a client searches for the leader, it collects a [`ServerClaim`] from each server. A claim contains
+//! that server's leader, its list of members and its [cluster id] (a random number that identifies a
+//! cluster). This module evaluates the claims. It does no I/O.
 //!
 //! # Choosing a cluster
 //!
-//! Servers are grouped by their cluster id. A client that already knows the id of its cluster keeps to that
-//! cluster. A new client must choose, and goes by its *known servers* ([`Electorate`]). These include the
-//! addresses that the application has configured. If the client has received a list of members or loaded one
-//! from disk, they also include each server in that list that stores the Raft log. If the known servers all
-//! report the same id, the client adopts it. If they report two ids, the first of these rules that applies
-//! decides:
+//! Servers are grouped by their cluster id. A client that already knows the id of its cluster stays with that
+//! cluster. A client that knows no id yet must choose.
+//!
+//! The choice depends on the client's *known servers* ([`Electorate`]): the addresses that the application
+//! has configured, and those that the client has learned from an earlier list of members. (Members that hold
+//! no data are not taken from that list.) If the known servers all report the same id, the client adopts it.
+//! If they report different ids, the first of these rules that applies decides:
 //!
 //! 1. After a loss of the quorum, an operator can rebuild a cluster from a surviving server. The rebuilt
 //!    cluster gets a new id, and also reports its former id. It wins against any servers that still have the
@@ -29,8 +31,8 @@
 //! wiped, and now leads a cluster of its own with the id Y. X lists three of the known servers and Y lists
 //! one. So the client ignores S3, and waits for X to elect a leader.
 //!
-//! The choice can only use the responses that have arrived. If all servers of the right cluster are too slow
-//! for the search, a new client can choose the wrong cluster.
+//! The choice can only use the responses that have arrived. If all servers of the right cluster respond too
+//! late, a client that knows no id yet can choose the wrong cluster.
 //!
 //! [cluster id]: ../../../docs/glossary.md#cluster-id
 
@@ -335,7 +337,8 @@ pub fn weight(clusters: &[ClusterGroup<'_>], position: usize, addresses: &[Strin
 pub struct Electorate {
     /// Addresses that the application has named, without duplicates.
     pub named: Vec<String>,
-    /// The addresses in `named`, plus those of the voters and stand-bys that the client has learned.
+    /// The addresses in `named`, plus those of the voters and stand-bys in a list of members that the client
+    /// has received or loaded from disk. Spares, the members that do not store the Raft log, are left out.
     pub all: Vec<String>,
     /// Servers of the cluster that the client has followed so far.
     pub followed: Vec<Server>,

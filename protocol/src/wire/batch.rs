@@ -4,15 +4,16 @@
 //! With one request for each statement, a transaction holds the database's write lock during several round
 //! trips. With BEGIN and COMMIT in a batch, the whole transaction takes one round trip.
 //!
-//! A batch is a variant of EXEC_SQL, the ordinary request for executing SQL text. The frame header has a
-//! field `schema`, which selects the layout of the body, and the value 128 marks a batch. A client may send a
-//! batch only if the server has reported that it supports batches
+//! Every message of the client protocol is a *frame*: a header followed by a body. A batch is a variant of
+//! EXEC_SQL, the ordinary request for executing SQL text. The header has a field `schema`, which selects the
+//! layout of the body, and the value 128 marks a batch. A client may send a batch only if the server has
+//! reported that it supports batches
 //! ([`ProtocolOptions::runs_batches`](super::options::ProtocolOptions::runs_batches)).
 //!
 //! ```text
 //!            name        type   body
-//! request    EXEC_SQL       8   u64 database, u64 n, n x { u64 changes, text sql, blob parameters }
-//! response   RESULTS      170   for each statement: its ROWS frames if it has columns, and a RESULT frame
+//! request    EXEC_SQL       8   u64 database id, u64 n, n x { u64 changes, text sql, blob parameters }
+//! response   RESULTS      170   the frames of all statements, in order
 //! response   FAILED_AT    171   u64 position of the failed statement, counted from 0
 //! ```
 //!
@@ -20,10 +21,12 @@
 //! number of rows that the client expects the statement to change, or 2^64-1 for any number. The statement
 //! fails if it changes a different number of rows.
 //!
-//! If all statements succeed, the response is RESULTS, whose body holds the frames that each statement would
-//! have produced on its own. The first failure ends the request, and rolls back a transaction that began in
-//! the batch. The server then sends FAILED_AT, which identifies the statement, followed by the usual FAILURE
-//! response.
+//! If all statements succeed, the response is RESULTS. Its body contains complete frames, with their headers.
+//! A statement that has result columns contributes ROWS frames, which carry its rows. Every statement then
+//! contributes one RESULT frame, which carries the last row id and the number of changed rows.
+//!
+//! The first failure ends the request, and rolls back a transaction that began in the batch. The server then
+//! sends FAILED_AT, which identifies the statement, followed by FAILURE, the usual error response.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -12,8 +12,9 @@
 //!
 //! # Requests
 //!
-//! * A client sends LOCAL, with both bounds, before it opens or downloads a database. If the node can meet
-//!   the bounds, it serves this connection from its own data from then on. The response is EMPTY.
+//! * A client sends LOCAL, with both bounds, before it opens or downloads a database. LOCAL asks the node to
+//!   answer this connection's later reads from the node's own copy of the data. If the node can meet the
+//!   bounds, it confirms with an empty response.
 //! * A client sends AGE to replace the two bounds for later requests. There is no response.
 //! * A follower sends INDEX to its leader, as in Raft's ReadIndex protocol. The response is a [`ReadIndex`].
 //!
@@ -35,9 +36,11 @@
 //! * A [`ReadIndex`] names the log entry that the follower must apply before its data is fresh enough.
 //!
 //! ```text
-//! SeenResponse (type 150)   u64 index, u64 flags (bit 0 is SeenResponse::is_lowered)
-//! ReadIndex    (type 151)   u64 index, u64 term, u64 flags (bit 0 is ReadIndex::has_lease)
+//! SeenResponse (type 150)   u64 index, u64 flags
+//! ReadIndex    (type 151)   u64 index, u64 term, u64 flags
 //! ```
+//!
+//! The flags are documented at the fields of the two types.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -129,7 +132,7 @@ pub struct SeenResponse {
     /// this entry.
     pub index: u64,
     /// Whether a leader has said, since the last LOCAL or AGE, that the client's seen index is beyond the end
-    /// of the log.
+    /// of the log. Encoded as bit 0 of the flags.
     pub is_lowered: bool,
 }
 
@@ -153,7 +156,7 @@ pub struct ReadIndex {
     /// A committed position that includes every commit that was acknowledged before the request.
     pub position: Position,
     /// Whether the leader holds a lease, and so can answer further INDEX requests without a round of
-    /// heartbeats.
+    /// heartbeats. Encoded as bit 0 of the flags.
     pub has_lease: bool,
 }
 

@@ -33,13 +33,14 @@
 //! Three fields carry our additions. C dqlite writes 0 for the transaction id and the flags, and writes no
 //! receipt. It ignores all three when it reads, and so do our own releases that predate them.
 //!
-//! * The *transaction id* lets a client that has lost a reply ask whether its transaction was committed. It
-//!   is 0 if the client's request had no id.
-//! * The *flags* have the value 1 if the leader is serving the database to clients that run their own SQLite
-//!   and read pages. Such clients may still need the pages of a slightly older state. Followers then also
-//!   keep those older pages, so that they can serve these clients after a failover.
-//! * The *receipt* is the result of the SQL request, such as the last row id. A client that has lost the
-//!   reply gets this result when it asks about the transaction id. See [`crate::wire::outcome`].
+//! * The *transaction id* is the id of the client's request that made the commit, or 0 if that request had no
+//!   id. A client that has lost the reply sends this id to ask whether its transaction was committed.
+//! * The *receipt* is the result of that request, such as the last row id. The client gets this result when
+//!   it asks about the id. See [`crate::wire::outcome`].
+//! * The *flags* have the value 1 if some clients run their own SQLite and fetch this database's pages from
+//!   the leader. An open read transaction of such a client still needs the pages as they were before this
+//!   commit. The flag tells the followers to keep those old pages too, so that the read transaction can
+//!   continue after a failover.
 //!
 //! # Large transactions
 //!

@@ -1,8 +1,9 @@
 //! Defines the copy of a node's Raft state that other threads can read.
 //!
 //! The Raft state belongs to one thread and has no locks, so other threads cannot look at it, and asking that
-//! thread could mean waiting. The Raft thread therefore publishes a [`RaftView`] from time to time, from
-//! which the status tables and the readiness check are computed. A view may be up to half a second old.
+//! thread could mean waiting. The Raft thread therefore publishes a copy, the [`RaftView`], from time to
+//! time. Other threads use the view to answer readiness checks and queries about the node's status. A view
+//! may be up to half a second old.
 //!
 //! A *spare*, a member that neither votes nor replicates the log, gets no Raft messages, so its view says
 //! little. A spare polls the other servers instead, and stores the result as a [`PolledCluster`].

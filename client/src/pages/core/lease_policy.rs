@@ -19,17 +19,19 @@
 //!
 //! # Idle lock
 //!
-//! A lease can include the write lock, which the process then keeps between its transactions. With this
-//! *[idle lock]*, a write transaction does not queue for the lock, and the process's other threads can go on
-//! reading under the lease during that transaction. But any other writer must wait while the leader asks for
-//! the lock back. So the process asks for the idle lock only when it writes twice in a row, with no other
-//! writer in between.
+//! Normally LOCK ends the process's read lease, so during a write transaction the process's other threads
+//! must ask the leader before each read. To avoid that, a lease can include the write lock, which the process
+//! then keeps between its transactions. With this *[idle lock]*, the lease continues during a write
+//! transaction, and the transaction does not queue behind other writers.
+//!
+//! But any other writer must wait while the leader asks for the lock back. So the process asks for the idle
+//! lock only when it writes twice in a row, with no other writer in between.
+//!
+//! A process with an idle lock still sends LOCK at the start of each write transaction. The leader frees an
+//! unused idle lock when the lease expires, and LOCK tells the leader that the lock is now in use. The
+//! transaction must wait for the response, because LOCK might reach the leader after the expiry.
 //!
 //! # Firm lock
-//!
-//! An idle lock does not save the round trip of LOCK. The leader frees an unused idle lock when the lease
-//! expires, so a write transaction must send LOCK to report that the lock is now in use. The transaction must
-//! also wait for the response, because the LOCK might reach the leader after the expiry.
 //!
 //! A *firm lock* is an idle lock that the leader keeps for up to 10 s after the lease has expired. A delayed
 //! LOCK then still arrives in time, so the transaction need not wait for the response. But if the process

@@ -1,11 +1,13 @@
 //! Implements the requests that a continuous backup sends on a connection to the leader.
 //!
-//! A backup asks the leader for the pages that recent transactions have changed. One transaction can be
-//! larger than the backup's memory. So a response above 4 MiB can be decoded while it arrives, with each page
-//! passed to a callback that writes it to a temporary file.
+//! A *continuous backup* is a process that keeps fetching a database's new transactions and stores them
+//! outside the cluster. It asks the leader for the pages that each transaction has changed. One transaction
+//! may be too large for the memory of that process. So a response above 4 MiB can be decoded while it
+//! arrives, with each page passed to a callback that writes it to a temporary file.
 //!
-//! A backup also reports its progress on each database to the leader. With many databases, one round trip for
-//! each report would be slow, so these requests can be pipelined.
+//! The process also tells the leader how up to date the backup of each database is, so that the leader can
+//! show this in its metrics. With many databases, one round trip for each report would be slow, so these
+//! requests can be pipelined.
 
 use std::io;
 use std::time::Duration;

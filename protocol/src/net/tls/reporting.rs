@@ -1,8 +1,11 @@
-//! Extracts information from TLS certificates for a node's status tables and metrics.
+//! Extracts information from TLS certificates, so that a node can show it to operators.
 //!
 //! Operators need to see when the node's certificate expires, and which DNS names are in the certificate of
-//! each connected client. A node grants access rights to such names, so operators also need a warning if a
-//! configured right does not have the intended effect.
+//! each connected client. Those names matter because operators grant and revoke access rights by name.
+//!
+//! This module also supplies certificate names to the check for revocations that do not work. For example,
+//! revoking a name has no effect if the client's certificate is itself in the node's file of trusted
+//! certificates, because such a certificate always has all rights.
 //!
 //! The functions here only report. They never decide whether a certificate is accepted; the module `trust`
 //! does that.

@@ -3,9 +3,9 @@
 //!
 //! A server that appears at a new address may really have changed its address, and the cluster should then
 //! follow it without an operator. But it may also be a *clone*: a second node that runs on a copy of the
-//! directory, while the *original* still runs. Two nodes with one server id could vote twice in a term. A
-//! clone has the same ids and the same log as its original, so the only way to tell is to ask who runs at the
-//! old address.
+//! directory, while the *original* still runs. Two nodes with one server id could vote twice in a term.
+//! Nothing in the directory distinguishes a clone from its original, so the only way to tell is to ask who
+//! runs at the old address.
 //!
 //! # Who checks
 //!
@@ -43,10 +43,13 @@
 //! from an old copy, it lacks entries that the original has acknowledged. Committed entries must not get lost
 //! when that clone replaces the original.
 //!
-//! **With a leader**, only the leader accepts an address change. Normally the voters that kept their
-//! addresses are a majority, and they commit the change by themselves, as in step 4. Committing the change
-//! makes that majority store all earlier entries, including every committed entry that the original has
-//! acknowledged. That majority also ignores the original from then on. So nothing is lost.
+//! **With a leader**, only the leader accepts an address change. If the voters that kept their addresses can
+//! form a majority, they commit the change by themselves, as in step 4. Committing the change makes that
+//! majority store all earlier entries, including every committed entry that the original has acknowledged.
+//! That majority also ignores the original from then on. So nothing is lost.
+//!
+//! If those voters cannot form a majority, the leader needs the node at the new address to commit anything,
+//! and accepts its messages at once. Safety then depends on the operator, as in the next case.
 //!
 //! **Without a leader**, nobody can commit a change. This happens, for example, when all servers have changed
 //! their addresses at once. Each node then accepts the changes by itself, in memory, so that an election can
