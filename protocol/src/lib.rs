@@ -9,7 +9,7 @@
 //! | [`wire`] | encoding and decoding of messages; the access permissions that each request needs |
 //! | [`codec`] | encoding and decoding of single numbers, strings and blobs |
 //! | [`net`] | addresses, DNS lookups, sockets, TLS, and the splitting of a byte stream into frames |
-//! | [`cluster_id`] | the random id of a cluster, and tests of whether a server belongs to a cluster |
+//! | [`cluster_id`] | the random id of a cluster, and the check that a server belongs to a cluster |
 //! | [`config`] | shared limits and timeouts |
 //! | [`digest`] | the checksum of a database's content |
 //! | [`wal_index`] | an in-memory replacement for SQLite's WAL-index (the `-shm` file) |

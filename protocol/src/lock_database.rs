@@ -1,12 +1,13 @@
 //! Defines the names and the schema of the small databases that hold the locks of `dqlite run --lock`.
 //!
-//! `dqlite run --lock shop` runs an application on only one machine at a time. The lock is a row in a
-//! separate database, named `shop` plus a fixed suffix. That database is replicated like any other, so the
-//! lock survives a change of leader.
+//! `dqlite run --lock` runs an application on only one machine at a time. The lock is named after the
+//! application's database, for example `shop`. The lock itself is a row in a separate *lock database*, whose
+//! name is `shop` plus a fixed suffix. That database is replicated like any other, so the lock survives a
+//! change of leader.
 //!
 //! The `dqlite` command writes these databases, and the leader reads them to refuse writes from a former lock
-//! holder, so both need the same definitions. A client has the same rights to a lock database as to the
-//! database that it locks. Listings and backups leave lock databases out.
+//! holder, so both need the same definitions. A client has the same access rights to the lock database of
+//! `shop` as to `shop` itself. Listings and backups leave lock databases out.
 
 /// Suffix of the name of a lock database. dqlite has no reserved names, so the random part avoids a clash
 /// with the databases of existing applications.

@@ -10,17 +10,17 @@
 //! Each contender identifies itself by a random number, and passes that number to its application in a
 //! [`FencingToken`], similar to a sequencer in Chubby. The application runs its own SQLite and sends changed
 //! pages to the leader. It attaches the token to each request that commits pages or asks for a database's
-//! write lock. A token is *fenced* if the lock database shows that the token's contender was the holder and
-//! no longer is. The leader refuses requests with a fenced token.
+//! write lock. The lock database also has a table of former holders, and the token of a former holder is
+//! called *fenced*. The leader refuses requests with a fenced token.
 //!
 //! That check alone is not enough, because the holder can change between the check and the commit. So for
 //! each lock database, the leader keeps an in-memory list of the connections that use a token, and follows
 //! two rules:
 //!
-//! * **Admission.** The leader first adds the client's connection to the list ([`TokenAdmission`]). Only then
-//!   does it check the token, against a state of the lock database that contains all earlier commits. The
-//!   connection stays in the list while it uses this token, and until Raft has committed or refused its last
-//!   commit.
+//! * **Registration.** The leader first adds the client's connection to the list ([`TokenAdmission`]). Only
+//!   then does it check the token, against a state of the lock database that contains all earlier commits.
+//!   The connection stays in the list while it uses this token. If it has sent a commit, it also stays until
+//!   that commit has succeeded or failed.
 //! * **Eviction.** Whenever any client queries a lock database, the leader closes those connections in the
 //!   list whose tokens are fenced. It completes the reply to the query only when those connections have left
 //!   the list ([`DatabaseRegistry::evict`]).
@@ -41,17 +41,17 @@
 //!
 //! A contender starts its application only after a query has shown that the contender is the holder. We must
 //! show that after the reply to that query, no commit of an earlier holder can appear, and no connection of
-//! an earlier holder has a write lock. Let L be the leader that replies to the query. A connection of an
-//! earlier holder is admitted in one of three ways:
+//! an earlier holder has a write lock. Let L be the leader that replies to the query. There are three cases,
+//! depending on when a connection of an earlier holder was registered:
 //!
-//! * **L admits it after starting the eviction, or a later leader admits it.** The new holder's row was
-//!   committed before the query. The token is checked after the admission, so the check sees that row and
+//! * **L registers it after starting the eviction, or a later leader registers it.** The new holder's row was
+//!   committed before the query. The token is checked after the registration, so the check sees that row and
 //!   finds the token fenced.
-//! * **L admitted it before starting the eviction.** The eviction closes the connection, and waits until the
-//!   connection's commit is visible or refused. If L loses the leadership first, the contender has to query
-//!   the next leader, and the next case applies.
-//! * **An earlier leader admitted it.** L replies to queries only after it has applied all committed entries
-//!   of earlier leaders. The remaining entries of those leaders can never be committed.
+//! * **L registered it before starting the eviction.** The eviction closes the connection, and waits until
+//!   the connection's commit is visible or refused. If L loses the leadership first, the contender has to
+//!   query the next leader, and the next case applies.
+//! * **An earlier leader registered it.** L replies to queries only after it has applied all committed
+//!   entries of earlier leaders. The remaining entries of those leaders can never be committed.
 //!
 //! The argument depends neither on how long a request was delayed nor on any clock.
 

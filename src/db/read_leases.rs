@@ -27,8 +27,8 @@
 //! * At 20 ms, a writer's transaction is proposed as entry 41, and the leader recalls the lease.
 //! * At 21 ms, a quorum has stored entry 41. The leader does not commit it yet, because R may still be
 //!   reading.
-//! * At 22 ms, R's response to the recall arrives. R has stopped reading, and sends a request that returns
-//!   the lease and asks for a new one.
+//! * R receives the recall, stops reading, and sends a request that returns the lease and asks for a new one.
+//!   That request arrives at 22 ms.
 //! * The leader commits entry 41 and replies to the writer. Then it sends R the changed pages and a new
 //!   lease.
 //!
@@ -48,11 +48,11 @@
 //! 2. Raft replicates the transaction, but does not commit it while the database has a holder. Delaying only
 //!    the reply to the writer would not be enough, because followers and other clients can see whatever is
 //!    committed.
-//! 3. A client stops being a holder in only two ways. Either it sends a request, which it does only after it
-//!    has stopped using the lease. Or the lease expires. The client counts the lease's duration from when it
-//!    sent its request, and the leader from when the request arrived, so the lease expires for the client
-//!    first. A closed socket does not end a lease, because an application may close all its file descriptors
-//!    and still read its cache afterwards.
+//! 3. A client stops being a holder in only two ways. Either it returns the lease, which it does only after
+//!    it has stopped using the lease. Or the lease expires. The client counts the lease's duration from when
+//!    it asked for the lease, and the leader from when the request arrived, so the lease expires for the
+//!    client first. A closed socket does not end a lease, because an application may close all its file
+//!    descriptors and still read its cache afterwards.
 //! 4. A later leader, or this server after a restart, knows nothing of the holders and could commit the
 //!    entry. So our Raft implementation elects no new leader, not even the restarted server, until the last
 //!    lease has expired ([`crate::raft::read_leases`]).

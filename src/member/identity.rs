@@ -15,9 +15,10 @@
 //!
 //! When a cluster has lost its quorum, `dqlite recover` forces a new configuration into one data directory,
 //! and the operator copies that directory to every server. All copies then contain the identity of the same
-//! server. So the recovery also leaves the new list of servers in the directory, as `recovered.yaml`. At its
-//! next start, each server takes the id that this list has for its own address, rewrites its identity file
-//! and its list of servers, and removes `recovered.yaml`.
+//! server. So the recovery also leaves the new list of servers in the directory, as `recovered.yaml`. The
+//! application or the operator gives each server its address at the next start. The server looks that address
+//! up in the list, and takes the id that it finds there. It then rewrites its identity file and its list of
+//! servers, and removes `recovered.yaml`.
 //!
 //! go-dqlite and C dqlite ignore `recovered.yaml`. On a server that runs one of them, the operator has to
 //! correct the identity file by hand.

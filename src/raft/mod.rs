@@ -41,10 +41,10 @@
 //! | | `quick_failover` | detecting a dead leader sooner, with frequent heartbeats |
 //! | replication | `leader`, `barrier` | appending commands and no-op entries on the leader |
 //! | | `replication`, `progress` | sending entries, and tracking the log of each follower |
-//! | | `reply_counter` | working out which request a C dqlite follower has answered |
+//! | | `reply_counter` | matching C dqlite's replies, which have no request id, to requests |
 //! | | `follower` | receiving entries and snapshots |
 //! | | `commit` | advancing the commit index |
-//! | | `announced_commits` | commits that a follower learns of outside of AppendEntries |
+//! | | `announced_commits` | a follower's use of a commit index that its caller supplies |
 //! | | `staging` | large transactions that span several entries |
 //! | storage | `log`, `read_back` | the log in memory, and entries that are only on disk |
 //! | | `persistence`, `disk_full` | disk requests in flight, and running out of space |
@@ -54,7 +54,7 @@
 //! | | `membership` | changing the configuration, and transferring leadership |
 //! | reads | `lease` | linearizable reads on the leader |
 //! | | `round_marker` | confirming leadership for a read when followers run C dqlite |
-//! | | `read_leases` | delaying commits while clients may still read from their caches |
+//! | | `read_leases` | delaying commits that would make a client's cached data stale |
 //! | lost data | `amnesia` | keeping a server that lost data from voting until that is safe |
 //! | | `roll_call` | electing a leader when too few voters have intact data |
 //! | | `lost_commits` | detecting a leader that lacks committed entries |

@@ -1,5 +1,5 @@
-//! Records the ids of all past members of a cluster that has never had more than two voters, so that its
-//! first server can recognise servers of another cluster.
+//! Records the ids of all past members of a new cluster, so that the server that created the cluster can
+//! recognise servers of another cluster.
 //!
 //! The *bootstrap node* is the server that creates a cluster. If its data directory is lost, it creates a
 //! second, empty cluster at its next start, while the original cluster may still be running. The node must
@@ -8,16 +8,20 @@
 //! connects must belong to another cluster. But a second server that has also lost its directory may join the
 //! new cluster first. From then on, the bootstrap node needs another way to tell members from strangers.
 //!
-//! [`Raft::is_outsider`] provides that test. As long as a cluster has never had more than two voters, every
-//! quorum consists of all voters. So while the bootstrap node is a voter, no other server can be elected or
-//! commit an entry without it. The cluster therefore cannot have gained members that are unknown to the
-//! bootstrap node. While that node leads, its log contains every configuration (list of members) that the
-//! cluster has ever had. A server that appears in none of these configurations must belong to another
-//! cluster.
+//! So the bootstrap node records the id of every server that appears in any configuration (list of members)
+//! in its log. While the node is the leader, [`Raft::is_outsider`] reports each server that is not in this
+//! record as a stranger.
+//!
+//! This is correct only if no server can have joined without the bootstrap node's knowledge. That holds as
+//! long as the cluster has never had more than two voters, because every quorum then consists of all voters.
+//! While the bootstrap node is a voter, no other server can be elected or commit an entry without it. So if
+//! the bootstrap node is the leader, its log contains every configuration that the cluster has ever had.
 //!
 //! For example, S1 bootstrapped a cluster with S2 and S3. S1 and S2 lose their disks, S1 bootstraps again,
-//! and S2 joins S1. When S3 connects, S1 finds that its new cluster only ever had S1 and S2. So S1 holds back
-//! the Raft messages of S3, and first asks S3 which cluster it belongs to.
+//! and S2 joins S1. When S3 connects, S1 finds that its new cluster only ever had S1 and S2. So S1 does not
+//! read the Raft messages of S3 yet. It first asks S3 for its list of members, to find out whether the
+//! original cluster still counts S1 as a member. Connections from recorded members are not delayed in this
+//! way.
 //!
 //! The argument fails once the cluster has had three voters, or if a snapshot has replaced the log entries
 //! that held the earlier configurations. The record is then dropped, and `is_outsider` always returns

@@ -4,8 +4,8 @@
 //! Before a leader answers a read, it must check that it is still the leader (see [`lease`](super::lease)).
 //! In a cluster with a C dqlite voter, the leader always checks this with a *round*: heartbeats that are sent
 //! after the read arrived, and that a quorum answers. Each round has a sequence number, the *stamp*, which a
-//! follower of this library repeats in its reply. A C dqlite follower repeats no stamp, so the leader could
-//! mistake the reply to an older heartbeat for a confirmation, and return stale data.
+//! follower repeats in its reply if it runs our implementation. A C dqlite follower repeats no stamp, so the
+//! leader could mistake the reply to an older heartbeat for a confirmation, and return stale data.
 //!
 //! A C dqlite follower does repeat one value: when it rejects an AppendEntries, the reply contains the
 //! rejected index. So instead of the round's heartbeat, such a follower gets a *round marker*: an empty
@@ -24,10 +24,6 @@
 //! rejects the outdated message in the usual way, with its own term 7. Without the 5 in the index, S1 would
 //! take that reply for a confirmation of round 9 of term 7.
 //!
-//! [`reply_counter`](super::reply_counter) also provokes rejections, in order to match ordinary replies
-//! with their requests. It uses a different range of indexes, so the two kinds of rejection cannot be
-//! confused.
-//!
 //! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use super::types::{Index, Stamp, Term, Time};
@@ -35,7 +31,9 @@ use super::types::{Index, Stamp, Term, Time};
 const STAMP_BITS: u32 = 44;
 const TERM_BITS: u32 = 16;
 /// Highest four bits of a round marker's index. The value puts round markers above the markers of
-/// `reply_counter`, and still within the range of indexes that servers accept.
+/// `reply_counter`, and still within the range of indexes that servers accept. That module also provokes
+/// rejections, to match ordinary replies with their requests. The separate ranges keep the two kinds of
+/// rejection from being confused.
 const TAG: u64 = 3;
 
 /// Returns the bits of a marker's index above the stamp: the tag and the term.

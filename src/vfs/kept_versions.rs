@@ -1,5 +1,4 @@
-//! Keeps old versions of a database alive for clients whose read transactions outlast the database's history
-//! of recent changes.
+//! Keeps old versions of a database in memory while clients are still reading them.
 //!
 //! A *[page client]* runs its own SQLite and fetches pages from the cluster on demand. Each of its
 //! transactions reads one fixed *[version]*, which is named by a Raft log index and a checksum of the
@@ -7,10 +6,11 @@
 //! has a size limit. Without this module, a long read would fail as soon as other clients had written enough.
 //! So when a version drops out of the history, its pages are kept if a client may still be reading them.
 //!
-//! The difficulty is that the node does not know which transactions are open, because a client can start and
-//! end a transaction without sending a message. Only if a transaction stays open does the client send the
-//! request KEEP, which *claims* the version: it asks the node to keep that version's pages. The node must
-//! allow time for that request to arrive. So any version that was recently reported to a client is kept for
+//! The difficulty is that the node does not know which transactions are open. The node tells a client which
+//! version is current, and the client can then start and end transactions on that version without sending a
+//! message. If a transaction is slow, the client sends the request KEEP within half a second. KEEP *claims*
+//! the version: it asks the node to keep that version's pages. The node must allow time for that request to
+//! arrive. So after the node has told any client that a version is current, it keeps that version for
 //! [`ANNOUNCEMENT_WAIT`] (3 s) even without a claim.
 //!
 //! For example, a client learns the version at index 40 at time 0 and starts to read. At 0.2 s, heavy writes

@@ -17,19 +17,18 @@
 //!
 //! # Example
 //!
-//! On the leader, a row holds the value 100, and the WAL has 3 committed frames. The sessions A and B write,
-//! and the session R reads. Writers take turns through the *[write lane]*, a per-database FIFO lock in the
-//! layer above.
+//! On the leader, a row holds the value 100, and the WAL has 3 committed frames. The clients A and B write,
+//! and the client R reads, each through its own SQLite connection on the leader. Writers take turns through
+//! the *[write lane]*, a per-database FIFO lock in the layer above.
 //!
-//! 1. A takes the write lane, calls [`VfsConnection::set_view`] with [`View::Speculative`], and updates the
-//!    row to 90. SQLite appends frame 4 and commits. A fetches the changed pages with
-//!    [`VfsDatabase::take_transaction`], proposes them as log entry 41, and releases the write lane. A's
-//!    client gets no reply yet.
-//! 2. B does the same at once. B sees 90 and writes 80, which becomes frame 5 and entry 42. Meanwhile R, in
-//!    the committed view, sees only the frames up to 3 and reads 100.
-//! 3. Raft commits entry 41. [`VfsDatabase::publish_next`] extends the committed view to frame 4, and A's
-//!    client gets its reply. New read transactions see 90, while a transaction that R still has open keeps
-//!    seeing 100.
+//! 1. A's connection takes the write lane, calls [`VfsConnection::set_view`] with [`View::Speculative`], and
+//!    updates the row to 90. SQLite appends frame 4 and commits. The node fetches the changed pages with
+//!    [`VfsDatabase::take_transaction`], proposes them as log entry 41, and releases the write lane. A gets
+//!    no reply yet.
+//! 2. B's connection does the same at once. B sees 90 and writes 80, which becomes frame 5 and entry 42.
+//!    Meanwhile R, in the committed view, sees only the frames up to 3 and reads 100.
+//! 3. Raft commits entry 41. [`VfsDatabase::publish_next`] extends the committed view to frame 4, and A gets
+//!    its reply. New read transactions see 90, while a transaction that R still has open keeps seeing 100.
 //! 4. The node loses its leadership before entry 42 is committed. [`VfsDatabase::abort`] drops frame 5, and
 //!    both views show 90. No reader has seen 80.
 //!
@@ -49,7 +48,7 @@
 //! | `capture` | copies of whole databases for snapshots, and restoring them |
 //! | `wal`, `locks`, `page_table`, `pages` | the data structures that a database consists of |
 //! | `old_states` | the replaced pages that slow readers still need |
-//! | `versions`, `history`, `kept_versions` | current and past pages for clients that run their own SQLite |
+//! | `versions`, `history`, `kept_versions` | pages for clients that download pages instead of sending SQL |
 //! | `digest` | checksums for comparing a database between servers |
 //! | `staged` | large transactions that are replicated as several log entries |
 //! | `transaction_limits`, `file_size` | limits for the size of a transaction |

@@ -17,7 +17,7 @@
 //! | `restore_to_file` | restores a state of a continuous backup into an SQLite file |
 //! | `partial` | writes an SQLite file under a temporary name, checks it and renames it |
 //! | `encryption` | encrypts and decrypts backups |
-//! | `unlinked_file` | lets SQLite read an unlinked temporary file, so that a crash leaves no plaintext |
+//! | `unlinked_file` | holds a decrypted backup in an unlinked file, which a crash cannot leave on disk |
 //! | `age_report` | reports to the leader how recent a backup is, for monitoring |
 //! | `signals` | turns SIGTERM and SIGINT into a graceful stop of a continuous backup |
 //! | `time` | parses and formats times |

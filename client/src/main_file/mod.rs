@@ -1,11 +1,10 @@
-//! Presents a replicated database to one connection of an application's own SQLite as an ordinary database
-//! file.
+//! Makes a replicated database look like an ordinary database file to an application's SQLite.
 //!
 //! An application can keep its own SQLite and still use a cluster, through our SQLite extension or through
 //! the FUSE file system of `dqlite mount`. Either way, SQLite believes that it works on a local database in
 //! WAL mode: it reads pages from the main database file, and commits by appending pages to a write-ahead log
-//! (WAL). This module emulates those two files for both front ends. Each front end adds the WAL-index and the
-//! file locks.
+//! (WAL). This module emulates those two files for one SQLite connection. The extension and the FUSE file
+//! system both use this module, and each adds its own WAL-index and file locks.
 //!
 //! [`MainFile`] gives SQLite two guarantees:
 //!

@@ -1,10 +1,11 @@
 //! Provides timeouts that do not count the time for which this process was suspended.
 //!
 //! When the client searches for the leader, it asks several servers in parallel. One of the addresses may
-//! lead to a different cluster by mistake, so a new client compares the responses that arrive within a
-//! timeout. If the client itself is stopped or CPU-throttled during that wait, an ordinary timeout expires
-//! before the client has received most of the responses. The client would then have nothing to compare the
-//! first response with, and could choose the wrong cluster.
+//! lead to a different cluster by mistake. So a client that connects for the first time does not simply trust
+//! the first response. It collects responses until a timeout, and chooses the cluster to which most of its
+//! addresses belong. If the client itself is stopped or CPU-throttled during that wait, an ordinary timeout
+//! expires before the client has received most of the responses. The client would then have nothing to
+//! compare the first response with, and could choose the wrong cluster.
 //!
 //! [`StallAwareClock`] therefore wakes up every 25 ms to read the real clock. A gap of more than 50 ms
 //! between two readings means that the process was not running, and counts as only 25 ms. For example, if the

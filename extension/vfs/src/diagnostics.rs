@@ -1,11 +1,13 @@
-//! Reports the extension's errors and warnings to the person who runs the application.
+//! Reports the errors and warnings of dqlite's SQLite extension to the person who runs the application.
 //!
-//! A VFS can return only a result code, for which SQLite shows a generic text such as "disk I/O error". The
-//! real reason, for example that the cluster has no leader, would be lost. Each message is therefore written
-//! to SQLite's error log and, because most applications never show that log, also to standard error.
+//! The extension is a VFS that reads and writes databases in a cluster. A VFS can return only a result code,
+//! for which SQLite shows a generic text such as "disk I/O error". The real reason, for example that the
+//! cluster has no leader, would be lost. Each message is therefore written to SQLite's error log and, because
+//! most applications never show that log, also to standard error.
 //!
-//! Applications and busy handlers retry failing calls, so repeated lines are suppressed on standard error:
-//! the same error is printed once in each period of 10 seconds, and the same warning only once.
+//! Applications and busy handlers retry failing calls, so repeated lines are suppressed on standard error.
+//! The same error is printed once in each period of 10 seconds. The same warning is printed once in the life
+//! of the process.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};

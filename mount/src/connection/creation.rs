@@ -6,19 +6,21 @@
 //! has pages, so the mount normally shows a new database as a file that already has a page 1.
 //!
 //! But SQLite also turns `auto_vacuum` on only for a file without pages. That pragma runs two transactions:
-//! the first loads the schema, and the second writes the setting. Both must find an empty file. The mount
-//! sees no SQL and cannot recognize the pragma, so it treats the first two transactions of every connection
-//! to a new database as if they were these two.
+//! the first loads the schema, and the second writes the setting. The pragma works only if the first
+//! transaction finds an empty file, and the second transaction writes to an empty file. The mount sees no SQL
+//! and cannot recognize the pragma. So it assumes that every connection to a new database may begin with this
+//! pragma, and handles the connection's first two transactions specially.
 //!
 //! The first transaction simply gets an empty file. In the second transaction that would be dangerous: if the
 //! application has run `PRAGMA page_size=8192`, SQLite would create the database with that size. So the mount
 //! first checks which page size SQLite intends to use. Only the length of a page read reveals that size, and
-//! SQLite reads no page from an empty file. The second transaction must therefore see a file with a page
-//! first, and an empty file only after the check.
+//! SQLite reads no page from an empty file. So the mount lets the second transaction start on a file with a
+//! page, and notes the length of the read. It then makes SQLite restart the transaction, and shows an empty
+//! file.
 //!
-//! To get SQLite to look at the file again, the mount uses a property of SQLite: if page 1 states another
-//! page size than SQLite expects, SQLite adopts that size and restarts the transaction, but keeps its
-//! `auto_vacuum` setting. The second transaction thus takes three rounds:
+//! To cause a restart, the mount uses a property of SQLite: if page 1 states another page size than SQLite
+//! expects, SQLite adopts that size and restarts the transaction, but keeps its `auto_vacuum` setting. The
+//! second transaction thus takes three rounds:
 //!
 //! 1. The file has a page 1. SQLite reads 4096 bytes, so it intends to use the right size. The mount returns
 //!    a page 1 that states a page size of 1024, which forces a restart.

@@ -5,9 +5,10 @@
 //! cache when another client has written. In exclusive mode neither is possible: SQLite locks the main file
 //! once, takes no locks for transactions, and never drops its cache.
 //!
-//! So no other client may write while the mode lasts, and the connection holds the database's write lock in
-//! the cluster for all that time. The connection reads a single state of the database, which only its own
-//! commits change, and so SQLite's cache stays valid.
+//! If another client wrote to the database, SQLite would go on using outdated pages from its cache. So for as
+//! long as an SQLite connection is in exclusive mode, the mount holds the database's write lock in the
+//! cluster on its behalf. The file that this connection sees changes only through the connection's own
+//! commits, so SQLite's cache stays valid.
 //!
 //! The write lock can still be lost, for example when the leader changes, and another client may then write.
 //! That cannot corrupt the database: each commit names the state on which it is based, and the leader refuses

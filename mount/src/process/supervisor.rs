@@ -14,8 +14,9 @@
 //! * If the worker crashes, the supervisor starts another worker. If no worker stays up within `--timeout`,
 //!   the mount ends.
 //! * On SIGHUP, it replaces the worker by one from the installed executable, which may be a newer release.
-//! * On SIGTERM, SIGINT or SIGUSR2, it exits, and leaves the worker to wait for the next `dqlite mount` if
-//!   the mount is still in use.
+//! * On SIGTERM, SIGINT or SIGUSR2, it exits. If applications still have files open, the worker stays alive
+//!   and keeps the descriptors. That worker makes new transactions wait until the next `dqlite mount` takes
+//!   over.
 //!
 //! A replacement has two steps. The new worker is first *prepared*: it starts, and checks its settings. Only
 //! then is the old worker told to exit, and the new worker gets the descriptors once the old worker is gone.

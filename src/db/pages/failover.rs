@@ -1,5 +1,4 @@
-//! Tells clients after a failover that another client's open transaction may have lost its write lock, so
-//! that they can let that transaction commit first.
+//! Helps a write transaction that was open during a failover to commit, by asking other writers to wait.
 //!
 //! A *[page client]* is an application that runs its own SQLite on a replicated database, through our SQLite
 //! extension. For each write transaction, it takes the database's write lock on the leader. The lock does not
@@ -17,9 +16,10 @@
 //!
 //! * The database changes. The transaction from before the failover can then no longer commit.
 //! * [`FAILOVER_GRACE_MAX`] (60 s) has passed.
-//! * A client loses a lock that the new leader has granted. For example, process P gets the lock and hangs,
-//!   so the leader takes the lock away after a timeout. P's transaction is still open. If the flag stayed
-//!   set, the other processes on P's machine would keep releasing the lock in favour of P.
+//! * The new leader takes the lock away from a client. For example, process P gets the lock from the new
+//!   leader and hangs, and the leader revokes the lock after a timeout. Process Q on the same machine should
+//!   now be able to write. But P's transaction is still open, so if Q saw the flag, Q would release the lock
+//!   and report `SQLITE_BUSY`.
 //!
 //! [page client]: ../../../docs/glossary.md#page-client
 

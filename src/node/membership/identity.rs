@@ -13,20 +13,26 @@
 //! ```text
 //! identity   u64 server id, u64 term, u64 flags, text address,
 //!            then the servers, encoded like a configuration in the log
-//! cluster    text: the cluster id and whether it is final or only proposed, in the format of `IdRecord`
+//! cluster    text: the cluster id and whether the servers have agreed on it yet, as an `IdRecord`
 //!            (only if the node has stored an id)
 //! room       u64 size in pages of the largest transaction that fits on the node's disk
 //!            (only if the node knows its free disk space)
 //! ```
 //!
+//! The entry `room` is not part of the identity. It lets the leader check that the voters have enough disk
+//! space for a large transaction.
+//!
 //! | flag | meaning |
 //! |---|---|
-//! | 1 | the node has not changed its address, or has checked since the change that it is not a clone |
+//! | 1 | the node is not suspected of being a clone (see below) |
 //! | 2 | the node is the leader |
 //! | 4 | the node is the leader, or has recently heard from the leader |
 //! | 8 | the node's software supports cluster ids |
 //! | 16 | the node's software supports flag 32 and roll calls (see below) |
 //! | 32 | the node has *amnesia*: it may have forgotten votes or entries, and so does not vote |
+//!
+//! A node that starts at a new address may have moved, or may be a clone of a server that still runs at the
+//! old address. Such a node leaves flag 1 clear until it has checked that it is not a clone.
 //!
 //! If too many voters have [amnesia], a normal election is impossible. The voters then hold a *[roll call]*,
 //! in which they compare their logs to find the most complete one (see `src/raft/roll_call.rs`).

@@ -1,10 +1,10 @@
-//! Connects the network, the databases and the disk for a snapshot transfer that sends only the pages that
-//! differ.
+//! Runs a snapshot transfer in which the leader sends only the database pages that a follower lacks.
 //!
-//! A follower that is far behind needs a snapshot, but usually still has most of its pages. In a *[catch-up
-//! by difference]*, leader and follower compare page hashes, and the leader sends only the pages that the
-//! follower lacks. `db::difference` has that algorithm, and `net::difference` carries its requests. These two
-//! layers must not depend on each other, so this module has the adapters between them.
+//! A follower that is far behind needs a snapshot, but most pages of that snapshot are usually the same as in
+//! the follower's own databases. In a *[catch-up by difference]*, leader and follower compare page hashes,
+//! and the leader sends only the pages that the follower lacks. `db::difference` has that algorithm, and
+//! `net::difference` carries its requests. These two layers must not depend on each other, so this module has
+//! the adapters between them.
 //!
 //! On the follower, a transfer takes these steps:
 //!

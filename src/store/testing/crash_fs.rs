@@ -18,9 +18,9 @@
 //!   their order. For example, the renaming of a new file survives only if its creation does.
 //! * **The write of a sector may be torn** at any byte. The bytes on one side of the tear have the new
 //!   content. The bytes on the other side have the old content or are zeros.
-//! * **A tear damages only the range from the first to the last changed byte** of the sector. The Raft log
-//!   relies on this: an append writes whole blocks, and so writes the end of the previous append again with
-//!   the same content.
+//! * **A tear damages only the part of a sector that the write alters**, from the first to the last byte that
+//!   differs from the old content. The Raft log relies on this. It writes whole blocks, so an append may
+//!   write the end of the previous entry again, with identical bytes. A tear must not damage that entry.
 //! * **Renaming is atomic.** A rename into another directory is durable when either directory is synced.
 //! * Bytes that were never written read as 0.
 //!

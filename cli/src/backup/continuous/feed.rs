@@ -3,14 +3,13 @@
 //! All databases of a cluster share one Raft log. If each database were backed up independently, the leader
 //! would need a connection and a scan of the log for each. Instead, the thread in this module (the *feed*)
 //! long-polls the leader for all transactions, and sorts them into an in-memory queue for each database (see
-//! the module `mailboxes`). The backup process later writes the content of each queue to that database's
-//! backup.
+//! the module `mailboxes`). Other threads later write the content of each queue to that database's backup.
 //!
 //! After a reconnect, the same address might lead to a different cluster, whose transactions would corrupt
 //! the backups. So for each new connection, the feed also fetches the leader's checksum of every database,
-//! together with the log index at which the database had that checksum. The backup process compares the
-//! leader's checksum with the checksum of its own data at the same log index. Transactions from the new
-//! connection are stored only after the two checksums have matched (see the module `history`).
+//! together with the log index at which the database had that checksum. That checksum is compared with the
+//! checksum of the backed-up database at the same log index. Transactions from the new connection are stored
+//! only after the two checksums have matched (see the module `history`).
 //!
 //! A leader that runs release 0.1.0 or 0.1.1 can send the transactions of only one database per request. With
 //! such a leader, the feed only polls the checksums once a second to see which databases have changed. The

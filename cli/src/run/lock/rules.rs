@@ -38,7 +38,8 @@
 //! * If it has seen the same version with the warning flag for T/2 + M, it replaces the row with its own.
 //!
 //! Setting the flag and replacing the row succeed only if the row still has the version that the waiter has
-//! seen.
+//! seen. Writing its own row does not yet give a process a deadline. The process must first read the row
+//! back, and starts its application only after that read (see "Limits" for the reason).
 //!
 //! A takeover has these two steps because a waiter cannot see the holder's reads. The waiter first sets the
 //! warning flag, which stops reads from extending the deadline. It then waits until the deadline from any
@@ -91,10 +92,10 @@
 //! only when it wakes up. So the application's writes also carry a fencing token that identifies the holder,
 //! and the cluster's leader refuses writes with the token of a former holder (see `src/db/fencing.rs`).
 //!
-//! A write of the old application may already have passed that check when the takeover happens. The leader
-//! therefore delays its reply to the new holder's next read of the row until all such writes have committed
-//! or failed. The new application must not start before that reply. This is why B, in the example, gets its
-//! first deadline from the read at 111.3, and not from the takeover at 111.2.
+//! The leader may have accepted the token of a write just before the takeover, and may still be replicating
+//! that write. The new application must not start until all such writes have committed or failed. So when the
+//! new holder reads its row back, the leader delays the reply until then. In the example, this is B's read at
+//! 111.3.
 //!
 //! [version]: ../../../../docs/glossary.md#version
 

@@ -1,15 +1,16 @@
 //! Handles OPTIONS, the request with which a client turns on protocol extensions for its connection, and
 //! sends the extra messages that two of these extensions add.
 //!
-//! Existing dqlite clients would not understand additional messages, so the node sends them only after
-//! OPTIONS has asked for them:
+//! Existing dqlite clients would not understand additional messages, so the node sends the messages STATE and
+//! TRACKING only after OPTIONS has asked for them:
 //!
 //! * STATE reports the connection's last insert id, its number of changed rows, and whether a transaction is
 //!   open.
 //! * TRACKING lets a client that has lost the response to a write ask the leader whether the write was
-//!   committed. The leader then searches its Raft log for the write's id. Client and node both assign these
-//!   ids by counting the connection's SQL requests. TRACKING reports the number at which the count starts,
-//!   and the index of a committed log entry, after which the search can begin.
+//!   committed. The leader then searches its Raft log for the write's id. TRACKING gives the client two
+//!   numbers for that question. The first is a base for the ids: the connection's nth SQL request has the id
+//!   base + n. The second is a log index that is already committed, so the leader needs to search only later
+//!   entries.
 //!
 //! Each message is sent only when its content has changed, and is placed before the normal response. This
 //! file also handles PATIENCE, the request that limits how long a statement waits for other writers.

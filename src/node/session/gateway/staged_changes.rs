@@ -2,9 +2,9 @@
 //! backup.
 //!
 //! A large transaction is *[staged]*: the Raft log has its pages in several entries, called *pieces*,
-//! followed by a final entry that applies them. Clients know nothing about staging. So this file presents the
-//! pieces as one ordinary transaction, at the log position of the final entry, which clients of all releases
-//! understand.
+//! followed by a final entry that applies them. Clients know nothing about staging, and expect each
+//! transaction to have a single log position. So this file presents the pieces as one ordinary transaction,
+//! at the log position of the final entry.
 //!
 //! The transaction may have gigabytes, so it must not be collected in memory. But the response format lists
 //! all page numbers before the first page. Therefore the pieces are read from the log twice, first for the
