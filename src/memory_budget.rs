@@ -9,10 +9,10 @@
 //! limit. One pool is SQLite's heap. The other holds the node's buffers for requests, rows and transactions.
 //! Each session (client connection) has an [`Account`] that records how much memory the session holds.
 //!
-//! A client must gain nothing by opening many connections, so sessions are grouped into *tenants*. Normally,
-//! all sessions of one database form a tenant. If a client may access only particular databases, all sessions
-//! with its TLS certificate form a tenant instead. The *largest holder* of a pool is the largest session of
-//! the largest tenant.
+//! A client could hide its usage by spreading its work over many sessions, so the budget adds up the accounts
+//! of related sessions. Such a group is a *tenant*. Normally, all sessions of one database form a tenant. A
+//! client whose TLS certificate restricts it to particular databases is a tenant of its own, with all its
+//! sessions. The *largest holder* of a pool is the largest session of the largest tenant.
 //!
 //! When a pool reaches its limit, the largest holder gets no more memory. Other sessions may take the pool
 //! above its limit for a while. If the pool stays above its limit, `node/memory_pressure.rs` *evicts* the
@@ -22,8 +22,9 @@
 //! another tenant, holds 5 MiB. If A asks for one more MiB, A is refused. If B asks, B gets the memory, and A
 //! is evicted unless the usage soon falls below the limit.
 //!
-//! Two hard bounds apply to every session. No request may take a pool above 150% of its limit. And no request
-//! may take the total of both pools above the sum of their limits.
+//! Even B cannot exceed the limit without bound. A pool never grows above 150% of its limit. And it can
+//! exceed its limit only by as much as the other pool has free, so the total stays within the sum of the two
+//! limits.
 
 mod account;
 

@@ -17,8 +17,8 @@
 //! execution   runs a statement, retries it, and finds out whether a commit without a response has succeeded
 //! routing     chooses the server (the leader, or a follower for reads) and pools the connections
 //! transport   talks to one server, on the async runtime of the caller
-//! rules       decides, without any I/O, where a response ends, when to retry, when to look for a new
-//!             leader, and what to report if a response was lost
+//! rules       makes the decisions that need no I/O: whether a response has arrived completely, when to
+//!             retry, when to look for a new leader, and what to report if a response was lost
 //! values      defines values, rows and errors, and classifies SQL text
 //! ```
 //!

@@ -81,17 +81,19 @@
 //!    lacks N. So if the last entry of X is from term T, that entry comes before N, and the member refuses.
 //!    The member also refuses if that entry is from an earlier term. This leaves only a last entry from a
 //!    term between T and T'.
-//! 5. X has no entry of a term between T and T'. The leader of such a term needed the vote of a member of Q,
-//!    because quorums intersect. That member had stored N before it voted, because afterwards it would have
-//!    rejected N as coming from an old term. So that leader was elected after W's start, when the log of X
-//!    had already stopped changing.
+//! 5. X has no entry of a term between T and T'. To see why, let M be the leader of such a term. Quorums
+//!    intersect, so a member of Q voted for M. As in step 3, that member stored N first and voted afterwards.
+//!    So M was elected after N was appended, and thus after W's start. By step 2, the log of X had stopped
+//!    changing by then, so X has no entry from M.
 //! 6. By steps 3 to 5, no member of Q votes for X. Every quorum contains a member of Q, so X is not elected,
 //!    whatever W does.
 //!
 //! Forgotten votes of term T itself are harmless too. W now has N, an entry of term T. The rivals of L in
-//! term T have no entry of that term, so their logs are less up-to-date and W refuses them. But W may so far
-//! have its entries of term T only in memory, and a crash would lose them. In that case W also stores a vote
-//! for L, so that W still refuses those rivals after a restart.
+//! term T have no entry of that term, so their logs are less up-to-date and W refuses them.
+//!
+//! That refusal must also survive a crash of W. If no entry of term T has reached the disk of W when the
+//! amnesia ends, a crash would leave W without such an entry. In that case, W records on disk that it has
+//! voted for L in term T, which also makes W refuse the rivals.
 //!
 //! ## Forgotten acknowledgements are harmless
 //!
@@ -101,9 +103,9 @@
 //! 1. The entry was committed in term T or earlier. A leader of a later term needed the vote of a member of
 //!    Q, who had stored N before voting. So such a leader was elected after W's start, and never received an
 //!    acknowledgement from before the loss.
-//! 2. L has all entries that were committed in terms up to T. This is the usual guarantee of Raft. The
-//!    guarantee holds because neither the election of L nor those commits relied on anything that W did after
-//!    the loss.
+//! 2. L has all entries that were committed in terms up to T. This is Raft's Leader Completeness Property.
+//!    The loss cannot have broken that property, because since the loss W has neither voted nor helped to
+//!    commit an entry.
 //! 3. The committed entries that W acknowledged before the loss come before N in the log of L, because L
 //!    appended N after W's start. The log of W matches the log of L up to N, so W has these entries.
 //!

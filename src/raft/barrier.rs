@@ -6,11 +6,10 @@
 //! * **The leader has just been elected.** It cannot serve reads until it knows which entries of earlier
 //!   terms are committed (section 6.4 of the Raft dissertation). Committing a barrier settles that question,
 //!   because all entries before a committed entry are committed too.
-//! * **A follower has restarted after losing its data.** The follower may have voted for a candidate before
-//!   the loss, and a second vote in the same term could elect a second leader. So the follower does not vote
-//!   until the other servers have committed an entry that was appended after the restart. The earlier
-//!   candidate lacks that entry, so the majority that has stored the entry will not vote for that candidate.
-//!   [`amnesia`](super::amnesia) has the full proof.
+//! * **A follower has restarted after losing its data.** The follower has forgotten its votes, so it could
+//!   vote twice in one term and help to elect two leaders. It therefore does not vote until the other servers
+//!   have committed an entry that was appended after its restart ([`amnesia`](super::amnesia) proves that
+//!   this is enough). Without a barrier, an idle cluster would never commit such an entry.
 
 use super::Raft;
 use super::output::Outputs;

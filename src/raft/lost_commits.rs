@@ -15,19 +15,19 @@
 //! follower emits [`Output::CommitsContradicted`] before it changes its log. The node then saves a copy of
 //! its log and snapshot in a subdirectory, and alerts the operator.
 //!
-//! Raft forgets the commit index at a restart, and must learn it again from a leader. So that the check also
-//! works right after a restart, a running node saves its commit index on disk about once a second
-//! ([`RecordedCommits`]). The node never applies an entry merely because the saved index covers it.
+//! Raft keeps the commit index only in memory, and must learn it again from a leader after a restart. So that
+//! the check also works right after a restart, a running node saves a copy of its commit index on disk about
+//! once a second ([`RecordedCommits`]). The check uses that copy without raising the commit index.
 //!
-//! After the report, the follower continues in one of two ways:
+//! What the follower does after the alert depends on whether it may have applied the contradicted entries:
 //!
-//! * If only the saved index shows that the contradicted entries are committed, the follower has not applied
-//!   them since it restarted. Its databases are rebuilt at each start, so they do not contain these entries.
-//!   The follower truncates its log as usual, and follows the leader.
-//! * If the current commit index covers the entries, they may already be in the databases, and applied
-//!   entries cannot be undone. The follower has *diverged*, and ignores the leader's entries. That state ends
-//!   when the follower restarts, or when the leader sends a snapshot that ends after the follower's commit
-//!   index.
+//! * If the commit index in memory has not reached these entries, the follower has not applied them since it
+//!   restarted. Its databases are rebuilt at each start, so they do not contain these entries. The follower
+//!   truncates its log as usual, and follows the leader.
+//! * If the commit index in memory has reached these entries, they may already be in the databases, and
+//!   applied entries cannot be undone. The follower has *diverged*, and ignores the leader's entries. That
+//!   state ends when the follower restarts, or when the leader sends a snapshot that ends after the
+//!   follower's commit index.
 //!
 //! For example, S3 has committed and applied the entries up to 100 in term 4, and is then cut off. S1 and S2
 //! are restored from backups that end at index 90. They elect S1 in term 5, and write new entries from 91 on.

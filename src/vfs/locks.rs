@@ -7,22 +7,25 @@
 //!
 //! There are two kinds of lock:
 //!
-//! * A transaction that writes, or that may see data that Raft has not committed yet, takes a
-//!   [`TransactionLock::Firm`]. Such a lock cannot be taken away, and prevents all checkpoints and restores.
+//! * A writer on the leader builds on the previous writers' changes, even before Raft has committed them.
+//!   Every transaction that writes, or that can see such changes, takes a [`TransactionLock::Firm`]. Such a
+//!   lock cannot be taken away, and prevents all checkpoints and restores.
 //! * A transaction that reads only committed data takes a [`TransactionLock::Reader`] on one *revision*, the
 //!   state of the database after a particular transaction.
 //!
 //! Reader locks normally delay a checkpoint too, but one forgotten reader must not let the write-ahead log
-//! (WAL) grow for ever. So when the WAL is very long, a checkpoint *passes* the readers: it runs anyway, and
-//! saves the pages that it overwrites in [`OldStates`], where those readers find them from then on. If the
-//! saved pages take too much memory, or if a follower must restore a snapshot, reader locks are revoked, and
-//! the affected transactions fail at their next page access.
+//! (WAL) grow for ever. So when the WAL is very long, the checkpoint runs in spite of the readers. It saves
+//! the pages that it overwrites in [`OldStates`], where those readers find them from then on. The code says
+//! that such a checkpoint *passes* the readers.
 //!
-//! A reader is not notified when it is passed or its lock is revoked. Instead, both events increase a
-//! counter, the *generation*, which the reader checks at each page access. For example, a reader takes its
-//! lock in generation 3, and reads from the WAL while the generation is 3. When it finds generation 4, it
-//! checks whether its lock is still registered. If so, the reader has been passed and uses `OldStates`. If
-//! not, its lock was revoked.
+//! If the saved pages take too much memory, or if a follower must restore a snapshot, reader locks are
+//! revoked. The affected transactions fail at their next page access.
+//!
+//! Readers are not notified of such a checkpoint or of a revocation. Instead, both events increase a counter,
+//! the *generation*, which a reader checks at each page access. For example, a reader takes its lock in
+//! generation 3, and reads from the WAL while the generation is 3. When it finds generation 4, it checks
+//! whether its lock is still registered. If so, a checkpoint has run, and the reader switches to `OldStates`.
+//! If not, its lock was revoked.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -9,9 +9,10 @@
 //! only after it has applied its log:
 //!
 //! 1. It asks the cluster which server is the leader.
-//! 2. It sends the ordinary query to the leader, and waits for the reply.
-//! 3. It asks again which server is the leader. If the leader has changed, the reply in step 2 may have come
-//!    from another server, so the module returns to step 1.
+//! 2. It sends the ordinary query, and waits for the reply. The client library routes that query to whichever
+//!    server leads at that moment.
+//! 3. It asks again which server is the leader. If the leader has changed, the query may have gone to the new
+//!    leader, and then proves nothing about the server from step 1. In that case the module starts again.
 //! 4. It reads `dqlite_databases` from the leader.
 
 use std::time::Duration;

@@ -8,9 +8,10 @@
 //!
 //! So the client sends the identical request again, to whichever server leads by then. Every copy of the
 //! request has the same random id and the same *base*, which is the version of the database that the
-//! transaction has read. A leader accepts a commit only if the database has not changed since its base. Once
-//! one copy is committed, the database has changed, so at most one copy is ever committed. A leader that
-//! receives a later copy recognises the id and responds "committed".
+//! transaction has read. A version is numbered by its Raft log index. A leader accepts a commit only if the
+//! database has not changed since its base. Once one copy is committed, the database has changed, so at most
+//! one copy is ever committed. The leader remembers the ids of recent commits, and responds "committed" to a
+//! later copy.
 //!
 //! # When a refusal is final
 //!
@@ -19,9 +20,12 @@
 //! delayed in the network. The refusal of a later copy, for example because the disk is full, says nothing
 //! about the unanswered copy.
 //!
-//! From then on, only two responses are final. One is "committed". The other is `BUSY_SNAPSHOT`, which means
-//! that the database has changed since the base and that none of the changes has this commit's id. No copy
-//! has been committed then, and no delayed copy can be accepted any more.
+//! From then on, only two responses settle the outcome. One is "committed". The other is `BUSY_SNAPSHOT`,
+//! which means that the database has changed since the base and that none of the changes has this commit's
+//! id. No copy has been committed then, and no delayed copy can be accepted any more.
+//!
+//! If the leader no longer remembers all ids since the base, it can give neither response. The client then
+//! stops sending copies, and the commit stays in doubt.
 //!
 //! # Example
 //!
@@ -34,7 +38,7 @@
 //! | has no write after index 40 | commits this copy | success |
 //! | has another client's write at index 41 | `BUSY_SNAPSHOT` | [`CommitDecision::Conflict`]: not committed |
 //! | refuses for another reason | for example `FULL` | [`CommitDecision::Retry`]: still in doubt |
-//! | has forgotten which ids were committed after index 40 | `CODE_FORGOTTEN` | [`CommitDecision::Unknown`] |
+//! | has forgotten the ids since index 40 | `CODE_FORGOTTEN` | [`CommitDecision::Unknown`]: stop, in doubt |
 //!
 //! [page client]: ../../../docs/glossary.md#page-client
 

@@ -1,17 +1,18 @@
 //! Implements and installs the `sqlite3_vfs` methods that let an application's SQLite open databases in a
 //! dqlite cluster.
 //!
-//! Applications should not have to select a special VFS, and must still be able to use local files for
-//! `ATTACH`, `VACUUM INTO` and temporary tables. So the VFS of this SQLite extension is SQLite's own `unix`
-//! VFS with four methods replaced. Each of them falls back to the original method for local files:
+//! This crate is an SQLite extension. For a database in a cluster, it emulates the database file and the WAL,
+//! and exchanges their pages with the cluster. Applications should not have to select a special VFS for that,
+//! and must still be able to use local files for `ATTACH`, `VACUUM INTO` and temporary tables. So the
+//! extension replaces four methods of SQLite's default VFS, `unix`. For local files, each new method calls
+//! the original method.
 //!
 //! * `xFullPathname` handles URIs such as `file:app?servers=10.0.0.1:9001`. It returns a path that includes
 //!   the servers, so that SQLite does not confuse databases of the same name in two clusters.
 //! * `xOpen` decides whether a database is local or in a cluster (`opening.rs`).
-//! * `xAccess` tells SQLite whether a file exists. For a database in a cluster, the extension keeps the WAL
-//!   only in memory, so this method reports the WAL as existing to make SQLite open it.
-//! * `xSleep` turns the sleeps of the busy handler into a wait in the leader's queue for the database's write
-//!   lock (`busy.rs`).
+//! * `xAccess` reports that the emulated WAL exists, although there is no such file on disk.
+//! * `xSleep` is called by SQLite's busy handler while another connection holds the write lock. Instead of
+//!   sleeping, the new method waits in the leader's queue for that lock (`busy.rs`).
 //!
 //! The methods are patched into the existing `sqlite3_vfs` object, so that connections opened before and
 //! after loading the extension use the same VFS (`overlay.rs`). A copy of that VFS is registered as `dqlite`,

@@ -6,9 +6,11 @@
 //! carry a token that identifies the holder, and the leader refuses them once that holder has lost the lock.
 //! `src/db/fencing.rs` explains why this is safe.
 //!
-//! The token consists of the holder's random number and the name of the locked database. `dqlite run` passes
-//! it to the application in an environment variable, as a text such as `77:shop`. Only [page clients], which
-//! run their own SQLite and exchange database pages with the cluster, send the token:
+//! `dqlite run` identifies itself by a random number. The token consists of that number and the name of the
+//! locked database, and reaches the application in an environment variable, as a text such as `77:shop`.
+//!
+//! The token protects only the writes of [page clients], which run their own SQLite and exchange database
+//! pages with the cluster. Clients that send SQL are not fenced. A page client encodes the token as follows:
 //!
 //! ```text
 //! u64    marker: the 8 ASCII bytes "fencetok", read as a big-endian number
@@ -16,9 +18,10 @@
 //! text   name of the locked database
 //! ```
 //!
-//! The token is appended to the body of the requests with which a page client writes: LOCK, COMMIT and PART
-//! (see [`super::pages`]). It is also appended to KEEP, with which a client can ask to be the first writer
-//! after a failover (see [`super::keep`]). Servers that do not know tokens ignore the additional bytes.
+//! These bytes are appended to the requests that take a database's write lock (LOCK), commit pages (COMMIT),
+//! or upload a part of a large commit (PART); see [`super::pages`]. They are also appended to the request
+//! [KEEP](super::keep), which can reserve the write lock for the time after a failover. Servers that do not
+//! know tokens ignore the additional bytes.
 //!
 //! [page clients]: ../../../docs/glossary.md#page-client
 

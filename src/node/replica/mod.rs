@@ -1,10 +1,10 @@
 //! Drives the Raft state machine of one server, and applies the committed entries to the replicated data.
 //!
-//! [`Raft`], the *[Raft core]*, is a pure function from an input to a list of outputs, such as "append these
-//! entries" or "send this message". Its caller must carry out these outputs in the right order, and mistakes
-//! there lose data just as mistakes in Raft do. [`Replica`] is that caller. It passes each event to the core,
-//! carries out the outputs, applies committed entries to a [`StateMachine`], and reports the applied index
-//! back to the core.
+//! [`Raft`], the *[Raft core]*, does no I/O. For each input, it returns a list of outputs, such as "append
+//! these entries" or "send this message". Its caller must carry out these outputs in the right order, and
+//! mistakes there lose data just as mistakes in Raft do. A *[replica]* ([`Replica`]) is that caller. It
+//! passes each event to the core, carries out the outputs, applies committed entries to a [`StateMachine`],
+//! and reports the applied index back to the core.
 //!
 //! A replica has no clock, threads, files or sockets. Its own caller passes in one [`ReplicaEvent`] at a time
 //! together with the current time, and provides all I/O through the trait [`Ports`]. So a real node and our
@@ -18,9 +18,6 @@
 //!   being installed. On a real node, a command is an SQLite transaction. The leader executes the transaction
 //!   before it appends the command to the log, so on the leader, applying the command only makes its result
 //!   visible to readers.
-//! * **A finished write wakes the [replica] only if the replica is waiting for the disk.** Otherwise, the
-//!   thread that writes the log merely records which writes are durable. The replica reads that record before
-//!   it handles its next event.
 //! * **Every request from a client gets exactly one reply**, unless the node stops. While the disk has a
 //!   backlog or a leadership transfer is in progress, the replica leaves new requests in their queue.
 //! * **A received snapshot replaces the data** only once the snapshot is on disk and no open transaction
@@ -448,6 +445,10 @@ impl<M: StateMachine> Replica<M> {
     /// Completes the handling of an event. Restores a snapshot whose installation has finished, applies
     /// committed entries and reports them to the Raft core, and passes the current leadership state to the
     /// state machine.
+    ///
+    /// Also decides whether the next finished disk write wakes the replica's thread. It does so only if the
+    /// replica is waiting for the disk. Otherwise, the thread that writes the log merely records which writes
+    /// are durable, and the replica reads that record before it handles its next event.
     fn finish_event(&mut self, ports: &mut impl Ports<M>, now: Time) -> Result<(), ReplicaFault> {
         self.is_blocked &= self.has(ReplicaDefect::BlockedForEver);
         self.restore_installed(ports, now)?;

@@ -1,35 +1,35 @@
 //! Buffers received transactions for each database, in a continuous backup of all databases.
 //!
 //! One thread, the *feed*, receives the transactions of all databases from the leader, in the order of the
-//! Raft log. Each database has its own *backup*, the task that writes its transactions to files. Thousands of
-//! backups share a few threads, so each runs only from time to time. The feed therefore puts each transaction
-//! into a queue for its database, a *mailbox*, from which the backup later takes the transaction by calling
-//! [`Mailboxes::next`].
+//! Raft log. Each database has a *backup task*, which writes the database's transactions to files. Thousands
+//! of these tasks share a few threads, so each runs only from time to time. The feed therefore puts each
+//! transaction into a queue for its database, a *mailbox*. The task later takes the transaction out by
+//! calling [`Mailboxes::next`].
 //!
-//! A backup must never skip a transaction, but a mailbox may lack old ones, such as those from before the
-//! feed started. So each mailbox has a *low watermark*, the log index after which the mailbox is complete.
-//! From there up to the log index that the feed has reached, no transaction of the database is missing. An
-//! empty mailbox therefore proves that the database has not changed in that range. If a backup needs
-//! transactions from before the low watermark, `next` tells the backup to fetch them from the leader over a
-//! connection of its own.
+//! A task must never skip a transaction, but a mailbox lacks old transactions: those from before the feed
+//! started, and those that were already taken out. So each mailbox records a log index, its *low watermark*.
+//! The mailbox has every transaction of its database between the low watermark and the feed's current
+//! position. An empty mailbox therefore proves that the database has not changed in that range. If a task
+//! needs transactions from before the low watermark, `next` tells the task to fetch them from the leader over
+//! a connection of its own.
 //!
 //! A mailbox normally holds a transaction together with the pages that it wrote. But it may hold only a
-//! *placeholder* without pages, and the backup must then fetch that transaction from the leader. A
-//! transaction becomes a placeholder if the feed did not receive its pages, as for a very large transaction,
-//! or if the pages are dropped because the mailboxes use too much memory.
+//! *placeholder* without pages, and the task must then fetch that transaction from the leader. A transaction
+//! becomes a placeholder if the feed did not receive its pages, as for a very large transaction, or if the
+//! pages are dropped because the mailboxes use too much memory.
 //!
-//! For example, the mailbox of `shop` has the low watermark 100, the transaction 120, and a placeholder
-//! for 150. The feed is at 200. A backup at index 100 gets transaction 120 from memory, fetches 150 from the
-//! leader, and then learns that `shop` is unchanged up to 200.
+//! For example, the mailbox of the database `shop` has the low watermark 100, the transaction 120, and a
+//! placeholder for 150. The feed is at 200. A task that has stored everything up to 100 gets transaction 120
+//! from memory, fetches 150 from the leader, and then learns that `shop` is unchanged up to 200.
 //!
 //! # Reconnects
 //!
 //! After a reconnect, the same address might lead to a different cluster, whose pages would corrupt the
-//! backups. So the feed numbers its connections, and marks each transaction with the number of the connection
+//! backup. So the feed numbers its connections, and marks each transaction with the number of the connection
 //! on which it arrived. This number is called the *epoch*. On each new connection, the feed first fetches the
-//! leader's checksum of each database, and puts it into the database's mailbox. A backup computes the same
-//! checksum from the data that it has, and stores transactions of the new epoch only after the two checksums
-//! have matched.
+//! leader's checksum of each database, and puts it into the database's mailbox. The backup task computes the
+//! same checksum from the data that it has, and stores transactions of the new epoch only after the two
+//! checksums have matched.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};

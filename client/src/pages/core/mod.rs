@@ -13,24 +13,30 @@
 //!
 //! # Order of calls
 //!
-//! The caller does the I/O, and calls this module in the order that the table below shows. Words in capitals
-//! are messages:
+//! The caller sends the requests to the leader (their names are in capitals), and calls this module between
+//! them:
 //!
-//! * VERSION asks the leader for the current state of the database, and READ fetches pages of that state.
-//! * LOCK takes the database's write lock, and COMMIT sends the changed pages.
-//! * WATCH asks for a lease. The responses to VERSION and COMMIT can also grant a lease, if the client asks.
-//! * The leader sends EMPTY when it wants the lease back. The leader then counts the client's next request,
-//!   of any kind, as the return of the lease.
+//! * **To begin a transaction**, the caller checks `Cache::leased`. With a valid lease, no request is needed.
+//!   Otherwise `Cache::snapshot` returns the database version that is cached, and the request VERSION asks
+//!   which pages have changed since that version. `Cache::apply` updates the cache with the response.
+//! * **To read a page**, the caller tries `Cache::get`. After a miss, `Miss::pages_to_fetch` chooses the
+//!   pages for a READ request, and `Cache::insert` stores them.
+//! * **To write**, the caller takes the database's write lock with LOCK, and sends the changed pages with
+//!   COMMIT. After a failure, `CommitRetry::decide` says whether to send the COMMIT again. After a success,
+//!   `Cache::committed` updates the cache.
 //!
-//! ```text
-//! to begin a transaction    Cache::leased; without a lease: Cache::snapshot, VERSION, Cache::apply
-//! to read a page            Cache::get; on a miss: Miss::pages_to_fetch, READ, Cache::insert
-//! to write                  LOCK, COMMIT (repeated while CommitRetry::decide says so), Cache::committed
-//! to ask only for a lease   LeasePolicy::note_read, WATCH, Cache::apply, Cache::take_lease
-//! to get one with a read    LeasePolicy::wants_lease_with_read, VERSION, Cache::apply, Cache::take_lease
-//! to get one with a commit  LeasePolicy::wants_for_commit, LOCK, COMMIT, Cache::committed, Cache::take_lease
-//! to give a lease back      EMPTY arrives, Cache::end_lease, any request
-//! ```
+//! There are three ways to ask for a lease. In each case, the caller first updates the cache with the
+//! response, and then calls `Cache::take_lease`.
+//!
+//! | request | `LeasePolicy` method that decides whether to ask |
+//! |---|---|
+//! | VERSION, with the lease as an extra | `wants_lease_with_read` |
+//! | COMMIT, with the lease as an extra | `wants_for_commit` |
+//! | WATCH, whose only purpose is to get a lease | `note_read` |
+//!
+//! When the leader wants the lease back, it sends an empty message (EMPTY). The leader counts the client's
+//! next request, of any kind, as the return of the lease. So the caller must call `Cache::end_lease` before
+//! it sends that request.
 //!
 //! [page client]: ../../../../docs/glossary.md#page-client
 //! [read lease]: ../../../../docs/glossary.md#read-lease

@@ -14,27 +14,31 @@
 //! # Keeping the lock between transactions
 //!
 //! A write transaction normally waits for three round trips: one to learn the current version, one for LOCK
-//! and one for COMMIT. A process that is the only writer can save the first two.
+//! and one for COMMIT. A process that commits twice in a row, with no other writer in between, can ask the
+//! leader for two optimisations.
 //!
-//! For that, the response to a COMMIT can grant a *[read lease]*, the leader's promise that the database will
-//! not change for a short time. The lease can include the write lock, which is then called an *[idle lock]*.
-//! If another client sends LOCK, the leader asks the process to return both.
+//! **An idle lock saves the round trip for the version.** With this optimisation, the response to a COMMIT
+//! grants a *[read lease]*, the leader's promise that the database will not change for a short time. During
+//! the lease, the process knows the current version without asking. The process also keeps the write lock,
+//! which is called an *[idle lock]* while no transaction uses it. If another client sends LOCK, the leader
+//! takes back the lease and the lock.
 //!
-//! For example, process P commits many transactions in quick succession:
+//! The leader frees an idle lock when the lease ends. So the next transaction must still send LOCK, to tell
+//! the leader that the lock is in use again. It must also wait for the response, because the lease may end
+//! before the LOCK arrives.
 //!
-//! 1. The first transaction sends LOCK and COMMIT, and produces version 41.
-//! 2. The second transaction begins on version 41, which P itself has written. So P seems to be the only
-//!    writer, and asks for the idle lock. The response to its COMMIT grants a lease on version 42 together
-//!    with the idle lock.
-//! 3. The third transaction begins under the lease, so it need not ask for the version. That saves the first
-//!    round trip.
-//! 4. The leader frees an unused idle lock when the lease ends. So the third transaction still sends LOCK, to
-//!    tell the leader that the lock is in use. The lease might end before this LOCK arrives, so P waits for
-//!    the response to learn whether it has the lock.
-//! 5. If P spends more than about 2% of its time waiting for a distant leader to respond to LOCK, P asks for
-//!    a *firm* idle lock. The leader keeps a firm lock for several seconds after the lease ends, so even a
-//!    delayed LOCK arrives in time. Later transactions therefore send LOCK without waiting for the response.
-//!    That saves the second round trip.
+//! **A firm idle lock also saves the wait for LOCK.** The leader keeps a *firm* idle lock for several seconds
+//! after the lease ends, so even a delayed LOCK arrives in time. A transaction then sends LOCK without
+//! waiting for the response. A process asks for a firm lock if the leader is distant and waiting for LOCK
+//! takes more than about 2% of the process's time.
+//!
+//! For example, a process commits many transactions in quick succession:
+//!
+//! 1. The first transaction waits for all three round trips, and produces version 41.
+//! 2. The second transaction finds that the version is still 41, so nobody else has written. It asks for the
+//!    idle lock. The response to its COMMIT grants that lock, and a lease on version 42.
+//! 3. The third transaction begins on version 42 without asking. It waits only for LOCK and COMMIT.
+//! 4. Once the process has a firm lock, each transaction waits only for COMMIT.
 //!
 //! [idle lock]: ../../../../docs/glossary.md#idle-lock
 //! [read lease]: ../../../../docs/glossary.md#read-lease

@@ -9,8 +9,9 @@
 //!
 //! * [`Round::check_self`] decides whether this node is a clone itself.
 //! * [`Round::judge`] decides whether another server is accepted at a new address.
-//! * [`Round::unrecorded`] and [`Round::feasible`] choose the address changes that a leader writes into the
-//!   Raft configuration.
+//! * [`Round::unrecorded`] lists the accepted addresses that a leader has yet to write into the Raft
+//!   configuration.
+//! * [`Round::feasible`] makes sure that no two servers have the same address after that change.
 //!
 //! For example, the leader lists S3 at 10.0.0.3, and gets a connection from a node that claims to be S3 at
 //! 10.0.0.9. The leader then asks the node at 10.0.0.3 for its id and its address:
@@ -26,8 +27,8 @@
 //! the change only under two further conditions:
 //!
 //! * The node at 10.0.0.9 has also searched for another running S3, and has found none.
-//! * The voters that the leader cannot reach are not a majority. Otherwise they could be running the cluster
-//!   together with the original.
+//! * The unreachable addresses, including 10.0.0.3, are not those of a majority of the voters. Such a
+//!   majority could have elected its own leader on the other side of the partition.
 
 use crate::cluster_id::ClusterMatch;
 use crate::cluster_id::record::IdRecord;
