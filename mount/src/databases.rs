@@ -2,7 +2,6 @@
 //! looked up.
 //!
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Its *worker* is the process that answers the kernel's requests.
 //!
 //! Each entry of the table caches the existence and size of one database, and keeps sockets to the cluster
 //! open. Applications can look up any number of names, so only a limited number of unused entries are kept.
@@ -10,7 +9,8 @@
 //!
 //! The mount is given only server addresses, and an address may later be reused by another cluster. To keep
 //! applications from silently switching to other data, the mount remembers the id of the first cluster that
-//! replies, and refuses any other cluster. That id survives a restart of the mount's worker process.
+//! replies, and refuses any other cluster. That id survives a restart of the mount's *worker*, the process
+//! that answers the kernel's requests.
 //!
 //! [mount]: ../../docs/glossary.md#mount
 

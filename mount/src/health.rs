@@ -3,8 +3,9 @@
 //! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
 //! files. Service managers and container platforms need to know whether the mount works, but an application's
 //! container may lack the `dqlite` command. So the probes are two files in the root of the mount. `.health`
-//! checks that `dqlite mount` is running. `.ready` also checks that the cluster replies, and that the
-//! symbolic links requested with `--link` are in place.
+//! checks that `dqlite mount` is running. `.ready` also checks that the cluster replies. If the option
+//! `--link PATH=NAME` was given, `.ready` also checks that `PATH` is still a symbolic link to the database
+//! `NAME` in the mount.
 //!
 //! If the check passes, the file contains the line "ok". Otherwise opening the file fails, so a plain `cat`
 //! is a complete probe. An error number cannot give the reason, however. `dqlite mount --check` therefore

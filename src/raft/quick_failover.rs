@@ -24,10 +24,12 @@
 //!   followers from electing another leader. So if no quorum has replied for a third of the short timeout,
 //!   the leader stops sending, which lets the silence deadlines expire. If no quorum has replied for the
 //!   entire short timeout, the leader steps down.
-//! * **The short timeout adapts** to slow networks and machines. When a message arrives late, the receiver
-//!   measures how long the sender was silent. For a while, the receiver then uses twice that time as its
-//!   short timeout. A *false alarm* is a silence that has deposed a leader that was in fact alive. After a
-//!   false alarm, the factor is three instead of two, and the timeout stays raised for much longer.
+//! * **The short timeout adapts** to slow networks and machines. Each server remembers the longest recent
+//!   silence, such as a gap between two messages from the leader. If twice that silence is more than
+//!   `quick_timeout_ms`, the server uses the larger value as its short timeout.
+//! * **A false alarm raises the timeout further.** A *false alarm* means that a leader lost its leadership
+//!   because of a silence, but no server had failed. The short timeout then becomes three times that silence,
+//!   and stays raised for much longer.
 //!
 //! # Example
 //!

@@ -16,9 +16,10 @@
 //! entries to keep. The threshold alone would rewrite a large database for a few small changes. So once the
 //! threshold is reached, a snapshot is taken only when one of these conditions holds too:
 //!
-//! * The log since the last snapshot has as many bytes as that snapshot's file. This required size is clamped
-//!   to the range from 8 MiB to 256 MiB (`RaftOptions::snapshot_log_bytes`).
-//! * The log since the last snapshot has four times `snapshot_trailing` entries.
+//! * The log since the last snapshot has grown as large as the last snapshot's file. A file below 8 MiB
+//!   counts as 8 MiB, and a file above 256 MiB counts as 256 MiB (`RaftOptions::snapshot_log_bytes`).
+//! * The log since the last snapshot has four times `snapshot_trailing` entries. If the entries are small,
+//!   this condition limits how many of them a restarting server must apply.
 //!
 //! For example, with a threshold of 1024 entries, 8192 trailing entries, a last snapshot of 100 MiB and
 //! entries of 10 KiB, the first condition holds after about 10,000 entries. With 1024 trailing entries, the

@@ -13,9 +13,11 @@
 //!
 //! The bytes that a snapshot frees are called *garbage*, and have two sources:
 //!
-//! * The log since the last snapshot becomes unnecessary. But the part of that log that made the databases
-//!   grow merely moves into the new snapshot, so the growth is subtracted.
-//! * If the databases have shrunk, a corresponding part of the last snapshot's file holds deleted data.
+//! * The log since the last snapshot can be deleted. But if the databases have grown, the new snapshot is
+//!   larger than the last one, which uses up some of the freed space. So the garbage is the size of that log
+//!   minus the growth of the databases.
+//! * The last snapshot may contain data that has since been deleted. If the databases have shrunk by 10%, for
+//!   example, then 10% of the last snapshot's file counts as garbage.
 //!
 //! For example, the databases and their last snapshot file both take 100 MiB, and clients only update
 //! existing rows. The next snapshot is due after 200 MiB of log. If the databases have instead grown by 20

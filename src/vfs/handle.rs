@@ -8,12 +8,12 @@
 //! Sharing the write-ahead log (WAL) would also make reads slower. SQLite can read a page of the main file in
 //! place, through a pointer from `xFetch`, but it copies every page that it finds in the WAL.
 //!
-//! So SQLite only believes that it shares a WAL and a WAL-index. In fact each connection has a [`MainHandle`]
-//! with a private WAL-index, which lists only the frames that this connection has written itself. When SQLite
-//! takes its read lock, the handle picks a *revision*: the state of the database after one particular
-//! transaction. Until the lock is released, the handle presents all pages of that revision as if they were in
-//! the main file. Switching between the views therefore costs nothing, and SQLite can read every page in
-//! place.
+//! So the database has one WAL, but SQLite never sees the frames of other connections in it. Each connection
+//! has a [`MainHandle`] with a private WAL-index, which lists only the frames that this connection has
+//! written itself. When SQLite takes its read lock, the handle picks a *revision*: the state of the database
+//! after one particular transaction. Until the lock is released, the handle presents all pages of that
+//! revision as if they were in the main file. A switch between the two views is therefore only the choice of
+//! another revision, and SQLite can read every page in place.
 //!
 //! SQLite calls the handle on the thread that executes a statement. Between statements, the dqlite code that
 //! uses the connection calls the handle to choose the view and to permit writing.
@@ -21,17 +21,18 @@
 //! # Writes
 //!
 //! SQLite numbers the frames that a connection writes as if that connection had a WAL of its own. The handle
-//! appends these frames to the database's real WAL, and translates the numbers:
+//! appends these frames to the database's WAL, and translates the numbers. Suppose that the connection's
+//! earlier transactions have written 5 frames, and that its current revision ends at frame 12 of the
+//! database's WAL:
 //!
 //! ```text
-//!                          existing frames                      new frames
-//! WAL of the connection    1 to C, all marked as checkpointed   C + 1, C + 2, ...
-//! WAL of the database      1 to R, where the revision ends      R + 1, R + 2, ...
+//!                           existing frames   new frames
+//! numbers that SQLite uses  1 to 5            6, 7, ...
+//! WAL of the database       1 to 12           13, 14, ...
 //! ```
 //!
-//! For example, the connection's earlier transactions have written 5 frames, which its private WAL-index
-//! marks as checkpointed so that SQLite looks for those pages in the main file. Its current revision ends at
-//! frame 12 of the database's WAL. When SQLite writes its frame 6, the handle stores frame 13.
+//! When SQLite writes its frame 6, the handle stores frame 13. The private WAL-index marks the frames 1 to 5
+//! as checkpointed, so that SQLite looks for their pages in the main file.
 //!
 //! # Invalidating SQLite's page cache
 //!

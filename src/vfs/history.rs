@@ -3,14 +3,14 @@
 //!
 //! A *[page client]* runs its own SQLite and fetches database pages from the cluster. It names the state that
 //! it has cached by a *[version]*: a Raft log index together with the *[digest]* (a checksum of the content)
-//! at that index. The client has two questions. Which pages have changed since my version? And what did a
-//! page contain at my version, on which my transaction is still running? The current database alone answers
-//! neither.
+//! at that index. To refresh its cache, the client must learn which pages have changed since that version. To
+//! continue an open transaction, the client needs pages as they were at that version. The current database
+//! alone can provide neither.
 //!
 //! So while a database has page clients, the node keeps a *history*. For each transaction, the history holds
-//! the digest before the transaction, the numbers of the pages that the transaction wrote or cut off, and
-//! references to the old contents of those pages. A history has no gaps, and always ends with the committed
-//! state.
+//! the digest before the transaction, the numbers of the pages that the transaction wrote or removed by
+//! truncating the database, and references to the old contents of those pages. A history has no gaps, and
+//! always ends with the committed state.
 //!
 //! For example, log entry 41 writes the pages 2 and 7, and entry 45 writes the pages 7 and 9. A client at
 //! index 40 learns that the pages 2, 7 and 9 have changed. If that client asks for its version of page 7, it
@@ -21,8 +21,8 @@
 //!
 //! All histories of a node share one limit of at most 64 MiB. At the limit, the largest history loses its
 //! oldest transaction, so a busy database cannot push out the short history of a quiet database. If a client
-//! is still reading a version that drops out of the history, `kept_versions` takes over the pages of that
-//! version.
+//! is still reading a version that drops out of the history, the pages of that version are not freed, but
+//! passed to the module `kept_versions`.
 //!
 //! Followers also record the history of a database that has page clients on the leader, so that open
 //! transactions can continue to read after a change of leader.

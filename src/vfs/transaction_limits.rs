@@ -9,9 +9,11 @@
 //! Without a limit, a bigger transaction would fail only after all its work was done.
 //!
 //! So the VFS checks these limits repeatedly while a transaction grows, and makes SQLite's next write fail
-//! when a [`Limit`] is exceeded. SQLite can then still roll the transaction back cleanly. The checks that
-//! need system calls apply only to *large* transactions, whose number of pages exceeds a threshold that the
-//! node sets.
+//! when a [`Limit`] is exceeded. SQLite can then still roll the transaction back cleanly.
+//!
+//! Measuring the free memory and the free disk space needs system calls, which would slow down small
+//! transactions. So these two checks start only when a transaction is *large*: when it has more pages than a
+//! threshold that the node sets.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed};

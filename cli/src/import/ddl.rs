@@ -1,7 +1,7 @@
 //! Creates the tables, indexes, views and triggers of an SQLite file in a database of a cluster.
 //!
-//! `dqlite restore` and `dqlite load` use this module when they import a file with SQL statements. Most
-//! objects only need their CREATE statement from the file.
+//! `dqlite restore` and `dqlite load` use this module when they copy the file by sending SQL statements to
+//! the leader. Most objects only need their CREATE statement from the file.
 //!
 //! Virtual tables, such as full-text indexes, are harder. A virtual table keeps its data in ordinary tables,
 //! its *shadow tables*. There are two methods to copy it:
@@ -13,7 +13,7 @@
 //!   that a SELECT from the file's virtual table returns. SQLite then builds new shadow tables.
 //!
 //! The second method is the fallback for a leader that refuses writes to `sqlite_master`, for example because
-//! the client's certificate lacks the right `admin`. It cannot copy every virtual table. For example, a
+//! the client does not have `admin` access. This method cannot copy every virtual table. For example, a
 //! contentless full-text index does not store its texts, so a SELECT cannot return them. The import then
 //! fails with an error.
 

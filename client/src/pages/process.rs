@@ -1,11 +1,12 @@
 //! Keeps the process-wide bookkeeping that lets the client survive a `fork` of the application in which it
 //! runs.
 //!
-//! This part of the client is loaded into unmodified SQLite applications, to fetch and commit their database
-//! pages. A child of `fork` inherits copies of the client's sockets. If the child kept them open, the leader
-//! would not notice the death of the parent, and would not release the parent's write lock. So this module
-//! lists all open sockets, and the fork handlers close them in the child. It also counts forks, so that an
-//! object can tell whether it was created by this process or inherited from a parent.
+//! The client is loaded into unmodified SQLite applications, to fetch their database pages from a cluster and
+//! to commit changed pages there. A child of `fork` inherits copies of the client's sockets. If the child
+//! kept them open, the leader would not notice the death of the parent, and would not release the parent's
+//! write lock. So this module lists all open sockets, and the fork handlers close them in the child. It also
+//! counts forks, so that an object can tell whether it was created by this process or inherited from a
+//! parent.
 //!
 //! Finally, the TLS code has internal locks for its certificates, which would stay locked in the child if
 //! another thread held one during the `fork`. All such code therefore runs under one mutex from this module,

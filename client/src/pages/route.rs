@@ -1,13 +1,14 @@
 //! Finds the cluster's leader, and opens the network connections of a [page client].
 //!
-//! A *page client* runs inside an application that uses SQLite. It fetches the pages that SQLite reads from
-//! the cluster, and sends back the pages that SQLite writes.
+//! A *page client* runs inside an application that uses SQLite. When SQLite reads a page, the page client
+//! fetches that page from the cluster. When SQLite commits, the page client sends the changed pages to the
+//! leader. [`ClusterRoute`] opens the connections for these requests.
 //!
-//! The page client uses blocking sockets, but the search for the leader is async code that it shares with the
-//! SQL client. A permanent async runtime is not an option, because the application may fork, and a runtime
-//! and its threads would not survive that. So each search gets a thread and a runtime of its own, which end
-//! with the search. The search's connection to the leader is then converted into a blocking connection (a
-//! *channel*), which saves connecting a second time.
+//! The page client uses blocking sockets, but the search for the leader is async code, because this crate's
+//! async API for SQL statements uses the same search. A permanent async runtime is not an option, because the
+//! application may fork, and a runtime and its threads would not survive that. So each search gets a thread
+//! and a runtime of its own, which end with the search. The search's connection to the leader is then
+//! converted into a blocking connection (a *channel*), which saves connecting a second time.
 //!
 //! [`ClusterRoute`] also connects to servers other than the leader. For example, the client may fetch pages
 //! from a nearby follower. And if no leader is found, a reader that accepts stale data may use any server.

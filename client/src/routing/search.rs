@@ -19,9 +19,10 @@
 //! while some server is silent and no leader is found, the search keeps polling the servers that have
 //! responded.
 //!
-//! A silent server could also belong to a second cluster. So after finding a leader, the search normally
-//! waits a short time for the missing responses. If the leader was elected during the search, the time
-//! already spent waiting for those responses counts towards this wait.
+//! The first leader that responds may belong to the wrong cluster, while the servers of the right cluster are
+//! merely slower. So after finding a leader, the search normally gives the silent servers a short time to
+//! respond. The search does not wait again for a server that has already been silent for that long during an
+//! election.
 //!
 //! # Example
 //!

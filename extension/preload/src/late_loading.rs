@@ -1,17 +1,17 @@
 //! Detects an SQLite library that an application loads at run time in a way that bypasses `LD_PRELOAD`.
 //!
-//! This preloaded library normally interposes `sqlite3_open` and related functions. Our wrappers of these
-//! functions replace some methods of SQLite's default VFS with stubs, which let the application open
-//! databases in a dqlite cluster. But PHP, for example, loads its modules with `RTLD_DEEPBIND`. Such a module
-//! and its SQLite bind directly to the real functions, so the wrappers never run, and the stubs would never
-//! be installed.
+//! This preloaded library lets an application open databases in a dqlite cluster. To do so, it must patch the
+//! default VFS of the application's SQLite. Normally it interposes `sqlite3_open` and related functions, and
+//! patches the VFS when one of them is called. But PHP, for example, loads its modules with `RTLD_DEEPBIND`.
+//! Such a module and its SQLite bind directly to the real functions, so our versions never run, and the VFS
+//! would never be patched.
 //!
 //! Interposing `dlopen` is not an option. The search path of `dlopen` depends on the library that calls it,
-//! so if our wrapper became the caller, the application's libraries might not be found.
+//! so if our library became the caller, the application's libraries might not be found.
 //!
 //! Instead we define `__gmon_start__`, a profiling hook that the startup code of every shared library calls
 //! if some library in the process defines it. Each time the hook runs, it looks for newly loaded libraries
-//! named `libsqlite3*` and installs the stubs in them.
+//! named `libsqlite3*` and patches their default VFS.
 
 use std::ffi::{CString, c_int};
 use std::panic::catch_unwind;

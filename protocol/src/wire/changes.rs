@@ -25,8 +25,8 @@
 //!
 //! To get its first copy, a client sends index 0. The response then has the type FILES, a list of named byte
 //! strings. The first holds the copy's index and term in 16 bytes, and the rest hold the database. There is
-//! nothing to wait for in this case, so `wait ms` has another meaning. With 0, any node sends the state that
-//! it has, which may be out of date. With any other value, only the leader replies, after it has confirmed
+//! nothing to wait for in this case, so `wait ms` has another meaning. If `wait ms` is 0, any node sends the
+//! state that it has, which may be out of date. Otherwise only the leader replies, after it has confirmed
 //! that it still leads.
 //!
 //! Unless the index is 0, a u64 of flags may follow the database name. One flag, for example, asks for the
@@ -45,9 +45,10 @@
 //!            u64 found               1 if the server has found a digest, otherwise 0
 //! ```
 //!
-//! The server searches only a list of recent digests that a later transaction has replaced. So `found` is 0
-//! if `index` is too old, and also if the database has not changed since `index`. In the second case, the
-//! client can read the current digest from the server's status table `dqlite_digests`.
+//! Each time a transaction changes a database, the server adds the previous digest to a list of limited
+//! length. DIGEST searches only that list, which does not include the current digest. So `found` is 0 if
+//! `index` is too old, and also if the database has not changed since `index`. In the second case, the client
+//! can read the current digest from the server's status table `dqlite_digests`.
 //!
 //! [DIGEST]: ../../../docs/glossary.md#digest
 //! [C dqlite]: ../../../docs/glossary.md#c-dqlite

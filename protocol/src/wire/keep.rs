@@ -17,11 +17,11 @@
 //! u64                          n, the number of versions
 //! n x (u64 index, u64 digest)  the versions
 //! u64                          flags (optional): the value 1 sets `Keep::reserves_lock`
-//! token                        `Keep::token` (optional, and only after the flags)
+//! FencingToken                 `Keep::token` (optional, and only after the flags)
 //! ```
 //!
-//! With the two optional fields, a client can ask to be the first to get the database's write lock after a
-//! failover. [`Keep`] describes these fields.
+//! The two optional fields serve a separate purpose, which [`Keep`] describes: reserving the database's write
+//! lock.
 //!
 //! [digest]: ../../../docs/glossary.md#digest
 //! [page client]: ../../../docs/glossary.md#page-client

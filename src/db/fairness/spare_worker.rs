@@ -16,13 +16,14 @@
 //! are stuck. `watch` then stops blocking its worker, which starts to serve clients. The reserve is then *in
 //! use*.
 //!
-//! The reserve must not get stuck as well. So until the other workers respond again, every call to SQLite
-//! first moves the other tasks of its thread to a new thread ([`Reserve::call`]). That costs a thread switch
-//! for each call, which is why it is not done in normal operation.
+//! The reserve must not get stuck as well. So until the other workers respond again, [`Reserve::call`] wraps
+//! every call to SQLite in tokio's `block_in_place`. A new thread then takes over the worker and its tasks,
+//! and a stuck call blocks only the old thread. That costs a thread switch for each call, which is why it is
+//! not done in normal operation.
 //!
-//! Many stuck threads can pile up in this way, and could occupy all processors. [`Confinement`] therefore
-//! removes the first processor from their CPU affinity masks, which leaves that processor free for short
-//! statements.
+//! Each stuck call keeps its old thread busy, so many such calls could occupy all processors. [`Confinement`]
+//! therefore removes the first processor from the CPU affinity masks of those threads, which leaves that
+//! processor free for short statements.
 
 use super::confinement::Confinement;
 use super::turns::blocking_runtime;

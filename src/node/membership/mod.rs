@@ -5,14 +5,15 @@
 //! ones, and move servers to new addresses. Unnoticed, such mistakes could merge two logs or let one server
 //! vote twice. This module detects them before a message reaches the Raft state machine.
 //!
-//! It also contains other code that queries servers outside the Raft protocol. The submodules are:
+//! These checks query other servers outside the Raft protocol. Two unrelated jobs, `leader_polling` and
+//! `space`, send such queries too, and so are also in this module. The submodules are:
 //!
 //! | module | job |
 //! |---|---|
 //! | [`agreement`], [`id_task`] | agree on the *cluster id*, a random number that identifies the cluster |
 //! | [`admissions`] | decides whether the messages of a connecting server may be read |
 //! | [`address_changes`] | decides whether a node at a new address has moved or runs on a cloned disk |
-//! | [`split_brain`] | detects that the cluster's first server has lost its disk and started a new cluster |
+//! | [`split_brain`] | detects a second cluster that a server has bootstrapped after losing its disk |
 //! | [`leader_polling`] | finds the leader for a server that gets no Raft messages |
 //! | [`space`] | asks the voters whether their disks have room for a large transaction |
 //! | [`probe`], [`identity`] | ask the node at an address who it is, for all of the modules above |

@@ -10,8 +10,9 @@
 //!
 //! The files are in one directory or under one S3 prefix, the *destination*. The name of a file says which
 //! part of the history the file covers. `INDEX` and `TERM` identify an entry of the cluster's Raft log, and
-//! `TIME` is a timestamp in milliseconds since 1970. At that time, the log had no newer entry. The three
-//! numbers together are called a *point*. Only one process at a time, the *writer*, may change a destination.
+//! `TIME` is a timestamp in milliseconds since 1970. The three numbers together are called a *point*, and
+//! mean that this entry was still the newest one at that time. Only one process at a time, the *writer*, may
+//! change a destination.
 //!
 //! ```text
 //! copy-INDEX-TERM-TIME.db.lz4         base backup: the database as the servers had it at this point
@@ -24,9 +25,10 @@
 //! database                            name of the database
 //! cluster                             the random id of the cluster that the data comes from
 //! writer                              the writer's lock file; in S3, a lease that the writer keeps renewing
-//! diverged                            exists while the cluster's history contradicts the backup, for
-//!                                     example because a new cluster has taken over the address
-//! closed                              makes a writer refuse the destination, and contains the reason
+//! diverged                            exists while the cluster's data does not continue the backed-up data,
+//!                                     for example because the cluster was replaced by a new one
+//! closed                              an error message; a writer that must not use this destination prints
+//!                                     the message and exits (`naming::CLOSED` lists the cases)
 //! *.partial                           a file that is still being written; useless after a crash
 //! ```
 //!
@@ -61,8 +63,8 @@
 //! databases           names of the databases
 //! .progress, .idle    two parts of the shared record, which says up to which point each database was idle
 //! NAME/               a subdirectory for each database, with the files of a backup of one database
-//! NAME/.created       contains a point at which the database had no tables yet; if all databases are
-//!                     restored to an earlier point, this database is skipped
+//! NAME/.created       a point up to which the database had no tables; a restore of the whole set to an
+//!                     earlier point skips this database
 //! ```
 //!
 //! # Submodules
