@@ -14,19 +14,21 @@
 //!
 //! # Late write-backs
 //!
-//! The kernel may already have started to write back a page with the old header when the mount stores a new
-//! header. That write-back must not undo the change. So the mount puts a new sequence number, the *stamp*,
-//! into each header that it writes, in words that SQLite preserves but does not use. It ignores the header in
-//! a write-back unless that header has the current stamp.
+//! When the mount stores a new header, the kernel may already have started to write the old header back from
+//! its page cache. That write-back must not undo the change. So the mount puts a new sequence number, the
+//! *stamp*, into each header that it writes, in words that SQLite preserves but does not use. It ignores the
+//! header in a write-back unless that header has the current stamp.
 //!
 //! # Rotating the read locks
 //!
-//! The mount also edits the WAL-index so that consecutive transactions never use the same one of SQLite's
-//! five read locks. Suppose that the mount dies during a transaction. SQLite's unlock then fails, and SQLite
-//! believes that it still holds the lock. SQLite does not ask the kernel for a lock that it already holds. So
-//! if its next transaction used the same lock, SQLite would never notice that the mount is gone, and would
-//! read its outdated cache forever. For a different lock, SQLite must ask the kernel, and that call fails.
-//! [`WalIndexEdit`] shows how the mount controls SQLite's choice.
+//! A WAL-index has five read locks, and SQLite takes one of them for each transaction. The mount edits the
+//! WAL-index so that SQLite never chooses the same lock twice in a row.
+//!
+//! To see why, suppose that `dqlite mount` is killed during a transaction. SQLite's unlock then fails, and
+//! SQLite believes that it still holds the lock. SQLite does not ask the kernel for a lock that it already
+//! holds. So if its next transaction used the same lock, SQLite would never notice that the mount is gone,
+//! and would read its outdated cache forever. For a different lock, SQLite must ask the kernel, and that call
+//! fails. [`WalIndexEdit`] shows how the mount controls SQLite's choice.
 //!
 //! [mount]: ../../docs/glossary.md#mount
 

@@ -3,17 +3,22 @@
 //! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! Its *worker* is the process that answers the kernel's requests.
 //!
-//! If two SQLite connections of one process opened the same inode, SQLite would share the locks between them,
-//! and the mount could not follow their transactions. So every lookup of a database's main file returns a new
-//! inode, called an *offer* until it is opened.
+//! The mount can tell where a transaction begins and ends only from SQLite's file locks. But if two SQLite
+//! connections of one process open the same inode, SQLite shares the locks between them, and the mount misses
+//! most lock calls. So each connection needs inodes of its own. It also needs file names of its own, because
+//! SQLite finds the WAL by appending `-wal` to the name of the main file.
 //!
-//! Each offer has a serial number that is never reused. The main file, the WAL and the WAL-index of the
-//! resulting connection have the inodes `4 * serial`, `4 * serial + 1` and `4 * serial + 2`.
+//! A connection gets these names and inodes as follows:
 //!
-//! Each connection also needs file names of its own, because SQLite finds the WAL by appending `-wal` to the
-//! name of the main file. So the mount shows each database as a symbolic link, whose target is a new file
-//! name every time the link is read. The link gets a serial number of its own, and has the inode `4 * serial
-//! + 3`.
+//! 1. The mount shows the database `app` as a symbolic link. Each time the link is read, its target is a new
+//!    file name, such as `@5f3a@app`.
+//! 2. SQLite resolves the link, and the kernel looks up `@5f3a@app`. Every such lookup returns a new inode,
+//!    which is called an *offer* until it is opened.
+//! 3. SQLite opens the offer, which becomes the connection's main file.
+//!
+//! Each offer has a serial number that is never reused. The connection's main file, WAL and WAL-index have
+//! the inodes `4 * serial`, `4 * serial + 1` and `4 * serial + 2`. A symbolic link gets a serial number of
+//! its own, and has the inode `4 * serial + 3`.
 //!
 //! Most offers are never opened, because every `stat` creates one too. The table in this module therefore
 //! keeps only the newest offers and links, and starts empty when the worker is replaced. Forgetting an inode

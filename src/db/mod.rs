@@ -34,7 +34,7 @@
 //! | `read_leases` | lets page clients read their caches without contacting the leader |
 //! | `local_copy` | decides when a follower's databases are fresh enough to be read |
 //! | `outcomes` | tells a client that has lost a reply whether its request was committed |
-//! | `fencing` | refuses writes from an application instance that another instance has replaced |
+//! | `fencing` | uses fencing tokens to refuse writes from the former holder of a distributed lock |
 //! | `size_limits` | limits how large a database may grow |
 //! | `registry`, `resources` | the databases by name, and the node-wide state that all sessions share |
 //! | `replication` | the format of log entries and snapshots, and the state machine that applies them |

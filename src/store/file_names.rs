@@ -9,21 +9,17 @@
 //! FFFFFFFFFFFFFFFF-EEEEEEEEEEEEEEEE   closed segment: first and last index, decimal, at least 16 digits
 //! snapshot-T-I-S                      content of a snapshot: term, index, monotonic clock in milliseconds
 //! snapshot-T-I-S.meta                 cluster configuration of that snapshot
-//! hidden-SEGMENT-before-SNAPSHOT      closed segment that release 0.1.2 has renamed (see below)
-//! tmp-*, .probe, .probe_fallocate     unfinished file, which a start removes
+//! hidden-SEGMENT-before-SNAPSHOT      closed segment under a name that only our release 0.1.2 wrote
+//! tmp-*, .probe, .probe_fallocate     unfinished file, which is removed at startup
 //! ```
 //!
 //! A name is recognised only if it is spelt exactly as this module would format it. For example, `open-1` is
-//! a segment, but `open-01` and `open-1.bak` are not. A start neither reads nor removes an unrecognised file,
-//! so an operator's own files are safe. Files with fixed names, such as `metadata1`, `metadata2`,
-//! `dqlite-lock` and those of [`position_files`](super::position_files), also count as unrecognised here; the
-//! modules that own them open them by name.
+//! a segment, but `open-01` and `open-1.bak` are not. A starting node neither reads nor removes an
+//! unrecognised file, so an operator's own files are safe. Files with fixed names, such as `metadata1`,
+//! `metadata2`, `dqlite-lock` and those of [`position_files`](super::position_files), also count as
+//! unrecognised here; the modules that own them open them by name.
 //!
-//! When it stopped, our release 0.1.2 gave some old segments the prefix `hidden-`, so that [C dqlite]
-//! (Canonical's original C implementation) would not read them after a downgrade. Such a segment is still
-//! part of the log, and a start restores its usual name.
-//!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! A segment with the prefix `hidden-` is still part of the log, and gets its usual name back at startup.
 
 use super::fs::Fs;
 use crate::raft::{Index, Term};
@@ -50,6 +46,10 @@ pub(super) struct ClosedName {
     pub(super) last: Index,
     /// If the name is `hidden-SEGMENT-before-SNAPSHOT`, the snapshot in that name. A start renames such a
     /// file to `SEGMENT`.
+    ///
+    /// A node of our release 0.1.2 gave such names to some old segments during its shutdown. Those segments
+    /// held transactions that span several log entries. The names kept C dqlite (Canonical's original C
+    /// implementation) from reading these entries after a downgrade.
     pub(super) hidden_before: Option<SnapshotName>,
 }
 

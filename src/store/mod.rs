@@ -27,11 +27,11 @@
 //!   sequence number. `Persisted { seq }` covers all requests up to `seq`, and is sent only when those
 //!   requests would survive a power failure.
 //! * After [`StoreEvent::Failed`], nothing more is written, and the node must halt.
-//! * A full disk does not halt the node, because the content of the disk is still known. The store reports
-//!   the first append that does not fit with [`StoreEvent::Full`]. It discards that append and all later
-//!   appends until the caller calls [`Store::resume`]. The discarded appends stay lost, even if a later
-//!   `Persisted` has a higher sequence number. Votes and truncations are never discarded, but are retried
-//!   until they succeed.
+//! * A full disk does not halt the node, because a write that fails for lack of space leaves the data that is
+//!   already stored intact. The store reports the first append that does not fit with [`StoreEvent::Full`].
+//!   It discards that append and all later appends until the caller calls [`Store::resume`]. The discarded
+//!   appends stay lost, even if a later `Persisted` has a higher sequence number. Votes and truncations are
+//!   never discarded, but are retried until they succeed.
 //! * [`StoreEvent::SpaceLow`] warns that the disk has no room for another spare segment.
 //!
 //! # Submodules
@@ -63,9 +63,10 @@
 //! * *Atomicity.* Renaming is atomic, but writing is not. A sector may be torn at any byte, with old bytes or
 //!   zeros in place of the new bytes. Bytes that are overwritten with the same value do not change.
 //! * *Zeros.* Bytes of a file that were never written read as zeros.
-//! * *Reserved blocks.* After a journal error, ext4 may falsely report success for the first sync of blocks
-//!   that were reserved with `fallocate`. The next write or `fallocate` on the file does report the error. So
-//!   the store trusts such a sync only after one of these calls has succeeded (see `segment_pool`).
+//! * *Reserved blocks.* Suppose that blocks were reserved with `fallocate`, and are now written and synced
+//!   for the first time. If ext4 fails to write its own journal, that sync may falsely report success. But
+//!   the next write or `fallocate` on the file then fails. So the store trusts such a sync only after a
+//!   further write or `fallocate` has succeeded (see `segment_pool`).
 //! * *Failed syncs.* After a failed sync, the content of the disk is unknown, and a later successful sync
 //!   proves nothing. So the node halts, and its next start rewrites the data that the failed sync may have
 //!   covered (see `load`).

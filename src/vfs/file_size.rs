@@ -1,5 +1,5 @@
-//! Keeps a limit on the size of files (`ulimit -f`, `RLIMIT_FSIZE`) from killing the process or making a
-//! leader step down.
+//! Protects a node against the operating system's file size limit (`ulimit -f`, `RLIMIT_FSIZE`). Exceeding
+//! that limit could otherwise kill the process or make a leader step down.
 //!
 //! A write beyond that limit fails with `EFBIG`, which the node handles like a full disk. But the kernel also
 //! sends SIGXFSZ to the writing thread, and by default that signal terminates the process. We are a library,

@@ -18,16 +18,16 @@
 //!
 //! 1. Check that S2 and S3 have caught up with the log and are able to vote.
 //! 2. Give S1 the highest weight. There will briefly be four voters in step 4, and a leader that manages
-//!    roles may then demote one of them. The weight makes that leader choose S1.
+//!    roles may then demote one of them. Because of the high weight, that leader would demote S1.
 //! 3. Transfer the leadership to S2.
 //! 4. Promote S4 to voter, and then demote S1 to stand-by.
 //! 5. Wait briefly and read the roles again, because a leader that manages roles may have undone step 4.
 //!    Report whether S1 can be stopped.
 //! 6. Restore the original weight of S1.
 //!
-//! In a cluster of only S1, S2 and S3, there is no server to promote, so S1 stays a voter. `drain` then
-//! reports that S1 can be stopped only if both S2 and S3 respond, because they must form the quorum without
-//! S1.
+//! In a cluster of only S1, S2 and S3, there is no server to promote, so S1 stays a voter. While S1 is
+//! stopped, S2 and S3 must then form the quorum. So `drain` checks that both respond before it reports that
+//! S1 can be stopped.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! Implements `dqlite restore --all`, which restores every database of a backup to the same point in time.
 //!
-//! The source is a *continuous backup*: a directory or S3 bucket with a base backup of each database of a
-//! cluster, and the transactions that followed. It may hold many databases, so several worker threads restore
-//! them in parallel. For each database, a worker rebuilds the requested state in a temporary file, and
-//! uploads that file into the cluster.
+//! The source is a *continuous backup*: a directory or S3 bucket with a full copy of each database of a
+//! cluster, and the transactions that were committed after that copy. It may hold many databases, so several
+//! worker threads restore them in parallel. For each database, a worker rebuilds the requested state in a
+//! temporary file, and uploads that file into the cluster.
 //!
 //! The restore of each single database is atomic, but the command as a whole is not. After an interruption,
 //! the user runs the same command again. The command needs no record of its progress, because the leader

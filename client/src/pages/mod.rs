@@ -34,9 +34,9 @@
 //! core               decides what to cache, what to prefetch and when to ask for a lease; does no I/O
 //! leases             read leases, and the connections on which they are held
 //! lease_thread       renews leases in the background, and gives them back when the leader asks
-//! long_transactions  asks the servers to keep the versions that long transactions read
+//! long_transactions  asks the servers to keep the old pages that long transactions may still read
 //! turn               decides locally which SQLite connection of the process may write
-//! open_writer        makes other writers wait for a transaction that has lost its lock in a failover
+//! open_writer        after a failover, lets an open write transaction finish before other local writers
 //! fork, process      keep the client usable in the child of a fork()
 //! options, error     URI parameters; errors with SQLite's result codes
 //! ```

@@ -1,13 +1,15 @@
 //! Provides a non-blocking socket that is safe to use inside an application that does not know that the
 //! socket exists.
 //!
-//! This client is loaded into unmodified SQLite applications, which may do anything with their process.
-//! [`GuardedSocket`] guards against the following:
+//! Our client library is loaded into unmodified SQLite applications, and connects to the cluster from inside
+//! their processes. Such an application may do anything with its process. [`GuardedSocket`] guards against
+//! the following:
 //!
-//! * The application may fork. Every socket is registered, so that the fork handlers close it in the child.
+//! * The application may fork, and the child must not use the parent's connections. So the library keeps a
+//!   list of its sockets, and a `pthread_atfork` handler closes them in the child.
 //! * A daemon may close all descriptors, and its own files then reuse their numbers. Writing a request into
-//!   such a file would corrupt it. So before a descriptor is used or closed, its inode is checked to be still
-//!   that of the socket.
+//!   such a file would corrupt it. So before `GuardedSocket` uses or closes its descriptor, it checks that
+//!   the descriptor still has the socket's inode.
 //! * The descriptor could be reused between that check and the use. To make this unlikely, it is moved to a
 //!   high number, because new files get the lowest free number.
 //! * An application may write to the descriptors 0 to 2 even after closing them. So a socket never has one of

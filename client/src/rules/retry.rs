@@ -5,8 +5,8 @@
 //! `Error::NotCommitted`, with exponential backoff, until the call's deadline. It gives up at once if the
 //! servers belong to the wrong cluster, because waiting cannot fix that.
 //!
-//! At the deadline, the last attempt has often just been cut short. `Retry` then reports the error of the
-//! previous attempt, which names the real cause.
+//! If the deadline interrupts the last attempt, that attempt fails with a timeout, which does not explain why
+//! the call has failed. `Retry` then reports the error of the previous attempt instead, such as "no leader".
 
 use std::time::Duration;
 

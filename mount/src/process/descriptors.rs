@@ -1,11 +1,13 @@
 //! Bundles the file descriptors that keep a mount alive, so that one process can pass them to another.
 //!
 //! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
-//! files. Its *worker* is the process that answers the kernel's requests.
+//! files. The command runs as two processes. The user starts the *supervisor*, which starts a *worker* to
+//! answer the kernel's requests.
 //!
-//! Applications must be able to keep their databases open while the worker is replaced, or while `dqlite
-//! mount` is restarted. If `dqlite mount` stops while files are open, its worker therefore stays alive, and
-//! hands over to the next `dqlite mount`. A process that takes over needs descriptors for:
+//! Applications must be able to keep their databases open while the worker is replaced, or while
+//! `dqlite mount` is restarted. So the supervisor passes the descriptors to each new worker. If the
+//! supervisor stops while files are open, the worker stays alive, and passes the descriptors to the next
+//! supervisor. The descriptors refer to:
 //!
 //! * the in-memory file in which workers save the state of all SQLite connections;
 //! * the local directory beneath the mount point, in which the mount stores SQLite's super-journals;

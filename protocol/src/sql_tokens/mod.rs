@@ -3,8 +3,8 @@
 //! The client inspects statements, for example to recognise a PRAGMA, and does not link SQLite. A node
 //! inspects statements before it lets SQLite compile them, in order to refuse dangerous ones. Such checks are
 //! sound only if they see the same tokens as SQLite. So string literals, quoted names, comments and
-//! parameters end exactly where SQLite's tokenizer ends them. Otherwise a crafted text could make a check
-//! skip, as a comment or a literal, something that SQLite executes.
+//! parameters end exactly where SQLite's tokenizer ends them. Otherwise an attacker could hide a statement:
+//! the check would mistake the statement for part of a comment or a literal, but SQLite would execute it.
 //!
 //! [`pragmas`] has the lists of pragma names that the client and the node share.
 

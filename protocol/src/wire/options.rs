@@ -1,14 +1,15 @@
 //! Encodes and decodes the request OPTIONS, with which a client enables optional protocol features on its
-//! connection. The module also has the messages STATE and PATIENCE, which belong to two of these features.
+//! connection. The module also has the messages of two such features: the response STATE reports the state of
+//! a connection, and the request PATIENCE limits waits for the write lock.
 //!
 //! Our clients must also work with servers that lack these features. So after it has opened a database, a
 //! client sends the flags of the features that it wants, and the server replies with the flags that are in
 //! force.
 //!
-//! OPTIONS and PATIENCE reuse the message type of the request CLUSTER, which normally lists the servers. The
-//! first field of CLUSTER, `format`, tells the three requests apart. A server that does not know OPTIONS,
-//! such as [C dqlite] (Canonical's original implementation), replies with a failure or with the list of
-//! servers. The client then knows that no feature is available.
+//! The requests OPTIONS and PATIENCE have no message type of their own. They share type 16 with the request
+//! CLUSTER, which lists the servers, and are recognised by a special value in the first field, `format`. A
+//! server that does not know OPTIONS, such as [C dqlite] (Canonical's original implementation), replies with
+//! a failure or with the list of servers. The client then knows that no feature is available.
 //!
 //! ```text
 //! message           type  body
@@ -19,8 +20,11 @@
 //! ```
 //!
 //! The server runs one SQLite connection for each client. STATE is an extra response frame that reports the
-//! state of that SQLite connection after a statement. A client that reconnects gets a new SQLite connection.
-//! The client therefore sends its last insert id in OPTIONS, so that `last_insert_rowid()` keeps its value.
+//! state of that SQLite connection after a statement. From STATE, the client learns whether a transaction is
+//! open, and the row id of its last INSERT.
+//!
+//! A client that reconnects gets a new SQLite connection. The client therefore sends its last insert id in
+//! OPTIONS, so that `last_insert_rowid()` keeps its value.
 //!
 //! PATIENCE limits how long each later request may wait for other writers to release the write lock. A client
 //! that times out cannot know whether its write was executed. So the client sets the limit below its own

@@ -4,9 +4,9 @@
 //! A *[page client]* runs its own SQLite on cached database pages. Normally it must ask the leader before
 //! each read transaction whether its cache is current, and must take the database's write lock before each
 //! write transaction. A *read lease* removes the first round trip: it is the leader's promise that the
-//! database will not change for a short time. `db::read_leases` keeps that promise by delaying commits. This
-//! module attaches leases to the replies to three requests: VERSION and WATCH, which ask for the current
-//! state of the database, and COMMIT.
+//! database will not change for a short time. `db::read_leases` keeps that promise by delaying commits until
+//! the lease is returned or has expired. This module attaches leases to the replies to three requests:
+//! VERSION and WATCH, which ask for the current state of the database, and COMMIT.
 //!
 //! # Idle locks
 //!
@@ -14,23 +14,24 @@
 //! even between its transactions, while it is not writing. Such a lock is called an *[idle lock]*. The client
 //! keeps an idle lock until another writer asks for the lock or the lease ends.
 //!
-//! A transaction may last longer than the lease, for example if the client is suspended, and should not lose
-//! the lock halfway. So even with an idle lock, the client sends a LOCK request when it starts a write
-//! transaction. When the leader receives LOCK, it stops treating the lock as idle, and no longer frees the
-//! lock at the end of the lease.
+//! With an idle lock, the lease continues during the client's own write transactions, so the client's other
+//! threads can still read without a round trip. Without an idle lock, the client has to ask for the write
+//! lock. It gives up its lease with that request, because a client returns a lease simply by sending its next
+//! request.
+//!
+//! Even with an idle lock, the client sends a LOCK request when it starts a write transaction. This request
+//! tells the leader that the lock is in use, and must not be freed at the end of the lease. Otherwise a
+//! transaction that lasts longer than the lease would lose the lock halfway, for example if the client is
+//! suspended.
 //!
 //! But the network may delay LOCK until the lease has ended. The client chooses between two kinds of idle
 //! lock, which handle that delay differently:
 //!
 //! * A *firm* idle lock stays reserved for the client for another 10 s ([`LATE_LOCK_WAIT`]) after the lease
-//!   has ended. So the client sends LOCK and proceeds without waiting for the reply, which saves a round
-//!   trip. The price is that a client which hangs delays other writers for seconds.
+//!   has ended. So the client sends LOCK and proceeds without waiting for the reply, which saves the round
+//!   trip for the write lock. The price is that a client which hangs delays other writers for seconds.
 //! * An *ordinary* idle lock is freed as soon as the lease ends. So the client must wait for the reply to
 //!   LOCK, to learn whether it still has the lock.
-//!
-//! Both kinds have a further benefit. Without an idle lock, a LOCK request ends the client's read lease. With
-//! an idle lock, the lease continues during the write transaction, so the client's other threads can still
-//! read without a round trip.
 //!
 //! Safety does not depend on the idle lock. The lease ensures that the client's cache is current, and the
 //! leader checks every commit for conflicts with other writes.

@@ -1,4 +1,5 @@
-//! Reports slow client requests in the log and in the status table `dqlite_events`.
+//! Reports slow client requests as warnings in the node's diagnostic log, and in `dqlite_events`, an SQL
+//! table that shows the node's recent events.
 //!
 //! A report says where the request has spent its time, for example waiting for other writers, in SQLite or in
 //! the commit. If the disk is slow, every request is slow, and reporting each of them would flood the log and

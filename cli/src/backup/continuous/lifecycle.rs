@@ -1,8 +1,9 @@
-//! Runs the continuous backup of one database across deletions of the database and across full disks.
+//! Keeps the continuous backup of one database running when the database is deleted or the disk fills up.
 //!
-//! While the database exists and the disk has space, a [`DatabaseFollower`] does the work: it receives
-//! transactions and stores them. [`Backup`] is the loop around the `DatabaseFollower`, and handles the two
-//! events that end a `DatabaseFollower` but not the backup:
+//! While the database exists and the disk has space, a [`DatabaseFollower`] does the work. This object is a
+//! client of the cluster that receives the database's transactions and stores them. [`Backup`] is the loop
+//! around the `DatabaseFollower`, and handles the two events that end a `DatabaseFollower` but not the
+//! backup:
 //!
 //! * **The database is deleted.** Its old states must stay restorable for the retention period, and a
 //!   database of the same name may be created later. So the loop removes files as they expire, polls the

@@ -23,11 +23,11 @@
 //! | `options` | negotiates protocol extensions |
 //! | `outcome` | tells a client whether a write with a lost response was committed |
 //! | `pages` | serves the reads and commits of page clients |
-//! | `watch` | tells a page client how long it may trust its cached pages, and warns it before a write |
+//! | `watch` | tells a page client how long it may use its cached pages without asking the leader |
 //! | `keep` | retains old database versions for long transactions of page clients |
 //! | `changes` | streams committed transactions, for example to a backup |
 //! | `staged_changes` | streams a transaction that is so large that it spans several Raft log entries |
-//! | `admin` | changes the configuration, or transfers the leadership |
+//! | `admin` | changes the cluster's membership, or transfers the leadership |
 //! | `blockers` | lets an operator end a transaction that blocks other writers |
 //! | `memory` | accounts for the session's memory, and frees it when the node runs short of memory |
 //! | `table_visibility` | hides other users' databases in the node's status tables |
