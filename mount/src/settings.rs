@@ -2,8 +2,8 @@
 //!
 //! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
 //! [`MountSettings`] holds the parsed options of `dqlite mount`. [`Catalog`] is a callback interface for
-//! listing and deleting databases. These two operations need the asynchronous SQL client, so the command
-//! implements them, and this crate only exchanges database pages with the cluster.
+//! listing and deleting databases. These two operations need a SQL client, but this crate only exchanges
+//! database pages with the cluster. So the `dqlite` command, which has a SQL client, implements [`Catalog`].
 //!
 //! [mount]: ../../docs/glossary.md#mount
 

@@ -3,10 +3,13 @@
 //!
 //! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
 //! files. The mount sees no SQL, so it infers where a connection's transactions begin and end from the locks
-//! on the WAL-index. To tell the connections apart, it gives each connection private files.
+//! on the WAL-index. But if two connections of one process open the same inode, SQLite handles most of their
+//! locks internally, and the mount would not see these locks. So each connection needs its own inodes for the
+//! main file, the WAL and the WAL-index.
 //!
 //! Normally the path of a database is a symbolic link that yields a unique file name each time SQLite
-//! resolves it. But connections can still share a name:
+//! resolves it. SQLite appends `-wal` and `-shm` to that name, so all three names identify the connection.
+//! But connections can still share a name:
 //!
 //! * An application may resolve the link once, and open the result several times.
 //! * A database that does not exist yet has no link, so all connections that create it open the same path.

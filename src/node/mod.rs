@@ -26,7 +26,7 @@
 //! | `session` | serves client connections |
 //! | `follower_reads` | lets followers answer queries |
 //! | `membership` | decides which servers belong to this cluster, and at which addresses |
-//! | `roles` | decides which servers vote; transfers leadership and voting rights before a stop |
+//! | `roles` | decides which servers vote; lets other servers take over as leader or voter before a stop |
 //! | `report`, `status` | describe the node to operators, and to the program that embeds it |
 //! | `network_warnings` | warns of problems with the node's address and TLS setup |
 //! | `memory`, `memory_pressure` | return freed memory to the system; limit the memory used for clients |
@@ -43,7 +43,7 @@
 //! | `dqlite/disk` | writes the log, term and vote; then sends the replies to peers | the disk |
 //! | `dqlite/segments` | preallocates empty log segment files, and closes full ones | the disk |
 //! | `dqlite/snap` | writes snapshots; rereads stored files to find corruption | disk, compression |
-//! | `dqlite/read` | reads old log entries; stores the position of the last commit | the disk |
+//! | `dqlite/read` | reads old log entries; saves a recent commit index for the next start | the disk |
 //! | `dqlite/restore` | moves received snapshots between socket, disk and memory | the disk |
 //! | `dqlite/client-N` | decode requests, run SQL, encode responses; dial peers | sockets, SQLite |
 //!
@@ -64,8 +64,9 @@
 //!   reply. A read normally sends no message. The leader may answer reads without asking its followers while
 //!   it holds a leader lease, and the Raft thread publishes the expiry time of that lease in an atomic
 //!   variable, which the client threads check.
-//! * **Queues of requests are bounded**, and a full queue blocks its producer. The queues to other servers
-//!   instead drop messages when they are full, because Raft sends the messages again.
+//! * **Queues of requests are bounded**, and a task that finds such a queue full waits for room. The Raft
+//!   thread must not wait, so its queues to other servers drop messages when they are full. That is harmless,
+//!   because Raft sends the messages again.
 //! * **The queue of executed transactions for the Raft thread is an exception, and is unbounded.** If a
 //!   client's task had to wait for room in this queue, the task could be cancelled there. Its transaction
 //!   would then be executed but never proposed to Raft, and would block all later transactions of its
@@ -230,7 +231,7 @@ pub struct Warning {
 
 /// One server of a cluster, with its settings and, after [`RawNode::start`], its threads.
 ///
-/// This type is the `dqlite_node` of the C API, and does not join a cluster by itself. `app::Node` of the
+/// This type is the `dqlite_node` of the C API, and does not join a cluster by itself. `Node` of the
 /// Rust API adds that step. All methods can be called from any thread.
 ///
 /// # Details of the permanent threads

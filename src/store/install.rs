@@ -20,7 +20,8 @@
 //!
 //! Suppose that the snapshot ends with entry 100 of term 5. The follower's old log has two segments, with the
 //! entries 1 to 100 and 101 to 120. Its entry 100 has term 4, so the log conflicts with the snapshot. Its
-//! entries 101 to 120 come from a leader of term 6 that was replaced before it could commit them.
+//! entries 101 to 120 were never committed, and must be discarded too. But they have term 6, so nothing in
+//! these entries shows that they cannot follow an entry of term 5.
 //!
 //! If a crash interrupts step 2, the remaining log either still contains entry 100 with the wrong term, or
 //! ends before entry 100. Both cases tell the restart that the log is obsolete. If the first segment were

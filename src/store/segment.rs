@@ -30,13 +30,16 @@
 //! wrong indexes.
 //!
 //! We therefore use the three unused bytes, which the checksum covers and C dqlite ignores. In the first
-//! entry header of each batch that is appended to the log, they hold a 24-bit hash of that entry's index. We
-//! call this hash the batch's *place*: `(index * 0x9e3779 + CRC data) mod 2^24`. In all other headers we
-//! write zeros. Because the places are part of the content, they survive when the file is copied.
+//! entry header of each batch that is appended to the log, they hold a 24-bit hash of that entry's index and
+//! the batch's data checksum. We call this hash the batch's *place*, because it tells where in the log the
+//! batch belongs: `(index * 0x9e3779 + CRC data) mod 2^24`. In all other headers we write zeros. Because the
+//! places are part of the content, they survive when the file is copied.
 //!
 //! At startup, the node computes the places from the assumed indexes, and compares them with the stored
 //! places. A single mismatch proves nothing, because a segment that another implementation has written may
-//! have garbage in these bytes. The node therefore looks for the same difference in at least two batches.
+//! have garbage in these bytes. The node therefore subtracts the computed place from the stored place, for
+//! each batch. It concludes that the assumed indexes are wrong only if the segment has at least two batches,
+//! and all of them give the same nonzero difference.
 //!
 //! For example, an open segment has two batches that start at the indexes 201 and 205. The previous file is
 //! gone, and the remaining log ends at 100. So the node computes the places for 101 and 105. Both assumed

@@ -21,10 +21,12 @@
 //! * *Leases.* Each AppendEntries carries a *stamp* with a sequence number. The reply repeats the number, and
 //!   promises not to vote for some milliseconds. While the promises of a quorum last, the leader has a
 //!   *lease*, and answers reads without contacting other servers.
-//! * *[Amnesia]* is the state of a server that may have lost data and must not vote. Such a server asks the
-//!   leader where the leader's log ends, in order to learn when it has caught up. If too many voters have
-//!   amnesia, the server polls all voters for the most complete log, in a *[roll call]*. Both the requests
-//!   and the replies of a roll call are RequestVote messages.
+//! * *[Amnesia]* is the state of a server that may have lost data and must not vote. The server may vote
+//!   again once it has caught up, so it asks the leader for the last index of the leader's log. The request
+//!   carries a random number (a nonce), which the reply repeats.
+//! * A *[roll call]* ends amnesia when so many voters have it that no leader can be elected. Such a server
+//!   polls all voters to find the most complete log. Both the requests and the replies of a roll call are
+//!   RequestVote messages.
 //! * *[Staging]* replicates one large transaction as several entries.
 //! * *[Quick failover]* replaces a silent leader before the election timeout.
 //!
@@ -40,8 +42,9 @@
 //!     payload: the entries without gaps; every size is a multiple of 8
 //!     kind:    1 command, 2 barrier (no-op), 3 configuration
 //!     stamp:   bits 0 to 47   sequence number
-//!              bits 48 to 63  the constant 0xd91e, which tells a stamp from uninitialised memory,
-//!                             combined by OR with the two flags below (our 0.1.0 sends 0 instead)
+//!              bits 48 to 63  the constant 0xd91e, in which bits 48 and 53 are free for the flags below.
+//!                             C dqlite sends uninitialised memory in place of a stamp, and the constant
+//!                             tells the two apart. Our 0.1.0 sends 0 in these 16 bits.
 //!              bit 48         flag: the leader has committed entries that come after those in this message
 //!              bit 53         flag for quick failover: the leader's next message will follow soon
 //!                             (sent only to servers that support quick failover)
@@ -53,8 +56,8 @@
 //!     features: bits 0 to 47   sequence number of the stamp
 //!               bits 48 to 55  promised lease in milliseconds (our 0.1.0 sends 0)
 //!               bit 57         the disk is nearly full
-//!               bit 58         asks leaders to avoid staging
-//!               bit 59         accepts type 53759
+//!               bit 58         asks the leader not to stage a transaction that fits into one entry
+//!               bit 59         accepts the message Difference (type 53759, below)
 //!               bit 60         supports staging
 //!               bit 61         supports quick failover
 //!               bit 62         has amnesia

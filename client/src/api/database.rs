@@ -1,9 +1,12 @@
 //! Implements the SQL methods of [`Database`], such as `execute`, `query` and `transaction`.
 //!
-//! Each call borrows a connection from the client's pool and is a transaction of its own, unless it
-//! explicitly starts a longer transaction. The next call may get a different connection. So this module
-//! refuses statements whose effect would be tied to one connection, such as BEGIN, CREATE TEMP TABLE, or a
-//! PRAGMA that changes a setting. Otherwise they would appear to succeed and then be forgotten.
+//! A call such as `execute` or `query` borrows a connection from the client's pool, and is a transaction of
+//! its own. The next call may get a different connection. So this module refuses statements whose effect
+//! would be tied to one connection, such as BEGIN, CREATE TEMP TABLE, or a PRAGMA that changes a setting.
+//! Otherwise they would appear to succeed and then be forgotten.
+//!
+//! For a transaction that spans several calls, the application uses `transaction` or `begin`, which keep one
+//! connection until the transaction ends.
 
 use serde::de::DeserializeOwned;
 

@@ -8,9 +8,10 @@
 //! * The remembered leader reports a different [cluster id] (the random number that identifies a cluster), or
 //!   its list of servers lacks a server that the client knows. Another cluster may then have taken over its
 //!   address.
-//! * The client opens a new connection, and its list has several servers and is older than two seconds. An
-//!   operator may meanwhile have forced a new membership on the other servers, which excludes the remembered
-//!   leader. That leader would still respond as before, so only a search can reveal the change.
+//! * The client needs a new connection, knows several servers, and has not heard the list of servers from the
+//!   leader for two seconds. In that time, an operator may have run `dqlite recover` to make some of the
+//!   servers continue as a cluster without the remembered leader. Nobody tells that leader, so only the other
+//!   servers can reveal the change.
 //!
 //! A search can only ask the servers that the client knows, and the membership of a cluster changes. So the
 //! list of servers must already be current at the moment when the leader fails. The client therefore fetches

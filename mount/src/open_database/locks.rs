@@ -10,13 +10,16 @@
 //! * If the cluster is unreachable, this module retries the request, so the application just waits.
 //! * If a signal has interrupted the application's lock call, the application believes that it did not get
 //!   the lock, and will never release it. This module then releases the lock itself.
-//! * If the worker is about to be replaced, a request that would start a transaction is left for the next
+//! * An upgrade or a restart of `dqlite mount` replaces the worker, which could make open transactions fail.
+//!   So shortly before the worker exits, it leaves requests that would start a transaction for the next
 //!   worker to answer.
 //!
-//! An application may also lock a database file for its own purposes. But the mount creates a separate inode
-//! each time the file is opened, so an `fcntl` lock would exclude nobody. This module therefore refuses
-//! `fcntl` locks on bytes that SQLite does not use. `flock` does work, because the mount keeps one table of
-//! `flock` locks for each database.
+//! To tell SQLite connections apart, the mount creates a separate inode each time a database file is opened.
+//! A lock on one such inode does not affect the others. SQLite's writers still exclude each other, because
+//! the mount takes the database's write lock in the cluster for them. But an `fcntl` lock that an application
+//! takes for its own purposes would exclude nobody. This module therefore refuses `fcntl` locks on bytes that
+//! SQLite does not use. Applications can use `flock` instead, because the mount keeps one table of `flock`
+//! locks for each database.
 //!
 //! [mount]: ../../../docs/glossary.md#mount
 

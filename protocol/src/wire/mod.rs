@@ -22,7 +22,8 @@
 //! |---|---|
 //! | [`handshake`], [`frame`] | the protocol version, and the frame header |
 //! | [`request`], [`response`] | all requests and responses; begin here |
-//! | [`mod@tuple`], [`rows`], [`files`], [`role`] | SQL values, query results, database dumps, server roles |
+//! | [`mod@tuple`], [`rows`], [`files`] | SQL values, query results, database dumps |
+//! | [`role`] | whether a server votes, only replicates the log, or does neither |
 //! | [`failure`], [`result_code`] | error codes and texts |
 //! | [`rights`], [`access`], [`permission`] | access rights, and which request needs which right |
 //! | [`options`] | extension: negotiation of optional features |
@@ -34,8 +35,8 @@
 //! | [`pages`] | extension: reading and committing database pages, for clients that run their own SQLite |
 //! | [`commit_parts`] | extension: splitting a large commit of pages into several requests |
 //! | [`keep`] | extension: asking a server to retain old pages that a long transaction still reads |
-//! | [`token`] | optional request suffix: lets the leader refuse writes from a client that lost its lock |
-//! | [`program`] | optional request suffix: the client's process name |
+//! | [`token`] | optional request field: a fencing token, so that the leader can refuse stale writers |
+//! | [`program`] | optional request field: the client's process name |
 //!
 //! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 

@@ -40,7 +40,7 @@
 //! negotiation.
 //!
 //! ```text
-//! request 16     u64 format, text name of the database, and then
+//! request 16     u64 format (one of the quoted names), text name of the database, and then
 //!   "version"    cached version, u64 maximum staleness in milliseconds, [wants]
 //!   "watch"      cached version, [wants]
 //!   "readpage"   version, u32 first page, u32 count
@@ -59,9 +59,14 @@
 //! ```
 //!
 //! Brackets mark optional fields, and `size` is the size of the database in pages. `wants` asks for extras
-//! that save round trips, such as a lease or the contents of the changed pages. `token` is a fencing token,
-//! which lets the leader refuse the writes of an application instance that another instance has replaced.
-//! `checksum` protects a commit against an application that writes into the client's socket by mistake.
+//! that save round trips, such as a lease or the contents of the changed pages. A maximum staleness above 0
+//! lets a server respond from its own copy of the database, even if that copy is behind by up to that time.
+//!
+//! `token` is a fencing token for `dqlite run --lock`, which runs an application on one machine at a time.
+//! Once another machine has taken over, the leader refuses writes that carry the old machine's token.
+//!
+//! `checksum` is a hash of the request's body. The client runs inside the application's process, where a
+//! write to a wrong file descriptor could insert bytes into the client's socket and corrupt the pages.
 //!
 //! The flags are listed at the types that hold them: [`Wants`], [`VersionResponse`] for the response VERSION,
 //! and [`CommittedResponse`].

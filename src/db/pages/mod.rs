@@ -23,9 +23,11 @@
 //! A commit is a compare-and-swap. The leader proposes it to Raft only if three conditions hold: the
 //! connection holds the write lock, no earlier transaction of the database is still uncommitted, and the
 //! database has not changed since the commit's base version. The *base version* is the version that the
-//! client's transaction has read. Equal digests would not prove the last condition, because the content may
-//! have changed and changed back. So the leader also checks that the database's last change is not after the
-//! index of the base version.
+//! client's transaction has read.
+//!
+//! To check the last condition, the leader compares the database's current digest with the digest of the base
+//! version. That alone is not enough, because the content may have changed and changed back. So the leader
+//! also checks that no log entry after the index of the base version has changed the database.
 //!
 //! Applying a commit changes the database, so any duplicate of that commit fails the last condition. A client
 //! may therefore send a commit any number of times, to any leader.
@@ -69,7 +71,8 @@
 //! | `checks`, `schema` | validate those pages |
 //! | `lease` | lets a client trust its cache for a short time, and keep the write lock between transactions |
 //! | `pollers` | prevents starvation of clients that poll for the write lock instead of queuing for it |
-//! | `failover`, `reservation` | help a client whose lock was lost with the previous leader |
+//! | `failover` | warns clients after a leader change that an open transaction may have lost the write lock |
+//! | `reservation` | lets a client in exclusive locking mode regain the write lock after a leader change |
 //! | `forced_end` | takes the lock from a client that hangs |
 //! | `schema_prefetch` | sends the schema's pages to a client whose cache is empty |
 //!

@@ -1,5 +1,5 @@
-//! Records up to which Raft log index each idle database is unchanged, in a continuous backup of all
-//! databases.
+//! Lets a continuous backup of all databases record cheaply that its copies of idle databases are still
+//! current.
 //!
 //! A continuous backup stores the transactions of each database in a series of files. Suppose that the last
 //! file of a database ends at log index 40, and the cluster is now at index 900. To restore index 900, we
@@ -17,8 +17,8 @@
 //!   states that each database is unchanged from the end of its files up to that index.
 //!
 //! The note also lists *exceptions*, which override the table. A database is an exception if it was changed,
-//! created or deleted after the table was written. It is also an exception if its backup has not yet reached
-//! the note's index.
+//! created or deleted after the table was written. A database whose backup lags behind the note's index is an
+//! exception too, and the note gives the lower index up to which that database is known to be unchanged.
 //!
 //! For example, the table lists 1,000 databases, and says that the files of `shop` end at index 40. Then
 //! `shop` commits a transaction at index 870, which the backup stores in a new file. The next note has the

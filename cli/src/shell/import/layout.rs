@@ -8,11 +8,11 @@
 //! # Separator
 //!
 //! The user can name the separator with `--separator`, and a file from Excel can name it in a first line such
-//! as `sep=;`. Otherwise the first rows are parsed four times: with commas, tabs, semicolons and `|`. A
-//! separator *fits* if the most frequent number of fields in a row equals the table's number of columns. If
-//! the import creates the table, the first row supplies the column names, and so determines the number of
-//! columns. If several separators fit, the winner is the one that gives the most rows the right number of
-//! fields.
+//! as `sep=;`. Otherwise the first rows are parsed four times: with commas, tabs, semicolons and `|`. For
+//! each separator, this module counts the fields of every row, and takes the most common count. The separator
+//! *fits* if the table has that many columns. If the import creates the table, the first row supplies the
+//! column names, and so determines the number of columns. If several separators fit, the winner is the one
+//! that gives the most rows the right number of fields.
 //!
 //! For example, this file with decimal commas is imported into a new table:
 //!

@@ -8,13 +8,15 @@
 //! [wait_for_lock]  begin_read  read...  [lock  read...  commit or unlock]...  end
 //! ```
 //!
-//! Square brackets mark optional steps, and dots mark repetition. `wait_for_lock` queues for the write lock
-//! before the transaction begins.
+//! Square brackets mark optional steps, and dots mark repetition.
 //!
 //! `begin_read` fixes the version of the database that the transaction sees. It asks the leader for the
 //! current version, unless the process holds a *[read lease]*, the leader's promise that the database will
 //! not change for a short time. `read` returns pages of that version. `lock` takes the database's write lock
 //! on the leader, and `commit` sends the changed pages.
+//!
+//! If another client holds the write lock, `lock` fails, and SQLite begins the transaction again. Before that
+//! new attempt, the extension calls `wait_for_lock`, which waits in the leader's queue for the lock.
 //!
 //! # Errors
 //!
@@ -22,9 +24,6 @@
 //! for that retry. With a local file, applications get such a code only when they begin a transaction or take
 //! the write lock. A replicated database must behave the same way, so SQLite never gets a BUSY code from
 //! `read` or `commit`.
-//!
-//! The mount uses a BUSY code internally: when the cluster is unreachable, `read` and `commit` return that
-//! code to the mount, which retries the call without telling SQLite.
 //!
 //! # Submodules
 //!
@@ -35,7 +34,7 @@
 //! | `upload` | sends the pages of a commit |
 //! | `outcome`, `ticket` | find out whether a commit without a response has succeeded |
 //! | `failure` | maps failed requests to SQLite's result codes |
-//! | `resumable` | lets a transaction survive an outage or move to another process |
+//! | `resumable` | lets a transaction survive an outage of the cluster, or a restart of the mount's process |
 //!
 //! [mount]: ../../../../docs/glossary.md#mount
 //! [read lease]: ../../../../docs/glossary.md#read-lease
@@ -107,6 +106,9 @@ type CommitHook = Box<dyn FnMut(CommitTicket) + Send>;
 type UnknownHook = Box<dyn FnMut(&Error) + Send>;
 
 /// Access of one SQLite connection to the pages of a replicated database.
+///
+/// After [`PageSession::make_resumable`], `read` and `commit` can return a BUSY code when the cluster is
+/// unreachable. SQLite never sees that code, because `dqlite mount` retries the call itself.
 pub struct PageSession {
     database: Arc<PageDatabase>,
     options: UriOptions,
