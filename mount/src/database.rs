@@ -7,9 +7,12 @@
 //!
 //! # Creating a database
 //!
-//! Applications open the database `app` as `DIR/db/app`, where `DIR` is the mount point. Normally that path
-//! is a symbolic link whose target is a new file name each time the link is read. Each SQLite connection thus
-//! opens a file of its own, which lets the mount see the locks of each connection separately.
+//! Applications open the database `app` as `DIR/db/app`, where `DIR` is the mount point. The mount recognizes
+//! transactions by each connection's file locks. But if two connections of one process open the same file,
+//! SQLite shares the locks between them, and the mount cannot tell the connections apart.
+//!
+//! So `DIR/db/app` is normally a symbolic link, and the mount invents a new target for every `readlink` call.
+//! Each connection follows the link, and thus opens the database under a file name of its own.
 //!
 //! A new database is different, because the cluster stores a database only from its first commit on. When an
 //! application creates `app`, the mount shows an empty regular file, which other machines do not see. The

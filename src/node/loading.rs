@@ -1,14 +1,20 @@
 //! Locks and loads the data directory when a node starts.
 //!
-//! [`Loading::open`] takes the directory's lock, writes the first Raft configuration if this node bootstraps
-//! a new cluster, and reads the newest snapshot and the log. It refuses a directory that an earlier run has
-//! found to be a copy of another running server's directory, because two nodes with one server id could vote
-//! twice.
+//! [`Loading::open`] takes these steps:
 //!
-//! If loading fails because files are damaged, and automatic recovery is enabled, [`healing`](super::healing)
-//! checks that the other servers have a leader and moves the damaged files aside. Loading is then tried a
-//! second time. A load may also succeed by dropping a damaged end of the log. The server may have
-//! acknowledged the dropped entries, so the caller then gets a warning for the operator.
+//! 1. It locks the directory.
+//! 2. It refuses the directory if it contains the marker file `copied`. A node writes that file when it
+//!    discovers that it was started from a copy of another running server's directory. The two nodes would
+//!    have the same server id, and could vote twice in one term.
+//! 3. If this node bootstraps a new cluster, it writes the first Raft configuration.
+//! 4. It reads the newest snapshot and the log.
+//!
+//! Damaged files can make the load fail. If automatic recovery is enabled, [`healing`](super::healing) then
+//! checks that the other servers have a leader, which can send the lost data again. If they do, the damaged
+//! files are moved aside, and the load is tried a second time.
+//!
+//! A load may also succeed by dropping a damaged end of the log. The server may have acknowledged the dropped
+//! entries, so the caller then gets a warning for the operator.
 
 use super::healing::Healing;
 use super::membership::address_changes;

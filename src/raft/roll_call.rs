@@ -1,5 +1,5 @@
-//! Lets a cluster elect a leader again after so many voters have lost data that the intact voters are no
-//! quorum.
+//! Lets a cluster elect a leader again after so many voters have lost data that the intact voters cannot form
+//! a quorum.
 //!
 //! # The problem
 //!
@@ -19,8 +19,11 @@
 //!
 //! 1. Once in each election timeout, the server starts a round. It asks every other voter for the voter's
 //!    term, the term and index of its last entry, its configuration, and whether the voter has amnesia.
-//! 2. The round succeeds if **all** voters reply and report the same configuration (list of voters), at least
-//!    two voters have amnesia, and the voters without amnesia are no quorum.
+//! 2. The round succeeds if **all** voters reply, and their replies meet three conditions:
+//!    * They report the same configuration (list of voters).
+//!    * The voters without amnesia are too few for a quorum.
+//!    * At least two voters have amnesia. (In a cluster of two voters, the previous condition would already
+//!      hold with one.)
 //! 3. The server enters the highest term that it has heard of. It may already have voted in that term and
 //!    forgotten the vote. So it records a vote for itself, without campaigning, which prevents any further
 //!    vote in that term.
@@ -52,9 +55,10 @@
 //!    one. The polling server therefore never votes in term t again, and rejects the leaders of older terms.
 //! 4. A log that reaches the required position is at least as up-to-date as the log of every voter. So that
 //!    log has every committed entry that any voter still has.
-//! 5. A leader that is still running may yet commit an entry by counting an acknowledgement that the polling
-//!    server sent before it lost its data. That leader is one of the polled voters and has the entry in its
-//!    log. So a log that reaches the required position has that entry too.
+//! 5. Suppose that the polling server acknowledged an entry and then lost it. The leader may still be
+//!    running, and may commit the entry on the strength of that acknowledgement. But the leader is one of the
+//!    polled voters, and has the entry in its log. So a log that reaches the required position has the entry
+//!    too.
 //!
 //! So the only entries that can be lost are entries that **no** voter has any more. The node warns the
 //! operator of that possibility (see [`Raft::may_have_lost_commits`]).
@@ -319,6 +323,10 @@ impl Raft {
     /// Records the reply of a voter. When all voters have replied, either borrows the configuration of the
     /// most complete log, if that configuration is a different one, or else sets the required position if the
     /// round succeeds.
+    ///
+    /// The voters must report the same configuration, with one exception. A voter without amnesia whose log
+    /// is behind the most complete log may report another configuration, if all voters of that configuration
+    /// are among the polled voters.
     fn count_answer(&mut self, answer: RollCallReply, out: &mut Outputs) {
         let own = RollCallReply::of(self.roll_call_answer(Nonce(0)));
         let roster = self.polled_configuration().clone();

@@ -7,18 +7,17 @@
 //! startup, this module compares the snapshot and the log with the other files in the directory. There are
 //! three kinds of loss:
 //!
-//! * **A snapshot is lost** if its data file is empty, or if the `.meta` file that describes the data file is
-//!   missing. A crash during writing cannot cause this, because the data file gets its final name only when
-//!   both files are complete. If the log does not reach that snapshot's index, the start is refused, because
-//!   the databases would revert to an earlier state.
-//! * **The end of the log is lost** if the file `committed`, in which a running node records a recent commit
-//!   index, names an entry after the end of the log. With the setting `AutoRecovery::On`, the server starts
-//!   without the missing entries; otherwise the start is refused. The file may be up to a second out of date,
-//!   so the loss of the very last commits can go unnoticed.
-//! * **The term and the vote are lost** if the stored term is lower than a term in the log. Both are stored
-//!   alternately in the files `metadata1` and `metadata2`. Both also count as lost if one of these files is
-//!   missing or cut short, or if the files contradict each other, for example with two different votes in the
-//!   same term.
+//! * **A snapshot is lost.** A snapshot consists of a data file and a `.meta` file. It counts as lost if the
+//!   data file is empty or the `.meta` file is missing. If the log ends before the index of the lost
+//!   snapshot, the start is refused, because the databases would revert to an earlier state.
+//! * **The end of the log is lost.** A running node records a recent commit index in the file `committed`.
+//!   Entries are missing if the log ends before that index. With the setting `AutoRecovery::On`, the server
+//!   starts without the missing entries; otherwise the start is refused. The file may be up to a second out
+//!   of date, so the loss of the very last commits can go unnoticed.
+//! * **The term and the vote are lost.** The files `metadata1` and `metadata2` hold the two latest versions
+//!   of these values. The values count as lost if the stored term is lower than a term in the log, if one of
+//!   the files is missing or cut short, or if the files contradict each other (for example, with two
+//!   different votes in the same term).
 //!
 //! A server that starts despite a loss gets [`amnesia`](crate::raft::amnesia): it does not vote until a
 //! leader has brought it up to date. (A cluster's only voter is exempt, because no other leader could ever do
@@ -68,7 +67,10 @@ impl LossDetector<'_> {
     /// Records the losses in `attempt.losses`, and plans the repairs for them. Fails if a loss forbids the
     /// start.
     ///
-    /// A crash during the removal of an old snapshot also leaves a content file without its `.meta` file.
+    /// A crash while a snapshot is being written never looks like a lost snapshot, because the content file
+    /// gets its final name only when both that file and the `.meta` file are complete.
+    ///
+    /// A crash during the removal of an old snapshot does leave a content file without its `.meta` file.
     /// That does not forbid the start, because a newer snapshot exists in that case.
     pub(super) fn find_losses(&self, attempt: &mut LoadAttempt) -> Result<(), Error> {
         let next = attempt.log.next_index();

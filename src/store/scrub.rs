@@ -15,12 +15,12 @@
 //! 2. Every snapshot and every closed log file is dropped from the page cache, so that the disk itself is
 //!    tested, and is then read and checked against its checksums.
 //!
-//! A damaged or missing file is then [replaced](super::replacement) by a new snapshot.
+//! If a file is damaged or missing, the node writes a new snapshot from memory. The snapshot makes the older
+//! snapshots and the log up to that point unnecessary, so the node no longer needs the damaged file (see
+//! [`replacement`](super::replacement)).
 //!
-//! The scrub should find damage within a configured period, one day by default. With that default, it
-//! alternates between six hours of rest and a pass that is spread over six hours, so each file is read about
-//! twice in a period. If any other code fails to read a log file or a snapshot, a *hurried* pass runs at once
-//! and without pauses.
+//! By default, the scrub alternates between six hours of rest and a pass that is spread over six hours. If
+//! any other code fails to read a log file or a snapshot, a *hurried* pass runs at once and without pauses.
 
 use super::StoreEvent;
 use super::error::is_shortage;
@@ -91,6 +91,9 @@ pub(super) struct Scrub {
 impl Scrub {
     /// Sets the time within which damage should be found. Abandons a pass in progress, and starts with a
     /// rest.
+    ///
+    /// The default period is one day. A rest and a pass each take a quarter of the period, so each file is
+    /// read about twice in a period.
     pub(super) fn set_period(&mut self, period: Duration) {
         self.period = period;
         self.rest();

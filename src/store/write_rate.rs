@@ -7,12 +7,13 @@
 //! small and each write follows the previous write at once, as when many clients keep the disk busy or one
 //! client commits in a tight loop.
 //!
-//! [`WriteRate`] recognises such a load from the sizes of the writes and the pauses between them, which works
-//! for a disk of any speed. It keeps a score in milliseconds, the *credit*, which rises while the pauses are
-//! shorter than 2.5 ms and falls while they are longer: each write adds 2.5 ms minus the pause before that
-//! write. Zeros are recommended while the credit is at least 500 ms and the average write is smaller than 32
-//! KiB. For example, with pauses of 0.5 ms, each write adds 2 ms, so zeros start after 250 writes. With
-//! pauses of 5 ms, they never start.
+//! [`WriteRate`] recognises such a load from the sizes of the writes and the pauses between them. A pause is
+//! the time from the end of one write to the start of the next.
+//!
+//! `WriteRate` keeps a score in milliseconds, the *credit*. Each write changes the credit by 2.5 ms minus the
+//! preceding pause, so short pauses raise the credit and long pauses lower it. Zeros are recommended while
+//! the credit is at least 500 ms and the average write is smaller than 32 KiB. For example, with pauses of
+//! 0.5 ms, each write adds 2 ms, so zeros start after 250 writes. With pauses of 5 ms, they never start.
 //!
 //! The thread that writes the log owns the `WriteRate`, and [`segment_pool`](super::segment_pool) writes the
 //! zeros.
@@ -29,7 +30,8 @@ const SHORT_PAUSE: Duration = Duration::from_micros(2500);
 /// so a short burst gets no zeros.
 const HEAVY_LEAD: Duration = Duration::from_millis(500);
 
-/// A summary of the sizes of the recent writes and of the pauses between them.
+/// A summary of the sizes of the recent writes and of the pauses between them. The duration of the writes
+/// themselves is not measured, so the same thresholds work for a disk of any speed.
 #[derive(Default)]
 pub(super) struct WriteRate {
     /// Exponential moving average of the sizes of the writes, in bytes.

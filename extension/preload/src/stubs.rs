@@ -6,6 +6,9 @@
 //! understands neither. Our SQLite extension `vfs.so` does, once it has been started by a call of its entry
 //! point.
 //!
+//! At its start, the extension commits a trial transaction, to check that it is compatible with the
+//! application's SQLite. A process that opens only local files does not need that work.
+//!
 //! [`install`] loads `vfs.so`, but does not start it. It replaces `xOpen` and `xFullPathname` in SQLite's own
 //! `unix` VFS with stubs, and registers a copy of that VFS under the name `dqlite`. The stubs pass local
 //! files on to SQLite's original methods. The first time a stub sees a database in a cluster, it starts the

@@ -1,4 +1,4 @@
-//! Encodes and decodes MEMBERS, an extension that returns the list of servers together with the cluster's id.
+//! Encodes and decodes MEMBERS, the response that gives a client the list of servers and the cluster's id.
 //!
 //! The [cluster id] is a random number by which a client notices that a reused address has led it to another
 //! cluster. The client asks for the id with CLUSTER, the ordinary request for the list of servers, to which
@@ -16,8 +16,8 @@
 //! A server that cannot send an id responds in one of two ways:
 //!
 //! * The leader of a newly created cluster knows that no id has been chosen yet. It sends MEMBERS with n = 0.
-//!   A client that remembers an id can then refuse this cluster, because the client's own cluster already has
-//!   an id.
+//!   Suppose that a client remembers an id from an earlier connection, and now gets n = 0. The client then
+//!   knows that it has reached a different cluster.
 //! * Any other server that does not know the id sends SERVERS. So do [C dqlite] (Canonical's original
 //!   implementation) and our release 0.1.0, which ignore the marker. The client still gets the list, so
 //!   asking for the id never costs an extra round trip.

@@ -39,9 +39,9 @@
 //! | `proposing` | sends completed transactions to Raft |
 //! | `query` | encodes the rows of a query |
 //! | `batch` | executes a list of statements in one request |
-//! | `statement_savepoint` | wraps a statement in a savepoint if it may have to be undone |
+//! | `statement_savepoint` | undoes an executed statement, for example if its rows cannot be delivered |
 //! | `follower_reads` | read-only connections that also work on a follower |
-//! | `wait_pragma` | parses `PRAGMA dqlite_wait` |
+//! | `wait_pragma` | parses `PRAGMA dqlite_wait`, with which a client waits for a database's next commit |
 //! | `state` | reports the counters and the memory use of the connection |
 //! | `progress`, `totals`, `shape` | timing of requests, and statistics for each kind of statement |
 //! | `timeouts` | timeouts that can be changed at run time |

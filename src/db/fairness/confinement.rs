@@ -3,18 +3,17 @@
 //! Long SQL statements normally [take turns](super::turns) on the processors, so that one processor stays
 //! free for short requests. A statement waits for its turn inside SQLite's progress callback. But SQLite does
 //! not call that callback during a single bytecode instruction, and one instruction can take minutes, for
-//! example `instr` on megabytes of text. If dozens of such threads run on every processor, each step of a
-//! short request has to wait for the kernel's scheduler.
+//! example `instr` on megabytes of text. We call a thread in such an instruction *stuck*.
 //!
-//! So if a call into SQLite does not reach the progress callback for [`CONFINED_AFTER_MS`] (25 ms), its
-//! thread is *confined*: the first processor is removed from the thread's CPU affinity mask. The mask is
-//! restored when the call reaches the callback or ends. We use affinity because, unlike a lower priority, it
-//! can be undone without privileges.
+//! SQL normally runs on a fixed number of tokio worker threads, which limits the number of stuck threads. But
+//! when all these workers are stuck, [`super::spare_worker`] keeps the node responsive by giving every new
+//! call into SQLite a thread of its own. Dozens of these extra threads can get stuck too. They would occupy
+//! every processor, and slow down all short requests.
 //!
-//! Confinement is needed only in one situation. SQL normally runs on a fixed number of tokio worker threads,
-//! which limits the number of stuck threads. But when all these workers are stuck, [`super::spare_worker`]
-//! keeps the node responsive by giving every new call a thread of its own. Any number of threads can then get
-//! stuck. So this module confines only the calls that start in that situation.
+//! So this module watches the calls on the extra threads. If such a call does not reach the progress callback
+//! within [`CONFINED_AFTER_MS`] (25 ms), its thread is *confined*: the first processor is removed from the
+//! thread's CPU affinity mask. The mask is restored when the call reaches the callback or ends. We use
+//! affinity because, unlike a lower priority, it can be undone without privileges.
 //!
 //! Nothing is confined if the process runs under a seccomp filter. The filter might kill the process for
 //! calling `sched_setaffinity`, as systemd's `SystemCallFilter=~@resources` does.

@@ -41,10 +41,11 @@
 //!    previous piece ended. If pages are missing at the staged commit, the server halts rather than apply a
 //!    part of a transaction.
 //! 4. **Abandoned pieces do not stay.** A server drops a database's pieces when it applies another
-//!    transaction of that database, applies an entry of a later term, or installs a snapshot. The wait for
-//!    such an event can be long: the leader can abort a transaction and remain the leader, and the sole
-//!    voter of a cluster can restart in the same term. So the leader looks for pieces whose transaction is no
-//!    longer in progress. It then appends a *discard* entry, which makes all servers drop those pieces.
+//!    transaction of that database, applies an entry of a later term, or installs a snapshot. A long time may
+//!    pass without any of these events, for example if the leader aborts the transaction and remains the
+//!    leader. So the leader looks for pieces whose transaction is no longer in progress. It then appends a
+//!    *discard* entry, which makes all servers drop those pieces. This also covers the restart of a
+//!    single-server cluster, whose server leads again without starting a new term.
 //! 5. **No snapshot contains a part of a transaction.** The snapshot format cannot store pieces. So while any
 //!    pieces are set aside, a snapshot has the state from before the first piece
 //!    ([`Fsm::capture`](super::fsm::Fsm::capture)). A server that starts from that snapshot finds all pieces
@@ -53,8 +54,8 @@
 //! 6. **Older servers never show wrong data.** [C dqlite] (Canonical's original implementation) and our
 //!    releases before 0.1.2 do not know staging. They ignore a piece, and they stop applying the log at a
 //!    staged commit. So the leader does not stage while it has such a follower, and uses a single large entry
-//!    instead. If such a server joins later, the leader sends it a snapshot that already contains the
-//!    transaction (`raft/staging.rs`).
+//!    instead. An older server may also join when the log already contains a staged commit. The leader then
+//!    sends that server a snapshot that was taken after the staged commit (`raft/staging.rs`).
 //! 7. **Pieces do not fill the disks of a quorum.** Because of rule 5, log compaction cannot remove the
 //!    pieces of an unfinished transaction. So before the first piece, the leader asks the voters whether they
 //!    have room. It aborts the transaction if their disks are nearly full.

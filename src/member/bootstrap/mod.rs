@@ -41,9 +41,9 @@
 //!
 //! **No forgotten votes.** Raft requires a server to remember its votes and the entries that it has
 //! acknowledged. S3 in step 4 has forgotten both, while S1 and S2 may still rely on them. So S3 starts in a
-//! state in which it does not vote (`raft::amnesia`). Servers that bootstrap need no such restriction, even
-//! if they had another directory before. When they prepared, none of them held a vote or a log entry, so
-//! nobody relies on anything that they have forgotten.
+//! state in which it does not vote (`raft::amnesia`). Servers that bootstrap together may vote at once, even
+//! if they belonged to an earlier cluster and have all lost their disks. When they prepared, none of them
+//! held a vote or a log entry, so none of them relies on anything that another has forgotten.
 //!
 //! **A crash during the bootstrap is harmless.** No node starts before every server has the plan on disk. A
 //! server that crashes therefore finds the plan at its restart. The plan shows that the server has not lost

@@ -17,13 +17,15 @@
 //!    stand-bys. The leader always remains a voter.
 //! 4. The number of stand-bys is adjusted in the same way, by promoting spares and demoting to spares.
 //!
-//! "Best" and "worst" refer to these criteria, of which the first is the most important:
+//! The choice of the "best" or "worst" server uses two numbers that the operator gives to each server.
+//! Servers that are likely to fail together get the same *failure domain*. Preferred servers get a lower
+//! *weight*. Candidates for a role are compared by these criteria, in this order:
 //!
-//! 1. fewer servers with that role in the same *failure domain*, a number shared by servers that are likely
-//!    to fail together;
-//! 2. a lower *weight*, a number by which the operator expresses a preference;
-//! 3. a higher current role (voter, then stand-by, then spare), because a spare must first receive the log;
-//! 4. an earlier position in the configuration.
+//! 1. The server whose failure domain has fewer other servers in that role is better.
+//! 2. The server with the lower weight is better.
+//! 3. The server with the higher current role (voter, then stand-by, then spare) is better, because a spare
+//!    must first receive the log.
+//! 4. The server that comes earlier in the configuration is better.
 //!
 //! The plan is carried out one change at a time. Promotions to voter come first, and demotions of offline
 //! voters next.
@@ -34,8 +36,9 @@
 //!
 //! # Keeping an offline voter
 //!
-//! Sometimes too few servers are online to reach the target number of voters. If demoting all offline voters
-//! would then leave an even number of voters, one offline voter keeps its role.
+//! Sometimes too few servers are online to reach the target number of voters. Demoting all offline voters may
+//! then leave an even number of voters. In that case one offline voter keeps its role, because the extra
+//! voter does not enlarge the quorum: two voters need a quorum of two, and so do three voters.
 //!
 //! For example, a cluster has only the voters S1, S2 and S3, and S3 fails. Suppose that S2 fails later too.
 //! The cluster then loses its quorum, whether or not S3 was demoted. If S3 was demoted, the cluster must wait

@@ -2,10 +2,10 @@
 //! storage.
 //!
 //! Tests need to check that a sync precedes an acknowledgement, to pause a thread in the middle of its work,
-//! and to provoke errors such as a full disk. [`TestFs`] describes each operation with a string such as
-//! `"sync_data open-1"`. It records these strings, and can block the operations that match a pattern or make
-//! them fail. Syncs of files are only recorded and not executed, to keep the tests fast. To simulate power
-//! failures, use [`super::crash_fs`] instead.
+//! and to provoke errors such as a full disk. [`TestFs`] describes each operation with a string, such as
+//! `"sync_data open-1"` for a sync of the file `open-1`. It records these strings, and can block the
+//! operations that match a pattern or make them fail. Syncs of files are only recorded and not executed, to
+//! keep the tests fast. To simulate power failures, use [`super::crash_fs`] instead.
 
 use crate::raft::Index;
 use crate::store::fs::{Disk, Fs, IfFileExists, ReadAt, WritableFile};

@@ -16,8 +16,13 @@
 //! └─ lock-guard          starts the application, and kills it at the deadline,
 //!    │                   even if `dqlite run` hangs or is stopped
 //!    ├─ the application
-//!    └─ lock-witness     forwards signals from `dqlite run` to the application
+//!    └─ lock-witness     forwards signals to the application
 //! ```
+//!
+//! A signal such as the SIGINT of Ctrl-C reaches the whole process group, including the application, and must
+//! not be delivered a second time. `lock-witness` is in the application's process group, so it receives such
+//! signals too. `dqlite run` reports its own signals to `lock-witness`, which forwards only those that it has
+//! not received itself.
 //!
 //! # Modules
 //!
@@ -28,7 +33,8 @@
 //! * `supervisor` is the main function of the `dqlite run` process, and `guard` is that of `lock-guard`.
 //! * `descendants` finds and kills all processes of the application.
 //! * `clock` measures deadlines, including time during which the machine is suspended.
-//! * `signals` receives the signals of `dqlite run`, and `signal_forwarder` forwards them to the application.
+//! * `signals` receives the signals of `dqlite run`, and `signal_forwarder` is the main loop of
+//!   `lock-witness`.
 //! * `systemd` forwards the application's notifications to systemd.
 //! * `mount_watch` detects that the application has lost the FUSE file system (`dqlite mount`) through which
 //!   it uses its database.

@@ -2,9 +2,8 @@
 //! one round trip.
 //!
 //! The database layer executes the statements (`src/db/connection/batch.rs`). The results of all statements,
-//! including their rows, go into one response, which can become large. So this handler has the response
-//! charged to the node's memory budget as it grows, and a batch that exceeds the budget fails instead of
-//! exhausting the node's memory.
+//! including their rows, go into one response, which could exhaust the node's memory. So this handler counts
+//! the growing response against the node's memory limit. A batch that would exceed the limit fails.
 
 use super::GatewaySession;
 use crate::db::{BatchReply, RequestFailure};
