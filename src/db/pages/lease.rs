@@ -12,12 +12,12 @@
 //!
 //! For a client that is the only writer, a lease can include the write lock. The client then holds the lock
 //! even between its transactions, while it is not writing. Such a lock is called an *[idle lock]*. The client
-//! keeps an idle lock until another writer asks for the lock or the lease ends.
+//! can use an idle lock until another writer asks for the lock or the lease ends.
 //!
 //! With an idle lock, the lease continues during the client's own write transactions, so the client's other
 //! threads can still read without a round trip. Without an idle lock, the client has to ask for the write
 //! lock. It gives up its lease with that request, because a client returns a lease simply by sending its next
-//! request.
+//! request. The only request that does not return the lease is the LOCK of a client with an idle lock.
 //!
 //! Even with an idle lock, the client sends a LOCK request when it starts a write transaction. This request
 //! tells the leader that the lock is in use, and must not be freed at the end of the lease. Otherwise a

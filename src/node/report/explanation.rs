@@ -6,7 +6,7 @@
 //!
 //! 1. which leader it knows, or since when it has known none;
 //! 2. which servers it has asked for votes, or why it has asked none;
-//! 3. how each of these servers replied, and which vote it has refused itself;
+//! 3. how each of these servers replied, and which other candidate's request for a vote it has refused;
 //! 4. when it last heard from each server;
 //! 5. what it is waiting for.
 //!

@@ -27,8 +27,9 @@
 //! writer                              the writer's lock file; in S3, a lease that the writer keeps renewing
 //! diverged                            exists while the cluster's data does not continue the backed-up data,
 //!                                     for example because the cluster was replaced by a new one
-//! closed                              an error message; a writer that must not use this destination prints
-//!                                     the message and exits (`naming::CLOSED` lists the cases)
+//! closed                              an error message, which makes a later writer print it and exit. A
+//!                                     backup of all databases uses it to keep release 0.1.0 from writing
+//!                                     here; in format 1, it marks a backup that must not be continued
 //! *.partial                           a file that is still being written; useless after a crash
 //! ```
 //!

@@ -1,11 +1,12 @@
 //! Decides whether a node at an unexpected address is a server that has changed its address, a clone of a
 //! server, or a member of another cluster.
 //!
-//! A *clone* runs on a copy of a server's data directory, and so has the same server id as its *original*.
-//! Accepting both would count one vote twice, while refusing every new address would make address changes
-//! impossible. The parent module therefore asks the nodes at the old address, at the new address and at the
-//! voters' addresses who they are. The rules here are pure functions of the replies to one such round of
-//! requests (a [`Round`]), so that simulation tests can run them too.
+//! A *server* is a member of the Raft configuration, and a *node* is a running process that acts as a server.
+//! A *clone* is a node that runs on a copy of a server's data directory, and so has the same server id as its
+//! *original*. Accepting both would count one vote twice, while refusing every new address would make address
+//! changes impossible. The parent module therefore asks the nodes at the old address, at the new address and
+//! at the voters' addresses who they are. The rules here are pure functions of the replies to one such round
+//! of requests (a [`Round`]), so that simulation tests can run them too.
 //!
 //! * [`Round::check_self`] decides whether this node is a clone itself.
 //! * [`Round::judge`] decides whether another server is accepted at a new address.
@@ -26,9 +27,10 @@
 //! In the last case, the original might still be running behind a network partition. So the leader accepts
 //! the change only under two further conditions:
 //!
-//! * The node at 10.0.0.9 has also searched for another running S3, and has found none.
-//! * The unreachable addresses, including 10.0.0.3, are not those of a majority of the voters. Such a
-//!   majority could have elected its own leader on the other side of the partition.
+//! * The node at 10.0.0.9 has run [`Round::check_self`], and has found no other running S3.
+//! * The leader also asks all other voters in this round, and counts those that it cannot reach, including S3
+//!   at its old address. These voters must not be a majority, because a majority could have elected its own
+//!   leader on the other side of the partition.
 
 use crate::cluster_id::ClusterMatch;
 use crate::cluster_id::record::IdRecord;
