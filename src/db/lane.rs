@@ -522,6 +522,12 @@ impl LaneGuard {
         Ok(committed)
     }
 
+    /// Records that the holder's reply is about to wait for the commit of an earlier transaction. If that
+    /// commit stalls, the waiting sessions then fail with the right cause.
+    pub fn wait_for_earlier_commit(&self) {
+        self.lane.state.lock().holder = Some(HolderActivity::Backlog);
+    }
+
     /// Records that the holder is about to wait for its client to read a reply.
     pub fn wait_for_reader(&self) {
         let mut state = self.lane.state.lock();

@@ -779,9 +779,13 @@ impl DatabaseConnection {
     /// Then waits until the state on which the reply depends is committed and published.
     async fn leave(&mut self) -> Result<(), RequestFailure> {
         let mut reads = false;
-        if self.lane.is_some() {
+        if let Some(lane) = &self.lane {
             let state = self.sqlite.as_ref().map(|sqlite| sqlite.transaction_state());
-            if state != Some(SqliteTransactionState::Write) {
+            if state == Some(SqliteTransactionState::Write) {
+                if self.conditions.base.is_some() || self.conditions.own.is_some() {
+                    lane.wait_for_earlier_commit();
+                }
+            } else {
                 // Outside of a transaction, the connection simply stays in the speculative view.
                 // `show_committed` switches the view before the next read.
                 if let Some(sqlite) = &self.sqlite {

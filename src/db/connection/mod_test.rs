@@ -568,6 +568,8 @@ async fn a_client_that_waits_for_its_reply_does_not_count_as_idle() {
     // The holder has seen the insert, so its reply waits for the commit of the insert, which is slow.
     let mut begun = pin!(exec(&mut holder, "BEGIN IMMEDIATE; INSERT INTO t VALUES (2)"));
     assert!(poll(begun.as_mut()).is_pending());
+    let stalled = exec(&mut waiting, "INSERT INTO t VALUES (3)").await;
+    assert_eq!(stalled.unwrap_err(), failure::LOCKED_BY_BACKLOG.into());
     let mut queued = pin!(exec(&mut waiting, "INSERT INTO t VALUES (3)"));
     let early = tokio::time::timeout(Duration::from_secs(1), queued.as_mut()).await;
     assert!(early.is_err(), "{early:?}");
