@@ -56,14 +56,16 @@ pub fn write_mark(directory: &Path, name: &str, text: &str) {
 
 /// Returns the text of [`OTHER_CLUSTER_MARK`] or `CLONE_MARK`, or `None` if the directory has no such file.
 ///
-/// The existence of the file is what keeps a node from starting. So a file that cannot be read counts too,
-/// and the returned text then describes the failure, in one line.
-pub fn read_mark(directory: &Path, name: &str) -> Option<String> {
+/// The existence of the file is what keeps a node from starting. So a file that cannot be read must not
+/// count as absent, and this function then fails with a message for the operator.
+pub fn read_mark(directory: &Path, name: &str) -> Result<Option<String>, String> {
     let path = directory.join(name);
     match fs::read(&path) {
-        Ok(content) => Some(String::from_utf8_lossy(&content).into_owned()),
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => None,
-        Err(error) => Some(format!(
+        Ok(content) => Ok(Some(String::from_utf8_lossy(&content).into_owned())),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            Ok(None)
+        }
+        Err(error) => Err(format!(
             "cannot read the marker file {}, which explains why this directory must not be started: {error}",
             path.display()
         )),

@@ -50,6 +50,8 @@ pub struct DirectoryIdentity {
     pub split_brain: Option<String>,
     /// The explanation in the file [`CLONE_MARK`], if that file exists.
     copied: Option<String>,
+    /// The error message if one of these two files exists but cannot be read.
+    unreadable_mark: Option<String>,
     /// The stored cluster id (the random number that identifies a cluster), with the cluster's former ids.
     pub record: Option<IdRecord>,
 }
@@ -68,15 +70,19 @@ impl DirectoryIdentity {
     /// Reads the files in `directory`. This never fails: problems with the identity files and server lists
     /// are recorded in `faults`.
     pub fn of(directory: &Path) -> DirectoryIdentity {
-        let claim = read_mark(directory, OTHER_CLUSTER_MARK);
-        let mut identity = DirectoryIdentity {
-            split_brain: claim.map(|text| text.trim().into()),
-            ..DirectoryIdentity::default()
-        };
-        // Skip the first line of the file, which holds the address of the original server.
-        let copied = read_mark(directory, CLONE_MARK);
-        identity.copied =
-            copied.map(|text| text.split_once('\n').map_or("a copy", |(_, why)| why).trim().into());
+        let mut identity = DirectoryIdentity::default();
+        match read_mark(directory, OTHER_CLUSTER_MARK) {
+            Ok(text) => identity.split_brain = text.map(|text| text.trim().into()),
+            Err(problem) => identity.unreadable_mark = Some(problem),
+        }
+        match read_mark(directory, CLONE_MARK) {
+            // Skip the first line of the file, which holds the address of the original server.
+            Ok(Some(text)) => {
+                identity.copied = Some(text.split_once('\n').map_or("a copy", |(_, why)| why).trim().into());
+            }
+            Ok(None) => {}
+            Err(problem) => identity.unreadable_mark = Some(problem),
+        }
         // Ignore errors here, because `data_directory::inspect` reports a damaged cluster id file.
         identity.record = IdFile::read_in(directory).ok().flatten();
         let has_log = has_log(directory);
@@ -137,7 +143,7 @@ impl DirectoryIdentity {
     /// Returns the explanation in [`OTHER_CLUSTER_MARK`] or [`CLONE_MARK`]. Either file keeps the node from
     /// starting.
     fn mark(&self) -> Option<&str> {
-        self.split_brain.as_deref().or(self.copied.as_deref())
+        self.split_brain.as_deref().or(self.copied.as_deref()).or(self.unreadable_mark.as_deref())
     }
 
     /// Returns the reason why these files would keep a node from starting, if there is one. Damage to the log

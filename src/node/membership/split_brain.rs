@@ -167,7 +167,7 @@ impl SplitBrainCheck {
     /// Fails with the text of the marker file if that file exists, that is, if another cluster has claimed
     /// this server. A forced recovery removes the file.
     pub fn check_mark(&self) -> Result<(), String> {
-        match read_mark(&self.directory, OTHER_CLUSTER_MARK) {
+        match read_mark(&self.directory, OTHER_CLUSTER_MARK)? {
             Some(text) => Err(text.trim_end().into()),
             None => Ok(()),
         }

@@ -49,7 +49,7 @@ pub fn record(directory: &Path, id: ServerId, original: &str) -> String {
 /// operator has evidently put this directory in the original's place.
 pub fn check(directory: &Path, address: &str) -> Result<(), String> {
     let mark = directory.join(CLONE_MARK);
-    let Some(content) = read_mark(directory, CLONE_MARK) else { return Ok(()) };
+    let Some(content) = read_mark(directory, CLONE_MARK)? else { return Ok(()) };
     match content.split_once('\n') {
         Some((original, _)) if original == address => {
             fs::remove_file(&mark).map_err(|error| format!("cannot remove {}: {error}", mark.display()))
@@ -75,6 +75,6 @@ mod tests {
         // Not even root can read a directory as a file.
         fs::remove_file(&marker).unwrap();
         fs::create_dir(&marker).unwrap();
-        assert!(check(directory.path(), "b:1").unwrap_err().contains("marks this directory as the copy"));
+        assert!(check(directory.path(), "b:1").unwrap_err().contains("Is a directory"));
     }
 }
