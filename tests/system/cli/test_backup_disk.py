@@ -143,6 +143,23 @@ def test_a_shorter_keep_frees_the_changes_after_the_only_copy(work, stage, node,
     commands.run("backup", "verify", commands.root)
 
 
+@pytest.mark.takes(5)
+@pytest.mark.inside("small_disks")
+def test_a_full_disk_is_recognised_while_a_large_transaction_is_received(work, stage, node, run):
+    disk = work / "disk"
+    disk.mkdir()
+    run("mount", "-t", "tmpfs", "-o", "size=3m", "tmpfs", disk)
+    commands = Commands(work, stage.program, node.address)
+    commands.sql("CREATE TABLE t AS SELECT 0 AS n")
+    with commands.backup() as process:
+        wait_for("the base backup", commands.copies)
+        # The backup receives a transaction of this size into a temporary file beside its other files.
+        commands.sql("CREATE TABLE b AS SELECT zeroblob(8000000)")
+        assert process.wait(PATIENCE_S) == 1
+    log = commands.log.read_text()
+    assert "cannot spool" in log and "shorter --keep" in log, log
+
+
 @pytest.mark.takes(10)
 @pytest.mark.inside("small_disks")
 def test_a_crash_while_a_copy_takes_the_space_of_changes_leaves_no_gap(work, stage, node, run, monkeypatch):

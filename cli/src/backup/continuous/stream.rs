@@ -22,7 +22,7 @@
 //! buffers them in memory. Each stream then reads from that buffer. A stream opens its own connection only
 //! for transactions that the buffer lacks, such as very large ones.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow};
@@ -251,7 +251,13 @@ impl ChangeStream {
         let change = match context.runtime.block_on(changes.next()) {
             Ok(change) => change,
             Err(error) if error.is_position_unknown() => return Ok(ReceiveOutcome::Lost),
-            Err(error) => return classify_error(&error),
+            Err(error) => {
+                // Keep the kind of a local I/O error, because a full disk makes the backup prune its files.
+                if let Some(kind) = changes.spool_failure() {
+                    return Err(anyhow!(io::Error::new(kind, explain_read(&error))).into());
+                }
+                return classify_error(&error);
+            }
         };
         let position = changes.position();
         let connection = changes.connections();

@@ -51,6 +51,8 @@ struct PageSpool {
     create: Box<dyn Fn() -> io::Result<File> + Send + Sync>,
     /// File with the pages of the last response, and the number of bytes that have been read back from it.
     file: Option<(File, u64)>,
+    /// Kind of the error with which the last response could not be written, if there was such an error.
+    failure: Option<io::ErrorKind>,
 }
 
 impl PageSpool {
@@ -176,7 +178,15 @@ impl Changes {
     /// [`Changes::read_spooled`]. Page 1 of the database always stays in the change.
     #[doc(hidden)]
     pub fn spooling(self, create: impl Fn() -> io::Result<File> + Send + Sync + 'static) -> Changes {
-        Changes { spool: Some(PageSpool { create: Box::new(create), file: None }), ..self }
+        Changes { spool: Some(PageSpool { create: Box::new(create), file: None, failure: None }), ..self }
+    }
+
+    /// Returns the kind of the I/O error if the last call has failed because it could not write the temporary
+    /// file of [`Changes::spooling`]. The [`Error`] of that call has only the message, but the `dqlite`
+    /// command must recognise a full disk.
+    #[doc(hidden)]
+    pub fn spool_failure(&self) -> Option<io::ErrorKind> {
+        self.spool.as_ref()?.failure
     }
 
     /// Reads the next page from the temporary file of [`Changes::spooling`].
@@ -223,6 +233,7 @@ impl Changes {
     ) -> Result<changes::ChangesResponse, RoundTripError> {
         if let Some(spool) = &mut self.spool {
             spool.file = None;
+            spool.failure = None;
         }
         let Database { pool, name, timeout, .. } = &self.database;
         let mut connection = match self.connection.take() {
@@ -254,7 +265,7 @@ impl Changes {
             Some(changes) => changes,
             None => {
                 let spool = |page: &[u8]| match &mut self.spool {
-                    Some(spool) => spool.write(page),
+                    Some(spool) => spool.write(page).inspect_err(|error| spool.failure = Some(error.kind())),
                     None => Ok(()),
                 };
                 connection.spool_changes(*timeout, spool).await?
