@@ -42,7 +42,7 @@
 //! ```
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -62,6 +62,9 @@ const SECRET: &str = "AGE-SECRET-KEY-";
 /// Maximum number of bytes that are read from a key file.
 const KEY_FILE_SIZE_MAX: u64 = 1 << 20;
 const IDENTITIES_MAX: usize = 64;
+/// Size of a buffer that holds the header of any encrypted file. A post-quantum recipient takes about 1,600
+/// bytes of the header.
+const HEADER_BUFFER_SIZE: usize = IDENTITIES_MAX * 2048;
 /// Length of one tag of a seal, in characters.
 const TAG_SIZE: usize = 32;
 /// Magic number of the LZ4 skippable frame that holds a seal, and the size of that frame's header.
@@ -298,7 +301,7 @@ pub fn changed(error: io::Error) -> io::Error {
 /// A writer for a base backup or a change file, which encrypts the data if the backup has a key.
 pub enum EncryptingSink {
     Plain(File),
-    Encrypted(Box<StreamWriter<File>>, &'static EncryptionKey),
+    Encrypted(Box<StreamWriter<BufWriter<File>>>, &'static EncryptionKey),
     Finished,
 }
 
@@ -306,6 +309,9 @@ impl EncryptingSink {
     /// Starts to write into the empty `file`.
     pub fn new(file: File, key: Option<&'static EncryptionKey>) -> io::Result<EncryptingSink> {
         let Some(key) = key else { return Ok(EncryptingSink::Plain(file)) };
+        // The crate age writes its header at once, and turns an I/O error of that write into text. The buffer
+        // defers the write, so that a full disk is still recognised by the kind of its error.
+        let file = BufWriter::with_capacity(HEADER_BUFFER_SIZE, file);
         Ok(EncryptingSink::Encrypted(Box::new(key.encrypt(file)?), key))
     }
 
@@ -319,7 +325,7 @@ impl EncryptingSink {
         let seal = key.seal(label, mark);
         out.write_all([SEAL_FRAME, seal.len() as u32].map(u32::to_le_bytes).as_flattened())?;
         out.write_all(seal.as_bytes())?;
-        out.finish().map(drop)
+        out.finish()?.flush()
     }
 }
 
@@ -342,6 +348,16 @@ mod tests {
     use age::secrecy::ExposeSecret;
 
     use super::*;
+
+    #[test]
+    fn a_disk_that_is_full_before_the_header_is_written_is_recognised() {
+        let identity = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&identity, age::pq::Identity::generate().to_string().expose_secret()).unwrap();
+        let key = EncryptionKey::read(identity.path()).unwrap();
+        let full = File::options().write(true).open("/dev/full").unwrap();
+        let written = EncryptingSink::new(full, Some(key)).and_then(|mut sink| sink.finish("a", None));
+        assert_eq!(written.unwrap_err().kind(), io::ErrorKind::StorageFull);
+    }
 
     #[test]
     fn a_seal_is_found_wherever_a_chunk_of_age_ends() {
