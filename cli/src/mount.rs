@@ -1,7 +1,7 @@
 //! Defines the options of `dqlite mount`, and passes them to the crate `dqlite-mount`.
 //!
-//! That crate implements a FUSE file system that shows the databases of a cluster as SQLite files, so that
-//! unmodified applications can use them. The `dqlite mount` command runs in one of three modes:
+//! `dqlite-mount` implements a FUSE file system that shows the databases of a cluster as SQLite files, so
+//! that unmodified applications can use them. The `dqlite mount` command runs in one of three modes:
 //!
 //! * By default, it is the *supervisor* process. The supervisor mounts the file system, starts a worker
 //!   process, and starts a new worker after a crash or an upgrade, so that the file system stays mounted.

@@ -13,9 +13,9 @@
 //! write lock. The lock database also has a table of former holders, and the token of a former holder is
 //! called *fenced*. The leader refuses requests with a fenced token.
 //!
-//! That check alone is not enough, because the holder can change between the check and the commit. So for
-//! each lock database, the leader keeps an in-memory list of the connections that use a token, and follows
-//! two rules:
+//! Checking the token alone is not enough, because the holder can change between the check and the commit. So
+//! for each lock database, the leader keeps an in-memory list of the connections that use a token, and
+//! follows two rules:
 //!
 //! * **Registration.** The leader first adds the client's connection to the list ([`TokenAdmission`]). Only
 //!   then does it check the token, against a state of the lock database that contains all earlier commits.

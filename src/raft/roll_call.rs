@@ -7,10 +7,10 @@
 //! not vote. [Amnesia] normally ends when the other voters commit a new entry without that server's help, and
 //! the server receives the log up to that entry. The server then has every committed entry again.
 //!
-//! That never happens if the voters without amnesia are too few for a quorum. For example, two of three
-//! voters may have lost the end of their logs, or all nodes may have been restored from backups. The cluster
-//! would then be without a leader for ever. Waiting brings no data back, so the cluster should instead
-//! continue with the most complete log that has survived.
+//! Amnesia can never end in this way if the voters without amnesia are too few for a quorum. For example, two
+//! of three voters may have lost the end of their logs, or all nodes may have been restored from backups. The
+//! cluster would then be without a leader for ever. Waiting brings no data back, so the cluster should
+//! instead continue with the most complete log that has survived.
 //!
 //! # The solution
 //!

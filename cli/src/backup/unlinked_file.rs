@@ -1,8 +1,8 @@
 //! Lets SQLite read a temporary database file that has been unlinked.
 //!
 //! To check or restore an encrypted backup, we need the decrypted database as a file that SQLite can read.
-//! That plaintext must not stay on disk if the process is killed. So the temporary file is unlinked before
-//! any data is written to it, and the kernel frees it when the process ends.
+//! The decrypted data must not stay on disk if the process is killed. So the temporary file is unlinked
+//! before any data is written to it, and the kernel frees it when the process ends.
 //!
 //! SQLite, however, opens databases only by name. The caller therefore opens an SQLite connection while the
 //! file is still empty and has its name, and then unlinks the file. The connection's file descriptor stays

@@ -1,6 +1,6 @@
 //! Parses and validates the list of servers that an operator passes to `dqlite recover`.
 //!
-//! That command forces the list into a Raft log as the new configuration, after a cluster has lost its
+//! `dqlite recover` forces the list into a Raft log as the new configuration, after a cluster has lost its
 //! quorum. With an invalid list, the recovered cluster could never elect a leader. So the whole list is
 //! checked before anything is written:
 //!

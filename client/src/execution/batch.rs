@@ -87,7 +87,7 @@ fn script<'a>(pieces: &[OutgoingStatement<'a>], mut is_in_transaction: bool) -> 
 /// Returns the plan as single statements if the whole plan can be sent in one request, and an empty list
 /// otherwise.
 ///
-/// That is possible for one short transaction that consists only of plain INSERT, UPDATE and DELETE
+/// One request suffices for one short transaction that consists only of plain INSERT, UPDATE and DELETE
 /// statements. Sent in one request, the transaction does not hold the write lock during a network round trip.
 pub(super) fn one_request<'a>(plan: &[OutgoingStatement<'a>]) -> Vec<OutgoingStatement<'a>> {
     let [begin, piece, _] = plan else { return Vec::new() };

@@ -88,8 +88,8 @@ impl OpenWriter {
     /// Returns whether another session must release the lock that it has just got on the state with this
     /// `digest`.
     ///
-    /// It need not if its fencing `token` names a different holder of the same `dqlite run` lock, because
-    /// this transaction has then been fenced and cannot commit.
+    /// The other session may keep the lock if its fencing `token` names a different holder of the same
+    /// `dqlite run` lock, because this transaction has then been fenced and cannot commit.
     pub(super) fn has_precedence(&self, digest: u64, token: Option<&FencingToken>) -> bool {
         let tokens = self.token.as_ref().zip(token);
         let is_fenced = tokens.is_some_and(|(own, other)| own.database == other.database && own != other);

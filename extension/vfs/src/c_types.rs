@@ -105,9 +105,9 @@ impl Sqlite3Vfs {
 
     /// Makes `name` absolute with the `xFullPathname` of `local`, and writes the result to `path`.
     ///
-    /// That method fails if the process may not search its working directory. A database in a cluster must
-    /// open even then. So after `SQLITE_CANTOPEN` this function succeeds with a path below [`NOWHERE`], which
-    /// no local file can have.
+    /// `xFullPathname` fails if the process may not search its working directory. A database in a cluster
+    /// must open even then. So after `SQLITE_CANTOPEN` this function succeeds with a path below [`NOWHERE`],
+    /// which no local file can have.
     ///
     /// # Safety
     ///

@@ -474,8 +474,8 @@ unsafe fn decline_exclusive_mode(file: *mut Sqlite3File) -> bool {
 ///
 /// # Safety
 ///
-/// That connection must be calling the VFS, and no reference to the `OpenClusterDatabase` may be live,
-/// because the pragma calls our methods again.
+/// The connection that is using the database must be calling the VFS, and no reference to the
+/// `OpenClusterDatabase` may be live, because the pragma calls our methods again.
 unsafe fn set_locking_mode(place: *mut OpenClusterDatabase, name: Option<&str>, mode: &str) -> bool {
     // SAFETY: the reference is not used once the pragma can call a method.
     let database = unsafe { &mut *place };

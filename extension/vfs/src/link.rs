@@ -199,9 +199,9 @@ pub fn replaced(link: &Path) -> String {
 
 /// Fails if `dqlite link --move-back` has replaced the link file with a local copy of the database.
 ///
-/// That command holds the database's write lock while it compares its copy with the database and replaces the
-/// link file. A writer calls this check after it has acquired the same lock, so it cannot commit anything to
-/// the cluster that the local file would lack.
+/// `dqlite link --move-back` holds the database's write lock while it compares its copy with the database and
+/// replaces the link file. A writer calls this check after it has acquired the same lock, so it cannot commit
+/// anything to the cluster that the local file would lack.
 pub fn check_not_moved_back(link: &Path) -> Result<(), Error> {
     // Recognize a database by its size alone. Opening and closing the file would release the POSIX locks that
     // the application holds on it.

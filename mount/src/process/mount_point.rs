@@ -4,11 +4,12 @@
 //! Before mounting, this module removes dead FUSE mounts that a killed process has left on the directory. It
 //! refuses a directory that another mount is using, or that contains files which the mount would hide.
 //!
-//! It also leaves a *guard file* in the directory. Applications open their databases as `DIR/db/NAME`, where
-//! `DIR` is the mount point. If an application starts while nothing is mounted, it may create the missing
-//! directory `db`, and then silently use an empty local database. Permissions cannot prevent that if the
-//! application runs as root. So the guard is a regular file named `db`. While nothing is mounted, every path
-//! `DIR/db/NAME` fails with `ENOTDIR`. While the file system is mounted, it hides the guard.
+//! This module also leaves a *guard file* in the directory. Applications open their databases as
+//! `DIR/db/NAME`, where `DIR` is the mount point. If an application starts while nothing is mounted, it may
+//! create the missing directory `db`, and then silently use an empty local database. Permissions cannot
+//! prevent that if the application runs as root. So the guard is a regular file named `db`. While nothing is
+//! mounted, every path `DIR/db/NAME` fails with `ENOTDIR`. While the file system is mounted, it hides the
+//! guard.
 //!
 //! [mount]: ../../../docs/glossary.md#mount
 

@@ -5,10 +5,10 @@
 //! waiting too, and that all have stored the same first Raft configuration (the *plan*). A waiting server has
 //! no running node that could answer, so this module provides a minimal server for dqlite's client protocol.
 //!
-//! It refuses every request with the error text [`WAITS`], by which another server recognizes a waiting
-//! server. The one exception lets other servers fetch the plan. It is a CLUSTER request, which normally asks
-//! for the list of servers, with the value [`BOOTSTRAP_STATE_FORMAT`] in its `format` field. The response is
-//! encoded as an ordinary list of servers, but its entries mean something else:
+//! The minimal server refuses every request with the error text [`WAITS`], by which another server recognizes
+//! a waiting server. The one exception lets other servers fetch the plan. It is a CLUSTER request, which
+//! normally asks for the list of servers, with the value [`BOOTSTRAP_STATE_FORMAT`] in its `format` field.
+//! The response is encoded as an ordinary list of servers, but its entries mean something else:
 //!
 //! ```text
 //! first entry      this server's address, with a random number in place of the id

@@ -12,11 +12,11 @@
 //! both. For a new backup, the thread takes a base backup. For an existing backup, the thread computes the
 //! digest from the stored files.
 //!
-//! That thread can take minutes, and meanwhile the cluster could discard the Raft log entries that the backup
-//! needs next. So [`DatabaseFollower`] starts receiving transactions at once, and collects them in a
-//! temporary file until the thread is done. For example, a base backup has the state at log index 100. During
-//! its download, the transactions 101 to 900 arrive. Once the base backup is stored, these transactions
-//! become the first change file.
+//! The background thread can take minutes, and meanwhile the cluster could discard the Raft log entries that
+//! the backup needs next. So [`DatabaseFollower`] starts receiving transactions at once, and collects them in
+//! a temporary file until the thread is done. For example, a base backup has the state at log index 100.
+//! During its download, the transactions 101 to 900 arrive. Once the base backup is stored, these
+//! transactions become the first change file.
 //!
 //! After that, a new base backup is taken in three cases:
 //!

@@ -1,7 +1,7 @@
 //! Provides the clock and the timer for the deadlines of `dqlite run --lock`.
 //!
-//! That command lets an application run only while it holds a lock in the cluster. If the lock is not renewed
-//! before a deadline, the application must be killed, because another machine will take over.
+//! `dqlite run --lock` lets an application run only while it holds a lock in the cluster. If the lock is not
+//! renewed before a deadline, the application must be killed, because another machine will take over.
 //! `std::time::Instant` is unsuitable for this deadline, because it stops while the machine is suspended.
 //! After a resume, the application would keep running although its lock had long expired. This module
 //! therefore uses `CLOCK_BOOTTIME`, which keeps counting during a suspend.

@@ -189,8 +189,8 @@ impl LeasePolicy {
     /// Returns what a write transaction on the state with this `digest` should ask to receive with the
     /// response to its commit.
     ///
-    /// It asks for the idle lock only if this process has also made the previous commit. If processes take
-    /// turns at writing, the leader would just have to ask for the lock back each time.
+    /// The transaction asks for the idle lock only if this process has also made the previous commit. If
+    /// processes take turns at writing, the leader would just have to ask for the lock back each time.
     pub fn wants_for_commit(&self, digest: u64, now: Duration) -> Wants {
         let lease = self.active_at.is_some_and(|at| now < at + ACTIVE_PERIOD);
         let idle_lock = lease && self.written == Some(digest);

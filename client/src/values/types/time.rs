@@ -32,8 +32,8 @@ pub(crate) fn has<T>() -> bool {
 /// Returns the numbers from which `serde` builds a `T`. Returns `None` if `T` is not a type of the crate
 /// `time`, or if the value does not fit.
 ///
-/// That crate can also deserialize from text, but only with Cargo features that would change its `serde`
-/// format for the whole application.
+/// The crate `time` can also deserialize from text, but only with Cargo features that would change its
+/// `serde` format for the whole application.
 pub(crate) fn numbers<T>(cell: &WireCell) -> Option<Vec<i64>> {
     let form = form::<T>()?;
     let ParsedDateTime { date: (year, month, day), time: (hour, minute, second, nanosecond), offset_min } =
