@@ -23,7 +23,9 @@
 //! tick / expire                                        expire: at the deadline
 //! at 3000                                              time of the next input; else a millisecond later
 //! from 2 request-vote t5 7/t4 disrupt                  messages; also request-pre-vote; c: from a C server
-//!     asks=7 roll-call / asks=7 present 1@one/voter        the question of a roll call; an answer
+//!     asks=7 roll-call / asks=7 present 1@one/voter        the question of a roll call; a reply
+//!     amnesia=9 change=5 leader=3                          in a reply: nonce, index of the configuration
+//!     asks=0 invitation / asks=9 verdict lossy             the other messages of a roll call
 //! from 2 vote t5 granted                               also pre-vote, denied
 //! from 2 append t5 7/t4 commit=6 stamp=3               indented lines follow: one entry each, without index
 //! from 2 append-result t5 last=8 stamp=3               rejected=7 refuses
@@ -46,12 +48,12 @@
 use bytes::Bytes;
 use dqlite::internals::raft::message::{
     AppendEntries, AppendEntriesResult, Features, InstallSnapshot, Nonce, RequestVote, RequestVoteResult,
-    RollCall, SnapshotData, TimeoutNow,
+    RollCall, RollCallReply, SnapshotData, TimeoutNow,
 };
 use dqlite::internals::raft::{
-    Configuration, ConfiguredServer, Entry, EntryKind, Index, Input, MembershipChange, Message, Output,
-    Outputs, PeerIdentity, Raft, RaftOptions, RaftRole, Seq, ServerId, ServerState, SnapshotPoint, Stamp,
-    Start, StoredLog, Term, Time, Token, TrailingStrategy,
+    Configuration, ConfiguredServer, Entry, EntryKind, Index, Input, LoggedConfiguration, MembershipChange,
+    Message, Output, Outputs, PeerIdentity, Raft, RaftOptions, RaftRole, Seq, ServerId, ServerState,
+    SnapshotPoint, Stamp, Start, StoredLog, Term, Time, Token, TrailingStrategy,
 };
 use std::fmt::Write;
 use std::path::Path;
@@ -329,13 +331,23 @@ fn parse_message(from: ServerId, words: &[&str], details: &[&str]) -> Result<Mes
                 pre_vote,
                 supports_lease,
                 asks_log_end: value("asks")?.map(|nonce| Nonce(nonce as u16)),
-                roll_call: match (has("roll-call"), has("present")) {
-                    (true, _) => Some(RollCall::Question),
-                    (_, present) => present.then_some(RollCall::Answer {
-                        has_amnesia: has("past-unknown"),
-                        configuration,
-                        is_committed: false,
-                    }),
+                roll_call: if has("present") {
+                    Some(RollCall::Reply(Box::new(RollCallReply {
+                        amnesia: value("amnesia")?.map(|nonce| Nonce(nonce as u16)),
+                        is_electable: configuration.is_voter(from),
+                        leader: value("leader")?.map(ServerId),
+                        configuration: LoggedConfiguration {
+                            index: Index(value("change")?.unwrap_or(1)),
+                            configuration,
+                            is_committed: false,
+                        },
+                    })))
+                } else if has("verdict") {
+                    Some(RollCall::Verdict { may_have_lost_commits: has("lossy") })
+                } else if has("invitation") {
+                    Some(RollCall::Invitation)
+                } else {
+                    has("roll-call").then_some(RollCall::Question)
                 },
             })
         }
@@ -553,9 +565,12 @@ fn print_message(message: &Message) -> String {
         }) => {
             if let Some((part, Nonce(nonce))) = roll_call.as_ref().zip(*asks_log_end) {
                 let part = match part {
+                    RollCall::Invitation => return "invitation to a roll call".into(),
                     RollCall::Question => "roll call",
-                    RollCall::Answer { has_amnesia: false, .. } => "present",
-                    RollCall::Answer { has_amnesia: true, .. } => "present with amnesia",
+                    RollCall::Reply(reply) if reply.amnesia.is_some() => "present with amnesia",
+                    RollCall::Reply(_) => "present",
+                    RollCall::Verdict { may_have_lost_commits: false } => "verdict",
+                    RollCall::Verdict { may_have_lost_commits: true } => "lossy verdict",
                 };
                 return format!("{part} t{term} {last_index}/t{last_term} asks={nonce}");
             }
@@ -661,6 +676,7 @@ fn print_output(output: &Output) -> String {
         Output::CommitsContradicted { leader, index, term } => {
             format!("keep aside: leader {leader} lacks commits up to {index}/t{term}")
         }
+        Output::CommitsMayBeLost => "alarm: commits may be lost".into(),
         Output::LogLost { id, acknowledged, stored } => {
             format!("{id} lost its log: acknowledged {acknowledged}, stored {stored}")
         }

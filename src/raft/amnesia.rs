@@ -23,7 +23,7 @@
 //!
 //! A cluster of 2n + 1 voters tolerates n voters with amnesia: as long as a majority keeps its disks, no
 //! committed entry is lost. If more voters have amnesia, the others cannot elect a leader.
-//! [`roll_call`](super::roll_call) handles that case, by polling all voters for the most complete surviving
+//! [`roll_call`](super::roll_call) handles that case, by polling all servers for the most complete surviving
 //! log.
 //!
 //! Amnesia begins in these situations:
@@ -141,9 +141,8 @@ use super::message::{AppendEntries, Message, Nonce, RequestVote, RequestVoteResu
 use super::output::{Output, Outputs};
 use super::planted::RaftDefect;
 use super::progress::LossNotice;
-use super::roll_call::RollCallState;
 use super::types::{Entry, Index, ServerId, Stamp, Term, Time};
-use super::{Configuration, Raft, StateData};
+use super::{Configuration, LoggedConfiguration, Raft, StateData};
 
 /// Lowest index that cannot be the end of a leader's log. An AppendEntries at such an index is a marker,
 /// which the leader sends only to provoke a rejection; see [`reply_counter`](super::reply_counter).
@@ -159,8 +158,9 @@ const IGNORED_REFUSALS: u32 = 3;
 pub struct Amnesia {
     /// Whether the file `past-unknown` has been written, or its write has been requested.
     marked: bool,
-    /// Random number that the leader must repeat in its reply, which proves that the reply is not an old one.
-    nonce: Nonce,
+    /// Random number that the leader's reply or the verdict of a roll call must repeat, which proves that the
+    /// message is not an old one.
+    pub(super) nonce: Nonce,
     /// Time at which this server last asked the leader where the leader's log ends.
     asked: Option<Time>,
     /// Term of the leader to which `asked`, `first_end`, `end` and `matched` refer.
@@ -176,7 +176,13 @@ pub struct Amnesia {
     /// Index up to which the log of a bootstrap node has been compared with the leader's log, payloads
     /// included. `None` if no comparison is needed, or if the comparison is complete.
     proven: Option<Index>,
-    pub(super) roll: RollCallState,
+    /// Term and index at which the most complete log ends, according to the verdict of a roll call.
+    pub(super) required_position: Option<(Term, Index)>,
+    /// Index and term of the last commit that this server had recorded on disk, if the log has lost that
+    /// entry.
+    pub(super) lost_commit: Option<(Index, Term)>,
+    /// Whether [`Output::CommitsMayBeLost`] has been emitted.
+    pub(super) has_warned: bool,
 }
 
 /// Index at which the leader's log ended at some moment after this server's start.
@@ -224,11 +230,14 @@ impl Raft {
 
     fn amnesia(&mut self, marked: bool) -> Amnesia {
         let nonce = Nonce(self.rng.below(Nonce::COUNT) as u16);
-        self.may_have_lost_commits = false;
+        self.roll_call.led_term = None;
+        self.roll_call.postpone(Time(self.now.0 + self.options.election_timeout_ms));
         Amnesia {
             marked,
             nonce,
-            roll: RollCallState::new(Time(self.now.0 + self.options.election_timeout_ms), nonce),
+            required_position: None,
+            lost_commit: None,
+            has_warned: false,
             asked: None,
             term: self.term,
             first_end: None,
@@ -332,7 +341,6 @@ impl Raft {
         let now = self.now;
         let term = self.term;
         let Some(amnesia) = &mut self.amnesia else { return };
-        amnesia.roll.leader = Some(leader.id);
         if amnesia.term != term {
             amnesia.term = term;
             amnesia.asked = None;
@@ -507,7 +515,9 @@ impl Raft {
 
     /// Ends amnesia unconditionally, and requests the removal of the file `past-unknown`.
     pub(super) fn end_amnesia(&mut self, out: &mut Outputs) {
+        self.check_lost_commit_is_back(out);
         self.amnesia = None;
+        self.saved_configuration = LoggedConfiguration::default();
         let seq = self.persistence.write_metadata();
         out.push(Output::PersistAmnesia { has_amnesia: false, seq });
     }

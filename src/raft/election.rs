@@ -123,20 +123,20 @@ impl Raft {
         (self.may_lead() && !self.persistence.has_failed()).then_some(earliest)
     }
 
-    /// Whether this server may become leader: it is a voter, or was a voter before a configuration change
-    /// that is not committed yet. In the second case it may be the only server with that change in its log,
-    /// so that it could not vote for any other candidate (dissertation 4.2.2).
-    ///
-    /// A server with amnesia may not lead, unless a roll call has shown that no voter has a more complete
-    /// log.
+    /// Whether this server may become leader. A server with amnesia may not, unless a roll call has shown
+    /// that no server has a more complete log.
+    fn may_lead(&self) -> bool {
+        let is_trusted = self.amnesia.is_none() || self.has_required_position();
+        (is_trusted || self.has(RaftDefect::AmnesiacCampaigns)) && self.is_electable()
+    }
+
+    /// Whether the configuration allows this server to lead: it is a voter, or was a voter before a
+    /// configuration change that is not committed yet. In the second case it may be the only server with that
+    /// change in its log, so that it could not vote for any other candidate (dissertation 4.2.2).
     ///
     /// C dqlite lets only a leader campaign during its own demotion or removal, so its clusters can be left
     /// without any electable server.
-    fn may_lead(&self) -> bool {
-        if self.amnesia.is_some() && !self.has_required_position() && !self.has(RaftDefect::AmnesiacCampaigns)
-        {
-            return false;
-        }
+    pub(super) fn is_electable(&self) -> bool {
         let committed = self.configurations.current_index() <= self.commit_index;
         let id = self.options.id;
         let demoted = !committed && self.configurations.previous().is_voter(id);
@@ -374,6 +374,8 @@ impl Raft {
         if self.has_required_position() {
             self.end_amnesia(out);
         }
+        self.roll_call.led_term = Some(self.term);
+        self.roll_call.postpone(self.now);
         // If this server becomes leader again, a transfer that it started in an earlier term has failed.
         self.abort_transfer(out);
         let sole_voter = self.configurations.current().is_sole_voter(self.options.id);
@@ -476,7 +478,10 @@ impl Raft {
             StateData::Follower(follower) if follower.leader.as_ref() == Some(&leader) => {
                 follower.connection_lost = false;
             }
-            _ => self.become_follower(Some(leader), out),
+            _ => {
+                self.become_follower(Some(leader), out);
+                self.roll_call.postpone(Time(self.now.0 + self.options.election_timeout_ms));
+            }
         }
         self.heard_from_leader();
         self.complete_transfer(id, out);
@@ -525,7 +530,7 @@ impl Raft {
             }
             return;
         }
-        self.note_asker(&from);
+        self.invite_to_roll_call(&from, &request, out);
         if !disrupt_leader && self.protects_leader() {
             // The higher term is not adopted either, because a server that was disconnected must not depose a
             // working leader (dissertation 4.2.3).
@@ -603,9 +608,11 @@ impl Raft {
     /// Whether this server must refuse votes, because a vote could depose a working leader or violate a lease
     /// (dissertation 4.2.3 and 6.4.1).
     pub(super) fn protects_leader(&self) -> bool {
-        if self.keeps_promises() && self.now < self.vote_window_end() {
-            return true;
-        }
+        self.keeps_promises() && self.now < self.vote_window_end() || self.hears_leader()
+    }
+
+    /// Whether this server is the leader, or has heard from its leader within an election timeout.
+    pub(super) fn hears_leader(&self) -> bool {
         match &self.state {
             StateData::Leader(_) => true,
             StateData::Candidate(_) => false,

@@ -43,12 +43,18 @@
 //! A leader therefore remembers the first index of each recent term. Before a snapshot, it sends one empty
 //! AppendEntries for each of these terms, with that index and term as the "previous entry". So S3 learns that
 //! entry 91 of S1 has term 5, and the usual comparison finds the contradiction.
+//!
+//! # If this server has lost the entries too
+//!
+//! A server whose log has lost its end still knows the position of its last recorded commit, and expects a
+//! leader to send that entry again. If the leader's log cannot contain the entry, the loss is permanent.
+//! Nothing is left to save then, but the server emits [`Output::CommitsMayBeLost`] to alert the operator.
 
-use super::Raft;
 use super::input::PeerIdentity;
 use super::message::AppendEntries;
 use super::output::{Output, Outputs};
 use super::types::{Index, Term};
+use super::{LoggedConfiguration, Raft};
 
 /// Term that C dqlite gives to a configuration entry that a forced recovery appends. Only at such an entry
 /// can the terms of a log decrease.
@@ -60,11 +66,12 @@ const FORCED_BY_C: Term = Term(1);
 pub struct RecordedCommits {
     /// Newest entry that was known to be committed. Ignored unless the log still has this entry.
     pub committed: Option<(Index, Term)>,
-    /// Newest committed entry at the time when the log was found to have lost that entry. A [roll
-    /// call](super::roll_call) uses this position.
+    /// Newest committed entry at the time when the log was found to have lost that entry.
     pub lost_commit: Option<(Index, Term)>,
     /// Result of [`Raft::term_starts`] in the earlier process.
     pub term_starts: Vec<(Index, Term)>,
+    /// Result of [`Raft::newest_configuration`] in the earlier process.
+    pub configuration: LoggedConfiguration,
 }
 
 /// A server's state for detecting a leader that lacks committed entries.
@@ -94,7 +101,9 @@ pub struct LostCommits {
 
 impl Raft {
     /// Restores what an earlier process knew about commits, as far as the log confirms that knowledge.
-    pub(super) fn recall(&mut self, RecordedCommits { committed, term_starts, .. }: RecordedCommits) {
+    pub(super) fn recall(&mut self, recorded: RecordedCommits) {
+        let RecordedCommits { committed, term_starts, configuration, .. } = recorded;
+        self.saved_configuration = configuration;
         let committed = committed.filter(|(index, term)| self.log.term_at(*index) == Some(*term));
         self.lost_commits.recalled = committed.map_or(Index(0), |(index, _)| index);
         self.log.recall_term_starts(term_starts);
@@ -121,6 +130,9 @@ impl Raft {
     ) -> bool {
         let terms = std::iter::once(message.prev_term).chain(message.entries.iter().map(|entry| entry.term));
         let positions = (message.prev_index.0..).map(Index).zip(terms);
+        if self.has_amnesia() && positions.clone().any(|position| self.excludes_lost_commit(position)) {
+            self.warn_of_lost_commits(out);
+        }
         let contradicts = |committed: Index| {
             // Positions beyond the committed entries can prove nothing that the earlier positions of the
             // message do not, so the comparison stops there.
@@ -147,6 +159,9 @@ impl Raft {
         last: (Index, Term),
         out: &mut Outputs,
     ) -> bool {
+        if self.excludes_lost_commit(last) {
+            self.warn_of_lost_commits(out);
+        }
         let is_ahead = last.0 > self.commit_index;
         if !is_ahead && self.contradicts(self.commit_index, last) {
             self.diverge(from, out);
@@ -175,6 +190,27 @@ impl Raft {
         let may_be_forced =
             own == FORCED_BY_C && self.configurations.at(snapshot_index).is_none_or(is_change);
         term > own && !may_be_forced
+    }
+
+    /// Whether a leader's log that has an entry with this index and term cannot contain the commit that the
+    /// log of this server has lost. The terms of a log never decrease, except at [`FORCED_BY_C`].
+    fn excludes_lost_commit(&self, (index, term): (Index, Term)) -> bool {
+        let Some((lost_index, lost_term)) = self.lost_commit() else { return false };
+        let is_too_new = index <= lost_index && term > lost_term && lost_term > FORCED_BY_C;
+        let is_too_old = index >= lost_index && term < lost_term && term > FORCED_BY_C;
+        is_too_new || is_too_old || index == lost_index && term != lost_term
+    }
+
+    /// Alerts the operator if the amnesia is about to end although the log still lacks the lost commit.
+    pub(super) fn check_lost_commit_is_back(&mut self, out: &mut Outputs) {
+        let Some((index, term)) = self.lost_commit() else { return };
+        if index > self.log.last_index() || self.log.term_at(index).is_some_and(|own| own != term) {
+            self.warn_of_lost_commits(out);
+        }
+    }
+
+    fn lost_commit(&self) -> Option<(Index, Term)> {
+        self.amnesia.as_ref()?.lost_commit
     }
 
     /// Records a contradiction of entries that this process has committed. Nothing in the log changes. Only

@@ -25,6 +25,7 @@
 
 use super::configuration::Configuration;
 use super::input::SnapshotPoint;
+use super::newest_configuration::LoggedConfiguration;
 use super::types::{Entry, Index, ServerId, Stamp, Term};
 use bytes::Bytes;
 use std::any::Any;
@@ -73,26 +74,41 @@ pub struct RequestVote {
     /// the leader's log. C dqlite refuses the request like any other pre-vote. Flag bit 3, with the nonce in
     /// bits 4 to 15; C dqlite sends 0.
     pub asks_log_end: Option<Nonce>,
-    /// Present if the message is a request or a reply of a [roll call](super::roll_call). `asks_log_end` then
-    /// holds the nonce of the round. Flag bits 16 and 17; C dqlite sends 0.
+    /// Present if the message belongs to a [roll call](super::roll_call). `asks_log_end` then holds a nonce.
+    /// Flag bits 19 to 21; C dqlite sends 0.
     pub roll_call: Option<RollCall>,
 }
 
-/// Role of a [`RequestVote`] message in a [roll call](super::roll_call), the poll of all voters by a server
-/// with amnesia.
+/// Role of a [`RequestVote`] message in a [roll call](super::roll_call), the poll that finds the most complete
+/// log when too many voters have amnesia.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RollCall {
-    /// Asks a voter for the state of its log.
+    /// Tells a candidate that amnesia keeps the sender from voting, so that the candidate holds a roll call.
+    Invitation,
+    /// Asks a server for the state of its log. The nonce identifies the round.
     Question,
-    /// Reply of a voter. The other fields of the message hold the sender's term and the end of its log.
-    Answer {
-        /// Whether the sender may have forgotten votes or acknowledged entries.
-        has_amnesia: bool,
-        /// Newest configuration that the sender knows.
-        configuration: Configuration,
-        /// Whether the sender knows that `configuration` is committed.
-        is_committed: bool,
+    /// Answers a question, and repeats its nonce. The other fields of the message hold the sender's term and
+    /// the end of its log.
+    Reply(Box<RollCallReply>),
+    /// Tells a voter with amnesia where the most complete log ends. The nonce is that of the receiver's
+    /// amnesia, and the term of the message is the highest term of all replies.
+    Verdict {
+        /// Whether that log may lack committed entries.
+        may_have_lost_commits: bool,
     },
+}
+
+/// The part of a reply to a roll call that does not fit into the fields of [`RequestVote`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RollCallReply {
+    /// Present if the sender has amnesia. A verdict must repeat this nonce.
+    pub amnesia: Option<Nonce>,
+    /// Whether the sender's configuration allows the sender to lead.
+    pub is_electable: bool,
+    /// Leader of the sender's term, if the sender knows one.
+    pub leader: Option<ServerId>,
+    /// Newest configuration that the sender has had, even if its log has lost that entry.
+    pub configuration: LoggedConfiguration,
 }
 
 /// Random 12-bit number that a reply must repeat. The nonce distinguishes replies to this process from late

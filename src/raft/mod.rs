@@ -57,6 +57,8 @@
 //! | | `read_leases` | delaying commits that would make a client's cached data stale |
 //! | lost data | `amnesia` | keeping a server that lost data from voting until that is safe |
 //! | | `roll_call` | electing a leader when too few voters have intact data |
+//! | | `roll_call_rules` | deciding whether a roll call has found the most complete log |
+//! | | `newest_configuration` | remembering a configuration that the log has lost |
 //! | | `lost_commits` | detecting a leader that lacks committed entries |
 //! | | `past_members` | recording all past members, to recognise servers of another cluster |
 //! | tests | `planted` | deliberate bugs that the simulator must find |
@@ -84,6 +86,7 @@ mod log;
 pub mod lost_commits;
 mod membership;
 pub mod message;
+pub mod newest_configuration;
 mod options;
 pub mod output;
 mod past_members;
@@ -98,6 +101,7 @@ mod reply_counter;
 mod report;
 mod rng;
 mod roll_call;
+mod roll_call_rules;
 mod round_marker;
 mod snapshot;
 mod snapshot_sizing;
@@ -115,11 +119,13 @@ pub use input::{Input, MembershipChange, PeerIdentity, SnapshotPoint, Start};
 pub use log::EntryHeader;
 pub use lost_commits::RecordedCommits;
 pub use message::{Message, SnapshotData, SnapshotSource};
+pub use newest_configuration::LoggedConfiguration;
 pub use options::{RaftOptions, TrailingStrategy};
 pub use output::{Output, Outputs, RaftRefusal, ServerState};
 #[doc(hidden)]
 pub use planted::RaftDefect;
 pub use report::{CampaignObstacle, CatchUp, Replication, VoteObstacle};
+pub use roll_call_rules::RollCallObstacle;
 pub use staging::STAGED_COMMIT_HEAD;
 pub use stored_log::StoredLog;
 #[cfg(feature = "internals")]
@@ -141,6 +147,7 @@ use persistence::Persistence;
 use quick_failover::SilenceHistory;
 use read_leases::GrantedReadLeases;
 use rng::Rng;
+use roll_call::RollCallState;
 use snapshot::SnapshotSchedule;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -168,8 +175,9 @@ pub struct Raft {
     amnesia: Option<Amnesia>,
     /// Whether [`Output::HistoriesDiffer`] has been emitted. That output is emitted only once.
     has_reported_foreign_history: bool,
-    /// Whether a roll call may have lost commits; see [`Raft::may_have_lost_commits`].
-    may_have_lost_commits: bool,
+    roll_call: RollCallState,
+    /// Configuration that the previous process has saved; see [`newest_configuration`].
+    saved_configuration: LoggedConfiguration,
     lost_commits: LostCommits,
     completeness: Completeness,
     /// Other servers that are known to observe the voting rule on which a [`lease`] depends.
@@ -264,7 +272,8 @@ impl Raft {
             last_contact: None,
             amnesia: None,
             has_reported_foreign_history: false,
-            may_have_lost_commits: false,
+            roll_call: RollCallState::default(),
+            saved_configuration: LoggedConfiguration::default(),
             lost_commits: LostCommits::default(),
             completeness: Completeness::default(),
             lease_supporters: BTreeSet::new(),

@@ -385,9 +385,21 @@ fn any_message() -> impl Strategy<Value = Message> {
         )| {
             let candidate = ServerId(candidate);
             let configuration = voters(&[1, 2, 3]);
-            let answer =
-                RollCall::Answer { has_amnesia: pre_vote, configuration, is_committed: supports_lease };
-            let parts = [None, Some(RollCall::Question), None, Some(answer)];
+            let reply = RollCall::Reply(Box::new(RollCallReply {
+                amnesia: asks_log_end.filter(|_| pre_vote),
+                is_electable: disrupt_leader,
+                leader: None,
+                configuration: LoggedConfiguration { index: Index(1), configuration, is_committed: pre_vote },
+            }));
+            let verdict = RollCall::Verdict { may_have_lost_commits: pre_vote };
+            let parts = [
+                None,
+                Some(RollCall::Question),
+                None,
+                Some(reply),
+                Some(RollCall::Invitation),
+                Some(verdict),
+            ];
             Message::RequestVote(RequestVote {
                 term,
                 candidate,
@@ -817,6 +829,7 @@ impl Machine {
                 | Output::ReadEntries { .. }
                 | Output::ReadLease { .. }
                 | Output::CommitsContradicted { .. }
+                | Output::CommitsMayBeLost
                 | Output::InstallSnapshot { .. } => panic!("a sole voter needs no {output:?}"),
             }
         }

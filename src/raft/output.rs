@@ -262,6 +262,9 @@ pub enum Output {
         /// Term of the entry at `index`.
         term: Term,
     },
+    /// Warns that the cluster may continue without committed entries that no server has any more; see
+    /// [`roll_call`](super::roll_call) and [`lost_commits`](super::lost_commits).
+    CommitsMayBeLost,
     /// Reports that another configuration has taken effect. That configuration may not be committed yet.
     ConfigurationChanged {
         /// Configuration in effect.

@@ -150,6 +150,24 @@ defects! {
     /// Amnesia ends although the disk has neither a vote nor an entry of the current term.
     AmnesiaEndsWithoutVote,
 
+    /// A roll call succeeds although a stand-by has not replied.
+    RollCallSkipsStandbys,
+    /// A roll call does not wait for the servers that an uncommitted change has demoted or removed.
+    RollCallSkipsFormerVoters,
+    /// A roll call succeeds although another server has a more complete log.
+    RollCallIgnoresLongerLog,
+    /// A roll call succeeds although a server knows of a configuration that the caller's log lacks.
+    RollCallIgnoresLaterConfiguration,
+    /// A roll call trusts the log with the highest last term, although a later leader may have committed the
+    /// entries of another log.
+    RollCallIgnoresForks,
+    /// After the verdict of a roll call, a server with amnesia supports any log.
+    VerdictAllowsAnyCandidate,
+    /// The receiver of a verdict may still vote in terms in which it may have voted before.
+    VerdictKeepsTerm,
+    /// The receiver of a verdict does not warn that commits may be lost.
+    VerdictWithoutAlarm,
+
     /// The lease is measured from the arrival of a reply, instead of from the sending of the message.
     LeaseFromArrival,
     /// Voters refuse votes no longer than the lease lasts, without a margin for the drift of clocks.

@@ -120,6 +120,9 @@ impl Raft {
             return;
         }
         self.note_staging_support(from.id, result.features.has_staging(), out);
+        if result.features.has_amnesia() {
+            self.call_roll_if_stuck();
+        }
         let stamp = self.answered_stamp(result.features);
         let StateData::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(&from.id) else { return };

@@ -1,8 +1,7 @@
 //! Roll calls of whole clusters whose logs end around a change of the configuration. Traces of single servers
 //! are in `tests/raft/roll_call.txt`.
 
-use crate::raft::message::{Nonce, RequestVote, RollCall};
-use crate::raft::tests::{change, command, options, receive, start_of, started, step, voters};
+use crate::raft::tests::{change, command, options, receive, start_of, voters};
 use crate::raft::*;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -42,11 +41,20 @@ fn first_leader_with(
     adjust: impl Fn(u64, &mut Start),
 ) -> Option<u64> {
     let log = [change(1, old), command(1, 1), change(1, new), command(1, 2)];
-    let mut servers = BTreeMap::new();
-    let mut inputs = VecDeque::new();
-    for (id, length) in (1..).zip(lengths) {
+    let start = |(id, length): (u64, &usize)| {
         let mut start = start_of(1, log[..*length].to_vec());
         adjust(id, &mut start);
+        start
+    };
+    run((1..).zip(lengths).map(start).collect()).ok()
+}
+
+/// Runs servers 1, 2 and so on for a minute. Returns the first leader, or else the obstacles that the servers
+/// name.
+fn run(starts: Vec<Start>) -> Result<u64, Vec<RollCallObstacle>> {
+    let mut servers = BTreeMap::new();
+    let mut inputs = VecDeque::new();
+    for (id, start) in (1..).zip(starts) {
         let options = RaftOptions { id: ServerId(id), address: format!("s{id}"), ..options() };
         servers.insert(id, Raft::new(options, id));
         inputs.push_back((id, Input::Start(start)));
@@ -59,7 +67,7 @@ fn first_leader_with(
             server.step(now, input, &mut out).unwrap();
             for output in out {
                 match output {
-                    Output::RoleChanged { state: ServerState::Leader, .. } => return Some(id),
+                    Output::RoleChanged { state: ServerState::Leader, .. } => return Ok(id),
                     Output::Send { to, message, .. } => inputs.push_back((to.0, receive(id, message))),
                     Output::PersistVote { seq, .. } => inputs.push_back((id, Input::Persisted { seq })),
                     _ => {}
@@ -67,7 +75,14 @@ fn first_leader_with(
             }
         }
     }
-    None
+    let mut obstacles: Vec<_> = servers.values().filter_map(Raft::roll_call_obstacle).collect();
+    obstacles.dedup();
+    Err(obstacles)
+}
+
+/// Returns the start of a server that has lost the entries after `log`.
+fn damaged(term: u64, log: &[Entry]) -> Start {
+    Start { has_amnesia: true, ..start_of(term, log.to_vec()) }
 }
 
 /// Checks that a leader is elected, and that none of its voters has a longer log.
@@ -77,7 +92,7 @@ fn assert_longest_log_leads(change: &Change, lengths: &[usize], whole: &[u64]) {
     let length_of = |id: u64| lengths[id as usize - 1];
     let configuration = &change[usize::from(length_of(leader) >= WITH)];
     let longest = configuration.voters().map(|voter| length_of(voter.id.0)).max();
-    assert_eq!(Some(length_of(leader)), longest, "{case}");
+    assert!(Some(length_of(leader)) >= longest, "{case}");
 }
 
 #[test]
@@ -99,10 +114,11 @@ fn the_longest_log_leads_around_each_change_of_a_fourth_server() {
     for change in changes.map(|change| change.map(Clone::clone)) {
         for lengths in all_lengths(4) {
             for whole in [&[][..], &[1], &[4]] {
-                // A voter that leaves may have later commits, unless the others all know that it left.
-                let is_unknown = lengths[..3] == [BEFORE; 3] || whole == [1] && lengths[0] == BEFORE;
-                if change[0] == voter && lengths != [BEFORE; 4] && is_unknown {
-                    assert_eq!(first_leader(&change, &lengths, whole), None);
+                // Only a voter can be elected, and a server that is leaving counts as a voter.
+                let is_fourth_ahead = lengths[..3].iter().all(|length| *length < lengths[3]);
+                let is_fourth_polled = change[0] != absent || lengths[..3] != [BEFORE; 3];
+                if is_fourth_ahead && is_fourth_polled && !change.contains(&voter) {
+                    assert_eq!(first_leader(&change, &lengths, whole), None, "{lengths:?}, {change:?}");
                 } else {
                     assert_longest_log_leads(&change, &lengths, whole);
                 }
@@ -112,16 +128,42 @@ fn the_longest_log_leads_around_each_change_of_a_fourth_server() {
 }
 
 #[test]
-fn a_server_without_amnesia_does_not_answer_while_it_follows_a_later_voter() {
-    for (leader_id, is_answered) in [(3, true), (4, false)] {
-        let mut raft = started(start_of(1, vec![change(1, &voters(&[1, 2, 3]))]));
-        let leader = PeerIdentity { id: ServerId(leader_id), address: format!("s{leader_id}") };
-        raft.become_follower(Some(leader), &mut Outputs::new());
-        let question = raft.roll_call_message(RollCall::Question, Nonce(7));
-        let question = RequestVote { term: Term(0), candidate: ServerId(2), ..question };
-        let out = step(&mut raft, receive(2, Message::RequestVote(question)));
-        assert_eq!(out.iter().any(|output| matches!(output, Output::Send { .. })), is_answered);
-    }
+fn the_voters_wait_for_a_stand_by_and_never_discard_its_entries() {
+    let mut configuration = voters(&[1, 2, 3, 4]);
+    configuration.servers[3].role = RaftRole::Standby;
+    let log = [change(1, &configuration), command(1, 1), command(1, 2)];
+    let voters = vec![damaged(1, &log[..2]); 3];
+    let with_stand_by = |length| [voters.clone(), vec![start_of(1, log[..length].to_vec())]].concat();
+    assert_eq!(run(voters.clone()), Err(vec![RollCallObstacle::Silent(ServerId(4))]));
+    assert_eq!(run(with_stand_by(3)), Err(vec![RollCallObstacle::NonVoterAhead(ServerId(4))]));
+    assert!(run(with_stand_by(2)).is_ok());
+}
+
+#[test]
+fn a_silent_spare_does_not_block_the_roll_call() {
+    let log = [change(1, &with_spare(&[1, 2, 3], 4)), command(1, 1)];
+    assert_eq!(run(vec![damaged(1, &log[..1]), damaged(1, &log), damaged(1, &log[..1])]), Ok(2));
+}
+
+#[test]
+fn former_voters_elect_nobody_if_one_of_them_remembers_a_later_configuration() {
+    let log = [change(1, &voters(&[1, 2, 3])), command(1, 1)];
+    let mut starts = vec![damaged(1, &log); 3];
+    assert!(run(starts.clone()).is_ok());
+    starts[2].recorded_commits.configuration =
+        LoggedConfiguration { index: Index(9), configuration: voters(&[1, 4, 5]), is_committed: true };
+    assert_eq!(run(starts), Err(vec![RollCallObstacle::LaterConfiguration(ServerId(3))]));
+}
+
+/// Server 1 may have led term 4 and committed its entries of term 2, although the log of server 2 looks newer.
+#[test]
+fn nobody_leads_if_the_logs_differ_and_a_later_term_has_left_no_entries() {
+    let first = change(1, &voters(&[1, 2, 3]));
+    let older = [first.clone(), command(2, 1), command(2, 2)];
+    let newer = [first, command(3, 3)];
+    let starts = |term| vec![damaged(term, &older), damaged(3, &newer), damaged(term, &older[..1])];
+    assert_eq!(run(starts(3)), Ok(2));
+    assert_eq!(run(starts(4)), Err(vec![RollCallObstacle::LogsDiffer(ServerId(1))]));
 }
 
 #[test]
@@ -146,7 +188,7 @@ fn nobody_leads_by_a_change_that_the_missing_voter_may_have_overwritten() {
 
 /// Server 2 has lost a commit from before the removal, and server 3 is down.
 #[test]
-fn the_removal_of_a_silent_voter_is_borrowed_only_if_it_is_committed() {
+fn a_removed_voter_may_stay_silent_only_if_its_removal_is_committed() {
     let removal = [voters(&[1, 2, 3]), voters(&[1, 2])];
     let position = |length: usize| Some((Index(length as u64), Term(1)));
     for (committed, expected) in [(BEFORE, None), (WITH, Some(1))] {

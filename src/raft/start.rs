@@ -73,7 +73,7 @@ impl Raft {
             self.become_amnesiac(out);
         }
         if let Some(amnesia) = &mut self.amnesia {
-            amnesia.roll.lost_commit = lost_commit.map(|(index, term)| (term, index));
+            amnesia.lost_commit = lost_commit;
         }
 
         let configuration = self.configurations.current();

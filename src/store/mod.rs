@@ -78,6 +78,7 @@
 //! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 mod aligned_buffer;
+mod configuration_file;
 mod crc;
 mod directory;
 mod dropped_log;
@@ -282,6 +283,7 @@ pub struct Store {
     needed_after: Arc<AtomicU64>,
     spools: Spools,
     committed: Arc<position_files::PendingCommitPosition>,
+    configuration: Arc<configuration_file::PendingConfiguration>,
     disk: Option<JoinHandle<Result<(), Error>>>,
     snap: Option<JoinHandle<()>>,
     read: Option<JoinHandle<()>>,
@@ -356,6 +358,7 @@ impl Store {
             snap: None,
             read: None,
             committed: Arc::default(),
+            configuration: Arc::default(),
             directory,
         };
         let failed = |e: io::Error| Error::Disk(format!("start a disk thread: {e}"));

@@ -14,8 +14,8 @@
 //!   entries](crate::raft::lost_commits), as can happen after a restore from a backup.
 //! * `past-unknown` exists while the server has *[amnesia]*: it may have forgotten votes or acknowledged
 //!   entries, and so must not vote. If the log has lost the entry that `committed` names, `past-unknown`
-//!   records the position of that entry. The server can then tell whether another server's log reaches the
-//!   lost entry.
+//!   records the position of that entry. The server can then tell whether a leader brings the lost entry
+//!   back.
 //! * `recovery-started` records that the server has already started once after `dqlite recover`, as the next
 //!   section explains.
 //!
@@ -52,6 +52,7 @@
 //! [amnesia]: ../../docs/glossary.md#amnesia
 
 use super::Store;
+use super::configuration_file;
 use super::crc::crc;
 use super::directory::AMNESIA_MARK;
 use super::fs::{Fs, IfFileExists, write_file};
@@ -128,11 +129,12 @@ pub(super) fn forget(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
 }
 
 /// Copies the position in `committed` into the amnesia file `past-unknown`, if the log has lost that entry.
-/// `next_index` is the index after the last entry of the log. If `past-unknown` already names an earlier
-/// loss, that position is kept.
+/// `next_index` is the index after the last entry of the log. If `past-unknown` already names a later
+/// commit, that position is kept.
 pub(super) fn note_lost_commit(fs: &dyn Fs, dir: &Path, next_index: Index) {
     let Some(lost) = CommitPosition::read(fs, dir) else { return };
-    if lost.index < next_index || lost_commit(fs, dir).is_some() {
+    let is_known = lost_commit(fs, dir).is_some_and(|(index, term)| (term, index) >= (lost.term, lost.index));
+    if lost.index < next_index || is_known {
         return;
     }
     let file = fs.open(&dir.join(AMNESIA_MARK));
@@ -196,13 +198,15 @@ impl Store {
         Some((committed.index, committed.term))
     }
 
-    /// Reads the hints that the Raft core needs at startup from the files `committed`, `past-unknown` and
-    /// `term-starts`.
+    /// Reads the hints that the Raft core needs at startup from the files `committed`, `past-unknown`,
+    /// `term-starts` and `newest-configuration`.
     pub fn recollection(&self) -> RecordedCommits {
         let starts = read_small(&*self.directory.fs, &self.directory.path, TERM_STARTS).unwrap_or_default();
         let term_starts = starts.chunks(SIZE).filter_map(decode).collect();
         let lost_commit = lost_commit(&*self.directory.fs, &self.directory.path);
-        RecordedCommits { committed: self.read_committed(), lost_commit, term_starts }
+        let configuration =
+            configuration_file::read(&*self.directory.fs, &self.directory.path).unwrap_or_default();
+        RecordedCommits { committed: self.read_committed(), lost_commit, term_starts, configuration }
     }
 
     /// Queues a write of the positions at which recent terms started, unless `starts` is empty. Does not

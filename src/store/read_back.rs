@@ -28,6 +28,7 @@
 //! A node that applies its own log takes all remaining entries of a segment in one request, and drops them
 //! soon. Such a read is therefore neither cached nor copied.
 
+use super::configuration_file::PendingConfiguration;
 use super::error::Error;
 use super::file_names::{ClosedName, DataDirectoryListing};
 use super::fs::Fs;
@@ -84,6 +85,8 @@ pub(super) enum ReadThreadRequest {
     Committed(Arc<PendingCommitPosition>),
     /// Writes the file `term-starts`, with the positions at which the terms in a snapshot started.
     TermStarts(Vec<(Index, Term)>),
+    /// Writes the file `newest-configuration`.
+    Configuration(Arc<PendingConfiguration>),
 }
 
 /// The durable entries of a segment that was read, starting at the index `first`.
@@ -150,6 +153,7 @@ impl SegmentReader {
                 }
                 Ok(ReadThreadRequest::TermStarts(starts)) => write_term_starts(&*self.fs, &self.dir, &starts),
                 Ok(ReadThreadRequest::Committed(position)) => position.write(&*self.fs, &self.dir),
+                Ok(ReadThreadRequest::Configuration(newest)) => newest.write(&*self.fs, &self.dir),
                 Ok(ReadThreadRequest::Forget) | Err(RecvTimeoutError::Timeout) => {
                     self.cached = Vec::new();
                     self.listed = Vec::new();

@@ -24,8 +24,8 @@
 //! * *[Amnesia]* is the state of a server that may have lost data and must not vote. The server may vote
 //!   again once it has caught up, so it asks the leader for the last index of the leader's log. The request
 //!   carries a random number (a nonce), which the reply repeats.
-//! * A *[roll call]* ends amnesia when so many voters have it that no leader can be elected. Such a server
-//!   polls all voters to find the most complete log. Both the requests and the replies of a roll call are
+//! * A *[roll call]* ends amnesia when so many voters have it that no leader can be elected. A voter polls
+//!   the other servers to find the most complete log. All messages of a roll call are
 //!   RequestVote messages.
 //! * *[Staging]* replicates one large transaction as several entries.
 //! * *[Quick failover]* replaces a silent leader before the election timeout.
@@ -65,13 +65,17 @@
 //!
 //! type 3, RequestVote
 //!     0 term | 8 candidate | 16 last index | 24 last term | 32 flags (absent from old servers) |
-//!     40 configuration (only in the reply to a roll call)
+//!     only in the reply to a roll call: 40 leader, or 0 | 48 configuration's index | 56 configuration
 //!     flags: bit 0          the leader has requested this election
 //!            bit 1          pre-vote; C dqlite sends all higher bits as 0
 //!            bit 2          supports leases
 //!            bit 3          asks for the end of the log, with a nonce in bits 4 to 15
-//!            bits 16, 17    roll call: 1 request, 2 reply, 3 reply of a server with amnesia
-//!            bit 18         the configuration in that reply is committed
+//!            bits 16 to 18  ignored; our 0.2.0 uses them for a roll call with other rules
+//!            bits 19 to 21  roll call: 1 invitation, 2 question, 3 reply, 4 verdict
+//!            bit 22         verdict: commits may be lost
+//!            bit 23         reply: the configuration is committed
+//!            bit 24         reply: the sender may be elected
+//!            bit 25         reply: the sender has amnesia, with a nonce in bits 36 to 47
 //!
 //! type 4, RequestVoteResult
 //!     0 term | 8 granted (nonzero for yes) | 16 flags (absent from old servers)
@@ -120,10 +124,11 @@ use crate::codec::{Reader, Truncated};
 use crate::config::{
     APPEND_BYTES_MAX, APPEND_PAYLOAD_SIZE_MAX, RAFT_HEADER_SIZE_MAX, SNAPSHOT_PAYLOAD_SIZE_MAX,
 };
+use crate::raft::LoggedConfiguration;
 use crate::raft::configuration::{Configuration, ConfigurationError};
 use crate::raft::message::{
     AppendEntries, AppendEntriesResult, Features, InstallSnapshot, Message, Nonce, RequestVote,
-    RequestVoteResult, RollCall, SnapshotData, TimeoutNow,
+    RequestVoteResult, RollCall, RollCallReply, SnapshotData, TimeoutNow,
 };
 use crate::raft::types::{Entry, EntryKind, Index, ServerId, Stamp, Term};
 
@@ -145,11 +150,18 @@ const RESULT_LOG_LOST: u64 = 1 << 2;
 const RESULT_LOG_END: u64 = 1 << 3;
 const NONCE_SHIFT: u32 = 4;
 const LOG_END_SHIFT: u32 = 16;
-const ROLL_CALL_SHIFT: u32 = 16;
-const ROLL_CALL_QUESTION: u64 = 1;
-const ROLL_CALL_ANSWER: u64 = 2;
-const ROLL_CALL_AMNESIAC_ANSWER: u64 = 3;
-const ROLL_CALL_COMMITTED: u64 = 1 << 2;
+const ROLL_CALL_SHIFT: u32 = 19;
+const ROLL_CALL_MASK: u64 = 0b111;
+const ROLL_CALL_INVITATION: u64 = 1;
+const ROLL_CALL_QUESTION: u64 = 2;
+const ROLL_CALL_REPLY: u64 = 3;
+const ROLL_CALL_VERDICT: u64 = 4;
+const VERDICT_MAY_HAVE_LOST: u64 = 1 << 22;
+const REPLY_COMMITTED: u64 = 1 << 23;
+const REPLY_ELECTABLE: u64 = 1 << 24;
+const REPLY_AMNESIA: u64 = 1 << 25;
+/// Distance in bits from the nonce of the round to the nonce of the sender's amnesia.
+const REPLY_NONCE_SHIFT: u32 = 32;
 
 /// Type of a message. The discriminant is the number that the protocol uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -335,26 +347,43 @@ fn flag(set: bool, bit: u64) -> u64 {
 
 fn encode_request_vote(message: &RequestVote) -> Bytes {
     let RequestVote { term, candidate, last_index, last_term, .. } = *message;
-    let (roll_call, configuration) = match &message.roll_call {
-        None => (0, Bytes::new()),
-        Some(RollCall::Question) => (ROLL_CALL_QUESTION, Bytes::new()),
-        Some(RollCall::Answer { has_amnesia, configuration, is_committed }) => {
-            let part = if *has_amnesia { ROLL_CALL_AMNESIAC_ANSWER } else { ROLL_CALL_ANSWER };
-            (part | flag(*is_committed, ROLL_CALL_COMMITTED), configuration.encode())
-        }
-    };
+    let (roll_call, reply) = message.roll_call.as_ref().map(encode_roll_call).unwrap_or_default();
     let flags = flag(message.disrupt_leader, VOTE_DISRUPT)
-        | roll_call << ROLL_CALL_SHIFT
+        | roll_call
         | flag(message.pre_vote, VOTE_PRE_VOTE)
         | flag(message.supports_lease, VOTE_SUPPORTS_LEASE)
         | message.asks_log_end.map_or(0, |nonce| VOTE_ASKS_LOG_END | encode_nonce(nonce));
     let words = [term.0, candidate.0, last_index.0, last_term.0, flags];
-    let mut out = begin(MessageType::RequestVote, words.len() * 8 + configuration.len());
+    let mut out = begin(MessageType::RequestVote, words.len() * 8 + reply.len());
     for word in words {
         out.put_u64_le(word);
     }
-    out.put_slice(&configuration);
+    out.put_slice(&reply);
     out.freeze()
+}
+
+/// Returns the flags of a roll call message, and the bytes that follow the flags.
+fn encode_roll_call(part: &RollCall) -> (u64, Vec<u8>) {
+    let mut rest = Vec::new();
+    let (kind, details) = match part {
+        RollCall::Invitation => (ROLL_CALL_INVITATION, 0),
+        RollCall::Question => (ROLL_CALL_QUESTION, 0),
+        RollCall::Verdict { may_have_lost_commits } => {
+            (ROLL_CALL_VERDICT, flag(*may_have_lost_commits, VERDICT_MAY_HAVE_LOST))
+        }
+        RollCall::Reply(reply) => {
+            let LoggedConfiguration { index, configuration, is_committed } = &reply.configuration;
+            rest.put_u64_le(reply.leader.map_or(0, |leader| leader.0));
+            rest.put_u64_le(index.0);
+            rest.put_slice(&configuration.encode());
+            let amnesia = |nonce| REPLY_AMNESIA | encode_nonce(nonce) << REPLY_NONCE_SHIFT;
+            let details = flag(*is_committed, REPLY_COMMITTED)
+                | flag(reply.is_electable, REPLY_ELECTABLE)
+                | reply.amnesia.map_or(0, amnesia);
+            (ROLL_CALL_REPLY, details)
+        }
+    };
+    (kind << ROLL_CALL_SHIFT | details, rest)
 }
 
 fn encode_request_vote_result(message: &RequestVoteResult) -> Bytes {
@@ -580,15 +609,7 @@ fn decode_request_vote(header: &mut Reader) -> Result<Message, MessageError> {
     let last_index = Index(header.u64()?);
     let last_term = Term(header.u64()?);
     let flags = optional_word(header)?.unwrap_or(0);
-    let roll_call = match flags >> ROLL_CALL_SHIFT & 3 {
-        0 => None,
-        ROLL_CALL_QUESTION => Some(RollCall::Question),
-        part => Some(RollCall::Answer {
-            has_amnesia: part == ROLL_CALL_AMNESIAC_ANSWER,
-            configuration: Configuration::decode(header.take(header.remaining())?)?,
-            is_committed: flags >> ROLL_CALL_SHIFT & ROLL_CALL_COMMITTED != 0,
-        }),
-    };
+    let roll_call = decode_roll_call(flags, header)?;
     if header.remaining() > 0 {
         let size = (header.offset() + header.remaining()) as u64;
         return Err(MessageError::HeaderSize { kind: MessageType::RequestVote, size });
@@ -604,6 +625,30 @@ fn decode_request_vote(header: &mut Reader) -> Result<Message, MessageError> {
         asks_log_end: (flags & VOTE_ASKS_LOG_END != 0).then(|| decode_nonce(flags)),
         roll_call,
     }))
+}
+
+/// Decodes the part of a RequestVote that belongs to a roll call. `header` is positioned after the flags.
+fn decode_roll_call(flags: u64, header: &mut Reader) -> Result<Option<RollCall>, MessageError> {
+    Ok(match flags >> ROLL_CALL_SHIFT & ROLL_CALL_MASK {
+        ROLL_CALL_INVITATION => Some(RollCall::Invitation),
+        ROLL_CALL_QUESTION => Some(RollCall::Question),
+        ROLL_CALL_VERDICT => {
+            Some(RollCall::Verdict { may_have_lost_commits: flags & VERDICT_MAY_HAVE_LOST != 0 })
+        }
+        ROLL_CALL_REPLY => {
+            let leader = Some(ServerId(header.u64()?)).filter(|leader| leader.0 != 0);
+            let index = Index(header.u64()?);
+            let configuration = Configuration::decode(header.take(header.remaining())?)?;
+            let is_committed = flags & REPLY_COMMITTED != 0;
+            Some(RollCall::Reply(Box::new(RollCallReply {
+                amnesia: (flags & REPLY_AMNESIA != 0).then(|| decode_nonce(flags >> REPLY_NONCE_SHIFT)),
+                is_electable: flags & REPLY_ELECTABLE != 0,
+                leader,
+                configuration: LoggedConfiguration { index, configuration, is_committed },
+            })))
+        }
+        _ => None,
+    })
 }
 
 fn decode_request_vote_result(header: &mut Reader) -> Result<Message, MessageError> {

@@ -323,18 +323,28 @@ fn votes() -> impl Strategy<Value = Message> {
                 pre_vote: flags[1],
                 supports_lease: flags[2],
                 asks_log_end,
-                roll_call: match words[0] % 4 {
+                roll_call: match words[0] % 5 {
                     0 => None,
-                    1 => Some(RollCall::Question),
-                    part => {
+                    1 => Some(RollCall::Invitation),
+                    2 => Some(RollCall::Question),
+                    3 => Some(RollCall::Verdict { may_have_lost_commits: words[1] & 1 != 0 }),
+                    _ => {
                         let server = ConfiguredServer {
                             id: ServerId(7),
                             address: "seven".into(),
                             role: RaftRole::Voter,
                         };
-                        let configuration = Configuration { servers: vec![server] };
-                        let is_committed = words[0] & 4 != 0;
-                        Some(RollCall::Answer { has_amnesia: part == 3, configuration, is_committed })
+                        let servers = if words[1] & 16 != 0 { vec![server] } else { Vec::new() };
+                        Some(RollCall::Reply(Box::new(RollCallReply {
+                            amnesia: (words[1] & 1 != 0).then_some(Nonce((words[2] % Nonce::COUNT) as u16)),
+                            is_electable: words[1] & 2 != 0,
+                            leader: (words[1] & 4 != 0).then_some(ServerId(words[3] | 1)),
+                            configuration: LoggedConfiguration {
+                                index: Index(words[3]),
+                                configuration: Configuration { servers },
+                                is_committed: words[1] & 8 != 0,
+                            },
+                        })))
                     }
                 },
             })
@@ -408,7 +418,7 @@ proptest! {
         message in prop_oneof![append_entries(), install_snapshot(), votes(), others()]
     ) {
         // C never asks for such an answer.
-        let is_answer = |vote: &RequestVote| matches!(vote.roll_call, Some(RollCall::Answer { .. }));
+        let is_answer = |vote: &RequestVote| matches!(vote.roll_call, Some(RollCall::Reply(_)));
         prop_assume!(!matches!(&message, Message::RequestVote(vote) if is_answer(vote)));
         let head = encode(message).head;
         let kind = (&head[..8]).get_u64_le();

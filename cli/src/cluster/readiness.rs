@@ -12,8 +12,8 @@
 //! prepares a server for shutdown, refuses to proceed while any other voter is in this state.
 //!
 //! [`lost_majority`] detects a worse case: so many voters have lost their data that the intact voters are not
-//! a majority. Waiting does not help then, so the operator is told to run `dqlite recover`, which rebuilds
-//! the cluster from the surviving data.
+//! a majority. Unless the servers can agree on the most complete log by themselves, the operator must then
+//! run `dqlite recover`, which rebuilds the cluster from the surviving data.
 
 use std::time::{Duration, Instant};
 
@@ -83,7 +83,8 @@ fn lag(row: &Row) -> Option<String> {
 /// majority. `tables` are the servers' `dqlite_status` tables.
 ///
 /// Such a voter normally votes again only after the other voters have committed an entry without it, which
-/// they cannot do here. The message therefore recommends `dqlite recover`.
+/// they cannot do here. The message therefore says when a roll call of the servers helps, and otherwise
+/// recommends `dqlite recover`.
 pub fn lost_majority(survey: &ClusterSurvey, tables: &[FetchedTable]) -> Option<String> {
     let says_so = |report: &FetchedTable| {
         let texts = ["not_ready", "asked"].map(|column| status_tables::text_of(report, column));
@@ -110,8 +111,10 @@ pub fn lost_majority(survey: &ClusterSurvey, tables: &[FetchedTable]) -> Option<
     let program = crate::output::program_name();
     Some(format!(
         "The majority is lost: {} of {} voters give no votes, because their directories are new or damaged \
-         ({}). Nothing can be committed, and waiting does not help. Stop all servers, and run \
-         `{program} recover` with every directory that has data: it takes the newest. See \
+         ({}). Nothing can be committed. If those directories are only damaged, start all voters and \
+         stand-bys: within a minute they elect the server with the most complete log, or say here why they \
+         cannot. If a directory is new or a server is gone, waiting does not help. Then stop all servers, and \
+         run `{program} recover` with every directory that has data: it takes the newest. See \
          `{program} recover --help`.",
         new.len(),
         new.len() + kept.len(),

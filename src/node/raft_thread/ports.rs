@@ -256,6 +256,9 @@ impl Ports<Applier> for NodePorts {
                 self.store.keep_log_after(replica.core().log_needed_after());
                 self.store.note_term_starts(replica.core().term_starts());
             }
+            Output::Commit { .. } | Output::PersistAmnesia { .. } => {
+                self.store.note_configuration(replica.core().newest_configuration());
+            }
             Output::CommitsContradicted { index, term, .. } => self.store.keep_aside(*index, *term),
             Output::RoleChanged { state, term, leader } => {
                 self.membership.set_leader(leader.clone());
@@ -266,6 +269,7 @@ impl Ports<Applier> for NodePorts {
                 }
             }
             Output::ConfigurationChanged { configuration } => {
+                self.store.note_configuration(replica.core().newest_configuration());
                 self.peers.set_members(configuration.servers.iter().map(|server| server.id).collect());
                 self.peers
                     .keep(split_brain::bootstrap_node_to_watch(configuration, self.membership.own_id()));

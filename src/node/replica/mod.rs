@@ -599,6 +599,7 @@ impl<M: StateMachine> Replica<M> {
             }
             // `Ports::observe` has handled these outputs.
             Output::HistoriesDiffer { .. } | Output::CommitsContradicted { .. } => {}
+            Output::CommitsMayBeLost => {}
             Output::LogLost { .. } | Output::ConfigurationChanged { .. } => {}
         }
         Ok(())

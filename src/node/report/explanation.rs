@@ -16,7 +16,9 @@
 use super::RaftView;
 use super::elections::{Campaign, VoteReply};
 use crate::config::SERVERS_NAMED_MAX;
-use crate::raft::{CampaignObstacle, ConfiguredServer, RaftRole, ServerId, ServerState, Time, VoteObstacle};
+use crate::raft::{
+    CampaignObstacle, ConfiguredServer, RaftRole, RollCallObstacle, ServerId, ServerState, Time, VoteObstacle,
+};
 
 /// Time after a server's last message for which the network from that server counts as working, in
 /// milliseconds.
@@ -259,6 +261,9 @@ impl Facts<'_> {
         if self.view.is_disk_full {
             return "It waits for space on its disk.".into();
         }
+        if let Some(obstacle) = self.view.roll_call_obstacle {
+            return self.roll_call_advice(obstacle);
+        }
         let campaign = self.view.elections.campaign.as_ref();
         match (self.own_role(), self.view.next_campaign) {
             (None, _) => "It waits for a leader that adds it.".into(),
@@ -279,6 +284,32 @@ impl Facts<'_> {
             }
             _ => "It waits for a leader.".into(),
         }
+    }
+
+    /// Explains why the voters that have lost data elect no leader, and what the operator can do.
+    fn roll_call_advice(&self, obstacle: RollCallObstacle) -> String {
+        let (reason, condition) = match obstacle {
+            RollCallObstacle::Silent(id) => (
+                format!("{} may have the newest entries and does not answer", self.name(id)),
+                "Start that server. If it is gone, has an empty directory, or runs C dqlite or a release up \
+                 to 0.2.0",
+            ),
+            RollCallObstacle::NonVoterAhead(id) => {
+                (format!("{} has the newest entries but is no voter", self.name(id)), "To keep those entries")
+            }
+            RollCallObstacle::LaterConfiguration(id) => (
+                format!("{} knows of a change of the members that the logs have lost", self.name(id)),
+                "Start all servers, because the real voters may have a leader. If none appears",
+            ),
+            RollCallObstacle::LogsDiffer(id) => (
+                format!("{} has other entries than this server, which may be committed", self.name(id)),
+                "To continue with one of the logs",
+            ),
+        };
+        format!(
+            "Too many voters have lost data, and they elect no leader, because {reason}. {condition}, stop \
+             all servers and run `dqlite recover` with the directories of all servers."
+        )
     }
 }
 

@@ -11,7 +11,7 @@
 use super::elections::Elections;
 use crate::raft::{
     CampaignObstacle, Configuration, ConfiguredServer, FollowerLag, Index, PeerIdentity, Replication,
-    ServerId, ServerState, Term, Time,
+    RollCallObstacle, ServerId, ServerState, Term, Time,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,6 +61,8 @@ pub struct RaftView {
     pub lag: Option<FollowerLag>,
     /// Reason why this server does not campaign.
     pub campaign_obstacle: Option<CampaignObstacle>,
+    /// Reason why the roll call of this server has no result.
+    pub roll_call_obstacle: Option<RollCallObstacle>,
     /// Time of this server's next campaign, while there is no leader.
     pub next_campaign: Option<Time>,
     /// Election timeout in milliseconds.

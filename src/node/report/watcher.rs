@@ -167,7 +167,7 @@ impl Watcher {
         events::note_output(&self.records.journal, output);
         self.view.elections.sent(core, output, self.now);
         match output {
-            Output::PersistAmnesia { has_amnesia: false, .. } if core.may_have_lost_commits() => {
+            Output::CommitsMayBeLost => {
                 let text = "too many voters were put back or damaged, so the cluster goes on with the most \
                             complete log that any of them has";
                 self.alert(format!("acknowledged writes may be lost: {text}"));
@@ -233,6 +233,11 @@ impl Watcher {
     pub fn refresh(&mut self, core: &Raft, now: Time, peers: &Peers, log: &LogSource) {
         self.core_deadline = core.deadline();
         self.is_urgent |= self.view.lag != core.follower_lag();
+        if core.roll_call_obstacle().is_some_and(|new| Some(new) != self.view.roll_call_obstacle) {
+            // The explanation that may have been logged already does not name this obstacle.
+            self.is_explained = false;
+            self.is_urgent = true;
+        }
         // Publish a new snapshot index at once. If the log lacks an entry after the published snapshot index,
         // a backup client concludes that the cluster has another history.
         self.is_urgent |= self.view.snapshot_index != core.status().snapshot_index;
@@ -276,6 +281,7 @@ impl Watcher {
         view.behind_since = view.replication.iter().filter_map(since).collect();
         view.lag = core.follower_lag();
         view.campaign_obstacle = core.campaign_obstacle();
+        view.roll_call_obstacle = core.roll_call_obstacle();
         view.next_campaign = view.leader.is_none().then(|| core.deadline()).flatten();
     }
 

@@ -328,6 +328,7 @@ impl Step {
                 | Output::Accepted { .. }
                 | Output::RoleChanged { .. }
                 | Output::LogLost { .. }
+                | Output::CommitsMayBeLost
                 | Output::ConfigurationChanged { .. } => {}
                 other => self.effects.complaint = Some(format!("{other:?}")),
             }
