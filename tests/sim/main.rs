@@ -22,6 +22,7 @@ mod databases;
 mod describe;
 mod disk;
 mod history;
+mod majority;
 #[cfg(feature = "planted-bugs")]
 mod planted;
 mod random;

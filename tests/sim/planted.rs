@@ -17,7 +17,8 @@ pub const NEED_DATABASES: [Defect; 1] = [Defect::Replica(replica::ReplicaDefect:
 
 #[test]
 fn every_planted_bug_is_found() {
-    let core = raft::RaftDefect::ALL.iter().map(|defect| Defect::Core(*defect));
+    let core = raft::RaftDefect::ALL.iter().filter(|defect| !crate::majority::DEFECTS.contains(defect));
+    let core = core.map(|defect| Defect::Core(*defect));
     let around = replica::ReplicaDefect::ALL.iter().map(|defect| Defect::Replica(*defect));
     let defects = core.chain(around.filter(|defect| !NEED_DATABASES.contains(defect)));
     let defects = defects.map(|defect| (defect, 1)).collect();

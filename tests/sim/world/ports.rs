@@ -302,6 +302,7 @@ impl Ports<List> for Hands<'_> {
             Output::CommitsContradicted { leader, index, .. } => {
                 world.fail(format!("server {} finds that {leader} lacks commits up to {index}", node + 1));
             }
+            Output::CommitsMayBeLost => world.fail(format!("server {} warns of lost commits", node + 1)),
             Output::ReadEntries { first, last, .. } => {
                 let range = (*first, *last);
                 let verdict = world.checker.evicted(node, raft, range, &world.nodes[node].disk);
