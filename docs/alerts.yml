@@ -96,6 +96,15 @@ groups:
           summary: "The cluster cannot count on {{ $labels.instance }}."
           description: "/readyz says why. Stop no other node."
 
+      # Role management needs a moment to spread the voters again after a restart or an outage.
+      - alert: DqliteQuorumInOneDomain
+        expr: max by (job) (dqlite_quorum_in_one_domain) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "One failure domain holds the quorum of {{ $labels.job }}: the loss of that zone would stop it."
+          description: "dqlite status names the domain. Spread the voters over at least three failure domains."
+
       - alert: DqliteServerLags
         expr: dqlite_server_lag_seconds > 60 unless on (job, instance, id) dqlite_server_role{role="spare"}
         for: 5m

@@ -60,6 +60,11 @@ pub mod digests {
     pub use crate::node::comparison::{Comparison, ReportedDigest, ReportedDigests, compare_all};
 }
 
+/// Detection of a failure domain whose loss would cost the quorum.
+pub mod failure_domains {
+    pub use crate::node::failure_domains::{PlacedServer, quorum_domain};
+}
+
 /// Loading of SQLite extensions.
 pub mod extensions {
     pub use crate::sqlite::load_extension;

@@ -162,6 +162,7 @@ impl NodeThreads {
         );
         clients.spawn(LeaderPolling { shared: shared.for_task() }.run(metrics.is_some()));
         clients.spawn(report::compare_replicas(shared.for_task(), settings.scrub_period));
+        watch_domains(node, &clients, shared.for_task(), metrics.is_some());
         let handover = manage_roles(node, &clients, shared.for_task());
         manage_memory(node, settings, &clients, &shared);
         stage_transactions(node, &clients, &shared);
@@ -320,6 +321,21 @@ fn stage_transactions(node: &RawNode, clients: &Runtime, shared: &NodeHandles) {
             fence.raise("internal error while staging a transaction".into());
         }
     });
+}
+
+/// Starts the task that learns the failure domains of the servers, for the status tables and the metrics.
+///
+/// The task opens connections only if the node has metrics, or if the node has a failure domain and keeps its
+/// own list of servers, as `dqlite serve` does. So a host application that manages its cluster by itself sees
+/// no connections for which it has no use.
+fn watch_domains(node: &RawNode, clients: &Runtime, shared: NodeHandles, has_monitor: bool) {
+    let checker = HealthChecker::new(node.id, shared.connect.clone(), node.metadata.clone());
+    let checker = checker.within(shared.membership.clone());
+    let own = node.metadata.clone();
+    let hints = node.hints.clone();
+    let is_wanted =
+        move || has_monitor || (own.lock().failure_domain != 0 && !hints.all_addresses().is_empty());
+    clients.spawn(report::failure_domains::watch_domains(shared, checker, is_wanted));
 }
 
 /// Starts the task for role management. Returns the [`Handover`], which shares that task's settings so that

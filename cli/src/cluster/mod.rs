@@ -23,6 +23,7 @@
 //!
 //! * `readiness`: finds voters that respond, but lag behind the leader or refuse to vote.
 //! * `digests`: finds servers whose databases differ.
+//! * `failure_domains`: finds a failure domain, such as a zone, whose loss would cost the quorum.
 //! * `memory`: finds servers near their memory limits, and databases near their size limits.
 //! * `rights`: finds servers that disagree about the access rights of clients.
 //! * `cluster_ids`: collects the [cluster id], a random number that identifies the cluster, from each server.
@@ -37,6 +38,7 @@ pub mod blockers;
 pub mod change;
 mod cluster_ids;
 pub mod digests;
+mod failure_domains;
 pub mod json;
 pub mod locks;
 pub mod maintenance;

@@ -27,6 +27,7 @@ use crate::cluster::arguments::{ClusterArguments, role_name, runtime};
 use crate::cluster::blockers::{BlockingTransaction, blockers_of};
 use crate::cluster::cluster_ids::ClusterIds;
 use crate::cluster::digests::{self, Comparison};
+use crate::cluster::failure_domains;
 use crate::cluster::json::{MemberJson, ServerJson, list_json, member_json};
 use crate::cluster::locks::{RunLockStatus, locks_of};
 use crate::cluster::memory;
@@ -108,6 +109,7 @@ async fn report(arguments: &StatusArguments, client: &Client) -> Result<CommandO
     details.builds = status_tables::texts_of(&tables, "build");
     details.ids = ClusterIds::of(&tables);
     details.warnings.extend(status_tables::different_extensions(&tables));
+    details.warnings.extend(failure_domains::warning(client, &survey).await);
     let certificate = arguments.cluster.tls.files().map(|(certificate, _)| certificate);
     details.warnings.extend(rights::warnings(&tables, certificate));
     let memory = memory::findings(client, &tables).await;
@@ -116,7 +118,7 @@ async fn report(arguments: &StatusArguments, client: &Client) -> Result<CommandO
         Some(leader) => {
             details.warnings.extend(memory::full_databases(client, &leader.address).await);
             let tables = status_tables::collect(client, vec![leader.address.clone()], "servers").await;
-            details.lags = status_tables::lags(&tables);
+            details.lags = status_tables::numbers_by_id(&tables, "lag");
             // C dqlite and release 0.1.0 have no table of blocking transactions.
             details.blockers = blockers_of(client, &leader.address).await.unwrap_or_default();
             let (locks, unreadable) = locks_of(client, &leader.address).await;

@@ -188,14 +188,13 @@ pub fn different_extensions(reports: &[FetchedTable]) -> Option<String> {
     })
 }
 
-/// Returns how many log entries each server lacks, by server id. `reports` has the leader's `dqlite_servers`
-/// table.
-pub fn lags(reports: &[FetchedTable]) -> HashMap<u64, u64> {
-    let lag = |row: &Row| {
-        let [id, lag] = ["id", "lag"].map(|name| row.get::<i64>(name).ok().map(i64::cast_unsigned));
-        Some((id?, lag?))
+/// Returns the numbers in `column` of the `dqlite_servers` tables in `reports`, by server id. Leaves out NULL.
+pub fn numbers_by_id(reports: &[FetchedTable], column: &str) -> HashMap<u64, u64> {
+    let entry = |row: &Row| {
+        let [id, number] = ["id", column].map(|name| row.get::<i64>(name).ok().map(i64::cast_unsigned));
+        Some((id?, number?))
     };
-    reports.iter().filter_map(|report| report.rows.as_ref().ok()).flatten().filter_map(lag).collect()
+    reports.iter().filter_map(|report| report.rows.as_ref().ok()).flatten().filter_map(entry).collect()
 }
 
 /// Returns what each server says about the missing leader, such as whom it has asked for votes and what they

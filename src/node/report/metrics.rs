@@ -91,6 +91,11 @@ const METRICS: [Metrics; 7] = [
             ("dqlite_lost_commits", IsSet("lost_commits"), "Whether it keeps commits that a leader lacked."),
             ("dqlite_damaged_files", Number("damaged_files"), "Files that were damaged within the last day."),
             ("dqlite_replicas_differ", IsSet("divergence"), "Whether servers have different data."),
+            (
+                "dqlite_quorum_in_one_domain",
+                IsSet("quorum_domain"),
+                "Whether the loss of one failure domain, such as a zone, would cost the quorum.",
+            ),
             ("dqlite_scrub_age_seconds", Seconds("scrub_age_ms"), "Time since the last pass of the scrub."),
             ("dqlite_unusable_file", IsSet("unusable_file"), "Whether a changed file of TLS has a mistake."),
             ("dqlite_rights", Names(&["rights_digest", "allow_digest"]), "Checksums of the clients' rights."),

@@ -19,6 +19,7 @@
 //! | `readiness` | decides whether the node is ready to serve |
 //! | `sessions`, `slow` | list the client connections; report slow requests |
 //! | `comparison`, `divergence` | compare the database checksums of the servers; repeat that periodically |
+//! | `failure_domains` | detects that one failure domain holds the quorum |
 //! | `damage`, `loss_alarm` | remember damaged files; warn of committed entries that the cluster has lost |
 //! | `backups` | remembers the age of each database's newest backup |
 //! | `names` | converts database names to valid UTF-8 |
@@ -30,6 +31,7 @@ mod divergence;
 mod elections;
 mod events;
 mod explanation;
+pub mod failure_domains;
 mod journal;
 mod loss_alarm;
 mod metrics;
@@ -55,10 +57,12 @@ use crate::config::HANDOVER_WAIT_MS;
 use crate::memory_budget::MemoryPool;
 use crate::net::stream::ShownCertificate;
 use crate::net::tls::Tls;
+use crate::raft::ServerId;
 use backups::Backups;
 use damage::DamageHistory;
 use loss_alarm::LossAlarm;
 use parking_lot::Mutex;
+use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -79,6 +83,8 @@ pub struct NodeRecords {
     pub tls: OnceLock<Arc<Tls>>,
     /// Description of a difference between the servers' databases, as long as that alarm lasts.
     divergence: Mutex<Option<String>>,
+    /// Failure domain that each server has last reported to this node.
+    failure_domains: Mutex<HashMap<ServerId, u64>>,
     view: Mutex<Arc<RaftView>>,
     sighting: Mutex<Option<Arc<PolledCluster>>>,
     leaving_since: Mutex<Option<Instant>>,

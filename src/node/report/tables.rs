@@ -13,6 +13,7 @@
 
 use super::NodeRecords;
 use super::explanation::{Facts, LeaderExplanation};
+use super::failure_domains::{PlacedServer, quorum_domain};
 use super::names::distinct;
 use super::sessions::{SessionActivity, SessionBlocker};
 use crate::config::PAGE_SIZE;
@@ -23,7 +24,7 @@ use crate::histogram::Histogram;
 use crate::memory_budget::MemoryPool;
 use crate::node::fault::FailStop;
 use crate::node::membership::Membership;
-use crate::raft::{CatchUp, ConfiguredServer, PeerIdentity, ServerId, ServerState, Time};
+use crate::raft::{CatchUp, ConfiguredServer, PeerIdentity, RaftRole, ServerId, ServerState, Time};
 use crate::sqlite::{self, TableCell, TableRows, VirtualTable};
 use crate::wire::failure::{self, Failure};
 use crate::wire::request::STATUS_TABLES;
@@ -125,6 +126,7 @@ const STATUS: &[(&str, &str)] = &[
     ("amnesia", "INTEGER"),
     ("divergence", "TEXT"),
     ("build", "TEXT"),
+    ("quorum_domain", "INTEGER"),
 ];
 
 const SERVERS: &[(&str, &str)] = &[
@@ -140,6 +142,7 @@ const SERVERS: &[(&str, &str)] = &[
     ("lag_ms", "INTEGER"),
     ("library", "TEXT"),
     ("id_text", "TEXT"),
+    ("failure_domain", "INTEGER"),
 ];
 
 const CONNECTIONS: &[(&str, &str)] = &[
@@ -392,7 +395,18 @@ fn status(sources: &ReportSources) -> TableRows {
         view.has_amnesia().into(),
         sources.records.divergence.lock().clone().into(),
         env!("DQLITE_BUILD_ID").into(),
+        quorum_domain(&placement(&sources.records, &servers)).into(),
     ]]
+}
+
+/// Adds the failure domains that this node knows to the roles of `servers`.
+fn placement(records: &NodeRecords, servers: &[ConfiguredServer]) -> Vec<PlacedServer> {
+    let domains = records.failure_domains.lock();
+    let placed = |server: &ConfiguredServer| PlacedServer {
+        is_voter: server.role == RaftRole::Voter,
+        failure_domain: domains.get(&server.id).copied(),
+    };
+    servers.iter().map(placed).collect()
 }
 
 fn state_name(state: ServerState) -> &'static str {
@@ -432,6 +446,7 @@ fn servers(sources: &ReportSources) -> TableRows {
             replication.map(|_| behind_ms).into(),
             is_c.map(|is_c| if is_c { "C" } else { "Rust" }).into(),
             id.to_string().into(),
+            sources.records.failure_domains.lock().get(&id).copied().into(),
         ]
     };
     servers.into_iter().map(row).collect()

@@ -30,6 +30,7 @@ OUTAGES = {
     "DqliteFilesDamaged": (10, {"dqlite_damaged_files": "1x10"}),
     "DqliteDatabaseDamaged": (10, {"dqlite_database_damaged": "1x10"}),
     "DqliteNodeNotReady": (20, {"dqlite_not_ready": "1x20"}),
+    "DqliteQuorumInOneDomain": (20, {"dqlite_quorum_in_one_domain": "1x20"}),
     "DqliteServerLags": (20, {"dqlite_server_lag_seconds": "0+60x20"}),
     "DqliteFrequentElections": (10, {"dqlite_term": "1+1x10"}),
     "DqliteWritesBlocked": (10, {"dqlite_blocker_seconds": "3+60x10"}),

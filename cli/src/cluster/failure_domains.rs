@@ -1,0 +1,72 @@
+//! Produces the warning of `dqlite status` that the loss of one failure domain would stop the cluster.
+//!
+//! For example, an operator has made three servers of one zone the voters, and the servers of the other zones
+//! stand-bys. All servers answer, but the cluster would not survive the loss of that zone.
+//!
+//! The finding is a warning and not a problem, so it does not change the exit code. A rolling restart waits
+//! for the exit code 0, and would never continue in a cluster that has only two zones.
+
+use std::collections::{BTreeSet, HashMap};
+
+use dqlite::Client;
+use dqlite::tooling::failure_domains::{PlacedServer, quorum_domain};
+
+use crate::cluster::status_tables;
+use crate::cluster::survey::{ClusterSurvey, SurveyedMember};
+use crate::output::program_name;
+
+/// Returns the warning if one failure domain holds the quorum.
+pub async fn warning(client: &Client, survey: &ClusterSurvey) -> Option<String> {
+    let (online, silent): (Vec<_>, Vec<_>) =
+        survey.members.iter().partition(|member| member.view().is_some());
+    // Every server states its domain in the survey, also with C dqlite. If a server is down, the other servers
+    // may remember its domain.
+    let mut domains = HashMap::new();
+    if !silent.is_empty() {
+        let addresses = online.iter().map(|member| member.server.address.clone()).collect();
+        let tables = status_tables::collect(client, addresses, "servers").await;
+        domains = status_tables::numbers_by_id(&tables, "failure_domain");
+    }
+    for member in online {
+        domains.extend(member.view().map(|view| (member.server.id, view.metadata.failure_domain)));
+    }
+    describe(&survey.members, &domains)
+}
+
+/// Returns the text of the warning, if there is one. `domains` has the known failure domains by server id.
+fn describe(members: &[SurveyedMember], domains: &HashMap<u64, u64>) -> Option<String> {
+    let domain_of = |member: &SurveyedMember| domains.get(&member.server.id).copied();
+    let placed = |member: &SurveyedMember| PlacedServer {
+        is_voter: member.is_voter(),
+        failure_domain: domain_of(member),
+    };
+    let domain = quorum_domain(&members.iter().map(placed).collect::<Vec<_>>())?;
+    let voters: Vec<_> = members.iter().filter(|member| member.is_voter()).collect();
+    let inside = voters.iter().filter(|voter| domain_of(voter) == Some(domain));
+    let inside: Vec<&str> = inside.map(|voter| &*voter.server.address).collect();
+    let mut text = format!(
+        "Failure domain {domain} holds the quorum: it has {} of {} voters ({}), so the loss of that zone would \
+         stop the cluster. ",
+        inside.len(),
+        voters.len(),
+        inside.join(", ")
+    );
+    if domain == 0 {
+        text += "Servers without --failure-domain are in domain 0. ";
+    }
+    let online = members.iter().filter(|member| member.view().is_some());
+    let available: BTreeSet<u64> = online.filter_map(domain_of).collect();
+    if available.len() < 3 {
+        text += &format!(
+            "Run servers in at least 3 failure domains; those that answer are in {}.",
+            available.len()
+        );
+    } else {
+        text += &format!(
+            "Each domain must have fewer than half of the voters. Role management sees to that if the other \
+             domains have enough servers. Without role management: {} assign --help",
+            program_name()
+        );
+    }
+    Some(text)
+}
