@@ -479,6 +479,7 @@ MEASUREMENTS = [
         "habits",
         "SQLite programs that reconnect, idle and start cold: two minutes (BENCH_ONLY=, BENCH_PREFIX=)",
     ),
+    table("leader", "One writer on a link, beside the leader and beside a follower: a minute (BENCH_PREFIX=)"),
     table(
         "website", "A Django site under gunicorn, beside a WAL file: 80 seconds (BENCH_ONLY=, BENCH_PREFIX=)"
     ),

@@ -5,14 +5,14 @@
 #     BENCH_PREFIX  the installation that is measured; build/stage without it
 #     BENCH_ONLY    a regular expression for the titles of the only rows
 #     BENCH_DIR     where the data directories are made; build without it
-#     UPDATE_DOCS   1: bank and website also copy build/bench/NAME.page.md into docs/performance.md
+#     UPDATE_DOCS   1: bank, leader and website also copy build/bench/NAME.page.md into docs/performance.md
 set -eu
 cd "$(dirname "$0")/../.."
 
 case ${1:-} in
-bank | habits | website | growth | pages | memory) ;;
+bank | habits | leader | website | growth | pages | memory) ;;
 *)
-    echo "usage: measure.sh bank|habits|website|growth|pages|memory" >&2
+    echo "usage: measure.sh bank|habits|leader|website|growth|pages|memory" >&2
     exit 2
     ;;
 esac
@@ -35,7 +35,7 @@ if [ "$1" = pages ]; then
 fi
 python=python3
 case $1 in
-bank | growth | pages)
+bank | growth | leader | pages)
     . benches/load/load.sh
     ;;
 website)

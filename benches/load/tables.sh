@@ -10,6 +10,6 @@ SKIPPED=77
 sh tests/deps.sh etcd
 sh benches/load/bench.sh
 [ -z "${BENCH_WORKLOADS:-}${BENCH_ONLY:-}" ] || exit 0
-for table in bank website; do
+for table in bank leader website; do
     sh benches/load/measure.sh $table || [ $? = $SKIPPED ]
 done
