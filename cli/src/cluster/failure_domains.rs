@@ -19,8 +19,8 @@ use crate::output::program_name;
 pub async fn warning(client: &Client, survey: &ClusterSurvey) -> Option<String> {
     let (online, silent): (Vec<_>, Vec<_>) =
         survey.members.iter().partition(|member| member.view().is_some());
-    // Every server states its domain in the survey, also with C dqlite. If a server is down, the other servers
-    // may remember its domain.
+    // Every server states its domain in the survey, also with C dqlite. If a server is down, the other
+    // servers may remember its domain.
     let mut domains = HashMap::new();
     if !silent.is_empty() {
         let addresses = online.iter().map(|member| member.server.address.clone()).collect();
@@ -45,8 +45,8 @@ fn describe(members: &[SurveyedMember], domains: &HashMap<u64, u64>) -> Option<S
     let inside = voters.iter().filter(|voter| domain_of(voter) == Some(domain));
     let inside: Vec<&str> = inside.map(|voter| &*voter.server.address).collect();
     let mut text = format!(
-        "Failure domain {domain} holds the quorum: it has {} of {} voters ({}), so the loss of that zone would \
-         stop the cluster. ",
+        "Failure domain {domain} holds the quorum: it has {} of {} voters ({}), so the loss of that zone \
+         would stop the cluster. ",
         inside.len(),
         voters.len(),
         inside.join(", ")

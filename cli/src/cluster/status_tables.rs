@@ -188,7 +188,7 @@ pub fn different_extensions(reports: &[FetchedTable]) -> Option<String> {
     })
 }
 
-/// Returns the numbers in `column` of the `dqlite_servers` tables in `reports`, by server id. Leaves out NULL.
+/// Returns the numbers in `column` of the `dqlite_servers` tables in `reports`, by server id.
 pub fn numbers_by_id(reports: &[FetchedTable], column: &str) -> HashMap<u64, u64> {
     let entry = |row: &Row| {
         let [id, number] = ["id", column].map(|name| row.get::<i64>(name).ok().map(i64::cast_unsigned));
