@@ -2,8 +2,8 @@
 """Measures what a writer gains from a leader on its own machine: `sh benches/load/measure.sh leader`.
 
 Three nodes are on machines that are a round trip of 2 ms from each other. One SQLite program inserts rows
-through a link, each in a transaction of its own. The program runs in turns on the machine of the leader and on
-that of a follower. Each turn has a new database, which must end with every acknowledged row.
+through a link, each in a transaction of its own. The program runs in turns on the machine of the leader and
+on that of a follower. Each turn has a new database, which must end with every acknowledged row.
 
     BENCH_ROUNDS   5
     BENCH_SECONDS  2, the measured time of a turn, after a warm-up of 0.3 s
