@@ -192,7 +192,7 @@ CAMPAIGNS = [
     Campaign(
         "life",
         "Run 2,000 random lives of clusters and 200 of deployments (LIVES=, MINUTES= for each, LIFE_WORKERS=, "
-        "LIFE_RELEASED=)",
+        "LIFE_RELEASED=, LIFE_KIND=placements for role management only)",
         system("faults/test_life.py"),
         [life_round("life", "test_lives", 4), life_round("life-deployments", "test_deployments", 2)],
     ),
@@ -479,7 +479,7 @@ MEASUREMENTS = [
         "habits",
         "SQLite programs that reconnect, idle and start cold: two minutes (BENCH_ONLY=, BENCH_PREFIX=)",
     ),
-    table("leader", "One writer on a link, beside the leader and beside a follower: a minute (BENCH_PREFIX=)"),
+    table("leader", "One writer on a link, beside the leader or a follower: a minute (BENCH_PREFIX=)"),
     table(
         "website", "A Django site under gunicorn, beside a WAL file: 80 seconds (BENCH_ONLY=, BENCH_PREFIX=)"
     ),

@@ -34,7 +34,7 @@ def lives(scenario, cc, namespaces, loop_disks, c_library, last_release, setting
 @pytest.mark.timeout(900)
 def test_lives(lives, setting):
     count = setting("LIVES", 10, long=100, campaign=2000)
-    lives("clusters", count, setting("LIFE_WORKERS", 2, long=6, campaign=6))
+    lives(setting("LIFE_KIND", "clusters"), count, setting("LIFE_WORKERS", 2, long=6, campaign=6))
 
 
 # Locks and mounts keep their default timeouts, and four lives have some fifty processes.

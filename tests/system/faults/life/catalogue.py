@@ -43,8 +43,18 @@ def is_deployed(profile):
     return profile.deployment is not None
 
 
+def is_managed(profile):
+    """Whether role management chooses the voters of a cluster without applications."""
+    return profile.voters is not None
+
+
+def all_followers_vote(profile):
+    return has_followers(profile) and not is_managed(profile)
+
+
 def is_bare(profile):
-    return profile.deployment is None
+    """Whether the cluster has neither applications nor role management."""
+    return not is_deployed(profile) and not is_managed(profile)
 
 
 def is_bare_with_followers(profile):

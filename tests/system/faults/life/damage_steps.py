@@ -8,11 +8,11 @@ import threading
 import time
 from functools import partial
 
-from catalogue import has_followers, is_bare_with_followers, require, step
+from catalogue import all_followers_vote, has_followers, is_bare_with_followers, require, step
 from damage import KINDS, WAYS, Damage
 from full_disk import fill
 from machine import CLOSED, POSITION_DELAY_S, SNAPSHOT, dqlite, numbers
-from steps import ENDS, LARGE, minority, write_small
+from steps import ENDS, LARGE, write_small
 from world import SAYS_LOSS
 
 from cluster import SPARE, VOTER, C, Client, Refused, wait_for
@@ -166,7 +166,7 @@ def replace_sole_node(world, damage):
 @step(6)
 def damage_stopped(world, source):
     if world.profile.size > 1:
-        damage_followers(world, source, minority(world, source))
+        damage_followers(world, source, world.minority(source))
     else:
         with world.without_backup():
             damage_sole_node(world, source)
@@ -193,7 +193,7 @@ def damage_while_a_machine_is_off(world, source):
     remove()
 
 
-@step(3, has_followers)
+@step(3, all_followers_vote)
 def damage_too_many(world, source):
     """So many followers are damaged that the others are no majority. The leader is whole.
 

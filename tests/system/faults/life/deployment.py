@@ -181,7 +181,7 @@ class DeployedWorld(World):
         names = {each["name"] for each in listed if each["size"] > 4096}
         return names, [self.on_leader(lambda client: client.query(STORED), name) for name in self.journals]
 
-    def end(self):
+    def end(self, source):
         for host in self.hosts:
             host.stop_applications()
             host.mount.stop()

@@ -2,12 +2,15 @@
 
     life.py DIRECTORY KIND FIRST_SEED COUNT MINUTES WORKERS
 
-KIND is "clusters" (world.py) or "deployments" (deployment.py). No life begins after MINUTES. A seed gives a
-profile and a list of steps (plans.py), which mix what users and operators do with accidents. The rules are:
+KIND is "clusters" (world.py), "placements" (only the clusters with role management) or "deployments"
+(deployment.py). No life begins after MINUTES. A seed gives a profile and a list of steps (plans.py), which
+mix what users and operators do with accidents. The rules are:
 
 * A node that serves has every acknowledged commit, or has said what it lost. `check` predicts a start.
 * No start or command deletes the only copy of a commit, and `repair` keeps all that is intact.
 * Once the faults end, a cluster with an intact majority serves again without a person.
+* With role management, votes and leadership converge to the best zones and weights (placement.py).
+* At the end of its life, a cluster loses a whole zone. It must commit, and have every acknowledged commit.
 * What C survives with the same history, this library survives.
 * Clients get only those refusals that the manual has for their situation.
 * After each step all databases pass `integrity_check`, all replicas are equal, and monitoring is quiet.

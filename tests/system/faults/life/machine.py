@@ -54,6 +54,8 @@ class Machine:
         # The addresses of all nodes and the certificate, in a deployment.
         self.cluster, self.tls_options = None, []
         self.id = number
+        self.zone = profile.zones[number - 1] if profile.zones else 0
+        self.weight = profile.weights[number - 1] if profile.weights else 0
         self.mount = root / f"disk{number}"
         self.directory = self.mount / "data"
         self.log = root / f"node{number}.log"
@@ -82,7 +84,9 @@ class Machine:
             command += ["--cluster", self.cluster, *self.tls_options, "--metrics", self.metrics]
             command += ["--transaction-timeout", "60s"]
         else:
-            command += ["--no-role-management", "--network-latency", LATENCY_MS]
+            command += ["--voters", profile.voters] if profile.voters else ["--no-role-management"]
+            command += ["--network-latency", LATENCY_MS]
+        command += ["--failure-domain", self.zone, "--weight", self.weight]
         if profile.snapshots:
             command += [
                 "--snapshot-threshold",

@@ -6,10 +6,13 @@ from typing import NamedTuple
 # Their steps register themselves.
 import damage_steps
 import deployment_steps  # noqa: F401
+import placement_steps
 import steps  # noqa: F401
 from catalogue import STEPS
 
 STEPS_PER_LIFE = 7
+# Share of the lives of clusters that have role management.
+MANAGED_SHARE = 0.15
 
 
 class Deployment(NamedTuple):
@@ -35,11 +38,16 @@ class Profile(NamedTuple):
     first_room_mb: int | None
     has_power_cuts: bool
     has_backup: bool
+    # The zone and the weight of each node. A host with only the functions of C tells its node neither.
+    zones: tuple = ()
+    weights: tuple = ()
+    # The number of voters that role management keeps. With `None`, all nodes vote.
+    voters: int | None = None
     scrubs: bool = False
     deployment: Deployment | None = None
 
 
-def cluster_profile(source):
+def unplaced_profile(source):
     has_small_disks = source.random() < 0.2
     is_served = source.random() < 0.5
     return Profile(
@@ -55,6 +63,30 @@ def cluster_profile(source):
         has_power_cuts=source.random() < 0.25,
         has_backup=source.random() < 0.2,
     )
+
+
+def placed(profile, zones, source):
+    """Gives the nodes zones and weights. One zone may join first, and all weights may be equal."""
+    source.choice([list.sort, source.shuffle])(zones)
+    weights = source.choices(placement_steps.WEIGHTS, k=profile.size) if source.random() < 0.8 else []
+    return profile._replace(zones=tuple(zones), weights=tuple(weights))
+
+
+def managed_profile(source):
+    size = source.choices([3, 4, 5, 6], [1, 3, 3, 3])[0]
+    voters = 5 if size >= 5 and source.random() < 0.2 else 3
+    profile = unplaced_profile(source)._replace(
+        size=size, voters=voters, is_served=True, dials_in_turn=False, has_small_disks=False
+    )
+    zones = list(range(1, min(size, source.choice([2, 3, 3, 3, 4])) + 1))
+    return placed(profile, zones + source.choices(zones, k=size - len(zones)), source)
+
+
+def cluster_profile(source):
+    if source.random() < MANAGED_SHARE:
+        return managed_profile(source)
+    profile = unplaced_profile(source)
+    return placed(profile, [1, 2, 3, 1, 2][: profile.size], source) if profile.size > 1 else profile
 
 
 def deployment_profile(source):
@@ -74,7 +106,7 @@ def deployment_profile(source):
     )
 
 
-KINDS = {"clusters": cluster_profile, "deployments": deployment_profile}
+KINDS = {"clusters": cluster_profile, "placements": managed_profile, "deployments": deployment_profile}
 
 
 def fitting(*profiles):

@@ -19,6 +19,7 @@ from pathlib import Path
 from catalogue import STEPS, Idle
 from deployment import DeployedWorld
 from machine import RELEASED
+from placement import ManagedWorld
 from plans import plan
 from world import World
 
@@ -39,7 +40,12 @@ def play(folder, kind, seed, numbers):
     root = folder / "memory"
     root.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "none", root], check=True)
-    world = (DeployedWorld if profile.deployment else World)(root, profile)
+    if profile.deployment:
+        world = DeployedWorld(root, profile)
+    elif profile.voters:
+        world = ManagedWorld(root, profile)
+    else:
+        world = World(root, profile)
     outcome = {"acted": [], "failure": None}
     name, number = "form", -1
     try:
@@ -48,7 +54,7 @@ def play(folder, kind, seed, numbers):
             name = [*names, "end"][number]
             print(f"step {number}: {name}", flush=True)
             if name == "end":
-                world.end()
+                world.end(random.Random(f"{seed} {number}"))
                 break
             with contextlib.suppress(Idle):
                 STEPS[name].play(world, random.Random(f"{seed} {number}"))

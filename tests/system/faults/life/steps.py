@@ -21,11 +21,6 @@ ENDS = ["stop", "kill", "cut the power"]
 FILES_OF_C = f"snapshot-.*|{CLOSED}|open-.*|metadata."
 
 
-def minority(world, source):
-    """Returns the only node, or up to a minority of the nodes."""
-    return source.sample(world.machines, source.randint(1, max(1, len(world.machines) // 2)))
-
-
 @step(10)
 def write_small(world, source):
     rows = [
@@ -92,7 +87,7 @@ def drop(world, source):
 @step(4)
 def restart(world, source):
     """Ends some nodes or all, sometimes in the middle of a large transaction."""
-    victims = source.choice([world.machines, minority(world, source)])
+    victims = source.choice([world.machines, world.minority(source)])
     how = source.choice(ENDS)
 
     def end():
@@ -142,7 +137,7 @@ def cut_off_a_node(world, source):
 @step(1.5)
 def fill_disks(world, source):
     world.may_be_full = True
-    victims = source.choice([world.machines, minority(world, source)])
+    victims = source.choice([world.machines, world.minority(source)])
     for victim in victims:
         victim.may_lack_fallback = True
         fill(victim.mount)

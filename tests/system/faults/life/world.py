@@ -19,6 +19,7 @@ DISK_MB = 400
 SMALL_DISK_MB, LARGER_DISK_MB = 80, 150
 SCRUB_PERIOD_MS = 600
 SAYS_LOSS = "acknowledged writes may be lost"
+SAYS_ONE_ZONE = "holds the quorum"
 ERROR, NO_DATABASE, FULL, LEADERSHIP_LOST = 1, 12, 13, 10506
 
 
@@ -73,6 +74,10 @@ class World:
         for database in self.databases():
             verdict = self.on_leader(lambda client: client.query("PRAGMA integrity_check"), database)
             assert verdict == [("ok",)], f"a database is corrupt: {database} {verdict}"
+        self.await_sound_status()
+        self.may_be_full = self.profile.has_small_disks
+
+    def await_sound_status(self):
         problems = []
 
         def is_sound():
@@ -86,11 +91,48 @@ class World:
             return not problems
 
         wait_for(lambda: f"a sound status with equal digests: {problems}", is_sound, pause_s=0.2)
-        self.may_be_full = self.profile.has_small_disks
 
-    def end(self):
+    def end(self, source):
         self.end_backup()
         self.verify()
+        if not self.profile.zones:
+            return
+        self.converge()
+        self.write("one", [(1, 10)])
+        victims = self.dispensable_zone(source)
+        # The nodes stop at the same moment, so that none can replace another.
+        for victim in victims:
+            victim.process.send_signal(signal.SIGSTOP)
+        for victim in victims:
+            victim.kill()
+        self.verify()
+        self.write("one", [(1, 10)])
+        self.verify()
+
+    def voters(self):
+        return self.machines
+
+    def converge(self):
+        """Checks the placement once the faults have ended. Here all nodes vote, in three zones."""
+        self.expect_warning(False)
+
+    def expect_warning(self, is_expected):
+        """Checks whether `dqlite status` says that one zone holds the quorum."""
+        warnings = self.status()["warnings"]
+        is_given = any(SAYS_ONE_ZONE in text for text in warnings)
+        assert is_given == is_expected, f"status is wrong about the zones: {warnings}"
+
+    def minority(self, source):
+        """Returns the only node, or up to a minority of the nodes."""
+        return source.sample(self.machines, source.randint(1, max(1, len(self.machines) // 2)))
+
+    def dispensable_zone(self, source):
+        """Returns the nodes of a zone that has a minority of the voters, and often the leader."""
+        voters = [voter.zone for voter in self.voters()]
+        zones = [zone for zone in voters if 2 * voters.count(zone) < len(voters)]
+        leading = self.leader().zone
+        zone = leading if leading in zones and source.random() < 0.5 else source.choice(zones)
+        return [machine for machine in self.machines if machine.zone == zone]
 
     def databases(self):
         return DATABASES
@@ -234,7 +276,7 @@ class World:
         self.on_leader(lambda client: client.servers()[machine.id] == role or client.assign(machine.id, role))
 
     def add(self, machine):
-        """Starts a node with an empty directory, and makes it a voter."""
+        """Starts a node with an empty directory, and gives it a role."""
         shutil.rmtree(machine.directory)
         machine.directory.mkdir()
         machine.sync()
@@ -249,8 +291,11 @@ class World:
             )
         machine.id = self.ids()[machine.address]
         machine.join = []
-        self.assign(machine, VOTER)
+        self.enlist(machine)
         self.await_votes()
+
+    def enlist(self, machine):
+        self.assign(machine, VOTER)
 
     def await_votes(self):
         def votes(machine):
