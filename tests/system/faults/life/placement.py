@@ -43,6 +43,10 @@ class ManagedWorld(World):
         self.deposed_leaders = set()
         self.has_waited_long = False
 
+    def form(self):
+        super().form()
+        self.settle()
+
     def roles(self):
         roles = self.on_leader(lambda client: client.servers())
         return {machine: roles[machine.id] for machine in self.machines}
@@ -52,7 +56,6 @@ class ManagedWorld(World):
 
     def enlist(self, machine):
         """Leaves the role of a new node to the leader."""
-        wait_for("a role for a new node", lambda: self.roles()[machine] != SPARE, pause_s=0.2)
 
     def minority(self, source):
         """Returns one node, because two may be a majority of the voters. The step `lose_zone` takes more."""
