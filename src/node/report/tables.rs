@@ -312,6 +312,11 @@ fn applied_index(records: &NodeRecords, registry: &DatabaseRegistry) -> u64 {
     records.view().applied_index.0.max(registry.applied())
 }
 
+/// Joins findings for one cell. Returns `None` if there are none.
+fn sentences(texts: &[String]) -> Option<String> {
+    (!texts.is_empty()).then(|| texts.join(". "))
+}
+
 fn status(sources: &ReportSources) -> TableRows {
     let own = sources.membership.own();
     let applied = applied_index(&sources.records, &sources.registry);
@@ -330,7 +335,6 @@ fn status(sources: &ReportSources) -> TableRows {
     let record = sources.membership.record();
     let tls = sources.records.tls.get();
     let rights = tls.map(|tls| tls.rights_findings()).unwrap_or_default();
-    let sentences = |texts: &[String]| (!texts.is_empty()).then(|| texts.join(". "));
     let budget = sources.registry.vfs().memory_budget();
     let (damaged_files, last_damage) = sources.records.damage.summary();
     vec![vec![
