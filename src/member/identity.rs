@@ -35,16 +35,7 @@ use crate::client::server_list::files::FileError;
 use crate::client::server_list::yaml;
 use crate::client::{Role, Server};
 pub use crate::node::has_log;
-
-/// Name of the identity file in go-dqlite's format.
-pub const INFO: &str = "info.yaml";
-/// Name of the file with the list of servers in go-dqlite's format.
-pub const CLUSTER: &str = "cluster.yaml";
-/// Name of an empty file that exists until the cluster has accepted the server, as in go-dqlite.
-pub const JOIN: &str = "join";
-/// Name of the file in which a recovery leaves the new list of servers. It exists until a server has started
-/// with the directory.
-pub const RECOVERED: &str = "recovered.yaml";
+pub use crate::store::file_table::{CLUSTER, INFO, JOIN, RECOVERED};
 
 /// The format of the two files that store a server's identity and its list of servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

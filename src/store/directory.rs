@@ -22,6 +22,7 @@ use super::load::{self, LoadedState};
 use super::metadata::RaftMetadata;
 use super::position_files;
 use super::segment;
+use super::set_aside::REMOVED_PREFIX;
 use crate::config::DATA_DIR_PATH_MAX;
 use crate::raft::{Configuration, Entry, EntryKind, Index, Term};
 use std::fs;
@@ -33,9 +34,6 @@ use std::sync::Arc;
 
 /// Name of the empty file on which a running node holds an exclusive `flock`.
 pub const LOCK_NAME: &str = "dqlite-lock";
-/// Prefix of the subdirectories `removed-N`, into which a repair or a start moves files instead of deleting
-/// them.
-pub(super) const REMOVED_PREFIX: &str = "removed-";
 /// Name of the file that marks a server with [`amnesia`](crate::raft::amnesia), which must not vote. The file
 /// is empty, or holds the position of a lost commit. C dqlite ignores the file.
 pub(super) const AMNESIA_MARK: &str = "past-unknown";
@@ -46,15 +44,15 @@ pub const OTHER_CLUSTER_MARK: &str = "other-cluster";
 /// directory. The file contains the explanation. C dqlite ignores the file.
 pub const CLONE_MARK: &str = "copied";
 
-/// Writes [`OTHER_CLUSTER_MARK`] or `CLONE_MARK` with the explanation `text`, atomically and durably. A
-/// failure is only logged, because the node is about to stop anyway.
+/// Writes a marker file such as [`OTHER_CLUSTER_MARK`] with the content `text`, atomically and durably. A
+/// failure is only logged, because the running node stays out of its cluster in any case.
 pub fn write_mark(directory: &Path, name: &str, text: &str) {
     if let Err(error) = write_file(&Disk, directory, name, format!("{text}\n").as_bytes()) {
         tracing::error!(%error, "cannot write {}", directory.join(name).display());
     }
 }
 
-/// Returns the text of [`OTHER_CLUSTER_MARK`] or `CLONE_MARK`, or `None` if the directory has no such file.
+/// Returns the text of a marker file that [`write_mark`] has written, or `None` if there is no such file.
 ///
 /// The existence of the file is what keeps a node from starting. So a file that cannot be read must not
 /// count as absent, and this function then fails with a message for the operator.
@@ -233,20 +231,6 @@ pub fn has_log(dir: &Path) -> bool {
 pub(super) fn write_closed(fs: &dyn Fs, dir: &Path, first: Index, entries: &[Entry]) -> io::Result<()> {
     let last = Index(first.0 + entries.len() as u64 - 1);
     write_file(fs, dir, &ClosedName::new(first, last).to_string(), &segment::encode_closed(entries))
-}
-
-/// Creates the subdirectory `removed-N` with the lowest unused N, for files that are to be moved away. The
-/// creation is made durable first, because otherwise a crash could lose the subdirectory together with the
-/// moved files.
-pub(super) fn create_removed_directory(fs: &dyn Fs, dir: &Path) -> io::Result<PathBuf> {
-    for number in 1_u64.. {
-        let folder = dir.join(format!("{REMOVED_PREFIX}{number}"));
-        match fs.create_dir(&folder).and_then(|()| fs.sync_dir(dir)) {
-            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
-            created => return created.map(|()| folder),
-        }
-    }
-    unreachable!("the numbers do not end")
 }
 
 /// Returns whether the file [`AMNESIA_MARK`] exists.

@@ -19,9 +19,10 @@
 
 use super::error::{Error, synced};
 use super::file_names::DataDirectoryListing;
-use super::fs::{Disk, Fs, write_file};
+use super::fs::{Disk, Fs};
 use super::metadata::RaftMetadata;
 use super::position_files::TERM_STARTS;
+use super::set_aside::{AsideReason, set_aside};
 use crate::raft::{Index, Term};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -53,23 +54,16 @@ pub(super) fn is_dropped(name: &str) -> bool {
 /// `term` there as the current term. The call may be retried after a failure or a crash.
 pub(super) fn keep_aside(fs: &dyn Fs, dir: &Path, aside: &Path, term: Term) -> Result<(), Error> {
     let keep = || {
-        unless_it_exists(fs.create_dir(aside))?;
+        let folder = set_aside(fs, dir, Some(aside), AsideReason::LostCommits, "")?;
         let listing = DataDirectoryListing::scan(fs, dir)?;
         let snapshot = listing.snapshots.last().into_iter().flat_map(|name| [name.to_string(), name.meta()]);
-        for name in snapshot.chain(listing.closed.iter().map(ToString::to_string)) {
-            unless_it_exists(fs.link(&dir.join(&name), &aside.join(&name)))?;
-        }
-        synced(fs.sync_dir(aside))?;
-        write_file(fs, aside, "metadata1", &RaftMetadata::first(term).encode())?;
+        folder.link_files(snapshot.chain(listing.closed.iter().map(ToString::to_string)))?;
+        folder.write_file("metadata1", &RaftMetadata::first(term).encode())?;
         // The recorded starts of terms describe the old log, and may be wrong for the log that replaces it.
         let _ = fs.remove(&dir.join(TERM_STARTS));
         synced(fs.sync_dir(dir))
     };
     keep().map_err(|e| Error::disk("keep the log in", aside, &e))
-}
-
-fn unless_it_exists(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if error.kind() == io::ErrorKind::AlreadyExists { Ok(()) } else { Err(error) })
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@
 //! moved into a subdirectory `removed-N`, to make room for the new log (see `node/foreign_log.rs`). Until
 //! then, the node writes nothing to the log, and does not run its background check for damaged files.
 
-use super::directory::{DataDirectoryLock, LockedDirectory, create_removed_directory};
+use super::directory::{DataDirectoryLock, LockedDirectory};
 use super::error::Error;
 use super::file_names::DataDirectoryListing;
 use super::fs::{Fs, remove_if_present};
@@ -20,6 +20,7 @@ use super::id_file::ID_FILE;
 use super::load::LoadedState;
 use super::metadata::{self, RaftMetadata};
 use super::position_files::{COMMITTED, TERM_STARTS};
+use super::set_aside::{AsideReason, set_aside};
 use crate::raft::{Configuration, Index, ServerId, StoredLog, Term};
 use std::io;
 use std::path::PathBuf;
@@ -77,14 +78,17 @@ impl ForeignLog {
         let log = listing.closed.iter().rev().map(ToString::to_string);
         let snapshots = listing.snapshots.iter().flat_map(|name| [name.to_string(), name.meta()]);
         let names = [ID_FILE.into()].into_iter().chain(log).chain(snapshots);
-        let aside = create_removed_directory(&*self.fs, &self.path)?;
+        let servers =
+            self.configuration.servers.iter().map(|server| format!("{}@{}", server.id, server.address));
+        let detail = format!("its servers were {}", servers.collect::<Vec<_>>().join(", "));
+        let folder = set_aside(&*self.fs, &self.path, None, AsideReason::ForeignLog, &detail)?;
         for name in names.chain(metadata::NAMES.map(String::from)) {
-            match self.fs.rename(&self.path.join(&name), &aside.join(&name)) {
+            match folder.move_file(&name) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                moved => moved.and_then(|()| self.fs.sync_dir(&aside))?,
+                moved => moved?,
             }
             self.fs.sync_dir(&self.path)?;
         }
-        Ok(aside)
+        Ok(folder.path)
     }
 }

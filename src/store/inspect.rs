@@ -11,9 +11,10 @@
 //!
 //! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
-use super::directory::{AMNESIA_MARK, DataDirectoryLock, ENCRYPTION_MARK, LOCK_NAME, REMOVED_PREFIX, exists};
+use super::directory::{DataDirectoryLock, LOCK_NAME, exists};
 use super::error::{Error, describe};
 use super::file_names::StoreFileName;
+use super::file_table::{self, FileKind};
 use super::fs::{Disk, Fs, open_existing};
 use super::load::{self, AutoRecovery, LoadAttempt, StartupRepair};
 use super::metadata::RaftMetadata;
@@ -25,9 +26,6 @@ use bytes::Bytes;
 use std::fs;
 use std::io;
 use std::path::Path;
-
-/// Prefix that a start adds to the name of a damaged segment in order to remove the segment from the log.
-const SET_ASIDE_PREFIX: &str = "corrupt-";
 
 /// The files of a data directory, and the outcome that starting a node on the directory would have.
 #[derive(Debug)]
@@ -53,44 +51,23 @@ pub struct FoundFile {
     pub kind: FileKind,
 }
 
-/// The role of a file in a data directory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FileKind {
-    /// `metadata1` or `metadata2`, which hold the term and the vote.
-    Metadata,
-    /// The lock file `dqlite-lock`.
-    Lock,
-    /// The content of a snapshot.
-    Snapshot,
-    /// The `.meta` file of a snapshot, which holds the snapshot's configuration.
-    SnapshotMeta,
-    /// A complete part of the log, whose name gives its first and last index.
-    ClosedSegment,
-    /// A part of the log that was still being written, or an empty file that was prepared for that purpose.
-    OpenSegment {
-        /// The number of entries before the first damage, or `None` if the file is unreadable or has an
-        /// unknown format.
-        entries: Option<u64>,
-        /// Whether a damaged batch follows those entries.
-        is_torn: bool,
-    },
-    /// A leftover of an interrupted operation or a part of an incomplete snapshot. The next start removes the
-    /// file or moves it away.
-    Unfinished,
-    /// A damaged segment that an earlier start has renamed to `corrupt-*`.
-    SetAside,
-    /// A subdirectory `removed-N` with files that a repair or a start has moved away.
-    Removed,
-    /// A subdirectory `dropped-INDEX-TERM`, which preserves committed entries that a leader lacked.
-    Dropped,
-    /// The file `past-unknown`: the server may have forgotten votes or entries, and must not vote.
-    AmnesiaMark,
-    /// The file `tls-in-use`: the node has run with TLS.
-    EncryptionMark,
-    /// The file `read-leases`: clients of the node may still hold read leases.
-    LeaseMark,
-    /// Any other file. The store does not know it, although a higher layer may.
-    Foreign,
+impl FoundFile {
+    /// Returns a code for scripts, which must never change, and a description for people.
+    pub fn describe(&self) -> (&'static str, String) {
+        let row = file_table::find(&self.name, self.size, self.kind == FileKind::Unfinished);
+        let FileKind::OpenSegment { entries, is_torn } = self.kind else {
+            return (row.code, row.text.into());
+        };
+        let open = row.text;
+        match (entries, is_torn) {
+            (Some(0), false) => ("spare_segment", "log, spare".into()),
+            (Some(count), false) => (row.code, format!("{open}, {count} entries")),
+            (Some(count), true) => {
+                ("torn_segment", format!("{open}, {count} entries, then an incomplete write"))
+            }
+            (None, _) => ("unreadable_segment", format!("{open}, not readable")),
+        }
+    }
 }
 
 /// The state that a start would load from a directory, and the repairs that the start would make.
@@ -106,6 +83,8 @@ pub struct DirectoryContents {
     pub last_term: Term,
     /// The highest term in the log and the snapshot.
     pub highest_term: Term,
+    /// The positions of the snapshot, and of the first and the last entry of each term in the log.
+    pub(super) term_bounds: Vec<(Index, Term)>,
     /// The configuration in effect, with the index of the entry that introduced it.
     pub configuration: Option<(Index, Configuration)>,
     /// One sentence for the operator about each thing that the start would repair or drop.
@@ -194,22 +173,10 @@ fn files(fs: &dyn Fs, path: &Path) -> io::Result<Vec<FoundFile>> {
         let file = path.join(&name);
         let size = fs.size(&file)?;
         let name = name.to_string_lossy().into_owned();
-        let kind = match StoreFileName::parse(&name) {
-            _ if listing.orphans.contains(&name) || listing.leftovers.contains(&name) => FileKind::Unfinished,
-            StoreFileName::Closed(_) => FileKind::ClosedSegment,
-            StoreFileName::Open(_) => open_segment(fs, &file),
-            StoreFileName::SnapshotData(_) => FileKind::Snapshot,
-            StoreFileName::SnapshotMeta(_) => FileKind::SnapshotMeta,
-            StoreFileName::Temporary => FileKind::Unfinished,
-            StoreFileName::Foreign if name == "metadata1" || name == "metadata2" => FileKind::Metadata,
-            StoreFileName::Foreign if name == AMNESIA_MARK => FileKind::AmnesiaMark,
-            StoreFileName::Foreign if name == ENCRYPTION_MARK => FileKind::EncryptionMark,
-            StoreFileName::Foreign if name == super::lease_mark::LEASE_MARK => FileKind::LeaseMark,
-            StoreFileName::Foreign if name == LOCK_NAME => FileKind::Lock,
-            StoreFileName::Foreign if name.starts_with(SET_ASIDE_PREFIX) => FileKind::SetAside,
-            StoreFileName::Foreign if name.starts_with(REMOVED_PREFIX) => FileKind::Removed,
-            StoreFileName::Foreign if super::dropped_log::is_dropped(&name) => FileKind::Dropped,
-            StoreFileName::Foreign => FileKind::Foreign,
+        let is_unfinished = listing.orphans.contains(&name) || listing.leftovers.contains(&name);
+        let kind = match file_table::find(&name, size, is_unfinished).kind {
+            FileKind::OpenSegment { .. } => open_segment(fs, &file),
+            kind => kind,
         };
         files.push(FoundFile { name, size, kind });
     }
@@ -267,6 +234,7 @@ fn contents(attempt: LoadAttempt, files: &[FoundFile]) -> Result<DirectoryConten
         last_index: Index(attempt.log.next_index().0 - 1),
         last_term: attempt.last_term(),
         highest_term: attempt.highest_term(),
+        term_bounds: term_bounds(&attempt),
         configuration: configuration(&attempt)?,
         set_aside: set_aside.collect(),
         torn: files.iter().filter(is_torn).map(|file| file.name.clone()).collect(),
@@ -276,6 +244,18 @@ fn contents(attempt: LoadAttempt, files: &[FoundFile]) -> Result<DirectoryConten
         snapshot: attempt.snapshot.map(|(_, snapshot)| (snapshot.point, snapshot.content.size())),
         notes: attempt.notes,
     })
+}
+
+fn term_bounds(attempt: &LoadAttempt) -> Vec<(Index, Term)> {
+    let mut bounds: Vec<(Index, Term)> = Vec::new();
+    for (index, entry) in attempt.log.headers() {
+        match bounds.last_mut() {
+            Some((last, term)) if *term == entry.term => *last = index,
+            _ => bounds.extend([(index, entry.term); 2]),
+        }
+    }
+    bounds.extend(attempt.snapshot.as_ref().map(|(name, _)| (name.index, name.term)));
+    bounds
 }
 
 /// Returns the index of the newest entry that commits a staged transaction. Entries in segments named

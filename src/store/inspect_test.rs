@@ -1,6 +1,7 @@
 use super::*;
 use crate::raft::{ConfiguredServer, RaftRole, ServerId};
 use crate::store::DataDirectory;
+use crate::store::directory::AMNESIA_MARK;
 use crate::store::load::tests::{Built, TORN, ZEROS};
 
 fn names(path: &Path) -> Vec<String> {

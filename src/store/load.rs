@@ -22,8 +22,8 @@
 //! 2. Read the closed segments ([`load_closed`](super::load_closed)), and check that no entry after the
 //!    snapshot is missing.
 //! 3. Read the open segments in the order of N, and drop a torn write at the end of the last one. Segments
-//!    that this library has written also [record their first index](super::segment). If that index does not
-//!    continue the log, a file is missing.
+//!    that this library has written also [record their first index](super::placement). If that index does not
+//!    continue the log, a file is missing, or the segment is left over from an older copy of the directory.
 //! 4. Drop the whole log if it ends before the snapshot's last entry or contradicts that entry (see
 //!    `supersession`). A follower replaces such a log when it installs a snapshot from the leader, but a
 //!    crash can leave the old log behind.
@@ -57,7 +57,8 @@
 //!
 //! [amnesia]: ../../docs/glossary.md#amnesia
 
-use super::directory::{LockedDirectory, create_removed_directory, has_amnesia_mark, set_amnesia_mark};
+use super::directory::{LockedDirectory, has_amnesia_mark, set_amnesia_mark};
+use super::dropped_log::is_dropped;
 use super::error::{Error, describe, is_no_space};
 use super::file_names::{ClosedName, DataDirectoryListing, OpenName, SnapshotName};
 use super::fs::{Fs, WritableFile, write_file};
@@ -65,10 +66,12 @@ use super::id_file::{self, ID_FILE};
 use super::load_closed::{ClosedSegments, Unloadable};
 use super::load_losses::{LossDetector, Losses};
 use super::metadata::{self, RaftMetadata};
-use super::position_files;
+use super::placement::{SegmentLocator, is_of_older_term};
+use super::position_files::{self, CommitPosition};
 use super::segment::{
     FORMAT, HEADER_SIZE, LatestChange, Segment, Tail, fault_text, is_zeroed, latest_change,
 };
+use super::set_aside::{AsideReason, CORRUPT_PREFIX, set_aside};
 use super::snapshot::{self, CheckContent, StoredSnapshot};
 use crate::codec::Reader;
 use crate::config::LOG_MEMORY_BYTES;
@@ -84,6 +87,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// directory may be the last copy of the data.
 pub(super) const REJOIN: &str = "if other servers have a leader, start this one with auto-recovery, and it \
     catches up; if not, keep the directory and see 'dqlite check DIR'";
+
+/// The advice in error messages about a file that is left over from an older copy of the directory.
+const COPY_AGAIN: &str = ". Copy the directory again, into an empty one";
 
 /// Tells the loader what to do if the end of the log is damaged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -234,8 +240,8 @@ pub(super) struct LoadAttempt {
     damage: Vec<String>,
     /// The open segment that ends with a torn write, if any.
     pub(super) torn: Option<OpenName>,
-    /// The last open segment with entries, if that segment does not record its first index. A missing file
-    /// before such a segment cannot be detected from the segment itself.
+    /// The last open segment with entries, if that segment does not record its first index. C dqlite has
+    /// written such a segment, and a missing file before it cannot be detected from the segment itself.
     pub(super) unplaced: Option<OpenName>,
     pub(super) losses: Losses,
 }
@@ -341,6 +347,7 @@ impl LoadAttempt {
 /// | two closed segments with one first index (crash in truncation) | loses writes later | uses the shorter |
 /// | a log that a snapshot has replaced (interrupted installation) | may mix the two | drops the log |
 /// | a missing closed segment before an open segment | gives the entries wrong indexes | refuses |
+/// | an open segment that is left over from an older copy | applies its entries again | refuses |
 /// | a log with a higher term than the stored term | starts, may vote twice | starts with amnesia |
 ///
 /// The first rule has a drawback. C dqlite may write several batches at once, so a power failure during such
@@ -366,7 +373,8 @@ pub(super) fn load<T>(
     // Keep the whole log in memory if the server has amnesia, because the Raft core may then have to compare
     // every entry with the leader's log.
     let log_memory_bytes = if has_amnesia_mark(fs, path)? { usize::MAX } else { LOG_MEMORY_BYTES };
-    let mut source = DirectoryLoader { fs, path, log_memory_bytes, snapshot: None };
+    let locator = SegmentLocator::new(fs, path, &listing);
+    let mut source = DirectoryLoader { fs, path, locator, log_memory_bytes, snapshot: None };
     source.make_durable(dir.metadata).map_err(|e| Error::Load(describe("sync", path, &e)))?;
     let (content, attempt) = source.read(&listing, dir.metadata, recovery, restore)?;
     let Losses { has_lost_entries, has_lost_vote, new_metadata, forced, is_recovered_copy, .. } =
@@ -381,7 +389,7 @@ pub(super) fn load<T>(
         set_amnesia_mark(fs, path, false)?;
     }
     let has_amnesia = has_amnesia_mark(fs, path)?;
-    source.repair(&attempt.repairs).map_err(Error::Load)?;
+    source.repair(&attempt).map_err(Error::Load)?;
     if let Some((term, voted_for)) = new_metadata {
         let written = dir.metadata.write(&*dir.fs, &dir.path, term, voted_for);
         written.map_err(|e| Error::Load(e.to_string()))?;
@@ -419,7 +427,8 @@ pub(super) fn preview(
 ) -> Result<LoadAttempt, Error> {
     let listing =
         DataDirectoryListing::scan(fs, path).map_err(|e| Error::Load(describe("list", path, &e)))?;
-    let mut source = DirectoryLoader { fs, path, log_memory_bytes: 0, snapshot: None };
+    let locator = SegmentLocator::new(fs, path, &listing);
+    let mut source = DirectoryLoader { fs, path, locator, log_memory_bytes: 0, snapshot: None };
     Ok(source.read(&listing, metadata, recovery, check_content)?.1)
 }
 
@@ -427,6 +436,7 @@ pub(super) fn preview(
 struct DirectoryLoader<'a> {
     fs: &'a dyn Fs,
     path: &'a Path,
+    locator: SegmentLocator<'a>,
     /// Limit for the log entries that are kept in memory, in bytes.
     log_memory_bytes: usize,
     /// The newest snapshot, once `read` has opened it.
@@ -461,7 +471,13 @@ impl DirectoryLoader<'_> {
         let mut repairs = Vec::new();
         let mut notes = Vec::new();
         let mut damage = Vec::new();
-        let mut closed = drop_overlaps(&listing.closed, &mut repairs, &mut notes)?;
+        let mut closed = listing.closed.clone();
+        for name in self.locator.outgrown(&listing.closed) {
+            closed.retain(|other| *other != name);
+            damage.push(format!("moved closed segment {name} away, which is left over from an older copy"));
+            repairs.push(StartupRepair::MoveAway(name.to_string()));
+        }
+        let mut closed = drop_overlaps(&closed, &mut repairs, &mut notes)?;
         // Read all open segments first, because the choice of closed segments depends on whether any open
         // segment has entries. `load_open` handles their errors later, in log order.
         let open: Vec<_> = listing.open.iter().map(|name| self.read_open(*name, &mut notes)).collect();
@@ -472,8 +488,8 @@ impl DirectoryLoader<'_> {
                 damage.push(format!("moved the log up to closed segment {last} away: a gap follows it"));
             }
             repairs.extend(useless.iter().map(|name| StartupRepair::MoveAway(name.to_string())));
-            notes.extend(damage.clone());
         }
+        notes.extend(damage.clone());
         let first_index = match (closed.first(), &snapshot) {
             (_, None) => Index(1),
             (Some(closed), Some(_)) => closed.first,
@@ -496,10 +512,41 @@ impl DirectoryLoader<'_> {
         };
         self.load_open(open, &mut attempt)?;
         if let Some(reason) = supersession(&attempt, &listing.closed, &closed) {
+            self.check_snapshot_is_newer()?;
             attempt.drop_log(listing, &reason);
         }
         check_log(&attempt)?;
         Ok(attempt)
+    }
+
+    /// Checks that the snapshot may replace the log. Fails if the server has committed an entry that the
+    /// snapshot cannot contain, because the entry has a later term than the snapshot's last entry.
+    ///
+    /// That happens if a recovered directory is copied over the directory of a server that had more entries.
+    /// Dropping the log would then delete all writes since the recovery. A leader that [lacks committed
+    /// entries](super::dropped_log) may send such a snapshot too, but in that case the log has been saved.
+    fn check_snapshot_is_newer(&self) -> Result<(), LoadDamage> {
+        let Some((snapshot, _)) = &self.snapshot else { return Ok(()) };
+        let Some(CommitPosition { index, term, .. }) = CommitPosition::read(self.fs, self.path) else {
+            return Ok(());
+        };
+        if index > snapshot.index || term <= snapshot.term {
+            return Ok(());
+        }
+        if self
+            .fs
+            .list(self.path)
+            .unwrap_or_default()
+            .iter()
+            .any(|name| name.to_str().is_some_and(is_dropped))
+        {
+            return Ok(());
+        }
+        let text = format!(
+            "snapshot {snapshot} lacks the committed entry {index} of term {term}: it is left over from an \
+             older copy of the directory"
+        );
+        Err(LoadDamage::fatal(text).advise(COPY_AGAIN))
     }
 
     /// Makes a second attempt without the damaged end of the log. If an open segment is damaged, that segment
@@ -557,7 +604,7 @@ impl DirectoryLoader<'_> {
         let first =
             listing.open.iter().map(|name| self.read_open(*name, &mut Vec::new())).find(holds_entries);
         let Some(Ok(ParsedOpenSegment { name, segment: Some(segment) })) = first else { return false };
-        segment.begins_at(snapshot.index.next(), self.fs.first_index(&self.file(name))) == Some(true)
+        self.locator.first_index(name, &segment, snapshot.index.next()) == Some(snapshot.index.next())
     }
 
     /// Makes a second attempt without any closed segment. The snapshot contains their entries, and the open
@@ -739,7 +786,7 @@ impl DirectoryLoader<'_> {
                 continue;
             }
             let first = attempt.log.next_index();
-            attempt.unplaced = (!self.check_place(name, &segment, first)?).then_some(name);
+            attempt.unplaced = (!self.check_place(name, &segment, &attempt.log)?).then_some(name);
             let closed = ClosedName::new(first, Index(first.0 + segment.count() - 1));
             attempt.repairs.push(StartupRepair::Close { open: name, content: segment.content(), closed });
             attempt.log.entries.extend(segment.into_entries());
@@ -748,28 +795,34 @@ impl DirectoryLoader<'_> {
         Ok(())
     }
 
-    /// Checks that an open segment starts at `next`, the index after the log that has been loaded so far.
-    /// Returns `true` if the segment confirms this, and `false` if the segment does not record its first
-    /// index.
+    /// Checks that an open segment continues `log`, which has been loaded so far. Returns `true` if the
+    /// segment confirms this, and `false` if the segment does not record its first index.
     ///
-    /// Fails if the segment is known to start at another index. A file before the segment was then deleted,
-    /// and loading the segment would give its entries wrong indexes.
-    ///
-    /// Our writer records the first index in an extended attribute of the file, and also in [each
-    /// batch](super::segment) in case a copy of the file loses the attribute.
-    fn check_place(&self, name: OpenName, segment: &Segment, next: Index) -> Result<bool, LoadDamage> {
-        let noted = self.fs.first_index(&self.file(name));
-        let place = segment.begins_at(next, noted);
-        let after_snapshot = self.snapshot.as_ref().map(|(name, _)| name.index.next());
-        let follows =
-            after_snapshot.is_some_and(|at| next < at && segment.begins_at(at, noted) == Some(true));
-        if place != Some(false) && !follows {
-            return Ok(place.is_some());
-        }
-        let first = noted.map_or("another index".into(), |first| format!("index {first}"));
+    /// Fails if the segment is known to belong elsewhere, because loading the segment would give its entries
+    /// wrong indexes.
+    fn check_place(&self, name: OpenName, segment: &Segment, log: &StoredLog) -> Result<bool, LoadDamage> {
+        let next = log.next_index();
+        let leftover = |evidence: String| {
+            let text = format!(
+                "load open segment {name}: {evidence}: it is left over from an older copy of the directory"
+            );
+            Err(LoadDamage::fatal(text).advise(COPY_AGAIN))
+        };
+        let first = match self.locator.first_index(name, segment, next) {
+            Some(first) if first == next => return Ok(true),
+            Some(first) if first < next && !log.is_empty() => {
+                return leftover(format!("it begins at index {first}, which the files before it contain"));
+            }
+            Some(first) => first,
+            None if is_of_older_term(segment, log.last().map(|entry| entry.term)) => {
+                return leftover("it begins in an older term than the log before it".into());
+            }
+            None => return Ok(false),
+        };
+        let follows = self.snapshot.as_ref().is_some_and(|(snapshot, _)| snapshot.index.next() == first);
         let text = format!(
-            "load open segment {name}: it begins at {first}, but the log before it ends before {next}: a \
-             file is missing"
+            "load open segment {name}: it begins at index {first}, but the log before it ends before {next}: \
+             a file is missing"
         );
         Err(LoadDamage { segment: follows.then_some(SegmentName::Missing), ..LoadDamage::fatal(text) }
             .advise(". Restore it"))
@@ -777,11 +830,21 @@ impl DirectoryLoader<'_> {
 
     /// Carries out the planned changes. Each change is made durable before the next, because an open segment
     /// gets its indexes from the files before it, so a reordering in a crash could shift those indexes.
-    fn repair(&self, repairs: &[StartupRepair]) -> Result<(), String> {
+    fn repair(&self, attempt: &LoadAttempt) -> Result<(), String> {
         let now_ns = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos());
-        let aside = |name: &str| format!("corrupt-{now_ns}-{name}");
+        let aside = |name: &str| format!("{CORRUPT_PREFIX}{now_ns}-{name}");
         let mut folder = None;
-        for repair in repairs {
+        let mut move_away = |name: &str| {
+            let folder = match &mut folder {
+                Some(folder) => folder,
+                none => {
+                    let detail = attempt.damage.join("; ");
+                    none.insert(set_aside(self.fs, self.path, None, AsideReason::Unneeded, &detail)?)
+                }
+            };
+            folder.move_file(name)
+        };
+        for repair in &attempt.repairs {
             let name = repair.file();
             let path = self.file(&name);
             let done = match repair {
@@ -790,7 +853,7 @@ impl DirectoryLoader<'_> {
                     .fs
                     .read(&path)
                     .and_then(|bytes| write_file(self.fs, self.path, &aside(&name), &bytes)),
-                StartupRepair::MoveAway(_) => self.move_away(&name, &mut folder),
+                StartupRepair::MoveAway(_) => move_away(&name),
                 StartupRepair::Remove(_) => self.fs.remove(&path),
                 StartupRepair::Reveal(hidden) => self.fs.rename(&path, &self.file(hidden.revealed())),
                 StartupRepair::Close { open, content, closed } => self.close(*open, content, *closed),
@@ -798,17 +861,6 @@ impl DirectoryLoader<'_> {
             done.and_then(|()| self.fs.sync_dir(self.path)).map_err(|e| describe("repair", &path, &e))?;
         }
         Ok(())
-    }
-
-    /// Moves the file `name` into `folder`. If `folder` is `None`, a new subdirectory `removed-N` is created
-    /// first.
-    fn move_away(&self, name: &str, folder: &mut Option<PathBuf>) -> io::Result<()> {
-        let folder = match folder {
-            Some(folder) => folder,
-            None => folder.insert(create_removed_directory(self.fs, self.path)?),
-        };
-        self.fs.rename(&self.file(name), &folder.join(name))?;
-        self.fs.sync_dir(folder)
     }
 
     fn close(&self, open: OpenName, content: &[u8], closed: ClosedName) -> io::Result<()> {

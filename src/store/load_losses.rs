@@ -19,6 +19,9 @@
 //!   the files is missing or cut short, or if the files contradict each other (for example, with two
 //!   different votes in the same term).
 //!
+//! C dqlite neither reads nor updates `committed` and `term-starts`. After a time on C dqlite, these files
+//! may therefore describe a log that an operator has since shortened or replaced. They are then removed.
+//!
 //! A server that starts despite a loss gets [`amnesia`](crate::raft::amnesia): it does not vote until a
 //! leader has brought it up to date. (A cluster's only voter is exempt, because no other leader could ever do
 //! that.) For example, `committed` on the voter S1 names entry 250, but the last log file, with the entries
@@ -29,7 +32,7 @@ use super::file_names::{ClosedName, DataDirectoryListing};
 use super::fs::Fs;
 use super::load::{AutoRecovery, LoadAttempt, REJOIN, StartupRepair};
 use super::metadata::RaftMetadata;
-use super::position_files::{COMMITTED, CommitPosition, has_started_after};
+use super::position_files::{COMMITTED, CommitPosition, TERM_STARTS, has_started_after};
 use crate::config::FORCED_TERM_STEP;
 use crate::raft::{EntryHeader, EntryKind, Index, ServerId, Term};
 use std::path::Path;
@@ -90,6 +93,17 @@ impl LossDetector<'_> {
             self.find_lost_end(attempt, committed)?;
             attempt.repairs.push(StartupRepair::Remove(COMMITTED.into()));
         }
+        // If the log has another history than `committed`, then `term-starts` describes that history too. As
+        // a leader, this server would send those positions, and its followers would report lost commits.
+        let is_outdated = committed.is_some_and(|committed| match attempt.log.header(committed.index) {
+            Some(entry) => entry.term != committed.term,
+            None => {
+                committed.index >= next && (!attempt.losses.has_lost_entries || attempt.unplaced.is_some())
+            }
+        });
+        if is_outdated && self.fs.size(&self.path.join(TERM_STARTS)).is_ok() {
+            attempt.repairs.insert(0, StartupRepair::Remove(TERM_STARTS.into()));
+        }
         if attempt.has_several_voters() || self.recovery == AutoRecovery::Off {
             self.metadata.check_size()?;
         }
@@ -102,14 +116,30 @@ impl LossDetector<'_> {
     /// This is not a loss if the file is a leftover of another log: the directory was emptied, the log has
     /// moved on to a later term, or the log was replaced by a recovered log.
     ///
-    /// Otherwise the missing entries are treated like a corrupt last segment, with one exception. If the log
-    /// ends with an intact open segment that does not record its first index, the missing entries may lie
-    /// before that segment. The entries of that segment would then get wrong indexes, so the start is
-    /// refused.
+    /// Otherwise the missing entries are treated like a corrupt last segment, unless the log ends with an
+    /// intact open segment of C dqlite. Our start closes all open segments, so C dqlite has then run after
+    /// `committed` was written. Either the log was shortened before that run, or a file before the open
+    /// segment went missing afterwards, and the open segment would get wrong indexes:
+    ///
+    /// * If the open segment has an older term than the commit, the segment cannot follow the commit. So the
+    ///   log was shortened before the run, and the indexes are right.
+    /// * Otherwise the files do not tell. A sole voter has no other source of its data, and starts as C
+    ///   dqlite would. Any other server refuses, and heals itself beside a leader.
     fn find_lost_end(&self, attempt: &mut LoadAttempt, committed: CommitPosition) -> Result<(), Error> {
         let is_emptied = self.metadata.is_absent() && !self.listing.has_history();
         let is_other_history = committed.term < attempt.last_term() || attempt.losses.is_recovered_copy;
         if is_emptied || is_other_history {
+            return Ok(());
+        }
+        let open_of_c = attempt.unplaced.filter(|_| !attempt.losses.has_lost_entries);
+        let is_alone = committed.is_sole_voter && attempt.voters().len() <= 1;
+        if let (Some(open), true) = (open_of_c, is_alone) {
+            attempt.notes.push(format!(
+                "removed the file {COMMITTED}, which names entry {} although the log ends before {}: C \
+                 dqlite has written {open} since. If a segment was deleted after that run, restore a backup",
+                committed.index,
+                attempt.log.next_index()
+            ));
             return Ok(());
         }
         if !committed.is_sole_voter && attempt.voters().len() <= 1 && !attempt.losses.has_lost_voters {
@@ -126,10 +156,11 @@ impl LossDetector<'_> {
             committed.index
         );
         let advice = format!(". Restore it. Otherwise: {REJOIN}");
-        if let Some(open) = attempt.unplaced.filter(|_| attempt.torn.is_none()) {
+        let may_follow_gap = attempt.torn.is_none() && committed.term == attempt.last_term();
+        if let (Some(open), true) = (open_of_c, may_follow_gap) {
             return Err(Error::Damaged { cause: format!("{loss}, perhaps before {open}"), advice });
         }
-        if self.recovery == AutoRecovery::Off {
+        if self.recovery == AutoRecovery::Off && (open_of_c.is_none() || attempt.torn.is_some()) {
             return Err(Error::Damaged { cause: loss, advice });
         }
         attempt.note_damage(loss);

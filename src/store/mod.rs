@@ -39,9 +39,10 @@
 //! | purpose | modules |
 //! |---|---|
 //! | opening and locking the directory | `directory`, `syscall_check` |
-//! | file names and formats | `file_names`, `segment`, `snapshot`, `metadata`, `crc` |
+//! | file names and formats | `file_table`, `file_names`, `segment`, `snapshot`, `metadata`, `crc` |
 //! | small auxiliary files | `position_files`, `id_file`, `lease_mark` |
-//! | loading at startup | `load`, `load_closed`, `load_losses`, `foreign_log` |
+//! | loading at startup | `load`, `load_closed`, `load_losses`, `placement`, `foreign_log` |
+//! | keeping files that leave the log | `set_aside`, `aside_assessment` |
 //! | writing the log | `queue`, `writer`, `segment_pool`, `write_rate`, `aligned_buffer` |
 //! | removing entries | `truncate`, `dropped_log` |
 //! | reading old entries | `read_back`, `segment_buffers` |
@@ -79,11 +80,13 @@
 
 mod aligned_buffer;
 mod configuration_file;
+mod aside_assessment;
 mod crc;
 mod directory;
 mod dropped_log;
 mod error;
 mod file_names;
+pub mod file_table;
 mod foreign_log;
 pub mod fs;
 mod id_file;
@@ -94,6 +97,7 @@ mod load;
 mod load_closed;
 mod load_losses;
 mod metadata;
+mod placement;
 mod position_files;
 mod queue;
 mod read_back;
@@ -105,6 +109,7 @@ mod scrub;
 mod segment;
 mod segment_buffers;
 mod segment_pool;
+mod set_aside;
 mod snapshot;
 mod snapshot_writer;
 mod spool;
@@ -120,9 +125,10 @@ pub use directory::{
 };
 pub use dropped_log::{dropped_path, find_dropped};
 pub use error::Error;
+pub use file_table::FileKind;
 pub use foreign_log::ForeignLog;
 pub use id_file::{ID_FILE, IdFile, draw_cluster_id};
-pub use inspect::{DirectoryContents, DirectoryInspection, FileKind, FoundFile};
+pub use inspect::{DirectoryContents, DirectoryInspection, FoundFile};
 pub use install::InstallRequest;
 pub use lease_mark::LeaseMark;
 #[cfg(feature = "internals")]

@@ -64,7 +64,7 @@ use std::path::Path;
 
 pub(super) const COMMITTED: &str = "committed";
 pub(super) const TERM_STARTS: &str = "term-starts";
-const RECOVERY_STARTED: &str = "recovery-started";
+pub(super) const RECOVERY_STARTED: &str = "recovery-started";
 const SIZE: usize = 24;
 const SOLE_VOTER_OFFSET: usize = 20;
 /// A file that is larger than this many bytes is ignored without being read.
@@ -171,6 +171,11 @@ pub(super) fn write_term_starts(fs: &dyn Fs, dir: &Path, starts: &[(Index, Term)
     }
 }
 
+/// Returns the intact positions in the file `term-starts`.
+pub(super) fn read_term_starts(fs: &dyn Fs, dir: &Path) -> Vec<(Index, Term)> {
+    read_small(fs, dir, TERM_STARTS).unwrap_or_default().chunks(SIZE).filter_map(decode).collect()
+}
+
 fn read_small(fs: &dyn Fs, dir: &Path, name: &str) -> Option<Vec<u8>> {
     let path = dir.join(name);
     fs.size(&path).ok().filter(|size| *size <= FILE_SIZE_MAX)?;
@@ -201,8 +206,7 @@ impl Store {
     /// Reads the hints that the Raft core needs at startup from the files `committed`, `past-unknown`,
     /// `term-starts` and `newest-configuration`.
     pub fn recollection(&self) -> RecordedCommits {
-        let starts = read_small(&*self.directory.fs, &self.directory.path, TERM_STARTS).unwrap_or_default();
-        let term_starts = starts.chunks(SIZE).filter_map(decode).collect();
+        let term_starts = read_term_starts(&*self.directory.fs, &self.directory.path);
         let lost_commit = lost_commit(&*self.directory.fs, &self.directory.path);
         let configuration =
             configuration_file::read(&*self.directory.fs, &self.directory.path).unwrap_or_default();

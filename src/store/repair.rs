@@ -41,9 +41,7 @@
 //!
 //! [Healing]: ../../docs/glossary.md#healing
 
-use super::directory::{
-    self, DataDirectory, REMOVED_PREFIX, create_removed_directory, has_amnesia_mark, set_amnesia_mark,
-};
+use super::directory::{self, DataDirectory, has_amnesia_mark, set_amnesia_mark};
 use super::error::{Error, describe, read_error};
 use super::file_names::{ClosedName, DataDirectoryListing, OpenName, SnapshotName};
 use super::fs::{Disk, Fs, write_file};
@@ -53,6 +51,7 @@ use super::position_files::{COMMITTED, CommitPosition, note_lost_commit};
 use super::recover::forced_term;
 use super::repair_log::LogSelection;
 use super::segment::{FORMAT, LatestChange, latest_change};
+use super::set_aside::{AsideFolder, AsideReason, REMOVED_PREFIX, set_aside};
 use super::snapshot::{self, CheckContent};
 use crate::config::{SEGMENT_SIZE, SNAPSHOT_SPACE_LEFT};
 use crate::raft::{Configuration, Index, ServerId, Term};
@@ -179,7 +178,7 @@ impl RepairPlan {
         let snapshot = self.snapshot(listing, check_content)?;
         let fs = Arc::clone(&self.fs);
         let path = self.path.clone();
-        let mut log = LogSelection::new(&*fs, &path, snapshot);
+        let mut log = LogSelection::new(&*fs, &path, listing, snapshot);
         log.closed(listing);
         let selected = log.open(listing);
         if let Some(error) = log.read_error.take() {
@@ -195,7 +194,7 @@ impl RepairPlan {
         self.steps.extend(log.steps.into_iter().rev());
         let has_later_commits = self.move_signs_of_later_commits(listing);
         let has_later_snapshot = listing.snapshots.last().is_some_and(|name| name.index >= log.next);
-        self.is_lossy = log.is_cut || has_later_commits || has_later_snapshot;
+        self.is_lossy = log.is_cut || log.has_leftover || has_later_commits || has_later_snapshot;
         Ok(log.highest_term)
     }
 
@@ -317,24 +316,19 @@ impl RepairPlan {
         if self.lock.is_none() {
             self.lock = Some(directory::lock(&self.path)?);
         }
-        let moves = |step: &RepairStep| !matches!(step, RepairStep::NewTerm { .. });
         if self.gives_amnesia {
             set_amnesia_mark(&*self.fs, &self.path, true)?;
             note_lost_commit(&*self.fs, &self.path, self.last_index.next());
         }
-        let aside = if self.steps.iter().any(moves) {
-            let created = create_removed_directory(&*self.fs, &self.path);
-            Some(created.map_err(|e| Error::Disk(describe("create a folder in", &self.path, &e)))?)
-        } else {
-            None
-        };
+        let aside = self.create_folder();
+        let aside = aside.map_err(|e| Error::Disk(describe("create a folder in", &self.path, &e)))?;
         for step in &self.steps {
             let done = match (step, &aside) {
                 (RepairStep::NewTerm { term, .. }, _) => {
                     self.write_term(*term)?;
                     Ok(())
                 }
-                (RepairStep::Move { file, .. }, Some(aside)) => self.set_aside(file, aside),
+                (RepairStep::Move { file, .. }, Some(aside)) => self.move_file(file, aside),
                 (RepairStep::Cut { file, kept, bytes, .. }, Some(aside)) => {
                     self.cut(file, kept, bytes, aside)
                 }
@@ -343,24 +337,37 @@ impl RepairPlan {
             let failed = |e: io::Error| Error::Disk(format!("{}: {e}", step.file()));
             done.and_then(|()| self.fs.sync_dir(&self.path)).map_err(failed)?;
         }
-        Ok(aside)
+        Ok(aside.map(|folder| folder.path))
     }
 
-    fn set_aside(&self, file: &str, aside: &Path) -> io::Result<()> {
-        if self.deletes {
-            return self.fs.remove(&self.path.join(file));
-        }
-        self.fs.rename(&self.path.join(file), &aside.join(file))?;
-        self.fs.sync_dir(aside)
+    /// Creates the subdirectory for the files that the plan moves. Returns `None` if it moves no file.
+    fn create_folder(&self) -> io::Result<Option<AsideFolder<'_>>> {
+        // The steps run from the end of the log backwards, so the last file of the log has the first damage.
+        let causes = self.steps.iter().rev().filter_map(|step| match step {
+            RepairStep::Move { file, reason } | RepairStep::Cut { file, reason, .. } => Some((file, reason)),
+            RepairStep::NewTerm { .. } => None,
+        });
+        let Some((file, cause)) = causes.min_by_key(|(file, _)| *file == COMMITTED) else { return Ok(None) };
+        let reason = match (self.is_lossy, self.gives_amnesia) {
+            (false, _) => AsideReason::Unneeded,
+            (true, true) => AsideReason::Healed,
+            (true, false) => AsideReason::Repaired,
+        };
+        let detail = format!("the log was kept up to index {}; {file}: {cause}", self.last_index);
+        set_aside(&*self.fs, &self.path, None, reason, &detail).map(Some)
+    }
+
+    fn move_file(&self, file: &str, aside: &AsideFolder) -> io::Result<()> {
+        if self.deletes { self.fs.remove(&self.path.join(file)) } else { aside.move_file(file) }
     }
 
     /// Writes the byte range `batches` of the segment `file` as the new segment `kept`. The original is first
     /// copied into the directory `aside`, unless the plan deletes files.
-    fn cut(&self, file: &str, kept: &str, batches: &Range<usize>, aside: &Path) -> io::Result<()> {
+    fn cut(&self, file: &str, kept: &str, batches: &Range<usize>, aside: &AsideFolder) -> io::Result<()> {
         let original = self.path.join(file);
         let bytes = self.fs.read(&original)?;
         if !self.deletes {
-            write_file(&*self.fs, aside, file, &bytes)?;
+            aside.write_file(file, &bytes)?;
         }
         write_file(&*self.fs, &self.path, kept, &[&FORMAT.to_le_bytes(), &bytes[batches.clone()]].concat())?;
         if kept != file {

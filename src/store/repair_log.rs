@@ -19,10 +19,14 @@
 //! the run 81-200 connects to the snapshot. So 161-240 is shortened to 161-200. The segment 241-300 and all
 //! non-empty open segments are moved into the subdirectory. The segment 1-40 can stay, because a start
 //! ignores it.
+//!
+//! Segments that are [left over from an older copy](super::placement) of the directory are moved too, and do
+//! not end the log.
 
 use super::error::{Error, read_error};
-use super::file_names::{ClosedName, DataDirectoryListing, OpenName, SnapshotName};
+use super::file_names::{ClosedName, DataDirectoryListing, OpenName, SnapshotName, StoreFileName};
 use super::fs::Fs;
+use super::placement::{SegmentLocator, is_of_older_term};
 use super::position_files::CommitPosition;
 use super::repair::RepairStep;
 use super::segment::{FORMAT, HEADER_SIZE, Segment, Tail, fault_text, is_zeroed};
@@ -43,9 +47,10 @@ struct IntactPart {
     fault: Option<String>,
     /// Whether entries after `entries` are lost.
     is_cut: bool,
-    /// For an open segment that records its first index: whether that index continues the kept log. `None`
-    /// for all other segments.
-    continues: Option<bool>,
+    /// For an open segment, the index of its first entry, if the segment records that index.
+    first_index: Option<Index>,
+    /// Whether this is an open segment that is left over from an older copy of the directory.
+    is_leftover: bool,
 }
 
 impl IntactPart {
@@ -75,12 +80,18 @@ impl IntactPart {
 pub(super) struct LogSelection<'a> {
     fs: &'a dyn Fs,
     path: &'a Path,
+    locator: SegmentLocator<'a>,
     snapshot: Option<SnapshotName>,
     /// The index after the last entry that is kept.
     pub(super) next: Index,
     /// Whether the kept log ends early, at a damaged segment or before an unconnected segment.
     pub(super) is_cut: bool,
+    /// Whether an open segment is left over from an older copy. The older copy may also have overwritten a
+    /// newer open segment of the same name, so entries may be lost.
+    pub(super) has_leftover: bool,
     pub(super) highest_term: Term,
+    /// Term of the last entry in the kept log.
+    last_term: Option<Term>,
     /// Payload of the last configuration entry in the kept log.
     pub(super) last_change: Option<Bytes>,
     /// The first failure to read a file. If this is set, the selection must not be used, because the file may
@@ -103,6 +114,7 @@ struct SegmentRun {
     /// Term of the entry at the snapshot's index, if the run contains that entry.
     term_at_snapshot: Option<Term>,
     highest_term: Term,
+    last_term: Option<Term>,
     starts_with_change: bool,
     last_change: Option<Bytes>,
     steps: Vec<RepairStep>,
@@ -113,6 +125,7 @@ impl LogSelection<'_> {
     pub(super) fn new<'a>(
         fs: &'a dyn Fs,
         path: &'a Path,
+        listing: &DataDirectoryListing,
         snapshot: Option<SnapshotName>,
     ) -> LogSelection<'a> {
         let next = snapshot.map_or(Index(1), |name| name.index.next());
@@ -120,6 +133,9 @@ impl LogSelection<'_> {
         LogSelection {
             fs,
             path,
+            locator: SegmentLocator::new(fs, path, listing),
+            has_leftover: false,
+            last_term: None,
             snapshot,
             next,
             is_cut: false,
@@ -137,7 +153,12 @@ impl LogSelection<'_> {
             self.steps_before = moves_of_unconnected(&listing.closed);
             return;
         }
-        let runs = self.runs(&listing.closed);
+        let mut closed = listing.closed.clone();
+        for name in self.locator.outgrown(&listing.closed) {
+            closed.retain(|other| *other != name);
+            self.steps_before.push(move_of_leftover(name.to_string()));
+        }
+        let runs = self.runs(&closed);
         // Prefer a run that reaches the snapshot by itself. Failing that, the last run may reach the snapshot
         // together with the open segments.
         let continued = runs.last().filter(|run| self.is_usable(run, !run.is_cut)).map(|_| runs.len() - 1);
@@ -148,6 +169,7 @@ impl LogSelection<'_> {
             if is_chosen {
                 self.next = run.next;
                 self.highest_term = self.highest_term.max(run.highest_term);
+                self.last_term = run.last_term;
                 self.last_change = run.last_change;
                 self.steps.extend(run.steps);
                 self.is_cut = run.is_cut;
@@ -167,7 +189,9 @@ impl LogSelection<'_> {
     fn has_gap_before_open(&self, listing: &DataDirectoryListing) -> bool {
         let mut open = listing.open.iter().map(|name| self.intact_part(&name.to_string()));
         listing.closed.iter().all(|name| name.last.next() < self.next)
-            && open.find(|part| !part.entries.is_empty()).is_some_and(|part| part.continues == Some(true))
+            && open
+                .find(|part| !part.entries.is_empty())
+                .is_some_and(|part| part.first_index == Some(self.next))
     }
 
     /// Returns whether `run` fits the snapshot, or starts a log if there is no snapshot. `is_continued` says
@@ -268,7 +292,11 @@ impl LogSelection<'_> {
             Ok(bytes) => bytes,
             Err(fault) => return IntactPart::nothing(fault),
         };
-        let is_open = file.starts_with("open-");
+        let open = match StoreFileName::parse(file) {
+            StoreFileName::Open(name) => Some(name),
+            _ => None,
+        };
+        let is_open = open.is_some();
         let wrong_format = match Reader::new(bytes.clone()).u64() {
             _ if is_open && is_zeroed(&bytes) => return IntactPart::default(),
             Err(_) => return IntactPart::nothing(format!("file has only {} bytes", bytes.len())),
@@ -284,14 +312,15 @@ impl LogSelection<'_> {
             Tail::Fault { batch, fault } => Some(fault_text(*batch, used, fault)),
         };
         let is_cut = fault.is_some();
-        let has_place = is_open && segment.count() > 0;
-        let continues = if has_place {
-            segment.begins_at(self.next, self.fs.first_index(&self.path.join(file)))
-        } else {
-            None
+        let open = open.filter(|_| segment.count() > 0);
+        let first_index = open.and_then(|name| self.locator.first_index(name, &segment, self.next));
+        let is_leftover = match first_index {
+            Some(first) => first < self.next && self.last_term.is_some(),
+            None => is_open && is_of_older_term(&segment, self.last_term),
         };
         let entries = segment.into_entries().collect();
-        IntactPart { entries, bytes: HEADER_SIZE..used, fault: fault.or(wrong_format), is_cut, continues }
+        let fault = fault.or(wrong_format);
+        IntactPart { entries, bytes: HEADER_SIZE..used, fault, is_cut, first_index, is_leftover }
     }
 
     /// Extends the kept log with the open segments, and plans the steps for them. Fails if nothing at all can
@@ -300,10 +329,15 @@ impl LogSelection<'_> {
         let closed_steps = self.steps.len();
         let closed_end = (self.next, self.last_change.clone());
         let mut is_unplaced = false;
+        let mut leftovers = Vec::new();
         for name in &listing.open {
             let file = name.to_string();
             let intact = self.intact_part(&file);
-            self.is_cut |= intact.continues == Some(false);
+            if intact.is_leftover && !self.is_cut {
+                leftovers.push(move_of_leftover(file));
+                continue;
+            }
+            self.is_cut |= intact.first_index.is_some_and(|first| first != self.next);
             if self.is_cut {
                 if !intact.bytes.is_empty() || intact.fault.is_some() {
                     let reason = "it continues a part of the log that is not kept".into();
@@ -317,7 +351,7 @@ impl LogSelection<'_> {
                 break;
             }
             if !intact.entries.is_empty() {
-                is_unplaced = intact.continues.is_none();
+                is_unplaced = intact.first_index.is_none();
             }
             self.take_open(*name, intact);
         }
@@ -340,6 +374,9 @@ impl LogSelection<'_> {
             self.is_cut = true;
             return self.open(listing);
         }
+        // Move the leftovers first, while the closed segments that reveal them are still there.
+        self.has_leftover = !leftovers.is_empty();
+        self.steps_before.splice(0..0, leftovers);
         if self.next > Index(1) {
             return Ok(());
         }
@@ -353,10 +390,15 @@ impl LogSelection<'_> {
         self.next = Index(self.next.0 + intact.entries.len() as u64);
         let terms = intact.entries.iter().map(|entry| entry.term);
         self.highest_term = terms.fold(self.highest_term, Term::max);
+        self.last_term = intact.entries.last().map(|entry| entry.term).or(self.last_term);
         self.is_cut = intact.is_cut;
         self.last_change = intact.last_change().or(self.last_change.take());
         self.steps.extend(intact.step(name.to_string(), name.to_string()));
     }
+}
+
+fn move_of_leftover(file: String) -> RepairStep {
+    RepairStep::Move { file, reason: "it is left over from an older copy of the directory".into() }
 }
 
 fn moves_of_unconnected(segments: &[ClosedName]) -> Vec<RepairStep> {
@@ -372,6 +414,7 @@ impl SegmentRun {
             next: first,
             term_at_snapshot: None,
             highest_term: Term(0),
+            last_term: None,
             starts_with_change: false,
             last_change: None,
             steps: Vec::new(),
@@ -390,6 +433,7 @@ impl SegmentRun {
             self.starts_with_change = intact.entries.first().is_some_and(|e| e.kind == EntryKind::Change);
         }
         self.highest_term = intact.entries.iter().map(|entry| entry.term).fold(self.highest_term, Term::max);
+        self.last_term = intact.entries.last().map(|entry| entry.term).or(self.last_term);
         self.next = Index(self.next.0 + intact.entries.len() as u64);
         self.is_cut = intact.is_cut;
         self.last_change = intact.last_change().or(self.last_change.take());

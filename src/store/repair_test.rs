@@ -257,7 +257,8 @@ fn healing_deletes_files_only_if_they_would_take_the_room_for_catching_up() {
     for (free, kept) in [(1 << 30, 2), (1 << 20, 0)] {
         let dir = Built::founded().closed(4, 6).closed(7, 9).damage(SECOND, 30);
         heal(&dir, 2, free);
-        assert_eq!(fs::read_dir(dir.path().join("removed-1")).unwrap().count(), kept);
+        // The file `reason` is there in both cases.
+        assert_eq!(fs::read_dir(dir.path().join("removed-1")).unwrap().count(), kept + 1);
         assert_eq!(dir.load().unwrap().next_index(), Index(4));
     }
 }

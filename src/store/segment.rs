@@ -35,17 +35,14 @@
 //! batch belongs: `(index * 0x9e3779 + CRC data) mod 2^24`. In all other headers we write zeros. Because the
 //! places are part of the content, they survive when the file is copied.
 //!
-//! At startup, the node computes the places from the assumed indexes, and compares them with the stored
-//! places. A single mismatch proves nothing, because a segment that another implementation has written may
-//! have garbage in these bytes. The node therefore subtracts the computed place from the stored place, for
-//! each batch. It concludes that the assumed indexes are wrong only if the segment has at least two batches,
-//! and all of them give the same nonzero difference.
+//! The multiplier is odd, so a place can be converted back into the low 24 bits of the index. At startup, the
+//! node computes from each batch's place the index at which the segment begins. For example, an open segment
+//! has two batches that start at the indexes 201 and 205. The previous file is gone, and the remaining log
+//! ends at 100. Both places say that the segment begins at 201, and so not at 101.
 //!
-//! For example, an open segment has two batches that start at the indexes 201 and 205. The previous file is
-//! gone, and the remaining log ends at 100. So the node computes the places for 101 and 105. Both assumed
-//! indexes are 100 too low, so both stored places differ from the computed places by `100 * 0x9e3779` (mod
-//! 2^24). Garbage would practically never give the same difference twice, because each place also depends on
-//! its batch's CRC. The node concludes that the segment does not start at 101.
+//! A segment that another implementation has written may have garbage in these bytes. Garbage practically
+//! never gives the same index twice, because each place also depends on its batch's CRC. The
+//! [`placement`](super::placement) module decides when the place of a single batch can be believed.
 //!
 //! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
@@ -67,10 +64,14 @@ pub(super) const ENTRY_HEADER_SIZE: usize = 16;
 /// The bytes of a batch that hold its place: the three unused bytes of the first entry header.
 const PLACE: Range<usize> = 25..28;
 const PLACE_MASK: u32 = (1 << 24) - 1;
+const PLACE_MULTIPLIER: u32 = 0x9e_3779;
+/// The number that undoes a multiplication by `PLACE_MULTIPLIER`, modulo 2^24.
+const PLACE_INVERSE: u32 = 0xb3_82c9;
+const _: () = assert!(PLACE_MULTIPLIER.wrapping_mul(PLACE_INVERSE) & PLACE_MASK == 1);
 
 /// Returns the place of a batch whose first entry has the index `first`. The module's header explains places.
 fn place(first: Index, data_crc: u32) -> u32 {
-    (first.0 as u32).wrapping_mul(0x9e_3779).wrapping_add(data_crc) & PLACE_MASK
+    (first.0 as u32).wrapping_mul(PLACE_MULTIPLIER).wrapping_add(data_crc) & PLACE_MASK
 }
 
 /// Returns the number of bytes that `entry` occupies in a batch, including its header.
@@ -305,29 +306,37 @@ pub(super) struct Segment {
 }
 
 impl Segment {
-    /// Returns whether the first entry of this open segment has the index `index`, or `None` if the segment
-    /// does not tell.
+    /// Returns the first index of this segment according to the places of its batches, and the number of
+    /// those batches. Returns `None` if the batches have no places, or if their places disagree.
     ///
-    /// `noted` is the first index from the file's extended attribute, and decides if it is present. Otherwise
-    /// the places of the batches decide. They confirm `index` if all of them match. They refute `index` only
-    /// if at least two batches are off by the same amount, because a single mismatch may be garbage from
-    /// another writer.
-    pub(super) fn begins_at(&self, mut index: Index, noted: Option<Index>) -> Option<bool> {
-        if let Some(first) = noted {
-            return Some(first == index);
-        }
+    /// A place holds only 24 bits, so the result is the matching index that is nearest to `near`.
+    pub(super) fn recorded_start(&self, near: Index) -> Option<(Index, usize)> {
         let mut shifts = Vec::new();
+        let mut has_places = false;
+        let mut index = near;
         let mut offset = HEADER_SIZE;
         while offset < self.used {
             let head = read_head(&self.bytes, offset).ok()?;
             let found = (&self.bytes[offset + PLACE.start..]).get_uint_le(PLACE.len()) as u32;
+            has_places |= found != 0;
             shifts.push(found.wrapping_sub(place(index, head.data_crc)) & PLACE_MASK);
             index = Index(index.0 + head.records.len() as u64);
             offset = head.data.end;
         }
-        let (shift, others) = shifts.split_first()?;
-        let agree = others.iter().all(|other| other == shift);
-        (agree && (*shift == 0 || !others.is_empty())).then_some(*shift == 0)
+        let shift = *shifts.first()?;
+        if shifts.iter().any(|other| *other != shift) || !has_places && shift != 0 {
+            return None;
+        }
+        let ahead = u64::from(shift.wrapping_mul(PLACE_INVERSE) & PLACE_MASK);
+        let behind = u64::from(PLACE_MASK) + 1 - ahead;
+        let first =
+            if behind < ahead && behind < near.0 { near.0 - behind } else { near.0.checked_add(ahead)? };
+        Some((Index(first), shifts.len()))
+    }
+
+    /// Returns the term and the kind of the first entry.
+    pub(super) fn first_entry(&self) -> Option<(Term, EntryKind)> {
+        self.records.first().map(|record| (record.term, record.kind))
     }
 
     /// Parses the batches up to the first invalid batch. The caller must have checked the format number.

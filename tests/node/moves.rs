@@ -119,6 +119,29 @@ async fn a_copy_is_refused_beside_its_original_and_also_while_that_is_down() {
     }
 }
 
+#[tokio::test]
+async fn a_copy_that_has_seen_its_cluster_stays_out_after_a_restart_while_that_cluster_is_cut_off() {
+    let mut listed = Listed::of(3, identity).await;
+    listed.nodes[2].take().unwrap().stop().await.unwrap();
+    let copy = listed.servers[2].copy();
+    let list = [copy.address, free_address(), free_address()];
+    assert_error(copy.builder().cluster(list).start().await, "takes no part");
+
+    // A listener that never answers looks like a node behind a network cut.
+    let mut cut_off = Vec::new();
+    for number in 0..2 {
+        listed.nodes[number].take().unwrap().stop().await.unwrap();
+        cut_off.push(std::net::TcpListener::bind(listed.servers[number].address).unwrap());
+    }
+    let node = copy.builder().cluster(list).start().await.unwrap();
+    copy.wait_for_event("takes no part");
+
+    // Refused connections prove that the cluster has stopped.
+    drop(cut_off);
+    wait_until("the end of the wait", || !copy.has("cluster-seen-at"));
+    node.stop().await.unwrap();
+}
+
 #[test]
 fn servers_of_the_c_api_move_if_their_list_says_so() {
     let mut all = Cluster::builder().stopped(3);

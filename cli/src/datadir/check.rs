@@ -6,8 +6,9 @@
 //! the log. This command runs the node's loading code as a dry run, which changes nothing.
 //!
 //! The report shows the server's id and address, the Raft term and vote, the snapshot, the log, the Raft
-//! configuration and all files. It ends with a verdict: a start would succeed, would lose data, or would be
-//! refused. For a damaged directory, the report also lists the possible remedies, with the safest first.
+//! configuration and all files. For files that were set aside, it says whether they are safe to delete. It
+//! ends with a verdict: a start would succeed, would lose data, or would be refused. For a damaged directory,
+//! the report also lists the possible remedies, with the safest first.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +17,7 @@ use dqlite::tooling::data_directory::{
 };
 
 use super::advice::{print_rejoin, shell_quote_path};
-use super::check_json::{CheckReport, downgrade_obstacle, kind};
+use super::check_json::{CheckReport, downgrade_obstacle};
 use super::identity::DirectoryIdentity;
 use super::repair::consequence;
 use super::report::{print_servers, reason, step_texts, unreadable, unusable};
@@ -102,8 +103,9 @@ fn print(directory: &Path, found: &DirectoryInspection, identity: &DirectoryIden
     }
     println!("  files");
     for file in &found.files {
-        println!("    {:>10} bytes  {:<44} {}", file.size, printable(&file.name), kind(file).1);
+        println!("    {:>10} bytes  {:<44} {}", file.size, printable(&file.name), file.describe().1);
     }
+    print_set_aside(directory, found);
     if !found.has_lock_file {
         println!(
             "  There is no file dqlite-lock. C dqlite before 1.16.5 takes no lock: make sure that no such\n  \
@@ -119,6 +121,21 @@ fn print(directory: &Path, found: &DirectoryInspection, identity: &DirectoryIden
         println!("Note: {obstacle}.");
     }
     print_verdict(directory, found, identity);
+}
+
+/// Prints what each subdirectory or file that was set aside holds, and whether it is safe to delete.
+fn print_set_aside(directory: &Path, found: &DirectoryInspection) {
+    let mut heading = Some("  set aside");
+    for file in &found.files {
+        let Some(assessment) = found.assess(directory, file) else { continue };
+        if let Some(heading) = heading.take() {
+            println!("{heading}");
+        }
+        let name = printable(&file.name);
+        let verdict = if assessment.is_safe_to_delete { "is safe to delete" } else { "must be kept" };
+        println!("    {name} holds {}", printable(&assessment.holds));
+        println!("    {name} {verdict}: {}", assessment.advice);
+    }
 }
 
 /// Prints the lines of the report that describe the snapshot, the log and the Raft configuration.

@@ -3,22 +3,18 @@
 //!
 //! The structs in this file mirror the JSON object, so their field names are a stable interface.
 //!
-//! Two functions also serve the text report of `dqlite check`. [`kind`] says what each file in the directory
-//! is, such as a snapshot or a part of the Raft log. [`downgrade_obstacle`] says whether the operator can
-//! safely downgrade the node, by starting [C dqlite] (Canonical's original implementation) with this
-//! directory.
+//! [`downgrade_obstacle`] also serves the text report of `dqlite check`. The function says whether the
+//! operator can safely downgrade the node, by starting [C dqlite] (Canonical's original implementation) with
+//! this directory.
 //!
 //! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use std::path::Path;
 
-use dqlite::tooling::data_directory::identity::{CLUSTER, INFO, JOIN, NODE_STORE, RECOVERED, SERVER_INFO};
-use dqlite::tooling::data_directory::{
-    self, DirectoryContents, DirectoryInspection, FileKind, FoundFile, ID_FILE,
-};
+use dqlite::tooling::data_directory::{self, DirectoryContents, DirectoryInspection, FoundFile};
 use serde::Serialize;
 
-use super::identity::{CLONE_MARK, DirectoryIdentity, OTHER_CLUSTER_MARK};
+use super::identity::DirectoryIdentity;
 use super::report::{reason, servers_json, step_texts};
 use crate::cluster::json::ServerJson;
 
@@ -85,6 +81,17 @@ struct FileJson<'a> {
     size: u64,
     kind: String,
     code: &'static str,
+    #[serde(flatten)]
+    assessment: Option<AssessmentJson>,
+}
+
+/// The further fields of a file or a subdirectory that was set aside.
+#[derive(Serialize)]
+struct AssessmentJson {
+    reason: &'static str,
+    holds: String,
+    safe_to_delete: bool,
+    advice: &'static str,
 }
 
 #[derive(Serialize)]
@@ -112,8 +119,14 @@ impl<'a> CheckReport<'a> {
         let metadata = found.metadata.as_ref().ok();
         let voted_for = metadata.and_then(|metadata| metadata.voted_for).map(|id| id.0);
         let file = |file: &'a FoundFile| {
-            let (code, kind) = kind(file);
-            FileJson { name: &file.name, size: file.size, kind, code }
+            let (code, kind) = file.describe();
+            let assessment = found.assess(directory, file).map(|assessment| AssessmentJson {
+                reason: assessment.reason,
+                holds: assessment.holds,
+                safe_to_delete: assessment.is_safe_to_delete,
+                advice: assessment.advice,
+            });
+            FileJson { name: &file.name, size: file.size, kind, code, assessment }
         };
         let repair = matches!(result, "refused" | "lossy").then(|| {
             let plan = data_directory::plan_repair(directory).ok();
@@ -193,50 +206,4 @@ pub fn downgrade_obstacle(contents: &DirectoryContents) -> Option<String> {
          Before going back to them, start the node with staging off (--no-staging), and wait until it says \
          that C dqlite can start this directory"
     ))
-}
-
-/// Classifies a file of a data directory. Returns a code for scripts, which must never change, and a
-/// description for people.
-pub fn kind(file: &FoundFile) -> (&'static str, String) {
-    let (code, text) = match file.kind {
-        FileKind::Metadata => ("metadata", "term and vote"),
-        FileKind::Lock => ("lock", "lock"),
-        FileKind::Snapshot => ("snapshot", "snapshot"),
-        FileKind::SnapshotMeta => ("snapshot_meta", "configuration of a snapshot"),
-        FileKind::ClosedSegment => ("closed_segment", "log"),
-        FileKind::OpenSegment { entries: Some(0), is_torn: false } => ("spare_segment", "log, spare"),
-        FileKind::OpenSegment { entries: Some(count), is_torn: false } => {
-            return ("open_segment", format!("log, open, {count} entries"));
-        }
-        FileKind::OpenSegment { entries: Some(count), is_torn: true } => {
-            return ("torn_segment", format!("log, open, {count} entries, then an incomplete write"));
-        }
-        FileKind::OpenSegment { entries: None, .. } => ("unreadable_segment", "log, open, not readable"),
-        FileKind::Unfinished => ("unfinished", "incomplete, taken away by the next start"),
-        FileKind::AmnesiaMark => ("amnesia_mark", "gives no votes until a leader has brought it up to date"),
-        FileKind::EncryptionMark => ("tls_mark", "the node has had TLS, and warns if it starts without"),
-        FileKind::LeaseMark => ("lease_mark", "has granted read leases, so the next start waits 150 ms"),
-        FileKind::SetAside => ("set_aside", "damaged, set aside by an earlier start"),
-        FileKind::Removed => ("removed_files", "files that a repair or a start has moved away"),
-        FileKind::Dropped => ("dropped_entries", "committed entries that the cluster has lost: keep them"),
-        // The storage layer calls every file foreign that it does not manage itself, so recognise dqlite's
-        // other files by name. An empty identity file or server list counts as missing.
-        FileKind::Foreign => match (&*file.name, file.size) {
-            (INFO | SERVER_INFO, 1..) => ("identity", "id and address of this server"),
-            (CLUSTER | NODE_STORE, 1..) => ("server_list", "servers that were in the cluster last"),
-            (RECOVERED, 1..) => ("recovery_list", "servers of a recovery, for the next start"),
-            (OTHER_CLUSTER_MARK, _) => {
-                ("other_cluster_mark", "another cluster has counted this founder as a member")
-            }
-            (CLONE_MARK, _) => ("copy_mark", "this server runs with another directory"),
-            ("founding.yaml", 1..) => ("founding_list", "servers of a cluster that is being founded"),
-            (ID_FILE, _) => ("cluster_id", "id of the cluster"),
-            (JOIN, _) => ("join_mark", "the server has yet to join its cluster"),
-            ("committed", _) => ("commit_position", "how much of the log readers may see without a leader"),
-            ("term-starts", _) => ("term_starts", "where the terms in the snapshot began"),
-            ("recovery-started", _) => ("recovery_mark", "the server has started since a recovery"),
-            _ => ("foreign", "not a file of dqlite, ignored"),
-        },
-    };
-    (code, text.into())
 }

@@ -338,6 +338,27 @@ fn a_copy_has_no_former_ids_and_the_plan_of_a_recovery_advises_it() {
 }
 
 #[test]
+fn check_does_not_call_a_folder_without_a_recorded_reason_safe() {
+    let dir = directory(1);
+    let folder = dir.path().join("removed-1");
+    fs::create_dir(&folder).unwrap();
+    fs::write(folder.join("0000000000000001-0000000000000007"), "x").unwrap();
+    let fields = || {
+        let files = json(&["check", &shown(&dir)]).1["files"].as_array().unwrap().clone();
+        let file = files.iter().find(|file| file["name"] == "removed-1").unwrap();
+        (file["reason"].clone(), file["safe_to_delete"].clone())
+    };
+    assert_eq!(fields(), ("unknown".into(), false.into()));
+    let report = text(&run(&["check", &shown(&dir)]));
+    assert!(
+        report.contains("entries between 1 and 7") && report.contains("removed-1 must be kept"),
+        "{report}"
+    );
+    fs::write(folder.join("reason"), "reason: unneeded\ndetail: a gap follows it\n").unwrap();
+    assert_eq!(fields(), ("unneeded".into(), true.into()));
+}
+
+#[test]
 fn each_file_has_a_code_that_never_changes() {
     let dir = directory(1);
     let named = [

@@ -20,11 +20,8 @@ use std::path::{Path, PathBuf};
 
 use crate::client::server_list::files::{self, FileError};
 use crate::client::{Role, Server};
+pub use crate::store::file_table::{NODE_STORE, SERVER_INFO};
 
-/// Name of the file with this server's address and id.
-pub const SERVER_INFO: &str = "server-info";
-/// Name of the file with the list of servers.
-pub const NODE_STORE: &str = "node-store";
 const VERSION: &str = "v1";
 const MODE: u32 = 0o664;
 

@@ -39,8 +39,8 @@
 //! To simulate a killed process, a test starts the storage code again on the same `Model`. As with a real
 //! page cache, all pending changes are still visible, and a later power failure can still lose them.
 
-use crate::store::directory::REMOVED_PREFIX;
 use crate::store::fs::{Fs, IfFileExists, WritableFile};
+use crate::store::set_aside::REMOVED_PREFIX;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;

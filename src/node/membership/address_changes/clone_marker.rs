@@ -8,11 +8,17 @@
 //! So a detected clone writes the marker file `copied` into its directory, and every start checks for that
 //! file. The file's first line is the address of the original, and the rest explains the situation to the
 //! operator.
+//!
+//! A node may also only suspect that it is a clone, because its cluster runs at addresses that the operator
+//! did not give it. Such a node waits, and keeps waiting while a network partition hides that cluster. A
+//! restart during the partition must not end the wait. So the node writes the address at which it has seen
+//! its cluster into the file `cluster-seen-at`, and removes that file when the suspicion ends.
 
 use std::fs;
 use std::path::Path;
 
 use crate::raft::ServerId;
+use crate::store::file_table::WAITING_CLONE_MARK;
 use crate::store::{CLONE_MARK, read_mark, write_mark};
 
 /// Writes the marker file into `directory`, stating that the server `id` runs at the address `original`.
@@ -57,6 +63,22 @@ pub fn check(directory: &Path, address: &str) -> Result<(), String> {
         Some((_, text)) => Err(text.trim_end().into()),
         None => Err(format!("{} marks this directory as the copy of another one", mark.display())),
     }
+}
+
+/// Durably records the `address` at which a waiting node has seen its cluster, or removes the record if
+/// `address` is `None`. Blocks on the disk.
+pub fn store_sighting(directory: &Path, address: Option<&str>) {
+    match address {
+        Some(address) => write_mark(directory, WAITING_CLONE_MARK, address),
+        // A file that stays only makes a later start wait until the recorded address can be reached.
+        None => drop(fs::remove_file(directory.join(WAITING_CLONE_MARK))),
+    }
+}
+
+/// Returns the address that [`store_sighting`] has recorded, or `None` if there is no record. Fails if the
+/// record cannot be read. Blocks on the disk.
+pub fn read_sighting(directory: &Path) -> Result<Option<String>, String> {
+    Ok(read_mark(directory, WAITING_CLONE_MARK)?.map(|text| text.trim_end().into()))
 }
 
 #[cfg(test)]

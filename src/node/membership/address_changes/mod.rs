@@ -76,6 +76,7 @@ use crate::net::connect::Connect;
 use crate::node::replica::AdminAction;
 use crate::node::shared::NodeHandles;
 use crate::raft::{MembershipChange, PeerIdentity, ServerId};
+use crate::store::file_table::WAITING_CLONE_MARK;
 use crate::trace;
 use rules::{AddressVerdict, Round, SelfCheck, may_replace};
 
@@ -142,7 +143,10 @@ pub async fn check_before_start(
         }
         _ if list.iter().any(is_unclear) => Ok(()),
         _ => match round.runs_outside(&list) {
-            Some(address) => Err(outside(address)),
+            Some(address) => {
+                clone_marker::store_sighting(directory, Some(address));
+                Err(outside(directory, address))
+            }
             None => Ok(()),
         },
     }
@@ -183,12 +187,14 @@ fn occupied(id: ServerId, address: &str) -> String {
 
 /// Returns the warning that this node stays on hold, because its cluster runs at `address` but no running
 /// server is on the node's list.
-fn outside(address: &str) -> String {
+fn outside(directory: &Path, address: &str) -> String {
     format!(
         "this server takes no part: its cluster runs at {}, and its list of servers names none that runs \
          there. If it has moved, add that address to the list. If its directory is a copy for another \
-         cluster, stop it and run 'dqlite recover --copy'",
-        address.escape_debug()
+         cluster, stop it and run 'dqlite recover --copy'. If the cluster at that address is gone for good, \
+         stop this server and remove the marker file {}",
+        address.escape_debug(),
+        directory.join(WAITING_CLONE_MARK).display()
     )
 }
 
@@ -200,7 +206,8 @@ fn outside(address: &str) -> String {
 /// An operator may clone a directory to build a separate cluster. If the original happens to be down, the
 /// clone looks exactly like an address change. The only difference is the list of server addresses that the
 /// operator gives the node at startup (`--cluster`). So a node at a new address stays on hold if its cluster
-/// is running, but none of the running servers is on that list.
+/// is running, but none of the running servers is on that list. The node remembers that across restarts (see
+/// [`clone_marker`]).
 pub struct AddressChangeTask {
     /// Handles to the rest of the node.
     pub shared: NodeHandles,
@@ -233,6 +240,7 @@ impl AddressChangeTask {
             learned: BTreeSet::new(),
             warned: BTreeSet::new(),
         };
+        self.recall_sighting(&mut progress).await;
         while !matches!(admissions.decisions().standing, Participation::Cloned(_)) {
             let former = self.shared.membership.former_addresses();
             let has_moved = !former.is_empty() && former != progress.settled;
@@ -242,6 +250,7 @@ impl AddressChangeTask {
             let claims = admissions.claims();
             if !has_moved && !has_unrecorded && claims.is_empty() {
                 admissions.clear();
+                self.set_sighting(None).await;
                 tokio::select! {
                     () = admissions.claimed() => {}
                     () = changes.next() => {}
@@ -257,6 +266,39 @@ impl AddressChangeTask {
                 () = sleep(pause) => {}
             }
         }
+    }
+
+    /// Restores the address at which an earlier process saw this node's cluster running outside its list.
+    async fn recall_sighting(&self, progress: &mut AddressChangeState) {
+        let directory = self.directory.clone();
+        let stored = tokio::task::spawn_blocking(move || clone_marker::read_sighting(&directory)).await;
+        let address = match stored.unwrap_or_else(|error| Err(error.to_string())) {
+            Ok(None) => return,
+            Ok(Some(address)) => {
+                progress.learned.insert(address.clone());
+                address
+            }
+            // An address that is never polled counts as cut off, so the node keeps waiting.
+            Err(problem) => {
+                self.warn(problem, progress);
+                "an unknown address".into()
+            }
+        };
+        self.shared.membership.admissions.decide(|decisions| decisions.seen_outside_at = Some(address));
+    }
+
+    /// Changes [`Decisions::seen_outside_at`], first on disk and then in memory.
+    async fn set_sighting(&self, address: Option<String>) {
+        let admissions = &self.shared.membership.admissions;
+        if admissions.decisions().seen_outside_at == address {
+            return;
+        }
+        let directory = self.directory.clone();
+        let stored = address.clone();
+        let store = move || clone_marker::store_sighting(&directory, stored.as_deref());
+        // The call fails only while the node stops.
+        let _ = tokio::task::spawn_blocking(store).await;
+        admissions.decide(|decisions| decisions.seen_outside_at = address);
     }
 
     fn own(&self) -> &PeerIdentity {
@@ -362,10 +404,8 @@ impl AddressChangeTask {
         let admissions = &self.shared.membership.admissions;
         let own = self.own();
         if round.runs_outside(list).is_none() {
-            admissions.decide(|decisions| {
-                decisions.may_be_outside = false;
-                decisions.seen_outside_at = None;
-            });
+            self.set_sighting(None).await;
+            admissions.decide(|decisions| decisions.may_be_outside = false);
         }
         match round.check_self(former.first().unwrap_or(&own.address), list) {
             SelfCheck::Reached => {
@@ -392,11 +432,9 @@ impl AddressChangeTask {
             }
             SelfCheck::Outside(address) => {
                 progress.doubted_at = Instant::now();
-                admissions.decide(|decisions| {
-                    decisions.may_be_outside = true;
-                    decisions.seen_outside_at = Some(address.clone());
-                });
-                self.warn(outside(&address), progress);
+                admissions.decide(|decisions| decisions.may_be_outside = true);
+                self.set_sighting(Some(address.clone())).await;
+                self.warn(outside(&self.directory, &address), progress);
             }
             SelfCheck::Alone => {
                 let grace = GRACE.min(Duration::from_millis(self.shared.records.view().election_timeout_ms));
