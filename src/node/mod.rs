@@ -102,7 +102,7 @@ pub mod threads;
 
 pub use crate::db::is_schema_loadable;
 pub use crate::raft::TrailingStrategy;
-pub use crate::store::{AutoRecovery, LOCK_NAME, has_log};
+pub use crate::store::{AutoRecovery, LOCK_NAME, file_table, has_log};
 pub use crate::vfs::FileSizeSignalBlock;
 pub use crate::wire::access::Access;
 pub use crate::wire::rights::{Pattern, Right, Rights, parse_named};
