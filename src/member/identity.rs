@@ -34,8 +34,8 @@ pub use super::server::files::{NODE_STORE, SERVER_INFO};
 use crate::client::server_list::files::FileError;
 use crate::client::server_list::yaml;
 use crate::client::{Role, Server};
+pub use crate::node::file_table::{CLUSTER, INFO, JOIN, RECOVERED};
 pub use crate::node::has_log;
-pub use crate::store::file_table::{CLUSTER, INFO, JOIN, RECOVERED};
 
 /// The format of the two files that store a server's identity and its list of servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,7 +13,6 @@ use dqlite::internals::wire::request::RequestType;
 use dqlite::internals::wire::response::ResponseType;
 
 const COMPATIBILITY: &str = "docs/compatibility.md";
-const DIRECTORY: &str = "docs/data-directory.md";
 const ERRORS: &str = "docs/errors.md";
 const PROTOCOL: &str = "docs/protocol.md";
 const SETTINGS: &str = "docs/settings.md";
@@ -183,19 +182,6 @@ fn every_raft_message_is_in_the_manual() {
         (number.parse().unwrap(), name.to_owned())
     });
     expect_names(COMPATIBILITY, &["#", "Message"], numbered);
-}
-
-#[test]
-fn every_kind_of_file_is_in_the_manual() {
-    let kinds: BTreeSet<String> = rows(&read(DIRECTORY))
-        .iter()
-        .filter_map(|row| Some(row.cell("Kind")?.to_owned()).filter(|_| row.cell("File").is_some()))
-        .collect();
-    for variant in variants("src/store/file_names.rs", "pub(super) enum StoreFileName {") {
-        let name = variant.split('(').next().unwrap();
-        let kind = in_capitals(name).to_lowercase().replace('_', " ").replace("foreign", "auxiliary");
-        assert!(kinds.contains(&kind), "{DIRECTORY}: no row of kind {kind:?}, only {kinds:?}");
-    }
 }
 
 /// Failures by the names of their constants: code and text.

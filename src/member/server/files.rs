@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 use crate::client::server_list::files::{self, FileError};
 use crate::client::{Role, Server};
-pub use crate::store::file_table::{NODE_STORE, SERVER_INFO};
+pub use crate::node::file_table::{NODE_STORE, SERVER_INFO};
 
 const VERSION: &str = "v1";
 const MODE: u32 = 0o664;
