@@ -132,9 +132,9 @@ impl Healing<'_> {
     ///    Further failures can still give amnesia to so many voters that the remaining voters are no quorum.
     ///    The voters then end their amnesia with a *roll call*: a poll of all voters that finds the most
     ///    complete log (`src/raft/roll_call.rs`).
-    /// 2. If all voters were restored from backups, a roll call lets them elect the server with the most
+    /// 2. If all voters have lost the ends of their logs, a roll call lets them elect the server with the most
     ///    complete log, with a warning. A roll call requires at least two voters with amnesia. So if only one
-    ///    voter was restored, no roll call succeeds, and that voter never votes with its outdated log.
+    ///    voter has lost data, no roll call succeeds, and that voter never votes with its outdated log.
     /// 3. The last good copy of the data is never deleted to free disk space
     ///    (`src/store/snapshot_writer.rs`). Healing deletes damaged files instead of moving them only if a
     ///    leader exists and the files would leave too little space for catching up. A read error does not
@@ -320,9 +320,11 @@ impl HealingReplies {
         };
         let others = servers.voters().filter(|voter| voter.id != own);
         let present = others.filter_map(|voter| self.by_address.get(&voter.address)).filter(is_led);
-        let amnesia: Vec<_> = present.map(|answer| answer.identity.as_ref()?.has_amnesia).collect();
+        let identities: Vec<_> = present.map(|answer| answer.identity.as_ref()).collect();
+        let amnesia: Vec<_> = identities.iter().map(|identity| identity.and_then(|it| it.has_amnesia)).collect();
         let whole = amnesia.iter().filter(|has| **has != Some(true)).count();
-        let is_roll_complete = amnesia.iter().flatten().count() + 1 == servers.voters().count();
+        let repliers = identities.iter().flatten().filter(|identity| identity.knows_roll_calls).count();
+        let is_roll_complete = repliers + 1 == servers.voters().count();
         !servers.is_voter(own) || whole >= servers.quorum() || is_roll_complete && whole < amnesia.len()
     }
 }
@@ -422,8 +424,8 @@ mod tests {
     use super::*;
     use crate::raft::{ConfiguredServer, ServerId};
 
-    /// Whether the last voter can be spared. The others are whole (w), have amnesia (a), run C (c) or are
-    /// down (-), and the first one leads.
+    /// Whether the last voter can be spared. The others are whole (w), have amnesia (a), run C (c) or
+    /// release 0.2.0 (o), or are down (-), and the first one leads.
     fn can_spare(others: &str) -> bool {
         let peer = |id: usize| PeerIdentity { id: ServerId(id as u64), address: id.to_string() };
         let voter = |PeerIdentity { id, address }| ConfiguredServer { id, address, role: RaftRole::Voter };
@@ -432,6 +434,7 @@ mod tests {
         let answer = |(kind, id): (char, usize)| {
             let has_amnesia = Some(kind == 'a');
             let node = NodeIdentity { leads: id == 1, hears_leader: true, has_amnesia, ..at_rest(id) };
+            let node = NodeIdentity { knows_roll_calls: kind != 'o', ..node };
             let identity = (kind != 'c').then_some(node);
             (peer(id).address, HealingReply { leader: Some(peer(1)), servers: servers.clone(), identity })
         };
@@ -442,6 +445,6 @@ mod tests {
     #[test]
     fn a_voter_gives_up_its_vote_only_if_the_cluster_goes_on() {
         assert_eq!(["ww", "cc", "www-", "wwwa", "wa", "wwaa"].map(can_spare), [true; 6]);
-        assert_eq!(["w", "w-", "ca", "wwa-", "wcaa", "-w"].map(can_spare), [false; 6]);
+        assert_eq!(["w", "w-", "ca", "oa", "wwa-", "wcaa", "-w"].map(can_spare), [false; 7]);
     }
 }

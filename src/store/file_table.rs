@@ -8,6 +8,7 @@
 //!
 //! To add a file, add a row here and to both documents.
 
+use super::configuration_file::NEWEST_CONFIGURATION;
 use super::directory::{AMNESIA_MARK, CLONE_MARK, ENCRYPTION_MARK, LOCK_NAME, OTHER_CLUSTER_MARK};
 use super::dropped_log::is_dropped;
 use super::file_names::StoreFileName;
@@ -142,6 +143,7 @@ static FILES: &[FileTableRow] = {
             "how much of the log readers may see without a leader",
         ),
         row(&[TERM_STARTS], "term_starts", Auxiliary, "where the terms in the snapshot began"),
+        row(&[NEWEST_CONFIGURATION], "newest_configuration", Auxiliary, "copy of the newest list of servers"),
         row(&[DROPPED], "dropped_entries", Dropped, "committed entries that the cluster has lost: keep them"),
         row(&[CORRUPT], "set_aside", SetAside, "damaged, set aside by an earlier start"),
         row(&[REMOVED], "removed_files", Removed, "files that a repair or a start has moved away"),

@@ -12,6 +12,7 @@
 //! moved into a subdirectory `removed-N`, to make room for the new log (see `node/foreign_log.rs`). Until
 //! then, the node writes nothing to the log, and does not run its background check for damaged files.
 
+use super::configuration_file::NEWEST_CONFIGURATION;
 use super::directory::{DataDirectoryLock, LockedDirectory};
 use super::error::Error;
 use super::file_names::DataDirectoryListing;
@@ -55,7 +56,7 @@ impl LockedDirectory {
         let Some(configuration) = all.pop().filter(|_| !is_member) else { return Ok(None) };
         // Remove the files with positions in the foreign log, because the new server would take them for
         // positions in its own log. They are only hints, so the foreign log stays usable without them.
-        for path in [COMMITTED, TERM_STARTS].map(|name| self.path.join(name)) {
+        for path in [COMMITTED, TERM_STARTS, NEWEST_CONFIGURATION].map(|name| self.path.join(name)) {
             remove_if_present(&*self.fs, &path).map_err(|e| Error::disk("remove", &path, &e))?;
         }
         self.metadata = RaftMetadata::default();

@@ -28,8 +28,9 @@
 //! | 2 | the node is the leader |
 //! | 4 | the node is the leader, or has recently heard from the leader |
 //! | 8 | the node's software supports cluster ids |
-//! | 16 | the node's software supports flag 32 and roll calls (see below) |
+//! | 16 | the node's software supports flag 32 |
 //! | 32 | the node has *amnesia*: it may have forgotten votes or entries, and so does not vote |
+//! | 64 | the node's software takes part in roll calls (see below); release 0.2.0 has another kind |
 //!
 //! A node that starts at a new address may have moved, or may be a clone of a server that still runs at the
 //! old address. Such a node leaves flag 1 clear until it has checked that it is not a clone.
@@ -80,8 +81,10 @@ pub struct NodeIdentity {
     /// Whether the node's release supports cluster ids. If not, the node's directory may still contain an id,
     /// which the node does not report.
     pub knows_ids: bool,
-    /// Whether the node has amnesia. `None` for releases that neither report amnesia nor answer roll calls.
+    /// Whether the node has amnesia. `None` for releases that do not report amnesia.
     pub has_amnesia: Option<bool>,
+    /// Whether the node's software replies to the roll calls of this release.
+    pub knows_roll_calls: bool,
     /// The node's record of its cluster id.
     pub record: Option<IdRecord>,
 }
@@ -104,6 +107,7 @@ impl NodeIdentity {
             cluster: membership.last_known(),
             knows_ids: true,
             has_amnesia: Some(view.campaign_obstacle == Some(CampaignObstacle::Amnesia)),
+            knows_roll_calls: true,
             record: membership.record(),
         }
     }
@@ -119,6 +123,7 @@ impl NodeIdentity {
             cluster,
             knows_ids: true,
             has_amnesia: None,
+            knows_roll_calls: false,
             record,
         }
     }
@@ -130,7 +135,8 @@ impl NodeIdentity {
         identity.put_u64_le(self.own.id.0);
         identity.put_u64_le(self.term.0);
         let flags = [self.is_cleared, self.leads, self.hears_leader, self.knows_ids];
-        let flags = flags.into_iter().chain([self.has_amnesia.is_some(), self.has_amnesia == Some(true)]);
+        let amnesia = [self.has_amnesia.is_some(), self.has_amnesia == Some(true), self.knows_roll_calls];
+        let flags = flags.into_iter().chain(amnesia);
         identity.put_u64_le(flags.zip(0..).map(|(is_set, bit)| u64::from(is_set) << bit).sum());
         identity.put_text(self.own.address.as_bytes());
         identity.put_slice(&self.cluster.encode());
@@ -171,6 +177,7 @@ impl NodeIdentity {
             cluster: Configuration::decode(reader.take_all()).ok()?,
             knows_ids: flags & 8 != 0,
             has_amnesia: (flags & 16 != 0).then_some(flags & 32 != 0),
+            knows_roll_calls: flags & 64 != 0,
             record,
         })
     }

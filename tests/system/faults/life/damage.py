@@ -17,7 +17,7 @@ KINDS = {
     "open segment": (r"open-\d+", 0),
     "spare segment": (r"open-\d+", -1),
     "metadata": (r"metadata\d", None),
-    "hint": ("committed|term-starts", None),
+    "hint": ("committed|term-starts|newest-configuration", None),
     "cluster id": ("cluster-id", 0),
     "identity": (r"info\.yaml", 0),
     "list of servers": (r"cluster\.yaml", 0),
