@@ -196,6 +196,10 @@ impl Raft {
     /// log of this server has lost. The terms of a log never decrease, except at [`FORCED_BY_C`].
     fn excludes_lost_commit(&self, (index, term): (Index, Term)) -> bool {
         let Some((lost_index, lost_term)) = self.lost_commit() else { return false };
+        // A server that has also forgotten its term may follow a late message of an earlier leader.
+        if self.term < lost_term {
+            return false;
+        }
         let is_too_new = index <= lost_index && term > lost_term && lost_term > FORCED_BY_C;
         let is_too_old = index >= lost_index && term < lost_term && term > FORCED_BY_C;
         is_too_new || is_too_old || index == lost_index && term != lost_term

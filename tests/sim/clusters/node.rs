@@ -156,6 +156,7 @@ impl Node {
             cluster: self.configuration().clone(),
             knows_ids: self.kind != Kind::EarlierRelease,
             has_amnesia: None,
+            knows_roll_calls: false,
             record: self.decisions.record.clone(),
         }
     }
