@@ -609,6 +609,9 @@ int dqlite_node_set_target_standbys(struct dqlite_node *n,
  * lower weight (a number that clients can set for each server), and then stand-bys over spares. It changes
  * nothing unless a majority of the voters answers.
  *
+ * When the targets are met, the leader moves votes to failure domains that have too few, and then to servers
+ * with a lower weight. It also transfers the leadership to a voter with a lower weight than its own.
+ *
  * Enable role management on all nodes of a cluster, with the same targets. Do not enable it if a client
  * assigns the roles, as the `app` package of go-dqlite does.
  *

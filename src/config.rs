@@ -232,6 +232,21 @@ pub const POLLED_SERVERS_MAX: usize = 16;
 /// Interval at which the leader checks whether servers need other roles, in milliseconds. C dqlite uses the
 /// same interval.
 pub const ROLE_MANAGEMENT_PERIOD_MS: u64 = 1000;
+/// Time for which a server must have been ready before the leader gives it the role of another running
+/// server, in milliseconds. The time doubles with each such move to the server.
+pub const VOTER_STEADY_MS: u64 = 5000;
+/// Time for which a voter must have been ready before the leader transfers the leadership to it because of
+/// its lower weight, in milliseconds. The time doubles with each such transfer to the voter.
+pub const LEADER_STEADY_MS: u64 = 10_000;
+/// Limit of the doubling of [`VOTER_STEADY_MS`] and [`LEADER_STEADY_MS`]: about 43 minutes.
+pub const BACKOFF_WAIT_MAX_MS: u64 = 2_560_000;
+/// Lower limit than [`BACKOFF_WAIT_MAX_MS`] for a vote that spreads the voters over more failure domains,
+/// because the cluster is less fault tolerant while such a move waits.
+pub const SPREAD_WAIT_MAX_MS: u64 = 320_000;
+/// Time without a move to a server after which its earlier moves no longer count, in milliseconds.
+pub const BACKOFF_FORGOTTEN_MS: u64 = 2 * 60 * 60 * 1000;
+/// Time for which role management does not undo an operator's transfer or drain, in milliseconds.
+pub const OPERATOR_HOLD_MS: u64 = 15 * 60 * 1000;
 /// Time limit, in milliseconds, for a handover, in which a server gives up its leadership and its role before
 /// it stops. The limit allows an election timeout for the transfer of leadership, a reply from every server,
 /// and time for the successor to catch up. Host applications hand over while they shut down, and may be

@@ -340,8 +340,14 @@ impl Lane {
     /// Whether a writer holds the lane. Otherwise the lane is free, is kept as an idle lock, or is reserved
     /// for a polling client.
     pub fn has_writer(&self) -> bool {
+        self.writer_number().is_some()
+    }
+
+    /// If a writer holds the lane, returns a number that differs from the numbers of all earlier holders.
+    pub fn writer_number(&self) -> Option<u64> {
         let state = self.state.lock();
-        state.holder.is_some() && !state.is_kept() && state.reservation != Some(state.holder_number)
+        let is_reserved = state.reservation == Some(state.holder_number);
+        (state.holder.is_some() && !state.is_kept() && !is_reserved).then_some(state.holder_number)
     }
 
     /// Returns since when other writers have wanted the lane, or `None` if none has while the current holder

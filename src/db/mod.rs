@@ -30,6 +30,7 @@
 //! | `pages` | executes the requests of a page client |
 //! | `lane`, `write_admission` | the write lane, and the checks that a writer passes when it takes the lane |
 //! | `blockers` | lets an operator find and end a transaction that blocks other writers |
+//! | `quiet_moment` | holds new transactions back, so that the leadership can move without failing a write |
 //! | `fairness` | keeps long statements from delaying short ones |
 //! | `read_leases` | lets page clients read their caches without contacting the leader |
 //! | `local_copy` | decides when a follower's databases are fresh enough to be read |
@@ -52,6 +53,7 @@ mod lane;
 mod local_copy;
 mod outcomes;
 mod pages;
+mod quiet_moment;
 mod read_leases;
 mod registry;
 mod replication;
@@ -72,6 +74,7 @@ pub use fairness::budget::{ClientState, WatchedClient};
 pub use fairness::spare_worker::Reserve;
 pub use local_copy::{FOLLOWER_READ_TIMEOUT, LocalCopy, ReadIndexRequest};
 pub use pages::{LockReservation, PageCommits, PageConnection, PageLease, is_schema_loadable};
+pub use quiet_moment::OpenWriters;
 pub use read_leases::LeaseStats;
 pub use registry::{DatabaseRegistry, ReplicatedDatabase};
 pub use replication::command::{

@@ -11,6 +11,7 @@
 use super::fairness::turns::Turns;
 use super::fairness::watchdog::Watchdog;
 use super::outcomes::TrackedConnections;
+use super::quiet_moment::SqlTransactions;
 use super::replication::proposal_group::ProposalGroup;
 use super::{
     DatabaseRegistry, Latency, Leadership, LeaseStats, LocalCopy, PageCommits, ReadPermit, RequestRefusal,
@@ -54,6 +55,8 @@ pub struct Resources {
     pub staging: Arc<StagingQueue>,
     /// The connections whose clients may ask for the outcome of a request.
     pub(super) tracked: Arc<TrackedConnections>,
+    /// The open transactions of SQL clients.
+    pub(super) sql_transactions: Arc<SqlTransactions>,
     /// The status tables: virtual tables that describe the node, and are added to every SQL connection.
     tables: OnceLock<Vec<Arc<VirtualTable>>>,
     reads: Arc<Semaphore>,
@@ -83,6 +86,7 @@ impl Resources {
             group: Arc::default(),
             staging: Arc::default(),
             tracked: Arc::default(),
+            sql_transactions: Arc::default(),
             tables: OnceLock::new(),
             reads: Arc::new(Semaphore::new(READS_WAITING_MAX)),
         }

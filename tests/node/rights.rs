@@ -181,6 +181,7 @@ fn requests_about_others(ticket: OutcomeRequest) -> Vec<(Request, Answer)> {
         Remove { .. } => Remove { id: 1 }, admin();
         Transfer { .. } => Transfer { id: 0 }, admin();
         EndTransaction { .. } => EndTransaction { id: 1 }, admin();
+        Roles { .. } => Roles { history: Default::default() }, admin();
         Weight { .. } => Weight { weight: 5 }, admin();
         Moves(MoveAction::Identify, _) => Moves(MoveAction::Identify, server()), admin();
         Moves(MoveAction::Move, _) => Moves(MoveAction::Move, server()), admin();

@@ -216,3 +216,85 @@ fn a_handover_ends_role_management_until_the_host_asks_for_it_again() {
     cluster[0].raw().enable_role_management().unwrap();
     wait_for_roles(&cluster, |roles| roles == [VOTER, VOTER]);
 }
+
+fn set_weight(node: &TestNode, weight: u64) {
+    node.connect().call(Request::Weight { weight }).unwrap();
+}
+
+#[test]
+fn votes_leave_a_failure_domain_that_has_joined_first() {
+    let builder = Cluster::usual().with(|raw| raw.set_failure_domain([1, 1, 1, 2, 3][raw.id() as usize - 1]));
+    let cluster =
+        builder.with(|raw| raw.set_target_standbys(2)).start(&[VOTER, VOTER, VOTER, STANDBY, STANDBY]);
+    cluster.iter().for_each(|node| node.raw().enable_role_management().unwrap());
+    wait_for_roles(&cluster, |roles| roles == [VOTER, STANDBY, STANDBY, VOTER, VOTER]);
+}
+
+#[test]
+fn a_leader_that_stops_hands_over_to_the_lightest_voter() {
+    for light in [1, 2] {
+        let cluster = managed().start(&[VOTER; 3]);
+        cluster.allow_elections();
+        cluster.converge();
+        set_weight(&cluster[3 - light], 100);
+        wait_until("its readiness", || cluster[light].raw().observe().unwrap().why_not_ready().is_none());
+        refused(cluster[0].raw().handover(), "leadership was given up");
+        assert_eq!(cluster.leader_index(), light);
+    }
+}
+
+/// The transactions of the writers overlap, so that there is no moment without one unless the leader makes
+/// it.
+#[test]
+fn the_leadership_moves_to_a_lighter_voter_between_the_transactions_of_steady_writers() {
+    let cluster = managed().start(&[VOTER; 3]);
+    cluster.allow_elections();
+    let write_until_refused = |mut client: RawClient| {
+        let mut commits = 0;
+        wait_until("the transfer", || {
+            if client.exec("BEGIN").is_err() {
+                return true;
+            }
+            client.exec("INSERT INTO t VALUES (1)").unwrap();
+            std::thread::sleep(Duration::from_millis(100));
+            client.exec("COMMIT").unwrap();
+            commits += 1;
+            false
+        });
+        commits
+    };
+    let names = ["a.db", "b.db", "c.db"];
+    let commits = std::thread::scope(|scope| {
+        let writers = names.map(|name| {
+            let mut client = cluster[0].open(name);
+            client.exec("CREATE TABLE t (n INTEGER)").unwrap();
+            scope.spawn(move || write_until_refused(client))
+        });
+        set_weight(&cluster[1], 5);
+        set_weight(&cluster[0], 9);
+        writers.map(|writer| writer.join().unwrap())
+    });
+    assert_eq!(cluster.leader_index(), 2);
+    assert_eq!(names.map(|name| cluster[2].open(name).integer("SELECT count(*) FROM t")), commits);
+}
+
+#[test]
+fn a_transfer_and_a_drain_are_not_undone_although_the_old_leader_restarts() {
+    let mut cluster = managed().with(|raw| raw.set_target_standbys(1)).start(&[VOTER, VOTER, VOTER, STANDBY]);
+    cluster.allow_elections();
+    // This is what `dqlite drain` sends to a stand-by.
+    set_weight(&cluster[3], u64::MAX);
+    set_weight(&cluster[3], 0);
+    cluster.transfer(0, 1);
+    set_weight(&cluster[1], 9);
+    wait_until("another node knows of both", || {
+        let known = cluster[2].connect().call(Request::Roles { history: Default::default() });
+        // The report has 16 bytes, and each of the three events has 40.
+        matches!(known, Ok(Response::Files(files)) if files[0].1.len() == 16 + 3 * 40)
+    });
+    cluster[3].restart();
+    cluster[0].restart();
+    // Longer than a voter must be ready before it gets the leadership.
+    std::thread::sleep(Duration::from_secs(14));
+    assert_eq!(cluster.leader_index(), 1);
+}

@@ -29,6 +29,7 @@ use tokio::time::sleep;
 
 use crate::cluster::arguments::{ClusterArguments, explain, find, role_name, runtime};
 use crate::cluster::json::{ServerJson, list_json};
+use crate::cluster::readiness::unready_voters;
 use crate::cluster::status::voters;
 use crate::cluster::survey::{ClusterSurvey, SurveyedMember};
 use crate::error::{render, reworded};
@@ -291,11 +292,19 @@ impl ClusterChange<'_> {
     }
 
     /// Transfers the leadership from the server `from` to another voter. Tries the responding voters in turn,
-    /// and succeeds as soon as any other server leads.
+    /// those that are ready and have a low weight first, and succeeds as soon as any other server leads.
     pub async fn lead_elsewhere(&self, survey: &ClusterSurvey, from: &Server) -> Result<()> {
         let others = survey.members.iter().filter(|member| member.server.id != from.id && member.is_voter());
+        let mut others: Vec<_> =
+            others.filter_map(|other| Some((other, other.view()?.metadata.weight))).collect();
+        if others.len() > 1 {
+            let unready = unready_voters(&self.limited_client(), survey).await;
+            others.sort_by_key(|(other, weight)| {
+                (unready.iter().any(|voter| voter.address == other.server.address), *weight)
+            });
+        }
         let mut problem = anyhow!("no other voter answers. Start or add one first");
-        for other in others.filter(|member| member.view().is_some()) {
+        for (other, _) in others {
             match self.lead(&other.server).await {
                 Ok(()) => return Ok(()),
                 Err(why) => problem = why,

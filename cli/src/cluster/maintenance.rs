@@ -5,7 +5,7 @@
 //! * `transfer` moves the leadership to another voter.
 //! * `weight` sets a server's *weight*. A leader can be configured to manage roles, which means that it
 //!   promotes and demotes servers by itself to keep a fixed number of voters. Such a leader prefers servers
-//!   with lower weights as voters.
+//!   with lower weights as voters and as the leader.
 //! * `describe` prints a server's settings. It also prints that server's view of the cluster: which server
 //!   leads, and which servers are members.
 //!
@@ -18,7 +18,8 @@
 //!
 //! 1. Check that S2 and S3 have caught up with the log and are able to vote.
 //! 2. Give S1 the highest weight. There will briefly be four voters in step 4, and a leader that manages
-//!    roles may then demote one of them. Because of the high weight, that leader would demote S1.
+//!    roles may then demote one of them. Because of the high weight, that leader would demote S1. This
+//!    weight also tells S1 that it is drained, so that the leader does not give it its duties back.
 //! 3. Transfer the leadership to S2.
 //! 4. Promote S4 to voter, and then demote S1 to stand-by.
 //! 5. Wait briefly and read the roles again, because a leader that manages roles may have undone step 4.
@@ -55,15 +56,21 @@ use crate::output::{CommandOutcome, failed, print_json, print_warning, printable
 pub const ROLE_PERIOD: Duration = Duration::from_millis(1500);
 
 /// Transfers the leadership
+///
+/// Where roles are managed, the leader does not undo the transfer for 15 minutes, whatever the weights.
 #[derive(clap::Args)]
 pub struct TransferArguments {
     #[command(flatten)]
     common: ChangeArguments,
-    /// Id or address of the new leader, which must be a voter. By default any voter that answers
+    /// Id or address of the new leader, which must be a voter. By default the ready voter with the lowest
+    /// weight
     server: Option<String>,
 }
 
 /// Takes leadership and vote from a server, so that it can be stopped for maintenance
+///
+/// Where roles are managed, the server gets neither back for 15 minutes, unless a voter fails. Once it has
+/// been restarted, it also gets a vote that is needed to spread the voters over the failure domains.
 #[derive(clap::Args)]
 pub struct Drain {
     #[command(flatten)]
@@ -74,7 +81,7 @@ pub struct Drain {
 
 /// Changes the weight of a server until it stops
 ///
-/// Where roles are managed, servers with a lower weight become voters first.
+/// Where roles are managed, votes and the leadership move to servers with a lower weight.
 #[derive(clap::Args)]
 pub struct Weight {
     #[command(flatten)]
@@ -132,15 +139,9 @@ impl Drain {
         let (survey, leader) = change.survey().await?;
         let found = member(&survey, &self.server)?;
         let server = &found.server;
-        if !found.is_voter() {
-            let role = role_name(server.role);
-            change.report_step(format!(
-                "{} can be stopped: it is a {role}, which has no duties.",
-                server.address
-            ));
-            return Ok(());
+        if found.is_voter() {
+            check_others(change, &survey, server).await?;
         }
-        check_others(change, &survey, server).await?;
         let leads = leader.id == server.id;
         let Some(weight) = found.view().map(|view| view.metadata.weight) else {
             return take_duties(change, &survey, server, leads).await;
@@ -153,7 +154,8 @@ impl Drain {
         let drain = async {
             // While the roles change, a leader with automatic role management briefly sees one voter too many
             // or too few, and corrects that. The highest weight makes that leader pick this server as the
-            // non-voter, as this subcommand does.
+            // non-voter, as this subcommand does. A server without a vote gets the weight too, because that
+            // keeps the leader from promoting the server before it is stopped.
             if let Err(error) = change.limited_client().set_weight(address, u64::MAX).await {
                 eprintln!("{}", printable(&format!("{address} keeps its weight: {}", reason(&error))));
             }
@@ -170,7 +172,7 @@ impl Drain {
     }
 }
 
-/// Moves the leadership and, where that helps, the vote away from the voter `server`. Then reports whether
+/// Moves the leadership and, where that helps, the vote away from `server`. Then reports whether
 /// the server can be stopped. `leads` is whether the server is the leader.
 async fn take_duties(
     change: &ClusterChange<'_>,
@@ -178,6 +180,12 @@ async fn take_duties(
     server: &Server,
     leads: bool,
 ) -> Result<()> {
+    if !has_vote(survey, server) {
+        let role = role_name(server.role);
+        change
+            .report_step(format!("{} can be stopped: it is a {role}, which has no duties.", server.address));
+        return Ok(());
+    }
     if leads && others(survey, server).any(|other| other.is_voter() && other.view().is_some()) {
         change.lead_elsewhere(survey, server).await?;
     }

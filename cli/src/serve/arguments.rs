@@ -76,10 +76,10 @@ pub struct ServeArguments {
     /// by one
     #[arg(long, value_name = "DURATION", value_parser = latency)]
     network_latency: Option<Duration>,
-    /// Number of the rack or zone. Voters are spread over different ones
+    /// Number of the rack or zone. The leader keeps the voters spread over the zones
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     failure_domain: u64,
-    /// Weight. Servers with a lower weight become voters first
+    /// Weight. Votes and the leadership move to servers with a lower weight, but zones come first
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     weight: u64,
     /// Memory that requests, statements, rows and transactions of all clients may take, as in 2GiB. A number

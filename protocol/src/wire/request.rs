@@ -104,6 +104,10 @@ const END_TRANSACTION_FORMAT: u64 = u64::from_be_bytes(*b"rollback");
 /// a database follow, and the response is EMPTY.
 const BACKUP_STORED_FORMAT: u64 = u64::from_be_bytes(*b"backedup");
 
+/// The `format` of CLUSTER that makes it the request ROLES. A blob follows, and the response is FILES.
+/// `src/node/roles/exchange.rs` describes both.
+const ROLES_FORMAT: u64 = u64::from_be_bytes(*b"roles\0\0\0");
+
 /// The word after the fields of CONNECT which announces that a cluster id follows: "cluster" in ASCII.
 const CLUSTER_ID_WORD: u64 = u64::from_be_bytes(*b"cluster\0");
 
@@ -314,6 +318,11 @@ pub enum Request {
         /// Name of the database.
         name: Bytes,
     },
+    /// ROLES, with which two servers exchange what automatic role management needs to know.
+    Roles {
+        /// The sender's record of recent moves of votes and of the leadership.
+        history: Bytes,
+    },
     /// CHANGES, which returns the transactions after a position; see [`super::changes`].
     Changes {
         /// Position up to which the client has everything.
@@ -501,6 +510,7 @@ impl Request {
             | Request::Digest { .. }
             | Request::EndTransaction { .. }
             | Request::BackupStored { .. }
+            | Request::Roles { .. }
             | Request::Keep(_)
             | Request::Outcome(_)
             | Request::Pages(_)
@@ -589,6 +599,10 @@ impl Request {
                 out.put_u64_le(*id);
             }
             Request::Keep(keep) => keep.encode(out),
+            Request::Roles { history } => {
+                out.put_u64_le(ROLES_FORMAT);
+                out.put_blob(history);
+            }
             Request::BackupStored { age_ms, name } => {
                 out.put_u64_le(BACKUP_STORED_FORMAT);
                 out.put_u64_le(*age_ms);
@@ -684,6 +698,7 @@ fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<R
             END_TRANSACTION_FORMAT => Request::EndTransaction { id: body.u64()? },
             KEEP_FORMAT => Request::Keep(Keep::decode(body)?),
             BACKUP_STORED_FORMAT => Request::BackupStored { age_ms: body.u64()?, name: body.text()? },
+            ROLES_FORMAT => Request::Roles { history: body.blob()? },
             PATIENCE_FORMAT => Request::Patience { wait_ms: body.u64()?.try_into().unwrap_or(u32::MAX) },
             OPTIONS_FORMAT => Request::Options {
                 options: ProtocolOptions::from_bits(body.u64()?),

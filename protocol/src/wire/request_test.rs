@@ -97,6 +97,7 @@ fn samples() -> Vec<Request> {
             token: None,
         }),
         Request::BackupStored { age_ms: 7, name: "test.db".into() },
+        Request::Roles { history: "8 bytes.".into() },
         Request::Transfer { id: 0 },
         Request::Describe { format: 0 },
         Request::Weight { weight: 5 },

@@ -143,7 +143,7 @@ impl DatabaseConnection {
         answer: &mut BatchReply<'_>,
     ) -> Result<(), RequestFailure> {
         query.is_exact = answer.is_exact;
-        self.enter(query.writes).await?;
+        self.enter(super::StatementKind::of(&query.statement)).await?;
         self.begin_undo_point(query)?;
         let filled = loop {
             let held = answer.out.len();

@@ -59,6 +59,7 @@ use super::connection::wait_pragma::{PLACEHOLDER_SQL, WaitPragma};
 use super::fairness::budget::{Budget, ClientWatch};
 use super::fairness::turns::{Stopped, blocking_runtime};
 use super::lane::LaneGuard;
+use super::quiet_moment::CountedTransaction;
 use super::registry::{ReplicatedDatabase, SchemaDefinitions};
 use super::resources::Resources;
 use super::{Leadership, RequestFailure, RequestRefusal};
@@ -105,6 +106,29 @@ pub struct PrepareReply {
     pub parameters: u64,
     /// The offset in the SQL text at which the rest after the prepared statement starts.
     pub tail_offset: usize,
+}
+
+/// What a statement may do to the connection's transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StatementKind {
+    /// The statement only returns rows.
+    Read,
+    /// The statement neither writes nor returns rows, so it may be one that opens a transaction.
+    Control,
+    /// The statement may write.
+    Write,
+}
+
+impl StatementKind {
+    fn of(statement: &SqliteStatement) -> StatementKind {
+        if statement.writes() {
+            StatementKind::Write
+        } else if statement.column_count() == 0 {
+            StatementKind::Control
+        } else {
+            StatementKind::Read
+        }
+    }
 }
 
 /// The events of the current request so far. They are reset at the start of each request.
@@ -167,6 +191,8 @@ pub struct DatabaseConnection {
     /// When the connection last took the write lane.
     lane_since: Instant,
     lane_time: Option<WriteLockTime>,
+    /// Makes an unrequested transfer of the leadership wait for this connection's transaction.
+    counted: Option<CountedTransaction>,
     transaction: Arc<WriteTransaction>,
     database: Arc<ReplicatedDatabase>,
     /// The expanded sizes of the schema's views, triggers and generated columns. They predict which
@@ -237,6 +263,7 @@ impl DatabaseConnection {
             lane: None,
             lane_since: Instant::now(),
             lane_time: None,
+            counted: None,
             transaction: WriteTransaction::new(&database.name, &database.lane),
             database: database.clone(),
             definitions: SchemaDefinitions::default(),
@@ -302,8 +329,11 @@ impl DatabaseConnection {
     }
 
     /// Adds the current request to the statistics. Must be called when the reply is complete.
-    pub fn end_request(&self) {
+    pub fn end_request(&mut self) {
         self.progress.end();
+        if self.counted.is_some() && !self.is_in_transaction() {
+            self.counted = None;
+        }
     }
 
     /// Returns the timing record of this connection's requests, which the status tables read.
@@ -482,7 +512,7 @@ impl DatabaseConnection {
             _ => Err(failure::BIND_PARAMETERS.into()),
         });
         let entered = match bound {
-            Ok(()) => self.enter(query.writes).await,
+            Ok(()) => self.enter(StatementKind::of(&query.statement)).await,
             Err(failure) => Err(failure),
         };
         let entered = entered.and_then(|()| self.begin_undo_point(&mut query));
@@ -629,7 +659,7 @@ impl DatabaseConnection {
     ) -> Result<(), RequestFailure> {
         bind(statement, params)?;
         if !self.begins_locally(statement) {
-            self.enter(statement.writes()).await?;
+            self.enter(StatementKind::of(statement)).await?;
         }
         let earlier_changes = self.sqlite()?.total_changes();
         let outcome = match StatementSavepoint::is_needed(statement) {
@@ -673,10 +703,10 @@ impl DatabaseConnection {
         }
     }
 
-    /// Prepares the connection to execute a statement. If the statement `writes`, waits for the write lane
+    /// Prepares the connection to execute a statement. If the statement writes, waits for the write lane
     /// and switches to the speculative view, unless the connection still holds the lane from an earlier
     /// statement. Otherwise confirms that the committed view may be read.
-    async fn enter(&mut self, writes: bool) -> Result<(), RequestFailure> {
+    async fn enter(&mut self, kind: StatementKind) -> Result<(), RequestFailure> {
         if self.transaction.is_end_requested() {
             return Err(failure::ENDED_BY_OPERATOR.into());
         }
@@ -685,7 +715,10 @@ impl DatabaseConnection {
             self.transaction.begin();
             return Ok(());
         }
-        if !writes {
+        if kind == StatementKind::Control {
+            self.count_transaction().await?;
+        }
+        if kind != StatementKind::Write {
             return self.confirm_read().await;
         }
         let database = self.database.clone();

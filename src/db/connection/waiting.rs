@@ -18,7 +18,7 @@
 use super::DatabaseConnection;
 use crate::db::lane::{Busy, LaneGuard, LaneRequest};
 use crate::db::write_admission::enter_lane;
-use crate::db::{RequestFailure, RequestRefusal};
+use crate::db::{RequestFailure, RequestRefusal, RequestStage};
 use crate::wire::failure;
 use std::time::Duration;
 
@@ -32,6 +32,41 @@ impl DatabaseConnection {
     /// Waits for the write lane and returns its guard. Also checks that the node can still accept this
     /// connection's write.
     pub(super) async fn wait_for_lane(&mut self) -> Result<LaneGuard, RequestFailure> {
+        // A transaction that has begun must be allowed to finish, so it counts as a writer while it queues.
+        // Any other writer counts only when it has the lane, so that a pause need not wait for the queue.
+        if self.counted.is_some() {
+            self.resources.sql_transactions.try_admit(&mut self.counted, true);
+        }
+        loop {
+            let lane = self.queue_for_lane().await?;
+            if self.resources.sql_transactions.try_admit(&mut self.counted, true) {
+                return Ok(lane);
+            }
+            drop(lane);
+            Box::pin(self.wait_out_pause()).await?;
+        }
+    }
+
+    /// Counts the transaction that the next statement may open. Waits first if the leader holds new
+    /// transactions back; see [`crate::db::quiet_moment`].
+    pub(super) async fn count_transaction(&mut self) -> Result<(), RequestFailure> {
+        while !self.is_read_only && !self.resources.sql_transactions.try_admit(&mut self.counted, false) {
+            Box::pin(self.wait_out_pause()).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the leader admits new transactions again. Fails if the leadership has moved meanwhile.
+    async fn wait_out_pause(&mut self) -> Result<(), RequestFailure> {
+        self.budget.suspend();
+        let stage = self.progress.enter(RequestStage::Leadership);
+        self.resources.sql_transactions.resumed().await;
+        self.progress.enter(stage);
+        self.budget.restart();
+        if self.budget.leadership_ended() { Err(RequestRefusal::NotLeader.into()) } else { Ok(()) }
+    }
+
+    async fn queue_for_lane(&mut self) -> Result<LaneGuard, RequestFailure> {
         let DatabaseConnection { resources, database, progress, budget, .. } = &*self;
         budget.suspend();
         let max_wait = self.max_wait;

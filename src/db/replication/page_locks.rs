@@ -87,13 +87,19 @@ impl PageLocks {
     pub fn drain_blocking(&self, limit: Duration) -> LockPause {
         let pause = self.pause();
         let deadline = Instant::now() + limit.min(DRAIN_TIMEOUT);
-        while self.counts.borrow().locks > 0 && Instant::now() < deadline {
+        while !self.are_released() && Instant::now() < deadline {
             std::thread::sleep(DRAIN_CHECK_PERIOD);
         }
         pause
     }
 
-    fn pause(&self) -> LockPause {
+    /// Whether no page client holds a write lock.
+    pub fn are_released(&self) -> bool {
+        self.counts.borrow().locks == 0
+    }
+
+    /// Starts a pause, which lasts until the result is dropped.
+    pub fn pause(&self) -> LockPause {
         self.counts.send_modify(|counts| counts.pauses += 1);
         self.pause_began.notify_waiters();
         LockPause(self.counts.clone())

@@ -209,7 +209,7 @@ impl NodeBuilder {
     }
 
     /// Sets the server's weight for the assignment of roles. Servers with a lower weight are preferred as
-    /// voters. The default is 0.
+    /// voters and as the leader, but failure domains come first. The default is 0.
     pub fn weight(mut self, weight: u64) -> NodeBuilder {
         self.member.live.metadata.weight = weight;
         self

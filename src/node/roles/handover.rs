@@ -18,18 +18,20 @@
 //! to S2. Then S1 asks S2 to make S4 a voter, and finally to make S1 a spare. When S1 stops, the cluster
 //! still has three running voters.
 //!
-//! The leadership is transferred first, so that clients need not wait for the other steps.
+//! The leadership is transferred first, so that clients need not wait for the other steps. If roles are
+//! managed, the leadership goes to the voter with the lowest weight that is up to date.
 //!
 //! If there is no successor, the stopping server keeps its role. Roles persist across restarts, so giving up
 //! the role would leave the cluster short of a voter or stand-by even after the server is back.
 //! [`Handover::run`] describes an exception for clusters with two voters.
 
-use super::health::{HealthChecker, server};
+use super::health::{ExaminedServer, HealthChecker, server};
 use super::manager::RoleSettings;
-use super::rules;
+use super::rules::{self, Fitness};
 use crate::config::{
     CHANGE_RETRY_MS, HANDOVER_TIMEOUT_MS, LEADER_ANSWER_TIMEOUT_MS, SERVER_ANSWER_TIMEOUT_MS,
 };
+use crate::db::clock_ms;
 use crate::net::caller::ServerCallError;
 use crate::node::membership::admissions::Participation;
 use crate::node::raft_thread::admin_requests::AdminRequestError;
@@ -115,12 +117,15 @@ impl Handover {
         let is_other_voter =
             |server: &ConfiguredServer| server.id != self.id && server.role == RaftRole::Voter;
         if servers.iter().any(is_other_voter) {
-            self.check_quorum(&servers).await?;
-            self.transfer(None, deadline).await?;
+            let voters = self.check_quorum(&servers, is_managed).await?;
+            let preferred = if is_managed { self.next_leader(&voters) } else { None };
+            if preferred.is_none() || self.transfer(preferred, deadline).await.is_err() {
+                self.transfer(None, deadline).await?;
+            }
             let given_up = self.give_up_role(is_managed, deadline).await;
             return given_up.map_err(|e| format!("leadership was given up, but {e}"));
         }
-        let successor = self.promote_successor(&servers, RaftRole::Voter, deadline).await?;
+        let successor = self.promote_successor(&servers, RaftRole::Voter, is_managed, deadline).await?;
         self.shared.records.begin_leaving();
         self.transfer(Some(successor), deadline).await?;
         self.become_spare(successor, deadline).await
@@ -148,23 +153,43 @@ impl Handover {
         }
     }
 
-    /// Fails if too few voters are online to elect another leader, so that a transfer cannot succeed.
+    /// Checks the voters, and returns the result. Fails if too few voters are online to elect another leader,
+    /// so that a transfer cannot succeed.
     ///
     /// This happens when a whole cluster is stopped, and the last server should not wait in vain for the
-    /// other servers. If the health check does not finish in time, their state is unknown and the transfer is
-    /// tried.
-    async fn check_quorum(&self, servers: &[ConfiguredServer]) -> Result<(), String> {
+    /// other servers. If a voter does not reply in time, its state is unknown and the transfer is tried.
+    async fn check_quorum(
+        &self,
+        servers: &[ConfiguredServer],
+        is_managed: bool,
+    ) -> Result<Vec<ExaminedServer>, String> {
+        let voters: Vec<_> =
+            servers.iter().filter(|server| server.role == RaftRole::Voter).cloned().collect();
         let soon = Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
-        let Ok(Ok(members)) = timeout(soon, self.poller.poll(servers)).await else { return Ok(()) };
-        let voters = members.iter().filter(|member| member.role == RaftRole::Voter);
-        let online = voters.clone().filter(|voter| voter.online.is_some()).count();
-        let all = voters.count();
-        if online > all / 2 {
-            return Ok(());
+        let begin = Instant::now();
+        let checking = self.poller.examine(&voters, is_managed.then_some(&self.settings.exchange), soon);
+        // The limit of each check does not include the lookup of a host name.
+        let Ok(Ok(voters)) = timeout(soon + soon / 4, checking).await else { return Ok(Vec::new()) };
+        let online = voters.iter().filter(|voter| voter.checked.online.is_some()).count();
+        let all = voters.len();
+        if online > all / 2 || begin.elapsed() >= soon {
+            return Ok(voters);
         }
         Err(format!(
             "this server still leads: only {online} of {all} voters are online, too few for an election"
         ))
+    }
+
+    /// Returns which of the `voters` should lead next, or `None` to leave the choice to Raft.
+    fn next_leader(&self, voters: &[ExaminedServer]) -> Option<ServerId> {
+        let view = self.shared.records.view();
+        let assess = |voter: &ExaminedServer| {
+            let is_ready = voter.is_ready(&view, clock_ms());
+            let is_withdrawn = voter.report.is_withdrawn;
+            (voter.checked.clone(), Fitness { is_ready, is_withdrawn, ..Fitness::default() })
+        };
+        let (members, fitness): (Vec<_>, Vec<_>) = voters.iter().map(assess).unzip();
+        rules::next_leader(&members, &fitness, self.id)
     }
 
     /// Waits until page clients have finished their write transactions, and then transfers the leadership to
@@ -192,7 +217,7 @@ impl Handover {
         match servers.iter().find(|server| server.id == self.id).map(|own| own.role) {
             None | Some(RaftRole::Spare) => Ok(()),
             Some(role) => {
-                let kept = match self.promote_successor(&servers, role, deadline).await {
+                let kept = match self.promote_successor(&servers, role, is_managed, deadline).await {
                     Ok(successor) => return self.become_spare(successor, deadline).await,
                     Err(kept) => kept,
                 };
@@ -207,24 +232,29 @@ impl Handover {
     }
 
     /// Promotes another server to `role`, and returns its id. Tries the candidates in the order of
-    /// [`rules::successors`].
+    /// [`rules::successors`], except that servers which are expected to stop too come last.
     async fn promote_successor(
         &self,
         servers: &[ConfiguredServer],
         role: RaftRole,
+        is_managed: bool,
         deadline: Instant,
     ) -> Result<ServerId, String> {
         let keeps = |why| format!("this server keeps its role of a {}: {why}", role.name());
-        let polling = self.poller.poll(servers);
+        let exchange = is_managed.then_some(&self.settings.exchange);
+        let polling = self.poller.examine(servers, exchange, Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS));
         let Ok(polled) = timeout_at(deadline, polling).await else {
             return Err(keeps("the other servers did not answer in time".into()));
         };
-        let members = polled.map_err(|shortage| keeps(shortage.to_string()))?;
+        let examined = polled.map_err(|shortage| keeps(shortage.to_string()))?;
+        let members: Vec<_> = examined.iter().map(|server| server.checked.clone()).collect();
+        let mut successors = rules::successors(&members, self.id, role);
+        successors.sort_by_key(|id| examined.iter().any(|s| s.checked.id == *id && s.report.is_withdrawn));
         let mut why = match servers.len() {
             1 => "it is the only server of its cluster".to_owned(),
             _ => "no other server is online and has a lower role".to_owned(),
         };
-        for id in rules::successors(&members, self.id, role) {
+        for id in successors {
             match self.assign(id, role, deadline).await {
                 Ok(()) => return Ok(id),
                 Err(error) => why = format!("server {id} could not take it: {error}"),

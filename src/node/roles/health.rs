@@ -13,15 +13,21 @@
 //! * Servers that are likely to fail together have the same *failure domain*. Voters are spread over
 //!   different failure domains if possible.
 //! * If the failure domains do not decide, the server with the lowest *weight* is preferred.
+//!
+//! A running server may still be unfit for a vote or the leadership. So [`HealthChecker::examine`] also asks
+//! each server for a report on itself ([`super::exchange`]), and [`ExaminedServer::is_ready`] combines that
+//! report with the leader's knowledge of the server's log.
 
+use super::exchange::{RoleExchange, SelfReport};
 use super::rules::{CheckedServer, RoleMetadata};
 use crate::cluster_id::Lineage;
 use crate::config::{POLLED_SERVERS_MAX, SERVER_ANSWER_TIMEOUT_MS};
-use crate::net::caller::ServerCallError;
+use crate::net::caller::{ServerCallError, ServerCaller};
 use crate::net::connect::Connect;
 use crate::node::membership::Membership;
 use crate::node::membership::probe::connect_in_cluster;
-use crate::raft::{ConfiguredServer, ServerId};
+use crate::node::report::RaftView;
+use crate::raft::{ConfiguredServer, Index, RaftRole, ServerId};
 use crate::wire::request::Request;
 use crate::wire::response::{Response, ServerEntry};
 use crate::wire::role::Role as WireRole;
@@ -32,6 +38,33 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+
+/// A server is behind if it lacks an entry that the leader applied more than this many milliseconds ago.
+const LAG_MS_MAX: u64 = 2000;
+
+/// The result of the health check of one server.
+#[derive(Debug, Clone)]
+pub struct ExaminedServer {
+    /// The server's role, failure domain and weight.
+    pub checked: CheckedServer,
+    /// The server's report on itself. All its flags are clear if the server is offline.
+    pub report: SelfReport,
+}
+
+impl ExaminedServer {
+    /// Whether the server could take over a vote or the leadership now. `view` is the leader's Raft state.
+    ///
+    /// A spare has no log, and need not be up to date: Raft lets a spare catch up before it becomes a voter.
+    pub fn is_ready(&self, view: &RaftView, now_ms: u64) -> bool {
+        let CheckedServer { id, role, .. } = self.checked;
+        let replication = view.replication.iter().find(|other| other.id == id);
+        let is_catching_up =
+            replication.is_some_and(|other| other.transfer.is_some() || other.match_index == Index(0));
+        let lags = view.behind_since.get(&id).is_some_and(|since| now_ms > since.0 + LAG_MS_MAX);
+        let is_up_to_date = self.report.is_up_to_date && !is_catching_up && !lags;
+        self.report.is_usable && (role == RaftRole::Spare || is_up_to_date)
+    }
+}
 
 /// Checks the health of the cluster's servers, for role management and for handovers.
 pub struct HealthChecker {
@@ -66,8 +99,20 @@ impl HealthChecker {
     /// Checks all `servers`, at most [`POLLED_SERVERS_MAX`] at the same time. A server that does not reply
     /// within [`SERVER_ANSWER_TIMEOUT_MS`] is offline in the result. This method is cancel safe.
     pub async fn poll(&self, servers: &[ConfiguredServer]) -> Result<Vec<CheckedServer>, ResourceShortage> {
+        let examined = self.examine(servers, None, Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS)).await?;
+        Ok(examined.into_iter().map(|server| server.checked).collect())
+    }
+
+    /// Checks all `servers` like [`HealthChecker::poll`], but gives each server `time_limit` for its replies.
+    /// With an `exchange`, also sends ROLES. Otherwise every online server gets [`SelfReport::ASSUMED`].
+    pub async fn examine(
+        &self,
+        servers: &[ConfiguredServer],
+        exchange: Option<&Arc<RoleExchange>>,
+        time_limit: Duration,
+    ) -> Result<Vec<ExaminedServer>, ResourceShortage> {
         let _guard = self.round.lock().await;
-        let mut answers = HashMap::from([(self.id, *self.own.lock())]);
+        let mut answers = HashMap::from([(self.id, (*self.own.lock(), SelfReport::ASSUMED))]);
         let mut checks = JoinSet::new();
         let mut waiting = servers.iter().filter(|server| server.id != self.id);
         loop {
@@ -77,24 +122,27 @@ impl HealthChecker {
                 let address = server.address.clone();
                 let connect = self.connect.clone();
                 let cluster = self.membership.as_ref().and_then(|membership| membership.lineage());
-                checks.spawn(async move { (id, describe(cluster, &connect, &address).await) });
+                let exchange = exchange.cloned();
+                checks.spawn(async move {
+                    (id, describe(cluster, &connect, &address, exchange.as_deref(), time_limit).await)
+                });
             }
             match checks.join_next().await {
                 None => break,
-                Some(Ok((id, Ok(metadata)))) => {
-                    answers.insert(id, metadata);
+                Some(Ok((id, Ok(answer)))) => {
+                    answers.insert(id, answer);
                 }
                 Some(Ok((_, Err(error)))) if error.is_own_shortage() => return Err(ResourceShortage(error)),
                 Some(Ok((id, Err(error)))) => tracing::debug!(%id, %error, "server does not answer"),
                 Some(Err(error)) => tracing::warn!(%error, "internal error while checking a server"),
             }
         }
-        let member = |s: &ConfiguredServer| CheckedServer {
-            id: s.id,
-            role: s.role,
-            online: answers.get(&s.id).copied(),
+        let examined = |server: &ConfiguredServer| {
+            let (online, report) = answers.get(&server.id).copied().unzip();
+            let checked = CheckedServer { id: server.id, role: server.role, online };
+            ExaminedServer { checked, report: report.unwrap_or_default() }
         };
-        Ok(servers.iter().map(member).collect())
+        Ok(servers.iter().map(examined).collect())
     }
 }
 
@@ -102,13 +150,30 @@ async fn describe(
     cluster: Option<Lineage>,
     connect: &Connect,
     address: &str,
-) -> Result<RoleMetadata, ServerCallError> {
+    exchange: Option<&RoleExchange>,
+    time_limit: Duration,
+) -> Result<(RoleMetadata, SelfReport), ServerCallError> {
     connect.await_name(address).await;
-    let deadline = Instant::now() + Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS);
-    let mut caller = connect_in_cluster(cluster, connect, address, deadline).await?;
-    match caller.call(&Request::Describe { format: 0 }).await? {
-        Response::Metadata { failure_domain, weight } => Ok(RoleMetadata { failure_domain, weight }),
-        _ => Err(ServerCallError::Unexpected),
+    let mut caller = connect_in_cluster(cluster, connect, address, Instant::now() + time_limit).await?;
+    let Response::Metadata { failure_domain, weight } = caller.call(&Request::Describe { format: 0 }).await?
+    else {
+        return Err(ServerCallError::Unexpected);
+    };
+    let report = match exchange {
+        Some(exchange) => ask_for_report(&mut caller, exchange).await,
+        None => SelfReport::ASSUMED,
+    };
+    Ok((RoleMetadata { failure_domain, weight }, report))
+}
+
+/// Sends ROLES. A server whose connection fails now still counts as online, but not as ready.
+async fn ask_for_report(caller: &mut ServerCaller, exchange: &RoleExchange) -> SelfReport {
+    match caller.call(&Request::Roles { history: exchange.encode_request() }).await {
+        Ok(Response::Files(files)) => exchange.accept(&files).unwrap_or_default(),
+        // ROLES is encoded as a format of the request CLUSTER. C dqlite 1.11 does not refuse an unknown
+        // format, but replies as if it were one of its own.
+        Ok(_) | Err(ServerCallError::Refused { .. } | ServerCallError::Response(_)) => SelfReport::ASSUMED,
+        Err(_) => SelfReport::default(),
     }
 }
 
@@ -123,7 +188,6 @@ pub fn server(entry: ServerEntry<Bytes>) -> Option<ConfiguredServer> {
 mod tests {
     use super::*;
     use crate::net::connect::Connector;
-    use crate::raft::RaftRole;
     use std::io;
     use std::os::fd::OwnedFd;
     use std::sync::atomic::{AtomicUsize, Ordering};

@@ -8,12 +8,16 @@
 //! Every second, the task checks which servers are online ([`super::health`]), computes the next role change
 //! ([`super::rules`]), and asks the Raft thread to commit that change. Raft allows only one configuration
 //! change at a time, and a promotion can take minutes while the server catches up. So the task checks the
-//! servers again before each further change.
+//! servers again after each change that has taken long.
+//!
+//! When the targets are met, the task *rebalances*: it moves votes to other failure domains and to servers
+//! with a lower weight, and the leadership to the voter with the lowest weight. [`super::history`] limits how
+//! often that happens, and the leadership moves only while no write transaction is open.
 //!
 //! # Example
 //!
 //! The targets are three voters and one stand-by. S1 leads the voters S1, S2 and S3. S4 is a stand-by, and S5
-//! is a spare. When S3 fails, the task makes three changes, each after a new health check:
+//! is a spare. When S3 fails, the task makes three changes:
 //!
 //! 1. S4 becomes a voter. It is preferred to S5 because it already has the log.
 //! 2. S3 becomes a spare.
@@ -21,23 +25,45 @@
 //!
 //! When S3 returns, it remains a spare, because both targets are met.
 
-use super::health::HealthChecker;
-use super::rules::{self, RoleChange, Targets};
-use crate::config::ROLE_MANAGEMENT_PERIOD_MS;
+use super::exchange::RoleExchange;
+use super::health::{ExaminedServer, HealthChecker};
+use super::history::{EventTopic, ReadyTimes};
+use super::rules::{self, CheckedServer, Fitness, RoleChange, RoleStep, Targets};
+use crate::config::{ROLE_MANAGEMENT_PERIOD_MS, SERVER_ANSWER_TIMEOUT_MS};
+use crate::db::{OpenWriters, clock_ms};
 use crate::node::raft_thread::admin_requests::AdminRequestError;
 use crate::node::replica::AdminAction;
 use crate::node::shared::NodeHandles;
-use crate::raft::{MembershipChange, RaftRefusal};
+use crate::raft::{ConfiguredServer, MembershipChange, RaftRefusal, RaftRole, ServerId};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+const PERIOD: Duration = Duration::from_millis(ROLE_MANAGEMENT_PERIOD_MS);
+/// Time between an attempt to pause the writers that has failed, and the next attempt.
+const PAUSE_RETRY: Duration = Duration::from_secs(10);
+
+/// What the task has observed since this node became the leader.
+#[derive(Default)]
+struct LeaderObservations {
+    /// The value of `Leadership::current_period` during these observations.
+    period: u64,
+    ready: ReadyTimes,
+    /// The write transactions that were open in the previous round, if that round wanted to transfer the
+    /// leadership.
+    writers: Option<OpenWriters>,
+    pause_failed_at: Option<Instant>,
+}
 
 /// Settings of role management, which the host application can change at any time.
 pub struct RoleSettings {
     enabled: watch::Sender<bool>,
     target_voters: AtomicI32,
     target_standbys: AtomicI32,
+    /// The recent moves of roles, and whether this node is about to stop.
+    pub exchange: Arc<RoleExchange>,
 }
 
 impl Default for RoleSettings {
@@ -46,6 +72,7 @@ impl Default for RoleSettings {
             enabled: watch::Sender::new(false),
             target_voters: AtomicI32::new(3),
             target_standbys: AtomicI32::new(0),
+            exchange: Arc::default(),
         }
     }
 }
@@ -53,12 +80,14 @@ impl Default for RoleSettings {
 impl RoleSettings {
     /// Enables role management until [`RoleSettings::disable`].
     pub fn enable(&self) {
+        self.exchange.set_handing_over(false);
         self.enabled.send_replace(true);
     }
 
     /// Disables role management, because this server is about to stop. Returns whether role management was
     /// enabled.
     pub fn disable(&self) -> bool {
+        self.exchange.set_handing_over(true);
         self.enabled.send_replace(false)
     }
 
@@ -93,6 +122,7 @@ impl RoleManagement {
     /// Assigns roles whenever this server is the leader and role management is enabled. Runs until the node
     /// stops.
     pub async fn run(self) {
+        self.settings.exchange.note_start();
         let mut enabled = self.settings.enabled.subscribe();
         // `self` owns the sender, so waiting cannot fail.
         while enabled.wait_for(|enabled| *enabled).await.is_ok() {
@@ -105,51 +135,185 @@ impl RoleManagement {
     }
 
     async fn keep_roles(&self) {
+        let leadership = &self.shared.resources.leadership;
+        let mut seen = LeaderObservations::default();
         loop {
-            tokio::time::sleep(Duration::from_millis(ROLE_MANAGEMENT_PERIOD_MS)).await;
-            if self.shared.resources.leadership.is_leading() {
-                self.adjust().await;
+            let has_news = tokio::select! {
+                () = sleep(PERIOD) => false,
+                () = self.settings.exchange.news() => true,
+            };
+            if seen.period != leadership.current_period() {
+                seen = LeaderObservations { period: leadership.current_period(), ..Default::default() };
+            }
+            if leadership.is_leading() {
+                self.adjust(&mut seen).await;
+            } else if has_news {
+                // This node has given up the leadership or was drained, and may be stopped before the
+                // leader's next health check. So it tells the other servers at once.
+                self.examine(&self.shared.membership.servers(), PERIOD).await;
             }
         }
     }
 
-    /// Makes the necessary role changes, one after the other.
+    /// Checks `servers`, and exchanges the history with them. Returns `None` if this node cannot do that.
+    async fn examine(
+        &self,
+        servers: &[ConfiguredServer],
+        time_limit: Duration,
+    ) -> Option<Vec<ExaminedServer>> {
+        let examined = self.poller.examine(servers, Some(&self.settings.exchange), time_limit).await;
+        examined.inspect_err(|error| tracing::warn!(%error, "role management cannot check the servers")).ok()
+    }
+
+    /// Checks the servers, and makes the necessary role changes one after the other. Returns early if
+    /// somebody else changes the configuration.
     ///
-    /// A new health check precedes each change, because the previous change may have taken minutes while a
-    /// promoted server caught up. Returns early if somebody else changes the configuration during a check.
-    async fn adjust(&self) {
+    /// The changes use the same health check as long as they are quick. Another check would wait 5 s for a
+    /// silent voter, which would keep its vote beside its successor for that time. A promotion can take
+    /// minutes, however. After a slow change, the servers that were online are therefore checked again.
+    async fn adjust(&self, seen: &mut LeaderObservations) {
+        let time_limit = Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS);
+        let earlier_writers = seen.writers.take();
+        let Some(mut servers) = self.examine(&self.shared.membership.servers(), time_limit).await else {
+            return;
+        };
+        let mut checked_at = Instant::now();
         // Servers that pass the health check, but could not catch up with the log. They are left out for the
         // rest of this call.
         let mut unfit = Vec::new();
-        for _ in 0..self.shared.membership.servers().len() {
-            let mut members = match self.poller.poll(&self.shared.membership.servers()).await {
-                Ok(members) => members,
-                Err(error) => {
-                    tracing::warn!(%error, "role management cannot check the servers");
+        let mut has_changed = false;
+        for _ in 0..2 * servers.len() {
+            if checked_at.elapsed() > PERIOD {
+                if self.examine_again(&mut servers, time_limit).await.is_none() {
                     return;
                 }
-            };
-            let now = self.shared.membership.servers();
-            let unchanged = now.iter().map(|s| (s.id, s.role)).eq(members.iter().map(|m| (m.id, m.role)));
-            if !unchanged {
+                checked_at = Instant::now();
+            }
+            let configured = self.shared.membership.servers();
+            let roles = servers.iter().map(|server| (server.checked.id, server.checked.role));
+            let is_leading = self.shared.resources.leadership.current_period() == seen.period;
+            if !is_leading || !configured.iter().map(|server| (server.id, server.role)).eq(roles) {
                 return;
             }
-            members.retain(|member| !unfit.contains(&member.id));
-            let change =
-                rules::next_change(&members, self.settings.targets(), self.shared.membership.own_id());
-            let Some(RoleChange { id, role }) = change else { return };
-            let kind = AdminAction::Change(MembershipChange::Assign { id, role });
-            match self.shared.orders.execute(kind).await {
-                Ok(()) => tracing::info!(%id, role = role.name(), "role changed by role management"),
-                Err(AdminRequestError::Refused(refusal)) => {
-                    tracing::info!(%id, role = role.name(), %refusal, "role not changed");
-                    if refusal != RaftRefusal::NoConnection {
-                        return;
-                    }
-                    unfit.push(id);
+            let (members, fitness) = self.assess(&servers, &unfit, &mut seen.ready);
+            let own = self.shared.membership.own_id();
+            let change = match rules::next_step(&members, &fitness, self.settings.targets(), own) {
+                Some(RoleStep::Required(change)) => change,
+                None => return,
+                // Rebalancing is never urgent, and needs to know who is ready in the current roles.
+                Some(_) if has_changed => return,
+                Some(RoleStep::Rebalance(change)) => {
+                    let is_vote = change.role == RaftRole::Voter;
+                    self.note_move(change.id, if is_vote { EventTopic::Vote } else { EventTopic::Standby });
+                    change
                 }
-                Err(AdminRequestError::Stopping) => return,
+                Some(RoleStep::Transfer(id) | RoleStep::ReplaceLeader(id)) => {
+                    return self.move_leadership(id, earlier_writers, seen).await;
+                }
+            };
+            has_changed = true;
+            match self.assign(change).await {
+                Ok(()) => {
+                    for server in servers.iter_mut().filter(|server| server.checked.id == change.id) {
+                        // A spare that has become a stand-by does not have the log yet.
+                        server.report.is_up_to_date &= server.checked.role != RaftRole::Spare;
+                        server.checked.role = change.role;
+                    }
+                }
+                Err(AdminRequestError::Refused(RaftRefusal::NoConnection)) => unfit.push(change.id),
+                Err(_) => return,
             }
+        }
+    }
+
+    /// Repeats the health check of those `servers` that were online.
+    async fn examine_again(&self, servers: &mut [ExaminedServer], time_limit: Duration) -> Option<()> {
+        let mut online = self.shared.membership.servers();
+        online.retain(|one| servers.iter().any(|s| s.checked.id == one.id && s.checked.online.is_some()));
+        for fresh in self.examine(&online, time_limit).await? {
+            let server = servers.iter_mut().find(|server| server.checked.id == fresh.checked.id)?;
+            server.checked.online = fresh.checked.online;
+            server.report = fresh.report;
+        }
+        Some(())
+    }
+
+    /// Converts the result of a health check to the input of the rules, without the servers in `unfit`.
+    fn assess(
+        &self,
+        servers: &[ExaminedServer],
+        unfit: &[ServerId],
+        ready: &mut ReadyTimes,
+    ) -> (Vec<CheckedServer>, Vec<Fitness>) {
+        let now_ms = clock_ms();
+        let view = self.shared.records.view();
+        let history = self.settings.exchange.history();
+        let servers = servers.iter().filter(|server| !unfit.contains(&server.checked.id));
+        let ready_now = servers.clone().filter(|server| server.is_ready(&view, now_ms));
+        ready.observe(ready_now.map(|server| server.checked.id), now_ms);
+        let assess = |ExaminedServer { checked, report }: &ExaminedServer| {
+            let ready_ms = ready.ready_ms(checked.id, now_ms).map(|seen_ms| seen_ms.min(report.uptime_ms));
+            let allowed = history.fitness(checked.id, ready_ms, now_ms);
+            let fitness =
+                Fitness { is_withdrawn: report.is_withdrawn, is_leaving: report.is_leaving, ..allowed };
+            (checked.clone(), fitness)
+        };
+        servers.map(assess).unzip()
+    }
+
+    /// Counts a move for the backoff. Called before the move, so that a move that fails counts too.
+    fn note_move(&self, id: ServerId, topic: EventTopic) {
+        self.settings.exchange.record(|history, now_ms| history.note_move(id, topic, now_ms));
+    }
+
+    async fn assign(&self, RoleChange { id, role }: RoleChange) -> Result<(), AdminRequestError> {
+        let change = AdminAction::Change(MembershipChange::Assign { id, role });
+        let result = self.shared.orders.execute(change).await;
+        match &result {
+            Ok(()) => tracing::info!(%id, role = role.name(), "role changed by role management"),
+            Err(refusal) => tracing::info!(%id, role = role.name(), %refusal, "role not changed"),
+        }
+        result
+    }
+
+    /// Transfers the leadership to the server `id` at a moment without open write transactions, and promotes
+    /// the server first if it is no voter. Leaves the transfer to a later round if there is no such moment.
+    ///
+    /// Creating that moment delays all writers until the open transactions have ended. So nothing is tried
+    /// while one of `earlier_writers`, the transactions of the previous round, is still open.
+    async fn move_leadership(
+        &self,
+        id: ServerId,
+        earlier_writers: Option<OpenWriters>,
+        seen: &mut LeaderObservations,
+    ) {
+        let resources = &self.shared.resources;
+        let writers = seen.writers.insert(resources.open_writers());
+        if earlier_writers.is_none_or(|earlier| earlier.overlaps(writers))
+            || seen.pause_failed_at.is_some_and(|at| at.elapsed() < PAUSE_RETRY)
+        {
+            return;
+        }
+        let servers = self.shared.membership.servers();
+        if !servers.iter().any(|server| server.id == id && server.role == RaftRole::Voter) {
+            // If the transfer does not follow, the next round demotes the surplus voter again.
+            self.note_move(id, EventTopic::Vote);
+            if self.assign(RoleChange { id, role: RaftRole::Voter }).await.is_err() {
+                return;
+            }
+        }
+        let Some(_pause) = resources.pause_writers().await else {
+            tracing::info!(%id, "leadership not transferred yet: a write transaction is still open");
+            seen.pause_failed_at = Some(Instant::now());
+            return;
+        };
+        self.note_move(id, EventTopic::Leadership);
+        match self.shared.orders.execute(AdminAction::Transfer(Some(id))).await {
+            Ok(()) => {
+                let text = format!("the leadership was transferred to server {id}, which has a lower weight");
+                self.shared.records.journal.info(text);
+            }
+            Err(refusal) => tracing::info!(%id, %refusal, "leadership not transferred"),
         }
     }
 }
@@ -159,7 +323,6 @@ mod tests {
     use super::*;
     use crate::node::testing::{FakeCluster, pass, set_leader};
     use crate::raft::RaftRole::{Spare, Voter};
-    use crate::raft::ServerId;
 
     /// Starts role management on server 1.
     fn manage(cluster: &Arc<FakeCluster>) -> Arc<RoleSettings> {
@@ -187,7 +350,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_servers_are_checked_again_after_each_change() {
+    async fn the_servers_are_checked_again_after_a_slow_change() {
         // While server 4 takes the place of server 3, this one returns, and server 2 fails.
         let cluster = FakeCluster::new(&[Voter, Voter, Voter, Spare], 1, 3, 0);
         cluster.fail_with_next_change(2);

@@ -5,11 +5,15 @@
 //! can promote and demote servers automatically, and a server can pass its role on before it is stopped.
 //!
 //! * `health` checks which servers are online.
-//! * [`rules`] computes the next role change from the result, as pure functions.
+//! * `exchange` lets a server say whether it is ready for a role, and passes the `history` on.
+//! * `history` remembers recent moves, for the backoff and so that an operator's changes are not undone.
+//! * [`rules`] computes the next role change or leadership transfer from all that, as pure functions.
 //! * `manager` is the leader's background task, which applies these changes every second.
 //! * `handover` gives away this server's leadership and role before a planned stop.
 
+pub(super) mod exchange;
 pub(super) mod handover;
 pub(super) mod health;
+mod history;
 pub(super) mod manager;
 pub mod rules;

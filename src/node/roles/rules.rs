@@ -4,8 +4,9 @@
 //! A dqlite server is a *voter* (replicates the log and votes), a *stand-by* (replicates without voting) or a
 //! *spare* (does neither). The operator sets a target number of voters and of stand-bys. [`next_change`]
 //! compares these targets with the current roles and with the result of a health check, and returns one
-//! change at a time. [`successors`] ranks the servers that could replace a server that is about to stop. Both
-//! are pure functions.
+//! change at a time. [`next_step`] adds the moves that improve the placement when the targets are met.
+//! [`successors`] and [`next_leader`] choose who replaces a server that is about to stop. All are pure
+//! functions.
 //!
 //! # Planning the roles
 //!
@@ -21,18 +22,42 @@
 //! Servers that are likely to fail together get the same *failure domain*. Preferred servers get a lower
 //! *weight*. Candidates for a role are compared by these criteria, in this order:
 //!
-//! 1. The server whose failure domain has fewer other servers in that role is better.
-//! 2. The server with the lower weight is better.
-//! 3. The server with the higher current role (voter, then stand-by, then spare) is better, because a spare
+//! 1. A server that is in service is better than a server that an operator is about to stop.
+//! 2. The server whose failure domain has fewer other servers in that role is better.
+//! 3. The server with the lower weight is better.
+//! 4. The server with the higher current role (voter, then stand-by, then spare) is better, because a spare
 //!    must first receive the log.
-//! 4. The server that comes earlier in the configuration is better.
+//! 5. The server that comes earlier in the configuration is better.
 //!
-//! The plan is carried out one change at a time. Promotions to voter come first, and demotions of offline
-//! voters next.
+//! The plan is carried out one change at a time. Promotions to voter come first, and each is followed by the
+//! demotion of the offline voter that it replaces.
 //!
 //! For example, the target is three voters. S1, S2 and S3 are voters in the failure domains 1, 2 and 3, and
 //! S3 fails. S4 is a stand-by in domain 1, and S5 is a spare in domain 3. S5 is promoted although it lacks
 //! the log, because no online voter shares its domain. After that, S3 is demoted.
+//!
+//! # Rebalancing
+//!
+//! Meeting the targets is not enough. If the first three servers to join share a failure domain, they are
+//! the voters, and the loss of that domain stops the cluster. So when the plan has nothing left to do,
+//! [`next_step`] looks for one of these moves, in this order:
+//!
+//! 1. A server replaces a voter whose domain has at least two voters more than the server's own domain.
+//! 2. A server replaces a voter with a higher weight, if the voters are then spread as evenly as before.
+//! 3. A spare replaces a stand-by whose domain has at least two stand-bys more than the spare's own domain.
+//! 4. The leadership goes to the voter with the lowest weight, if that is lower than the leader's weight.
+//! 5. Rule 2 applies to the leader itself, whose replacement gets both a vote and the leadership.
+//!
+//! A replacement is only a promotion. The cluster then has one voter or stand-by too many, and the plan
+//! demotes the worst one. Every replacement thus makes the spread more even, or keeps the spread and lowers
+//! the sum of the weights, so the moves come to an end. At that end, no domain has more voters than it must.
+//! If any placement survives the loss of each domain, this placement does too.
+//!
+//! For example, S1, S2 and S3 are voters in domain 1, and S4 and S5 are stand-bys in the domains 2 and 3. S4
+//! is promoted, and S3 demoted. Then S5 is promoted, and S2 demoted.
+//!
+//! These moves are optional, so they are made only if nothing is lost by them. The receiving server must have
+//! been ready for some time ([`Fitness`]), and a role moves only while all its holders are ready.
 //!
 //! # Keeping an offline voter
 //!
@@ -90,25 +115,115 @@ pub struct RoleChange {
     pub role: RaftRole,
 }
 
-/// Returns the next change that `leader` should make, or `None` if no change is needed or safe.
-pub fn next_change(members: &[CheckedServer], targets: Targets, leader: ServerId) -> Option<RoleChange> {
-    let is_voter = |member: &&CheckedServer| member.role == RaftRole::Voter;
-    let voters = members.iter().filter(is_voter).count();
-    let online = members.iter().filter(is_voter).filter(|voter| voter.online.is_some()).count();
-    let leader_votes =
-        members.iter().any(|m| m.id == leader && m.role == RaftRole::Voter && m.online.is_some());
-    if !leader_votes || online < voters / 2 + 1 {
-        return None;
+/// What the leader may give to a server that is online. The default allows nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Fitness {
+    /// Whether the server is up to date and could take over at this moment.
+    pub is_ready: bool,
+    /// Whether the server was drained or has handed over, and so is expected to stop.
+    pub is_withdrawn: bool,
+    /// Whether that drain or handover is still in progress.
+    pub is_leaving: bool,
+    /// Whether the server may replace a stand-by.
+    pub may_stand_by: bool,
+    /// Whether the server may replace a voter in order to spread the voters.
+    pub may_vote_for_spread: bool,
+    /// Whether the server may replace a voter that has a higher weight.
+    pub may_vote_for_weight: bool,
+    /// Whether the server may replace a leader that has a higher weight.
+    pub may_lead: bool,
+    /// Whether an operator has recently made the server the leader, so that its weight does not matter.
+    pub is_chosen_leader: bool,
+}
+
+/// The next action of role management.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RoleStep {
+    /// Makes a change that the targets require.
+    Required(RoleChange),
+    /// Promotes a server beyond the target, so that a worse server is demoted next.
+    Rebalance(RoleChange),
+    /// Transfers the leadership to this voter.
+    Transfer(ServerId),
+    /// Makes this server a voter, and transfers the leadership to it.
+    ReplaceLeader(ServerId),
+}
+
+/// Returns the next action of `leader`, or `None` if no action is needed or safe. `fitness[i]` belongs to
+/// `members[i]`.
+pub fn next_step(
+    members: &[CheckedServer],
+    fitness: &[Fitness],
+    targets: Targets,
+    leader: ServerId,
+) -> Option<RoleStep> {
+    let placement = Placement { members, fitness, leader: position_with_quorum(members, leader)? };
+    if let Some(change) = required_change(members, fitness, targets, leader) {
+        if !placement.drops_needed_standby(change) {
+            return Some(RoleStep::Required(change));
+        }
     }
-    let planned = plan(members, targets, leader);
+    let promote = |position: usize, role| RoleStep::Rebalance(RoleChange { id: members[position].id, role });
+    if let Some(position) = placement.better_voter() {
+        return Some(promote(position, RaftRole::Voter));
+    }
+    if let Some(position) = placement.better_standby() {
+        return Some(promote(position, RaftRole::Standby));
+    }
+    placement.better_leader()
+}
+
+/// Returns the voter to which the leader `leaving` should transfer the leadership before it stops: the ready
+/// voter with the lowest weight, preferably one that is not expected to stop too. Returns `None` if no voter
+/// is ready or all are equally good. Raft then chooses the voter with the most complete log.
+pub fn next_leader(members: &[CheckedServer], fitness: &[Fitness], leaving: ServerId) -> Option<ServerId> {
+    let mut voters = Vec::new();
+    for (member, fitness) in members.iter().zip(fitness) {
+        if let Some(metadata) = member.online.filter(|_| member.role == RaftRole::Voter) {
+            if member.id != leaving {
+                voters.push((member.id, fitness.is_ready, (fitness.is_withdrawn, metadata.weight)));
+            }
+        }
+    }
+    let (id, _, best) = voters.iter().filter(|(_, is_ready, _)| *is_ready).min_by_key(|(_, _, rank)| rank)?;
+    voters.iter().any(|(_, _, rank)| rank != best).then_some(*id)
+}
+
+/// Returns the next change that `leader` should make to meet the targets, or `None` if no change is needed or
+/// safe.
+pub fn next_change(members: &[CheckedServer], targets: Targets, leader: ServerId) -> Option<RoleChange> {
+    position_with_quorum(members, leader)?;
+    required_change(members, &[], targets, leader)
+}
+
+/// Returns the position of `leader` if it is a voter, and a majority of the voters is online.
+fn position_with_quorum(members: &[CheckedServer], leader: ServerId) -> Option<usize> {
+    let is_online_voter = |member: &CheckedServer| member.role == RaftRole::Voter && member.online.is_some();
+    let online = members.iter().filter(|member| is_online_voter(member)).count();
+    let position = members.iter().position(|member| member.id == leader && is_online_voter(member))?;
+    (online > count_voters(members) / 2).then_some(position)
+}
+
+fn count_voters(members: &[CheckedServer]) -> usize {
+    members.iter().filter(|member| member.role == RaftRole::Voter).count()
+}
+
+fn required_change(
+    members: &[CheckedServer],
+    fitness: &[Fitness],
+    targets: Targets,
+    leader: ServerId,
+) -> Option<RoleChange> {
+    let planned = plan(members, fitness, targets, leader);
+    let has_surplus = count_voters(members) > targets.voters;
     let changes = members.iter().zip(planned).filter(|(member, role)| member.role != *role);
-    let (member, role) = changes.min_by_key(|(member, role)| urgency(member, *role))?;
+    let (member, role) = changes.min_by_key(|(member, role)| urgency(member, *role, has_surplus))?;
     Some(RoleChange { id: member.id, role })
 }
 
 /// Returns the online servers that can take over `role` from the server `leaving`, best first.
 pub fn successors(members: &[CheckedServer], leaving: ServerId, role: RaftRole) -> Vec<ServerId> {
-    let mut plan = RolePlan::new(members);
+    let mut plan = RolePlan::new(members, &[]);
     for (planned, member) in plan.roles.iter_mut().zip(members) {
         if member.id == leaving {
             *planned = RaftRole::Spare;
@@ -127,19 +242,23 @@ pub fn successors(members: &[CheckedServer], leaving: ServerId, role: RaftRole) 
 /// with an additional online voter. If an offline voter were demoted before its successor is promoted, and a
 /// second voter failed in between, the return of the first voter would not restore the quorum. Offline voters
 /// are demoted next, because they raise the size of the quorum without contributing to it.
-fn urgency(member: &CheckedServer, planned: RaftRole) -> u8 {
+///
+/// `has_surplus` says that there are more voters than the target. An offline voter has then been replaced
+/// already, and its demotion does not wait for the replacement of a second offline voter.
+fn urgency(member: &CheckedServer, planned: RaftRole, has_surplus: bool) -> u8 {
     match (member.role, planned) {
-        (_, RaftRole::Voter) => 0,
-        (RaftRole::Voter, _) if member.online.is_none() => 1,
-        (_, _) if member.online.is_none() => 2,
-        (RaftRole::Voter, _) => 3,
-        _ => 4,
+        (RaftRole::Voter, _) if member.online.is_none() && has_surplus => 0,
+        (_, RaftRole::Voter) => 1,
+        (RaftRole::Voter, _) if member.online.is_none() => 2,
+        (_, _) if member.online.is_none() => 3,
+        (RaftRole::Voter, _) => 4,
+        _ => 5,
     }
 }
 
 /// Returns the role that each server should finally have, in the order of `members`.
-fn plan(members: &[CheckedServer], targets: Targets, leader: ServerId) -> Vec<RaftRole> {
-    let mut plan = RolePlan::new(members);
+fn plan(members: &[CheckedServer], fitness: &[Fitness], targets: Targets, leader: ServerId) -> Vec<RaftRole> {
+    let mut plan = RolePlan::new(members, fitness);
     for (role, target) in [(RaftRole::Voter, targets.voters), (RaftRole::Standby, targets.standbys)] {
         plan.grow(role, target);
         plan.shrink(role, target, leader);
@@ -151,14 +270,16 @@ fn plan(members: &[CheckedServer], targets: Targets, leader: ServerId) -> Vec<Ra
 /// Role plan under construction. `roles[i]` is the planned role of `members[i]`.
 struct RolePlan<'a> {
     members: &'a [CheckedServer],
+    /// The fitness of each member. Empty if that is unknown.
+    fitness: &'a [Fitness],
     roles: Vec<RaftRole>,
 }
 
 impl RolePlan<'_> {
     /// Creates a plan in which offline servers are spares, and online servers keep their roles.
-    fn new(members: &[CheckedServer]) -> RolePlan<'_> {
+    fn new<'a>(members: &'a [CheckedServer], fitness: &'a [Fitness]) -> RolePlan<'a> {
         let role = |member: &CheckedServer| member.online.map_or(RaftRole::Spare, |_| member.role);
-        RolePlan { members, roles: members.iter().map(role).collect() }
+        RolePlan { members, fitness, roles: members.iter().map(role).collect() }
     }
 
     fn holders(&self, role: RaftRole) -> impl Iterator<Item = usize> {
@@ -179,11 +300,17 @@ impl RolePlan<'_> {
 
     /// Returns the rank for `role` of the member at `position`, by the criteria in the module documentation.
     /// A lower rank is better.
-    fn rank(&self, position: usize, role: RaftRole) -> (usize, u64, u8, usize) {
+    fn rank(&self, position: usize, role: RaftRole) -> (bool, usize, u64, u8, usize) {
         let metadata = |position: usize| self.members[position].online.unwrap_or_default();
         let RoleMetadata { failure_domain, weight } = metadata(position);
         let near = self.holders(role).filter(|&other| metadata(other).failure_domain == failure_domain);
-        (near.count(), weight, self.members[position].role.steps_below_voter(), position)
+        let current = self.members[position].role;
+        // A drained server that is a voter again has got that vote from the operator, and may keep it.
+        let will_stop = self
+            .fitness
+            .get(position)
+            .is_some_and(|fitness| fitness.is_leaving || fitness.is_withdrawn && current != RaftRole::Voter);
+        (will_stop, near.count(), weight, current.steps_below_voter(), position)
     }
 
     fn grow(&mut self, role: RaftRole, target: usize) {
@@ -214,6 +341,123 @@ impl RolePlan<'_> {
     }
 }
 
+/// The current roles, in which [`next_step`] looks for improvements. Servers are named by their positions.
+struct Placement<'a> {
+    members: &'a [CheckedServer],
+    fitness: &'a [Fitness],
+    leader: usize,
+}
+
+impl Placement<'_> {
+    fn metadata(&self, position: usize) -> RoleMetadata {
+        self.members[position].online.unwrap_or_default()
+    }
+
+    fn holders(&self, role: RaftRole) -> impl Iterator<Item = usize> {
+        (0..self.members.len()).filter(move |&position| self.members[position].role == role)
+    }
+
+    fn is_ready(&self, position: usize) -> bool {
+        self.members[position].online.is_some() && self.fitness[position].is_ready
+    }
+
+    fn are_ready(&self, role: RaftRole) -> bool {
+        self.holders(role).all(|position| self.is_ready(position))
+    }
+
+    /// Returns the servers that are ready, and are not expected to stop.
+    fn available(&self) -> impl Iterator<Item = usize> {
+        (0..self.members.len())
+            .filter(|&position| self.is_ready(position) && !self.fitness[position].is_withdrawn)
+    }
+
+    /// Returns the number of servers with `role` in the failure domain of the server at `position`.
+    fn in_domain(&self, position: usize, role: RaftRole) -> usize {
+        let domain = self.metadata(position).failure_domain;
+        self.holders(role).filter(|&other| self.metadata(other).failure_domain == domain).count()
+    }
+
+    /// Whether `role` is spread more evenly if `candidate` replaces `holder`.
+    fn spreads(&self, candidate: usize, holder: usize, role: RaftRole) -> bool {
+        self.in_domain(holder, role) >= self.in_domain(candidate, role) + 2
+    }
+
+    /// Whether `candidate` may replace `voter` because of its lower weight. The spread must not suffer.
+    fn is_lighter(&self, candidate: usize, voter: usize) -> bool {
+        let keeps_spread = self.metadata(candidate).failure_domain == self.metadata(voter).failure_domain
+            || self.in_domain(voter, RaftRole::Voter) > self.in_domain(candidate, RaftRole::Voter);
+        keeps_spread
+            && self.metadata(candidate).weight < self.metadata(voter).weight
+            && self.fitness[candidate].may_vote_for_weight
+    }
+
+    /// Returns the best available server with a lower role than `role` that satisfies `improves`. Returns
+    /// `None` unless all holders of `role` are ready, because the demotion that follows could otherwise hit a
+    /// server on which the cluster depends.
+    fn best_candidate(&self, role: RaftRole, improves: impl Fn(usize) -> bool) -> Option<usize> {
+        if !self.are_ready(role) {
+            return None;
+        }
+        let steps = |position: usize| self.members[position].role.steps_below_voter();
+        let candidates = self.available().filter(|&position| steps(position) > role.steps_below_voter());
+        candidates.filter(|&position| improves(position)).min_by_key(|&position| {
+            (self.in_domain(position, role), self.metadata(position).weight, steps(position))
+        })
+    }
+
+    /// Returns a server that should replace a voter other than the leader.
+    fn better_voter(&self) -> Option<usize> {
+        let followers = || self.holders(RaftRole::Voter).filter(|&voter| voter != self.leader);
+        let spreads = |candidate: usize| {
+            self.fitness[candidate].may_vote_for_spread
+                && followers().any(|voter| self.spreads(candidate, voter, RaftRole::Voter))
+        };
+        let is_lighter = |candidate| followers().any(|voter| self.is_lighter(candidate, voter));
+        self.best_candidate(RaftRole::Voter, spreads)
+            .or_else(|| self.best_candidate(RaftRole::Voter, is_lighter))
+    }
+
+    /// Returns a spare that should replace a stand-by. Weights are no reason for that: the spare would need a
+    /// copy of all data, and a light spare can become a voter without being a stand-by first.
+    fn better_standby(&self) -> Option<usize> {
+        self.best_candidate(RaftRole::Standby, |spare| {
+            let mut standbys = self.holders(RaftRole::Standby);
+            self.fitness[spare].may_stand_by
+                && standbys.any(|standby| self.spreads(spare, standby, RaftRole::Standby))
+        })
+    }
+
+    /// Returns the step that gives the leadership to a server with a lower weight.
+    fn better_leader(&self) -> Option<RoleStep> {
+        if self.fitness[self.leader].is_chosen_leader {
+            return None;
+        }
+        let weight = |position: usize| self.metadata(position).weight;
+        let may_lead =
+            |position: usize| self.fitness[position].may_lead && weight(position) < weight(self.leader);
+        let voters = self.available().filter(|&position| self.members[position].role == RaftRole::Voter);
+        if let Some(voter) = voters.filter(|&voter| may_lead(voter)).min_by_key(|&voter| weight(voter)) {
+            return Some(RoleStep::Transfer(self.members[voter].id));
+        }
+        let replaces = |candidate| may_lead(candidate) && self.is_lighter(candidate, self.leader);
+        let candidate = self.best_candidate(RaftRole::Voter, replaces)?;
+        Some(RoleStep::ReplaceLeader(self.members[candidate].id))
+    }
+
+    /// Whether `change` demotes a ready stand-by while another stand-by is still catching up. That would
+    /// leave the cluster with one complete copy of its data less.
+    fn drops_needed_standby(&self, change: RoleChange) -> bool {
+        let is_demoted = |position: usize| self.members[position].id == change.id && self.is_ready(position);
+        change.role == RaftRole::Spare
+            && self.holders(RaftRole::Standby).any(is_demoted)
+            && !self.are_ready(RaftRole::Standby)
+    }
+}
+
 #[cfg(test)]
 #[path = "rules_test.rs"]
 mod tests;
+
+#[cfg(test)]
+#[path = "rebalancing_test.rs"]
+mod rebalancing_tests;

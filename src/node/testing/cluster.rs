@@ -8,7 +8,8 @@
 //! stubs that answer a few protocol requests. A test can make a stub appear offline, or refuse to be promoted
 //! or demoted.
 
-use super::{NodeWithoutRaft, max_wait, next_frame, peer, set_leader};
+use super::{NodeWithoutRaft, max_wait, next_frame, pass, peer, set_leader};
+use crate::config::ROLE_MANAGEMENT_PERIOD_MS;
 use crate::net::connect::{Connect, Connector};
 use crate::net::framed::ReadBuffer;
 use crate::net::stream::Detached;
@@ -28,6 +29,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
@@ -86,7 +88,7 @@ impl FakeCluster {
     }
 
     /// Arranges that, at the next role change, the server `id` goes offline and the server that is currently
-    /// offline returns.
+    /// offline returns. That change takes longer than a round of role management.
     pub fn fail_with_next_change(&self, id: u64) {
         self.offline_next.store(id, Ordering::Relaxed);
     }
@@ -138,6 +140,9 @@ impl FakeCluster {
     /// thread.
     async fn carry_out(self: Arc<FakeCluster>, mut orders: mpsc::Receiver<AdminRequest>) {
         while let Some(AdminRequest { kind, done }) = orders.recv().await {
+            if self.offline_next.load(Ordering::Relaxed) != 0 {
+                pass(Duration::from_millis(2 * ROLE_MANAGEMENT_PERIOD_MS)).await;
+            }
             let result = match kind {
                 AdminAction::Change(MembershipChange::Assign { id, role }) => self.assign(id, role),
                 AdminAction::Change(change) => panic!("{change:?}"),
@@ -158,6 +163,7 @@ impl FakeCluster {
         match request {
             _ if address == peer(self.offline.load(Ordering::Relaxed)).address => {}
             Request::Describe { .. } => response::metadata(out, 0, 0),
+            Request::Roles { .. } => response::failure(out, 1, b"unknown format"),
             Request::Cluster { .. } => {
                 let servers = self.gateway.membership.servers();
                 let entries = servers.iter().map(|server| ServerEntry {

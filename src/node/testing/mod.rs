@@ -84,6 +84,7 @@ impl NodeWithoutRaft {
             spools: Arc::new(NoSpools),
             served: Default::default(),
             metadata: Arc::default(),
+            roles: Arc::default(),
             records: Arc::default(),
             lease_permit: None,
         };

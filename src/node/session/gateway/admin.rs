@@ -6,12 +6,15 @@
 //! error code and text of [C dqlite], Canonical's original implementation, because existing clients rely on
 //! them.
 //!
-//! This file also handles two requests that any node answers by itself. IDENTIFY asks the node who it is.
-//! ADMIT lets an operator force the node to accept a server at a new address.
+//! This file also handles four requests that any node answers by itself. IDENTIFY asks the node who it is.
+//! ADMIT lets an operator force the node to accept a server at a new address. WEIGHT and ROLES serve
+//! automatic role management.
 //!
 //! [C dqlite]: ../../../../docs/glossary.md#c-dqlite
 
 use std::time::Duration;
+
+use bytes::Bytes;
 
 use super::{GatewaySession, SERVER_ADDRESS_MAX};
 use crate::config::{CHANGE_RETRY_MS, CHANGE_WAIT_MS};
@@ -20,6 +23,7 @@ use crate::node::membership::admissions::AdmissionReason;
 use crate::node::membership::identity::NodeIdentity;
 use crate::node::raft_thread::admin_requests::AdminRequestError;
 use crate::node::replica::AdminAction;
+use crate::node::roles::exchange::DRAIN_WEIGHT;
 use crate::raft::{MembershipChange, PeerIdentity, RaftRefusal, RaftRole, ServerId};
 use crate::wire::address_change::MoveAction;
 use crate::wire::request::ServerIdAndAddress;
@@ -103,7 +107,8 @@ impl GatewaySession {
         Ok(())
     }
 
-    /// Transfers the leadership to the server `to`. With `None`, the Raft core chooses a voter.
+    /// Transfers the leadership to the server `to`. With `None`, the Raft core chooses a voter. Records
+    /// the transfer, so that role management does not undo it.
     pub(super) async fn transfer(&mut self, to: Option<ServerId>) -> Result<(), RequestFailure> {
         match self.order(AdminAction::Transfer(to)).await? {
             // The leadership has gone to a different server than requested. C dqlite reports success in this
@@ -111,8 +116,28 @@ impl GatewaySession {
             Err(RaftRefusal::NotTransferred) if !self.gateway.resources.leadership.is_leading() => {}
             result => result.map_err(refused)?,
         }
+        let own = self.gateway.membership.own_id();
+        self.gateway.roles.exchange.record(|history, now_ms| history.note_transfer(own, to, now_ms));
         response::empty(&mut self.out);
         Ok(())
+    }
+
+    /// Executes WEIGHT, which sets this server's weight until the node stops.
+    pub(super) fn set_weight(&mut self, weight: u64) {
+        self.gateway.metadata.lock().weight = weight;
+        if weight == DRAIN_WEIGHT {
+            self.gateway.roles.exchange.note_drain(self.gateway.membership.own_id());
+        }
+        response::empty(&mut self.out);
+    }
+
+    /// Executes ROLES: merges the sender's `history`, and replies with this node's history and readiness.
+    pub(super) fn exchange_roles(&mut self, history: Bytes) {
+        let exchange = &self.gateway.roles.exchange;
+        let is_up_to_date = self.gateway.records.why_not_ready().is_none();
+        let has_disk_space = !self.gateway.resources.disk_space.is_low();
+        let weight = self.gateway.metadata.lock().weight;
+        exchange.answer(history, exchange.report(is_up_to_date, has_disk_space, weight), &mut self.out);
     }
 
     /// Sends a request to the Raft thread, and waits for its result. If the request will end this node's

@@ -68,6 +68,7 @@ use crate::node::membership::Membership;
 use crate::node::raft_thread::admin_requests::AdminRequests;
 use crate::node::raft_thread::inbound::Inbound;
 use crate::node::report::{self, NodeRecords};
+use crate::node::roles::manager::RoleSettings;
 use crate::node::roles::rules::RoleMetadata;
 use crate::raft::{MembershipChange, PeerIdentity, RaftRole, ServerId};
 use crate::wire::changes::Position;
@@ -137,6 +138,8 @@ pub struct Gateway {
     pub served: RequestCounter,
     /// Failure domain and weight of this server.
     pub metadata: Arc<Mutex<RoleMetadata>>,
+    /// Settings of role management, with its record of recent moves.
+    pub roles: Arc<RoleSettings>,
     /// Facts for the node's status tables, including the list of sessions.
     pub records: Arc<NodeRecords>,
     /// Says whether read leases may be granted yet. `None` if read leases are turned off.
@@ -370,7 +373,7 @@ impl GatewaySession {
             Err(Unanswered::Failed(failure)) => Some(failure),
             Err(Unanswered::Closed) => return Err(Closed),
         };
-        if let Some(connection) = &self.databases.sql {
+        if let Some(connection) = &mut self.databases.sql {
             connection.end_request();
         }
         self.estimate_memory();
@@ -643,10 +646,8 @@ impl GatewaySession {
             Request::Keep(keep) => self.keep_versions(&keep)?,
             Request::BackupStored { age_ms, name } => self.note_backup(&name, age_ms),
             Request::Describe { format } => self.describe(format)?,
-            Request::Weight { weight } => {
-                self.gateway.metadata.lock().weight = weight;
-                response::empty(&mut self.out);
-            }
+            Request::Weight { weight } => self.set_weight(weight),
+            Request::Roles { history } => self.exchange_roles(history),
             Request::Add(server) => {
                 let address = String::from_utf8(server.address.to_vec());
                 let address = address.map_err(|_| failure::INVALID_PARAMETER)?;

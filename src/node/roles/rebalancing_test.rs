@@ -1,0 +1,201 @@
+use super::*;
+use RaftRole::{Spare, Standby, Voter};
+use proptest::prelude::*;
+use proptest::test_runner::{RngAlgorithm, TestRng};
+
+/// A server that has been ready for long, and to which no hold applies.
+const FIT: Fitness = Fitness {
+    is_ready: true,
+    is_withdrawn: false,
+    is_leaving: false,
+    may_stand_by: true,
+    may_vote_for_spread: true,
+    may_vote_for_weight: true,
+    may_lead: true,
+    is_chosen_leader: false,
+};
+const THREE: Targets = Targets { voters: 3, standbys: 3 };
+
+/// Returns online servers with the ids 0, 1, ..., from their roles, failure domains and weights.
+fn cluster(servers: &[(RaftRole, u64, u64)]) -> Vec<CheckedServer> {
+    let server = |(id, &(role, failure_domain, weight))| CheckedServer {
+        id: ServerId(id),
+        role,
+        online: Some(RoleMetadata { failure_domain, weight }),
+    };
+    (0..).zip(servers).map(server).collect()
+}
+
+/// Returns the first step of server 0. The server at `position` has `fitness`, and the others are [`FIT`].
+fn first_step(members: &[CheckedServer], position: usize, fitness: Fitness) -> Option<RoleStep> {
+    let mut all = vec![FIT; members.len()];
+    all[position] = fitness;
+    next_step(members, &all, THREE, ServerId(0))
+}
+
+fn change(id: u64, role: RaftRole) -> RoleChange {
+    RoleChange { id: ServerId(id), role }
+}
+
+/// Returns the numbers of `servers` in each failure domain, largest first, and the sum of their weights.
+/// A lower result is a better placement.
+fn cost<'a>(servers: impl Iterator<Item = &'a CheckedServer>) -> ([usize; 4], u64) {
+    let mut counts = [0; 4];
+    let mut weight = 0;
+    for metadata in servers.filter_map(|server| server.online) {
+        counts[metadata.failure_domain as usize] += 1;
+        weight += metadata.weight;
+    }
+    counts.sort_unstable_by(|a, b| b.cmp(a));
+    (counts, weight)
+}
+
+fn with_role(members: &[CheckedServer], role: RaftRole) -> impl Iterator<Item = &CheckedServer> {
+    members.iter().filter(move |member| member.role == role)
+}
+
+/// Returns the lowest [`cost`] of any `count` of the `servers`, by trying all subsets.
+fn lowest_cost(servers: &[CheckedServer], count: usize) -> ([usize; 4], u64) {
+    let subsets = (0u32..1 << servers.len()).filter(|set| set.count_ones() as usize == count);
+    subsets
+        .map(|set| cost((0..servers.len()).filter(|i| set >> i & 1 == 1).map(|i| &servers[i])))
+        .min()
+        .unwrap()
+}
+
+/// Makes steps until none is left, and returns the leader. Checks that no exchange of voters is for the
+/// worse.
+fn settle(members: &mut [CheckedServer], targets: Targets) -> usize {
+    let fitness = vec![FIT; members.len()];
+    let mut leader = ServerId(0);
+    let mut settled_cost = None;
+    for _ in 0..5 * members.len() {
+        if count_voters(members) == targets.voters {
+            let now = cost(with_role(members, Voter));
+            assert!(settled_cost.replace(now).is_none_or(|before| now <= before), "{members:?}");
+        }
+        assert!(settled_cost.is_none() || count_voters(members) >= targets.voters, "{members:?}");
+        match next_step(members, &fitness, targets, leader) {
+            None => return leader.0 as usize,
+            Some(RoleStep::Required(change) | RoleStep::Rebalance(change)) => {
+                assert_ne!(change.id, leader);
+                members[change.id.0 as usize].role = change.role;
+            }
+            Some(RoleStep::Transfer(id)) => {
+                assert_eq!(members[id.0 as usize].role, Voter);
+                leader = id;
+            }
+            Some(RoleStep::ReplaceLeader(id)) => {
+                members[id.0 as usize].role = Voter;
+                leader = id;
+            }
+        }
+    }
+    panic!("no end: {members:?}");
+}
+
+#[test]
+fn every_cluster_converges_to_the_best_spread_then_the_lowest_weights_under_its_lightest_voter() {
+    let rng = &mut TestRng::from_seed(RngAlgorithm::ChaCha, &[1; 32]);
+    let mut below = |bound: u64| rng.next_u64() % bound;
+    for _ in 0..4000 {
+        let domains = 1 + below(4);
+        let weights = 1 + below(4);
+        let size = 1 + below(9);
+        let server = |_| ([Voter, Standby, Spare][below(3) as usize], below(domains), below(weights));
+        let mut members = cluster(&(0..size).map(server).collect::<Vec<_>>());
+        members[0].role = Voter;
+        let targets = Targets { voters: [1, 2, 3, 3, 5, 7][below(6) as usize], standbys: below(4) as usize };
+        let leader = settle(&mut members, targets);
+
+        let voters = targets.voters.min(members.len());
+        assert_eq!(cost(with_role(&members, Voter)), lowest_cost(&members, voters), "{members:?}");
+        let others: Vec<_> = members.iter().filter(|member| member.role != Voter).cloned().collect();
+        let standbys = lowest_cost(&others, targets.standbys.min(others.len()));
+        assert_eq!(cost(with_role(&members, Standby)).0, standbys.0, "{members:?}");
+        let weight = |member: &CheckedServer| member.online.unwrap().weight;
+        assert_eq!(Some(weight(&members[leader])), with_role(&members, Voter).map(weight).min());
+        assert!(weights > 1 || leader == 0, "the leadership has moved between equal weights");
+    }
+}
+
+#[test]
+fn nothing_moves_between_equally_good_servers() {
+    for domains in [[0; 5], [1, 2, 3, 1, 2], [1, 1, 2, 2, 2]] {
+        let servers = [Voter, Voter, Voter, Standby, Standby].into_iter().zip(domains);
+        let members = cluster(&servers.map(|(role, domain)| (role, domain, 7)).collect::<Vec<_>>());
+        assert_eq!(first_step(&members, 0, FIT), None);
+    }
+}
+
+#[test]
+fn nothing_moves_to_a_server_that_is_unready_withdrawn_or_in_its_backoff() {
+    let spread = cluster(&[(Voter, 1, 0), (Voter, 1, 0), (Voter, 2, 0), (Standby, 3, 9)]);
+    let lighter = cluster(&[(Voter, 0, 0), (Voter, 0, 0), (Voter, 0, 9), (Standby, 0, 0)]);
+    let leader = cluster(&[(Voter, 0, 9), (Voter, 0, 9), (Standby, 0, 9), (Voter, 0, 0)]);
+    let replaced = cluster(&[(Voter, 1, 9), (Voter, 2, 9), (Voter, 3, 9), (Standby, 1, 0)]);
+    let vote = RoleStep::Rebalance(change(3, Voter));
+    for (members, step, waiting) in [
+        (&spread, vote, Fitness { may_vote_for_spread: false, ..FIT }),
+        (&lighter, vote, Fitness { may_vote_for_weight: false, ..FIT }),
+        (&leader, RoleStep::Transfer(ServerId(3)), Fitness { may_lead: false, ..FIT }),
+        (&replaced, RoleStep::ReplaceLeader(ServerId(3)), Fitness { may_lead: false, ..FIT }),
+    ] {
+        assert_eq!(first_step(members, 3, FIT), Some(step));
+        for unfit in [waiting, Fitness { is_ready: false, ..FIT }, Fitness { is_withdrawn: true, ..FIT }] {
+            assert_eq!(first_step(members, 3, unfit), None, "{step:?} despite {unfit:?}");
+        }
+    }
+    for members in [&spread, &lighter, &replaced] {
+        assert_eq!(first_step(members, 1, Fitness::default()), None, "a voter is behind");
+    }
+    for members in [&leader, &replaced] {
+        assert_eq!(first_step(members, 0, Fitness { is_chosen_leader: true, ..FIT }), None);
+    }
+}
+
+#[test]
+fn a_voter_that_is_leaving_is_the_surplus_voter_even_if_it_is_alone_in_its_domain() {
+    let members = cluster(&[(Voter, 1, 0), (Voter, 2, 0), (Voter, 3, 0), (Voter, 1, 0)]);
+    let drained = Fitness { is_withdrawn: true, ..FIT };
+    let demotes = |id| Some(RoleStep::Required(change(id, Standby)));
+    assert_eq!(first_step(&members, 2, Fitness { is_leaving: true, ..drained }), demotes(2));
+    assert_eq!(first_step(&members, 2, drained), demotes(3), "the operator has given the vote back");
+}
+
+#[test]
+fn a_drained_server_replaces_a_failed_voter_only_if_no_other_server_can() {
+    let mut members = cluster(&[(Voter, 1, 0), (Voter, 2, 0), (Voter, 3, 0), (Standby, 3, 0), (Spare, 1, 9)]);
+    members[2].online = None;
+    let drained = Fitness { is_withdrawn: true, ..FIT };
+    assert_eq!(first_step(&members, 3, drained), Some(RoleStep::Required(change(4, Voter))));
+    assert_eq!(first_step(&members[..4], 3, drained), Some(RoleStep::Required(change(3, Voter))));
+}
+
+#[test]
+fn a_surplus_stand_by_stays_until_its_replacement_has_caught_up() {
+    let standbys = [(Standby, 1, 0), (Standby, 1, 0), (Standby, 1, 0), (Standby, 2, 0)];
+    let members = cluster(&[&[(Voter, 1, 0), (Voter, 2, 0), (Voter, 3, 0)][..], &standbys].concat());
+    assert_eq!(first_step(&members, 6, Fitness::default()), None);
+    assert_eq!(first_step(&members, 6, FIT), Some(RoleStep::Required(change(5, Spare))));
+}
+
+#[test]
+fn a_replaced_voter_is_demoted_before_a_second_voter_is_replaced() {
+    let mut members = cluster(&[[(Voter, 0, 0); 6].as_slice(), &[(Spare, 0, 0)]].concat());
+    members[1].online = None;
+    members[2].online = None;
+    let targets = Targets { voters: 5, standbys: 0 };
+    assert_eq!(next_change(&members, targets, ServerId(0)), Some(change(1, Spare)));
+}
+
+#[test]
+fn the_next_leader_is_the_lightest_ready_voter_unless_all_are_equal() {
+    let members = cluster(&[(Voter, 0, 0), (Voter, 0, 9), (Voter, 0, 5), (Standby, 0, 0)]);
+    let next = |members, third| next_leader(members, &[FIT, FIT, third, FIT], ServerId(0));
+    assert_eq!(next(&members, FIT), Some(ServerId(2)));
+    assert_eq!(next(&members, Fitness::default()), Some(ServerId(1)));
+    assert_eq!(next(&members, Fitness { is_withdrawn: true, ..FIT }), Some(ServerId(1)));
+    let equal = cluster(&[(Voter, 0, 0), (Voter, 0, 5), (Voter, 0, 5), (Standby, 0, 0)]);
+    assert_eq!(next(&equal, FIT), None);
+}
