@@ -180,6 +180,7 @@ impl NodeThreads {
             spools: Arc::new(NodeSpools::new(spools, node.compression.clone())),
             served: RequestCounter::default(),
             metadata: node.metadata.clone(),
+            roles: node.roles.clone(),
             lease_permit,
             records,
         };
