@@ -235,6 +235,7 @@ fn a_leader_that_stops_hands_over_to_the_lightest_voter() {
     for light in [1, 2] {
         let cluster = managed().start(&[VOTER; 3]);
         cluster.allow_elections();
+        cluster.exec("CREATE TABLE t (n INTEGER)");
         cluster.converge();
         set_weight(&cluster[3 - light], 100);
         wait_until("its readiness", || cluster[light].raw().observe().unwrap().why_not_ready().is_none());

@@ -599,10 +599,7 @@ impl Request {
                 out.put_u64_le(*id);
             }
             Request::Keep(keep) => keep.encode(out),
-            Request::Roles { history } => {
-                out.put_u64_le(ROLES_FORMAT);
-                out.put_blob(history);
-            }
+            Request::Roles { history } => encode_roles(history, out),
             Request::BackupStored { age_ms, name } => {
                 out.put_u64_le(BACKUP_STORED_FORMAT);
                 out.put_u64_le(*age_ms);
@@ -740,6 +737,11 @@ fn decode_sql(
 fn encode_members(out: &mut BytesMut) {
     out.put_u64_le(1);
     out.put_u64_le(MEMBERS_WORD);
+}
+
+fn encode_roles(history: &[u8], out: &mut BytesMut) {
+    out.put_u64_le(ROLES_FORMAT);
+    out.put_blob(history);
 }
 
 fn encode_connect(server: &ServerIdAndAddress, record: &IdRecord, out: &mut BytesMut) {

@@ -108,7 +108,7 @@ pub struct PrepareReply {
     pub tail_offset: usize,
 }
 
-/// What a statement may do to the connection's transaction.
+/// The effect that a statement may have on the connection's transaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StatementKind {
     /// The statement only returns rows.

@@ -32,7 +32,7 @@ const ROLES_FILE: &[u8] = b"roles";
 /// this weight is how a node learns that it is drained.
 pub const DRAIN_WEIGHT: u64 = u64::MAX;
 
-/// What a server says about its own ability to take over a role.
+/// A server's statement about its own ability to take over a role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SelfReport {
     /// Whether the server hears the leader, has applied the log, and may vote. Meaningless for a spare.

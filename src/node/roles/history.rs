@@ -132,6 +132,11 @@ impl RoleHistory {
             may_lead: !is_drained
                 && transfer != Some(TRANSFER_SOURCE)
                 && has_waited(EventTopic::Leadership, LEADER_STEADY_MS, BACKOFF_WAIT_MAX_MS),
+            may_lead_as_second_choice: has_waited(
+                EventTopic::Leadership,
+                2 * LEADER_STEADY_MS,
+                BACKOFF_WAIT_MAX_MS,
+            ),
             is_chosen_leader: transfer == Some(TRANSFER_TARGET),
             ..Fitness::default()
         }

@@ -45,7 +45,7 @@ const PERIOD: Duration = Duration::from_millis(ROLE_MANAGEMENT_PERIOD_MS);
 /// Time between an attempt to pause the writers that has failed, and the next attempt.
 const PAUSE_RETRY: Duration = Duration::from_secs(10);
 
-/// What the task has observed since this node became the leader.
+/// The task's observations since this node became the leader.
 #[derive(Default)]
 struct LeaderObservations {
     /// The value of `Leadership::current_period` during these observations.

@@ -12,6 +12,7 @@ const FIT: Fitness = Fitness {
     may_vote_for_spread: true,
     may_vote_for_weight: true,
     may_lead: true,
+    may_lead_as_second_choice: true,
     is_chosen_leader: false,
 };
 const THREE: Targets = Targets { voters: 3, standbys: 3 };
@@ -152,6 +153,15 @@ fn nothing_moves_to_a_server_that_is_unready_withdrawn_or_in_its_backoff() {
     for members in [&leader, &replaced] {
         assert_eq!(first_step(members, 0, Fitness { is_chosen_leader: true, ..FIT }), None);
     }
+}
+
+#[test]
+fn the_leadership_waits_a_while_for_the_lightest_voter() {
+    let members = cluster(&[(Voter, 0, 9), (Voter, 0, 5), (Voter, 0, 0)]);
+    let lightest = Fitness { may_lead: false, ..FIT };
+    let step = |middle| next_step(&members, &[FIT, middle, lightest], THREE, ServerId(0));
+    assert_eq!(step(Fitness { may_lead_as_second_choice: false, ..FIT }), None);
+    assert_eq!(step(FIT), Some(RoleStep::Transfer(ServerId(1))));
 }
 
 #[test]

@@ -115,7 +115,7 @@ pub struct RoleChange {
     pub role: RaftRole,
 }
 
-/// What the leader may give to a server that is online. The default allows nothing.
+/// The duties that the leader may give to a server that is online. The default allows nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Fitness {
     /// Whether the server is up to date and could take over at this moment.
@@ -132,6 +132,9 @@ pub struct Fitness {
     pub may_vote_for_weight: bool,
     /// Whether the server may replace a leader that has a higher weight.
     pub may_lead: bool,
+    /// Whether the server may do so even if another voter is lighter still. This takes longer than
+    /// `may_lead`, so that the leadership makes no detour when the lighter voter was ready a moment later.
+    pub may_lead_as_second_choice: bool,
     /// Whether an operator has recently made the server the leader, so that its weight does not matter.
     pub is_chosen_leader: bool,
 }
@@ -435,8 +438,12 @@ impl Placement<'_> {
         let weight = |position: usize| self.metadata(position).weight;
         let may_lead =
             |position: usize| self.fitness[position].may_lead && weight(position) < weight(self.leader);
-        let voters = self.available().filter(|&position| self.members[position].role == RaftRole::Voter);
-        if let Some(voter) = voters.filter(|&voter| may_lead(voter)).min_by_key(|&voter| weight(voter)) {
+        let voters = || self.available().filter(|&position| self.members[position].role == RaftRole::Voter);
+        let lowest = voters().map(weight).min();
+        let is_due =
+            |voter: usize| Some(weight(voter)) == lowest || self.fitness[voter].may_lead_as_second_choice;
+        let due = voters().filter(|&voter| may_lead(voter) && is_due(voter));
+        if let Some(voter) = due.min_by_key(|&voter| weight(voter)) {
             return Some(RoleStep::Transfer(self.members[voter].id));
         }
         let replaces = |candidate| may_lead(candidate) && self.is_lighter(candidate, self.leader);
