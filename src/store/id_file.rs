@@ -19,8 +19,8 @@ use super::directory::{DataDirectoryLock, LockedDirectory};
 use super::error::{Error, describe};
 use super::fs::{Disk, Fs, write_file};
 use crate::cluster_id::ClusterId;
-use crate::cluster_id::record::IdRecord;
-use crate::raft::{Configuration, Term};
+use crate::cluster_id::record::{IdRecord, KeptLog};
+use crate::raft::{Configuration, ServerId, Term};
 use rustix::rand::{GetRandomFlags, getrandom};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -124,17 +124,24 @@ impl IdFile {
     }
 
     /// Writes a new cluster id after a recovery that forced the configuration `survivors` in `term`. If the
-    /// cluster had an id before, the new record lists the id in `old` as a former id.
+    /// cluster had an id before, the new record lists the id in `old` as a former id, whose log was
+    /// `kept` so far.
     pub(super) fn renew(
         &self,
         old: Option<&IdRecord>,
         term: Term,
+        kept: KeptLog,
         survivors: &Configuration,
     ) -> Result<(), Error> {
         let id = draw_cluster_id().map_err(|error| Error::Recover(format!("io: getrandom: {error}")))?;
+        let is_voter = |server| survivors.is_voter(ServerId(server));
         let survivors = survivors.servers.iter().map(|server| (server.id.0, server.address.as_str()));
         let record = match old {
-            Some(old) => old.recovered(id, term.0, survivors),
+            Some(old) => {
+                let mut record = old.recovered(id, term.0, kept, survivors);
+                record.note_non_voters(is_voter);
+                record
+            }
             None => {
                 let mut record = IdRecord::proposed(id, term.0);
                 record.settle(survivors);

@@ -210,7 +210,7 @@ impl Agreement<'_> {
             if own.lineage.id == newest.lineage.id {
                 record = own.clone();
             }
-            record.inherit(&own.lineage);
+            record.inherit(own);
         }
         let is = |node: &NodeIdentity, server: &(u64, String)| node.holder().0 == (server.0, &server.1);
         record.unconfirmed_servers.retain(|server| !is(self.node, server));
@@ -218,7 +218,7 @@ impl Agreement<'_> {
             record.unconfirmed_servers.retain(|server| !is(node, server));
             if let Some(theirs) = IdRecord::settled(node.record.as_ref()) {
                 record.unconfirmed_servers.retain(|server| theirs.unconfirmed_servers.contains(server));
-                record.inherit(&theirs.lineage);
+                record.inherit(theirs);
             }
         }
         if self.node.leads {
