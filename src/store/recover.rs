@@ -12,7 +12,8 @@
 //! the entry.
 //!
 //! The recovery also replaces the [cluster id], a random number that servers compare when they connect. A
-//! server that was left out still has the old id, so it is refused if it returns with its old directory.
+//! server that was left out still has the old id, so it is refused if it returns with its old directory,
+//! until the recovered cluster adds that server again (see `src/node/membership/rejoin.rs`).
 //!
 //! # The term of the forced entry
 //!
@@ -33,18 +34,38 @@
 //!   Because the step is a constant, the log of S1 is still the more up-to-date one, and S1 wins the election
 //!   between the two.
 //!
+//! # Repeated recoveries
+//!
+//! An operator repeats a recovery, for example after a typing error in an address. A second forced entry
+//! would give the second survivor above the term 2,000,006, and its outdated log would win the election. So a
+//! recovery *replaces* the forced entries at the end of the log. The position of the new entry then depends
+//! only on the log that the cluster itself has written, however often the step is repeated.
+//!
+//! A forced entry stays if its server may have sent it to other servers as the end of the log, because those
+//! servers would not notice a new entry with the same index and term. Only a sole voter can do that: every
+//! other leader first appends an entry of its own term.
+//!
 //! [cluster id]: ../../docs/glossary.md#cluster-id
 
 use super::directory::{
     CLONE_MARK, DataDirectory, LockedDirectory, OTHER_CLUSTER_MARK, set_amnesia_mark, write_closed,
 };
 use super::error::{Error, describe};
+use super::file_names::{ClosedName, DataDirectoryListing};
+use super::fs::{Fs, remove_if_present};
 use super::inspect;
 use super::load::{self, AutoRecovery};
 use super::metadata::RaftMetadata;
+use super::position_files::{self, CommitPosition};
 use super::snapshot::any_content;
+use crate::cluster_id::record::KeptLog;
 use crate::config::FORCED_TERM_STEP;
-use crate::raft::{Configuration, Entry, EntryKind, Index, Term};
+use crate::raft::{Configuration, Entry, EntryKind, Index, SnapshotPoint, StoredLog, Term};
+use std::io;
+use std::path::Path;
+
+/// Term that C dqlite gives to a forced entry.
+const FORCED_BY_C: Term = Term(1);
 
 /// The position of the configuration entry that a recovery has appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,7 +78,7 @@ pub struct ForcedEntry {
 
 impl LockedDirectory {
     /// Forces `configuration` onto the end of the log. The directory is loaded first, with all the repairs of
-    /// a normal start.
+    /// a normal start. Entries that earlier recoveries have left at the end of the log are replaced.
     ///
     /// The entry is written to a closed segment of its own. Its term is `FORCED_TERM_STEP` above the highest
     /// term in the log, whereas C dqlite (Canonical's original C implementation) uses the term 1. An empty
@@ -103,11 +124,16 @@ impl LockedDirectory {
         })?;
         let former = if is_copy { Ok(None) } else { self.id_file().read() };
         let former = former.map_err(|e| Error::Recover(format!("io: {e}")))?;
-        let index = loaded.log.next_index();
-        let term = match loaded.highest_term() {
+        let snapshot = loaded.snapshot.as_ref().map(|snapshot| &snapshot.point);
+        let kept = kept_log(&*self.fs, &self.path, self.metadata, &loaded.log, snapshot)
+            .map_err(|e| Error::Recover(describe("io: list", &self.path, &e)))?;
+        let index = Index(kept.last_index).next();
+        let term = match Term(kept.term) {
             Term(0) => Term(1),
             highest => forced_term(highest)?,
         };
+        self.prepare_replacement(index, loaded.log.next_index())
+            .map_err(|e| Error::Recover(describe("io: remove an earlier recovery from", &self.path, &e)))?;
         if self.metadata.term < term {
             let written = self.metadata.write(&*self.fs, &self.path, term, None);
             written.map_err(|e| Error::Recover(format!("io: {e}")))?;
@@ -127,10 +153,79 @@ impl LockedDirectory {
             }
         }
         if former.is_some() || index > Index(1) {
-            self.id_file().renew(former.as_ref(), term, configuration)?;
+            self.id_file().renew(former.as_ref(), term, kept, configuration)?;
         }
         Ok(ForcedEntry { index, term })
     }
+
+    /// Prepares the replacement of the forced entries from `first` up to the end of the log, which is before
+    /// `next`. Removes the files that name their positions, and all of their segments but the first one,
+    /// which the new segment replaces atomically.
+    fn prepare_replacement(&self, first: Index, next: Index) -> io::Result<()> {
+        if first == next {
+            return Ok(());
+        }
+        if CommitPosition::read(&*self.fs, &self.path).is_some_and(|committed| committed.index >= first) {
+            position_files::forget(&*self.fs, &self.path)?;
+        }
+        position_files::forget_start_after(&*self.fs, &self.path)?;
+        self.fs.sync_dir(&self.path)?;
+        for index in (first.0 + 1..next.0).rev().map(Index) {
+            remove_if_present(&*self.fs, &self.path.join(ClosedName::new(index, index).to_string()))?;
+            self.fs.sync_dir(&self.path)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the end of the part of `log` that a recovery of the directory `dir` keeps: all of the log but the
+/// forced entries at its end that can be replaced.
+///
+/// A forced entry is a configuration in a closed segment of its own. If the whole log has the term 1, an
+/// entry that C dqlite has forced looks like an ordinary configuration, and counts as forced unless it is
+/// known to be committed. An error in that guess loses no transaction, but only a configuration that the
+/// recovery supersedes anyway.
+pub(super) fn kept_log(
+    fs: &dyn Fs,
+    dir: &Path,
+    metadata: RaftMetadata,
+    log: &StoredLog,
+    snapshot: Option<&SnapshotPoint>,
+) -> io::Result<KeptLog> {
+    let closed = DataDirectoryListing::scan(fs, dir)?.closed;
+    let committed = CommitPosition::read(fs, dir).map_or(Index(0), |committed| committed.index);
+    let snapshot = snapshot.map_or((Index(0), Term(0)), |point| (point.index, point.term));
+    let mut last = Index(log.next_index().0 - 1);
+    while last > snapshot.0.max(Index(1)) && closed.contains(&ClosedName::new(last, last)) {
+        let Some((entry, (_, payload))) = log.header(last).zip(log.changes().find(|it| it.0 == last)) else {
+            break;
+        };
+        let before = Index(last.0 - 1);
+        let highest = Term(log_up_to(before, log, snapshot).term);
+        let is_replaceable = if entry.term == FORCED_BY_C {
+            highest > FORCED_BY_C || committed < last
+        } else {
+            let has_sole_leader = Configuration::decode(payload.clone())
+                .is_ok_and(|forced| forced.voters().count() == 1 && forced.servers.len() > 1);
+            let may_have_been_sent = has_sole_leader && metadata.term > entry.term;
+            forced_term(highest) == Ok(entry.term) && !may_have_been_sent
+        };
+        if !is_replaceable {
+            break;
+        }
+        last = before;
+    }
+    Ok(log_up_to(last, log, snapshot))
+}
+
+/// Describes the end of `log` without its entries after `last`. `snapshot` is the index and the term of the
+/// snapshot.
+fn log_up_to(last: Index, log: &StoredLog, snapshot: (Index, Term)) -> KeptLog {
+    let entries = log.headers().take_while(|(index, _)| *index <= last);
+    let positions = entries.map(|(index, entry)| (index, entry.term)).chain([snapshot]);
+    let first_of_highest = positions.min_by_key(|(index, term)| (std::cmp::Reverse(*term), *index));
+    let (term_start, term) = first_of_highest.unwrap_or(snapshot);
+    KeptLog { term: term.0, last_index: last.0, term_start: term_start.0 }
 }
 
 /// Returns a term so far above `highest` that no server can have reached that term through elections.

@@ -60,9 +60,73 @@ fn a_forced_configuration_is_the_last_entry_in_a_term_far_above_the_log() {
     assert_eq!((last.term, last.kind), (term, EntryKind::Change));
     assert_eq!(Configuration::decode(last.payload.clone()).unwrap(), forced());
     assert_eq!(loaded.entries.len(), 4);
+}
 
-    let again = recover(dir.path());
-    assert_eq!(again, ForcedEntry { index: Index(5), term: Term(term.0 + FORCED_TERM_STEP) });
+/// Appends a configuration in a closed segment of its own, as a recovery by C dqlite or by 0.2.0 does.
+fn append_forced(path: &Path, index: u64, term: u64) {
+    write_closed(&*locked(path).fs, path, Index(index), &[entry(term, EntryKind::Change)]).unwrap();
+}
+
+fn set_term(path: &Path, term: u64) {
+    let mut directory = locked(path);
+    let fs = Arc::clone(&directory.fs);
+    directory.metadata.write(&*fs, path, Term(term), None).unwrap();
+}
+
+#[test]
+fn a_repeated_recovery_replaces_the_entries_of_earlier_ones_whoever_has_written_them() {
+    for highest in [1, 4] {
+        let once = highest + FORCED_TERM_STEP;
+        let twice = once + FORCED_TERM_STEP;
+        for earlier in [&[once][..], &[1], &[1, 1], &[once, twice], &[1, once, 1]] {
+            let dir = written(&[1, highest], twice);
+            for (index, term) in (3..).zip(earlier) {
+                append_forced(dir.path(), index, *term);
+            }
+            let found = inspect::DirectoryInspection::of_on(&crate::store::fs::Disk, dir.path(), any_content);
+            assert_eq!(found.unwrap().contents.unwrap().end_before_recovery, (Term(highest), Index(2)));
+            assert_eq!(recover(dir.path()), ForcedEntry { index: Index(3), term: Term(once) }, "{earlier:?}");
+            let loaded = locked(dir.path()).load(AutoRecovery::Off).unwrap();
+            assert_eq!((loaded.entries.len(), loaded.has_losses), (3, false));
+            assert_eq!(loaded.entries[2].payload, forced().encode());
+        }
+    }
+}
+
+#[test]
+fn a_forced_entry_stays_once_its_sole_voter_may_have_sent_it_to_others() {
+    let dir = written(&[1, 2], 2);
+    let first = recover(dir.path());
+    assert_eq!(recover(dir.path()), first);
+    set_term(dir.path(), first.term.0 + 1);
+    let term = Term(first.term.0 + FORCED_TERM_STEP);
+    assert_eq!(recover(dir.path()), ForcedEntry { index: first.index.next(), term });
+}
+
+#[test]
+fn an_ordinary_configuration_that_is_known_to_be_committed_stays() {
+    let dir = written(&[1, 1], 1);
+    append_forced(dir.path(), 3, 1);
+    let committed = CommitPosition { index: Index(3), term: Term(1), is_sole_voter: true };
+    committed.write(&crate::store::fs::Disk, dir.path());
+    assert_eq!(recover(dir.path()).index, Index(4));
+}
+
+#[test]
+fn a_copy_of_a_repeated_recovery_with_another_list_gives_no_amnesia() {
+    let source = written(&[1, 2], 2);
+    let target = written(&[1, 2], 2);
+    for ids in [[7, 8], [7, 9]] {
+        let servers = ids.map(|id| server(id, RaftRole::Voter)).into();
+        let ForcedEntry { index, .. } =
+            locked(source.path()).recover(&Configuration { servers }, AutoRecovery::On).unwrap();
+        let segment = ClosedName::new(index, index).to_string();
+        std::fs::copy(source.path().join(&segment), target.path().join(&segment)).unwrap();
+        for name in ["metadata1", "metadata2"] {
+            remove_if_present(&crate::store::fs::Disk, &target.path().join(name)).unwrap();
+        }
+        assert!(!locked(target.path()).load(AutoRecovery::On).unwrap().has_amnesia, "{ids:?}");
+    }
 }
 
 #[test]
@@ -76,6 +140,8 @@ fn a_recovery_continues_the_id_of_the_cluster_unless_the_directory_is_a_copy() {
         "{first}"
     );
     recover(dir.path());
+    let kept = KeptLog { term: 2, term_start: 2, last_index: 2 };
+    assert_eq!(record().kept_logs, [(first.lineage.id, kept)].into());
     let second = record().lineage;
     assert_eq!(second.former, [first.lineage.id]);
     locked(dir.path()).recover_copy(&forced(), AutoRecovery::On).unwrap();
@@ -169,7 +235,11 @@ fn a_crash_at_any_point_leaves_the_old_log_or_the_forced_configuration() {
             let after = CrashFs::new(Model::new(&model.after_crash(&fates)));
             let mut directory = DataDirectory::open_on(Arc::new(after), dir.path()).unwrap().lock().unwrap();
             let loaded = directory.load(AutoRecovery::Off).unwrap();
-            assert!(loaded.highest_term() <= loaded.term, "{}", model.describe(&fates));
+            assert!(
+                loaded.headers().all(|(_, entry)| entry.term <= loaded.term),
+                "{}",
+                model.describe(&fates)
+            );
             found.push(loaded.entries.len());
         }
     }

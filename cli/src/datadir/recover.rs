@@ -92,13 +92,15 @@ impl CandidateDirectory {
     /// index.
     ///
     /// The term is the highest one in the log, not the term of the last entry. The two differ after a
-    /// recovery by C dqlite, which appends its configuration entry with term 1.
+    /// recovery by C dqlite, which appends its configuration entry with term 1. An entry that an earlier
+    /// recovery has left at the end of the log does not count, because its term would make an outdated log
+    /// win.
     fn rank(&self) -> (Term, Index) {
-        (self.contents.highest_term, self.contents.last_index)
+        self.contents.end_before_recovery
     }
 
     fn shown(&self) -> String {
-        let DirectoryContents { highest_term, last_index, .. } = &self.contents;
+        let (highest_term, last_index) = self.rank();
         let server = self.identity.server().map_or(String::new(), |own| format!(", server {}", own.id));
         format!("{}: term {highest_term}, last index {last_index}{server}", self.directory.display())
     }
