@@ -85,6 +85,9 @@ pub struct DirectoryContents {
     pub highest_term: Term,
     /// The positions of the snapshot, and of the first and the last entry of each term in the log.
     pub(super) term_bounds: Vec<(Index, Term)>,
+    /// The highest term and the last index, without the entries of earlier recoveries that another recovery
+    /// would replace.
+    pub end_before_recovery: (Term, Index),
     /// The configuration in effect, with the index of the entry that introduced it.
     pub configuration: Option<(Index, Configuration)>,
     /// One sentence for the operator about each thing that the start would repair or drop.
@@ -136,8 +139,14 @@ impl DirectoryInspection {
         let metadata = RaftMetadata::read(fs, path);
         let files = files(fs, path).map_err(|e| Error::Load(describe("list", path, &e)))?;
         let contents = match &metadata {
-            Ok(metadata) => load::preview(fs, path, *metadata, AutoRecovery::On, check_content)
-                .and_then(|attempt| contents(attempt, &files)),
+            Ok(metadata) => {
+                load::preview(fs, path, *metadata, AutoRecovery::On, check_content).and_then(|attempt| {
+                    let snapshot = attempt.snapshot.as_ref().map(|(_, snapshot)| &snapshot.point);
+                    let kept = super::recover::kept_log(fs, path, *metadata, &attempt.log, snapshot)
+                        .map_err(|e| Error::Load(describe("list", path, &e)))?;
+                    contents(attempt, &files, (Term(kept.term), Index(kept.last_index)))
+                })
+            }
             Err(error) => Err(error.clone()),
         };
         Ok(DirectoryInspection { has_lock_file: lock.is_some(), metadata, files, contents })
@@ -203,7 +212,11 @@ fn open_segment(fs: &dyn Fs, file: &Path) -> FileKind {
     }
 }
 
-fn contents(attempt: LoadAttempt, files: &[FoundFile]) -> Result<DirectoryContents, Error> {
+fn contents(
+    attempt: LoadAttempt,
+    files: &[FoundFile],
+    end_before_recovery: (Term, Index),
+) -> Result<DirectoryContents, Error> {
     let aside: Vec<&String> = attempt.repairs.iter().filter_map(StartupRepair::set_aside).collect();
     let entries_of = |file: &FoundFile| match (StoreFileName::parse(&file.name), file.kind) {
         (StoreFileName::Closed(name), _) => Some(name.last.0 - name.first.0 + 1),
@@ -235,6 +248,7 @@ fn contents(attempt: LoadAttempt, files: &[FoundFile]) -> Result<DirectoryConten
         last_term: attempt.last_term(),
         highest_term: attempt.highest_term(),
         term_bounds: term_bounds(&attempt),
+        end_before_recovery,
         configuration: configuration(&attempt)?,
         set_aside: set_aside.collect(),
         torn: files.iter().filter(is_torn).map(|file| file.name.clone()).collect(),

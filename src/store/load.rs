@@ -137,14 +137,6 @@ impl<T> Deref for LoadedState<T> {
     }
 }
 
-impl<T> LoadedState<T> {
-    /// Returns the highest term in the log and the snapshot.
-    pub(super) fn highest_term(&self) -> Term {
-        let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.point.term);
-        self.log.headers().map(|(_, entry)| entry.term).chain(snapshot).max().unwrap_or_default()
-    }
-}
-
 /// A snapshot whose content was read during the load.
 #[derive(Debug, Clone)]
 pub struct LoadedSnapshot<T = Bytes> {

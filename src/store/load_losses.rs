@@ -27,12 +27,13 @@
 //! that.) For example, `committed` on the voter S1 names entry 250, but the last log file, with the entries
 //! 201 to 300, is gone. S1 starts with the entries up to 200, and votes again only after it has caught up.
 
+use super::crc::crc;
 use super::error::Error;
 use super::file_names::{ClosedName, DataDirectoryListing};
 use super::fs::Fs;
 use super::load::{AutoRecovery, LoadAttempt, REJOIN, StartupRepair};
 use super::metadata::RaftMetadata;
-use super::position_files::{COMMITTED, CommitPosition, TERM_STARTS, has_started_after};
+use super::position_files::{COMMITTED, CommitPosition, ForcedConfiguration, TERM_STARTS, has_started_after};
 use crate::config::FORCED_TERM_STEP;
 use crate::raft::{EntryHeader, EntryKind, Index, ServerId, Term};
 use std::path::Path;
@@ -50,9 +51,8 @@ pub(super) struct Losses {
     /// The term and the vote that the loader must write, if the stored values are missing, outdated or in
     /// doubt.
     pub(super) new_metadata: Option<(Term, Option<ServerId>)>,
-    /// The position of the last entry, if that entry is a configuration that a recovery has forced onto the
-    /// log.
-    pub(super) forced: Option<(Index, Term)>,
+    /// The last entry, if that entry is a configuration that a recovery has forced onto the log.
+    pub(super) forced: Option<ForcedConfiguration>,
     /// Whether the log was copied here from a recovered server, and this server has never started with it.
     pub(super) is_recovered_copy: bool,
 }
@@ -86,7 +86,8 @@ impl LossDetector<'_> {
         let committed = CommitPosition::read(self.fs, self.path);
         attempt.losses.forced = forced_end(attempt, self.listing.closed.last());
         attempt.losses.is_recovered_copy = attempt.losses.forced.is_some_and(|forced| {
-            let has_committed_it = committed.is_some_and(|known| (known.index, known.term) == forced);
+            let has_committed_it =
+                committed.is_some_and(|known| (known.index, known.term) == forced.position);
             self.metadata.is_absent() && !has_committed_it && !has_started_after(self.fs, self.path, forced)
         });
         if let Some(committed) = committed.filter(|committed| committed.index >= next) {
@@ -213,16 +214,17 @@ fn is_only_a_configuration(attempt: &LoadAttempt) -> bool {
         && attempt.log.header(Index(1)).is_some_and(is_bootstrap)
 }
 
-/// Returns the position of the last entry if a recovery has forced that entry onto the log. Such an entry is
+/// Identifies the last entry if a recovery has forced that entry onto the log. Such an entry is
 /// a configuration in a closed segment of its own. Its term is either at least `FORCED_TERM_STEP` above the
 /// term of the previous entry, or 1 if C dqlite wrote the entry.
-fn forced_end(attempt: &LoadAttempt, last_closed: Option<&ClosedName>) -> Option<(Index, Term)> {
+fn forced_end(attempt: &LoadAttempt, last_closed: Option<&ClosedName>) -> Option<ForcedConfiguration> {
     let index = last_closed.filter(|name| name.first == name.last && name.first > Index(1))?.last;
     let entry = attempt.log.last().filter(|_| attempt.log.next_index() == index.next())?;
     let snapshot_term = attempt.snapshot.as_ref().map(|(name, _)| name.term);
     let before = attempt.log.header(Index(index.0 - 1)).map(|before| before.term).or(snapshot_term)?;
     let is_forced = entry.term == Term(1) || entry.term.0.saturating_sub(before.0) >= FORCED_TERM_STEP;
-    (is_forced && entry.kind == EntryKind::Change).then_some((index, entry.term))
+    let (_, payload) = attempt.log.changes().find(|(position, _)| is_forced && *position == index)?;
+    Some(ForcedConfiguration { position: (index, entry.term), checksum: crc(payload) })
 }
 
 #[cfg(test)]

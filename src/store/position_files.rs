@@ -45,7 +45,7 @@
 //!
 //! committed          one record; the flag is 1 if the server was the only voter, and otherwise 0
 //! term-starts        one record for each term, with the flag 0
-//! recovery-started   one record, with the flag 0
+//! recovery-started   one record, with the flag 0 | u32 checksum of the configuration (not up to 0.2.0)
 //! past-unknown       one record with the flag 0, or empty
 //! ```
 //!
@@ -147,19 +147,39 @@ fn lost_commit(fs: &dyn Fs, dir: &Path) -> Option<(Index, Term)> {
     decode(&read_small(fs, dir, AMNESIA_MARK)?)
 }
 
-/// Returns whether the server has already started with the forced configuration at the position `forced`. If
-/// so, the server may have voted since the recovery.
-pub(super) fn has_started_after(fs: &dyn Fs, dir: &Path, forced: (Index, Term)) -> bool {
-    read_small(fs, dir, RECOVERY_STARTED).and_then(|bytes| decode(&bytes)) == Some(forced)
+/// Identifies a configuration that a recovery has forced onto the log. The position is not enough, because a
+/// repeated recovery puts another configuration at the same position.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ForcedConfiguration {
+    pub(super) position: (Index, Term),
+    pub(super) checksum: u32,
 }
 
-/// Durably records that the server starts with the forced configuration at the position `forced`, so that
+impl ForcedConfiguration {
+    fn encode(&self) -> Vec<u8> {
+        [&encode(self.position.0, self.position.1)[..], &self.checksum.to_le_bytes()].concat()
+    }
+}
+
+/// Returns whether the server has already started with the configuration `forced`. If so, the server may have
+/// voted since the recovery.
+pub(super) fn has_started_after(fs: &dyn Fs, dir: &Path, forced: ForcedConfiguration) -> bool {
+    let record = forced.encode();
+    read_small(fs, dir, RECOVERY_STARTED).is_some_and(|bytes| bytes == record || bytes == record[..SIZE])
+}
+
+/// Durably records that the server starts with the configuration `forced`, so that
 /// [`has_started_after`] returns true from now on.
-pub(super) fn note_start_after(fs: &dyn Fs, dir: &Path, forced: (Index, Term)) -> io::Result<()> {
+pub(super) fn note_start_after(fs: &dyn Fs, dir: &Path, forced: ForcedConfiguration) -> io::Result<()> {
     if has_started_after(fs, dir, forced) {
         return Ok(());
     }
-    write_file(fs, dir, RECOVERY_STARTED, &encode(forced.0, forced.1))
+    write_file(fs, dir, RECOVERY_STARTED, &forced.encode())
+}
+
+/// Removes the file `recovery-started`, because a repeated recovery replaces the entry that the file names.
+pub(super) fn forget_start_after(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
+    super::fs::remove_if_present(fs, &dir.join(RECOVERY_STARTED))
 }
 
 /// Overwrites the file `term-starts`, without a sync. A failure is only logged.
