@@ -71,7 +71,7 @@ fn a_directory_of_a_former_cluster_with_the_same_servers_is_refused() {
 }
 
 #[test]
-fn survivors_of_a_recovery_share_a_new_id_and_the_server_that_was_left_out_is_refused() {
+fn survivors_of_a_recovery_share_a_new_id_and_the_server_that_was_left_out_is_refused_until_it_is_added() {
     // The second survivor is recovered by itself, or keeps its directory as it is.
     for recovered in [&[0, 1][..], &[0]] {
         let mut cluster = found(Cluster::builder().stopped(3), "kept");
@@ -84,9 +84,10 @@ fn survivors_of_a_recovery_share_a_new_id_and_the_server_that_was_left_out_is_re
         assert!(new.id != old.id && new.former.contains(&old.id), "{new:?} after {old:?}");
         wait_until("a leader", || cluster[1].leader_id() != 0);
         cluster[2].start();
+        cluster[0].wait_for_event("is refused: it belongs to the cluster");
+        assert_eq!((lineage(&cluster[2]), cluster[2].leader_id()), (Some(old), 0));
         cluster.admit(3, cluster[2].address, STANDBY);
-        wait_for_refusal(&cluster[2]);
-        assert_eq!(lineage(&cluster[2]), Some(old));
+        assert_eq!(wait_for_one_id(&cluster), new);
     }
 }
 

@@ -32,6 +32,7 @@ mod pages;
 mod proxy;
 mod random_sql;
 mod read_leases;
+mod rejoin;
 mod replication;
 mod rights;
 mod roles;

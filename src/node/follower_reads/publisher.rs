@@ -57,6 +57,15 @@ impl Publisher {
         self.publish(replica);
     }
 
+    /// Forgets all positions, because the server has given up its log. Local queries fail until the next
+    /// call of [`Publisher::publish`] shows that the server receives entries again.
+    pub fn forget_log(&mut self) {
+        *self = Publisher::new(self.copy.clone());
+        let start = position(Index(0), Term(0));
+        self.copy.set_applied(start, false);
+        self.copy.set_recovered(start);
+    }
+
     /// Publishes the applied position if it has changed. Must be called after each event that the replica
     /// handles.
     pub fn publish(&mut self, replica: &Replica<Applier>) {

@@ -31,6 +31,7 @@ use tokio::time::Instant;
 
 use super::identity::holder;
 use super::planted::IdentityDefect;
+use super::rejoin::RecoveredLeader;
 use crate::cluster_id::ClusterMatch;
 use crate::cluster_id::record::{IdRecord, between_servers};
 use crate::config::INBOUND_CONNECTIONS_MAX;
@@ -104,6 +105,9 @@ pub struct Decisions {
     pub barred: Vec<PeerIdentity>,
     /// This node's record of the cluster id, as stored on disk.
     pub record: Option<IdRecord>,
+    /// Leader of a recovered cluster that has added this server, while the Raft thread gives up the old log
+    /// in order to [rejoin](super::rejoin).
+    pub rejoins: Option<RecoveredLeader>,
     /// Deliberate bug that the simulator has switched on.
     pub defect: Option<IdentityDefect>,
 }

@@ -15,6 +15,9 @@
 //! While the replies bring nothing new, the task repeats the steps with exponential backoff. It stops asking
 //! when every server is known to have the id.
 //!
+//! The task also does the I/O for [`super::rejoin`], which replaces the id of a server that a forced recovery
+//! has left out.
+//!
 //! [cluster id]: ../../../docs/glossary.md#cluster-id
 
 use std::sync::atomic::Ordering;
@@ -25,6 +28,7 @@ use tokio::time::{sleep, timeout};
 
 use super::agreement::{Agreement, IdStep};
 use super::probe::{ProbeResult, probe_all};
+use super::rejoin;
 use crate::cluster_id::record::IdRecord;
 use crate::node::shared::NodeHandles;
 use crate::store::{ID_FILE, IdFile, draw_cluster_id};
@@ -70,9 +74,13 @@ struct IdTaskState {
 impl IdTask {
     /// Runs until the node stops.
     pub async fn run(self) {
-        // Both loops write the file, so a mutex serialises them.
+        // The first two loops write the file, so a mutex serialises them.
         let writing = Mutex::new(());
-        tokio::join!(self.agree(&writing), self.scrub(&writing));
+        tokio::join!(
+            self.agree(&writing),
+            self.scrub(&writing),
+            rejoin::invite_spares(self.shared.for_task())
+        );
     }
 
     /// Checks the file twice per scrub period, and rewrites it if it does not contain the current record.
@@ -139,6 +147,7 @@ impl IdTask {
 
     /// Polls the other servers if that is needed, and stores the record that the rules choose.
     async fn round(&self, memory: &mut IdTaskState) -> Result<IdRoundOutcome, String> {
+        rejoin::rejoin_if_added(&self.shared).await;
         let node = self.shared.identity();
         let leader = self.shared.membership.known_leader();
         let decisions = self.shared.membership.admissions.decisions().clone();

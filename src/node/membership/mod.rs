@@ -14,6 +14,7 @@
 //! | [`admissions`] | decides whether the messages of a connecting server may be read |
 //! | [`address_changes`] | decides whether a node at a new address has moved or runs on a cloned disk |
 //! | [`split_brain`] | detects a second cluster that a server has bootstrapped after losing its disk |
+//! | [`rejoin`] | lets a server that a forced recovery has left out return when it is added again |
 //! | [`leader_polling`] | finds the leader for a server that gets no Raft messages |
 //! | [`space`] | asks the voters whether their disks have room for a large transaction |
 //! | [`probe`], [`identity`] | ask the node at an address who it is, for all of the modules above |
@@ -33,6 +34,7 @@ pub mod identity;
 pub mod leader_polling;
 pub mod planted;
 pub mod probe;
+pub mod rejoin;
 pub mod space;
 pub mod split_brain;
 
@@ -47,6 +49,7 @@ use admissions::{
 };
 use agreement::ClusterOrigin;
 use leader_polling::Hints;
+use rejoin::RecoveredVisitors;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
@@ -68,6 +71,8 @@ pub struct Membership {
     pub admissions: Admissions,
     /// Wakes the [`id_task`], so that it polls the other servers.
     id_news: Notify,
+    /// Servers of a recovered cluster that have connected, and that the [`id_task`] has yet to ask.
+    recovered_visitors: RecoveredVisitors,
     /// Latest term in which this node became the leader.
     leading_term: AtomicU64,
 }
@@ -132,6 +137,7 @@ impl Membership {
             hints: Hints::default(),
             admissions: Admissions::default(),
             id_news: Notify::new(),
+            recovered_visitors: RecoveredVisitors::default(),
             leading_term: AtomicU64::new(0),
         }
     }
@@ -283,6 +289,17 @@ impl Membership {
             self.note_id_news();
         }
         None
+    }
+
+    /// Returns whether `visitor` belongs to a cluster that a recovery has made from this node's cluster, and
+    /// that this node is not part of. If so, has the [`id_task`] check whether this node must [`rejoin`].
+    pub fn note_if_recovered(&self, visitor: ConnectingServer) -> bool {
+        let is_recovered = rejoin::is_left_out(&self.own, self.record().as_ref(), visitor);
+        if is_recovered {
+            self.recovered_visitors.add(&visitor.server.address);
+            self.note_id_news();
+        }
+        is_recovered
     }
 
     /// Waits until the server behind an open connection turns out to belong to another cluster, and returns

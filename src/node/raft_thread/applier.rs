@@ -67,6 +67,19 @@ impl Applier {
         Applier { fsm: Fsm::new(registry.clone()), registry, leadership, disk_space, latency, staging }
     }
 
+    /// Creates another state machine for the same databases. The caller must empty the databases before it
+    /// applies an entry.
+    pub(super) fn restarted(&self) -> Applier {
+        Applier {
+            registry: self.registry.clone(),
+            leadership: self.leadership.clone(),
+            disk_space: self.disk_space.clone(),
+            latency: self.latency.clone(),
+            staging: self.staging.clone(),
+            fsm: Fsm::new(self.registry.clone()),
+        }
+    }
+
     fn has(&self, defect: DatabaseDefect) -> bool {
         self.registry.vfs().has(defect)
     }

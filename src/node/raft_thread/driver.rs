@@ -19,6 +19,7 @@ use super::differences::{Base, DifferenceOffer};
 use super::downgrade::{DowngradeWatch, store_last_snapshot};
 use super::inbound::{Inbound, InboundEvent, Receivers};
 use super::ports::{NodeEvent, NodePorts, request};
+use super::rejoin::Rejoining;
 use crate::config::{APPLY_RETRY_MS, LEASE_MS_MAX, START_CAMPAIGN_DELAY_MS};
 use crate::db::{DatabaseRegistry, Resources, Snapshot, clock_ms};
 use crate::net::peer::PeerEvent;
@@ -46,10 +47,13 @@ const REFUSALS_MAX: usize = 64;
 
 /// State of the Raft thread: the replica, and its connections to the rest of the node.
 pub struct Driver {
-    replica: Replica<Applier>,
+    pub(super) replica: Replica<Applier>,
+    /// The Raft core as it was before the start, from which a server starts again when it rejoins a recovered
+    /// cluster.
+    pub(super) unstarted_core: Raft,
     pub(super) ports: NodePorts,
     pub(super) sources: EventSources,
-    publisher: Publisher,
+    pub(super) publisher: Publisher,
     registry: Arc<DatabaseRegistry>,
     fence: Arc<FailStop>,
     /// Marker file which says that read leases may still be valid. A clean stop removes it.
@@ -61,7 +65,7 @@ pub struct Driver {
     is_blank: bool,
     /// Texts of the refusals that are already in the journal.
     refusals: BTreeSet<String>,
-    downgrade: DowngradeWatch,
+    pub(super) downgrade: DowngradeWatch,
 }
 
 /// Queues from which the Raft thread takes its events. The queue of session requests is in [`NodePorts`]
@@ -111,6 +115,7 @@ impl Driver {
         lease_mark: store::LeaseMark,
     ) -> Driver {
         Driver {
+            unstarted_core: core.clone(),
             replica: Replica::new(core, Applier::new(resources)),
             ports,
             sources,
@@ -232,7 +237,12 @@ impl Driver {
                     self.on_inbound(inbound);
                     Ok(())
                 }
-                DriverWakeup::Received(received) => self.on_received(received),
+                DriverWakeup::Received(received) => match self.rejoin_if_decided(&received).await {
+                    Ok(Rejoining::NotDecided) => self.on_received(received),
+                    Ok(Rejoining::Done) => Ok(()),
+                    Ok(Rejoining::Stopped) => break None,
+                    Err(fault) => Err(fault),
+                },
                 DriverWakeup::Question(LogRequest::Committed(at)) => {
                     self.handle(ReplicaEvent::Committed { index: Index(at.index), term: Term(at.term) })
                 }
@@ -316,7 +326,7 @@ impl Driver {
         }
     }
 
-    fn now(&self) -> Time {
+    pub(super) fn now(&self) -> Time {
         Time(clock_ms())
     }
 
@@ -383,7 +393,7 @@ impl Driver {
         })
     }
 
-    fn handle(&mut self, event: NodeEvent) -> Result<(), ReplicaFault> {
+    pub(super) fn handle(&mut self, event: NodeEvent) -> Result<(), ReplicaFault> {
         let now = self.now();
         self.ports.watcher.begin_event(now);
         self.replica.handle(&mut self.ports, now, event)
@@ -396,7 +406,13 @@ impl Driver {
     ///   core itself keeps such a node from following another history.
     /// * This node leads a cluster that certainly never had the connecting server. The connection then waits
     ///   for the result.
+    ///
+    /// Neither case applies to a server of a cluster that a recovery has made from this node's cluster. Such
+    /// a server is refused until this node has [rejoined](crate::node::membership::rejoin).
     fn on_inbound(&mut self, inbound: Inbound) {
+        if self.ports.membership.note_if_recovered(inbound.visitor()) {
+            return self.add_inbound(inbound);
+        }
         let free = match self.is_lone_bootstrap_node() {
             false if !self.replica.core().is_outsider(inbound.peer.id) => Some(inbound),
             is_alone => self.sources.split_brain.ask(inbound, !is_alone),

@@ -15,6 +15,7 @@
 //! | `admin_requests` | queues requests to change the configuration or to transfer the leadership |
 //! | `spools` | writes incoming snapshots to temporary files |
 //! | `differences` | lets a follower fetch only the pages of a snapshot that differ from its own |
+//! | `rejoin` | gives up the log and the databases of a server that rejoins a recovered cluster |
 //! | `downgrade` | reports log entries that an older dqlite could not apply, and removes them on request |
 
 pub(super) mod admin_requests;
@@ -24,4 +25,5 @@ mod downgrade;
 pub(super) mod driver;
 pub(super) mod inbound;
 pub(super) mod ports;
+mod rejoin;
 pub(super) mod spools;

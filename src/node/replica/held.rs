@@ -55,14 +55,7 @@ struct HeldState<M> {
 
 impl<M> Default for HeldMessages<M> {
     fn default() -> HeldMessages<M> {
-        HeldMessages(Ordered::new(Mutex::new(HeldState {
-            messages: VecDeque::new(),
-            durable: Seq(0),
-            reported: Seq(0),
-            is_quiet: false,
-            in_doubt: false,
-            undelivered: Vec::new(),
-        })))
+        HeldMessages(Ordered::new(Mutex::new(HeldState::new())))
     }
 }
 
@@ -123,6 +116,12 @@ impl<M> HeldMessages<M> {
         state.in_doubt = false;
     }
 
+    /// Drops all messages and results, for a new Raft core whose disk requests are numbered from the
+    /// beginning. No disk request of the old core may still be pending.
+    pub fn reset(&self) {
+        *self.0.lock() = HeldState::new();
+    }
+
     /// Returns the results that the Raft thread has not handled yet, and marks them as handled.
     pub fn take_reports(&self) -> DiskReports<M> {
         let mut state = self.0.lock();
@@ -142,6 +141,17 @@ impl<M> HeldMessages<M> {
 }
 
 impl<M> HeldState<M> {
+    fn new() -> HeldState<M> {
+        HeldState {
+            messages: VecDeque::new(),
+            durable: Seq(0),
+            reported: Seq(0),
+            is_quiet: false,
+            in_doubt: false,
+            undelivered: Vec::new(),
+        }
+    }
+
     fn release(&mut self, durable: Seq, mut send: impl FnMut(M) -> Option<M>) {
         self.durable = self.durable.max(durable);
         let due = self.messages.iter().take_while(|(after, _)| *after <= self.durable).count();

@@ -223,6 +223,10 @@ impl LogSource {
     #[inline]
     pub fn note_applied(&mut self, applied: Index, now: Time) {
         if self.applied != applied {
+            if applied < self.applied {
+                // The server has given up its log in order to rejoin a recovered cluster.
+                self.times = CommitTimes::default();
+            }
             self.applied = applied;
             self.times.note(applied, now);
             if self.news.receiver_count() > 0 {
