@@ -44,7 +44,7 @@
 //! | loading at startup | `load`, `load_closed`, `load_losses`, `placement`, `foreign_log` |
 //! | keeping files that leave the log | `set_aside`, `aside_assessment` |
 //! | writing the log | `queue`, `writer`, `segment_pool`, `write_rate`, `aligned_buffer` |
-//! | removing entries | `truncate`, `dropped_log` |
+//! | removing entries | `truncate`, `dropped_log`, `recover_rejoin` |
 //! | reading old entries | `read_back`, `segment_buffers` |
 //! | writing and receiving snapshots | `snapshot_writer`, `spool`, `install` |
 //! | finding and replacing damaged files at run time | `scrub`, `replacement` |
@@ -102,6 +102,7 @@ mod position_files;
 mod queue;
 mod read_back;
 mod recover;
+mod recover_rejoin;
 mod repair;
 mod repair_log;
 mod replacement;
@@ -137,6 +138,7 @@ pub use load::{AutoRecovery, LoadedState};
 pub use position_files::CommitPosition;
 pub use read_back::OnEntries;
 pub use recover::ForcedEntry;
+pub use recover_rejoin::GiveUpRequest;
 pub use repair::{RepairPlan, RepairStep, give_to_owner};
 pub use snapshot::{Compression, SnapshotContent, StoredSnapshot};
 pub use snapshot_writer::{OnOpen, SnapshotRequest};

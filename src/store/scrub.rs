@@ -115,7 +115,8 @@ impl Scrub {
         }
     }
 
-    fn rest(&mut self) {
+    /// Ends or abandons the current pass, and schedules the next one.
+    pub(super) fn rest(&mut self) {
         let now = Instant::now();
         if let Some(begin) = self.hurried_since.take() {
             let backoff = now.saturating_duration_since(begin) * HURRY_BACKOFF_FACTOR;
@@ -163,6 +164,10 @@ impl SnapshotWriter {
 
     /// Reports the files that `survey` shows to be missing, and plans the reading of all other files.
     pub(super) fn begin_reading(&mut self, survey: LogSurvey) {
+        if !matches!(self.scrub.phase, ScrubPhase::Surveying) {
+            // The pass was abandoned, and the survey may describe a log that is gone.
+            return;
+        }
         let (Some(mut closed), Ok(listing)) =
             (survey.closed, DataDirectoryListing::scan(&*self.fs, &self.dir))
         else {

@@ -38,6 +38,7 @@ use super::file_names::{DataDirectoryListing, SnapshotName};
 use super::fs::{Fs, WritableFile, remove_if_present};
 use super::install::Install;
 use super::queue::DiskQueue;
+use super::recover_rejoin::GiveUpJob;
 use super::replacement::PendingReplacement;
 use super::scrub::{LogSurvey, Scrub};
 use super::segment_pool::SMALL_SEGMENT_BYTES;
@@ -93,6 +94,7 @@ pub(super) enum SnapshotJob {
         closed: Receiver<()>,
     },
     Install(Install),
+    GiveUp(Box<GiveUpJob>),
     Open {
         index: Index,
         reply: OnOpen,
@@ -162,6 +164,11 @@ impl FirstIndex {
         Index(self.0.load(Ordering::Relaxed))
     }
 
+    /// Sets the index to 1, because the log starts again from its beginning.
+    pub(super) fn reset(&self) {
+        self.0.store(1, Ordering::Relaxed);
+    }
+
     /// Raises the index to `index`. Does nothing if the index is already higher.
     pub(super) fn raise(&self, index: Index) {
         self.0.fetch_max(index.0, Ordering::Relaxed);
@@ -202,6 +209,7 @@ impl SnapshotWriter {
             match job {
                 SnapshotJob::Store { request, closed } => self.store_guarded(&request, &closed),
                 SnapshotJob::Install(install) => self.install(install),
+                SnapshotJob::GiveUp(job) => self.give_up_log(*job),
                 SnapshotJob::Open { index, reply } => reply(self.open_guarded(index)),
                 SnapshotJob::Remove(file) => drop(file),
                 SnapshotJob::FreeSpace => self.free_space(),
