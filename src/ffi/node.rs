@@ -799,12 +799,12 @@ pub unsafe extern "C" fn dqlite_node_recover(
 /// 2. Call this function on the chosen directory, with the new list of servers. At least one server must be a
 ///    voter.
 /// 3. Start every other server in the list with a copy of the chosen directory. Alternatively, leave a server
-///    out of the list, start it with an empty directory, and add it to the cluster later. Never start a
-///    server with its old directory, because that can bring back what the recovery has discarded.
+///    out of the list, and add it to the cluster later. With its old directory, that server then sets its
+///    log aside and gets the recovered data. Until then, old voters can form a second cluster.
 ///
-/// The function appends the new configuration to the log, in a new term. Every call appends another entry.
-/// The same node may be started afterwards. The command `dqlite recover` does the same, and also chooses the
-/// directory for you.
+/// The function appends the new configuration to the log, in a new term. A repeated call replaces that entry,
+/// so repeat step 3 too. The same node may be started afterwards. The command `dqlite recover` does the same,
+/// and also chooses the directory for you.
 ///
 /// `infos` is an array of `n_info` elements. The `size` field of each element gives the length of that
 /// element.

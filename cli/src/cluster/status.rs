@@ -297,8 +297,8 @@ fn problems(survey: &ClusterSurvey, lost_majority: Option<String>) -> Vec<String
 fn split_advice(survey: &ClusterSurvey) -> String {
     if survey.clusters[1..].iter().all(|cluster| cluster.is_left_out) {
         return "Clients follow the first one if they reach it, and it lacks what was written to the \
-                servers that it has left out. Stop those, rename their directories, and let them join with \
-                new ones. \"Lost commits\" in recovery.md shows how to read a renamed directory."
+                servers that it has left out. Add those to the first one, and they rejoin it. \"Lost \
+                commits\" in recovery.md shows how to read the writes that they then set aside."
             .into();
     }
     let followed = if survey.is_tie() { "neither" } else { "the first one" };
@@ -348,8 +348,9 @@ fn foreign_problem(Foreign { address, cluster, is_left_out }: &Foreign) -> Strin
     let id = cluster.map(|id| format!(", {id}")).unwrap_or_default();
     if *is_left_out {
         return format!(
-            "{address} was left out when this cluster was recovered, and runs the former one{id}. Stop it, \
-             rename its directory, and let it join with a new one."
+            "{address} was left out when this cluster was recovered, and runs the former one{id}. It \
+             rejoins when the leader has added it. If it does not, stop it, rename its directory, and let it \
+             join with a new one."
         );
     }
     format!(
