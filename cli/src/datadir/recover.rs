@@ -187,8 +187,8 @@ pub fn run(arguments: &RecoverArguments) -> CommandOutcome {
 }
 
 /// Chooses the directory with the newest log. Among equally new logs, prefers the directory of a server that
-/// is in the `new` configuration. `wanted` is the operator's choice (`--keep`), which is accepted only if no
-/// other log is newer.
+/// is in the `new` configuration, and then a directory that was recovered before. `wanted` is the operator's
+/// choice (`--keep`), which is accepted only if no other log is newer.
 ///
 /// Fails if the directories appear to come from different clusters, because terms and indexes are comparable
 /// only within one cluster.
@@ -206,7 +206,9 @@ fn choose<'a>(
             second.directory.display()
         );
     }
-    let best = candidates.iter().max_by_key(|candidate| (candidate.rank(), candidate.owner(new).is_some()));
+    let best = candidates.iter().max_by_key(|candidate| {
+        (candidate.rank(), candidate.owner(new).is_some(), candidate.contents.last_index)
+    });
     let best = best.context("none of the directories holds any data")?;
     let is_foreign = |other: &&CandidateDirectory| {
         best.configuration()
