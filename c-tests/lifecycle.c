@@ -537,9 +537,9 @@ static void a_server_left_alone_leads_again_with_its_rows(void)
     CHECK(dqlite_node_create(1, address, path("recover-rows"), &node), DQLITE_OK);
     CHECK(dqlite_node_describe_last_entry(node, &index, &term), DQLITE_OK);
     CHECK(dqlite_node_recover_ext(node, both, 2), DQLITE_OK);
-    CHECK(dqlite_node_recover_ext(node, both, 1), DQLITE_OK); /* each call appends one entry in a later term */
+    CHECK(dqlite_node_recover_ext(node, both, 1), DQLITE_OK); /* replaces the entry of the first call */
     CHECK(dqlite_node_describe_last_entry(node, &later_index, &later_term), DQLITE_OK);
-    CHECK(later_index == index + 2 && later_term > term, 1);
+    CHECK(later_index == index + 1 && later_term > term, 1);
     dqlite_node_destroy(node);
 
     node = serve(path("recover-rows"), &client);

@@ -24,8 +24,8 @@ mod shell;
 mod status;
 
 use dqlite::internals::config::FORCED_TERM_STEP;
-use dqlite::internals::raft::{Configuration, ConfiguredServer, RaftRole, ServerId};
-use dqlite::internals::store::{AutoRecovery, DataDirectory};
+use dqlite::internals::raft::{Configuration, ConfiguredServer, Entry, EntryKind, RaftRole, Seq, ServerId};
+use dqlite::internals::store::{AutoRecovery, DataDirectory, Store, StoreOptions};
 use serde_json::Value;
 use std::fs;
 use std::io::Write;
@@ -141,8 +141,15 @@ fn directory(entries: u64) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let mut locked = DataDirectory::open(dir.path()).unwrap().lock().unwrap();
     locked.bootstrap(&configuration(&[1])).unwrap();
-    for _ in 1..entries {
+    if entries > 1 {
         locked.recover(&configuration(&[1, 2, 3]), AutoRecovery::On).unwrap();
+    }
+    if entries > 2 {
+        let loaded = locked.load(AutoRecovery::On).unwrap();
+        let barrier = Entry { term: loaded.term, kind: EntryKind::Barrier, payload: vec![0; 8].into() };
+        let store = Store::start(locked, &loaded, StoreOptions::default(), Box::new(drop)).unwrap();
+        store.append(loaded.log.next_index(), vec![barrier; entries as usize - 2], Seq(1));
+        store.stop().unwrap();
     }
     dir
 }
