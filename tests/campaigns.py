@@ -139,6 +139,16 @@ CAMPAIGNS = [
         defaults={"SIM_RUNS": 200_000, "SIM_SECONDS": 60},
     ),
     Campaign(
+        "sim-majority",
+        "Simulate 200,000 seeds in which a majority loses entries (SIM_MAJORITY_RUNS=, SIM_MAJORITY_SEED= to "
+        "trace one, SIM_ONCE=, SIM_THREADS=)",
+        simulator("majority::no_seed_breaks_a_promise_of_the_roll_call"),
+        [counted_round("SIM_MAJORITY_RUNS", 500, settings={"SIM_THREADS": 1}, faults=r'"loss of data": (\d+)')],
+        needs="",
+        seed="SIM_MAJORITY_FIRST",
+        defaults={"SIM_MAJORITY_RUNS": 200_000},
+    ),
+    Campaign(
         "sim-databases",
         "Simulate 20,000 seeds with real databases (SIM_DB_RUNS=, SIM_DB_FIRST=, SIM_DB_TENTHS=, SIM_DB_SEED= "
         "to trace one, SIM_ONCE=, SIM_THREADS=)",

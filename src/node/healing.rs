@@ -321,7 +321,8 @@ impl HealingReplies {
         let others = servers.voters().filter(|voter| voter.id != own);
         let present = others.filter_map(|voter| self.by_address.get(&voter.address)).filter(is_led);
         let identities: Vec<_> = present.map(|answer| answer.identity.as_ref()).collect();
-        let amnesia: Vec<_> = identities.iter().map(|identity| identity.and_then(|it| it.has_amnesia)).collect();
+        let amnesia: Vec<_> =
+            identities.iter().map(|identity| identity.and_then(|it| it.has_amnesia)).collect();
         let whole = amnesia.iter().filter(|has| **has != Some(true)).count();
         let repliers = identities.iter().flatten().filter(|identity| identity.knows_roll_calls).count();
         let is_roll_complete = repliers + 1 == servers.voters().count();

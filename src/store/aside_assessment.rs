@@ -64,6 +64,7 @@ impl DirectoryInspection {
             Some(AsideReason::Repaired) => "a part of the log that 'dqlite repair' has given up",
             Some(AsideReason::ForeignLog) => "the data of another cluster",
             Some(AsideReason::LostCommits) => "committed entries that a leader lacked",
+            Some(AsideReason::Rejoined) => "the log from before a recovery, which has kept its writes",
             None if is_of_other_cluster => "the data of another cluster",
             None => "files without a recorded reason",
         };
@@ -76,7 +77,7 @@ impl DirectoryInspection {
                 Err("it may be their only copy; see \"Lost commits\" in recovery.md")
             }
             _ if is_empty => self.sound_contents().map(|_| "it is empty"),
-            (Some(AsideReason::Unneeded | AsideReason::Healed), Some(record)) => {
+            (Some(AsideReason::Unneeded | AsideReason::Healed | AsideReason::Rejoined), Some(record)) => {
                 self.check_replaced(dir, record).map(|()| "the data directory has all that it needs")
             }
             (Some(AsideReason::Repaired), _) => {

@@ -22,7 +22,7 @@ use super::file_names::DataDirectoryListing;
 use super::fs::{Disk, Fs};
 use super::metadata::RaftMetadata;
 use super::position_files::TERM_STARTS;
-use super::set_aside::{AsideReason, set_aside};
+use super::set_aside::{AsideFolder, AsideReason, set_aside};
 use crate::raft::{Index, Term};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -53,17 +53,20 @@ pub(super) fn is_dropped(name: &str) -> bool {
 /// Durably links the newest snapshot and the closed segments of `dir` into the directory `aside`, and writes
 /// `term` there as the current term. The call may be retried after a failure or a crash.
 pub(super) fn keep_aside(fs: &dyn Fs, dir: &Path, aside: &Path, term: Term) -> Result<(), Error> {
-    let keep = || {
-        let folder = set_aside(fs, dir, Some(aside), AsideReason::LostCommits, "")?;
-        let listing = DataDirectoryListing::scan(fs, dir)?;
-        let snapshot = listing.snapshots.last().into_iter().flat_map(|name| [name.to_string(), name.meta()]);
-        folder.link_files(snapshot.chain(listing.closed.iter().map(ToString::to_string)))?;
-        folder.write_file("metadata1", &RaftMetadata::first(term).encode())?;
-        // The recorded starts of terms describe the old log, and may be wrong for the log that replaces it.
-        let _ = fs.remove(&dir.join(TERM_STARTS));
-        synced(fs.sync_dir(dir))
-    };
-    keep().map_err(|e| Error::disk("keep the log in", aside, &e))
+    set_aside(fs, dir, Some(aside), AsideReason::LostCommits, "")
+        .and_then(|folder| link_log(fs, dir, &folder, term))
+        .map_err(|e| Error::disk("keep the log in", aside, &e))
+}
+
+/// Does the work of [`keep_aside`] for a `folder` that exists already.
+pub(super) fn link_log(fs: &dyn Fs, dir: &Path, folder: &AsideFolder, term: Term) -> io::Result<()> {
+    let listing = DataDirectoryListing::scan(fs, dir)?;
+    let snapshot = listing.snapshots.last().into_iter().flat_map(|name| [name.to_string(), name.meta()]);
+    folder.link_files(snapshot.chain(listing.closed.iter().map(ToString::to_string)))?;
+    folder.write_file("metadata1", &RaftMetadata::first(term).encode())?;
+    // The recorded starts of terms describe the old log, and may be wrong for the log that replaces it.
+    let _ = fs.remove(&dir.join(TERM_STARTS));
+    synced(fs.sync_dir(dir))
 }
 
 #[cfg(test)]

@@ -79,8 +79,8 @@
 //! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 mod aligned_buffer;
-mod configuration_file;
 mod aside_assessment;
+mod configuration_file;
 mod crc;
 mod directory;
 mod dropped_log;

@@ -121,11 +121,16 @@ impl PendingCommitPosition {
     }
 }
 
-/// Removes the file `committed` if it exists. A bootstrap calls this, because such a file describes an
-/// earlier log.
+/// Removes the files `committed` and `newest-configuration` if they exist. The caller is about to replace the
+/// log that these files describe.
 pub(super) fn forget(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
-    let path = dir.join(COMMITTED);
-    if fs.size(&path).is_ok() { fs.remove(&path) } else { Ok(()) }
+    for name in [COMMITTED, configuration_file::NEWEST_CONFIGURATION] {
+        let path = dir.join(name);
+        if fs.size(&path).is_ok() {
+            fs.remove(&path)?;
+        }
+    }
+    Ok(())
 }
 
 /// Copies the position in `committed` into the amnesia file `past-unknown`, if the log has lost that entry.

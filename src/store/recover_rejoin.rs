@@ -20,13 +20,13 @@
 //!
 //! [cluster id]: ../../docs/glossary.md#cluster-id
 
-use super::directory::create_removed_directory;
-use super::dropped_log::{dropped_path, keep_aside};
+use super::dropped_log::{dropped_path, link_log};
 use super::error::Error;
 use super::fs::remove_if_present;
 use super::position_files::{self, CommitPosition};
 use super::queue::{DiskRequest, ReturnedLog};
 use super::read_back::ReadThreadRequest;
+use super::set_aside::{AsideReason, set_aside};
 use super::snapshot_writer::{SnapshotJob, SnapshotWriter};
 use super::{IdFile, Store, metadata};
 use crate::cluster_id::record::IdRecord;
@@ -97,6 +97,11 @@ impl SnapshotWriter {
         let result = self.keep_old_log(&request).and_then(|folder| {
             self.remove_old_log().map_err(|e| Error::disk("remove the old log in", &self.dir, &e))?;
             id_file.write(&request.record).map_err(Error::Disk)?;
+            if let Some(folder) = folder.as_ref().filter(|_| request.lost_writes.is_none()) {
+                // Record the new cluster id, which `dqlite check` compares with that of the data directory.
+                // Without this record, `dqlite check` merely advises to keep the folder.
+                let _ = set_aside(&*self.fs, &self.dir, Some(folder), AsideReason::Rejoined, "");
+            }
             Ok(folder)
         });
         // Report every error as fatal, even a lack of space, because the log may be partly removed.
@@ -116,12 +121,11 @@ impl SnapshotWriter {
         if !self.scan_with_retry().map_err(failed)?.has_history() {
             return Ok(None);
         }
-        let folder = match request.lost_writes {
-            Some((index, term)) => dropped_path(&self.dir, index, term),
-            None => create_removed_directory(&*self.fs, &self.dir).map_err(failed)?,
-        };
-        keep_aside(&*self.fs, &self.dir, &folder, request.old_term)?;
-        Ok(Some(folder))
+        let path = request.lost_writes.map(|(index, term)| dropped_path(&self.dir, index, term));
+        let reason = if path.is_some() { AsideReason::LostCommits } else { AsideReason::Rejoined };
+        let folder = set_aside(&*self.fs, &self.dir, path.as_deref(), reason, "").map_err(failed)?;
+        link_log(&*self.fs, &self.dir, &folder, request.old_term).map_err(failed)?;
+        Ok(Some(folder.path))
     }
 
     fn remove_old_log(&mut self) -> io::Result<()> {

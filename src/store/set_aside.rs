@@ -55,15 +55,19 @@ pub(super) enum AsideReason {
     ForeignLog,
     /// The files have [entries that a leader lacked](super::dropped_log).
     LostCommits,
+    /// The files are the log from before the server [rejoined](super::recover_rejoin) a recovered cluster, and
+    /// the recovery has kept all writes of that log.
+    Rejoined,
 }
 
 impl AsideReason {
-    const ALL: [AsideReason; 5] = [
+    const ALL: [AsideReason; 6] = [
         AsideReason::Unneeded,
         AsideReason::Healed,
         AsideReason::Repaired,
         AsideReason::ForeignLog,
         AsideReason::LostCommits,
+        AsideReason::Rejoined,
     ];
 
     /// Returns the word for this reason in the file `reason` and in the output of `dqlite check --json`.
@@ -74,6 +78,7 @@ impl AsideReason {
             AsideReason::Repaired => "repaired",
             AsideReason::ForeignLog => "other_cluster",
             AsideReason::LostCommits => "lost_commits",
+            AsideReason::Rejoined => "rejoined",
         }
     }
 }
