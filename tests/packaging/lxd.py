@@ -70,13 +70,19 @@ class Daemon:
         return ["env", "-i", PATH, f"{self.VARIABLE}={self.directory}", *libraries, *command]
 
     def start(self, library):
+        self.launch(library)
+        self.wait_until_ready()
+
+    def launch(self, library):
         self.library = library
         with open(self.log, "ab") as log:
             command = [*ENTER, *self.command(self.DAEMON, "--group", "root")]
             self.process = subprocess.Popen(command, stdout=log, stderr=log)
+
+    def wait_until_ready(self):
         self.run(*self.CLIENT, "waitready", f"--timeout={PATIENCE_S}")
         with open(f"/proc/{self.process.pid}/maps") as maps:
-            assert self.loaded(maps.read()) == library, f"{self.name} has the wrong library"
+            assert self.loaded(maps.read()) == self.library, f"{self.name} has the wrong library"
 
     def loaded(self, maps):
         [path] = {line.split()[-1] for line in maps.splitlines() if "libdqlite.so.0" in line}

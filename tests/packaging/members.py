@@ -72,13 +72,6 @@ class Member(lxd.Daemon):
         self.path = Path(ROOT + self.directory)
         self.path.mkdir(parents=True)
         self.database = self.path / "database"
-        # Makes the daemon claim a later version. Both hosts have this variable for testing upgrades.
-        self.is_upgraded = False
-
-    def command(self, *command: str) -> list[str]:
-        if self.is_upgraded:
-            command = (self.VARIABLE.replace("_DIR", "_ARTIFICIALLY_BUMP_API_EXTENSIONS=1"), *command)
-        return super().command(*command)
 
     def boot(self) -> None:
         """Starts the daemon and waits until it is ready, which needs a quorum."""
@@ -123,6 +116,14 @@ class Member(lxd.Daemon):
         """The role of each address, as the leader's last heartbeat has told this daemon."""
         with closing(sqlite3.connect(self.database / "local.db", timeout=PATIENCE_S)) as local:
             return dict(local.execute("SELECT address, role FROM raft_nodes"))
+
+    def known_leader(self) -> str:
+        """The address of the leader that this member's node follows. Empty if the node knows none."""
+        with incus.Database(self) as node:
+            return node.leader()[1]
+
+    def waits_for_upgrades(self) -> bool:
+        return "Wait for other cluster" in Path(self.log).read_text()
 
     def profiles(self) -> set[str]:
         return {url.rpartition("/")[2] for url in self.request("GET", "/1.0/profiles")}
@@ -207,9 +208,8 @@ class Deployment:
     def leader(self) -> Member:
         def find() -> Member | None:
             for member in self.running():
-                with incus.Database(member) as node:
-                    if node.leader()[1] == member.address:
-                        return member
+                if member.known_leader() == member.address:
+                    return member
             return None
 
         return eventually("a leader", find)

@@ -13,7 +13,7 @@ from contextlib import closing
 from pathlib import Path
 
 import lxd
-from cluster import STANDBY, VOTER
+from cluster import SPARE, STANDBY, VOTER
 from members import PATIENCE_S, Deployment, Member, eventually, in_parallel, profiles_in
 
 Procedure = Callable[[Deployment], None]
@@ -92,10 +92,29 @@ def quorum_loss_voters_return(site: Deployment) -> None:
 
 
 @procedure
-def undo_recovery(site: Deployment) -> None:
-    """The lost voters can be repaired after all, so a copy of `database` from before the recovery is put back.
+def quorum_loss_second_leader(site: Deployment) -> None:
+    """The two voters that seemed lost return first and elect a leader. Then the recovered member starts."""
+    site.start_cluster(3)
+    survivor, lost = lose_two_voters(site)
+    survivor.shut_down()
+    survivor.cluster_command("recover-from-quorum-loss", input="yes\n")
+    in_parallel(Member.boot, lost)
+    survivor.boot()
 
-    Later releases of LXD make that copy by themselves.
+    def have_one_leader() -> bool:
+        leaders = {member.known_leader() for member in site.members}
+        return len(leaders) == 1 and "" not in leaders
+
+    eventually("all members to follow one leader", have_one_leader)
+    site.check()
+    site.check_failover()
+
+
+@procedure
+def undo_recovery(site: Deployment) -> None:
+    """The lost voters are repaired after all, so `database` is restored from before the recovery.
+
+    Later releases of LXD make the copy for this by themselves.
     """
     site.start_cluster(3)
     survivor, _ = lose_two_voters(site)
@@ -230,7 +249,7 @@ def remove_raft_node(site: Deployment) -> None:
     site.members.remove(gone)
     leader.sql("global", f"DELETE FROM nodes WHERE name = '{gone.name}'")
     assert gone.address in leader.sql("local", "SELECT * FROM raft_nodes")
-    site.wait_for_roles(voters=3, standbys=0)
+    eventually("the host to demote the dead voter", lambda: site.roles()[gone.address] == SPARE)
     leader.cluster_command("remove-raft-node", gone.address, input="yes\n")
     assert gone.address not in site.roles()
     site.check()
@@ -308,20 +327,15 @@ def maintenance(site: Deployment) -> None:
 def upgrade(site: Deployment) -> None:
     """Each member restarts as a later version. Its node must vote while the daemon waits for the others."""
     site.start_cluster(3)
-    starts = []
+    # Makes all members look one version older. Each daemon records its real version when it starts.
+    site.leader().sql("global", "UPDATE nodes SET schema = schema - 1")
     for member in site.members:
         member.stop()
-        member.is_upgraded = True
-        starts.append(lxd.Work(member.boot))
+        member.launch(member.library)
         if member is not site.members[-1]:
-            path = f"/1.0/cluster/members/{member.name}"
-            eventually(
-                f"{member.name} to wait for the other members",
-                lambda path=path: site.members[-1].request("GET", path)["status"] == "Blocked",
-            )
-    for start in starts:
-        start.join(PATIENCE_S)
-        start.finish()
+            eventually(f"{member.name} to wait for the other members", member.waits_for_upgrades)
+            site.create(site.members[-1], f"after-{member.name}")
+    in_parallel(Member.wait_until_ready, site.members)
     site.check()
 
 

@@ -18,6 +18,7 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 from pathlib import Path
 
 import incus
@@ -68,7 +69,7 @@ def chosen(variable: str, known: list[str]) -> list[str]:
 def main(root: str) -> None:
     names, libraries = chosen("HOST_PROCEDURES", list(PROCEDURES)), chosen("HOST_LIBRARIES", [C, OURS])
     with ThreadPoolExecutor(int(os.environ.get("HOST_JOBS") or 4)) as threads:
-        runs = [threads.submit(run_in_namespaces, root, name, library) for name in names for library in libraries]
+        runs = [threads.submit(run_in_namespaces, root, *choice) for choice in product(names, libraries)]
     failures = sum(not run.result() for run in runs)
     if failures:
         sys.exit(f"{failures} of {len(runs)} runs failed")
