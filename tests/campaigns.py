@@ -438,14 +438,16 @@ CAMPAIGNS = [
     ),
     Campaign(
         "lxd",
-        "Run clusters of LXD with this library and with C, and swap the library (LXD_SUITES=)",
+        "Run clusters of LXD with this library and with C, follow LXD's guide, and swap the library "
+        "(LXD_SUITES=, HOST_PROCEDURES=, HOST_LIBRARIES=, HOST_JOBS=)",
         "sh tests/packaging/lxd.sh",
     ),
     Campaign(
         "incus",
-        "Run clusters of Incus with this library, with cowsql and with both (INCUS_SUITES=)",
+        "Run clusters of Incus with this library, with cowsql and with both, and follow Incus's guide "
+        "(INCUS_SUITES=, HOST_PROCEDURES=, HOST_LIBRARIES=, HOST_JOBS=)",
         "sh tests/packaging/incus.sh",
-        needs="deb",
+        needs="deps stage" if os.environ.get("HOST_PROCEDURES") else "deb",
     ),
     Campaign(
         "vm",
