@@ -335,6 +335,17 @@ def upgrade(site: Deployment) -> None:
         if member is not site.members[-1]:
             eventually(f"{member.name} to wait for the other members", member.waits_for_upgrades)
             site.create(site.members[-1], f"after-{member.name}")
+
+    def all_are_ready() -> bool:
+        for member in site.members:
+            # Incus 6.0.4 panics in this function, also with cowsql, if a waiting member leads and sends a
+            # heartbeat. systemd then restarts the daemon.
+            has_ended = member.process.poll() is not None
+            if has_ended and "warnings.ResolveWarningsByLocalNode" in Path(member.log).read_text()[-2000:]:
+                member.launch(member.library)
+        return all(member.profiles() for member in site.members)
+
+    eventually("all members to serve again", all_are_ready)
     in_parallel(Member.wait_until_ready, site.members)
     site.check()
 
