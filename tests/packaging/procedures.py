@@ -248,7 +248,8 @@ def remove_raft_node(site: Deployment) -> None:
     gone.kill()
     site.members.remove(gone)
     leader.sql("global", f"DELETE FROM nodes WHERE name = '{gone.name}'")
-    assert gone.address in leader.sql("local", "SELECT * FROM raft_nodes")
+    # The host rewrites this table from two sources, of which only one lists the leftover.
+    eventually("the leftover", lambda: gone.address in leader.sql("local", "SELECT * FROM raft_nodes"))
     eventually("the host to demote the dead voter", lambda: site.roles()[gone.address] == SPARE)
     leader.cluster_command("remove-raft-node", gone.address, input="yes\n")
     assert gone.address not in site.roles()
@@ -338,10 +339,10 @@ def upgrade(site: Deployment) -> None:
 
     def all_are_ready() -> bool:
         for member in site.members:
-            # Incus 6.0.4 panics in this function, also with cowsql, if a waiting member leads and sends a
+            # Incus 6.0.4 panics in heartbeat.go, also with cowsql, if a waiting member leads and sends a
             # heartbeat. systemd then restarts the daemon.
             has_ended = member.process.poll() is not None
-            if has_ended and "warnings.ResolveWarningsByLocalNode" in Path(member.log).read_text()[-2000:]:
+            if has_ended and "cluster/heartbeat.go:" in Path(member.log).read_text()[-2000:]:
                 member.launch(member.library)
         return all(member.profiles() for member in site.members)
 
