@@ -137,8 +137,9 @@ def edit(member: Member, addresses: dict[str, str], roles: dict[str, str] | None
     lines, name = [], ""
     for line in member.cluster_command("show").splitlines():
         key, _, value = line.partition(": ")
-        if key.strip() == "name":
-            name = value
+        # The host does not always know the names. Ids count up in the order of joining, as our names do.
+        if key.strip() == "- id":
+            name = f"node{value}"
         elif key.strip() == "address":
             line = f"{key}: {addresses[name]}"
         elif key.strip() == "role" and roles:
