@@ -79,8 +79,8 @@ pub struct RequestVote {
     pub roll_call: Option<RollCall>,
 }
 
-/// Role of a [`RequestVote`] message in a [roll call](super::roll_call), the poll that finds the most complete
-/// log when too many voters have amnesia.
+/// Role of a [`RequestVote`] message in a [roll call](super::roll_call), the poll that finds the most
+/// complete log when too many voters have amnesia.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RollCall {
     /// Tells a candidate that amnesia keeps the sender from voting, so that the candidate holds a roll call.

@@ -25,9 +25,9 @@
 //!    sender's term, the end of its log, whether it has amnesia, and the newest configuration that it has
 //!    ever stored ([`newest_configuration`](super::newest_configuration)).
 //! 3. The caller judges the replies by the rules of [`roll_call_rules`](super::roll_call_rules). The main
-//!    rules are that all voters and stand-bys have replied, and that no reply shows anything that the
-//!    most complete log of a voter lacks. Otherwise the cluster keeps waiting, and [`Raft::roll_call_obstacle`] tells the
-//!    operator why.
+//!    rules are that all voters and stand-bys have replied, and that no reply shows anything that the most
+//!    complete log of a voter lacks. Otherwise the cluster keeps waiting, and [`Raft::roll_call_obstacle`]
+//!    tells the operator why.
 //! 4. If the rules are met, the caller sends a *verdict* to each voter with amnesia. The verdict contains the
 //!    highest term of the replies, and the end of that log, which is the *required position*.
 //! 5. The receiver of a verdict enters that term. It may already have voted in that term and forgotten the
@@ -42,8 +42,8 @@
 //! are in term 4 and have amnesia, because their logs lost their ends and stop at 97 and 95.
 //!
 //! S1 asks for pre-votes, is refused and invited, and polls S2 and S3. S1 then sends both the verdict "term
-//! 5, entry 100 of term 4". When S1 campaigns in term 6, S2 grants its vote, and S1 becomes leader. S2 would refuse
-//! S3. The amnesia of S2 ends when S2 has stored entries 98 to 100 again.
+//! 5, entry 100 of term 4". When S1 campaigns in term 6, S2 grants its vote, and S1 becomes leader. S2 would
+//! refuse S3. The amnesia of S2 ends when S2 has stored entries 98 to 100 again.
 //!
 //! # Why this is safe
 //!

@@ -24,9 +24,9 @@
 //!   of S2 now looks newer, but the commits are in the log of S1 (compare dissertation figure 3.7).
 //!
 //! The caller need not have the most complete log itself, which helps if the voter with that log cannot reach
-//! all servers. But a caller that is behind decides only if its configuration is committed and meets the third
-//! rule, which shows that the most complete log has the same configuration. In every other case, that caller
-//! leaves both the decision and the report of an obstacle to the voter with the most complete log.
+//! all servers. But a caller that is behind decides only if its configuration is committed and meets the
+//! third rule, which shows that the most complete log has the same configuration. In every other case, that
+//! caller leaves both the decision and the report of an obstacle to the voter with the most complete log.
 //!
 //! A roll call also has no effect while the voters without amnesia are a quorum, or while only one voter has
 //! amnesia. So a single server that has lost data never gets to vote through a roll call.
@@ -171,8 +171,8 @@ impl Raft {
             && !self.has(RaftDefect::RollCallIgnoresLaterConfiguration)
     }
 
-    /// Whether a log that ends at `(term, index)` is known to hold no commit that the most complete log lacks.
-    /// The most complete log ends with an entry of `last_term`.
+    /// Whether a log that ends at `(term, index)` is known to hold no commit that the most complete log
+    /// lacks. The most complete log ends with an entry of `last_term`.
     ///
     /// Logs that end in the same term are prefixes of one leader's log. A snapshot holds only committed
     /// entries, so a different entry at one of its indexes was never committed.

@@ -155,7 +155,8 @@ fn former_voters_elect_nobody_if_one_of_them_remembers_a_later_configuration() {
     assert_eq!(run(starts), Err(vec![RollCallObstacle::LaterConfiguration(ServerId(3))]));
 }
 
-/// Server 1 may have led term 4 and committed its entries of term 2, although the log of server 2 looks newer.
+/// Server 1 may have led term 4 and committed its entries of term 2, although the log of server 2 looks
+/// newer.
 #[test]
 fn nobody_leads_if_the_logs_differ_and_a_later_term_has_left_no_entries() {
     let first = change(1, &voters(&[1, 2, 3]));

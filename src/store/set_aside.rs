@@ -55,8 +55,8 @@ pub(super) enum AsideReason {
     ForeignLog,
     /// The files have [entries that a leader lacked](super::dropped_log).
     LostCommits,
-    /// The files are the log from before the server [rejoined](super::recover_rejoin) a recovered cluster, and
-    /// the recovery has kept all writes of that log.
+    /// The files are the log from before the server [rejoined](super::recover_rejoin) a recovered cluster,
+    /// and the recovery has kept all writes of that log.
     Rejoined,
 }
 

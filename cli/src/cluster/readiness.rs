@@ -113,8 +113,8 @@ pub fn lost_majority(survey: &ClusterSurvey, tables: &[FetchedTable]) -> Option<
         "The majority is lost: {} of {} voters give no votes, because their directories are new or damaged \
          ({}). Nothing can be committed. If those directories are only damaged, start all voters and \
          stand-bys: within a minute they elect the server with the most complete log, or say here why they \
-         cannot. If a directory is new or a server is gone, waiting does not help. Then stop all servers, and \
-         run `{program} recover` with every directory that has data: it takes the newest. See \
+         cannot. If a directory is new or a server is gone, waiting does not help. Then stop all servers, \
+         and run `{program} recover` with every directory that has data: it takes the newest. See \
          `{program} recover --help`.",
         new.len(),
         new.len() + kept.len(),

@@ -21,7 +21,8 @@ use std::collections::{BTreeMap, VecDeque};
 pub const ELECTION_MS: u64 = 100;
 /// Longest time after the last fault in which the cluster must commit again, or say why it waits.
 const RECOVERY_MS: u64 = 50 * ELECTION_MS;
-/// The same limit while a server leads. A leader waits for 30 s before it repeats a snapshot that was lost.
+/// Limit that replaces [`RECOVERY_MS`] while a server leads. A leader waits for 30 s before it repeats a
+/// snapshot that was lost.
 const RECOVERY_WITH_LEADER_MS: u64 = 70_000;
 
 /// Result of a run.
