@@ -392,8 +392,9 @@ impl Raft {
             if persisted > self.commit_index {
                 self.advance_commit(persisted, out);
             }
+            self.repeat_forced_configuration(out);
             self.replicate(out);
-        } else {
+        } else if !self.repeat_forced_configuration(out) {
             // A leader learns which earlier entries are committed by committing an entry of its own term
             // (dissertation 6.4).
             self.append_barrier(out);

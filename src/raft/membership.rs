@@ -43,7 +43,7 @@ use super::planted::RaftDefect;
 use super::progress::ReplicationMode;
 use super::types::{Entry, EntryKind, Index, RaftRole, ServerId, Time, Token};
 use super::{Raft, StateData, StepError};
-use crate::config::CONFIGURATION_SIZE_MAX;
+use crate::config::{CONFIGURATION_SIZE_MAX, FORCED_TERM_STEP};
 use std::collections::BTreeSet;
 
 /// Largest number of rounds in which a server may catch up before its promotion to voter fails.
@@ -214,6 +214,31 @@ impl Raft {
         out.push(appended.into_output());
         self.adopt_configuration(index, configuration, out);
         self.replicate(out);
+    }
+
+    /// Makes a new leader append its configuration again, if the log ends with an entry that a recovery has
+    /// forced onto it. Returns whether an entry was appended, which then also serves as the leader's barrier.
+    ///
+    /// A repeated recovery replaces the forced entry, so two servers can have different configurations at the
+    /// same index and term. Raft would never notice the difference, and the two servers would disagree about
+    /// the voters for ever. The new entry gives every server the leader's configuration.
+    pub(super) fn repeat_forced_configuration(&mut self, out: &mut Outputs) -> bool {
+        let last_index = self.log.last_index();
+        let term_before = self.log.term_at(Index(last_index.0.saturating_sub(1)));
+        let is_forced = self.configurations.current_index() == last_index
+            && term_before.is_some_and(|before| self.log.last_term().0 >= before.0 + FORCED_TERM_STEP);
+        if !is_forced || self.configurations.current().servers.len() == 1 {
+            return false;
+        }
+        let configuration = self.configurations.current().clone();
+        let payload = configuration.encode();
+        let appended =
+            self.append_as_leader(vec![Entry { term: self.term, kind: EntryKind::Change, payload }]);
+        let index = appended.first_index;
+        out.push(appended.into_output());
+        self.adopt_configuration(index, configuration, out);
+        self.replicate(out);
+        true
     }
 
     /// Puts a configuration into effect. Called when the entry is appended, not when it is committed

@@ -41,9 +41,12 @@
 //! recovery *replaces* the forced entries at the end of the log. The position of the new entry then depends
 //! only on the log that the cluster itself has written, however often the step is repeated.
 //!
-//! A forced entry stays if its server may have sent it to other servers as the end of the log, because those
-//! servers would not notice a new entry with the same index and term. Only a sole voter can do that: every
-//! other leader first appends an entry of its own term.
+//! Two servers can thus have different forced entries at the same index and term, for example if the operator
+//! has repeated the recovery on only one of them. The first leader therefore appends its own configuration
+//! once more (`Raft::repeat_forced_configuration`), which reaches all servers like any other entry.
+//!
+//! A sole voter commits its forced entry without any other server, and may then have sent that entry to its
+//! stand-bys. Such an entry is not replaced.
 //!
 //! [cluster id]: ../../docs/glossary.md#cluster-id
 
@@ -181,10 +184,11 @@ impl LockedDirectory {
 /// Returns the end of the part of `log` that a recovery of the directory `dir` keeps: all of the log but the
 /// forced entries at its end that can be replaced.
 ///
-/// A forced entry is a configuration in a closed segment of its own. If the whole log has the term 1, an
-/// entry that C dqlite has forced looks like an ordinary configuration, and counts as forced unless it is
-/// known to be committed. An error in that guess loses no transaction, but only a configuration that the
-/// recovery supersedes anyway.
+/// A forced entry is a configuration in a closed segment of its own. Our own recovery gives the entry a term
+/// that is `FORCED_TERM_STEP` above all earlier terms. C dqlite gives the entry the term 1. If the whole log
+/// has the term 1, such an entry looks like an ordinary configuration, and counts as forced unless it is
+/// known to be committed. Mistaking an ordinary configuration for a forced one loses no transaction, because
+/// the recovery supersedes that configuration anyway.
 pub(super) fn kept_log(
     fs: &dyn Fs,
     dir: &Path,
