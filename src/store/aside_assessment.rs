@@ -111,7 +111,12 @@ impl DirectoryInspection {
         if compares_ids && record.cluster != cluster_id_in(dir) {
             return Err("the cluster id has changed since, so it may be the only copy of some entries");
         }
-        let Some((index, term)) = record.commit else { return Ok(()) };
+        let Some((index, term)) = record.commit else {
+            if record.reason == AsideReason::Healed {
+                return Err("the last commit of that time is unknown, so it may be the only copy");
+            }
+            return Ok(());
+        };
         // Terms do not decrease along a log, so each known position limits the term of the entry `index`.
         let contradicts = |(known_index, known_term): &(Index, Term)| {
             *known_index <= index && *known_term > term || *known_index >= index && *known_term < term

@@ -46,8 +46,13 @@ pub fn find_dropped(dir: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Returns whether `name` has the form `dropped-INDEX-TERM`.
 pub(super) fn is_dropped(name: &str) -> bool {
-    let position = name.strip_prefix(DROPPED_PREFIX).and_then(|rest| rest.split_once('-'));
-    position.is_some_and(|(index, term)| index.parse::<u64>().is_ok() && term.parse::<u64>().is_ok())
+    dropped_position(name).is_some()
+}
+
+/// Returns the index and the term in a name of the form `dropped-INDEX-TERM`.
+pub(super) fn dropped_position(name: &str) -> Option<(Index, Term)> {
+    let (index, term) = name.strip_prefix(DROPPED_PREFIX)?.split_once('-')?;
+    Some((Index(index.parse().ok()?), Term(term.parse().ok()?)))
 }
 
 /// Durably links the newest snapshot and the closed segments of `dir` into the directory `aside`, and writes

@@ -58,7 +58,7 @@
 //! [amnesia]: ../../docs/glossary.md#amnesia
 
 use super::directory::{LockedDirectory, has_amnesia_mark, set_amnesia_mark};
-use super::dropped_log::is_dropped;
+use super::dropped_log::dropped_position;
 use super::error::{Error, describe, is_no_space};
 use super::file_names::{ClosedName, DataDirectoryListing, OpenName, SnapshotName};
 use super::fs::{Fs, WritableFile, write_file};
@@ -504,7 +504,7 @@ impl DirectoryLoader<'_> {
         };
         self.load_open(open, &mut attempt)?;
         if let Some(reason) = supersession(&attempt, &listing.closed, &closed) {
-            self.check_snapshot_is_newer()?;
+            self.check_snapshot_is_newer(&attempt)?;
             attempt.drop_log(listing, &reason);
         }
         check_log(&attempt)?;
@@ -517,21 +517,18 @@ impl DirectoryLoader<'_> {
     /// That happens if a recovered directory is copied over the directory of a server that had more entries.
     /// Dropping the log would then delete all writes since the recovery. A leader that [lacks committed
     /// entries](super::dropped_log) may send such a snapshot too, but in that case the log has been saved.
-    fn check_snapshot_is_newer(&self) -> Result<(), LoadDamage> {
+    fn check_snapshot_is_newer(&self, attempt: &LoadAttempt) -> Result<(), LoadDamage> {
         let Some((snapshot, _)) = &self.snapshot else { return Ok(()) };
         let Some(CommitPosition { index, term, .. }) = CommitPosition::read(self.fs, self.path) else {
             return Ok(());
         };
-        if index > snapshot.index || term <= snapshot.term {
+        let is_in_log = attempt.log.header(index).is_some_and(|entry| entry.term == term);
+        if term <= snapshot.term || index > snapshot.index && !is_in_log {
             return Ok(());
         }
-        if self
-            .fs
-            .list(self.path)
-            .unwrap_or_default()
-            .iter()
-            .any(|name| name.to_str().is_some_and(is_dropped))
-        {
+        let names = self.fs.list(self.path).unwrap_or_default();
+        let mut saved = names.iter().filter_map(|name| dropped_position(name.to_str()?));
+        if saved.any(|(saved_index, saved_term)| (saved_term, saved_index) >= (term, index)) {
             return Ok(());
         }
         let text = format!(

@@ -69,10 +69,15 @@ fn a_closed_segment_of_an_older_copy_does_not_replace_the_one_with_the_last_comm
 
 #[test]
 fn a_snapshot_of_an_older_copy_does_not_replace_a_recovered_log() {
-    let dir = with_commit(Built::founded().closed_of(5, 4, 6).snapshot(2, 20, 1), 6, 5, true);
-    let refusal = dir.load().unwrap_err().to_string();
-    assert!(refusal.contains("left over from an older copy"), "{refusal}");
-    assert!(dir.path().join("0000000000000004-0000000000000006").exists());
+    // The snapshot ends after the recorded commit, or before it.
+    for snapshot_index in [20, 5] {
+        let dir = with_commit(Built::founded().closed_of(5, 4, 6).snapshot(2, snapshot_index, 1), 6, 5, true);
+        // An earlier loss of commits has not saved this log.
+        std::fs::create_dir(dir.path().join("dropped-30-2")).unwrap();
+        let refusal = dir.load().unwrap_err().to_string();
+        assert!(refusal.contains("left over from an older copy"), "{refusal}");
+        assert!(dir.path().join("0000000000000004-0000000000000006").exists());
+    }
 }
 
 fn sole_voter() -> Built {

@@ -105,6 +105,8 @@ pub struct RepairPlan {
     gives_amnesia: bool,
     /// Whether files are deleted instead of being moved. Only healing sets this, on a nearly full disk.
     deletes: bool,
+    /// Whether a leader was found that can send the entries which the plan gives up.
+    has_leader: bool,
     /// The last configuration in the snapshot and the log that are kept.
     configuration: Option<Configuration>,
     fs: Arc<dyn Fs>,
@@ -156,6 +158,7 @@ impl RepairPlan {
             is_lossy: false,
             gives_amnesia: false,
             deletes: false,
+            has_leader: false,
             configuration: None,
             fs,
             path,
@@ -348,7 +351,7 @@ impl RepairPlan {
             RepairStep::NewTerm { .. } => None,
         });
         let Some((file, cause)) = causes.min_by_key(|(file, _)| *file == COMMITTED) else { return Ok(None) };
-        let reason = match (self.is_lossy, self.gives_amnesia) {
+        let reason = match (self.is_lossy, self.has_leader) {
             (false, _) => AsideReason::Unneeded,
             (true, true) => AsideReason::Healed,
             (true, false) => AsideReason::Repaired,
@@ -422,6 +425,7 @@ impl HealingPlan {
         let needed = 2 * plan.steps.iter().map(size).sum::<u64>() + SEGMENT_SIZE as u64 + SNAPSHOT_SPACE_LEFT;
         let deletes = plan.fs.free_space(&plan.path).is_some_and(|free| free < needed);
         plan.deletes = deletes;
+        plan.has_leader = true;
         Ok((plan.run()?.unwrap_or_default(), deletes))
     }
 }
