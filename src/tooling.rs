@@ -124,6 +124,7 @@ pub mod rights {
 
 /// Rules by which the leader assigns the roles of voter, stand-by and spare.
 pub mod role_management {
+    pub use crate::node::roles::exchange::is_withdrawn;
     pub use crate::node::roles::rules::{
         CheckedServer, RoleChange, RoleMetadata, Targets, next_change, successors,
     };

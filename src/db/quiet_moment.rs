@@ -107,8 +107,8 @@ impl SqlTransactions {
         }
     }
 
-    /// Refuses all further writes if no open transaction writes, and returns whether it did. With
-    /// `awaits_readers`, no transaction at all may be open.
+    /// Checks whether no open transaction writes, or with `awaits_readers` whether no transaction is open at
+    /// all. If so, holds all further writes back and returns true.
     fn try_close(&self, awaits_readers: bool) -> bool {
         let mut counts = self.counts.lock();
         let is_quiet = if awaits_readers { counts.open == 0 } else { counts.writing == 0 };
@@ -140,8 +140,8 @@ impl Drop for WriterPause {
     }
 }
 
-/// The write transactions that were open at one moment, each as its database and its turn at that database's
-/// write lock.
+/// The write transactions that were open at one moment, each as the name of its database and
+/// the result of `Lane::writer_number`.
 #[derive(Debug, Default)]
 pub struct OpenWriters(BTreeSet<(Bytes, u64)>);
 

@@ -291,6 +291,20 @@ impl ClusterChange<'_> {
         ))
     }
 
+    /// Returns the ids of the responding servers that are expected to stop, for example after an earlier
+    /// drain. Such a server should be the last choice for any duty.
+    pub async fn withdrawn_servers(&self, survey: &ClusterSurvey) -> Vec<u64> {
+        let mut withdrawn = Vec::new();
+        for member in survey.members.iter().filter(|member| member.view().is_some()) {
+            // C dqlite and release 0.2.0 refuse the request, and do not remember a drain anyway.
+            let report = self.limited_client().role_report(&member.server.address).await;
+            if report.is_ok_and(|files| roles::is_withdrawn(&files)) {
+                withdrawn.push(member.server.id);
+            }
+        }
+        withdrawn
+    }
+
     /// Transfers the leadership from the server `from` to another voter. Tries the responding voters in turn,
     /// those that are ready and have a low weight first, and succeeds as soon as any other server leads.
     pub async fn lead_elsewhere(&self, survey: &ClusterSurvey, from: &Server) -> Result<()> {
@@ -299,8 +313,10 @@ impl ClusterChange<'_> {
             others.filter_map(|other| Some((other, other.view()?.metadata.weight))).collect();
         if others.len() > 1 {
             let unready = unready_voters(&self.limited_client(), survey).await;
+            let withdrawn = self.withdrawn_servers(survey).await;
             others.sort_by_key(|(other, weight)| {
-                (unready.iter().any(|voter| voter.address == other.server.address), *weight)
+                let is_unready = unready.iter().any(|voter| voter.address == other.server.address);
+                (is_unready, withdrawn.contains(&other.server.id), *weight)
             });
         }
         let mut problem = anyhow!("no other voter answers. Start or add one first");

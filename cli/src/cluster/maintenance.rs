@@ -266,7 +266,10 @@ async fn promote_successor(
     server: &Server,
 ) -> Option<Server> {
     let members = for_role_management(survey);
-    for id in successors(&members, ServerId(server.id), Role::Voter.into()) {
+    let withdrawn = change.withdrawn_servers(survey).await;
+    let mut candidates = successors(&members, ServerId(server.id), Role::Voter.into());
+    candidates.sort_by_key(|id| withdrawn.contains(&id.0));
+    for id in candidates {
         let Some(other) = survey.members.iter().find(|member| member.server.id == id.0) else { continue };
         match change.assign(&other.server, Role::Voter, true).await {
             Ok(()) => return Some(other.server.clone()),

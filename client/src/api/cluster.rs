@@ -226,6 +226,16 @@ impl Client {
         self.ask(address, Request::Weight { weight }).await.and_then(done)
     }
 
+    /// Returns the named entries with which the server at `address` responds to ROLES. Used by the `dqlite`
+    /// command.
+    #[doc(hidden)]
+    pub async fn role_report(&self, address: &str) -> Result<Vec<(Bytes, Bytes)>, Error> {
+        match self.ask(address, Request::Roles { history: Bytes::new() }).await? {
+            Response::Files(files) => Ok(files),
+            _ => Ok(Vec::new()),
+        }
+    }
+
     /// Rolls back a transaction that blocks other writers on the server at `address`. `id` comes from that
     /// server's table `dqlite_blockers`. Used by the `dqlite` command.
     #[doc(hidden)]

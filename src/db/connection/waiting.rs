@@ -32,8 +32,10 @@ impl DatabaseConnection {
     /// Waits for the write lane and returns its guard. Also checks that the node can still accept this
     /// connection's write.
     pub(super) async fn wait_for_lane(&mut self) -> Result<LaneGuard, RequestFailure> {
-        // A transaction that has begun must be allowed to finish, so it counts as a writer while it queues.
-        // Any other writer counts only when it has the lane, so that a pause need not wait for the queue.
+        // The leader may pause the writers before a transfer; see `quiet_moment`. A transaction that has
+        // begun must be allowed to finish, so it counts as a writer while it queues. Any other writer counts
+        // only when it has the lane, so that a pause need not wait for the queue. A refusal here is repeated
+        // below.
         if self.counted.is_some() {
             self.resources.sql_transactions.try_admit(&mut self.counted, true);
         }

@@ -14,7 +14,8 @@
 //! roles   u64 flags, u64 milliseconds since the node's start, then the history
 //! ```
 //!
-//! The flags 1, 2, 4 and 8 are the four booleans of [`SelfReport`], in their order.
+//! The flags are fields of [`SelfReport`]: 1 is `is_up_to_date`, 2 is `is_usable`, 4 is `is_withdrawn`, and 8
+//! is `is_leaving`.
 
 use super::history::RoleHistory;
 use crate::codec::Reader;
@@ -39,7 +40,8 @@ pub struct SelfReport {
     pub is_up_to_date: bool,
     /// Whether the server has disk space, and is not in the middle of a handover.
     pub is_usable: bool,
-    /// Whether the server was drained or has handed over, and has not been restarted since.
+    /// Whether the server is expected to stop. That is so for 15 minutes, or until a restart, after `dqlite
+    /// drain` or after a *handover*, in which a node passes its duties on before it stops.
     pub is_withdrawn: bool,
     /// Whether the server's drain or handover is still in progress.
     pub is_leaving: bool,
@@ -56,6 +58,11 @@ impl SelfReport {
         is_leaving: false,
         uptime_ms: u64::MAX,
     };
+}
+
+/// Whether the entries of a response to ROLES say that the server is expected to stop.
+pub fn is_withdrawn(files: &[(Bytes, Bytes)]) -> bool {
+    RoleExchange::default().accept(files).is_some_and(|report| report.is_withdrawn)
 }
 
 /// Times of the events of this node's current run, on the clock of [`clock_ms`].

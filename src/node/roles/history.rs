@@ -11,7 +11,7 @@
 //!   server. For [`OPERATOR_HOLD_MS`], the leader does not reverse the operator's change.
 //!
 //! Both brakes must outlast the leader, whose failure is the very event that they deal with. The Raft log
-//! has no room for them, because C dqlite must be able to apply every entry. So each node keeps a
+//! cannot store them, because C dqlite could not apply a new type of entry. So each node keeps a
 //! [`RoleHistory`] in memory, and the leader exchanges its history with every server in each health check.
 //! The history is lost only if all servers are down at once, which costs at most a few early moves.
 //!
@@ -24,7 +24,8 @@
 //! # Encoding
 //!
 //! The servers' clocks are unrelated, so a history states the age of each event. An event is five u64: the
-//! server id, the [`EventTopic`], the stamp, the value, and the age in milliseconds.
+//! server id, the [`EventTopic`], a stamp that identifies the event, a value whose meaning depends on the
+//! topic, and the age in milliseconds.
 
 use super::rules::Fitness;
 use crate::codec::Reader;
@@ -165,8 +166,8 @@ impl RoleHistory {
             let key = (ServerId(id), topic);
             let theirs = RoleEvent { stamp, value, at_ms: now_ms as i64 - age_ms as i64 };
             let is_adopted = match self.0.get(&key) {
-                // The transit time makes an event seem younger. If the younger copy won, an event that is
-                // sent back and forth might never expire.
+                // Equal stamps mean the same event, which the transit time makes seem younger. If the younger
+                // copy won, an event that is sent back and forth might never expire.
                 Some(ours) if ours.stamp == stamp => theirs.at_ms < ours.at_ms,
                 Some(ours) => theirs.at_ms > ours.at_ms,
                 None => self.0.len() < EVENTS_MAX,

@@ -29,7 +29,7 @@ use super::exchange::RoleExchange;
 use super::health::{ExaminedServer, HealthChecker};
 use super::history::{EventTopic, ReadyTimes};
 use super::rules::{self, CheckedServer, Fitness, RoleChange, RoleStep, Targets};
-use crate::config::{ROLE_MANAGEMENT_PERIOD_MS, SERVER_ANSWER_TIMEOUT_MS};
+use crate::config::{BACKOFF_WAIT_MAX_MS, ROLE_MANAGEMENT_PERIOD_MS, SERVER_ANSWER_TIMEOUT_MS};
 use crate::db::{OpenWriters, clock_ms};
 use crate::node::raft_thread::admin_requests::AdminRequestError;
 use crate::node::replica::AdminAction;
@@ -42,7 +42,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 const PERIOD: Duration = Duration::from_millis(ROLE_MANAGEMENT_PERIOD_MS);
-/// Time between an attempt to pause the writers that has failed, and the next attempt.
+/// Time between the first attempt to pause the writers that has failed, and the next attempt. Each attempt
+/// delays all writers, so the time doubles with each further failure.
 const PAUSE_RETRY: Duration = Duration::from_secs(10);
 
 /// The task's observations since this node became the leader.
@@ -54,7 +55,8 @@ struct LeaderObservations {
     /// The write transactions that were open in the previous round, if that round wanted to transfer the
     /// leadership.
     writers: Option<OpenWriters>,
-    pause_failed_at: Option<Instant>,
+    /// The time of the latest failed pause, and how long the next attempt must wait.
+    failed_pause: Option<(Instant, Duration)>,
 }
 
 /// Settings of role management, which the host application can change at any time.
@@ -169,7 +171,7 @@ impl RoleManagement {
     /// somebody else changes the configuration.
     ///
     /// The changes use the same health check as long as they are quick. Another check would wait 5 s for a
-    /// silent voter, which would keep its vote beside its successor for that time. A promotion can take
+    /// silent voter, and the demotion of that voter would be delayed by those 5 s. A promotion can take
     /// minutes, however. After a slow change, the servers that were online are therefore checked again.
     async fn adjust(&self, seen: &mut LeaderObservations) {
         let time_limit = Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS);
@@ -200,7 +202,8 @@ impl RoleManagement {
             let change = match rules::next_step(&members, &fitness, self.settings.targets(), own) {
                 Some(RoleStep::Required(change)) => change,
                 None => return,
-                // Rebalancing is never urgent, and needs to know who is ready in the current roles.
+                // The health check is older than the last change, and so does not show who is ready in the
+                // new roles. Rebalancing is never urgent, and waits for the next check.
                 Some(_) if has_changed => return,
                 Some(RoleStep::Rebalance(change)) => {
                     let is_vote = change.role == RaftRole::Voter;
@@ -290,7 +293,7 @@ impl RoleManagement {
         let resources = &self.shared.resources;
         let writers = seen.writers.insert(resources.open_writers());
         if earlier_writers.is_none_or(|earlier| earlier.overlaps(writers))
-            || seen.pause_failed_at.is_some_and(|at| at.elapsed() < PAUSE_RETRY)
+            || seen.failed_pause.is_some_and(|(at, wait)| at.elapsed() < wait)
         {
             return;
         }
@@ -304,7 +307,8 @@ impl RoleManagement {
         }
         let Some(_pause) = resources.pause_writers().await else {
             tracing::info!(%id, "leadership not transferred yet: a write transaction is still open");
-            seen.pause_failed_at = Some(Instant::now());
+            let wait = seen.failed_pause.map_or(PAUSE_RETRY, |(_, earlier)| 2 * earlier);
+            seen.failed_pause = Some((Instant::now(), wait.min(Duration::from_millis(BACKOFF_WAIT_MAX_MS))));
             return;
         };
         self.note_move(id, EventTopic::Leadership);

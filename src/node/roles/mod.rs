@@ -11,7 +11,7 @@
 //! * `manager` is the leader's background task, which applies these changes every second.
 //! * `handover` gives away this server's leadership and role before a planned stop.
 
-pub(super) mod exchange;
+pub mod exchange;
 pub(super) mod handover;
 pub(super) mod health;
 mod history;

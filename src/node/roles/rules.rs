@@ -50,14 +50,16 @@
 //!
 //! A replacement is only a promotion. The cluster then has one voter or stand-by too many, and the plan
 //! demotes the worst one. Every replacement thus makes the spread more even, or keeps the spread and lowers
-//! the sum of the weights, so the moves come to an end. At that end, no domain has more voters than it must.
-//! If any placement survives the loss of each domain, this placement does too.
+//! the sum of the weights, so the moves come to an end. At that end, every domain that still has a server
+//! without a vote has at most one voter fewer than the fullest domain. So no placement has fewer voters in
+//! its fullest domain, and if any placement survives the loss of each domain, this placement does too.
 //!
 //! For example, S1, S2 and S3 are voters in domain 1, and S4 and S5 are stand-bys in the domains 2 and 3. S4
 //! is promoted, and S3 demoted. Then S5 is promoted, and S2 demoted.
 //!
-//! These moves are optional, so they are made only if nothing is lost by them. The receiving server must have
-//! been ready for some time ([`Fitness`]), and a role moves only while all its holders are ready.
+//! These moves are optional, so they must not reduce the number of failures that the cluster tolerates. The
+//! receiving server must have been ready for some time ([`Fitness`]), and a role moves only while all its
+//! holders are ready.
 //!
 //! # Keeping an offline voter
 //!
@@ -120,9 +122,9 @@ pub struct RoleChange {
 pub struct Fitness {
     /// Whether the server is up to date and could take over at this moment.
     pub is_ready: bool,
-    /// Whether the server was drained or has handed over, and so is expected to stop.
+    /// Whether the server is expected to stop, for example because an operator has run `dqlite drain` on it.
     pub is_withdrawn: bool,
-    /// Whether that drain or handover is still in progress.
+    /// Whether the server is passing its duties on at this moment.
     pub is_leaving: bool,
     /// Whether the server may replace a stand-by.
     pub may_stand_by: bool,
@@ -132,8 +134,9 @@ pub struct Fitness {
     pub may_vote_for_weight: bool,
     /// Whether the server may replace a leader that has a higher weight.
     pub may_lead: bool,
-    /// Whether the server may do so even if another voter is lighter still. This takes longer than
-    /// `may_lead`, so that the leadership makes no detour when the lighter voter was ready a moment later.
+    /// Whether the server may replace such a leader even if another voter is lighter still. This requires a
+    /// longer wait than `may_lead`. For example, S2 has the weight 5 and S3 the weight 0. If S3 became ready
+    /// a second after S2, the leadership should go straight to S3, and not to S2 first.
     pub may_lead_as_second_choice: bool,
     /// Whether an operator has recently made the server the leader, so that its weight does not matter.
     pub is_chosen_leader: bool,
@@ -308,7 +311,8 @@ impl RolePlan<'_> {
         let RoleMetadata { failure_domain, weight } = metadata(position);
         let near = self.holders(role).filter(|&other| metadata(other).failure_domain == failure_domain);
         let current = self.members[position].role;
-        // A drained server that is a voter again has got that vote from the operator, and may keep it.
+        // A drained server is a voter again only if the operator or a failure required that, so the server
+        // may keep that vote.
         let will_stop = self
             .fitness
             .get(position)

@@ -117,7 +117,9 @@ impl GatewaySession {
             result => result.map_err(refused)?,
         }
         let own = self.gateway.membership.own_id();
-        self.gateway.roles.exchange.record(|history, now_ms| history.note_transfer(own, to, now_ms));
+        // The target of a drain's transfer is not the operator's choice, and need not keep the leadership.
+        let chosen = to.filter(|_| self.gateway.metadata.lock().weight != DRAIN_WEIGHT);
+        self.gateway.roles.exchange.record(|history, now_ms| history.note_transfer(own, chosen, now_ms));
         response::empty(&mut self.out);
         Ok(())
     }
