@@ -130,7 +130,7 @@ impl Healing<'_> {
     ///
     /// 1. A voter accepts amnesia only if the cluster can commit without it ([`HealingReplies::can_spare`]).
     ///    Further failures can still give amnesia to so many voters that the remaining voters are no quorum.
-    ///    The voters then end their amnesia with a *roll call*: a poll of all voters that finds the most
+    ///    The voters then end their amnesia with a *roll call*: a poll of all servers that finds the most
     ///    complete log (`src/raft/roll_call.rs`).
     /// 2. If all voters have lost the ends of their logs, a roll call lets them elect the server with the
     ///    most complete log, with a warning. A roll call requires at least two voters with amnesia. So if

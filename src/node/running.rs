@@ -326,9 +326,10 @@ fn stage_transactions(node: &RawNode, clients: &Runtime, shared: &NodeHandles) {
 
 /// Starts the task that learns the failure domains of the servers, for the status tables and the metrics.
 ///
-/// The task opens connections only if the node has metrics, or if the node has a failure domain and keeps its
-/// own list of servers, as `dqlite serve` does. So a host application that manages its cluster by itself sees
-/// no connections for which it has no use.
+/// The task opens connections only if the node has metrics, or if the node has a failure domain and was given
+/// the addresses of other servers. `dqlite serve` and the Rust API pass such addresses, whereas a host of the
+/// C API for single nodes does not. So a host application that manages its cluster by itself sees no
+/// connections for which it has no use.
 fn watch_domains(node: &RawNode, clients: &Runtime, shared: NodeHandles, has_monitor: bool) {
     let checker = HealthChecker::new(node.id, shared.connect.clone(), node.metadata.clone());
     let checker = checker.within(shared.membership.clone());

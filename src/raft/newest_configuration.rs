@@ -7,10 +7,10 @@
 //! A node therefore saves a copy of its newest configuration outside the log, whenever the result of
 //! [`Raft::newest_configuration`] changes. The copy is only evidence: no server ever takes its voters from
 //! the copy. A server states the copy in its reply to a roll call, and the roll call fails unless the
-//! caller's log has that configuration.
+//! polling server has that configuration in its log.
 //!
 //! For example, entry 50 makes S4 a voter, and S1 saves "index 50, voters S1 to S4". S1 then loses its log
-//! after entry 40, and starts with amnesia. S1 keeps the copy until its amnesia ends, so a caller whose log
+//! after entry 40, and starts with amnesia. S1 keeps the copy until its amnesia ends, so a server whose log
 //! ends at entry 45 cannot be elected through a roll call.
 //!
 //! The copy is written in the background, so it can be missing if a server crashes at the very moment of a
@@ -47,7 +47,7 @@ impl<C: Borrow<Configuration>> LoggedConfiguration<C> {
 }
 
 impl Raft {
-    /// Returns the newest configuration that this server has had. The caller saves the result whenever it
+    /// Returns the newest configuration that this server has had. The node saves the result whenever it
     /// changes, and passes it to the next start in [`RecordedCommits`](super::RecordedCommits).
     ///
     /// The result is the configuration in effect, unless the server has amnesia and its log lacks the saved
@@ -80,7 +80,7 @@ impl Raft {
 
     /// Whether the log contains `other`, or has a committed configuration that is newer.
     pub(super) fn log_covers(&self, other: &LoggedConfiguration) -> bool {
-        // The history has no configuration at an index only if a committed configuration comes after it.
+        // `ConfigurationHistory` forgets a configuration only when a later one is committed.
         let in_effect = self.configurations.at(other.index);
         other.index <= self.log.last_index()
             && in_effect.is_none_or(|(_, configuration)| *configuration == other.configuration)

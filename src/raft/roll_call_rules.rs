@@ -1,7 +1,7 @@
 //! Decides whether the replies to a [roll call](super::roll_call) prove which log is the most complete
 //! one.
 //!
-//! Raft compares two logs by their last entries, and trusts the newest configuration in a log. Both habits
+//! Raft compares two logs by their last entries, and trusts the newest configuration in a log. Both rules
 //! rely on disks that forget nothing. After a majority has lost the ends of its logs, they can elect a second
 //! leader, or discard commits that a server still has. A roll call is the only rule that may discard commits
 //! without an operator, so the cluster waits whenever the replies leave a doubt:
@@ -24,9 +24,10 @@
 //!   of S2 now looks newer, but the commits are in the log of S1 (compare dissertation figure 3.7).
 //!
 //! The caller need not have the most complete log itself, which helps if the voter with that log cannot reach
-//! all servers. But a caller that is behind decides only if its configuration is committed and meets the
-//! third rule, which shows that the most complete log has the same configuration. In every other case, that
-//! caller leaves both the decision and the report of an obstacle to the voter with the most complete log.
+//! all servers. But a caller that is behind must be sure that it has polled the right servers. So its own
+//! configuration must be committed, which puts that configuration into the most complete log too, and no
+//! reply may show a later configuration. Otherwise the caller leaves both the decision and the report of an
+//! obstacle to the voter with the most complete log.
 //!
 //! A roll call also has no effect while the voters without amnesia are a quorum, or while only one voter has
 //! amnesia. So a single server that has lost data never gets to vote through a roll call.

@@ -124,8 +124,8 @@ impl IdFile {
     }
 
     /// Writes a new cluster id after a recovery that forced the configuration `survivors` in `term`. If the
-    /// cluster had an id before, the new record lists the id in `old` as a former id, whose log was
-    /// `kept` so far.
+    /// cluster had an id before, the new record lists the id in `old` as a former id. `kept` says how much of
+    /// the log of that former cluster the recovery has kept.
     pub(super) fn renew(
         &self,
         old: Option<&IdRecord>,

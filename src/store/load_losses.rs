@@ -119,13 +119,15 @@ impl LossDetector<'_> {
     ///
     /// Otherwise the missing entries are treated like a corrupt last segment, unless the log ends with an
     /// intact open segment of C dqlite. Our start closes all open segments, so C dqlite has then run after
-    /// `committed` was written. Either the log was shortened before that run, or a file before the open
-    /// segment went missing afterwards, and the open segment would get wrong indexes:
+    /// `committed` was written. For example, `committed` names entry 52, the closed segments end at entry 12,
+    /// and the open segment has five entries. Either an operator removed the entries 13 to 52 before C dqlite
+    /// ran, and the open segment has the entries 13 to 17. Or that file went missing afterwards, and the open
+    /// segment has the entries 53 to 57, which a start would number wrongly:
     ///
-    /// * If the open segment has an older term than the commit, the segment cannot follow the commit. So the
-    ///   log was shortened before the run, and the indexes are right.
-    /// * Otherwise the files do not tell. A sole voter has no other source of its data, and starts as C
-    ///   dqlite would. Any other server refuses, and heals itself beside a leader.
+    /// * If the open segment has an older term than entry 52, the segment cannot follow that entry. So the
+    ///   first explanation holds.
+    /// * Otherwise both explanations are possible. A sole voter has no other source of its data, and starts
+    ///   as C dqlite would. Any other server refuses, and heals itself beside a leader.
     fn find_lost_end(&self, attempt: &mut LoadAttempt, committed: CommitPosition) -> Result<(), Error> {
         let is_emptied = self.metadata.is_absent() && !self.listing.has_history();
         let is_other_history = committed.term < attempt.last_term() || attempt.losses.is_recovered_copy;

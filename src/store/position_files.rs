@@ -45,7 +45,8 @@
 //!
 //! committed          one record; the flag is 1 if the server was the only voter, and otherwise 0
 //! term-starts        one record for each term, with the flag 0
-//! recovery-started   one record, with the flag 0 | u32 checksum of the configuration (not up to 0.2.0)
+//! recovery-started   one record, with the flag 0 | u32 checksum of the configuration,
+//!                    which releases up to 0.2.0 do not write
 //! past-unknown       one record with the flag 0, or empty
 //! ```
 //!

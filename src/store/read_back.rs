@@ -73,8 +73,8 @@ pub(super) enum Portion {
     Segment,
 }
 
-/// A request to the read thread. Besides reading entries, that thread writes two of the small files that
-/// [`position_files`](super::position_files) describes.
+/// A request to the read thread. Besides reading entries, that thread writes the small files whose
+/// loss in a crash does no harm.
 pub(super) enum ReadThreadRequest {
     /// Reads entries from `first` on, but none after `last`. All entries up to `last` must be durable.
     Entries { first: Index, last: Index, portion: Portion, reply: OnEntries },

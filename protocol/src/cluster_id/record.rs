@@ -140,7 +140,8 @@ impl IdRecord {
         let mut record = IdRecord::proposed(id, term.max(self.term.saturating_add(1)));
         record.settle(survivors);
         record.inherit(self);
-        // This server may have stopped before it had received all that an earlier recovery has kept.
+        // This server may have stopped before it had received all that an earlier recovery has kept. The
+        // new cluster then has only the shorter part of that earlier log.
         for earlier in record.kept_logs.values_mut() {
             *earlier = kept.min(*earlier);
         }
@@ -187,7 +188,7 @@ impl IdRecord {
     }
 
     /// Records how much of the log of the former id `old` was kept. If several survivors were recovered one
-    /// by one, the newest of their logs counts, because that log wins the election.
+    /// by one, the newest of their logs counts, because that log normally wins the election.
     fn note_kept_log(&mut self, old: ClusterId, kept: KeptLog) {
         if self.lineage.former.contains(&old) {
             let known = self.kept_logs.entry(old).or_insert(kept);

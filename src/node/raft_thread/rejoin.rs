@@ -122,7 +122,7 @@ impl Driver {
         Ok(Rejoining::Done)
     }
 
-    /// Ends all that the server does in its old cluster, and replaces the Raft core by one that is not
+    /// Stops leading or following in the old cluster, and replaces the Raft core by one that is not
     /// started. Messages that have arrived and were not handled yet are dropped.
     fn leave_old_cluster(&mut self) {
         self.replica.end();

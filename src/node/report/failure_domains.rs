@@ -51,12 +51,14 @@ pub fn quorum_domain(servers: &[PlacedServer]) -> Option<u64> {
 
 /// Keeps the failure domains in the node's records up to date, until the node stops.
 ///
-/// Only voters and stand-bys ask, so the number of connections grows linearly with the number of spares. They
-/// ask only while `is_wanted` returns true. They do not leave the job to the leader, which may run C dqlite.
+/// Only voters and stand-bys poll the other servers for their domains, so the number of connections grows
+/// only linearly with the number of spares. A node polls only while `is_wanted` returns true. The job is not
+/// left to the leader, because the leader may run C dqlite.
 pub async fn watch_domains(shared: NodeHandles, checker: HealthChecker, is_wanted: impl Fn() -> bool) {
     loop {
         let role = shared.membership.role_of(shared.membership.own_id());
-        // A voter that was demoted while it was down learns of that only by polling.
+        // A voter that was demoted while it was down still has its old role in its log. Such a node polls for
+        // the leader as spares do, and so has a sighting of the cluster.
         let is_spare = role.is_none_or(|role| role == RaftRole::Spare) || shared.records.sighting().is_some();
         if is_spare || !is_wanted() {
             shared.records.failure_domains.lock().clear();

@@ -70,7 +70,7 @@ pub fn check(directory: &Path, address: &str) -> Result<(), String> {
 pub fn store_sighting(directory: &Path, address: Option<&str>) {
     match address {
         Some(address) => write_mark(directory, WAITING_CLONE_MARK, address),
-        // A file that stays only makes a later start wait until the recorded address can be reached.
+        // A failed removal is harmless: a later start then waits until the recorded address can be reached.
         None => drop(fs::remove_file(directory.join(WAITING_CLONE_MARK))),
     }
 }

@@ -224,7 +224,7 @@ pub static SCENES: &[Scene] = &[
     // Roll calls. In the scenes above, those of a single server must not count.
     Scene {
         name: "two-healed",
-        prologue: &[ELECTED, WRITTEN, (2, LoseEnd, None), (3, LoseEnd, None), LATER, HEARTBEAT],
+        prologue: &[ELECTED, WRITTEN, (2, LoseEnd, None), (3, LoseEnd, None), LATER, HEARTBEAT, HEARTBEAT],
         events: &[(2, Timer), (1, Timer), (1, Write)],
         last_leader: 1,
         ..LED
@@ -238,10 +238,8 @@ pub static SCENES: &[Scene] = &[
             (2, LoseLog, None),
             (3, LoseLog, None),
             (1, Timer, None),
-            (2, Timer, None),
-            (3, Timer, None),
         ],
-        events: &[(2, Timer), (3, Timer), (1, Timer)],
+        events: &[(1, Timer), (1, Timer), (1, Timer)],
         last_leader: 1,
         ..LED
     },
@@ -257,7 +255,7 @@ pub static SCENES: &[Scene] = &[
             (1, Timer, None),
             (3, Timer, None),
         ],
-        events: &[(2, Timer), (1, Timer)],
+        events: &[(1, Timer), (1, Timer)],
         last_leader: 1,
         ..LED
     },
@@ -271,7 +269,7 @@ pub static SCENES: &[Scene] = &[
             (2, LoseEnd, None),
             (2, LoseEnd, None),
             (1, Timer, None),
-            (2, Timer, None),
+            (1, Timer, None),
         ],
         events: &[(3, Timer), (1, Timer)],
         last_leader: 1,
