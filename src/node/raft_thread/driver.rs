@@ -98,7 +98,7 @@ enum DriverWakeup {
     Inbound(Inbound),
     Received(InboundEvent),
     Question(LogRequest),
-    Finding(SplitBrainFinding),
+    Finding(Box<SplitBrainFinding>),
     /// The published view of the Raft state is due for an update.
     View,
     Stop,
@@ -263,7 +263,7 @@ impl Driver {
                     self.sources.log.answer(question, &self.replica, &self.ports.store);
                     Ok(())
                 }
-                DriverWakeup::Finding(finding) => self.on_finding(finding),
+                DriverWakeup::Finding(finding) => self.on_finding(*finding),
                 DriverWakeup::View => Ok(()),
             };
             if let Err(fault) = happened {
@@ -378,7 +378,9 @@ impl Driver {
                 PeerEvent::SnapshotSent { to, ok } => ReplicaEvent::SnapshotSent { to, ok },
             },
             Some(event) = sources.reads.recv() => event,
-            finding = sources.split_brain.next(), if is_checking => return DriverWakeup::Finding(finding),
+            finding = sources.split_brain.next(), if is_checking => {
+                return DriverWakeup::Finding(Box::new(finding));
+            }
             received = sources.receivers.next(), if messages => return DriverWakeup::Received(received),
             Some(inbound) = sources.inbound.recv() => return DriverWakeup::Inbound(inbound),
             Some(AdminRequest { kind, done }) = sources.orders.recv() => {
