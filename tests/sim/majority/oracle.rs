@@ -77,6 +77,9 @@ impl Oracle {
         }
         self.discarded.extend((length + 1..).zip(self.history.drain(length..)));
         self.surviving = None;
+        // The leader may be a removed server that does not know of its removal yet. Its entries then have no
+        // copy on any member.
+        self.note_survivors(servers);
         Ok(())
     }
 
