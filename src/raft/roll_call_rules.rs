@@ -152,7 +152,7 @@ impl Raft {
         {
             return Some(RollCallObstacle::NonVoterAhead(id));
         }
-        if let Some(id) = find(&|server| self.knows_later_configuration(server, configurations)) {
+        if let Some(id) = find(&|server| self.knows_later_configuration(server, replies)) {
             return Some(RollCallObstacle::LaterConfiguration(id));
         }
         let (last_term, _) = end;
@@ -163,11 +163,11 @@ impl Raft {
     }
 
     /// Whether `server` has evidence of a configuration that the log of this server lacks. The evidence is
-    /// either that configuration itself, or a leader of a later term that is no voter in `configurations`.
-    fn knows_later_configuration(&self, server: &PolledServer, configurations: &[&Configuration]) -> bool {
-        let is_known_voter = |id: ServerId| configurations.iter().any(|it| it.is_voter(id));
-        let follows_stranger =
-            server.term > self.log.last_term() && server.reply.leader.is_some_and(|id| !is_known_voter(id));
+    /// either that configuration itself, or a leader of a later term that has not replied. All known
+    /// voters have replied, so such a leader has got its vote from a lost configuration.
+    fn knows_later_configuration(&self, server: &PolledServer, replies: &Replies) -> bool {
+        let follows_stranger = server.term > self.log.last_term()
+            && server.reply.leader.is_some_and(|id| !replies.contains_key(&id));
         (follows_stranger || !self.log_covers(&server.reply.configuration))
             && !self.has(RaftDefect::RollCallIgnoresLaterConfiguration)
     }

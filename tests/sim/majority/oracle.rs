@@ -76,6 +76,16 @@ impl Oracle {
             return Err(format!("leader {} discards entry {} without an alarm", node + 1, length + 1));
         }
         self.discarded.extend((length + 1..).zip(self.history.drain(length..)));
+        // A restored snapshot can bring entries back that an earlier leader has discarded.
+        for (index, entry) in (1..).zip(&servers[node].applied).skip(length) {
+            if !self.discarded.contains(&(index, entry.clone())) {
+                return Err(format!(
+                    "leader {} has applied entry {index}, which was never committed",
+                    node + 1
+                ));
+            }
+            self.history.push(entry.clone());
+        }
         self.surviving = None;
         // The leader may be a removed server that does not know of its removal yet. Its entries then have no
         // copy on any member.
