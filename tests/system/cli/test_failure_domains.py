@@ -90,3 +90,17 @@ def test_a_cluster_without_failure_domains_gets_no_warning(zones):
     site.await_domains()
     assert site.status() == []
     assert site.metric() == 0
+
+
+def test_a_second_drain_does_not_give_the_vote_back_to_the_first_drained_server(serve, dqlite):
+    cluster = serve(5)
+
+    def voters():
+        return {address for address, (_, role) in cluster.roles().items() if role == VOTER}
+
+    at_first = voters()
+    first = min(at_first - {cluster.leader().address})
+    dqlite("drain", "-s", cluster.servers, first)
+    [second] = voters() - at_first
+    dqlite("drain", "-s", cluster.servers, second)
+    assert len(voters()) == 3 and not voters() & {first, second}
