@@ -138,6 +138,8 @@ impl MajorityWorld {
     /// its backup. The small files beside the log survive, so the store notices the loss at the next start.
     fn lose_data(&mut self, node: usize, kept: u64) {
         self.crash(node);
+        let term = self.servers[node].disk.term;
+        let is_term_known = self.oracle.is_term_known_elsewhere(node, term, &self.servers);
         let server = &mut self.servers[node];
         let before = server.stored_log();
         let disk = &mut server.disk;
@@ -151,8 +153,8 @@ impl MajorityWorld {
         }
         disk.has_amnesia = true;
         note_lost_commit(disk);
-        // Nothing can be promised about a term that even its candidates have forgotten.
-        if self.random.permille(300) && server.campaigned <= disk.last_term() {
+        // No rule can avoid the reuse of a term that all voters or its own candidates have forgotten.
+        if self.random.permille(300) && is_term_known && server.campaigned <= disk.last_term() {
             disk.term = disk.last_term();
             disk.voted_for = None;
         }

@@ -60,6 +60,13 @@ impl Oracle {
         }
     }
 
+    /// Whether a voter other than `node` has `term` or a later term on its disk.
+    pub fn is_term_known_elsewhere(&self, node: usize, term: Term, servers: &[MajorityServer]) -> bool {
+        let configuration = newest_configuration(&self.history);
+        let mut others = configuration.voters().map(|voter| node_of(voter.id)).filter(|other| *other != node);
+        others.any(|other| servers[other].disk.term >= term)
+    }
+
     pub fn elected(&mut self, node: usize, term: Term, servers: &[MajorityServer]) -> Checked {
         if let Some(other) = self.leaders.insert(term, node) {
             return Err(format!("servers {} and {} lead in term {term}", other + 1, node + 1));
@@ -86,10 +93,7 @@ impl Oracle {
             }
             self.history.push(entry.clone());
         }
-        self.surviving = None;
-        // The leader may be a removed server that does not know of its removal yet. Its entries then have no
-        // copy on any member.
-        self.note_survivors(servers);
+        self.surviving = self.surviving.filter(|surviving| *surviving < self.history.len());
         Ok(())
     }
 
@@ -100,6 +104,8 @@ impl Oracle {
         }
         if is_leader && index == self.history.len() + 1 {
             self.history.push(entry.clone());
+            // A quorum has the whole history again. An election alone does not ensure that.
+            self.surviving = None;
             self.last_commit_term = self.last_commit_term.max(entry.term);
             if entry.kind == EntryKind::Command {
                 self.last_command = value_of_command(&entry.payload).unwrap_or(0);

@@ -121,6 +121,29 @@ def test_voters_that_were_put_back_to_both_sides_of_a_promotion_serve(members, b
         cluster.converge()
 
 
+def test_voters_that_have_lost_a_change_of_the_members_wait_and_say_why(members, dqlite):
+    with members(OURS, OURS, OURS, latency_ms=QUICK_MS) as cluster:
+        cluster.exec_repeatable("CREATE TABLE IF NOT EXISTS t (n UNIQUE)")
+        kept = close_segments(cluster)
+        voters = list(cluster.members)
+        cluster.join(OURS, STANDBY)
+        cluster.exec_repeatable("INSERT OR IGNORE INTO t VALUES (1)")
+        cluster.converge()
+        for member in cluster.members:
+            member.stop()
+        for member in voters:
+            for segment in set(segments_of(member)) - kept:
+                segment.unlink()
+            member.start(OURS)
+
+        def advice():
+            output = " ".join(dqlite("status", "-s", voters[0].address, code=1).split())
+            return output if "knows of a change of the members" in output else None
+
+        assert "run `dqlite recover`" in wait_for("the reason for waiting", advice, pause_s=0.2)
+        assert cluster.find_leader() is None
+
+
 def test_a_server_heals_although_its_host_dials_a_machine_that_is_off(members, monkeypatch):
     with members(OURS, OURS, OURS) as cluster:
         cluster.exec("CREATE TABLE t (n)")
