@@ -97,7 +97,7 @@ impl Raft {
             replies.values().any(|server| self.is_proof_of_commit(&server.reply.configuration));
         let configurations = self.possible_configurations(is_committed);
         let amnesia_of = |id: ServerId| replies.get(&id).and_then(|server| server.reply.amnesia);
-        let lacks_quorum = |configuration: &&Configuration| {
+        let lacks_quorum = |configuration: &Configuration| {
             let intact = configuration.voters().filter(|voter| amnesia_of(voter.id).is_none());
             intact.count() < configuration.quorum()
         };
@@ -105,7 +105,12 @@ impl Raft {
             configurations.iter().flat_map(|configuration| configuration.voters()).map(|it| it.id).collect();
         let voters_with_amnesia: Vec<_> =
             voters.into_iter().filter_map(|id| Some((id, amnesia_of(id)?))).collect();
-        if voters_with_amnesia.len() < 2 || !configurations.iter().any(lacks_quorum) {
+        // The intact voters may be stuck with a configuration that the caller lacks. The caller then names
+        // that obstacle, even if its own configuration has an intact quorum.
+        let reported = replies.values().map(|server| &server.reply.configuration);
+        let unknown = reported.filter(|other| !self.log_covers(other)).map(|other| &other.configuration);
+        let is_stuck = configurations.iter().copied().chain(unknown).any(lacks_quorum);
+        if voters_with_amnesia.len() < 2 || !is_stuck {
             return RollCallOutcome::NothingToDo;
         }
         let own_end = (self.log.last_term(), self.log.last_index());
