@@ -349,8 +349,8 @@ fn foreign_problem(Foreign { address, cluster, is_left_out }: &Foreign) -> Strin
     if *is_left_out {
         return format!(
             "{address} was left out when this cluster was recovered, and runs the former one{id}. It \
-             rejoins when the leader has added it. If it does not, stop it, rename its directory, and let it \
-             join with a new one."
+             rejoins once you add it with `dqlite add`; see \"Members that were left out\" in recovery.md. \
+             If it does not, stop it, rename its directory, and let it join with a new one."
         );
     }
     format!(

@@ -105,6 +105,12 @@ pub fn print(places: &[ServerDirectory], configuration: &Configuration, has_iden
     let addresses: Vec<String> = places.iter().map(|place| printable(&place.address)).collect();
     println!("  4. To bring another server back: rename its directory, and let it join with a new one;");
     println!("     dqlite serve needs --join {} (or these in --cluster)", addresses.join(","));
-    println!("Keep the renamed directories until you have checked the data. Never start a server with one:");
-    println!("it could bring back dropped transactions, or form a second cluster.");
+    println!(
+        "     Except after --copy, it may instead start with its old directory if 'dqlite add' follows."
+    );
+    println!("     It then raises an alarm if its old log has writes that the recovery has dropped.");
+    println!(
+        "Keep the renamed directories until you have checked the data. Do not leave servers running with"
+    );
+    println!("them unless they are added: they could form a second cluster.");
 }

@@ -231,7 +231,8 @@ impl Watcher {
     /// Publishes the view if that is due, and otherwise starts the timer. Must be called before the Raft
     /// thread waits for an event. The thread must then wait for [`Watcher::delayed`] too.
     pub fn refresh(&mut self, core: &Raft, now: Time, peers: &Peers, log: &LogSource) {
-        self.core_deadline = core.deadline();
+        // A deadline that is already past, such as the first heartbeat to a new server, shows no pause.
+        self.core_deadline = core.deadline().map(|deadline| deadline.max(now));
         self.is_urgent |= self.view.lag != core.follower_lag();
         if core.roll_call_obstacle().is_some_and(|new| Some(new) != self.view.roll_call_obstacle) {
             // The explanation that may have been logged already does not name this obstacle.
