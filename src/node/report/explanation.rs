@@ -291,7 +291,7 @@ impl Facts<'_> {
         let (reason, condition) = match obstacle {
             RollCallObstacle::Silent(id) => (
                 format!("{} may have the newest entries and does not answer", self.name(id)),
-                "Start that server. If it is gone, has an empty directory, or runs C dqlite or a release up \
+                "Start that server. If it is gone, has a new directory, or runs C dqlite or a release up \
                  to 0.2.0",
             ),
             RollCallObstacle::NonVoterAhead(id) => {
