@@ -514,7 +514,7 @@ impl DirectoryLoader<'_> {
     /// Checks that the snapshot may replace the log. Fails if the server has committed an entry that the
     /// snapshot cannot contain, because the entry has a later term than the snapshot's last entry.
     ///
-    /// That happens if a recovered directory is copied over the directory of a server that had more entries.
+    /// Such a snapshot remains if a recovered directory is copied over the directory of another server.
     /// Dropping the log would then delete all writes since the recovery. A leader that [lacks committed
     /// entries](super::dropped_log) may send such a snapshot too, but in that case the log has been saved.
     fn check_snapshot_is_newer(&self, attempt: &LoadAttempt) -> Result<(), LoadDamage> {

@@ -2,7 +2,7 @@
 //! an older copy of the data directory.
 //!
 //! The name `open-N` gives no indexes, so a start assumes that an open segment continues the previous file.
-//! That assumption is wrong if the previous file is missing. It is also wrong if the directory was copied
+//! The assumption is wrong if the previous file is missing, and also if the directory was copied
 //! over an older copy, as `cp -r` and `rsync` without `--delete` do. For example, the older copy has the
 //! entries 15 to 17 in `open-1`. The node then closes that segment as 15-17, and the directory is copied
 //! again. The copy now has both files. A start that loaded `open-1` as the entries 18 to 20 would apply old
@@ -72,7 +72,7 @@ impl<'a> SegmentLocator<'a> {
 
     /// Returns the closed segments that are an outdated beginning of a longer segment.
     ///
-    /// Of two segments with the same first index, the shorter one is normally valid, because C dqlite leaves
+    /// If two segments have the same first index, the shorter one is normally valid, because C dqlite leaves
     /// such a pair when it crashes during a truncation. But an older copy may have had the segment 15-17,
     /// which the node has since replaced by 15-25. Committed entries are never truncated. So the longer
     /// segment is the valid one if it contains the entry that the file `committed` names, and no closed
