@@ -42,6 +42,10 @@ def write_many(world, source):
     )
     for _ in range(20):
         world.write("three", [(1, 10)] * 1000)
+    # The log of these commits has about 165 MB. A node with a small disk makes room by removing the log
+    # before its newest snapshot.
+    for machine in world.machines:
+        machine.may_lack_fallback |= world.profile.has_small_disks
 
 
 def use_up_segments(world, slot):
