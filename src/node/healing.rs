@@ -192,6 +192,10 @@ impl Healing<'_> {
     fn other_servers(&self) -> Option<Vec<String>> {
         let node = self.0.node;
         let mut configurations = node.directory.readable_configurations();
+        let is_log_readable = !configurations.is_empty();
+        // The damage may hide every configuration in the log. The leader would connect to this node sooner or
+        // later, but its host application may be busy dialing a machine that is off.
+        configurations.extend(node.directory.saved_configuration());
         for configuration in &mut configurations {
             configuration.servers.sort_by_key(|server| server.role != RaftRole::Voter);
         }
@@ -199,8 +203,7 @@ impl Healing<'_> {
         let listed = listed.filter(|server| server.id != node.id).map(|server| server.address.clone());
         let known = listed.chain(node.hints.all_addresses());
         let addresses: Vec<String> = known.filter(|address| *address != node.address).collect();
-        let is_alone =
-            addresses.is_empty() && !configurations.is_empty() && !node.directory.had_other_voters();
+        let is_alone = addresses.is_empty() && is_log_readable && !node.directory.had_other_voters();
         (!is_alone).then_some(addresses)
     }
 

@@ -14,10 +14,10 @@
 //! configuration, as in a log entry | u32 checksum of all preceding bytes
 //! ```
 
-use super::Store;
 use super::crc::crc;
 use super::fs::{Fs, write_file};
 use super::read_back::ReadThreadRequest;
+use super::{DataDirectory, Store};
 use crate::config::CONFIGURATION_SIZE_MAX;
 use crate::raft::{Configuration, Index, LoggedConfiguration};
 use bytes::Bytes;
@@ -85,6 +85,13 @@ fn decode(bytes: &[u8]) -> Option<LoggedConfiguration> {
         configuration: Configuration::decode(Bytes::copy_from_slice(configuration)).ok()?,
         is_committed: u64::from_le_bytes(*is_committed) == 1,
     })
+}
+
+impl DataDirectory {
+    /// Returns the configuration in the file `newest-configuration`, which may be outdated.
+    pub fn saved_configuration(&self) -> Option<Configuration> {
+        read(&*self.fs, &self.path).map(|logged| logged.configuration)
+    }
 }
 
 impl Store {
