@@ -103,6 +103,9 @@ impl MajorityWorld {
 
     /// Runs the faults, and then the recovery. Stops at the first violation.
     pub fn run(&mut self) -> Result<MajoritySummary, String> {
+        // Start the servers first. A server that lost its log before its first start would have an empty
+        // directory, which takes no part in a roll call.
+        self.advance();
         while self.now < self.faults_end && self.failure.is_none() {
             self.cause_trouble();
             self.advance();
