@@ -381,6 +381,9 @@ pub const SLOW_REQUEST_MS: u32 = 1000;
 pub const READY_SILENCE_MS: u64 = 10_000;
 /// Number of committed entries that a server may have left to apply and still report that it is ready.
 pub const READY_LAG_MAX: u64 = 1000;
+/// Amount of data, in bytes, from which a server that reads or receives this data counts as loading. Less
+/// data takes only milliseconds.
+pub const LOADING_BYTES_MIN: u64 = 1 << 20;
 
 /// Smallest memory budget that an application can set, in bytes. SQLite's heap gets half of the budget, which
 /// at this size is enough for the caches of 8 connections.

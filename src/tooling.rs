@@ -100,6 +100,8 @@ pub mod page_copy {
 
 /// Readiness check, which shows whether a node can serve clients.
 pub mod readiness {
+    pub use crate::node::progress::{LOADING_PREFIX, LoadAmount, LoadPhase};
+
     /// Returns why the node is not ready, or `None` if the node is ready.
     pub fn why_not_ready(node: &crate::member::app::Node) -> Option<String> {
         node.why_not_ready()
@@ -157,8 +159,11 @@ pub mod starting {
     pub use crate::store::{OTHER_CLUSTER_MARK, read_mark};
 
     /// Starts a node. If the start fails for a common reason, the error comes with a [`StartObstacle`] that
-    /// identifies the reason.
-    pub async fn start(builder: NodeBuilder) -> Result<Node, (NodeError, Option<StartObstacle>)> {
-        builder.start_explained().await
+    /// identifies the reason. `progress` receives a line every few seconds while a server is loading data.
+    pub async fn start(
+        builder: NodeBuilder,
+        progress: tokio::sync::mpsc::Sender<String>,
+    ) -> Result<Node, (NodeError, Option<StartObstacle>)> {
+        builder.report_progress(progress).start_explained().await
     }
 }

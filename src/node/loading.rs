@@ -18,6 +18,7 @@
 
 use super::healing::Healing;
 use super::membership::address_changes;
+use super::report::progress::LoadPhase;
 use super::report::{NodeRecords, RepairState};
 use super::settings::NodeSettings;
 use super::{AutoRecovery, Error, RawNode, StartObstacle, Warning};
@@ -113,6 +114,8 @@ impl Loading<'_> {
             directory.id_file().read().map_err(|e| LoadFailure::Other(Error::failed(e)))?;
         }
         let listener = listen(self.clients, self.socket).map_err(LoadFailure::Other)?;
+        let total = directory.bytes_to_load();
+        let _meter = self.records.begin_loading(LoadPhase::ReadingDirectory, directory.bytes_read(), total);
         let loaded = self.load(&mut directory)?;
         let warning = damage_warning(&directory, &loaded);
         Ok(LoadedDirectory { directory, loaded, listener, warning })

@@ -110,7 +110,7 @@ pub(crate) use fault::panic_text;
 pub use id::generate_node_id;
 pub use loading::verify_snapshot;
 pub use membership::leader_polling::Hints;
-pub use report::{comparison, failure_domains};
+pub use report::{comparison, failure_domains, progress};
 pub use settings::{Bootstrap, LiveSettings, NodeSettings};
 pub use status::{ObservedStatus, Observer};
 

@@ -31,7 +31,7 @@ use super::raft_thread::inbound::{Inbound, Receivers};
 use super::raft_thread::ports::{HeldMessage, NodePorts};
 use super::raft_thread::spools::NodeSpools;
 use super::replica::HeldMessages;
-use super::report::{self, Monitor, NodeRecords, Watcher};
+use super::report::{self, HttpEndpoint, Monitor, NodeRecords, Watcher};
 use super::roles::handover::Handover;
 use super::roles::health::HealthChecker;
 use super::roles::manager::RoleManagement;
@@ -124,6 +124,7 @@ impl NodeThreads {
         let resources = Arc::new(resources.with_group(group));
         let records = Arc::<NodeRecords>::default();
         let fence = Arc::new(FailStop::new(records.clone()));
+        let endpoint = begin_reports(&clients, settings, metrics, &records)?;
         let loading =
             Loading { node, settings, socket, connect: &connect, clients: &clients, records: &records };
         let LoadedDirectory { mut directory, mut loaded, listener, warning } = loading.open()?;
@@ -139,7 +140,7 @@ impl NodeThreads {
         let (inbound, visitors) = mpsc::channel(config::INBOUND_MESSAGES_MAX);
         let (stop_raft, stop) = oneshot::channel();
         let shared = NodeHandles { resources, membership, records, fence, orders, log, connect };
-        answer_http(&clients, metrics, add_tables(node, &shared))?;
+        endpoint.set_monitor(add_tables(node, &shared));
         let lease_permit = settings.read_leases.then(|| gateway::LeasePermit::new(directory.lease_mark()));
         let stored = foreign.as_ref().map(|log| log.configuration.clone());
         let queues =
@@ -249,14 +250,21 @@ fn membership(node: &RawNode, id_file: Option<&store::IdFile>) -> Result<Arc<Mem
     Ok(Arc::new(membership))
 }
 
-/// Starts the HTTP endpoint for metrics and health checks, if a socket was bound for it. The endpoint reports
-/// "not ready" until the Raft thread runs.
-fn answer_http(clients: &Runtime, socket: Option<&BoundSocket>, monitor: Monitor) -> Result<(), Error> {
+/// Starts the reports that must work while the directory is being loaded: the log lines about progress, and
+/// the HTTP endpoint for metrics and health checks, if a socket was bound for it.
+fn begin_reports(
+    clients: &Runtime,
+    settings: &NodeSettings,
+    socket: Option<&BoundSocket>,
+    records: &Arc<NodeRecords>,
+) -> Result<Arc<HttpEndpoint>, Error> {
+    clients.spawn(report::progress::log_progress(records.clone(), settings.progress_lines.clone()));
+    let endpoint = Arc::new(HttpEndpoint::new(records.clone()));
     if let Some(socket) = socket {
-        let listener = listen(clients, socket)?;
-        clients.spawn(http::serve(listener, Arc::new(move |path| monitor.answer(path))));
+        let endpoint = endpoint.clone();
+        clients.spawn(http::serve(listen(clients, socket)?, Arc::new(move |path| endpoint.answer(path))));
     }
-    Ok(())
+    Ok(endpoint)
 }
 
 /// Makes the status tables of the node available to client connections. Returns the monitor, which answers

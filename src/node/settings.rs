@@ -72,6 +72,8 @@ pub struct NodeSettings {
     /// Whether the node campaigns [`config::START_CAMPAIGN_DELAY_MS`] after its start, with quick retries,
     /// instead of waiting for an election timeout.
     pub campaigns_at_start: bool,
+    /// Receives a copy of each log line about the progress of loading. `dqlite serve` prints these lines.
+    pub progress_lines: Option<tokio::sync::mpsc::Sender<String>>,
     /// Number of log entries between two snapshots.
     pub snapshot_threshold: u64,
     /// Number of log entries that remain before a snapshot, for followers that are behind.
@@ -113,6 +115,7 @@ impl Default for NodeSettings {
             has_network_latency: false,
             quick_failover: false,
             campaigns_at_start: false,
+            progress_lines: None,
             snapshot_threshold: config::SNAPSHOT_THRESHOLD,
             snapshot_trailing: config::SNAPSHOT_TRAILING,
             trailing_strategy: TrailingStrategy::Proportional,

@@ -660,6 +660,10 @@ impl Raft {
         message: TimeoutNow,
         out: &mut Outputs,
     ) {
+        // The leader may not know that this server is loading, for example because it runs C dqlite.
+        if self.is_loading() {
+            return;
+        }
         let StateData::Follower(follower) = &mut self.state else { return };
         let from_leader = follower.leader.as_ref().is_some_and(|leader| leader.id == from.id);
         // `follower.leader` is always the leader of the current term.

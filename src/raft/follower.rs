@@ -37,7 +37,7 @@ pub struct Installation {
     point: SnapshotPoint,
     leader: PeerIdentity,
     term: super::Term,
-    size_bytes: u64,
+    pub(super) size_bytes: u64,
 }
 
 /// Result of comparing the entries of an AppendEntries with the follower's log.
@@ -221,6 +221,7 @@ impl Raft {
         let features = if takes_differences { features.with_differences() } else { features };
         let features = if self.avoids_staging { features.with_staging_avoided() } else { features };
         let features = if self.snapshots.needs_space() { features.with_space_low() } else { features };
+        let features = if self.is_loading() { features.with_loading() } else { features };
         AppendEntriesResult { term: self.term, rejected, last_index, features }
     }
 

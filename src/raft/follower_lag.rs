@@ -9,10 +9,19 @@
 //! A follower judges its lag from the leader's messages, which show whether further entries are committed.
 //! While clients write, the slowest follower is often slightly behind. So a follower counts as up to date if
 //! it had all committed entries at some moment in the last two seconds.
+//!
+//! Having the entries is not enough either. After a restart, a server may need minutes to read its log from
+//! the disk and apply it, and can answer no query meanwhile. [`Raft::is_loading`] detects that state, also on
+//! a leader. A server that is merely busy applies its entries from memory, and so never counts as loading.
 
 use super::message::AppendEntries;
 use super::types::{Index, Time};
 use super::{Raft, StateData};
+use crate::config::LOADING_BYTES_MIN;
+
+/// Number of unapplied entries whose sizes are added up to compare them with [`LOADING_BYTES_MIN`]. A
+/// transaction has at least one page, so this many transactions exceed that limit.
+const LOADING_ENTRIES_MAX: u64 = 1024;
 
 /// Time for which a follower that had all committed entries may lag before it is reported as behind, in
 /// milliseconds. While clients write, the slowest follower often lags briefly.
@@ -27,6 +36,8 @@ pub enum FollowerLag {
     Behind,
     /// The server may have lost data and therefore grants no votes; see [`amnesia`](super::amnesia).
     Amnesia,
+    /// The server has the entries, but has not applied them yet; see [`Raft::is_loading`].
+    Loading,
 }
 
 /// Record of when a follower last had all committed entries, as far as the messages of its leaders show.
@@ -62,19 +73,31 @@ pub fn is_partial(message: &AppendEntries) -> bool {
 }
 
 impl Raft {
-    /// Returns why the cluster cannot rely on this server yet, or `None` if the cluster can. Always `None` on
-    /// the leader.
+    /// Whether this server must read much data from its disk before its databases are up to date: a snapshot
+    /// that it has received, or a backlog of entries. Such a server is not given the leadership.
+    pub fn is_loading(&self) -> bool {
+        if let Some(installation) = &self.installation {
+            return installation.size_bytes >= LOADING_BYTES_MIN;
+        }
+        let last = self.log.last_index().min(Index(self.applied_index.0 + LOADING_ENTRIES_MAX));
+        self.is_catching_up() && self.log.size_between(self.applied_index, last) >= LOADING_BYTES_MIN
+    }
+
+    /// Returns why the cluster cannot rely on this server yet, or `None` if the cluster can. On the leader,
+    /// the only possible reason is [`FollowerLag::Loading`].
     pub fn follower_lag(&self) -> Option<FollowerLag> {
         let Completeness { is_complete, complete_at } = self.completeness;
         let was_complete = complete_at.is_some_and(|time| self.now.0 <= time.0 + BEHIND_MS_MAX);
         if matches!(self.state, StateData::Leader(_)) {
-            None
+            self.is_loading().then_some(FollowerLag::Loading)
         } else if self.lost_commits.has_diverged {
             Some(FollowerLag::Diverged)
         } else if self.installation.is_some() || !(is_complete || was_complete) {
             Some(FollowerLag::Behind)
+        } else if self.has_amnesia() {
+            Some(FollowerLag::Amnesia)
         } else {
-            self.has_amnesia().then_some(FollowerLag::Amnesia)
+            self.is_loading().then_some(FollowerLag::Loading)
         }
     }
 }

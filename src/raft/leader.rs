@@ -13,10 +13,10 @@
 use super::configuration::Configuration;
 use super::error::StepError;
 use super::lease::LeaderLease;
-use super::membership::Promotion;
 use super::output::{Output, Outputs, RaftRefusal};
 use super::planted::RaftDefect;
 use super::progress::FollowerProgress;
+use super::promotion::Promotion;
 use super::quick_failover::FastHeartbeats;
 use super::types::{Entry, EntryKind, Index, Seq, ServerId, Time, Token};
 use super::{Raft, StateData};
@@ -41,8 +41,8 @@ pub struct LeaderState {
     pub leases: LeaderLease,
     /// State of the fast heartbeats for quick failover; see [`quick_failover`](super::quick_failover).
     pub fast_heartbeats: FastHeartbeats,
-    /// Server that is catching up in order to become a voter, if any.
-    pub promotion: Option<Promotion>,
+    /// Servers that are catching up in order to become voters.
+    pub promotions: BTreeMap<ServerId, Promotion>,
     /// Time at which the leader last checked that a quorum is still replying.
     pub quorum_checked: Time,
     /// Whether the next quorum check has already been postponed once, because the process was paused.
@@ -64,7 +64,7 @@ impl LeaderState {
             progress: BTreeMap::new(),
             leases: LeaderLease::new(lease_ms),
             fast_heartbeats: FastHeartbeats::default(),
-            promotion: None,
+            promotions: BTreeMap::new(),
             quorum_checked: now,
             is_check_postponed: false,
             term_start,
@@ -115,7 +115,7 @@ impl LeaderState {
 
     /// Fails all waiting proposals, changes and reads with [`RaftRefusal::LeadershipLost`].
     pub fn fail_pending(self, out: &mut Outputs) {
-        let promoted = self.promotion.iter().map(|promotion| promotion.token);
+        let promoted = self.promotions.into_values().flat_map(|promotion| promotion.tokens);
         for token in self.pending.iter().map(|pending| pending.token).chain(promoted) {
             out.push(Output::Complete { token, result: Err(RaftRefusal::LeadershipLost) });
         }

@@ -8,10 +8,8 @@
 //! uncommitted at a time (section 4.1 of the Raft dissertation). A new configuration takes effect as soon as
 //! its entry is appended.
 //!
-//! A new server joins as a *spare*, which neither replicates the log nor votes. Making it a voter at once
-//! could stall commits, because the quorum would then include a server that lacks the log. So a promotion to
-//! voter first lets the server catch up, and appends the new configuration only when the server has nearly
-//! all entries (section 4.2.1).
+//! A new server joins as a *spare*, which neither replicates the log nor votes. Before a server becomes a
+//! voter, it must catch up with the log: see [`promotion`](super::promotion).
 //!
 //! # Leadership transfer
 //!
@@ -25,6 +23,9 @@
 //! client with an open transaction sees an error, because that transaction cannot move to the new leader. If
 //! the target is not elected within an election timeout, the old leader continues, and clients notice only a
 //! delay.
+//!
+//! A target that has all entries may still be [loading](Raft::is_loading) them into its databases, and as the
+//! leader it would keep all clients waiting. The transfer fails as soon as a reply of the target says so.
 //!
 //! # Waiting for read leases
 //!
@@ -45,28 +46,6 @@ use super::types::{Entry, EntryKind, Index, RaftRole, ServerId, Time, Token};
 use super::{Raft, StateData, StepError};
 use crate::config::{CONFIGURATION_SIZE_MAX, FORCED_TERM_STEP};
 use std::collections::BTreeSet;
-
-/// Largest number of rounds in which a server may catch up before its promotion to voter fails.
-const CATCH_UP_ROUNDS_MAX: u32 = 100;
-/// Longest time that one round of catching up may take before the promotion fails, in milliseconds.
-const CATCH_UP_ROUND_MS_MAX: u64 = 50_000;
-
-/// Promotion of a server to voter, while that server is catching up. Catching up takes one or more rounds,
-/// each of which replicates the entries that the log had when the round started. The server is promoted after
-/// a round that took less than an election timeout, or as soon as it has the whole log (dissertation 4.2.1).
-#[derive(Debug, Clone)]
-pub struct Promotion {
-    /// Server to be promoted.
-    pub id: ServerId,
-    /// Token of the request, which is completed when the promotion is committed or has failed.
-    pub token: Token,
-    /// Whether the server has caught up, and the promotion waits only for [read leases](super::read_leases)
-    /// to end.
-    pub awaits_read_leases: bool,
-    round: u32,
-    round_index: Index,
-    round_start: Time,
-}
 
 /// Leadership transfer in progress. The record outlives the leadership of this server, because the result is
 /// known only when a new leader appears.
@@ -123,18 +102,16 @@ impl Raft {
     /// Validates a configuration change, and then refuses it, defers it until the read leases have ended,
     /// appends it, or starts a promotion.
     pub(super) fn start_change(&mut self, token: Token, change: MembershipChange, out: &mut Outputs) {
-        let removed = match &change {
-            MembershipChange::Remove { id } => Some(*id),
-            _ => None,
-        };
         match self.plan(change.clone()) {
             Err(refusal) => out.push(Output::Complete { token, result: Err(refusal) }),
             Ok(ChangePlan::Append(_)) if self.must_await_read_leases(RaftDefect::ChangeIgnoresReadLeases) => {
                 self.read_leases.defer_change(token, change);
             }
             Ok(ChangePlan::Append(configuration)) => {
-                self.cancel_promotion(removed, out);
-                self.append_configuration(token, configuration, out);
+                if let MembershipChange::Remove { id } = change {
+                    self.cancel_promotion(id, out);
+                }
+                self.append_configuration(&[token], configuration, out);
             }
             Ok(ChangePlan::Promote(id)) => self.start_promotion(token, id, out),
         }
@@ -148,11 +125,7 @@ impl Raft {
         let uncommitted = self.configurations.current_index() > self.commit_index;
         let uncommitted = uncommitted && !self.has(RaftDefect::TwoChangesAtOnce);
         let unknown = self.commit_index < leader.term_start && !self.has(RaftDefect::ChangeBeforeTermCommit);
-        // A promotion in progress blocks other changes. But a server that never catches up can still be
-        // removed, which cancels its promotion.
-        let removes = |id| matches!(&change, MembershipChange::Remove { id: removed } if *removed == id);
-        let is_promoting = leader.promotion.as_ref().is_some_and(|promotion| !removes(promotion.id));
-        if uncommitted || unknown || is_promoting || self.read_leases.has_deferred_request() {
+        if uncommitted || unknown || self.read_leases.has_deferred_request() {
             return Err(RaftRefusal::CantChange);
         }
         let current = self.configurations.current();
@@ -175,9 +148,14 @@ impl Raft {
                 if server.role == role {
                     return Err(RaftRefusal::AlreadyInRole(role));
                 }
-                if role == RaftRole::Voter && (matched(id) != Some(self.log.last_index()) || has_amnesia(id))
-                {
+                let is_promoted = leader.promotions.contains_key(&id);
+                let is_behind = matched(id) != Some(self.log.last_index()) || has_amnesia(id);
+                if role == RaftRole::Voter && (is_behind || is_promoted) {
                     return Ok(ChangePlan::Promote(id));
+                }
+                if role == RaftRole::Spare && is_promoted {
+                    // The promotion would undo this demotion.
+                    return Err(RaftRefusal::CantChange);
                 }
                 server.role = role;
             }
@@ -205,12 +183,20 @@ impl Raft {
         Ok(ChangePlan::Append(configuration))
     }
 
-    fn append_configuration(&mut self, token: Token, configuration: Configuration, out: &mut Outputs) {
+    /// Appends a configuration, whose commit completes the requests `tokens`.
+    pub(super) fn append_configuration(
+        &mut self,
+        tokens: &[Token],
+        configuration: Configuration,
+        out: &mut Outputs,
+    ) {
         let payload = configuration.encode();
         let appended =
             self.append_as_leader(vec![Entry { term: self.term, kind: EntryKind::Change, payload }]);
         let index = appended.first_index;
-        self.wait(token, index);
+        for &token in tokens {
+            self.wait(token, index);
+        }
         out.push(appended.into_output());
         self.adopt_configuration(index, configuration, out);
         self.replicate(out);
@@ -261,87 +247,6 @@ impl Raft {
         }
     }
 
-    // ---- promotion ----
-
-    fn start_promotion(&mut self, token: Token, id: ServerId, out: &mut Outputs) {
-        let round_index = self.log.last_index();
-        let StateData::Leader(leader) = &mut self.state else { return };
-        let round_start = self.now;
-        leader.promotion =
-            Some(Promotion { id, token, awaits_read_leases: false, round: 1, round_index, round_start });
-        self.replicate(out);
-    }
-
-    /// Fails the promotion in progress if its server is the one that is about to be removed.
-    fn cancel_promotion(&mut self, removed: Option<ServerId>, out: &mut Outputs) {
-        let StateData::Leader(leader) = &mut self.state else { return };
-        if let Some(Promotion { id, token, .. }) = leader.promotion.take_if(|own| Some(own.id) == removed) {
-            out.push(Output::Complete { token, result: Err(RaftRefusal::UnknownServer(id)) });
-        }
-    }
-
-    /// Advances the promotion of the server `id`, if that server has reached the end of the current round:
-    /// starts another round, or appends the configuration that makes the server a voter. Does nothing during
-    /// a leadership transfer, because with an additional entry this server would refuse its vote to the
-    /// target of the transfer.
-    pub(super) fn promote_if_caught_up(&mut self, id: ServerId, out: &mut Outputs) {
-        let must_wait = self.must_await_read_leases(RaftDefect::ChangeIgnoresReadLeases);
-        let last_index = self.log.last_index();
-        let StateData::Leader(leader) = &mut self.state else { return };
-        let LeaderState { promotion: Some(promotion), progress, .. } = &mut **leader else { return };
-        promotion.awaits_read_leases &= must_wait || promotion.id != id;
-        if self.transfer.is_some() {
-            return;
-        }
-        // A server with amnesia would enlarge the quorum as soon as it is a voter, but could not acknowledge
-        // any new entry.
-        if progress.get(&id).is_some_and(|progress| progress.has_amnesia) {
-            return;
-        }
-        let matched = progress.get(&id).map(|progress| progress.match_index);
-        if promotion.id != id || matched.is_none_or(|matched| matched < promotion.round_index) {
-            return;
-        }
-        let duration_ms = self.now.0 - promotion.round_start.0;
-        if matched < Some(last_index) && duration_ms >= self.options.election_timeout_ms {
-            promotion.round += 1;
-            promotion.round_index = last_index;
-            promotion.round_start = self.now;
-            return;
-        }
-        if must_wait {
-            promotion.awaits_read_leases = true;
-            return;
-        }
-        let token = promotion.token;
-        leader.promotion = None;
-        let mut configuration = self.configurations.current().clone();
-        for server in configuration.servers.iter_mut().filter(|server| server.id == id) {
-            server.role = RaftRole::Voter;
-        }
-        self.append_configuration(token, configuration, out);
-    }
-
-    pub(super) fn promotion_tick(&mut self, out: &mut Outputs) {
-        let StateData::Leader(leader) = &self.state else { return };
-        if self.promotion_deadline(leader).is_none_or(|deadline| self.now < deadline) {
-            return;
-        }
-        let StateData::Leader(leader) = &mut self.state else { return };
-        if let Some(Promotion { token, .. }) = leader.promotion.take() {
-            out.push(Output::Complete { token, result: Err(RaftRefusal::NoConnection) });
-        }
-    }
-
-    /// Returns the time at which the promotion in progress fails, unless the server finishes its current
-    /// round before.
-    pub(super) fn promotion_deadline(&self, leader: &LeaderState) -> Option<Time> {
-        let promotion = leader.promotion.as_ref()?;
-        let last_round = promotion.round >= CATCH_UP_ROUNDS_MAX;
-        let limit_ms = if last_round { self.options.election_timeout_ms } else { CATCH_UP_ROUND_MS_MAX };
-        Some(Time(promotion.round_start.0 + limit_ms))
-    }
-
     // ---- transfer ----
 
     /// Validates a leadership transfer, and then refuses it, defers it until the read leases have ended, or
@@ -353,6 +258,10 @@ impl Raft {
             }
             Ok(to) => {
                 self.transfer = Some(LeadershipTransfer { to, token, started: self.now, sent: false });
+                if self.is_follower_loading(to) {
+                    // The target may have finished since its last reply, so ask again.
+                    self.replicate_to(to, true, out);
+                }
                 self.send_timeout_now(out);
             }
             Err(refusal) => out.push(Output::Complete { token, result: Err(refusal) }),
@@ -360,7 +269,8 @@ impl Raft {
     }
 
     /// Validates the requested target of a transfer. Without a requested target, chooses the voter with the
-    /// most complete log, preferring voters that are replicating normally and have no amnesia.
+    /// most complete log, preferring voters that are replicating normally, have no amnesia and are not
+    /// loading.
     fn transfer_target(&self, to: Option<ServerId>) -> Result<ServerId, RaftRefusal> {
         let leader = if self.read_leases.has_transfer() { None } else { self.accepting_leader() };
         let leader = leader.ok_or(RaftRefusal::NotLeader)?;
@@ -373,13 +283,29 @@ impl Raft {
                 // recently.
                 let rank = |id| {
                     let progress = leader.progress.get(&id)?;
-                    let is_fit = progress.mode == ReplicationMode::Pipeline && !progress.has_amnesia;
+                    let is_fit = progress.mode == ReplicationMode::Pipeline
+                        && !progress.has_amnesia
+                        && !progress.is_loading;
                     Some((is_fit, progress.match_index, progress.answered_stamp))
                 };
                 let best = others().max_by_key(|voter| rank(voter.id));
                 best.map(|voter| voter.id).ok_or(RaftRefusal::NoOtherVoter)
             }
         }
+    }
+
+    fn is_follower_loading(&self, id: ServerId) -> bool {
+        let StateData::Leader(leader) = &self.state else { return false };
+        leader.progress.get(&id).is_some_and(|progress| progress.is_loading)
+    }
+
+    /// Continues the transfer in progress, if any, after a reply of the server `from`.
+    pub(super) fn continue_transfer(&mut self, from: ServerId, out: &mut Outputs) {
+        let is_target = self.transfer.as_ref().is_some_and(|transfer| transfer.to == from && !transfer.sent);
+        if is_target && self.is_follower_loading(from) {
+            self.abort_transfer(out);
+        }
+        self.send_timeout_now(out);
     }
 
     /// Sends TimeoutNow to the target of a transfer, once the target has the whole log and all entries are
@@ -391,7 +317,8 @@ impl Raft {
         let Some(transfer) = &mut self.transfer else { return };
         let StateData::Leader(leader) = &mut self.state else { return };
         let last_index = self.log.last_index();
-        let matched = leader.progress.get(&transfer.to).map(|progress| progress.match_index);
+        let loaded = leader.progress.get(&transfer.to).filter(|progress| !progress.is_loading);
+        let matched = loaded.map(|progress| progress.match_index);
         if transfer.sent || matched != Some(last_index) || self.commit_index < last_index {
             return;
         }
@@ -449,9 +376,7 @@ impl Raft {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::tests::{
-        answer, change, force_leader, options, propose, start_of, started, step, voters,
-    };
+    use crate::raft::tests::{change, force_leader, options, start_of, started, step, voters};
     use crate::raft::{Input, Seq};
 
     fn add(address: String) -> Input {
@@ -467,24 +392,6 @@ mod tests {
         assert!(step(&mut raft, add("a".repeat(len_max + 1))).contains(&refusal));
         step(&mut raft, add("a".repeat(len_max)));
         assert_eq!(raft.status().configuration.encoded_len() as u64, CONFIGURATION_SIZE_MAX);
-    }
-
-    #[test]
-    fn the_promotion_of_a_server_that_stays_behind_fails_in_the_last_round() {
-        let mut raft = started(start_of(1, vec![change(1, &voters(&[1]))]));
-        step(&mut raft, add("s2".into()));
-        step(&mut raft, Input::Persisted { seq: Seq(1) });
-        let assign = MembershipChange::Assign { id: ServerId(2), role: RaftRole::Voter };
-        step(&mut raft, Input::Change { token: Token(2), change: assign });
-        let failure = Output::Complete { token: Token(2), result: Err(RaftRefusal::NoConnection) };
-        for round in 1..=CATCH_UP_ROUNDS_MAX {
-            let end = raft.log.last_index();
-            step(&mut raft, propose(3, &[1]));
-            raft.now.0 += options().election_timeout_ms;
-            let has_failed = step(&mut raft, Input::Tick).contains(&failure);
-            assert_eq!(has_failed, round == CATCH_UP_ROUNDS_MAX, "round {round}");
-            step(&mut raft, answer(2, 0, end.0));
-        }
     }
 
     #[test]

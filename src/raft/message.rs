@@ -243,6 +243,7 @@ pub struct AppendEntriesResult {
 /// | 59 | accepts catch-up by difference |
 /// | 58 | wants leaders to avoid staging |
 /// | 57 | is short of disk space |
+/// | 56 | is loading its databases |
 /// | 48 to 55 | promised lease in milliseconds |
 /// | 0 to 47 | stamp of the message that is answered |
 ///
@@ -260,6 +261,7 @@ impl Features {
     const TAKES_DIFFERENCES: u64 = 1 << 59;
     const AVOIDS_STAGING: u64 = 1 << 58;
     const IS_SPACE_LOW: u64 = 1 << 57;
+    const IS_LOADING: u64 = 1 << 56;
     const PROMISE_SHIFT: u32 = 48;
 
     /// Creates the features word of a server that observes the voting rule for leases. `stamp` is the stamp
@@ -320,6 +322,16 @@ impl Features {
     /// Whether the sender's disk is full except for its reserve of log space.
     pub fn is_space_low(self) -> bool {
         self.stamp().is_some() && self.0 & Features::IS_SPACE_LOW != 0
+    }
+
+    /// Sets the flag which says that the sender is [loading](super::Raft::is_loading) its databases.
+    pub fn with_loading(self) -> Features {
+        Features(self.0 | Features::IS_LOADING)
+    }
+
+    /// Whether the sender is loading its databases.
+    pub fn is_loading(self) -> bool {
+        self.stamp().is_some() && self.0 & Features::IS_LOADING != 0
     }
 
     /// Sets the flag which says that the sender accepts a snapshot as a difference: only the pages that the

@@ -51,7 +51,7 @@
 //! | snapshots | `snapshot`, `snapshot_sizing` | when to take a snapshot, and how much log to keep |
 //! | | `difference` | when to send only changed database pages instead of a snapshot |
 //! | membership | `configuration`, `configuration_history` | the current and the earlier configurations |
-//! | | `membership` | changing the configuration, and transferring leadership |
+//! | | `membership`, `promotion` | changing the configuration, and transferring leadership |
 //! | reads | `lease` | linearizable reads on the leader |
 //! | | `round_marker` | confirming leadership for a read when followers run C dqlite |
 //! | | `read_leases` | delaying commits that would make a client's cached data stale |
@@ -93,6 +93,7 @@ mod past_members;
 mod persistence;
 mod planted;
 mod progress;
+mod promotion;
 mod quick_failover;
 mod read_back;
 pub mod read_leases;

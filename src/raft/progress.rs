@@ -151,7 +151,7 @@ pub struct FollowerProgress {
     /// Time before which no further snapshot is sent.
     next_snapshot: Time,
     /// Number of snapshots that have failed since the follower last accepted entries or a snapshot.
-    failed_snapshots: u32,
+    pub failed_snapshots: u32,
     /// Index of the last snapshot that was sent, and the time at which sending started. Cleared once the
     /// follower has caught up with the log after that snapshot.
     sent_snapshot: Option<(Index, Time)>,
@@ -161,6 +161,12 @@ pub struct FollowerProgress {
     pub differences: Differences,
     /// Time of the follower's last reply, or of the last sign that the follower is accepting a long message.
     pub last_contact: Time,
+    /// Time of the last sign that the follower is accepting a long message.
+    pub last_flow: Time,
+    /// Whether the follower has replied since its connection was last lost.
+    pub is_connected: bool,
+    /// Whether the follower's last reply said that it is [loading](super::Raft::is_loading).
+    pub is_loading: bool,
     /// Entries from `next_index` on that were read from the leader's disk for this follower.
     fetched: Vec<Entry>,
     /// Number of consecutive failures to read entries from the disk for this follower.
@@ -203,6 +209,9 @@ impl FollowerProgress {
             is_sending_snapshot: false,
             differences: Differences::default(),
             last_contact: Time(0),
+            last_flow: Time(0),
+            is_connected: false,
+            is_loading: false,
             fetched: Vec::new(),
             failed_reads: 0,
             next_read: Time(0),
@@ -345,6 +354,13 @@ impl FollowerProgress {
         if is_silent { None } else { self.sent_snapshot.map(|(sent, _)| sent.max(self.match_index)) }
     }
 
+    /// Returns the time at which the leader started to send the last snapshot, unless the follower has
+    /// confirmed that snapshot.
+    pub fn unconfirmed_snapshot_since(&self) -> Option<Time> {
+        let (index, since) = self.sent_snapshot?;
+        (self.match_index < index).then_some(since)
+    }
+
     /// Stops keeping the log for a follower that was sent a snapshot, if the follower has both that snapshot
     /// and the log up to `index`.
     pub fn caught_up_with(&mut self, index: Index) {
@@ -393,6 +409,7 @@ impl FollowerProgress {
     /// Records that a reply has arrived, whether a success or a rejection.
     pub fn answer_received(&mut self) {
         self.is_active = true;
+        self.is_connected = true;
         self.checks_since_answer = 0;
         self.answers.answer_received();
     }
@@ -501,6 +518,7 @@ impl FollowerProgress {
     /// way, the next snapshot is delayed, because a follower without space for a snapshot closes the
     /// connection.
     pub fn connection_lost(&mut self, now: Time, heartbeat_ms: u64) {
+        self.is_connected = false;
         if let ReplicationMode::Snapshot { since, .. } = self.mode {
             self.delay_next_snapshot(now, heartbeat_ms, since);
         }

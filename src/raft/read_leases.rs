@@ -176,10 +176,10 @@ impl Raft {
         }
     }
 
-    /// Returns the server that has caught up with the log, and whose promotion to voter waits only for the
+    /// Returns a server that has caught up with the log, and whose promotion to voter waits only for the
     /// read leases.
     fn promotion_awaiting_read_leases(&self) -> Option<ServerId> {
         let StateData::Leader(leader) = &self.state else { return None };
-        leader.promotion.as_ref().filter(|promotion| promotion.awaits_read_leases).map(|own| own.id)
+        leader.promotions.iter().find(|(_, promotion)| promotion.awaits_read_leases).map(|(id, _)| *id)
     }
 }

@@ -60,7 +60,7 @@ impl Raft {
         let needs_round_markers = self.needs_round_markers(id);
         let StateData::Leader(leader) = &mut self.state else { return };
         let Some(server) = self.configurations.current().get(id) else { return };
-        let promoted = leader.promotion.as_ref().is_some_and(|promotion| promotion.id == id);
+        let promoted = leader.promotions.contains_key(&id);
         if id == self.options.id || (server.role == RaftRole::Spare && !promoted) {
             return;
         }
@@ -131,6 +131,7 @@ impl Raft {
         progress.last_contact = self.now;
         progress.lacks_stamps = stamp.is_none();
         progress.has_amnesia = result.features.has_amnesia();
+        progress.is_loading = result.features.is_loading();
         progress.avoids_staging = result.features.avoids_staging();
         progress.is_space_low = result.features.is_space_low();
         progress.has_quick_failover = Some(result.features.has_quick_failover());
@@ -163,7 +164,7 @@ impl Raft {
         }
         self.notify_log_lost(from, out);
         self.confirm_reads(out);
-        self.send_timeout_now(out);
+        self.continue_transfer(from.id, out);
         self.replicate_to(from.id, false, out);
     }
 
@@ -262,6 +263,7 @@ impl Raft {
                 let newest = leader.leases.newest();
                 let Some(progress) = leader.progress.get_mut(&id) else { return };
                 progress.last_contact = self.now;
+                progress.last_flow = self.now;
                 // A leader whose messages are accepted, but which never gets a reply, must give up
                 // eventually.
                 progress.is_active |= progress.checks_since_answer < CONTACT_CHECKS_MAX;
@@ -350,7 +352,7 @@ impl Raft {
         let own_id = self.options.id;
         let is_silent = self.has_fallen_silent();
         let heartbeats = configuration.servers.iter().filter_map(|server| {
-            let promoted = leader.promotion.as_ref().is_some_and(|promotion| promotion.id == server.id);
+            let promoted = leader.promotions.contains_key(&server.id);
             if is_silent || server.id == own_id || (server.role == RaftRole::Spare && !promoted) {
                 return None;
             }

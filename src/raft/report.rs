@@ -9,13 +9,15 @@
 
 use super::message::RequestVote;
 use super::progress::ReplicationMode;
-use super::types::{Index, ServerId, Term};
+use super::types::{Index, RaftRole, ServerId, Term};
 use super::{Raft, StateData};
 
 /// Largest number of entries whose sizes are added up to compute a follower's lag. The limit bounds the cost,
 /// because the Raft thread computes the lag ten times a second. With the default settings the log has fewer
 /// entries.
 const LAG_ENTRIES_MAX: u64 = 65_536;
+/// Time without contact after which a follower does not count as receiving the log, in milliseconds.
+const RECEIVING_SILENCE_MS_MAX: u64 = 30_000;
 
 /// How a follower that is far behind is getting the missing entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,6 +59,34 @@ impl Raft {
     /// Returns the configured election timeout in milliseconds.
     pub fn election_timeout_ms(&self) -> u64 {
         self.options.election_timeout_ms
+    }
+
+    /// Returns the size in bytes of the entries after `after` and up to `last`, as far as the log has them.
+    pub fn log_size(&self, after: Index, last: Index) -> u64 {
+        self.log.size_between(after.max(Index(self.log.first_index().0 - 1)), last.min(self.log.last_index()))
+    }
+
+    /// Returns the size in bytes of the leader's snapshot that this server is installing, if any.
+    pub fn installation_size(&self) -> Option<u64> {
+        self.installation.as_ref().map(|installation| installation.size_bytes)
+    }
+
+    /// Returns the index up to which the follower `id` has the log, if this leader is in contact with that
+    /// follower and sends it entries.
+    pub fn receives_log_after(&self, id: ServerId) -> Option<Index> {
+        let StateData::Leader(leader) = &self.state else { return None };
+        let progress = leader.progress.get(&id)?;
+        let gets_log = self.configurations.current().get(id)?.role != RaftRole::Spare
+            || leader.promotions.contains_key(&id);
+        let is_silent = self.now.0 > progress.last_contact.0 + RECEIVING_SILENCE_MS_MAX;
+        if !gets_log || is_silent || !progress.is_connected {
+            return None;
+        }
+        match progress.mode {
+            ReplicationMode::Pipeline => Some(progress.match_index),
+            ReplicationMode::Probe { .. } => progress.prev_in(&self.log).map(|(index, _)| index),
+            ReplicationMode::Snapshot { .. } => None,
+        }
     }
 
     /// Returns the state of the replication to every other server. Empty unless this server is the leader.

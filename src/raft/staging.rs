@@ -103,7 +103,7 @@ impl Raft {
         let doubtful =
             leader.progress.iter().filter(|(_, one)| one.has_staging != Some(true) || one.avoids_staging);
         for (id, progress) in doubtful {
-            let is_promoted = leader.promotion.as_ref().is_some_and(|promotion| promotion.id == *id);
+            let is_promoted = leader.promotions.contains_key(id);
             let is_spare =
                 self.configurations.current().get(*id).is_none_or(|one| one.role == RaftRole::Spare);
             if is_spare && !is_promoted {

@@ -31,6 +31,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 /// Name of the empty file on which a running node holds an exclusive `flock`.
 pub const LOCK_NAME: &str = "dqlite-lock";
@@ -144,6 +145,20 @@ impl LockedDirectory {
     /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Returns the counter of the bytes that were read from the directory since it was locked.
+    pub fn bytes_read(&self) -> Arc<AtomicU64> {
+        self.fs.bytes_read()
+    }
+
+    /// Returns the size in bytes of the files that a full load reads: the newest snapshot and the log.
+    pub fn bytes_to_load(&self) -> u64 {
+        let listing = DataDirectoryListing::scan(&*self.fs, &self.path).unwrap_or_default();
+        let mut names = Vec::from_iter(listing.snapshots.last().map(ToString::to_string));
+        names.extend(listing.closed.iter().map(ToString::to_string));
+        names.extend(listing.open.iter().map(ToString::to_string));
+        names.iter().filter_map(|name| self.fs.size(&self.path.join(name)).ok()).sum()
     }
 
     /// Returns the term and the vote on disk.

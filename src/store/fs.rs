@@ -23,6 +23,7 @@ use std::num::NonZero;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Permissions of new files. The log contains the content of the databases, so only its owner may read it.
 const FILE_MODE: u32 = 0o600;
@@ -53,6 +54,11 @@ pub trait Fs: Send + Sync {
     /// Opens a file for positioned reads. The handle stays readable after the file is removed.
     fn open_read(&self, path: &Path) -> io::Result<Arc<dyn ReadAt>> {
         Ok(Arc::new(self.read(path)?))
+    }
+    /// Returns the counter of the bytes that were read through this value. The counter stays at 0 if the
+    /// implementation does not count.
+    fn bytes_read(&self) -> Arc<AtomicU64> {
+        Arc::default()
     }
     /// Returns the free space of the file system that holds the directory, in bytes, or `None` if it is
     /// unknown.
@@ -272,7 +278,7 @@ impl Fs for Disk {
 
     fn with_open_dir(&self, dir: &Path) -> io::Result<Option<Arc<dyn Fs>>> {
         let handle = fs::File::open(dir)?;
-        Ok(Some(Arc::new(DiskWithOpenDir { dir: dir.to_owned(), handle })))
+        Ok(Some(Arc::new(DiskWithOpenDir { dir: dir.to_owned(), handle, bytes_read: Arc::default() })))
     }
 }
 
@@ -289,9 +295,25 @@ pub(super) fn open_existing(options: &mut fs::OpenOptions, path: &Path) -> io::R
 }
 
 /// Like [`Disk`], but keeps one directory open, so that syncing that directory needs no new file descriptor.
+/// Also counts the bytes that are read, which shows the progress of a start.
 struct DiskWithOpenDir {
     dir: PathBuf,
     handle: fs::File,
+    bytes_read: Arc<AtomicU64>,
+}
+
+/// A file that adds the size of each read to a counter.
+struct CountedFile {
+    file: Arc<dyn ReadAt>,
+    bytes_read: Arc<AtomicU64>,
+}
+
+impl ReadAt for CountedFile {
+    fn read_at(&self, out: &mut [u8], offset: u64) -> io::Result<usize> {
+        let size = self.file.read_at(out, offset)?;
+        self.bytes_read.fetch_add(size as u64, Ordering::Relaxed);
+        Ok(size)
+    }
 }
 
 impl Fs for DiskWithOpenDir {
@@ -304,11 +326,17 @@ impl Fs for DiskWithOpenDir {
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        Disk.read(path)
+        let content = Disk.read(path)?;
+        self.bytes_read.fetch_add(content.len() as u64, Ordering::Relaxed);
+        Ok(content)
     }
 
     fn open_read(&self, path: &Path) -> io::Result<Arc<dyn ReadAt>> {
-        Disk.open_read(path)
+        Ok(Arc::new(CountedFile { file: Disk.open_read(path)?, bytes_read: self.bytes_read() }))
+    }
+
+    fn bytes_read(&self) -> Arc<AtomicU64> {
+        self.bytes_read.clone()
     }
 
     fn free_space(&self, dir: &Path) -> Option<u64> {

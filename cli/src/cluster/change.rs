@@ -29,6 +29,7 @@ use tokio::time::sleep;
 
 use crate::cluster::arguments::{ClusterArguments, explain, find, role_name, runtime};
 use crate::cluster::json::{ServerJson, list_json};
+use crate::cluster::loading::ServerLoading;
 use crate::cluster::readiness::unready_voters;
 use crate::cluster::status::voters;
 use crate::cluster::survey::{ClusterSurvey, SurveyedMember};
@@ -37,8 +38,8 @@ use crate::foreign_messages;
 use crate::interruption::Leftover;
 use crate::output::{CommandOutcome, failed, print_json, printable};
 
-/// Time after which a subcommand prints why it is still waiting.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// Time between two lines about the progress of a server for which a subcommand waits.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// Maximum time to wait for a leader to be elected.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time between two polls of the cluster while a subcommand waits.
@@ -223,7 +224,11 @@ impl ClusterChange<'_> {
             command(role),
             command(server.role)
         ));
-        let Err(why) = self.try_to_assign(server, role, is_reachable).await else { return Ok(()) };
+        let assigned = tokio::select! {
+            assigned = self.try_to_assign(server, role, is_reachable) => assigned,
+            never = self.print_progress(server), if role != Role::Spare && server.role != Role::Voter => never,
+        };
+        let Err(why) = assigned else { return Ok(()) };
         let why = why.context(format!("{} could not become a {}", server.address, role_name(role)));
         match self.change_role(server, server.role).await {
             Ok(()) => Err(why),
@@ -237,11 +242,32 @@ impl ClusterChange<'_> {
         }
     }
 
+    /// Returns the progress of `server` if the server itself says that it is loading its data.
+    pub async fn loading(&self, server: &Server) -> Option<ServerLoading> {
+        ServerLoading::fetch(&self.arguments.cluster.with_short_timeout(&self.client), &server.address, None)
+            .await
+    }
+
+    /// Prints every few seconds how much data `server` has loaded.
+    async fn print_progress(&self, server: &Server) -> ! {
+        let client = self.arguments.cluster.with_short_timeout(&self.client);
+        let address = &server.address;
+        loop {
+            sleep(SILENCE_MAX).await;
+            let leader = client.leader().await.ok().map(|leader| leader.address);
+            let line = match ServerLoading::fetch(&client, address, leader).await {
+                Some(loading) => format!("{address} is loading: {loading}."),
+                None => format!("{address} waits for the data of the cluster."),
+            };
+            eprintln!("{}", printable(&line));
+        }
+    }
+
     /// Assigns a role, without restoring the old role after a failure.
     ///
     /// A spare has no data, so it is first made a stand-by, and gets its final role only when it has caught
-    /// up. The data is then transferred while no membership change is pending, so other changes remain
-    /// possible during a long transfer.
+    /// up. The data is then transferred while no membership change is pending, because a leader that runs C
+    /// dqlite or release 0.2.0 would refuse other changes meanwhile, and would give up after 50 s.
     async fn try_to_assign(&self, server: &Server, role: Role, is_reachable: bool) -> Result<()> {
         if role != Role::Spare && server.role != Role::Voter && is_reachable {
             if server.role == Role::Spare {
@@ -262,33 +288,36 @@ impl ClusterChange<'_> {
         self.apply_and_confirm(self.limited_client().assign(server.id, role), has_role).await
     }
 
-    /// Waits until `server` reports the same list of servers as the leader. That list is the latest
-    /// configuration entry in the Raft log, so the server then also has all earlier entries.
+    /// Waits until `server` has the data of the cluster. Fails after `--timeout` without progress.
     async fn wait_for_data(&self, server: &Server) -> Result<()> {
-        let begun = Instant::now();
         let limit = self.arguments.cluster.timeout();
-        let mut is_told = false;
-        while begun.elapsed() < limit {
+        tokio::select! {
+            caught_up = self.until_caught_up(server) => return caught_up,
+            () = self.client.until_stalled(server.id, (Instant::now() + limit).into()) => {}
+        }
+        Err(anyhow!(
+            "it has not received the data of the cluster, and has shown no progress for {} s. A higher \
+             --timeout gives it more time. But if its node was created with another id than {}, it never will",
+            limit.as_secs_f64(),
+            server.id
+        ))
+    }
+
+    /// Waits until `server` reports the same list of servers as the leader. That list is the latest
+    /// configuration entry in the Raft log, so the server then also has all earlier entries. Also waits
+    /// until the server has applied these entries.
+    async fn until_caught_up(&self, server: &Server) -> Result<()> {
+        loop {
             let servers = self.servers().await.map_err(|error| anyhow!(reason(&error)))?;
             let view = self.client.view_of(&server.address).await.map_err(|error| anyhow!(reason(&error)))?;
             // A leader with automatic role management may want no stand-by, and may have made the server a
             // spare again. Stop waiting then: the leader also sends the data as part of the promotion.
             let is_spare = servers.iter().any(|other| other.id == server.id && other.role == Role::Spare);
-            if view.servers == servers || is_spare {
+            if is_spare || view.servers == servers && self.loading(server).await.is_none() {
                 return Ok(());
-            }
-            if begun.elapsed() > SILENCE_MAX && !is_told {
-                eprintln!("{} receives the data of the cluster.", printable(&server.address));
-                is_told = true;
             }
             sleep(POLL_PERIOD).await;
         }
-        Err(anyhow!(
-            "it has not received the data of the cluster in {} s. A higher --timeout gives it more time. But \
-             if its node was created with another id than {}, it never will",
-            limit.as_secs_f64(),
-            server.id
-        ))
     }
 
     /// Returns the ids of the responding servers that are expected to stop, for example after an earlier
@@ -340,6 +369,9 @@ impl ClusterChange<'_> {
 
     /// Transfers the leadership to `server`, which must be a voter, and checks that it has become the leader.
     pub async fn lead(&self, server: &Server) -> Result<()> {
+        if let Some(loading) = self.loading(server).await {
+            bail!("{} cannot lead yet, because it is loading: {loading}. Try again later", server.address);
+        }
         let transferred = self.record_timeout(self.client.transfer(Some(server.id)).await);
         let why = match (self.record_timeout(self.limited_client().leader().await), transferred) {
             (Ok(leader), _) if leader.id == server.id => {

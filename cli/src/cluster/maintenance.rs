@@ -259,7 +259,8 @@ fn too_few(survey: &ClusterSurvey, server: &Server) -> anyhow::Error {
 }
 
 /// Promotes a server to voter in place of `server`, and returns it. Tries the candidates in the order that
-/// automatic role management prefers. Returns `None` if no promotion succeeds.
+/// automatic role management prefers, but those that are loading their data or expected to stop last.
+/// Returns `None` if no promotion succeeds.
 async fn promote_successor(
     change: &ClusterChange<'_>,
     survey: &ClusterSurvey,
@@ -268,7 +269,13 @@ async fn promote_successor(
     let members = for_role_management(survey);
     let withdrawn = change.withdrawn_servers(survey).await;
     let mut candidates = successors(&members, ServerId(server.id), Role::Voter.into());
-    candidates.sort_by_key(|id| withdrawn.contains(&id.0));
+    let mut loading = Vec::new();
+    for member in survey.members.iter().filter(|member| candidates.contains(&ServerId(member.server.id))) {
+        if change.loading(&member.server).await.is_some() {
+            loading.push(member.server.id);
+        }
+    }
+    candidates.sort_by_key(|id| (withdrawn.contains(&id.0), loading.contains(&id.0)));
     for id in candidates {
         let Some(other) = survey.members.iter().find(|member| member.server.id == id.0) else { continue };
         match change.assign(&other.server, Role::Voter, true).await {

@@ -22,6 +22,7 @@
 //! # Parts of `dqlite status`
 //!
 //! * `readiness`: finds voters that respond, but lag behind the leader or refuse to vote.
+//! * `loading`: finds servers that are loading their data, and how far they are.
 //! * `digests`: finds servers whose databases differ.
 //! * `failure_domains`: finds a failure domain, such as a zone, whose loss would cost the quorum.
 //! * `memory`: finds servers near their memory limits, and databases near their size limits.
@@ -40,6 +41,7 @@ mod cluster_ids;
 pub mod digests;
 mod failure_domains;
 pub mod json;
+mod loading;
 pub mod locks;
 pub mod maintenance;
 pub mod members;

@@ -29,6 +29,7 @@ use crate::cluster::cluster_ids::ClusterIds;
 use crate::cluster::digests::{self, Comparison};
 use crate::cluster::failure_domains;
 use crate::cluster::json::{MemberJson, ServerJson, list_json, member_json};
+use crate::cluster::loading::ServerLoading;
 use crate::cluster::locks::{RunLockStatus, locks_of};
 use crate::cluster::memory;
 use crate::cluster::readiness::{lost_majority, unready_voters};
@@ -69,6 +70,10 @@ struct StatusDetails {
     ids: ClusterIds,
     /// Number of log entries that each server lacks, by its id.
     lags: HashMap<u64, u64>,
+    /// Progress of each server that is loading its data, by its address.
+    loading: HashMap<String, ServerLoading>,
+    /// The id with which each server's node runs, by its address.
+    node_ids: HashMap<String, String>,
     /// The servers' explanations of why there is no leader. Empty if there is a leader.
     explanations: Vec<NoLeaderExplanation>,
     /// Whether the servers have the same data.
@@ -79,6 +84,22 @@ struct StatusDetails {
     locks: Vec<RunLockStatus>,
     /// Findings that do not change the exit code.
     warnings: Vec<String>,
+}
+
+impl StatusDetails {
+    /// Records which servers are loading. `statuses` are the `dqlite_status` tables, and `servers` has the
+    /// leader's `dqlite_servers` table. The cluster does not rely on a spare, so a spare gets only a warning.
+    fn note_loading(&mut self, survey: &ClusterSurvey, statuses: &[FetchedTable], servers: &[FetchedTable]) {
+        self.node_ids = status_tables::texts_of(statuses, "id_text");
+        for member in survey.members.iter().filter(|member| member.view().is_some()) {
+            let address = &member.server.address;
+            let Some(loading) = ServerLoading::find(address, statuses, servers) else { continue };
+            if member.server.role == Role::Spare {
+                self.warnings.push(format!("{address} is loading: {loading}."));
+            }
+            self.loading.insert(address.clone(), loading);
+        }
+    }
 }
 
 /// Prints the status of the cluster. The outcome is good only if no problem was found.
@@ -114,11 +135,13 @@ async fn report(arguments: &StatusArguments, client: &Client) -> Result<CommandO
     details.warnings.extend(rights::warnings(&tables, certificate));
     let memory = memory::findings(client, &tables).await;
     details.warnings.extend(memory.warnings);
+    let leader = Vec::from_iter(survey.leader.iter().map(|leader| leader.address.clone()));
+    let servers = status_tables::collect(client, leader, "servers").await;
+    details.note_loading(&survey, &tables, &servers);
     match &survey.leader {
         Some(leader) => {
             details.warnings.extend(memory::full_databases(client, &leader.address).await);
-            let tables = status_tables::collect(client, vec![leader.address.clone()], "servers").await;
-            details.lags = status_tables::numbers_by_id(&tables, "lag");
+            details.lags = status_tables::numbers_by_id(&servers, "lag");
             // C dqlite and release 0.1.0 have no table of blocking transactions.
             details.blockers = blockers_of(client, &leader.address).await.unwrap_or_default();
             let (locks, unreadable) = locks_of(client, &leader.address).await;
@@ -134,10 +157,12 @@ async fn report(arguments: &StatusArguments, client: &Client) -> Result<CommandO
     // either.
     let comparable = tables.iter().filter(|table| table.rows.is_ok()).map(|table| table.address.clone());
     details.comparison = digests::compare(client, comparable.collect()).await;
-    let mut problems = problems(&survey, lost_majority(&survey, &tables));
+    let mut problems = problems(&survey, &details, lost_majority(&survey, &tables));
     let list: Vec<Server> = survey.members.iter().map(|member| member.server.clone()).collect();
-    let troubled =
-        survey.members.iter().filter(|member| problem(member, survey.leader.as_ref(), &list).is_some());
+    let troubled = survey
+        .members
+        .iter()
+        .filter(|member| problem(member, survey.leader.as_ref(), &list, &details).is_some());
     let troubled: Vec<&String> = troubled.map(|member| &member.server.address).collect();
     for voter in unready {
         // Report only one problem for each server.
@@ -244,10 +269,10 @@ pub fn voters<'a>(members: impl Iterator<Item = &'a SurveyedMember>) -> (usize, 
     (voters.iter().filter(|voter| voter.view().is_some()).count(), voters.len())
 }
 
-/// Returns the problems that follow from the survey alone: several clusters, a missing leader, servers that
-/// are down or disagree, and addresses that are not in the cluster. `lost_majority` is the message of
+/// Returns the problems that follow from the survey: several clusters, a missing leader, servers that are
+/// down, loading or disagree, and addresses that are not in the cluster. `lost_majority` is the message of
 /// [`lost_majority()`]. It replaces the message about a missing leader, because it names the cause.
-fn problems(survey: &ClusterSurvey, lost_majority: Option<String>) -> Vec<String> {
+fn problems(survey: &ClusterSurvey, details: &StatusDetails, lost_majority: Option<String>) -> Vec<String> {
     let mut problems =
         Vec::from_iter(survey.split().map(|split| format!("{split} {}", split_advice(survey))));
     let (online, voters) = voters(survey.members.iter());
@@ -269,7 +294,7 @@ fn problems(survey: &ClusterSurvey, lost_majority: Option<String>) -> Vec<String
     }
     let list: Vec<Server> = survey.members.iter().map(|member| member.server.clone()).collect();
     for member in &survey.members {
-        problems.extend(problem(member, survey.leader.as_ref(), &list));
+        problems.extend(problem(member, survey.leader.as_ref(), &list, details));
     }
     problems.extend(survey.outsiders.iter().map(foreign_problem));
     for (address, view) in &survey.strangers {
@@ -312,7 +337,12 @@ fn split_advice(survey: &ClusterSurvey) -> String {
 
 /// Returns what is wrong with one member, judging by its response to the survey. `list` is the cluster's list
 /// of servers.
-fn problem(member: &SurveyedMember, leader: Option<&Server>, list: &[Server]) -> Option<String> {
+fn problem(
+    member: &SurveyedMember,
+    leader: Option<&Server>,
+    list: &[Server],
+    details: &StatusDetails,
+) -> Option<String> {
     let Server { id, address, role } = &member.server;
     let view = match &member.answer {
         Ok((view, _)) => view,
@@ -324,6 +354,14 @@ fn problem(member: &SurveyedMember, leader: Option<&Server>, list: &[Server]) ->
     // The leader sends nothing to spares, so a spare's view of the cluster may be outdated without harm.
     if *role == Role::Spare {
         return None;
+    }
+    if let Some(loading) = details.loading.get(address) {
+        return Some(format!("{address} is not ready, because it is loading: {loading}."));
+    }
+    if view.servers.is_empty() && details.node_ids.get(address) == Some(&id.to_string()) {
+        return Some(format!(
+            "{address} is not ready, because it is loading: it waits for the data of the cluster."
+        ));
     }
     if view.servers.is_empty() {
         return Some(format!(
@@ -413,6 +451,7 @@ struct ServerStatusJson<'a> {
     #[serde(flatten)]
     member: MemberJson<'a>,
     lag: Option<u64>,
+    loading: Option<&'a ServerLoading>,
     same_data: Option<bool>,
     version: Option<&'a String>,
     build: Option<&'a String>,
@@ -436,6 +475,7 @@ fn as_json<'a>(
             None => member_json(server, answer.as_ref().map(|(view, _)| view).map_err(|reason| &*reason.0)),
         },
         lag: details.lags.get(&server.id).copied(),
+        loading: details.loading.get(&server.address),
         same_data: details.comparison.is_same.get(&server.address).copied(),
         version: details.versions.get(&server.address),
         build: details.builds.get(&server.address),
@@ -511,12 +551,12 @@ mod tests {
             member(5, Role::Spare, None, &[]),
         ];
         let mut survey = survey(Some(list[0].clone()), members);
-        assert_eq!(problems(&survey, None), Vec::<String>::new());
+        assert_eq!(problems(&survey, &StatusDetails::default(), None), Vec::<String>::new());
         survey.members[1] = healthy(2, Role::Voter, Some(2));
         survey.members[2] = member(3, Role::Voter, Some(1), &other);
         survey.members[3] = member(4, Role::Standby, None, &[]);
         survey.members[4].answer = Err(NoAnswer("refused".into()));
-        let found = problems(&survey, None);
+        let found = problems(&survey, &StatusDetails::default(), None);
         for (problem, expected) in found.iter().zip([
             "s2 believes that s2 leads.",
             "s3 has another list of servers: without s1, s2 is a spare there.",
@@ -533,9 +573,14 @@ mod tests {
         let list = [server(1, Role::Voter), server(2, Role::Voter)];
         let members = vec![member(1, Role::Voter, None, &list), member(2, Role::Voter, None, &list)];
         let mut survey = survey(None, members);
-        assert!(problems(&survey, None)[0].contains("although enough voters answer"));
+        assert!(
+            problems(&survey, &StatusDetails::default(), None)[0].contains("although enough voters answer")
+        );
         survey.members[1].answer = Err(NoAnswer("refused".into()));
-        assert!(problems(&survey, None)[0].contains("1 of 2 voters answer, and 2 are needed"));
+        assert!(
+            problems(&survey, &StatusDetails::default(), None)[0]
+                .contains("1 of 2 voters answer, and 2 are needed")
+        );
     }
 
     #[test]
@@ -547,7 +592,7 @@ mod tests {
         survey.members[1].answer = Err(NoAnswer("refused".into()));
         assert_eq!(lost_majority(&survey, &[]), None);
         survey.members[1].answer = Err(NoAnswer(empty.into()));
-        let found = problems(&survey, lost_majority(&survey, &[]));
+        let found = problems(&survey, &StatusDetails::default(), lost_majority(&survey, &[]));
         assert!(found[0].contains("damaged (s1, s2)") && !found[0].contains("empty"), "{found:?}");
         assert!(!found.concat().contains("There is no leader"), "{found:?}");
     }

@@ -30,7 +30,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
 use crate::cluster::arguments::{role_name, runtime};
@@ -45,6 +45,9 @@ pub use arguments::ServeArguments;
 /// Time between two checks whether this server was removed from its cluster. The other servers are asked only
 /// while this node knows no leader.
 const MEMBERSHIP_PERIOD: Duration = Duration::from_secs(5);
+
+/// Number of lines about progress that may wait to be printed. The node drops further lines.
+const PROGRESS_LINES_MAX: usize = 16;
 
 /// JSON fields of the event "ready". `id_text` repeats the id as a string, for JSON parsers that round
 /// numbers to 53 bits.
@@ -167,8 +170,10 @@ async fn serve(arguments: &ServeArguments, stops: &mut watch::Receiver<()>) -> R
     if !arguments.cluster.is_empty() {
         notify(&format!("STATUS=Looking for the cluster of {}", arguments.cluster.join(", ")));
     }
+    let (progress, mut lines) = mpsc::channel(PROGRESS_LINES_MAX);
     let node = tokio::select! {
-        started = starting::start(arguments.node(&address)) => {
+        never = print_progress(&mut lines, arguments, true) => never,
+        started = starting::start(arguments.node(&address), progress) => {
             started.map_err(|(error, obstacle)| anyhow!(arguments.explain(&address, &error, obstacle)))?
         }
         _ = stops.changed() => {
@@ -181,6 +186,7 @@ async fn serve(arguments: &ServeArguments, stops: &mut watch::Receiver<()>) -> R
         never = watch_membership(&node, arguments) => never,
         fault = watch_events(&node, arguments) => fault,
         _ = stops.changed() => None,
+        never = print_progress(&mut lines, arguments, false) => never,
     };
     notify("STOPPING=1\nSTATUS=Handing leadership and vote over");
     arguments.print_event("stopping", "Stopping: leadership and vote go to another server, if there is one.");
@@ -191,6 +197,25 @@ async fn serve(arguments: &ServeArguments, stops: &mut watch::Receiver<()>) -> R
         Some(fault) if arguments.dir.join(starting::OTHER_CLUSTER_MARK).exists() => Err(anyhow!(fault)),
         Some(fault) => Err(anyhow!("{fault}. Start the node again when this is mended")),
         None => stopped,
+    }
+}
+
+/// Prints the node's `lines` about the progress of loading. While the node `is_starting`, they are also its
+/// status for systemd.
+async fn print_progress(
+    lines: &mut mpsc::Receiver<String>,
+    arguments: &ServeArguments,
+    is_starting: bool,
+) -> ! {
+    loop {
+        let line = match lines.recv().await {
+            Some(line) => line,
+            None => std::future::pending().await,
+        };
+        arguments.print_event("progress", &line);
+        if is_starting {
+            notify(&format!("STATUS=Not ready yet: {line}"));
+        }
     }
 }
 

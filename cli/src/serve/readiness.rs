@@ -2,7 +2,7 @@
 //!
 //! A rolling restart stops the next server as soon as the previous one reports that it is ready. If that
 //! report came too early, two servers would be unavailable at once, and the cluster could lose its quorum. So
-//! the report waits until the node has caught up with the log and can take part in elections.
+//! the report waits until the node has loaded its data, has caught up and can take part in elections.
 //!
 //! Catching up needs a leader, so that rule alone could wait for ever. Suppose that the servers S1, S2 and S3
 //! are all down, and a script starts each one only after the previous one is ready. S1 cannot get a leader
@@ -19,7 +19,7 @@
 
 use std::time::{Duration, Instant};
 
-use dqlite::tooling::readiness::why_not_ready;
+use dqlite::tooling::readiness::{LOADING_PREFIX, why_not_ready};
 use dqlite::{Client, Node, Role};
 use tokio::time::sleep;
 
@@ -56,12 +56,18 @@ async fn until_ready(node: &Node, arguments: &ServeArguments) {
     let mut told_at = Instant::now();
     while let Some(reason) = why_not_ready(node) {
         if reason != told && told_at.elapsed() > SILENCE_MAX {
-            arguments.print_event("waiting", &format!("Not ready yet: {reason}."));
+            // The progress of loading is printed as an event of its own.
+            if !reason.starts_with(LOADING_PREFIX) {
+                arguments.print_event("waiting", &format!("Not ready yet: {reason}."));
+            }
             notify(&format!("STATUS=Not ready yet: {reason}"));
             told = reason;
             told_at = Instant::now();
         }
         sleep(POLL_PERIOD).await;
+    }
+    if !told.is_empty() {
+        notify("STATUS=Ready");
     }
 }
 
@@ -91,7 +97,10 @@ async fn until_pointless(node: &Node, arguments: &ServeArguments) -> Option<&'st
         let (_, all) = voters(found.members.iter());
         let can_elect = running > all / 2;
         let is_late = undecided_since.elapsed() > UNDECIDED_MAX;
+        let is_loading = why_not_ready(node).is_some_and(|reason| reason.starts_with(LOADING_PREFIX));
         match (&found.leader, own) {
+            // Loading ends by itself, and may be the reason why no leader has replied in time.
+            (None, _) if is_loading => undecided_since = Instant::now(),
             (None, _) if is_late || !can_elect && node.leader().is_none() => return Some(NO_LEADER),
             (Some(_), None) => return Some("Its cluster does not list it."),
             // A spare neither replicates the log nor votes, so there is nothing to wait for.

@@ -122,12 +122,18 @@ impl Client {
     }
 
     /// Changes the role of a server. When the server is promoted to voter, the call waits until the server
-    /// has received all data.
+    /// has received all data. The timeout then limits the time without progress, not the whole call.
     ///
     /// # Errors
     /// See [Administration](Client#administration).
     pub async fn assign(&self, id: u64, role: Role) -> Result<(), Error> {
-        self.ask_leader(Request::Assign { id, role: Some(role as u64) }).await.and_then(done)
+        let request = Request::Assign { id, role: Some(role as u64) };
+        let response = if role == Role::Voter {
+            self.promote(id, request).await
+        } else {
+            self.ask_leader(request).await
+        };
+        response.and_then(done)
     }
 
     /// Removes a server from the cluster.

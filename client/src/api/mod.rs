@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `client` | builds a `Client`, the entry point of the API |
 //! | `cluster` | lists, adds and removes servers, and changes their roles |
+//! | `promotion` | waits for a new voter for as long as it is loading data |
 //! | `database` | runs statements on a `Database`, with a pooled connection for each call |
 //! | `transaction` | keeps a `Transaction` open across several calls |
 //! | `connection` | provides a `Connection`, which keeps settings and temporary tables between calls |
@@ -27,6 +28,7 @@ pub(crate) mod export;
 mod migration;
 #[cfg(target_os = "linux")]
 pub mod page_copy;
+mod promotion;
 pub(crate) mod reads;
 pub(crate) mod stream;
 pub(crate) mod transaction;

@@ -24,7 +24,7 @@ use super::search::ANSWER_TIMEOUT;
 use crate::rules::outcome::{ReportedOutcome, reported_outcome};
 use crate::rules::retry::Retry;
 use crate::rules::silence::Silence;
-use crate::transport::{FreshnessTracker, ServerConnection};
+use crate::transport::{FreshnessTracker, ServerConnection, deadline_after};
 use crate::values::{Cause, RoundTripError};
 use crate::wire::outcome::{OutcomeRequest, OutcomeResponse};
 use crate::wire::request::Request;
@@ -103,6 +103,26 @@ impl Router {
     ) -> Result<Response, RoundTripError> {
         let mut connection = self.connect_to_leader(deadline).await?;
         self.supervise(&ChosenServer::of(&connection), deadline, connection.call(request)).await
+    }
+
+    /// Works like [`Router::ask_leader`], but `deadline` applies only to the connection. The wait for the
+    /// response ends when `failure` returns its error.
+    pub(crate) async fn ask_leader_until(
+        &self,
+        request: &Request,
+        deadline: Instant,
+        failure: impl Future<Output = RoundTripError>,
+    ) -> Result<Response, RoundTripError> {
+        let mut connection = self.connect_to_leader(deadline).await?;
+        let leader = ChosenServer::of(&connection);
+        let call = async {
+            tokio::select! {
+                biased;
+                response = connection.call(request) => response,
+                error = failure => Err(error),
+            }
+        };
+        self.supervise(&leader, deadline_after(Duration::MAX), call).await
     }
 
     /// Asks the leader whether the statement that `ticket` identifies was committed. Retries with each new

@@ -84,6 +84,8 @@ use bytes::{BufMut, Bytes};
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::fmt;
 use std::io::{self, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The number of pages in a batch, which is 1 MiB. Also the number of databases in one part of the catalog.
 const BATCH_LENGTH: usize = 256;
@@ -155,6 +157,8 @@ fn fingerprint(hash: &Hash) -> &[u8] {
 
 /// The leader's side of a transfer, which replies to the requests of one follower.
 pub struct DifferenceSource {
+    /// The size of the pages that have been compared so far, for reports of progress.
+    pub compared_bytes: Arc<AtomicU64>,
     snapshot: Snapshot,
     /// The key that the follower has chosen. `None` before the follower's first request.
     key: Option<DifferenceKey>,
@@ -173,6 +177,7 @@ impl DifferenceSource {
             key: None,
             described: Hasher::new(),
             listed: 0,
+            compared_bytes: Arc::default(),
             next: PagePosition::default(),
         }
     }
@@ -218,6 +223,7 @@ impl DifferenceSource {
         if fingerprints.len() != batch.len() * FINGERPRINT_SIZE {
             return Err(DifferenceError::Malformed("hashes for another number of pages"));
         }
+        self.compared_bytes.fetch_add((batch.len() * PAGE_SIZE) as u64, Ordering::Relaxed);
         let mut body = vec![0; batch.len()];
         let mut room = [0; PAGE_SIZE];
         for (number, (place, theirs)) in batch.iter().zip(fingerprints.chunks(FINGERPRINT_SIZE)).enumerate() {

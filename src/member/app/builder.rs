@@ -368,6 +368,12 @@ impl NodeBuilder {
         self.start_explained().await.map_err(|(error, _)| error)
     }
 
+    /// Sends a copy of each log line about the progress of loading to `lines`.
+    pub(crate) fn report_progress(mut self, lines: tokio::sync::mpsc::Sender<String>) -> NodeBuilder {
+        self.member.settings.progress_lines = Some(lines);
+        self
+    }
+
     /// Like [`NodeBuilder::start`], but also returns the `StartObstacle` if the failure has one of a few
     /// common causes. The `dqlite` command uses this.
     pub(crate) async fn start_explained(self) -> Result<Node, (NodeError, Option<StartObstacle>)> {

@@ -29,6 +29,7 @@ use crate::node::membership::admissions::{AddressAdmission, Participation};
 use crate::node::membership::agreement::ClusterOrigin;
 use crate::node::membership::split_brain::{SplitBrainCheck, SplitBrainFinding};
 use crate::node::replica::{AcceptedEvents, Ports, Replica, ReplicaEvent, ReplicaFault};
+use crate::node::report::metered::MeteredSpools;
 use crate::node::session::log_reader::{LogRequest, LogSource};
 use crate::node::settings::{Bootstrap, NodeSettings};
 use crate::raft::{Index, PeerIdentity, Raft, Start, Term, Time};
@@ -432,7 +433,9 @@ impl Driver {
         }
         self.ports.peers.record_contact(inbound.peer.id);
         self.ports.watcher.connected(&inbound.peer);
-        self.sources.receivers.add(inbound);
+        let spools =
+            Arc::new(MeteredSpools { inner: inbound.spools, records: self.ports.watcher.records().clone() });
+        self.sources.receivers.add(Inbound { spools, ..inbound });
     }
 
     /// Reports that a server of another cluster was refused. Each refusal goes into the journal only once,

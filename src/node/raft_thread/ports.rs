@@ -21,6 +21,8 @@ use crate::node::replica::{
     HeldMessages, Ports, Replica, ReplicaEvent, ReplicaFault, ReplicaRequest, SnapshotOpened, SnapshotRead,
 };
 use crate::node::report::Watcher;
+use crate::node::report::metered::{MeteredReader, MeteredSnapshot};
+use crate::node::report::progress::LoadPhase;
 use crate::raft::message::InstallSnapshot;
 use crate::raft::{
     Entry, Index, Message, Output, Seq, ServerId, ServerState, SnapshotData, SnapshotPoint, SnapshotSource,
@@ -202,12 +204,17 @@ impl Ports<Applier> for NodePorts {
     }
 
     fn send_snapshot(&mut self, to: ServerId, address: &str, message: InstallSnapshot) {
-        self.peers.send_snapshot(to, address, message);
+        let data = MeteredSnapshot { inner: message.data, done: Arc::default() };
+        self.watcher.sending_snapshot(to, data.done.clone(), data.size());
+        self.peers.send_snapshot(to, address, InstallSnapshot { data: SnapshotData::new(data), ..message });
     }
 
     fn send_difference(&mut self, to: ServerId, address: &str, offer: InstallSnapshot, state: Snapshot) {
         let head = encode_difference(&offer, state.size());
-        self.peers.send_difference(to, address, head, Box::new(DifferenceSource::new(state)));
+        let size = state.size();
+        let source = DifferenceSource::new(state);
+        self.watcher.sending_snapshot(to, source.compared_bytes.clone(), size);
+        self.peers.send_difference(to, address, head, Box::new(source));
     }
 
     fn read_snapshot(&mut self, point: SnapshotPoint, data: SnapshotData) -> Result<(), ReplicaFault> {
@@ -224,15 +231,22 @@ impl Ports<Applier> for NodePorts {
         let reads = self.reads.clone();
         let stopped = self.stopped.clone();
         let pages = self.pages.clone();
+        let meter = self.watcher.records().begin_loading(
+            LoadPhase::InstallingSnapshot,
+            Arc::default(),
+            content.size(),
+        );
         tokio::task::spawn_blocking(move || {
             let read = || {
                 let inner = content.open().map_err(|e| e.to_string())?;
+                let inner = MeteredReader { inner, done: meter.done.clone() };
                 let snapshot = Snapshot::read_into(&pages, &mut WhileRunning { inner, stopped });
                 let snapshot = snapshot.map_err(|e| e.to_string())?;
                 snapshot.check().map_err(|e| e.to_string())?;
                 Ok(snapshot)
             };
             let snapshot = catch_unwind(AssertUnwindSafe(read));
+            drop(meter);
             let snapshot = snapshot.unwrap_or_else(|_| Err("the thread that read it panicked".into()));
             let _ = reads.send(ReplicaEvent::SnapshotRead(SnapshotRead { point, content, snapshot }));
         });

@@ -17,6 +17,8 @@
 //! | `journal`, `events` | keep the recent events; describe Raft and disk events in words |
 //! | `elections`, `explanation` | record votes; explain why there is no leader |
 //! | `readiness` | decides whether the node is ready to serve |
+//! | `progress`, `backlog`, `metered` | show how far a start or a catch-up is; count its bytes |
+//! | `endpoint` | answers HTTP health checks while the directory is being loaded |
 //! | `sessions`, `slow` | list the client connections; report slow requests |
 //! | `comparison`, `divergence` | compare the database checksums of the servers; repeat that periodically |
 //! | `failure_domains` | detects that one failure domain holds the quorum |
@@ -24,18 +26,22 @@
 //! | `backups` | remembers the age of each database's newest backup |
 //! | `names` | converts database names to valid UTF-8 |
 
+mod backlog;
 mod backups;
 pub mod comparison;
 mod damage;
 mod divergence;
 mod elections;
+mod endpoint;
 mod events;
 mod explanation;
 pub mod failure_domains;
 mod journal;
 mod loss_alarm;
+pub mod metered;
 mod metrics;
 mod names;
+pub mod progress;
 mod readiness;
 mod sessions;
 mod slow;
@@ -45,6 +51,7 @@ mod watcher;
 
 pub use damage::RepairState;
 pub use divergence::compare_replicas;
+pub use endpoint::HttpEndpoint;
 pub use journal::Journal;
 pub use metrics::Monitor;
 pub use sessions::{SessionEntry, Sessions};
@@ -63,7 +70,7 @@ use damage::DamageHistory;
 use loss_alarm::LossAlarm;
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 /// Facts that the threads of a node record for its status tables.
@@ -85,6 +92,8 @@ pub struct NodeRecords {
     divergence: Mutex<Option<String>>,
     /// Failure domain that each server has last reported to this node.
     failure_domains: Mutex<HashMap<ServerId, u64>>,
+    /// Meter of the phase of loading that runs outside the Raft thread, if there is one.
+    meter: Mutex<Weak<progress::ByteMeter>>,
     view: Mutex<Arc<RaftView>>,
     sighting: Mutex<Option<Arc<PolledCluster>>>,
     leaving_since: Mutex<Option<Instant>>,

@@ -3,13 +3,14 @@
 //!
 //! A load balancer needs to know whether a node can serve clients. A rolling restart needs to know whether it
 //! may stop the next node without losing the quorum. In both cases, it is not enough to know that the node's
-//! process is running. So a node is ready only if it has recently heard from a leader, has applied nearly all
-//! committed entries, and is allowed to vote. A node that has lost its data directory is not allowed to vote
-//! until it has caught up again.
+//! process is running. So a node is ready only if it has recently heard from a leader, is not loading data,
+//! has applied nearly all committed entries, and is allowed to vote. A node that has lost its data directory
+//! is not allowed to vote until it has caught up again. A leader, too, is not ready while it applies its log.
 //!
 //! A *spare* is a member that neither votes nor replicates the log, and only redirects clients. It is ready
 //! if it has recently found a leader by polling the other servers.
 
+use super::progress::LOADING_PREFIX;
 use super::{NodeRecords, PolledCluster, RaftView};
 use crate::config::{READY_LAG_MAX, READY_SILENCE_MS};
 use crate::db::clock_ms;
@@ -19,7 +20,11 @@ impl NodeRecords {
     /// Returns why this server is not ready, or `None` if it is ready. The caller must check separately
     /// whether the node has halted.
     pub fn why_not_ready(&self) -> Option<String> {
-        obstacle(&self.view(), self.sighting().as_deref(), Time(clock_ms()))
+        let sighting = self.sighting();
+        match self.loading() {
+            Some(progress) if sighting.is_none() => Some(format!("{LOADING_PREFIX}{progress}")),
+            _ => obstacle(&self.view(), sighting.as_deref(), Time(clock_ms())),
+        }
     }
 }
 
@@ -46,6 +51,7 @@ fn obstacle(view: &RaftView, sighting: Option<&PolledCluster>, now: Time) -> Opt
              that does not help, rename its directory and start it with a new one"
         }
         FollowerLag::Behind => "this server has not received all data of the cluster yet",
+        FollowerLag::Loading => "this server has not applied its log yet",
         FollowerLag::Amnesia => {
             "this server gives no votes yet, because its directory is new or was replaced"
         }
@@ -120,6 +126,7 @@ mod tests {
         view.heard.insert(ServerId(2), now);
         for (lag, expected) in [
             (FollowerLag::Behind, "all data"),
+            (FollowerLag::Loading, "not applied"),
             (FollowerLag::Amnesia, "no votes"),
             (FollowerLag::Diverged, "restart it"),
         ] {

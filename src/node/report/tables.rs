@@ -15,6 +15,7 @@ use super::NodeRecords;
 use super::explanation::{Facts, LeaderExplanation};
 use super::failure_domains::{PlacedServer, quorum_domain};
 use super::names::distinct;
+use super::progress::LoadProgress;
 use super::sessions::{SessionActivity, SessionBlocker};
 use crate::config::PAGE_SIZE;
 use crate::db::{
@@ -127,6 +128,10 @@ const STATUS: &[(&str, &str)] = &[
     ("divergence", "TEXT"),
     ("build", "TEXT"),
     ("quorum_domain", "INTEGER"),
+    ("loading", "TEXT"),
+    ("loading_size", "INTEGER"),
+    ("loading_total", "INTEGER"),
+    ("loading_percent", "INTEGER"),
 ];
 
 const SERVERS: &[(&str, &str)] = &[
@@ -143,6 +148,9 @@ const SERVERS: &[(&str, &str)] = &[
     ("library", "TEXT"),
     ("id_text", "TEXT"),
     ("failure_domain", "INTEGER"),
+    ("transfer_size", "INTEGER"),
+    ("transfer_total", "INTEGER"),
+    ("transfer_percent", "INTEGER"),
 ];
 
 const CONNECTIONS: &[(&str, &str)] = &[
@@ -238,7 +246,7 @@ const DIGESTS: &[(&str, &str)] =
 pub fn tables(sources: &ReportSources) -> Vec<Arc<VirtualTable>> {
     type Compute = fn(&ReportSources) -> TableRows;
     let contents: [(_, Compute); STATUS_TABLES.len()] = [
-        (STATUS, status),
+        (STATUS, |sources| vec![status(sources).into_iter().chain(loading(&sources.records)).collect()]),
         (SERVERS, servers),
         (CONNECTIONS, connections),
         (DATABASES, databases),
@@ -317,7 +325,22 @@ fn sentences(texts: &[String]) -> Option<String> {
     (!texts.is_empty()).then(|| texts.join(". "))
 }
 
-fn status(sources: &ReportSources) -> TableRows {
+/// Returns the cells for the processed bytes, the total bytes and the percentage.
+fn amount_cells(progress: Option<LoadProgress>) -> [TableCell; 3] {
+    let amount = progress.map(|progress| progress.amount);
+    [amount.map(|one| one.done), amount.and_then(|one| one.total), amount.and_then(|one| one.percent())]
+        .map(TableCell::from)
+}
+
+/// Returns the cells of `dqlite_status` from the column `loading` on.
+fn loading(records: &NodeRecords) -> [TableCell; 4] {
+    let progress = records.loading();
+    let [size, total, percent] = amount_cells(progress);
+    [progress.map(|progress| progress.phase.name()).into(), size, total, percent]
+}
+
+/// Returns the cells of `dqlite_status` before the column `loading`.
+fn status(sources: &ReportSources) -> Vec<TableCell> {
     let own = sources.membership.own();
     let applied = applied_index(&sources.records, &sources.registry);
     let view = sources.records.view();
@@ -337,7 +360,7 @@ fn status(sources: &ReportSources) -> TableRows {
     let rights = tls.map(|tls| tls.rights_findings()).unwrap_or_default();
     let budget = sources.registry.vfs().memory_budget();
     let (damaged_files, last_damage) = sources.records.damage.summary();
-    vec![vec![
+    vec![
         id_cell(own.id),
         own.address.as_str().into(),
         role.into(),
@@ -400,7 +423,7 @@ fn status(sources: &ReportSources) -> TableRows {
         sources.records.divergence.lock().clone().into(),
         env!("DQLITE_BUILD_ID").into(),
         quorum_domain(&placement(&sources.records, &servers)).into(),
-    ]]
+    ]
 }
 
 /// Adds the failure domains that this node knows to the roles of `servers`.
@@ -435,6 +458,9 @@ fn servers(sources: &ReportSources) -> TableRows {
             CatchUp::Snapshot => "snapshot",
             CatchUp::ReadBack => "read-back",
         });
+        let progress = view.transfers.get(&id).copied();
+        let transfer = transfer.or(progress.map(|_| "log"));
+        let [transfer_size, transfer_total, transfer_percent] = amount_cells(progress);
         let behind_ms = view.behind_since.get(&id).map_or(0, |Time(ms)| now.saturating_sub(*ms));
         let is_c = if is_own { Some(false) } else { replication.and_then(|replication| replication.is_c) };
         vec![
@@ -451,6 +477,9 @@ fn servers(sources: &ReportSources) -> TableRows {
             is_c.map(|is_c| if is_c { "C" } else { "Rust" }).into(),
             id.to_string().into(),
             sources.records.failure_domains.lock().get(&id).copied().into(),
+            transfer_size,
+            transfer_total,
+            transfer_percent,
         ]
     };
     servers.into_iter().map(row).collect()

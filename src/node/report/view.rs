@@ -9,6 +9,7 @@
 //! little. A spare polls the other servers instead, and stores the result as a [`PolledCluster`].
 
 use super::elections::Elections;
+use super::progress::LoadProgress;
 use crate::raft::{
     CampaignObstacle, Configuration, ConfiguredServer, FollowerLag, Index, PeerIdentity, Replication,
     RollCallObstacle, ServerId, ServerState, Term, Time,
@@ -59,6 +60,10 @@ pub struct RaftView {
     pub paused: Option<(Time, u64)>,
     /// Reason why this server is not yet a fully usable member, for example because it is still catching up.
     pub lag: Option<FollowerLag>,
+    /// Progress of this server's loading, as far as the Raft thread measures it.
+    pub loading: Option<LoadProgress>,
+    /// Progress of each follower that is catching up. Empty unless this server is the leader.
+    pub transfers: BTreeMap<ServerId, LoadProgress>,
     /// Reason why this server does not campaign.
     pub campaign_obstacle: Option<CampaignObstacle>,
     /// Reason why the roll call of this server has no result.

@@ -18,7 +18,9 @@
 //! The watcher also records facts that Raft itself does not keep, such as when each server was last heard,
 //! and writes notable events to the node's list of recent events.
 
+use super::backlog::Backlogs;
 use super::explanation::Facts;
+use super::progress::{ByteMeter, LoadPhase};
 use super::{NodeRecords, RaftView, events};
 use crate::config::{PEERS_MAX, PROBLEM_SIZE_MAX};
 use crate::net::peer::Peers;
@@ -28,6 +30,7 @@ use crate::raft::{CatchUp, ConfiguredServer, Output, PeerIdentity, Raft, Replica
 use crate::store;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::time::Sleep;
 
@@ -52,6 +55,7 @@ pub struct Watcher {
     /// The next view to publish. Events update some of its fields, and the other fields are copied from the
     /// Raft core at publication.
     view: RaftView,
+    backlogs: Backlogs,
     now: Time,
     published_at: Time,
     /// Whether the next publication must not be delayed.
@@ -72,6 +76,16 @@ impl Watcher {
     /// Creates a watcher that publishes to `records`.
     pub fn new(records: Arc<NodeRecords>) -> Watcher {
         Watcher { records, ..Watcher::default() }
+    }
+
+    /// Returns the records to which this watcher publishes.
+    pub fn records(&self) -> &Arc<NodeRecords> {
+        &self.records
+    }
+
+    /// Records that a snapshot of `total` bytes is being sent to the server `to`. `done` counts its bytes.
+    pub fn sending_snapshot(&mut self, to: ServerId, done: Arc<AtomicU64>, total: u64) {
+        self.backlogs.snapshots.insert(to, ByteMeter { phase: LoadPhase::ReceivingSnapshot, done, total });
     }
 
     /// Records the time of an event, and reports a pause of the process if the Raft core's deadline passed
@@ -247,6 +261,8 @@ impl Watcher {
                 self.view.leaderless_since = now;
             }
             self.update_view(core, log);
+            self.view.loading = self.backlogs.of_this_server(core, &self.view);
+            self.view.transfers = self.backlogs.of_followers(core, &self.view, now);
             if self.view.leader.is_none() {
                 self.view.unreachable = peers.problems().into_iter().collect();
                 self.explain_once(now);

@@ -14,13 +14,14 @@
 //! roles   u64 flags, u64 milliseconds since the node's start, then the history
 //! ```
 //!
-//! The flags are fields of [`SelfReport`]: 1 is `is_up_to_date`, 2 is `is_usable`, 4 is `is_withdrawn`, and 8
-//! is `is_leaving`.
+//! The flags are fields of [`SelfReport`]: 1 is `is_up_to_date`, 2 is `is_usable`, 4 is `is_withdrawn`, 8 is
+//! `is_leaving`, and 16 is `is_loading`.
 
 use super::history::RoleHistory;
 use crate::codec::Reader;
 use crate::config::{HANDOVER_WAIT_MS, OPERATOR_HOLD_MS};
 use crate::db::clock_ms;
+use crate::node::report::NodeRecords;
 use crate::raft::ServerId;
 use crate::wire::response::{self, FileEntry};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -45,6 +46,8 @@ pub struct SelfReport {
     pub is_withdrawn: bool,
     /// Whether the server's drain or handover is still in progress.
     pub is_leaving: bool,
+    /// Whether the server is reading or receiving a large amount of data.
+    pub is_loading: bool,
     /// Time since the node's start, which reveals a restart between two health checks.
     pub uptime_ms: u64,
 }
@@ -56,6 +59,7 @@ impl SelfReport {
         is_usable: true,
         is_withdrawn: false,
         is_leaving: false,
+        is_loading: false,
         uptime_ms: u64::MAX,
     };
 }
@@ -120,7 +124,9 @@ impl RoleExchange {
     }
 
     /// Returns this node's report. `weight` is the node's current weight.
-    pub fn report(&self, is_up_to_date: bool, has_disk_space: bool, weight: u64) -> SelfReport {
+    pub fn report(&self, records: &NodeRecords, has_disk_space: bool, weight: u64) -> SelfReport {
+        let is_up_to_date = records.why_not_ready().is_none();
+        let is_loading = records.loading().is_some();
         let own = self.own.lock();
         let now_ms = clock_ms();
         let is_within = |time: Option<u64>, limit_ms| time.is_some_and(|time| now_ms < time + limit_ms);
@@ -128,6 +134,7 @@ impl RoleExchange {
         let is_drained = is_within(own.drained, OPERATOR_HOLD_MS);
         SelfReport {
             is_up_to_date,
+            is_loading,
             is_usable: has_disk_space && !is_handing_over,
             is_withdrawn: is_drained || is_within(own.handed_over, OPERATOR_HOLD_MS),
             is_leaving: is_handing_over || is_drained && weight == DRAIN_WEIGHT,
@@ -139,7 +146,13 @@ impl RoleExchange {
     pub fn answer(&self, request: Bytes, report: SelfReport, out: &mut BytesMut) {
         self.history.lock().merge(request, clock_ms());
         let history = self.encode_request();
-        let flags = [report.is_up_to_date, report.is_usable, report.is_withdrawn, report.is_leaving];
+        let flags = [
+            report.is_up_to_date,
+            report.is_usable,
+            report.is_withdrawn,
+            report.is_leaving,
+            report.is_loading,
+        ];
         let entry = FileEntry { name: ROLES_FILE, size: 16 + history.len() as u64 };
         response::files_head(out, &[entry]).expect("a history is smaller than the largest frame");
         response::file_head(out, entry);
@@ -160,6 +173,7 @@ impl RoleExchange {
             is_usable: flags & 2 != 0,
             is_withdrawn: flags & 4 != 0,
             is_leaving: flags & 8 != 0,
+            is_loading: flags & 16 != 0,
             uptime_ms,
         })
     }

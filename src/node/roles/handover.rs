@@ -21,6 +21,10 @@
 //! The leadership is transferred first, so that clients need not wait for the other steps. If roles are
 //! managed, the leadership goes to the voter with the lowest weight that is up to date.
 //!
+//! A handover has a fixed time limit, because a host application that stops slowly may be killed. So a server
+//! that is still loading its data gets neither the leadership nor the role. With large databases, a stand-by
+//! is also preferred to any spare, which could not receive the data in time.
+//!
 //! If there is no successor, the stopping server keeps its role. Roles persist across restarts, so giving up
 //! the role would leave the cluster short of a voter or stand-by even after the server is back.
 //! [`Handover::run`] describes an exception for clusters with two voters.
@@ -46,6 +50,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+/// The part of a handover's time in which it does not wait for another server's data. This time is left for
+/// the remaining steps.
+const LAST_STEPS: Duration = Duration::from_secs(3);
+/// Size of the databases, in pages, above which a spare may not receive them during a handover: 128 MiB.
+const QUICK_COPY_PAGES_MAX: u64 = 32_768;
+/// Interval at which the other voters are checked while all of them are loading.
+const LOADING_CHECK_PERIOD: Duration = Duration::from_millis(250);
 
 /// Everything that a server needs to hand over its leadership and role.
 ///
@@ -117,7 +129,14 @@ impl Handover {
         let is_other_voter =
             |server: &ConfiguredServer| server.id != self.id && server.role == RaftRole::Voter;
         if servers.iter().any(is_other_voter) {
-            let voters = self.check_quorum(&servers, is_managed).await?;
+            let mut voters = self.check_quorum(&servers).await?;
+            while self.are_others_loading(&voters) {
+                if Instant::now() + LAST_STEPS >= deadline {
+                    return Err("this server still leads: the other voters are loading their data".into());
+                }
+                sleep(LOADING_CHECK_PERIOD).await;
+                voters = self.check_quorum(&servers).await?;
+            }
             let preferred = if is_managed { self.next_leader(&voters) } else { None };
             if preferred.is_none() || self.transfer(preferred, deadline).await.is_err() {
                 self.transfer(None, deadline).await?;
@@ -125,7 +144,7 @@ impl Handover {
             let given_up = self.give_up_role(is_managed, deadline).await;
             return given_up.map_err(|e| format!("leadership was given up, but {e}"));
         }
-        let successor = self.promote_successor(&servers, RaftRole::Voter, is_managed, deadline).await?;
+        let successor = self.promote_successor(&servers, RaftRole::Voter, deadline).await?;
         self.shared.records.begin_leaving();
         self.transfer(Some(successor), deadline).await?;
         self.become_spare(successor, deadline).await
@@ -158,16 +177,12 @@ impl Handover {
     ///
     /// This happens when a whole cluster is stopped, and the last server should not wait in vain for the
     /// other servers. If a voter does not reply in time, its state is unknown and the transfer is tried.
-    async fn check_quorum(
-        &self,
-        servers: &[ConfiguredServer],
-        is_managed: bool,
-    ) -> Result<Vec<ExaminedServer>, String> {
+    async fn check_quorum(&self, servers: &[ConfiguredServer]) -> Result<Vec<ExaminedServer>, String> {
         let voters: Vec<_> =
             servers.iter().filter(|server| server.role == RaftRole::Voter).cloned().collect();
         let soon = Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
         let begin = Instant::now();
-        let checking = self.poller.examine(&voters, is_managed.then_some(&self.settings.exchange), soon);
+        let checking = self.poller.examine(&voters, Some(&self.settings.exchange), soon);
         // The limit of each check does not include the lookup of a host name.
         let Ok(Ok(voters)) = timeout(soon + soon / 4, checking).await else { return Ok(Vec::new()) };
         let online = voters.iter().filter(|voter| voter.checked.online.is_some()).count();
@@ -178,6 +193,13 @@ impl Handover {
         Err(format!(
             "this server still leads: only {online} of {all} voters are online, too few for an election"
         ))
+    }
+
+    /// Whether other `voters` are online, and all of those are loading their data.
+    fn are_others_loading(&self, voters: &[ExaminedServer]) -> bool {
+        let others =
+            || voters.iter().filter(|voter| voter.checked.id != self.id && voter.checked.online.is_some());
+        others().next().is_some() && others().all(|voter| voter.report.is_loading)
     }
 
     /// Returns which of the `voters` should lead next, or `None` to leave the choice to Raft.
@@ -217,7 +239,7 @@ impl Handover {
         match servers.iter().find(|server| server.id == self.id).map(|own| own.role) {
             None | Some(RaftRole::Spare) => Ok(()),
             Some(role) => {
-                let kept = match self.promote_successor(&servers, role, is_managed, deadline).await {
+                let kept = match self.promote_successor(&servers, role, deadline).await {
                     Ok(successor) => return self.become_spare(successor, deadline).await,
                     Err(kept) => kept,
                 };
@@ -232,32 +254,49 @@ impl Handover {
     }
 
     /// Promotes another server to `role`, and returns its id. Tries the candidates in the order of
-    /// [`rules::successors`], except that servers which are expected to stop too come last.
+    /// [`rules::successors`], except that servers which are expected to stop too come last, and that
+    /// spares follow the stand-bys if the databases are large.
     async fn promote_successor(
         &self,
         servers: &[ConfiguredServer],
         role: RaftRole,
-        is_managed: bool,
         deadline: Instant,
     ) -> Result<ServerId, String> {
         let keeps = |why| format!("this server keeps its role of a {}: {why}", role.name());
-        let exchange = is_managed.then_some(&self.settings.exchange);
+        let exchange = Some(&self.settings.exchange);
         let polling = self.poller.examine(servers, exchange, Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS));
         let Ok(polled) = timeout_at(deadline, polling).await else {
             return Err(keeps("the other servers did not answer in time".into()));
         };
         let examined = polled.map_err(|shortage| keeps(shortage.to_string()))?;
         let members: Vec<_> = examined.iter().map(|server| server.checked.clone()).collect();
-        let mut successors = rules::successors(&members, self.id, role);
-        successors.sort_by_key(|id| examined.iter().any(|s| s.checked.id == *id && s.report.is_withdrawn));
+        let ranked = rules::successors(&members, self.id, role);
+        let mut successors: Vec<_> =
+            ranked.iter().filter_map(|id| examined.iter().find(|server| server.checked.id == *id)).collect();
+        let databases = self.shared.resources.registry.vfs().databases();
+        let pages: u64 = databases.iter().map(|database| u64::from(database.committed_pages().0)).sum();
+        successors.sort_by_key(|server| {
+            (
+                server.report.is_withdrawn,
+                server.checked.role == RaftRole::Spare && pages > QUICK_COPY_PAGES_MAX,
+            )
+        });
         let mut why = match servers.len() {
             1 => "it is the only server of its cluster".to_owned(),
             _ => "no other server is online and has a lower role".to_owned(),
         };
-        for id in successors {
-            match self.assign(id, role, deadline).await {
+        for successor in successors {
+            let id = successor.checked.id;
+            if successor.report.is_loading {
+                why = format!("server {id} is still loading its data");
+                continue;
+            }
+            match self.assign(id, role, deadline - LAST_STEPS).await {
                 Ok(()) => return Ok(id),
                 Err(error) => why = format!("server {id} could not take it: {error}"),
+            }
+            if Instant::now() + LAST_STEPS >= deadline {
+                break;
             }
         }
         Err(keeps(why))

@@ -62,7 +62,7 @@ impl ExaminedServer {
             replication.is_some_and(|other| other.transfer.is_some() || other.match_index == Index(0));
         let lags = view.behind_since.get(&id).is_some_and(|since| now_ms > since.0 + LAG_MS_MAX);
         let is_up_to_date = self.report.is_up_to_date && !is_catching_up && !lags;
-        self.report.is_usable && (role == RaftRole::Spare || is_up_to_date)
+        self.report.is_usable && !self.report.is_loading && (role == RaftRole::Spare || is_up_to_date)
     }
 }
 

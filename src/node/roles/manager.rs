@@ -6,9 +6,9 @@
 //! and of stand-bys.
 //!
 //! Every second, the task checks which servers are online ([`super::health`]), computes the next role change
-//! ([`super::rules`]), and asks the Raft thread to commit that change. Raft allows only one configuration
-//! change at a time, and a promotion can take minutes while the server catches up. So the task checks the
-//! servers again after each change that has taken long.
+//! ([`super::rules`]), and asks the Raft thread to commit that change. A promotion can take minutes while
+//! the server catches up. So the task keeps checking the servers meanwhile, and makes a new plan if a server
+//! fails or returns, or if somebody else changes the configuration.
 //!
 //! When the targets are met, the task *rebalances*: it moves votes to other failure domains and to servers
 //! with a lower weight, and the leadership to the voter with the lowest weight. [`super::history`] limits how
@@ -215,7 +215,13 @@ impl RoleManagement {
                 }
             };
             has_changed = true;
-            match self.assign(change).await {
+            let assigned = tokio::select! {
+                biased;
+                assigned = self.assign(change) => assigned,
+                // A promotion continues without this task, and the next round can wait for it again.
+                () = self.until_outdated(&configured, &servers) => return,
+            };
+            match assigned {
                 Ok(()) => {
                     for server in servers.iter_mut().filter(|server| server.checked.id == change.id) {
                         // A spare that has become a stand-by does not have the log yet.
@@ -225,6 +231,22 @@ impl RoleManagement {
                 }
                 Err(AdminRequestError::Refused(RaftRefusal::NoConnection)) => unfit.push(change.id),
                 Err(_) => return,
+            }
+        }
+    }
+
+    /// Waits until the configuration differs from `configured`, or a health check finds other servers online
+    /// than `examined` has.
+    async fn until_outdated(&self, configured: &[ConfiguredServer], examined: &[ExaminedServer]) {
+        let is_online = |server: &ExaminedServer| server.checked.online.is_some();
+        loop {
+            sleep(PERIOD).await;
+            if self.shared.membership.servers() != configured {
+                return;
+            }
+            let fresh = self.examine(configured, Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS)).await;
+            if fresh.is_some_and(|fresh| !fresh.iter().map(is_online).eq(examined.iter().map(is_online))) {
+                return;
             }
         }
     }
@@ -257,8 +279,12 @@ impl RoleManagement {
         let assess = |ExaminedServer { checked, report }: &ExaminedServer| {
             let ready_ms = ready.ready_ms(checked.id, now_ms).map(|seen_ms| seen_ms.min(report.uptime_ms));
             let allowed = history.fitness(checked.id, ready_ms, now_ms);
-            let fitness =
-                Fitness { is_withdrawn: report.is_withdrawn, is_leaving: report.is_leaving, ..allowed };
+            let fitness = Fitness {
+                is_withdrawn: report.is_withdrawn,
+                is_leaving: report.is_leaving,
+                is_loading: report.is_loading,
+                ..allowed
+            };
             (checked.clone(), fitness)
         };
         servers.map(assess).unzip()

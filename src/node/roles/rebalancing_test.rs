@@ -8,6 +8,7 @@ const FIT: Fitness = Fitness {
     is_ready: true,
     is_withdrawn: false,
     is_leaving: false,
+    is_loading: false,
     may_stand_by: true,
     may_vote_for_spread: true,
     may_vote_for_weight: true,
@@ -171,6 +172,17 @@ fn a_voter_that_is_leaving_is_the_surplus_voter_even_if_it_is_alone_in_its_domai
     let demotes = |id| Some(RoleStep::Required(change(id, Standby)));
     assert_eq!(first_step(&members, 2, Fitness { is_leaving: true, ..drained }), demotes(2));
     assert_eq!(first_step(&members, 2, drained), demotes(3), "the operator has given the vote back");
+}
+
+#[test]
+fn a_server_that_is_loading_does_not_delay_the_replacement_of_a_failed_voter() {
+    let mut members =
+        cluster(&[(Voter, 0, 0), (Voter, 0, 0), (Voter, 0, 0), (Standby, 0, 0), (Standby, 0, 0)]);
+    members[2].online = None;
+    let loading = Fitness { is_loading: true, ..Fitness::default() };
+    assert_eq!(first_step(&members, 3, loading), Some(RoleStep::Required(change(4, Voter))));
+    let growing = cluster(&[(Voter, 0, 0), (Spare, 0, 0), (Spare, 0, 0)]);
+    assert_eq!(first_step(&growing, 1, loading), Some(RoleStep::Required(change(2, Voter))));
 }
 
 #[test]

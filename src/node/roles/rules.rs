@@ -26,7 +26,7 @@
 //! 2. The server whose failure domain has fewer other servers in that role is better.
 //! 3. The server with the lower weight is better.
 //! 4. The server with the higher current role (voter, then stand-by, then spare) is better, because a spare
-//!    must first receive the log.
+//!    must first receive the log. Among stand-bys, a server that is not loading its data is better.
 //! 5. The server that comes earlier in the configuration is better.
 //!
 //! The plan is carried out one change at a time. Promotions to voter come first, and each is followed by the
@@ -126,6 +126,8 @@ pub struct Fitness {
     pub is_withdrawn: bool,
     /// Whether the server is passing its duties on at this moment.
     pub is_leaving: bool,
+    /// Whether the server is reading or receiving a large amount of data.
+    pub is_loading: bool,
     /// Whether the server may replace a stand-by.
     pub may_stand_by: bool,
     /// Whether the server may replace a voter in order to spread the voters.
@@ -222,9 +224,16 @@ fn required_change(
 ) -> Option<RoleChange> {
     let planned = plan(members, fitness, targets, leader);
     let has_surplus = count_voters(members) > targets.voters;
-    let changes = members.iter().zip(planned).filter(|(member, role)| member.role != *role);
-    let (member, role) = changes.min_by_key(|(member, role)| urgency(member, *role, has_surplus))?;
-    Some(RoleChange { id: member.id, role })
+    let changes = (0..members.len()).filter(|&position| members[position].role != planned[position]);
+    // The promotion of a server that is loading takes long, and must not delay another promotion.
+    let next = changes.min_by_key(|&position| {
+        (urgency(&members[position], planned[position], has_surplus), is_loading(fitness, position))
+    })?;
+    Some(RoleChange { id: members[next].id, role: planned[next] })
+}
+
+fn is_loading(fitness: &[Fitness], position: usize) -> bool {
+    fitness.get(position).is_some_and(|fitness| fitness.is_loading)
 }
 
 /// Returns the online servers that can take over `role` from the server `leaving`, best first.
@@ -306,7 +315,7 @@ impl RolePlan<'_> {
 
     /// Returns the rank for `role` of the member at `position`, by the criteria in the module documentation.
     /// A lower rank is better.
-    fn rank(&self, position: usize, role: RaftRole) -> (bool, usize, u64, u8, usize) {
+    fn rank(&self, position: usize, role: RaftRole) -> (bool, usize, u64, u8, bool, usize) {
         let metadata = |position: usize| self.members[position].online.unwrap_or_default();
         let RoleMetadata { failure_domain, weight } = metadata(position);
         let near = self.holders(role).filter(|&other| metadata(other).failure_domain == failure_domain);
@@ -317,7 +326,8 @@ impl RolePlan<'_> {
             .fitness
             .get(position)
             .is_some_and(|fitness| fitness.is_leaving || fitness.is_withdrawn && current != RaftRole::Voter);
-        (will_stop, near.count(), weight, current.steps_below_voter(), position)
+        let is_late = current == RaftRole::Standby && is_loading(self.fitness, position);
+        (will_stop, near.count(), weight, current.steps_below_voter(), is_late, position)
     }
 
     fn grow(&mut self, role: RaftRole, target: usize) {

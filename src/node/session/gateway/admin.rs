@@ -136,10 +136,10 @@ impl GatewaySession {
     /// Executes ROLES: merges the sender's `history`, and replies with this node's history and readiness.
     pub(super) fn exchange_roles(&mut self, history: Bytes) {
         let exchange = &self.gateway.roles.exchange;
-        let is_up_to_date = self.gateway.records.why_not_ready().is_none();
         let has_disk_space = !self.gateway.resources.disk_space.is_low();
         let weight = self.gateway.metadata.lock().weight;
-        exchange.answer(history, exchange.report(is_up_to_date, has_disk_space, weight), &mut self.out);
+        let report = exchange.report(&self.gateway.records, has_disk_space, weight);
+        exchange.answer(history, report, &mut self.out);
     }
 
     /// Sends a request to the Raft thread, and waits for its result. If the request will end this node's
