@@ -114,7 +114,7 @@ spec:
           ports:
             - {name: dqlite, containerPort: 9001}
             - {name: metrics, containerPort: 9101}
-          # A node answers only after it has found its cluster and loaded its databases.
+          # A new node answers once it has found its cluster. A node that loads its databases is healthy.
           startupProbe:
             httpGet: {path: /healthz, port: metrics}
             periodSeconds: 2

@@ -101,3 +101,24 @@ impl Raft {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::tests::{change, start_of, started, step, voters};
+    use crate::raft::{Entry, EntryKind, Input, Term};
+
+    #[test]
+    fn a_leader_is_loading_until_it_has_applied_the_large_entries_on_its_disk() {
+        let payload = vec![0; LOADING_BYTES_MIN as usize].into();
+        let large = Entry { term: Term(1), kind: EntryKind::Command, payload };
+        let mut raft = started(start_of(1, vec![change(1, &voters(&[1])), large.clone(), large]));
+        assert_eq!(raft.follower_lag(), None, "entries in memory are applied at once");
+        raft.log.evict(Index(3), 0);
+        for index in 1..=3 {
+            assert_eq!(raft.follower_lag(), Some(FollowerLag::Loading));
+            step(&mut raft, Input::Applied { index: Index(index) });
+        }
+        assert_eq!(raft.follower_lag(), None);
+    }
+}

@@ -376,7 +376,7 @@ impl Raft {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::tests::{change, force_leader, options, start_of, started, step, voters};
+    use crate::raft::tests::{answer, change, force_leader, options, start_of, started, step, voters};
     use crate::raft::{Input, Seq};
 
     fn add(address: String) -> Input {
@@ -411,6 +411,32 @@ mod tests {
         moved(&[(1, "s2"), (2, "s1")]);
         let servers = raft.status().configuration.servers.iter().map(|s| (s.id.0, &*s.address, s.role));
         assert!(servers.eq([(1, "s2", RaftRole::Voter), (2, "s1", RaftRole::Spare)]));
+    }
+
+    /// Returns the reply of a server that has the whole log of one entry, but is loading.
+    fn loading_answer(id: u64) -> Input {
+        let mut input = answer(id, 0, 1);
+        if let Input::Receive { message: Message::AppendEntriesResult(result), .. } = &mut input {
+            result.features = result.features.with_loading();
+        }
+        input
+    }
+
+    #[test]
+    fn the_leadership_goes_to_a_loading_voter_only_after_it_has_finished() {
+        let mut raft = started(start_of(1, vec![change(1, &voters(&[1, 2, 3]))]));
+        force_leader(&mut raft);
+        step(&mut raft, answer(2, 0, 1));
+        step(&mut raft, loading_answer(3));
+        assert_eq!(raft.transfer_target(None), Ok(ServerId(2)));
+        let transfer = || Input::Transfer { token: Token(1), to: Some(ServerId(3)) };
+        let is_sent =
+            |output: &Output| matches!(output, Output::Send { message: Message::TimeoutNow(_), .. });
+        assert!(!step(&mut raft, transfer()).iter().any(is_sent));
+        let refusal = Output::Complete { token: Token(1), result: Err(RaftRefusal::NotTransferred) };
+        assert!(step(&mut raft, loading_answer(3)).contains(&refusal));
+        step(&mut raft, transfer());
+        assert!(step(&mut raft, answer(3, 0, 1)).iter().any(is_sent));
     }
 
     #[test]

@@ -25,7 +25,8 @@ use tokio::time::sleep;
 pub const LOADING_PREFIX: &str = "this server is loading: ";
 /// Interval between two checks whether anything is loading. Lines are logged at every second check.
 const CHECK_PERIOD: Duration = Duration::from_secs(2);
-/// Silence of the leader after which a follower does not count as receiving the log, in milliseconds.
+/// Silence of the leader after which a server that waits for the leader does not count as loading,
+/// in milliseconds.
 const LEADER_SILENCE_MS_MAX: u64 = 60_000;
 
 /// One step on the way to databases that are up to date.
@@ -132,7 +133,8 @@ impl NodeRecords {
     pub fn loading(&self) -> Option<LoadProgress> {
         let view = self.view();
         let hears_leader = view.hears_leader(Time(clock_ms()), LEADER_SILENCE_MS_MAX);
-        let of_log = view.loading.filter(|own| own.phase != LoadPhase::ReceivingLog || hears_leader);
+        let is_moving = hears_leader || view.applied_index < view.commit_index;
+        let of_log = view.loading.filter(|own| is_moving || own.phase == LoadPhase::InstallingSnapshot);
         let metered = self.meter.lock().upgrade().map(|meter| meter.read());
         let progress = match (metered, of_log) {
             // A catch-up by difference starts only when the follower has applied its own log.
