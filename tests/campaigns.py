@@ -504,6 +504,11 @@ MEASUREMENTS = [
         "SQLite programs beside writers, and follower reads: four minutes (BENCH_ONLY=, BASE_PREFIX=)",
     ),
     table("memory", "The peak memory of three nodes at one transaction of 500 MB (MEMORY_MB=, BASE_PREFIX=)"),
+    table(
+        "large",
+        "Import, restarts, backup, restore, joins and VACUUM of 1 GB in disk mode (LARGE_MB=, LARGE_NODES=, "
+        "LARGE_FILE=, LARGE_MINUTES=, BENCH_ONLY=, BASE_PREFIX=)",
+    ),
     Campaign(
         "failover",
         "How long writes stop when the leader is lost, beside C: half an hour (FAILOVER_ROUNDS=, FAILOVER_CASES=)",

@@ -5,14 +5,14 @@
 #     BENCH_PREFIX  the installation that is measured; build/stage without it
 #     BENCH_ONLY    a regular expression for the titles of the only rows
 #     BENCH_DIR     where the data directories are made; build without it
-#     UPDATE_DOCS   1: bank, leader and website also copy build/bench/NAME.page.md into docs/performance.md
+#     UPDATE_DOCS   1: bank, large, leader and website also copy build/bench/NAME.page.md into docs/performance.md
 set -eu
 cd "$(dirname "$0")/../.."
 
 case ${1:-} in
-bank | habits | leader | website | growth | pages | memory) ;;
+bank | habits | leader | website | growth | pages | memory | large) ;;
 *)
-    echo "usage: measure.sh bank|habits|leader|website|growth|pages|memory" >&2
+    echo "usage: measure.sh bank|habits|leader|website|growth|pages|memory|large" >&2
     exit 2
     ;;
 esac
@@ -46,7 +46,7 @@ website)
 esac
 missing=$(sh tests/system/support/namespaces.sh)
 case $1 in
-pages | memory)
+pages | memory | large)
     set -- "$python" -B "benches/load/$1.py"
     ;;
 *)

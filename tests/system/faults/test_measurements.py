@@ -23,3 +23,13 @@ def test_a_table_has_its_chosen_rows(script, work, namespaces, fuse, table, only
     sizes = {"BENCH_ROUNDS": 1, "BENCH_SECONDS": 1, "GROWTH_MB": 10, "GROWTH_MODES": "disk"}
     output = script("benches/load/measure.sh", table, BENCH_ONLY=only, BENCH_DIR=work, **sizes)
     assert len(re.findall(rf"(?m)^\| [^|]*(?:{only})[^|]*\| \d", output)) == rows
+
+
+@pytest.mark.long
+@pytest.mark.takes(40)
+def test_the_table_of_a_large_database_has_all_jobs_and_checks(script, work):
+    # With BENCH_ONLY, the table of a real run stays in build/bench.
+    output = script("benches/load/measure.sh", "large", BENCH_ONLY=".", BENCH_DIR=work, LARGE_MB=10)
+    assert len(re.findall(r"(?m)^\| [^|]*: seconds \| \d", output)) == 8
+    assert "`integrity_check` of the restored file: ok" in output
+    assert "digests: equal on 3 nodes" in output
