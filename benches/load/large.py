@@ -198,12 +198,12 @@ class ClusterTurn(Turn):
         servers = json.loads(output) if output.startswith(b"[") else []
         return {server["address"]: server["rows"] for server in servers if server.get("rows")}
 
-    def has_applied_all(self, must_vote: bool = True) -> bool:
-        """Whether every node has applied all that any node knows to be committed."""
+    def has_applied_all(self) -> bool:
+        """Whether every node votes, and has applied all that any node knows to be committed."""
         rows = [row for [row] in self.table("status").values()]
         if len(rows) < len(self.nodes):
             return False
-        if must_vote and any(row["role"] != "voter" or row["amnesia"] for row in rows):
+        if any(row["role"] != "voter" or row["amnesia"] for row in rows):
             return False
         return bool(min(row["applied_index"] for row in rows) >= max(row["commit_index"] for row in rows))
 
@@ -328,16 +328,10 @@ class ClusterTurn(Turn):
         node = self.launch_node("--join", self.first.address, "--join-timeout=1h")
         meter.watch(node.directory.name, node.process)
         meter.wait(node.was_ready)
-        assign = [self.program, "assign", *self.servers, "--force", node.address]
-        try:
-            meter.run("assign", *assign, "voter")
-        except JobFailed as error:
-            # Release 0.2.0 abandons a promotion after 50 s. A stand-by may take as long as it needs.
-            self.report.add_gap(self.side, "promotion of a new node", "failed", error)
-            self.report.note(self.side, names.JOIN, "the node then caught up as a stand-by")
-            meter.run("assign", *assign, "stand-by")
-            meter.wait(lambda: self.has_applied_all(must_vote=False), 0.5)
-            meter.run("assign", *assign, "voter")
+        # The command lets the node catch up as a stand-by, so release 0.2.0 does not give up after 50 s.
+        # After the promotion, the command watches the role for some seconds, which must not count.
+        assign = [self.program, "assign", *self.servers, node.address, "voter"]
+        meter.run("assign", *assign, until=lambda: "this server: voter" in node.log.read_text())
         meter.wait(self.has_applied_all, 0.2)
         self.report.add_costs(self.side, names.JOIN, meter)
         if len(self.nodes) < NODES:

@@ -83,7 +83,7 @@ class Report:
     def note(self, side: str, job: str, text: str) -> None:
         """Prints a remark, and repeats it below the table."""
         self.say(side, job, text)
-        self.notes.append(f"{side.capitalize()}, {job}: {text.rstrip('.')}.")
+        self.notes.append(f"With {side}, {job}: {text.rstrip('.')}.")
 
     def add_gap(self, side: str, job: str, word: str, reason: object) -> None:
         self.gaps[side, job] = word

@@ -165,8 +165,8 @@ class Meter:
     def wait_for_end(self, name: str) -> None:
         self.wait(lambda: self.has_ended(name), ending=name)
 
-    def run(self, name: str, *command: object) -> str:
-        """Runs a command as a part of the job, and returns its standard output."""
+    def run(self, name: str, *command: object, until: Callable[[], bool] = lambda: False) -> str:
+        """Runs a command as a part of the job, and returns its output. `until` can end it early."""
         with tempfile.TemporaryFile("w+") as output, tempfile.TemporaryFile("w+") as errors:
             process = subprocess.Popen(
                 ["setpriv", "--pdeathsig", "KILL", *map(str, command)],
@@ -177,14 +177,15 @@ class Meter:
             )
             self.watch(name, process)
             try:
-                self.wait_for_end(name)
+                self.wait(lambda: self.has_ended(name) or until(), ending=name)
+                has_failed = bool(process.returncode)
             finally:
                 process.kill()
                 process.wait()
                 self.processes.pop(name, None)
             output.seek(0)
             errors.seek(0)
-            if process.returncode != 0:
+            if has_failed:
                 lines = (output.read() + errors.read()).strip().splitlines()
                 reason = lines[-1] if lines else f"exit status {process.returncode}"
                 raise JobFailed(f"{name} gave up after {self.seconds:.0f} s: {reason}")
