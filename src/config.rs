@@ -42,6 +42,11 @@ pub const SCRATCH_PAGES_FREE: usize = 16_384;
 /// Number of pages that are moved from memory to the scratch file in one batch. The database is locked while
 /// the pages are selected and replaced, but not while they are written.
 pub const MOVED_PAGES_MAX: usize = 256;
+/// Time after which a node that has started from its page cache begins to check the files that it has not
+/// read. The node first catches up and serves the clients that have waited for it.
+pub const FIRST_SCRUB_DELAY: std::time::Duration = std::time::Duration::from_secs(30);
+/// Pause of that check after each 8 MiB. The pauses add up to about four minutes for 10 GB.
+pub const FIRST_SCRUB_PAUSE: std::time::Duration = std::time::Duration::from_millis(200);
 
 /// Number of freed bytes at which memory is returned to the operating system. The amount must be freed by the
 /// databases at once, or by SQLite within [`RETURN_MEMORY_PERIOD_MS`]. An ordinary checkpoint frees far less,

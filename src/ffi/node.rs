@@ -669,10 +669,10 @@ pub unsafe extern "C" fn dqlite_node_set_metrics_address(
 /// in memory.
 ///
 /// In disk mode, only recently written pages and the pages of transactions in progress stay in memory. All
-/// other pages are in an unnamed temporary file in the data directory, which the kernel caches as memory
-/// allows. That file is as large as the databases, and every change is written to it as well as to the log.
-/// If the disk is full, writes fail with SQLITE_FULL. Durability comes from the log and the snapshots in both
-/// modes.
+/// other pages are in the file `page-cache` in the data directory, which the kernel caches as memory allows.
+/// That file is as large as the databases, and every change is written to it as well as to the log. A clean
+/// stop keeps the file, so that the next start need not rebuild it. If the disk is full, writes fail with
+/// SQLITE_FULL. Durability comes from the log and the snapshots in both modes.
 ///
 /// Returns DQLITE_OK, or DQLITE_MISUSE if the node is running.
 ///

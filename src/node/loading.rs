@@ -7,7 +7,7 @@
 //!    discovers that it was started from a copy of another running server's directory. The two nodes would
 //!    have the same server id, and could vote twice in one term.
 //! 3. If this node bootstraps a new cluster, it writes the first Raft configuration.
-//! 4. It reads the newest snapshot and the log.
+//! 4. It reads the newest snapshot and the log, as far as [`preloading`](super::preloading) needs them.
 //!
 //! Damaged files can make the load fail. If automatic recovery is enabled, [`healing`](super::healing) then
 //! checks that the other servers have a leader, which can send the lost data again. If they do, the damaged
@@ -18,11 +18,12 @@
 
 use super::healing::Healing;
 use super::membership::address_changes;
+use super::preloading::{Preloading, StartingDatabases};
 use super::report::progress::LoadPhase;
 use super::report::{NodeRecords, RepairState};
 use super::settings::NodeSettings;
 use super::{AutoRecovery, Error, RawNode, StartObstacle, Warning};
-use crate::db::Snapshot;
+use crate::db::{Fsm, Snapshot};
 use crate::net::connect::Connect;
 use crate::net::listen::{BoundSocket, ListeningSocket};
 use crate::store::{self, LoadedState, LockedDirectory};
@@ -44,6 +45,8 @@ pub struct Loading<'a> {
     pub clients: &'a Runtime,
     /// Journal and damage list, in which repairs are recorded for the status tables.
     pub records: &'a NodeRecords,
+    /// State machine of the node's databases, which the load may fill.
+    pub fsm: &'a Fsm,
 }
 
 /// Data directory that has been locked and loaded.
@@ -52,6 +55,8 @@ pub struct LoadedDirectory {
     pub directory: LockedDirectory,
     /// Snapshot, log, term and vote that were read from the directory.
     pub loaded: LoadedState<Snapshot>,
+    /// The state in which the load has left the databases.
+    pub databases: StartingDatabases,
     /// Listener on the node's socket. It is opened before the load, so clients that connect during a long
     /// load wait in its backlog.
     pub listener: ListeningSocket,
@@ -116,29 +121,24 @@ impl Loading<'_> {
         let listener = listen(self.clients, self.socket).map_err(LoadFailure::Other)?;
         let total = directory.bytes_to_load();
         let _meter = self.records.begin_loading(LoadPhase::ReadingDirectory, directory.bytes_read(), total);
-        let loaded = self.load(&mut directory)?;
+        let (loaded, databases) = self.load(&mut directory)?;
         let warning = damage_warning(&directory, &loaded);
-        Ok(LoadedDirectory { directory, loaded, listener, warning })
+        Ok(LoadedDirectory { directory, loaded, databases, listener, warning })
     }
 
     /// Loads the directory, and logs the repairs that were necessary.
-    fn load(&self, directory: &mut LockedDirectory) -> Result<LoadedState<Snapshot>, store::Error> {
-        let Loading { node, settings, records, .. } = *self;
+    fn load(
+        &self,
+        directory: &mut LockedDirectory,
+    ) -> Result<(LoadedState<Snapshot>, StartingDatabases), store::Error> {
+        let Loading { node, settings, records, fsm, .. } = *self;
         let begin = Instant::now();
-        if settings.disk_mode {
-            node.vfs.use_file(directory.scratch_file()?);
-        }
-        let pages = node.vfs.page_store();
-        let loaded = directory.load_with(settings.auto_recovery, |content| {
-            let snapshot = Snapshot::read_into(&pages, content).map_err(|error| error.to_string())?;
-            snapshot.check().map_err(|error| error.to_string())?;
-            Ok(snapshot)
-        })?;
+        let (loaded, databases) = Preloading { vfs: &node.vfs, fsm, settings, records }.load(directory)?;
         records.journal.info(format!(
             "{} loaded in {} ms: {}",
             directory.path().display(),
             begin.elapsed().as_millis(),
-            content(&loaded)
+            content(&loaded, &databases)
         ));
         for note in &loaded.notes {
             records.journal.warn(format!("data directory repaired: {note}"));
@@ -150,7 +150,7 @@ impl Loading<'_> {
         for damage in &loaded.damage {
             records.damage.note(damage.clone(), fate);
         }
-        Ok(loaded)
+        Ok((loaded, databases))
     }
 }
 
@@ -169,17 +169,24 @@ pub fn listen(clients: &Runtime, socket: &BoundSocket) -> Result<ListeningSocket
 }
 
 /// Describes the content of a data directory, for a log line.
-fn content(loaded: &LoadedState<Snapshot>) -> String {
-    let snapshot = loaded.snapshot.as_ref().map(|s| {
-        let databases = s.content.databases.len();
-        format!("a snapshot of entry {} with {databases} databases", s.point.index)
+fn content(loaded: &LoadedState<Snapshot>, databases: &StartingDatabases) -> String {
+    let snapshot = loaded.snapshot.as_ref().map(|s| match databases.preloaded {
+        Some(_) => format!("a snapshot of entry {}", s.point.index),
+        None => format!("a snapshot of entry {} with {} databases", s.point.index, s.content.databases.len()),
     });
     let snapshot = snapshot.unwrap_or_else(|| "no snapshot".into());
     let entries = match &loaded.log {
         log if log.is_empty() => "no entries".into(),
         log => format!("the entries {} to {}", log.first_index, log.next_index().0 - 1),
     };
-    format!("{snapshot}, {entries}, term {}", loaded.term)
+    let preloaded = match databases.preloaded {
+        Some(state) if databases.is_from_cache => {
+            format!(", the data up to entry {} from the page cache", state.index)
+        }
+        Some(state) => format!(", applied up to entry {}", state.index),
+        None => String::new(),
+    };
+    format!("{snapshot}, {entries}, term {}{preloaded}", loaded.term)
 }
 
 /// Returns a warning if the load has dropped the end of the log. If this server is the only voter, the

@@ -5,7 +5,7 @@
 //!   burst of connections. The task acts when much memory has been freed, when the process is idle and has
 //!   grown, and about every 30 s under constant writes.
 //! * [`move_pages`] runs only in [disk mode], the setting for databases that are larger than memory. It moves
-//!   database pages from memory to a temporary file.
+//!   database pages from memory to a file.
 //! * [`watch_databases`] runs only without disk mode. It warns when the databases take more than half of the
 //!   available memory.
 //!

@@ -18,6 +18,7 @@
 //! |---|---|
 //! | `settings`, `id` | validate the options of a node; generate server ids |
 //! | `loading`, `healing` | load the data directory; repair it if it is damaged |
+//! | `preloading`, `page_cache` | fill the databases during that load; keep their pages across a clean stop |
 //! | `foreign_log` | moves an old log aside if none of its Raft configurations lists this server |
 //! | `running`, `stopping`, `threads` | start and stop the threads and background tasks |
 //! | `shared` | bundles the handles that the background tasks need |
@@ -86,6 +87,8 @@ pub mod membership;
 mod memory;
 mod memory_pressure;
 mod network_warnings;
+mod page_cache;
+mod preloading;
 pub mod raft_thread;
 pub mod replica;
 mod report;

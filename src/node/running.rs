@@ -25,7 +25,10 @@ use super::membership::space::quorum_has_room;
 use super::membership::split_brain::SplitBrainCheck;
 use super::memory;
 use super::network_warnings;
+use super::page_cache::{self, PageKeeper};
+use super::preloading::StartingDatabases;
 use super::raft_thread::admin_requests::{AdminRequest, AdminRequests};
+use super::raft_thread::applier::Applier;
 use super::raft_thread::driver::{Driver, EventSources};
 use super::raft_thread::inbound::{Inbound, Receivers};
 use super::raft_thread::ports::{HeldMessage, NodePorts};
@@ -56,8 +59,8 @@ use crate::net::tls::Tls;
 use crate::raft::{PeerIdentity, Raft, RaftOptions};
 use crate::store::{self, LoadedState, LockedDirectory, Store};
 use crate::vfs;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::runtime::{self, Runtime};
@@ -89,6 +92,8 @@ pub struct NodeThreads {
     warnings: Vec<Warning>,
     shutdown: Shutdown,
     stop_timeout: Duration,
+    /// The time until which a stop may try to keep the pages of disk mode.
+    keep_until: Arc<OnceLock<Instant>>,
 }
 
 /// Guard that interrupts all statements and releases the reserve client thread when it is dropped, even
@@ -125,13 +130,19 @@ impl NodeThreads {
         let records = Arc::<NodeRecords>::default();
         let fence = Arc::new(FailStop::new(records.clone()));
         let endpoint = begin_reports(&clients, settings, metrics, &records)?;
+        let applier = Applier::new(&resources);
+        let fsm = &*applier.fsm();
         let loading =
-            Loading { node, settings, socket, connect: &connect, clients: &clients, records: &records };
-        let LoadedDirectory { mut directory, mut loaded, listener, warning } = loading.open()?;
+            Loading { node, settings, socket, connect: &connect, clients: &clients, records: &records, fsm };
+        let LoadedDirectory { mut directory, mut loaded, mut databases, listener, warning } =
+            loading.open()?;
         // A server that stores a list of its cluster's servers reads its id from the same data directory, so
         // its id cannot be a mistake. Only other servers are checked for a foreign log.
         let has_list = !node.hints.all_addresses().is_empty();
         let foreign = if has_list { None } else { directory.ignore_foreign_log(node.id, &mut loaded)? };
+        if foreign.is_some() {
+            databases.discard(fsm);
+        }
         network_warnings::watch(&node.address, settings.tls.clone(), &directory, &clients, records.clone());
         let id_file = directory.id_file();
         let membership = membership(node, foreign.is_none().then_some(&id_file))?;
@@ -145,7 +156,9 @@ impl NodeThreads {
         let stored = foreign.as_ref().map(|log| log.configuration.clone());
         let queues =
             Queues { requests: requests_in, orders: orders_in, log: log_in, visitors, foreign, stop };
-        let (driver, spools) = start_store(node, settings, &shared, &clients, directory, &loaded, queues)?;
+        let (mut driver, spools) =
+            start_store(node, settings, &shared, &clients, directory, &loaded, queues)?;
+        let keep_until = adopt_databases(node, &shared, &clients, &mut driver, applier, databases);
         let raft = start_raft(driver, loaded, settings.clone(), &shared)?;
         let observer = Observer::new(&shared);
         let stored = stored.unwrap_or_else(|| shared.membership.configuration());
@@ -153,17 +166,7 @@ impl NodeThreads {
         for warning in &warnings {
             tracing::warn!("{}", warning.text);
         }
-        clients.spawn(ReadIndexTask { shared: shared.for_task() }.run());
-        clients.spawn(
-            IdTask { shared: shared.for_task(), file: id_file, scrub_period: settings.scrub_period }.run(),
-        );
-        clients.spawn(
-            AddressChangeTask { shared: shared.for_task(), directory: node.directory.path().to_owned() }
-                .run(),
-        );
-        clients.spawn(LeaderPolling { shared: shared.for_task() }.run(metrics.is_some()));
-        clients.spawn(report::compare_replicas(shared.for_task(), settings.scrub_period));
-        watch_domains(node, &clients, shared.for_task(), metrics.is_some());
+        watch_cluster(node, settings, &clients, &shared, id_file, metrics.is_some());
         let handover = manage_roles(node, &clients, shared.for_task());
         manage_memory(node, settings, &clients, &shared);
         stage_transactions(node, &clients, &shared);
@@ -189,7 +192,16 @@ impl NodeThreads {
         let shutdown =
             Shutdown { accepting, stop_raft, raft, spare_thread, clients: clients.into_runtime(), fence };
         let stop_timeout = settings.stop_timeout;
-        Ok(NodeThreads { statements, resources, handover, observer, warnings, shutdown, stop_timeout })
+        Ok(NodeThreads {
+            statements,
+            resources,
+            handover,
+            observer,
+            warnings,
+            shutdown,
+            stop_timeout,
+            keep_until,
+        })
     }
 
     /// Returns the problems that were found during the start.
@@ -219,14 +231,63 @@ impl NodeThreads {
         // The node must stop even if this step panics, as `Instant::now` does when the system clock fails.
         self.shutdown.fence.guard("of the caller", || {
             let begin = Instant::now();
+            // The last quarter of the time is left for the page index, and for the threads to end.
+            self.keep_until.get_or_init(|| begin + timeout / 4 * 3);
             pause = Some(self.resources.leadership.page_locks.drain_blocking(timeout / 3));
             timeout = timeout.saturating_sub(begin.elapsed());
         });
         drop(self.statements);
+        self.resources.registry.vfs().page_store().cancel_repairs();
         let stopped = self.shutdown.execute(timeout);
         drop(pause);
         stopped.map_err(Error::failed)
     }
+}
+
+/// Gives the loaded databases to `driver`, and sets up the care of their page file. Returns the cell for the
+/// deadline of the [`PageKeeper`].
+fn adopt_databases(
+    node: &RawNode,
+    shared: &NodeHandles,
+    clients: &Runtime,
+    driver: &mut Driver,
+    applier: Applier,
+    databases: StartingDatabases,
+) -> Arc<OnceLock<Instant>> {
+    let StartingDatabases { preloaded, page_file, is_from_cache } = databases;
+    let pages = node.vfs.page_store();
+    page_cache::enable_repairs(&pages, node.directory.path().to_owned(), &shared.records);
+    if is_from_cache {
+        driver.scrub_early();
+        clients.spawn(page_cache::scrub_pages(pages));
+    }
+    let deadline = Arc::new(OnceLock::new());
+    let records = shared.records.clone();
+    driver.adopt(
+        applier,
+        preloaded,
+        page_file.map(|file| PageKeeper { file, deadline: deadline.clone(), records }),
+    );
+    deadline
+}
+
+/// Starts the tasks that ask other servers about the cluster.
+fn watch_cluster(
+    node: &RawNode,
+    settings: &NodeSettings,
+    clients: &Runtime,
+    shared: &NodeHandles,
+    id_file: store::IdFile,
+    has_monitor: bool,
+) {
+    let scrub_period = settings.scrub_period;
+    let directory = node.directory.path().to_owned();
+    clients.spawn(ReadIndexTask { shared: shared.for_task() }.run());
+    clients.spawn(IdTask { shared: shared.for_task(), file: id_file, scrub_period }.run());
+    clients.spawn(AddressChangeTask { shared: shared.for_task(), directory }.run());
+    clients.spawn(LeaderPolling { shared: shared.for_task() }.run(has_monitor));
+    clients.spawn(report::compare_replicas(shared.for_task(), scrub_period));
+    watch_domains(node, clients, shared.for_task(), has_monitor);
 }
 
 /// Checks that the system allows as many additional threads as the node needs.

@@ -70,6 +70,16 @@ impl StoredLog {
         evicted.chain(whole.map(|(index, entry)| (index, &entry.payload)))
     }
 
+    /// Appends an entry whose payload stays on disk. All earlier entries must be evicted. `change` is the
+    /// payload of a configuration entry.
+    pub fn push_evicted(&mut self, header: EntryHeader, change: Option<Bytes>) {
+        assert!(self.entries.is_empty(), "evicted entries precede all complete entries");
+        if let Some(payload) = change {
+            self.evicted_changes.push((self.next_index(), payload));
+        }
+        self.evicted.push_back(header);
+    }
+
     /// Appends `later`, which must start where this log ends. All entries of this log must be evicted
     /// already.
     pub fn append(&mut self, later: StoredLog) {
@@ -82,8 +92,8 @@ impl StoredLog {
     /// Evicts the oldest entries until the remaining entries use at most `size_max` bytes. All entries must
     /// be durable.
     ///
-    /// Do not evict entries of a server with [`amnesia`](super::amnesia), which may have to compare its
-    /// payloads with those of its leader.
+    /// A log with only its bootstrap entry must stay in memory, because [`amnesia`](super::amnesia) may
+    /// compare that payload with the leader's.
     pub fn evict(&mut self, size_max: usize) {
         let mut size: usize = self.entries.iter().map(Entry::size_in_memory).sum();
         let mut count = 0;

@@ -17,8 +17,9 @@
 
 use super::error::{Error, describe, synced};
 use super::file_names::{ClosedName, DataDirectoryListing};
-use super::fs::{Disk, Fs, IfFileExists, open_existing, remove_if_present, temporary_path, write_file};
+use super::fs::{Disk, Fs, IfFileExists, open_existing, remove_if_present, write_file};
 use super::load::{self, LoadedState};
+use super::load_closed::LoadShortcut;
 use super::metadata::RaftMetadata;
 use super::position_files;
 use super::segment;
@@ -205,15 +206,11 @@ impl LockedDirectory {
         self.fs.create(&path, IfFileExists::Replace).map(drop).map_err(|e| Error::disk("create", &path, &e))
     }
 
-    /// Creates the scratch file of disk mode, which holds the database pages that are not kept in memory. The
-    /// file is unlinked at once, so its space is freed when it is closed.
-    pub fn scratch_file(&self) -> Result<fs::File, Error> {
-        let path = temporary_path(&self.path, "pages");
-        let mut options = fs::OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(true).mode(0o600);
-        let file = open_existing(&mut options, &path).map_err(|e| Error::disk("create", &path, &e))?;
-        fs::remove_file(&path).map_err(|e| Error::disk("remove", &path, &e))?;
-        Ok(file)
+    /// Returns the position that the file `committed` records. The caller may trust the position only if the
+    /// log contains an entry with that index and term.
+    pub fn recorded_commit(&self) -> Option<(Index, Term)> {
+        let committed = position_files::CommitPosition::read(&*self.fs, &self.path)?;
+        Some((committed.index, committed.term))
     }
 
     /// Reads the snapshot and the log, and cleans up after a crash. The uncompressed content of the snapshot
@@ -233,7 +230,18 @@ impl LockedDirectory {
         recovery: load::AutoRecovery,
         restore: impl FnOnce(&mut dyn Read) -> Result<T, String>,
     ) -> Result<LoadedState<T>, Error> {
-        load::load(self, recovery, restore)
+        load::load(self, recovery, restore, None)
+    }
+
+    /// Like [`load_with`](LockedDirectory::load_with), with a shortcut for the log. Any part of the snapshot
+    /// that `restore` does not read stays unverified.
+    pub fn load_quickly<T>(
+        &mut self,
+        recovery: load::AutoRecovery,
+        restore: impl FnOnce(&mut dyn Read) -> Result<T, String>,
+        shortcut: LoadShortcut<'_>,
+    ) -> Result<LoadedState<T>, Error> {
+        load::load(self, recovery, restore, Some(shortcut))
     }
 }
 

@@ -15,6 +15,7 @@ use super::file_names::StoreFileName;
 use super::id_file::ID_FILE;
 use super::lease_mark::LEASE_MARK;
 use super::metadata;
+use super::page_cache::{PAGE_CACHE, PAGE_INDEX};
 use super::position_files::{COMMITTED, RECOVERY_STARTED, TERM_STARTS};
 use super::set_aside::{CORRUPT_PREFIX, REASON_FILE, REMOVED_PREFIX};
 
@@ -73,7 +74,7 @@ pub enum FileKind {
     AmnesiaMark,
     /// A file with a server's identity or with a list of servers. An empty file counts as missing.
     Identity,
-    /// Another small file of dqlite, which is not part of the log.
+    /// Another file of dqlite, which is not part of the log.
     Auxiliary,
     /// A file that dqlite does not write.
     Foreign,
@@ -144,6 +145,12 @@ static FILES: &[FileTableRow] = {
         ),
         row(&[TERM_STARTS], "term_starts", Auxiliary, "where the terms in the snapshot began"),
         row(&[NEWEST_CONFIGURATION], "newest_configuration", Auxiliary, "copy of the newest list of servers"),
+        row(
+            &[PAGE_CACHE, PAGE_INDEX],
+            "page_cache",
+            Auxiliary,
+            "cache of disk mode, rebuilt if it is deleted",
+        ),
         row(&[DROPPED], "dropped_entries", Dropped, "committed entries that the cluster has lost: keep them"),
         row(&[CORRUPT], "set_aside", SetAside, "damaged, set aside by an earlier start"),
         row(&[REMOVED], "removed_files", Removed, "files that a repair or a start has moved away"),

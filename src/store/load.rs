@@ -63,7 +63,7 @@ use super::error::{Error, describe, is_no_space};
 use super::file_names::{ClosedName, DataDirectoryListing, OpenName, SnapshotName};
 use super::fs::{Fs, WritableFile, write_file};
 use super::id_file::{self, ID_FILE};
-use super::load_closed::{ClosedSegments, Unloadable};
+use super::load_closed::{ClosedSegments, LoadShortcut, LogReplay, Unloadable};
 use super::load_losses::{LossDetector, Losses};
 use super::metadata::{self, RaftMetadata};
 use super::placement::{SegmentLocator, is_of_older_term};
@@ -75,7 +75,9 @@ use super::set_aside::{AsideReason, CORRUPT_PREFIX, set_aside};
 use super::snapshot::{self, CheckContent, StoredSnapshot};
 use crate::codec::Reader;
 use crate::config::LOG_MEMORY_BYTES;
-use crate::raft::{Configuration, EntryKind, Index, ServerId, SnapshotPoint, StoredLog, Term};
+use crate::raft::{
+    Configuration, EntryKind, Index, ServerId, SnapshotPoint, SnapshotSource, StoredLog, Term,
+};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -144,6 +146,8 @@ pub struct LoadedSnapshot<T = Bytes> {
     pub point: SnapshotPoint,
     /// Size of the content file on disk, in bytes.
     pub stored_bytes: u64,
+    /// Size of the uncompressed content, in bytes.
+    pub content_bytes: u64,
     /// The result of the `restore` function that read the content. By default, the uncompressed bytes.
     pub content: T,
 }
@@ -357,18 +361,17 @@ pub(super) fn load<T>(
     dir: &mut LockedDirectory,
     recovery: AutoRecovery,
     restore: impl FnOnce(&mut dyn Read) -> Result<T, String>,
+    shortcut: Option<LoadShortcut<'_>>,
 ) -> Result<LoadedState<T>, Error> {
     let fs = &*dir.fs;
     let path = dir.path.as_path();
     let listing =
         DataDirectoryListing::scan(fs, path).map_err(|e| Error::Load(describe("list", path, &e)))?;
-    // Keep the whole log in memory if the server has amnesia, because the Raft core may then have to compare
-    // every entry with the leader's log.
-    let log_memory_bytes = if has_amnesia_mark(fs, path)? { usize::MAX } else { LOG_MEMORY_BYTES };
     let locator = SegmentLocator::new(fs, path, &listing);
-    let mut source = DirectoryLoader { fs, path, locator, log_memory_bytes, snapshot: None };
+    let mut source =
+        DirectoryLoader { fs, path, locator, log_memory_bytes: LOG_MEMORY_BYTES, snapshot: None };
     source.make_durable(dir.metadata).map_err(|e| Error::Load(describe("sync", path, &e)))?;
-    let (content, attempt) = source.read(&listing, dir.metadata, recovery, restore)?;
+    let (content, attempt) = source.read(&listing, dir.metadata, recovery, restore, shortcut)?;
     let Losses { has_lost_entries, has_lost_vote, new_metadata, forced, is_recovered_copy, .. } =
         attempt.losses;
     let has_losses = has_lost_entries || has_lost_vote;
@@ -398,6 +401,7 @@ pub(super) fn load<T>(
         snapshot: attempt.snapshot.zip(content).map(|((_, stored), content)| LoadedSnapshot {
             point: stored.point,
             stored_bytes: stored.content.stored_size,
+            content_bytes: stored.content.size(),
             content,
         }),
         log: attempt.log,
@@ -421,7 +425,7 @@ pub(super) fn preview(
         DataDirectoryListing::scan(fs, path).map_err(|e| Error::Load(describe("list", path, &e)))?;
     let locator = SegmentLocator::new(fs, path, &listing);
     let mut source = DirectoryLoader { fs, path, locator, log_memory_bytes: 0, snapshot: None };
-    Ok(source.read(&listing, metadata, recovery, check_content)?.1)
+    Ok(source.read(&listing, metadata, recovery, check_content, None)?.1)
 }
 
 /// The directory that is being loaded.
@@ -450,15 +454,20 @@ impl DirectoryLoader<'_> {
         &self,
         listing: &DataDirectoryListing,
         recovery: AutoRecovery,
+        shortcut: Option<LoadShortcut<'_>>,
     ) -> Result<LoadAttempt, Error> {
-        let attempt = match (self.attempt(listing), recovery) {
+        let attempt = match (self.attempt(listing, shortcut), recovery) {
             (Err(damage), AutoRecovery::On) => self.attempt_without(listing, damage),
             (attempt, _) => attempt,
         };
         attempt.map_err(|damage| Error::Damaged { cause: damage.text, advice: damage.advice })
     }
 
-    fn attempt(&self, listing: &DataDirectoryListing) -> Result<LoadAttempt, LoadDamage> {
+    fn attempt(
+        &self,
+        listing: &DataDirectoryListing,
+        shortcut: Option<LoadShortcut<'_>>,
+    ) -> Result<LoadAttempt, LoadDamage> {
         let snapshot = self.snapshot.clone();
         let mut repairs = Vec::new();
         let mut notes = Vec::new();
@@ -487,11 +496,7 @@ impl DirectoryLoader<'_> {
             (Some(closed), Some(_)) => closed.first,
             (None, Some((name, _))) => name.index.next(),
         };
-        let segments = ClosedSegments { fs: self.fs, dir: self.path, memory_bytes: self.log_memory_bytes };
-        let log = segments.load(first_index, &closed).map_err(|Unloadable { text, corrupt }| {
-            let last = corrupt.filter(|name| closed.last() == Some(name));
-            LoadDamage { segment: last.map(SegmentName::Closed), ..LoadDamage::fatal(text) }
-        })?;
+        let log = self.load_closed(first_index, &closed, shortcut)?;
         let mut attempt = LoadAttempt {
             snapshot,
             log,
@@ -509,6 +514,34 @@ impl DirectoryLoader<'_> {
         }
         check_log(&attempt)?;
         Ok(attempt)
+    }
+
+    fn load_closed(
+        &self,
+        first_index: Index,
+        closed: &[ClosedName],
+        shortcut: Option<LoadShortcut<'_>>,
+    ) -> Result<StoredLog, LoadDamage> {
+        let mut segments = ClosedSegments {
+            fs: self.fs,
+            dir: self.path,
+            memory_bytes: self.log_memory_bytes,
+            outline: None,
+        };
+        let mut replay = None;
+        match shortcut {
+            Some(LoadShortcut::Outline(outline)) => segments.outline = Some(outline),
+            Some(LoadShortcut::Replay(apply)) => {
+                let first = self.snapshot.as_ref().map_or(Index(1), |(name, _)| name.index.next());
+                let committed = CommitPosition::read(self.fs, self.path);
+                replay = committed.map(|last| LogReplay { apply, indexes: first..=last.index });
+            }
+            None => {}
+        }
+        segments.load(first_index, closed, replay).map_err(|Unloadable { text, corrupt }| {
+            let last = corrupt.filter(|name| closed.last() == Some(name));
+            LoadDamage { segment: last.map(SegmentName::Closed), ..LoadDamage::fatal(text) }
+        })
     }
 
     /// Checks that the snapshot may replace the log. Fails if the server has committed an entry that the
@@ -565,7 +598,7 @@ impl DirectoryLoader<'_> {
             }
         }
         aside.extend(listing.open.iter().filter(|open| !rest.open.contains(open)).map(OpenName::to_string));
-        let Ok(mut attempt) = self.attempt(&rest) else { return Err(damage) };
+        let Ok(mut attempt) = self.attempt(&rest, None) else { return Err(damage) };
         attempt.note_damage(format!("set aside as corrupt: {}; {}", aside.join(", "), damage.text));
         attempt.losses.has_lost_entries = true;
         let voters = attempt.voters();
@@ -604,7 +637,7 @@ impl DirectoryLoader<'_> {
         damage: LoadDamage,
     ) -> Result<LoadAttempt, LoadDamage> {
         let rest = DataDirectoryListing { closed: Vec::new(), ..listing.clone() };
-        let Ok(mut attempt) = self.attempt(&rest) else { return Err(damage) };
+        let Ok(mut attempt) = self.attempt(&rest, None) else { return Err(damage) };
         attempt.note_damage(format!("moved the log before the snapshot away: {}", damage.text));
         // Move the last closed segment last, because as long as any closed segment remains, the last one
         // determines the indexes of the open segments.
@@ -691,6 +724,7 @@ impl DirectoryLoader<'_> {
         metadata: RaftMetadata,
         recovery: AutoRecovery,
         restore: impl FnOnce(&mut dyn Read) -> Result<T, String>,
+        shortcut: Option<LoadShortcut<'_>>,
     ) -> Result<(Option<T>, LoadAttempt), Error> {
         let mut restored = None;
         if let Some(name) = listing.snapshots.last().copied() {
@@ -699,7 +733,7 @@ impl DirectoryLoader<'_> {
             restored = Some(content);
             self.snapshot = Some((name, snapshot));
         }
-        let mut attempt = self.attempt_with(listing, recovery)?;
+        let mut attempt = self.attempt_with(listing, recovery, shortcut)?;
         LossDetector { fs: self.fs, path: self.path, listing, metadata, recovery }
             .find_losses(&mut attempt)?;
         attempt.tidy(listing);

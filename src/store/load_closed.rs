@@ -7,16 +7,18 @@
 //! log.
 //!
 //! To speed up the start, a long log is split in two: the temporary thread `dqlite/load` reads the older half
-//! while the calling thread reads the newer half.
+//! while the calling thread reads the newer half. A [`LoadShortcut`] can spare the node further reading.
 
 use super::file_names::ClosedName;
 use super::fs::Fs;
+use super::outline::LogOutline;
 use super::segment::{FORMAT, Segment, Tail, fault_text};
 use super::segment_buffers::SegmentBuffers;
 use crate::codec::Reader;
-use crate::raft::{Index, StoredLog};
+use crate::raft::{Entry, Index, StoredLog};
 use bytes::Bytes;
 use std::fmt::Display;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::thread;
 
@@ -32,28 +34,58 @@ pub(super) struct Unloadable {
     pub(super) corrupt: Option<ClosedName>,
 }
 
+/// A way to start with less reading than one pass to verify the log and another pass to apply it.
+pub enum LoadShortcut<'a> {
+    /// The segments that this outline covers are not read.
+    Outline(&'a LogOutline),
+    /// If the log after the snapshot is too long to stay in memory, this function gets its entries in order,
+    /// up to the index in the file `committed` at most, or until the function returns false. The entries have
+    /// passed their checksums, but the load may still drop them.
+    Replay(ReplayEntry<'a>),
+}
+
+type ReplayEntry<'a> = &'a mut dyn FnMut(Index, &Entry) -> bool;
+
+/// The function of a [`LoadShortcut::Replay`], with the indexes of the entries that it may get.
+pub(super) struct LogReplay<'a> {
+    pub(super) apply: ReplayEntry<'a>,
+    pub(super) indexes: RangeInclusive<Index>,
+}
+
 /// Loads the closed segments of the directory `dir`.
 pub(super) struct ClosedSegments<'a> {
     pub(super) fs: &'a dyn Fs,
     pub(super) dir: &'a Path,
     /// Limit for the entries that are kept in memory, in bytes.
     pub(super) memory_bytes: usize,
+    /// The headers of segments that need not be read.
+    pub(super) outline: Option<&'a LogOutline>,
 }
 
 impl ClosedSegments<'_> {
     /// Returns the log that the segments `names` contain. The segments must start at `first_index` and be
     /// contiguous. If several segments are faulty, the error describes the earliest one.
-    pub(super) fn load(&self, first_index: Index, names: &[ClosedName]) -> Result<StoredLog, Unloadable> {
+    pub(super) fn load(
+        &self,
+        first_index: Index,
+        names: &[ClosedName],
+        replay: Option<LogReplay<'_>>,
+    ) -> Result<StoredLog, Unloadable> {
         let (old, old_bytes) = self.find_old(names);
-        if old_bytes < TWO_THREADS_BYTES_MIN {
-            return self.load_part(first_index, names, old);
+        let before =
+            |replay: &LogReplay<'_>| names.partition_point(|name| name.last < *replay.indexes.start());
+        let replay = replay.filter(|replay| before(replay) < old);
+        // Entries are replayed in order, so the second thread can take only the segments before them.
+        let half = replay.as_ref().map_or(old.min(names.len().div_ceil(2)), before);
+        if old_bytes < TWO_THREADS_BYTES_MIN || half == 0 {
+            return self.load_part(first_index, names, old, replay);
         }
-        let half = old.min(names.len().div_ceil(2));
         let (earlier, later) = names.split_at(half);
-        let load_earlier = || self.load_part(first_index, earlier, half);
+        let load_earlier = || self.load_part(first_index, earlier, half, None);
         thread::scope(|scope| {
             let second = thread::Builder::new().name("dqlite/load".into()).spawn_scoped(scope, load_earlier);
-            let later = self.load_part(Index(earlier[half - 1].last.0.saturating_add(1)), later, old - half);
+            let middle = Index(earlier[half - 1].last.0.saturating_add(1));
+            let later = self.load_part(middle, later, old - half, replay);
             let mut log = match second {
                 Ok(second) => second.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
                 Err(_) => load_earlier(),
@@ -85,7 +117,13 @@ impl ClosedSegments<'_> {
     /// Loads the segments `names` in order. The entries of the first `old` segments are evicted from memory
     /// at once, so that a single buffer can be reused for all those segments and stays in the processor's
     /// cache.
-    fn load_part(&self, first: Index, names: &[ClosedName], old: usize) -> Result<StoredLog, Unloadable> {
+    fn load_part(
+        &self,
+        first: Index,
+        names: &[ClosedName],
+        old: usize,
+        mut replay: Option<LogReplay<'_>>,
+    ) -> Result<StoredLog, Unloadable> {
         let mut log = StoredLog::new(first, Vec::new());
         let buffers = SegmentBuffers::default();
         for (position, name) in names.iter().enumerate() {
@@ -94,7 +132,19 @@ impl ClosedSegments<'_> {
                 let text = format!("unexpected closed segment {name}: first index should have been {next}");
                 return Err(Unloadable { text, corrupt: None });
             }
-            log.entries.extend(self.read(*name, &buffers)?.into_entries());
+            if let Some(outline) = self.outline.filter(|outline| outline.covers(*name)) {
+                outline.copy_to(*name, &mut log);
+                continue;
+            }
+            for entry in self.read(*name, &buffers)?.into_entries() {
+                let index = log.next_index();
+                if let Some(LogReplay { apply, indexes }) = &mut replay {
+                    if indexes.contains(&index) && !apply(index, &entry) {
+                        replay = None;
+                    }
+                }
+                log.entries.push(entry);
+            }
             log.evict(if position < old { 0 } else { self.memory_bytes });
         }
         Ok(log)

@@ -608,7 +608,7 @@ fn of_a_long_log_only_the_newest_entries_stay_in_memory() {
 
     let dir = long(Built::new().closed(1, 3));
     fs::write(dir.path().join(AMNESIA_MARK), "").unwrap();
-    assert_eq!(dir.load().unwrap().entries.len(), 9, "a server with amnesia compares all entries");
+    assert!(dir.load().unwrap().entries.len() < 9, "a server with amnesia has the same limit");
 
     let damaged = long(Built::new().closed(1, 3)).damage("0000000000000005-0000000000000005", SIZE);
     assert!(damaged.refusal().contains("data checksum mismatch"), "what is not kept is checked all the same");

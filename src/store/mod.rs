@@ -42,10 +42,11 @@
 //! | file names and formats | `file_table`, `file_names`, `segment`, `snapshot`, `metadata`, `crc` |
 //! | small auxiliary files | `position_files`, `id_file`, `lease_mark` |
 //! | loading at startup | `load`, `load_closed`, `load_losses`, `placement`, `foreign_log` |
+//! | restarting in disk mode without reading the data | `page_cache`, `outline` |
 //! | keeping files that leave the log | `set_aside`, `aside_assessment` |
 //! | writing the log | `queue`, `writer`, `segment_pool`, `write_rate`, `aligned_buffer` |
 //! | removing entries | `truncate`, `dropped_log`, `recover_rejoin` |
-//! | reading old entries | `read_back`, `segment_buffers` |
+//! | reading old entries | `read_back`, `segment_buffers`, `rereading` |
 //! | writing and receiving snapshots | `snapshot_writer`, `spool`, `install` |
 //! | finding and replacing damaged files at run time | `scrub`, `replacement` |
 //! | `dqlite check`, `dqlite repair` and `dqlite recover` | `inspect`, `repair`, `repair_log`, `recover` |
@@ -97,6 +98,8 @@ mod load;
 mod load_closed;
 mod load_losses;
 mod metadata;
+mod outline;
+mod page_cache;
 mod placement;
 mod position_files;
 mod queue;
@@ -106,6 +109,7 @@ mod recover_rejoin;
 mod repair;
 mod repair_log;
 mod replacement;
+mod rereading;
 mod scrub;
 mod segment;
 mod segment_buffers;
@@ -135,11 +139,15 @@ pub use lease_mark::LeaseMark;
 #[cfg(feature = "internals")]
 pub use load::LoadedSnapshot;
 pub use load::{AutoRecovery, LoadedState};
+pub use load_closed::LoadShortcut;
+pub use outline::LogOutline;
+pub use page_cache::{PAGE_CACHE, PageCacheFile, PageIndex};
 pub use position_files::CommitPosition;
 pub use read_back::OnEntries;
 pub use recover::ForcedEntry;
 pub use recover_rejoin::GiveUpRequest;
 pub use repair::{RepairPlan, RepairStep, give_to_owner};
+pub use rereading::{reread_entries, reread_snapshot};
 pub use snapshot::{Compression, SnapshotContent, StoredSnapshot};
 pub use snapshot_writer::{OnOpen, SnapshotRequest};
 pub use spool::{Spooled, Spools, UnfinishedSpool};
@@ -292,6 +300,8 @@ pub struct Store {
     spools: Spools,
     committed: Arc<position_files::PendingCommitPosition>,
     configuration: Arc<configuration_file::PendingConfiguration>,
+    /// The headers of the log, after [`Store::begin_outline`].
+    outline: Option<parking_lot::Mutex<LogOutline>>,
     disk: Option<JoinHandle<Result<(), Error>>>,
     snap: Option<JoinHandle<()>>,
     read: Option<JoinHandle<()>>,
@@ -362,6 +372,7 @@ impl Store {
             reads: Some(reads),
             cancelled,
             needed_after,
+            outline: None,
             disk: None,
             snap: None,
             read: None,
@@ -392,6 +403,11 @@ impl Store {
     /// Queues an append. `first_index` must directly follow the last entry that the log will have once all
     /// earlier requests are carried out; otherwise the store fails.
     pub fn append(&self, first_index: Index, entries: Vec<Entry>, seq: Seq) {
+        if let Some(outline) = &self.outline {
+            let mut outline = outline.lock();
+            outline.forget_before(self.first_index());
+            outline.append(first_index, &entries);
+        }
         self.request(DiskRequest::Append { first_index, entries, seq });
     }
 
@@ -457,6 +473,16 @@ impl Store {
         move || {
             jobs.send(SnapshotJob::ScrubEvery(period));
         }
+    }
+
+    /// Brings the first pass of the scrub forward, because the start has not read all files.
+    pub fn scrub_early(&self) {
+        self.snapshots.send(SnapshotJob::ScrubEarly);
+    }
+
+    /// Returns the path of the data directory.
+    pub fn path(&self) -> &std::path::Path {
+        self.directory.path()
     }
 
     /// Starts a pass of the scrub as soon as possible, because a file seems to be damaged.

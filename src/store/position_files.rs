@@ -225,8 +225,7 @@ impl Store {
     /// Reads the position that [`Store::note_committed`] has stored. The caller may trust the position only
     /// if the log contains an entry with that index and term.
     pub fn read_committed(&self) -> Option<(Index, Term)> {
-        let committed = CommitPosition::read(&*self.directory.fs, &self.directory.path)?;
-        Some((committed.index, committed.term))
+        self.directory.recorded_commit()
     }
 
     /// Reads the hints that the Raft core needs at startup from the files `committed`, `past-unknown`,

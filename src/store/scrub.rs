@@ -21,6 +21,7 @@
 //!
 //! By default, the scrub alternates between six hours of rest and a pass that is spread over six hours. If
 //! any other code fails to read a log file or a snapshot, a *hurried* pass runs at once and without pauses.
+//! A start from the [page cache](super::page_cache) has not read the files, so an *early* pass follows it.
 
 use super::StoreEvent;
 use super::error::is_shortage;
@@ -30,7 +31,7 @@ use super::queue::DiskRequest;
 use super::segment_buffers::SegmentBuffers;
 use super::snapshot;
 use super::snapshot_writer::{SnapshotJob, SnapshotWriter};
-use crate::config::SEGMENT_SIZE;
+use crate::config::{FIRST_SCRUB_DELAY, FIRST_SCRUB_PAUSE, SEGMENT_SIZE};
 use crate::raft::{Index, SnapshotSource};
 use std::collections::VecDeque;
 use std::io::{self, Read};
@@ -86,6 +87,8 @@ pub(super) struct Scrub {
     must_hurry_again: bool,
     /// The earliest time at which the next hurried pass may start.
     next_hurry_at: Option<Instant>,
+    /// Whether the current or scheduled pass is the early pass.
+    is_early: bool,
 }
 
 impl Scrub {
@@ -97,6 +100,16 @@ impl Scrub {
     pub(super) fn set_period(&mut self, period: Duration) {
         self.period = period;
         self.rest();
+    }
+
+    /// Schedules the early pass. That pass replaces the checks of a start, so it runs even if regular passes
+    /// are turned off.
+    pub(super) fn begin_early(&mut self) {
+        let begin = Instant::now() + FIRST_SCRUB_DELAY;
+        if matches!(self.phase, ScrubPhase::Resting) && self.due_at.is_none_or(|due_at| due_at > begin) {
+            self.due_at = Some(begin);
+            self.is_early = true;
+        }
     }
 
     /// Schedules a hurried pass, which makes no pauses, for as soon as the backoff allows. A regular pass in
@@ -123,6 +136,7 @@ impl Scrub {
             self.next_hurry_at = Some(now + backoff.max(HURRY_BACKOFF_MIN));
         }
         self.phase = ScrubPhase::Resting;
+        self.is_early = false;
         self.due_at = now.checked_add((self.period / 4).max(REST_MIN)).filter(|_| !self.period.is_zero());
         if std::mem::take(&mut self.must_hurry_again) {
             self.hurry();
@@ -198,6 +212,7 @@ impl SnapshotWriter {
         files.extend(closed.into_iter().map(Unread::Segment));
         let pause = match self.scrub.hurried_since {
             Some(_) => Duration::ZERO,
+            None if self.scrub.is_early => FIRST_SCRUB_PAUSE,
             None => self.scrub.period / 4 / u32::try_from(steps).unwrap_or(u32::MAX),
         };
         self.scrub.phase = ScrubPhase::Reading { files, pause };

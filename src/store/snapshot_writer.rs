@@ -114,6 +114,7 @@ pub(super) enum SnapshotJob {
         closed: Receiver<()>,
     },
     ScrubEvery(Duration),
+    ScrubEarly,
     ScrubSoon,
     Surveyed(LogSurvey),
 }
@@ -218,6 +219,7 @@ impl SnapshotWriter {
                 }
                 SnapshotJob::RemoveLog { index, closed } => self.replace_log_through(index, &closed),
                 SnapshotJob::ScrubEvery(period) => self.scrub.set_period(period),
+                SnapshotJob::ScrubEarly => self.scrub.begin_early(),
                 SnapshotJob::ScrubSoon => self.scrub.hurry(),
                 SnapshotJob::Surveyed(survey) => self.begin_reading(survey),
             }

@@ -19,6 +19,9 @@
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
+use bytes::BufMut;
+
+use crate::codec::{Reader, Truncated};
 #[cfg(any(test, feature = "internals"))]
 use crate::config::PAGE_SIZE;
 pub(super) use crate::digest::hash;
@@ -176,6 +179,45 @@ impl DatabaseImage {
 }
 
 impl VfsDatabase {
+    /// Encodes what the pages alone do not tell: when they were written, and the earlier digests.
+    pub fn save_digests(&self, out: &mut Vec<u8>) {
+        let state = self.state.read();
+        let DigestTracker { written_by, since, earlier, recent, .. } = &state.digest;
+        out.put_u64_le(since.unwrap_or(0));
+        for index in written_by {
+            out.put_u32_le(*index);
+        }
+        out.put_u64_le(earlier.len() as u64);
+        for number in earlier.iter().flat_map(|period| [period.first_index, period.last_index, period.digest])
+        {
+            out.put_u64_le(number);
+        }
+        out.put_u64_le(recent.len() as u64);
+        for number in recent.iter().flat_map(|(first_index, digest)| [*first_index, *digest]) {
+            out.put_u64_le(number);
+        }
+    }
+
+    /// Decodes the result of [`VfsDatabase::save_digests`]. The database must just have been restored with
+    /// the pages that it had at that time.
+    pub fn restore_digests(&self, saved: &mut Reader) -> Result<(), Truncated> {
+        let mut state = self.state.write();
+        let DigestTracker { written_by, since, earlier, recent, .. } = &mut state.digest;
+        *since = Some(saved.u64()?).filter(|index| *index > 0);
+        for index in written_by {
+            *index = saved.u32()?;
+        }
+        for _ in 0..saved.u64()? {
+            let period =
+                DigestPeriod { first_index: saved.u64()?, last_index: saved.u64()?, digest: saved.u64()? };
+            earlier.push_back(period);
+        }
+        for _ in 0..saved.u64()? {
+            recent.push_back((saved.u64()?, saved.u64()?));
+        }
+        Ok(())
+    }
+
     /// Returns the index of a committed entry after which the database has not changed. If the database
     /// exists, this is the entry or the snapshot that last changed it.
     pub fn changed_by(&self) -> u64 {

@@ -75,6 +75,8 @@ mod pages;
 mod planted;
 mod registration;
 mod scratch;
+mod scratch_index;
+mod scratch_repair;
 mod staged;
 mod transaction_limits;
 mod txn;
@@ -92,6 +94,8 @@ pub use pages::{
 #[doc(hidden)]
 pub use planted::DatabaseDefect;
 pub use scratch::{PageStore, VfsPage};
+pub use scratch_index::{ScratchIndexReader, ScratchIndexWriter};
+pub use scratch_repair::LostPages;
 pub use staged::StagedPages;
 pub use transaction_limits::{FollowerSupport, Limit, TransactionLimits};
 pub use txn::{ExecutedTransaction, TransactionId};

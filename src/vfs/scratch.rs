@@ -1,5 +1,4 @@
-//! Moves database pages from memory into a temporary file, so that a node's databases can be larger than its
-//! memory.
+//! Moves database pages from memory into a file, so that a node's databases can be larger than its memory.
 //!
 //! By default, all pages of all databases are in memory. In *[disk mode]*, which the application can turn on,
 //! most pages are in one *scratch file* instead, and the kernel's page cache keeps as many of them in memory
@@ -10,10 +9,10 @@
 //! scratch file:  the other pages, one per slot of 4096 bytes, in any order
 //! ```
 //!
-//! The file is unlinked and never synced. The Raft log and the snapshots make the databases durable, so the
-//! file is not needed after the process exits. Without a sync, however, the kernel does not report a failed
-//! writeback. So the hash of each page stays in memory and is checked whenever the page is read, and a
-//! mismatch halts the node.
+//! The Raft log and the snapshots make the databases durable, so the file is not synced while the node runs.
+//! Without a sync, however, the kernel does not report a failed writeback. So the hash of each page stays in
+//! memory and is checked whenever the page is read. After a mismatch, the page is
+//! [repaired](super::scratch_repair). A clean stop [keeps the file](super::scratch_index) for the next start.
 //!
 //! # Who moves the pages
 //!
@@ -40,7 +39,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use rustix::fs::FallocateFlags;
 use tokio::sync::Notify;
 
@@ -51,6 +50,7 @@ use crate::config::{
 use super::database::{DatabaseState, VfsDatabase};
 use super::digest::hash;
 use super::pages::{PageNumber, PageRef, page_from, zeros};
+use super::scratch_repair::ScratchRepairs;
 use super::{Vfs, VfsFault};
 
 /// In disk mode, this many pages of all main files together stay in memory after checkpoints: 16 MiB. A page
@@ -59,6 +59,10 @@ const SCRATCH_PAGES_KEPT: usize = 4096;
 /// When this many pages (64 MiB) are waiting to be moved to the scratch file, new transactions must wait. A
 /// single transaction may exceed the limit.
 const SCRATCH_PAGES_WAITING_MAX: usize = 16_384;
+/// The largest number of adjacent slots (256 KiB) that one system call writes.
+const WRITE_PAGES_MAX: usize = 64;
+/// The value in [`ScratchSlots::hashes`] for a slot without a page.
+pub(super) const FREE_SLOT: u64 = 0;
 
 /// One page of a main file, a WAL or an image, which may be in memory or in the scratch file. Clones share
 /// the content, which never changes.
@@ -78,13 +82,13 @@ pub(super) enum PageStorage {
 
 /// A page in the scratch file. Dropping the value frees its slot.
 ///
-/// If the page cannot be read, the node halts, because its databases are incomplete until the next start
-/// rebuilds them.
+/// If the page can be neither read nor repaired, the node halts, because its databases are incomplete until
+/// the next start rebuilds them.
 #[derive(Debug)]
 pub struct FilePage {
-    file: Arc<ScratchFile>,
-    slot: u32,
-    hash: u64,
+    pub(super) file: Arc<ScratchFile>,
+    pub(super) slot: u32,
+    pub(super) hash: u64,
 }
 
 impl VfsPage {
@@ -133,13 +137,8 @@ impl VfsPage {
 
 impl FilePage {
     fn read(&self, out: &mut [u8; PAGE_SIZE]) -> io::Result<()> {
-        let read = self.file.file.read_exact_at(out, offset(self.slot)).and_then(|()| {
-            let is_intact = hash(out) == self.hash;
-            if is_intact { Ok(()) } else { Err(io::Error::other("the disk has lost or changed it")) }
-        });
-        read.inspect_err(|error| {
-            self.file.fault.record(&format!("cannot read a page of a database from the disk: {error}"));
-        })
+        let FilePage { file, slot, hash } = self;
+        file.read_slot(*slot, *hash, out).or_else(|_| file.read_repaired(*slot, *hash, out))
     }
 
     /// Fills `out` with the bytes of the page from the offset `start` on. The whole page is read, so that its
@@ -159,6 +158,7 @@ impl FilePage {
 impl Drop for FilePage {
     fn drop(&mut self) {
         let mut slots = self.file.slots.lock();
+        slots.hashes[self.slot as usize] = FREE_SLOT;
         slots.free.push(self.slot);
         if slots.free.len() == SCRATCH_PAGES_FREE {
             self.file.work.notify_one();
@@ -172,62 +172,90 @@ fn frames_kept(checkpoint_threshold: u32) -> u32 {
     checkpoint_threshold.saturating_mul(CHECKPOINT_OVERDUE_FACTOR)
 }
 
-fn offset(slot: u32) -> u64 {
+pub(super) fn offset(slot: u32) -> u64 {
     u64::from(slot) * PAGE_SIZE as u64
 }
 
-/// The unlinked file that holds pages of all databases of a node.
+/// The file that holds pages of all databases of a node.
 #[derive(Debug)]
 pub struct ScratchFile {
-    file: File,
-    fault: Arc<VfsFault>,
-    slots: Mutex<ScratchSlots>,
+    pub(super) file: File,
+    pub(super) fault: Arc<VfsFault>,
+    pub(super) slots: Mutex<ScratchSlots>,
+    /// Whether the file belongs to the next start, and so must not change. Every change of the file holds
+    /// this lock, which is taken before `slots`, and never by the Raft thread.
+    pub(super) is_sealed: RwLock<bool>,
+    pub(super) repairs: ScratchRepairs,
     /// The number of pages in all main files that are in memory and could be moved to this file.
     movable: AtomicUsize,
     /// Whether the last attempt to move pages has failed.
     has_failed: AtomicBool,
     /// Signals that there are pages to move, or that the space of many free slots can be returned to the file
     /// system.
-    work: Notify,
+    pub(super) work: Notify,
 }
 
 #[derive(Debug, Default)]
-struct ScratchSlots {
-    /// The total number of slots in the file, used or free.
-    count: u32,
+pub(super) struct ScratchSlots {
+    /// For each slot of the file, the hash of its page, or [`FREE_SLOT`].
+    pub(super) hashes: Vec<u64>,
     /// Free slots that still occupy disk space.
-    free: Vec<u32>,
+    pub(super) free: Vec<u32>,
     /// Free slots whose disk space has been returned by punching a hole.
     holes: Vec<u32>,
 }
 
 impl ScratchFile {
-    /// Wraps `file`, which must be empty.
     fn new(file: File, fault: Arc<VfsFault>) -> ScratchFile {
         ScratchFile {
             file,
             fault,
             slots: Mutex::default(),
+            is_sealed: RwLock::new(false),
+            repairs: ScratchRepairs::default(),
             movable: AtomicUsize::new(0),
             has_failed: AtomicBool::new(false),
             work: Notify::new(),
         }
     }
 
+    /// Reads a slot, and fails unless its content has the hash `expected`.
+    pub(super) fn read_slot(&self, slot: u32, expected: u64, out: &mut [u8; PAGE_SIZE]) -> io::Result<()> {
+        self.file.read_exact_at(out, offset(slot))?;
+        if hash(out) == expected { Ok(()) } else { Err(io::Error::other("the disk has lost or changed it")) }
+    }
+
     /// Writes `pages` to the file, and changes each `VfsPage` to refer to its slot. After an error, some of
     /// the pages are still in memory.
-    fn take(self: &Arc<ScratchFile>, pages: &mut [VfsPage]) -> io::Result<()> {
-        self.check_space(pages.len())?;
+    pub(super) fn take(self: &Arc<ScratchFile>, pages: &mut [VfsPage]) -> io::Result<()> {
+        self.check_space(pages.iter().filter(|page| page.in_memory().is_some()).count())?;
         self.write(pages.iter_mut())
     }
 
     fn write<'a>(self: &Arc<ScratchFile>, pages: impl Iterator<Item = &'a mut VfsPage>) -> io::Result<()> {
-        for place in pages {
-            let Some(page) = place.in_memory() else { continue };
-            let slot = self.slots.lock().take().ok_or(io::ErrorKind::FileTooLarge)?;
-            let moved = FilePage { file: Arc::clone(self), slot, hash: place.hash };
-            self.file.write_all_at(&page[..], offset(slot))?;
-            place.content = PageStorage::File(Arc::new(moved));
+        let is_sealed = self.is_sealed.read();
+        if *is_sealed {
+            return Err(io::Error::other("the node has stopped"));
+        }
+        let mut pages = pages.filter(|page| page.in_memory().is_some()).peekable();
+        let mut bytes = Vec::new();
+        while pages.peek().is_some() {
+            let mut batch = Vec::with_capacity(WRITE_PAGES_MAX);
+            for place in pages.by_ref().take(WRITE_PAGES_MAX) {
+                let slot = self.slots.lock().take(place.hash).ok_or(io::ErrorKind::FileTooLarge)?;
+                batch.push((FilePage { file: Arc::clone(self), slot, hash: place.hash }, place));
+            }
+            batch.sort_unstable_by_key(|(moved, _)| moved.slot);
+            for run in batch.chunk_by(|(one, _), (next, _)| one.slot + 1 == next.slot) {
+                bytes.clear();
+                for page in run.iter().filter_map(|(_, place)| place.in_memory()) {
+                    bytes.extend_from_slice(&page[..]);
+                }
+                self.file.write_all_at(&bytes, offset(run[0].0.slot))?;
+            }
+            for (moved, place) in batch {
+                place.content = PageStorage::File(Arc::new(moved));
+            }
         }
         Ok(())
     }
@@ -250,8 +278,9 @@ impl ScratchFile {
     /// Punches holes for the free slots if there are many, to return their space to the file system. If the
     /// file system does not support holes, the slots keep their space until they are reused.
     fn return_space(&self) {
+        let is_sealed = self.is_sealed.read();
         let mut free = match &mut *self.slots.lock() {
-            slots if slots.free.len() >= SCRATCH_PAGES_FREE => std::mem::take(&mut slots.free),
+            slots if !*is_sealed && slots.free.len() >= SCRATCH_PAGES_FREE => std::mem::take(&mut slots.free),
             _ => return,
         };
         free.sort_unstable();
@@ -270,13 +299,16 @@ impl ScratchFile {
 }
 
 impl ScratchSlots {
-    /// Allocates a slot. Prefers the most recently freed slot, which is probably still in the page cache.
-    fn take(&mut self) -> Option<u32> {
-        self.free.pop().or_else(|| self.holes.pop()).or_else(|| {
-            let added = self.count;
-            self.count = added.checked_add(1)?;
-            Some(added)
-        })
+    /// Allocates a slot for a page with this hash. Prefers the most recently freed slot, which is probably
+    /// still in the kernel's cache.
+    fn take(&mut self, hash: u64) -> Option<u32> {
+        if let Some(slot) = self.free.pop().or_else(|| self.holes.pop()) {
+            self.hashes[slot as usize] = hash;
+            return Some(slot);
+        }
+        let count = u32::try_from(self.hashes.len() + 1).ok()?;
+        self.hashes.push(hash);
+        Some(count - 1)
     }
 }
 
@@ -473,7 +505,7 @@ impl VfsDatabase {
 
 impl Vfs {
     /// Turns on disk mode for the databases that are created afterwards. Their pages are moved to `file`,
-    /// which must be empty.
+    /// which must be empty, unless a [`ScratchIndexReader`](super::ScratchIndexReader) is used next.
     pub fn use_file(&self, file: File) {
         let fault = Arc::clone(&self.registration.fault);
         *self.file.lock() = Some(Arc::new(ScratchFile::new(file, fault)));
@@ -515,6 +547,9 @@ impl Vfs {
             Ok(())
         };
         let moved = move_all();
+        if *file.is_sealed.read() {
+            return Ok(());
+        }
         file.has_failed.store(moved.is_err(), Ordering::Relaxed);
         file.return_space();
         moved

@@ -13,7 +13,7 @@
 //! continue the collected pages. Those pages are then discarded, so pages of two transactions are never
 //! mixed.
 //!
-//! The thread that runs Raft adds and takes the pages. If the node keeps its databases in a temporary file
+//! The thread that runs Raft adds and takes the pages. If the node keeps its databases in a file
 //! (*[disk mode]*), another thread moves the collected pages to that file meanwhile, so that a transaction
 //! can be larger than memory.
 //!

@@ -235,10 +235,10 @@ impl<S: Clone + Default> Disk<S> {
     }
 
     /// Returns the data with which a server starts. At most `log_memory` bytes of the log are in memory,
-    /// unless the server has amnesia.
+    /// unless the log has only its bootstrap entry.
     pub fn start(&self, log_memory: u64) -> Start {
         let mut log = StoredLog::new(Index(self.first), self.entries.clone());
-        if !self.has_amnesia {
+        if log.next_index() > Index(2) {
             log.evict(log_memory as usize);
         }
         Start {

@@ -15,7 +15,9 @@
 //! searches those too, so a client of a quiet database gets its answer even after a long outage.
 
 use super::command::CommitTag;
-use crate::wire::outcome::OutcomeResponse;
+use crate::codec::{Reader, Truncated};
+use crate::wire::outcome::{OutcomeResponse, Receipt};
+use bytes::BufMut;
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use twox_hash::XxHash3_64;
@@ -23,6 +25,8 @@ use twox_hash::XxHash3_64;
 /// The largest number of ids in the main list, which then takes 10 MiB. At 16,000 transactions a second, the
 /// list reaches back 16 seconds.
 const COMMIT_IDS_MAX: usize = 262_144;
+/// The number of ids of the main list that a clean stop saves for the next start.
+const SAVED_IDS_MAX: usize = 16_384;
 /// The number of ids that each database keeps after they have left the main list.
 const OLDER_IDS_MAX: usize = 64;
 /// The largest number of databases that keep such older ids, which then take 5 MiB. If one more database
@@ -128,6 +132,44 @@ impl CommitIds {
             CommitIdList { complete_after: index, older_after: index, ..CommitIdList::default() };
     }
 
+    /// Shortens the main list to [`SAVED_IDS_MAX`] ids, and encodes all remaining ids.
+    pub fn save(&self, out: &mut Vec<u8>) {
+        let list = &mut *self.list.lock();
+        while list.entries.len() > SAVED_IDS_MAX {
+            list.make_room();
+        }
+        out.put_u64_le(list.complete_after);
+        out.put_u64_le(list.older_after);
+        for entry in list.older.values().flatten().chain(&list.entries) {
+            for number in [entry.index, entry.database, entry.mark.id] {
+                out.put_u64_le(number);
+            }
+            out.put_slice(&entry.mark.receipt.to_bytes());
+        }
+    }
+
+    /// Replaces the list by the result of [`CommitIds::save`], which must be the rest of `saved`.
+    pub fn restore(&self, saved: &mut Reader) -> Result<(), Truncated> {
+        let mut list = CommitIdList {
+            complete_after: saved.u64()?,
+            older_after: saved.u64()?,
+            ..CommitIdList::default()
+        };
+        while saved.remaining() > 0 {
+            let index = saved.u64()?;
+            let database = saved.u64()?;
+            let id = saved.u64()?;
+            let mut receipt = [0; Receipt::SIZE];
+            receipt.copy_from_slice(&saved.take(Receipt::SIZE)?);
+            let mark = CommitTag { id, receipt: Receipt::from_bytes(&receipt) };
+            let is_recent = index > list.complete_after;
+            let entries = if is_recent { &mut list.entries } else { list.older.entry(database).or_default() };
+            entries.push_back(CommitIdEntry { index, mark, database });
+        }
+        *self.list.lock() = list;
+        Ok(())
+    }
+
     /// Searches the entries after the index `after` for a page client's commit with this id. Also searches
     /// the older ids of `database`.
     pub fn find(&self, database: &[u8], id: u64, after: u64) -> IdLookup {
@@ -161,7 +203,6 @@ impl CommitIds {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::outcome::Receipt;
 
     #[test]
     fn the_answer_is_no_only_where_the_list_is_complete() {

@@ -73,7 +73,7 @@ impl FsmError {
 
 /// The state machine that consists of all databases of a node.
 pub struct Fsm {
-    registry: Arc<DatabaseRegistry>,
+    pub(super) registry: Arc<DatabaseRegistry>,
     /// While any pieces are set aside: the last log index at which there were none, and the state of the
     /// databases at that index. Snapshots use this state.
     before_staging: Mutex<Option<(u64, Snapshot)>>,
@@ -235,6 +235,17 @@ impl Fsm {
         self.registry.ids().restart(self.registry.vfs().index());
         self.registry.note_applied();
         Ok(())
+    }
+
+    /// Removes all databases of a node that has no sessions yet, including those that a failed start has
+    /// left in the VFS.
+    pub fn clear(&self) {
+        let vfs = self.registry.vfs();
+        vfs.set_index(0);
+        self.replace(&Snapshot { databases: Vec::new() }).expect("only a session can block a database");
+        for database in vfs.databases() {
+            vfs.remove_database(database.name());
+        }
     }
 
     fn on_database(

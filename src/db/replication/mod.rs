@@ -10,6 +10,7 @@
 //! | [`command`] | encodes and decodes the payload of log entries |
 //! | [`snapshot`] | encodes and decodes the content of snapshots |
 //! | [`fsm`] | the replicated state machine: applies entries, and captures and restores snapshots |
+//! | `saved_state` | saves the state machine at a clean stop in disk mode, and restores it |
 //! | [`proposal_group`] | batches transactions on their way to the thread that runs Raft |
 //! | [`staging`] | replicates a large transaction as several log entries |
 //! | [`difference`] | transfers a snapshot by sending only the pages that the follower lacks |
@@ -24,5 +25,6 @@ pub mod fsm;
 pub mod leadership;
 pub mod page_locks;
 pub mod proposal_group;
+mod saved_state;
 pub mod snapshot;
 pub mod staging;

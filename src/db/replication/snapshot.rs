@@ -166,20 +166,22 @@ impl Snapshot {
     /// into `store`. Reads `content` to its end. In disk mode, only a few pages at a time are in memory
     /// before they move to the scratch file.
     pub fn read_into(store: &PageStore, content: &mut dyn Read) -> Result<Snapshot, SnapshotError> {
-        Snapshot::read(SnapshotDecoder { inner: content, offset: 0, store, placeholder: None })
+        Snapshot::read(SnapshotDecoder { inner: content, offset: 0, store, visitor: None })
     }
 
     /// Reads `content` to its end, and fails if the snapshot could not be restored. Keeps only the first page
     /// of each database in memory.
     pub fn verify(content: &mut dyn Read) -> Result<(), String> {
-        let placeholder = Some(Arc::new([0; PAGE_SIZE]));
-        let read = Snapshot::read(SnapshotDecoder {
-            inner: content,
-            offset: 0,
-            store: &PageStore::default(),
-            placeholder,
-        });
-        read.and_then(|snapshot| snapshot.check()).map_err(|error| error.to_string())
+        Snapshot::visit_pages(content, &mut |_| true)
+    }
+
+    /// Like [`Snapshot::verify`], and passes each page to `visit`. Fails as soon as `visit` returns false.
+    pub fn visit_pages(content: &mut dyn Read, visit: VisitPage<'_>) -> Result<(), String> {
+        let store = &PageStore::default();
+        let placeholder = Arc::new([0; PAGE_SIZE]);
+        let decoder =
+            SnapshotDecoder { inner: content, offset: 0, store, visitor: Some((visit, placeholder)) };
+        Snapshot::read(decoder).and_then(|snapshot| snapshot.check()).map_err(|error| error.to_string())
     }
 
     fn read(mut content: SnapshotDecoder<'_>) -> Result<Snapshot, SnapshotError> {
@@ -211,14 +213,16 @@ impl Snapshot {
     }
 }
 
+type VisitPage<'a> = &'a mut dyn FnMut(&[u8; PAGE_SIZE]) -> bool;
+
 /// Decodes the fields of a snapshot from a stream.
 struct SnapshotDecoder<'a> {
     inner: &'a mut dyn Read,
     offset: usize,
     store: &'a PageStore,
-    /// If the snapshot is only being verified, a shared page that replaces all pages except the first page of
-    /// each database.
-    placeholder: Option<PageRef>,
+    /// If the pages are only visited: the function that gets them, and a shared page that replaces all pages
+    /// except the first page of each database.
+    visitor: Option<(VisitPage<'a>, PageRef)>,
 }
 
 impl SnapshotDecoder<'_> {
@@ -263,7 +267,11 @@ impl SnapshotDecoder<'_> {
     fn page(&mut self, is_first: bool) -> Result<PageRef, SnapshotError> {
         let mut page: PageRef = Arc::new([0; PAGE_SIZE]);
         self.fill(Arc::get_mut(&mut page).expect("the page was allocated on the line above"))?;
-        Ok(self.placeholder.clone().filter(|_| !is_first).unwrap_or(page))
+        let Some((visit, placeholder)) = &mut self.visitor else { return Ok(page) };
+        if !visit(&page) {
+            return Err(SnapshotError::Unreadable("the rest of the snapshot was not read".into()));
+        }
+        Ok(if is_first { page } else { placeholder.clone() })
     }
 
     /// In disk mode, moves `pages` to the scratch file. The caller must not pass the first page of a

@@ -25,8 +25,8 @@ const STORE_PERIOD_MS: u64 = 500;
 /// Passes the applied position from the Raft thread to [`LocalCopy`], and decides when to save it.
 pub struct Publisher {
     copy: Arc<LocalCopy>,
-    /// Applied index that was last published, and whether this server was then a voter or stand-by, and so
-    /// received log entries.
+    /// Applied index that was last published, and whether this server then had a copy that queries could
+    /// use.
     published: (Index, bool),
     /// Index of the position that is saved on disk. It starts at 1, because the first entry is always
     /// committed.
@@ -47,7 +47,8 @@ impl Publisher {
         let status = core.status();
         let stored = stored.filter(|(index, term)| core.term_at(*index) == Some(*term));
         self.stored = stored.map_or(self.stored, |(index, _)| index);
-        match stored {
+        let preloaded = replica.preloaded().map(|state| (state.index, state.term));
+        match stored.max(preloaded) {
             // A sole voter is about to commit its whole log, so its queries only need to wait for the last
             // index. Term 0 matches no entry, so this position does not commit anything by itself.
             _ if is_sole_voter(core) => self.copy.set_recovered(position(status.last_index, Term(0))),
@@ -72,7 +73,8 @@ impl Publisher {
         let core = replica.core();
         let applied = replica.applied();
         let own = core.status().configuration.get(core.id());
-        let current = (applied, own.is_some_and(|own| own.role != RaftRole::Spare));
+        let is_readable = own.is_some_and(|own| own.role != RaftRole::Spare) && !replica.must_rewind();
+        let current = (applied, is_readable);
         if std::mem::replace(&mut self.published, current) != current {
             self.copy.set_applied(position(applied, core.term_at(applied).unwrap_or(Term(0))), current.1);
         }

@@ -43,7 +43,7 @@ pub struct Applier {
     disk_space: Arc<DiskSpace>,
     latency: Arc<Latency>,
     staging: Arc<StagingQueue>,
-    fsm: Fsm,
+    fsm: Arc<Fsm>,
 }
 
 /// Channel on which the Raft thread sends the result of a request that is not a proposal.
@@ -64,7 +64,14 @@ impl Applier {
         let disk_space = resources.disk_space.clone();
         let latency = resources.latency.clone();
         let staging = resources.staging.clone();
-        Applier { fsm: Fsm::new(registry.clone()), registry, leadership, disk_space, latency, staging }
+        Applier {
+            fsm: Arc::new(Fsm::new(registry.clone())),
+            registry,
+            leadership,
+            disk_space,
+            latency,
+            staging,
+        }
     }
 
     /// Creates another state machine for the same databases. The caller must empty the databases before it
@@ -76,8 +83,13 @@ impl Applier {
             disk_space: self.disk_space.clone(),
             latency: self.latency.clone(),
             staging: self.staging.clone(),
-            fsm: Fsm::new(self.registry.clone()),
+            fsm: Arc::new(Fsm::new(self.registry.clone())),
         }
+    }
+
+    /// Returns the databases' state machine, for the work before Raft starts and after it has stopped.
+    pub fn fsm(&self) -> Arc<Fsm> {
+        self.fsm.clone()
     }
 
     fn has(&self, defect: DatabaseDefect) -> bool {

@@ -28,7 +28,8 @@ use crate::node::follower_reads::Publisher;
 use crate::node::membership::admissions::{AddressAdmission, Participation};
 use crate::node::membership::agreement::ClusterOrigin;
 use crate::node::membership::split_brain::{SplitBrainCheck, SplitBrainFinding};
-use crate::node::replica::{AcceptedEvents, Ports, Replica, ReplicaEvent, ReplicaFault};
+use crate::node::page_cache::{PageKeeper, saved_position};
+use crate::node::replica::{AcceptedEvents, Ports, Preloaded, Replica, ReplicaEvent, ReplicaFault};
 use crate::node::report::metered::MeteredSpools;
 use crate::node::session::log_reader::{LogRequest, LogSource};
 use crate::node::settings::{Bootstrap, NodeSettings};
@@ -67,6 +68,10 @@ pub struct Driver {
     /// Texts of the refusals that are already in the journal.
     refusals: BTreeSet<String>,
     pub(super) downgrade: DowngradeWatch,
+    /// The state that the databases have before the start, unless they are empty.
+    preloaded: Option<Preloaded>,
+    /// Saves the databases after a clean stop in disk mode.
+    keeper: Option<PageKeeper>,
 }
 
 /// Queues from which the Raft thread takes its events. The queue of session requests is in [`NodePorts`]
@@ -128,7 +133,21 @@ impl Driver {
             is_blank: false,
             refusals: BTreeSet::new(),
             downgrade: DowngradeWatch::default(),
+            preloaded: None,
+            keeper: None,
         }
+    }
+
+    /// Hands over the databases that were set up while the directory was loaded. Must precede the start.
+    pub fn adopt(&mut self, applier: Applier, preloaded: Option<Preloaded>, keeper: Option<PageKeeper>) {
+        self.replica = Replica::new(self.unstarted_core.clone(), applier);
+        self.preloaded = preloaded;
+        self.keeper = keeper;
+    }
+
+    /// Makes the store soon check the files that the start has not read.
+    pub fn scrub_early(&self) {
+        self.ports.store.scrub_early();
     }
 
     /// Restores the databases from the loaded snapshot, and starts the Raft core. A server that has always
@@ -140,6 +159,9 @@ impl Driver {
         loaded: store::LoadedState<Snapshot>,
     ) -> Result<(), ReplicaFault> {
         self.ports.peers.run_on(runtime);
+        if self.keeper.is_some() {
+            self.ports.store.begin_outline(&loaded.log);
+        }
         let snapshot_bytes = loaded.snapshot.as_ref().map_or(0, |snapshot| snapshot.stored_bytes);
         self.registry.vfs().transaction_limits().set_snapshot_bytes(snapshot_bytes);
         let (snapshot, content) = loaded.snapshot.map(|s| (s.point, s.content)).unzip();
@@ -163,7 +185,10 @@ impl Driver {
         }
         let now = self.now();
         self.ports.peers.introduce(self.ports.membership.own(), self.ports.membership.record().as_ref());
-        self.replica.start(&mut self.ports, now, start, content)?;
+        match self.preloaded {
+            Some(state) => self.replica.start_preloaded(&mut self.ports, now, start, state)?,
+            None => self.replica.start(&mut self.ports, now, start, content)?,
+        }
         self.publisher.start(&self.replica, self.ports.store.read_committed());
         Ok(())
     }
@@ -322,8 +347,14 @@ impl Driver {
     /// Gives up the leadership and closes the log, so that the next start finds the log complete.
     pub fn close(mut self) {
         self.disconnect();
+        let saved = saved_position(&self.replica).map_or(Index(0), |(index, _)| index);
+        let outline = self.ports.store.take_outline(saved.min(self.replica.core().status().persisted_index));
         if let Err(error) = self.ports.store.stop() {
             self.fence.raise(error.to_string());
+        }
+        let is_sound = self.fence.reason().is_none() && self.registry.vfs().fault().is_none();
+        if let Some(keeper) = self.keeper.filter(|_| is_sound) {
+            keeper.keep(&self.replica, outline);
         }
     }
 
@@ -339,6 +370,9 @@ impl Driver {
         let Time(now_ms) = self.now();
         self.sources.log.note_applied(self.replica.applied(), Time(now_ms));
         self.publisher.publish(&self.replica);
+        if let Some(index) = self.replica.take_reread_request() {
+            self.ports.reread_snapshot(index);
+        }
         if let Some(committed) = self.publisher.take_to_store(&self.replica, Time(now_ms)) {
             self.ports.store.note_committed(committed);
         }

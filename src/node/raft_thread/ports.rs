@@ -17,6 +17,7 @@ use crate::db::{self, Snapshot};
 use crate::net::peer::{Peers, Recipient};
 use crate::node::membership::Membership;
 use crate::node::membership::split_brain;
+use crate::node::preloading::{read_databases, reread_databases};
 use crate::node::replica::{
     HeldMessages, Ports, Replica, ReplicaEvent, ReplicaFault, ReplicaRequest, SnapshotOpened, SnapshotRead,
 };
@@ -104,6 +105,20 @@ pub fn request(request: db::SessionRequest) -> ReplicaRequest<Applier> {
 }
 
 impl NodePorts {
+    /// Reads this server's own snapshot, which ends at `index`, on another thread.
+    pub(super) fn reread_snapshot(&self, index: Index) {
+        let reads = self.reads.clone();
+        let stopped = self.stopped.clone();
+        let pages = self.pages.clone();
+        let directory = self.store.path().to_owned();
+        tokio::task::spawn_blocking(move || {
+            let read = |inner: &mut dyn Read| read_databases(&pages, &mut WhileRunning { inner, stopped });
+            let snapshot = catch_unwind(AssertUnwindSafe(|| reread_databases(&directory, index, read)));
+            let snapshot = snapshot.unwrap_or_else(|_| Err("the thread that read it panicked".into()));
+            let _ = reads.send(ReplicaEvent::SnapshotReread(snapshot));
+        });
+    }
+
     /// Returns the callback with which the store delivers log entries that it has read for the server `to`. A
     /// failed read is logged, and delivered as an empty list.
     fn on_entries(&self, to: ServerId, first: Index) -> store::OnEntries {

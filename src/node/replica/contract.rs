@@ -289,6 +289,9 @@ pub enum ReplicaEvent<M: StateMachine, S> {
     SnapshotOpened(SnapshotOpened),
     /// [`Ports::read_snapshot`] has finished.
     SnapshotRead(SnapshotRead<M, S>),
+    /// This server's own snapshot was read again, after
+    /// [`Replica::take_reread_request`](super::Replica::take_reread_request).
+    SnapshotReread(Result<M::Snapshot, String>),
     /// Log entries were read from the disk.
     EntriesRead {
         /// Server for which the entries were read.

@@ -33,6 +33,7 @@
 //! | `proposals` | tracks the commands that this server has executed but not yet committed |
 //! | `held` | holds messages back until a disk write is durable |
 //! | `read_back` | reads committed entries from the disk if they are not in memory |
+//! | `preloaded` | starts with a state machine that is already ahead of the snapshot |
 //! | `planted` | has deliberate bugs with which the simulators are tested |
 //!
 //! [Raft core]: ../../../docs/glossary.md#raft-core
@@ -41,6 +42,7 @@
 mod contract;
 mod held;
 mod planted;
+mod preloaded;
 mod proposals;
 mod read_back;
 
@@ -51,6 +53,7 @@ pub use contract::{
 pub use held::{DiskReports, HeldMessages};
 #[doc(hidden)]
 pub use planted::ReplicaDefect;
+pub use preloaded::Preloaded;
 pub use proposals::refused;
 
 use crate::config::APPEND_BYTES_MAX;
@@ -90,6 +93,7 @@ pub struct Replica<M: StateMachine> {
     /// Whether the state machine was last told that a leadership transfer is in progress.
     is_transferring: bool,
     installing: Option<Installing<M::Snapshot>>,
+    preload: Option<preloaded::PendingPreload<M::Snapshot>>,
     fault: Option<ReplicaFault>,
     defect: Option<planted::ReplicaDefect>,
 }
@@ -121,6 +125,7 @@ impl<M: StateMachine> Replica<M> {
             waiting: BTreeMap::new(),
             is_transferring: false,
             installing: None,
+            preload: None,
             fault: None,
             defect: None,
         }
@@ -244,6 +249,7 @@ impl<M: StateMachine> Replica<M> {
             ReplicaEvent::LogFollowed { after } => Input::LogFollowed { after },
             ReplicaEvent::SnapshotOpened(opened) => return self.on_snapshot_opened(ports, now, opened),
             ReplicaEvent::SnapshotRead(read) => return self.on_snapshot_read(ports, now, read),
+            ReplicaEvent::SnapshotReread(read) => return self.on_snapshot_reread(ports, now, read),
             ReplicaEvent::EntriesRead { to, entries } if to == self.core.id() => {
                 return self.on_own_entries_read(ports, now, entries);
             }
@@ -280,6 +286,8 @@ impl<M: StateMachine> Replica<M> {
         self.step(ports, now, Input::Receive { from, message })?;
         let by_difference = match self.core.gap(id) {
             None => return Ok(()),
+            // A difference is made from the state at the applied index.
+            Some(_) if self.preload.is_some() => false,
             Some(LogGap::BeyondLog) => true,
             Some(LogGap::InLog { after, log_bytes }) => self.machine.is_difference_cheaper(after, log_bytes),
         };
@@ -335,7 +343,7 @@ impl<M: StateMachine> Replica<M> {
                 Input::SnapshotFailed { index }
             }
             store::StoreEvent::SnapshotUrgent | store::StoreEvent::SnapshotSpaceBack => Input::RetrySnapshot,
-            store::StoreEvent::SnapshotNeeded { through } => Input::RenewSnapshot { through },
+            store::StoreEvent::SnapshotNeeded { through } => return self.renew_snapshot(ports, now, through),
             store::StoreEvent::Replaced { through } => Input::LogRemoved { through },
             store::StoreEvent::Damaged { .. } | store::StoreEvent::Scrubbed => return Ok(()),
             store::StoreEvent::SnapshotInstalled { index } => {
@@ -610,12 +618,17 @@ impl<M: StateMachine> Replica<M> {
     fn capture_at(&self, index: Index) -> M::Snapshot {
         let settled = self.machine.staging_after().unwrap_or(self.applied);
         assert_eq!(index, settled, "a snapshot is captured at the settled index");
+        assert!(self.preload.is_none(), "the state machine is ahead of the applied index");
         self.machine.capture()
     }
 
     /// Applies committed entries in log order, until an entry must first be read from the disk or is blocked
     /// by a session. A command that was executed on this server is only published.
     fn apply_committed(&mut self) -> Result<(), ReplicaFault> {
+        self.resolve_preload()?;
+        if self.preload.is_some() {
+            return Ok(());
+        }
         while self.applied < self.committed && !self.is_blocked && self.installing.is_none() {
             let index = self.applied.next();
             let Some(entry) = self.core.entry(index).or_else(|| self.read_back.get(index)) else {
@@ -650,6 +663,7 @@ impl<M: StateMachine> Replica<M> {
         if restored
             .map_err(|ReplicaFault(fault)| ReplicaFault(format!("restore snapshot {index}: {fault}")))?
         {
+            self.preload = None;
             self.applied = index;
             self.committed = index.max(self.committed);
             self.read_back.forget_through(index);

@@ -56,7 +56,7 @@ impl<M: StateMachine> Replica<M> {
     /// Requests the next committed entries from the disk if they are not in memory. Does nothing while
     /// entries from an earlier read remain to be applied.
     pub(super) fn read_if_missing(&mut self, ports: &mut impl Ports<M>, now: Time) {
-        if self.read_back.entries.is_empty() {
+        if self.read_back.entries.is_empty() && self.preload.is_none() {
             self.read_next(ports, now);
         }
     }

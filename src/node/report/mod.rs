@@ -89,7 +89,7 @@ pub struct NodeRecords {
     /// TLS configuration of the node, if it uses TLS.
     pub tls: OnceLock<Arc<Tls>>,
     /// Description of a difference between the servers' databases, as long as that alarm lasts.
-    divergence: Mutex<Option<String>>,
+    pub(super) divergence: Mutex<Option<String>>,
     /// Failure domain that each server has last reported to this node.
     failure_domains: Mutex<HashMap<ServerId, u64>>,
     /// Meter of the phase of loading that runs outside the Raft thread, if there is one.

@@ -4,12 +4,13 @@ use super::ports::{Hands, Letter, List};
 use super::{Event, Node, World, trace};
 #[cfg(feature = "planted-bugs")]
 use crate::Defect;
+use crate::check::value_of_command;
 use crate::disk::Disk;
 use crate::random::Random;
 use crate::settings::Settings;
 use dqlite::internals::config::APPLY_RETRY_MS;
-use dqlite::internals::node::replica::{self, HeldMessages, Replica, ReplicaFault};
-use dqlite::internals::raft::{Configuration, Entry, Index, Message, Raft, ServerState, Time};
+use dqlite::internals::node::replica::{self, HeldMessages, Preloaded, Replica, ReplicaFault};
+use dqlite::internals::raft::{Configuration, Entry, EntryKind, Index, Message, Raft, ServerState, Time};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 
@@ -59,10 +60,37 @@ impl World {
         let list = server.disk.snapshot.as_ref().map(|(_, list)| list.clone());
         let start = server.disk.start(self.settings.log_memory);
         let now = self.local_time(node);
+        let preloaded = self.preload(node).filter(|_| self.defect.is_none() && seed.is_multiple_of(2));
+        if preloaded.is_some() {
+            self.count("start with preloaded data");
+        }
         let mut hands = Hands::of(self, node);
-        let result = replica.start(&mut hands, now, start, list);
+        let result = match preloaded {
+            Some((state, values)) => {
+                replica.machine_mut().values = values;
+                replica.start_preloaded(&mut hands, now, start, state)
+            }
+            None => replica.start(&mut hands, now, start, list),
+        };
         let (sent, _) = hands.sent();
         self.after(node, replica, result, sent);
+    }
+
+    /// Returns the list after the commit that the server has recorded on its disk, as a real node preloads it.
+    fn preload(&self, node: usize) -> Option<(Preloaded, Vec<u64>)> {
+        let disk = &self.nodes[node].disk;
+        let (index, term) = disk.recollection.committed?;
+        let after = disk.snapshot.as_ref().map_or(0, |(point, _)| point.index.0);
+        let log = (disk.first..=index.0).zip(&disk.entries).filter(|(position, _)| *position > after);
+        log.clone().find(|(position, entry)| *position == index.0 && entry.term == term)?;
+        let commands = log.filter(|(_, entry)| entry.kind == EntryKind::Command);
+        let mut values = self.stored_list(node);
+        values.extend(commands.filter_map(|(_, entry)| value_of_command(&entry.payload)));
+        Some((Preloaded { index, term, snapshot_data_bytes: 0 }, values))
+    }
+
+    fn stored_list(&self, node: usize) -> Vec<u64> {
+        self.nodes[node].disk.snapshot.as_ref().map(|(_, list)| list.clone()).unwrap_or_default()
     }
 
     /// Passes one event to a server, which carries out everything that follows from it.
@@ -83,7 +111,12 @@ impl World {
         }
         let server = &mut self.nodes[node];
         server.returned.set((returned + server.returned.get()).saturating_sub(sent_again));
+        let must_reread = replica.take_reread_request().is_some();
         self.after(node, replica, result, sent);
+        if must_reread {
+            self.count("preloaded data given up");
+            self.handle(node, replica::ReplicaEvent::SnapshotReread(Ok(self.stored_list(node))));
+        }
     }
 
     /// Takes over the results of an event: messages, answers to clients, disk requests and the next tick.

@@ -35,7 +35,7 @@ def scratch_file(member):
     directory = f"/proc/{member.process.pid}/fd"
     for name in os.listdir(directory):
         with contextlib.suppress(OSError):
-            if "/tmp-pages" in os.readlink(os.path.join(directory, name)):
+            if "/page-cache" in os.readlink(os.path.join(directory, name)):
                 return os.path.join(directory, name)
     raise AssertionError("the node has no scratch file")
 
