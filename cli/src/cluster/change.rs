@@ -224,9 +224,10 @@ impl ClusterChange<'_> {
             command(role),
             command(server.role)
         ));
+        let needs_data = role != Role::Spare && server.role != Role::Voter;
         let assigned = tokio::select! {
             assigned = self.try_to_assign(server, role, is_reachable) => assigned,
-            never = self.print_progress(server), if role != Role::Spare && server.role != Role::Voter => never,
+            never = self.print_progress(server), if needs_data => never,
         };
         let Err(why) = assigned else { return Ok(()) };
         let why = why.context(format!("{} could not become a {}", server.address, role_name(role)));
@@ -297,7 +298,8 @@ impl ClusterChange<'_> {
         }
         Err(anyhow!(
             "it has not received the data of the cluster, and has shown no progress for {} s. A higher \
-             --timeout gives it more time. But if its node was created with another id than {}, it never will",
+             --timeout gives it more time. But if its node was created with another id than {}, it \
+             never will",
             limit.as_secs_f64(),
             server.id
         ))

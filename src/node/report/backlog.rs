@@ -3,7 +3,7 @@
 //! Raft knows only log indexes, and one entry may have 4 KB or 400 MB. So [`Backlogs`] converts the indexes
 //! to bytes for the [progress reports](super::progress). For example, a follower returns with its log at
 //! index 100, while the leader's log ends at 900. When the follower has reached index 300, its progress is
-//! the size of the entries 101 to 300, out of the size of the entries 101 to 900. New writes raise that total.
+//! the size of the entries 101 to 300, out of the size of the entries 101 to 900. New writes raise the total.
 //!
 //! A backlog can have millions of entries, and the Raft thread updates its view ten times a second. So the
 //! sums are kept, and each update adds only the entries that are new since the previous update.

@@ -62,7 +62,7 @@ impl LoadPhase {
 pub struct LoadAmount {
     /// Bytes that are processed.
     pub done: u64,
-    /// Bytes of the whole phase. `None` on a follower that receives the log, whose size only the leader knows.
+    /// Bytes of the whole phase. `None` while a follower receives the log: only the leader knows its size.
     pub total: Option<u64>,
 }
 
