@@ -45,7 +45,7 @@ use crate::values::{
     OutgoingStatement, ReceivedResult, RoundTripError, RowBatch, StatementOrigin, Value, Want, refuse_nul,
     refuse_nul_values,
 };
-use crate::wire::changes::Position;
+use crate::wire::changes::{ChangesFlags, Position};
 use crate::wire::files::{FilesDecoder, FilesPart};
 use crate::wire::frame::{FrameHeader, HEADER_SIZE};
 use crate::wire::handshake::Protocol;
@@ -469,8 +469,10 @@ impl ServerConnection {
         database: &str,
     ) -> Result<(Option<Position>, FilesDecoder), RoundTripError> {
         let name = Bytes::copy_from_slice(database.as_bytes());
+        let extras = ChangesFlags { any_size: true, ..ChangesFlags::default() };
         // A nonzero wait makes the server confirm that it is the leader and has the newest state.
-        let with_position = Request::Changes { after: Position::NONE, wait_ms: 1, name: name.clone() };
+        let with_position =
+            Request::ChangesWith { after: Position::NONE, wait_ms: 1, name: name.clone(), extras };
         let Some(mut files) = self.files(&with_position).await? else {
             let files = self.files(&Request::Dump { name }).await?;
             return Ok((None, files.ok_or_else(|| invalid("there are no files"))?));

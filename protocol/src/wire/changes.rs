@@ -29,8 +29,9 @@
 //! state that it has, which may be out of date. Otherwise only the leader replies, after it has confirmed
 //! that it still leads.
 //!
-//! Unless the index is 0, a u64 of flags may follow the database name. One flag, for example, asks for the
-//! changes of all databases. [`ChangesFlags`] describes the flags, and what they add to the response.
+//! A u64 of flags may follow the database name. One flag, for example, asks for the changes of all databases.
+//! [`ChangesFlags`] describes the flags, and what they add to the response. With index 0, only `any_size`
+//! counts: it allows a copy of more than 32 GiB, as [`super::files`] describes.
 //!
 //! # DIGEST
 //!

@@ -4,6 +4,10 @@
 //! FILES carries whole database files in a single frame, which can have many gigabytes. The caller passes the
 //! bytes to [`FilesDecoder`] as they arrive, and gets the content of each file back in pieces. The body is a
 //! count, followed by the name, the size and the bytes of each file; see [`super::response`].
+//!
+//! A frame header counts the body's words in 32 bits, which limits a frame to 32 GiB. A larger copy gets a
+//! *long header*: its `schema` is 1, and `extra` holds 16 more bits of the number of words. A server sends a
+//! long header only to a client that has set the flag `any_size` in its request (see [`super::changes`]).
 
 use std::ffi::CStr;
 
@@ -16,6 +20,16 @@ use crate::config::DATABASE_NAME_MAX;
 
 /// Maximum size of a file name in bytes, including its NUL. The limit leaves room for the suffix `-wal`.
 const NAME_SIZE_MAX: usize = 2 * (DATABASE_NAME_MAX + 1);
+
+/// Value of `schema` in a long header.
+const LONG_SCHEMA: u8 = 1;
+
+/// Returns the long header for a body of `size` bytes, or `None` if even that header cannot hold the size.
+pub(super) fn long_header(size: u64) -> Option<FrameHeader> {
+    let words = size / 8;
+    let extra = u16::try_from(words >> 32).ok()?;
+    Some(FrameHeader { words: words as u32, kind: ResponseType::Files as u8, schema: LONG_SCHEMA, extra })
+}
 
 /// Result of one step of [`FilesDecoder::next`].
 #[derive(Debug, PartialEq, Eq)]
@@ -46,7 +60,8 @@ pub struct FilesDecoder {
 impl FilesDecoder {
     /// Returns a decoder for the body that follows `header`, or `None` if the response is not FILES.
     pub fn new(header: FrameHeader) -> Option<FilesDecoder> {
-        let size = header.body_size();
+        let high_words = if header.schema == LONG_SCHEMA { u64::from(header.extra) << 32 } else { 0 };
+        let size = header.body_size() + high_words * 8;
         let is_files = header.kind == ResponseType::Files as u8;
         is_files.then_some(FilesDecoder { size, left: size, files: None, content: 0 })
     }
@@ -109,7 +124,7 @@ mod tests {
     use bytes::BufMut;
 
     use super::super::frame::HEADER_SIZE;
-    use super::super::response::{FileEntry, file_head, files_head};
+    use super::super::response::{FileEntry, file_head, files_head, files_head_with};
     use super::*;
 
     fn response() -> BytesMut {
@@ -139,6 +154,19 @@ mod tests {
                 FilesPart::End => return Ok(files),
             }
         }
+    }
+
+    #[test]
+    fn a_copy_of_a_hundred_gigabytes_is_sent_only_to_a_client_that_accepts_any_size() {
+        let file = FileEntry { name: b"app", size: 100 << 30 };
+        let mut out = BytesMut::new();
+        assert!(files_head(&mut out, &[file]).is_err());
+        files_head_with(&mut out, &[file], true).unwrap();
+        file_head(&mut out, file);
+        let header = FrameHeader::decode(*out.split_to(HEADER_SIZE).first_chunk().unwrap());
+        let mut decoder = FilesDecoder::new(header).unwrap();
+        assert_eq!(decoder.next(&mut out).unwrap(), FilesPart::File);
+        assert_eq!((decoder.content, decoder.left), (file.size, file.size));
     }
 
     #[test]

@@ -774,7 +774,9 @@ fn decode_changes(body: &mut Reader) -> Result<Request, Truncated> {
     let wait_ms = body.u64()?;
     let name = body.text()?;
     Ok(match body.u64().map(ChangesFlags::from_bits) {
-        Ok(extras) if after != Position::NONE => Request::ChangesWith { after, wait_ms, name, extras },
+        Ok(extras) if after != Position::NONE || extras.any_size => {
+            Request::ChangesWith { after, wait_ms, name, extras }
+        }
         _ => Request::Changes { after, wait_ms, name },
     })
 }

@@ -289,6 +289,12 @@ pub fn metadata(out: &mut BytesMut, failure_domain: u64, weight: u64) {
 /// Appends the start of FILES: the frame header, whose size includes all files, and the number of files. For
 /// each file, the caller then appends [`file_head`] and the content.
 pub fn files_head(out: &mut BytesMut, files: &[FileEntry<'_>]) -> Result<(), TooLarge> {
+    files_head_with(out, files, false)
+}
+
+/// Works like [`files_head`]. With `any_size`, files that exceed an ordinary frame get the long header that
+/// [`super::files`] describes.
+pub fn files_head_with(out: &mut BytesMut, files: &[FileEntry<'_>], any_size: bool) -> Result<(), TooLarge> {
     let mut body = 8u64;
     for file in files {
         assert!(file.size % 8 == 0, "a file of {} bytes is not a whole number of words", file.size);
@@ -296,7 +302,10 @@ pub fn files_head(out: &mut BytesMut, files: &[FileEntry<'_>]) -> Result<(), Too
         body = body.saturating_add(head).saturating_add(file.size);
     }
     // The sum saturates when it overflows. `header` then refuses it, but requires a multiple of 8.
-    let header = frame::header(ResponseType::Files as u8, 0, body & !7)?;
+    let header = match frame::header(ResponseType::Files as u8, 0, body & !7) {
+        Err(error) if any_size => super::files::long_header(body).ok_or(error)?,
+        header => header?,
+    };
     out.put_slice(&header.encode());
     out.put_u64_le(files.len() as u64);
     Ok(())

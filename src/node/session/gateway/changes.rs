@@ -64,8 +64,14 @@ impl GatewaySession {
     /// Responds with a copy of a database, preceded by its log position.
     ///
     /// With `is_newest`, the node first confirms that it leads, so that the copy includes every commit. A
-    /// client without the right to run SQL queries has no other way to make sure of that.
-    pub(super) async fn copy(&mut self, name: &Bytes, is_newest: bool) -> Result<(), Unanswered> {
+    /// client without the right to run SQL queries has no other way to make sure of that. `any_size` says
+    /// that the client accepts a copy of more than 32 GiB.
+    pub(super) async fn copy(
+        &mut self,
+        name: &Bytes,
+        is_newest: bool,
+        any_size: bool,
+    ) -> Result<(), Unanswered> {
         if is_newest && matches!(self.databases.mode, SessionMode::Leader(_)) {
             let resources = &self.gateway.resources;
             if !resources.leadership.has_lease() {
@@ -75,7 +81,7 @@ impl GatewaySession {
                 return Err(failure::NO_SUCH_DATABASE.into());
             }
         }
-        self.dump(name, true).await
+        self.dump(name, true, any_size).await
     }
 
     /// Executes BACKUP_STORED: records that a backup of `database` has everything up to `age_ms` ago.

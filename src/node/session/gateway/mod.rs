@@ -629,9 +629,12 @@ impl GatewaySession {
             }
             Request::Interrupt { .. } => response::empty(&mut self.out),
             Request::Pages(request) => Box::pin(self.answer_pages(request)).await?,
-            Request::Dump { name } => Box::pin(self.dump(&name, false)).await?,
+            Request::Dump { name } => Box::pin(self.dump(&name, false, false)).await?,
             Request::Changes { after: Position::NONE, wait_ms, name } => {
-                Box::pin(self.copy(&name, wait_ms != 0)).await?;
+                Box::pin(self.copy(&name, wait_ms != 0, false)).await?;
+            }
+            Request::ChangesWith { after: Position::NONE, wait_ms, name, extras } => {
+                Box::pin(self.copy(&name, wait_ms != 0, extras.any_size)).await?;
             }
             Request::Changes { after, wait_ms, name } => {
                 Box::pin(self.changes(after, wait_ms, &name, Default::default())).await?
@@ -816,12 +819,12 @@ impl GatewaySession {
     }
 
     /// Sends a copy of the database `name`. With `with_position`, the copy is preceded by the log position
-    /// that it corresponds to.
+    /// that it corresponds to. Without `any_size`, a copy of more than 32 GiB is refused.
     ///
     /// The pages of the copy stay in memory until they are sent, even if later transactions overwrite them.
     /// So the client must accept each chunk promptly, and is disconnected if too much is written in the
     /// meantime.
-    async fn dump(&mut self, name: &Bytes, with_position: bool) -> Result<(), Unanswered> {
+    async fn dump(&mut self, name: &Bytes, with_position: bool, any_size: bool) -> Result<(), Unanswered> {
         self.reach_local(name).await?;
         let database = self.gateway.resources.registry.get(name).ok_or(failure::NO_SUCH_DATABASE)?;
         let (position, image, written_max) = if with_position {
@@ -841,7 +844,7 @@ impl GatewaySession {
             FileEntry { name: &wal, size: 0 },
         ];
         let sent_files = &files[usize::from(position.is_none())..];
-        response::files_head(&mut self.out, sent_files).map_err(|_| failure::TOO_BIG)?;
+        response::files_head_with(&mut self.out, sent_files, any_size).map_err(|_| failure::TOO_BIG)?;
         if let Some(position) = position {
             response::file_head(&mut self.out, files[0]);
             position.encode(&mut self.out);
