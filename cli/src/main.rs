@@ -82,6 +82,7 @@ use database::verb_or_name;
 use datadir::{check, recover, repair};
 use environment::WithEnvironment;
 use import::{load, restore};
+use output::progress::{self, ProgressLine};
 use output::{CommandOutcome, printing, program_name};
 use run::lock::guard;
 
@@ -303,13 +304,35 @@ fn survive_file_size_limit() {
     let _ = signal_hook::flag::register(signal_hook::consts::SIGXFSZ, std::sync::Arc::default());
 }
 
+/// Returns whether a subcommand, or one of its own subcommands, was given `--json`.
+fn wants_json(given: &ArgMatches) -> bool {
+    matches!(given.try_get_one::<bool>("json"), Ok(Some(true)))
+        || given.subcommand().is_some_and(|(_, inner)| wants_json(inner))
+}
+
+/// Returns what the progress line says about the subcommand `name` while no step has a more precise text.
+/// Returns `None` for a subcommand that is short at any size of the data, or that runs until it is stopped.
+fn activity(name: &str, given: &ArgMatches) -> Option<&'static str> {
+    match name {
+        "backup" if given.contains_id("continuous") => None,
+        "backup" | "restore" | "load" | "link" | "database" => Some("working"),
+        "check" | "repair" | "recover" => Some("reading the data directory"),
+        "add" | "remove" | "move" | "assign" | "transfer" | "drain" => Some("waiting for the cluster"),
+        _ => None,
+    }
+}
+
 /// Runs the subcommand that `matches` names, or the SQL shell if there is none.
 fn run(matches: &ArgMatches) -> Result<CommandOutcome, clap::Error> {
     // The application that `dqlite run` starts must inherit the signal settings unchanged.
     if matches.subcommand_name() != Some("run") {
         survive_file_size_limit();
     }
-    let Some((_, given)) = matches.subcommand() else { return run_shell(matches) };
+    let Some((name, given)) = matches.subcommand() else { return run_shell(matches) };
+    if wants_json(given) {
+        progress::disable();
+    }
+    let _progress = activity(name, given).map(ProgressLine::if_slow);
     Ok(printing::final_outcome(match CliCommand::from_arg_matches(matches)? {
         // Skip `final_outcome`, which turns lost output into exit code 1. A node has done its work even if
         // nobody has read its output.

@@ -49,7 +49,7 @@ use crate::cluster::arguments::{ClusterArguments, explained_read, runtime};
 use crate::error::{Reword, followed_by};
 use crate::files::remove_side_files;
 use crate::import::HeaderPage;
-use crate::output::progress::{counted, megabytes};
+use crate::output::progress::{ProgressLine, counted, megabytes};
 use crate::output::{print_json, printable, program_name};
 use crate::sqlite_file::unchecked_note;
 
@@ -142,6 +142,7 @@ impl MoveBack<'_> {
         } else {
             copy(&db, &partial, !self.json).map_err(stays)?;
         }
+        let _progress = ProgressLine::if_slow("checking the copy");
         let verdict = partial.check(JournalMode::Wal, false);
         result.unchecked = verdict.reword(|problem| format!("the copy {problem}")).map_err(stays)?.unchecked;
         if !header.is_empty() && digest(&partial.file).map_err(unwritable)? != before.version.digest {

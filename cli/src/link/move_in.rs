@@ -36,6 +36,7 @@ use crate::import::ImportOptions;
 use crate::import::restore::{ExistingContent, RestoreDestination};
 use crate::import::source::SourceFile;
 use crate::interruption::{Leftover, uninterrupted};
+use crate::output::progress::ProgressLine;
 
 /// Suffix of the name of the local copy that is kept beside the link file.
 const KEPT: &str = ".before-dqlite";
@@ -111,7 +112,9 @@ impl MoveIn<'_> {
         let mut copy = PartialFile::create(&kept)?;
         signals::remove_on_signal(copy.path.clone())?;
         access.demand_owner(&copy.file, self.path)?;
+        let progress = ProgressLine::if_slow(&format!("writing {}", kept.display()));
         original.copy_to(&copy.file).with_context(unwritable)?;
+        drop(progress);
         self.check_writable(&uri.name)?;
         let notes = self.restore(&uri.name, &copy.path)?;
         *left = Some(Leftover::new(format!(

@@ -10,6 +10,7 @@ use std::io::{IsTerminal, Write, stdin, stdout};
 use anyhow::{Result, anyhow, bail};
 
 use super::printable;
+use super::progress::without_line;
 
 /// Options of commands that ask before they change something.
 #[derive(clap::Args)]
@@ -41,9 +42,11 @@ pub fn is_given(options: &Consent, question: &str) -> bool {
         eprintln!("dqlite: nothing was changed. To do it, run the same command with --yes");
         return false;
     }
-    print!("{question} Type yes: ");
     let mut answer = String::new();
-    let read = stdout().flush().and_then(|()| stdin().read_line(&mut answer));
+    let read = without_line(|| {
+        print!("{question} Type yes: ");
+        stdout().flush().and_then(|()| stdin().read_line(&mut answer))
+    });
     let agrees = read.is_ok() && answer.trim() == "yes";
     if !agrees {
         println!("Nothing was changed.");

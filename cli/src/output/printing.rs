@@ -11,6 +11,7 @@ use std::fmt::Arguments;
 use std::io::{Error, ErrorKind, Write, stderr, stdout};
 use std::sync::OnceLock;
 
+use crate::output::progress::without_line;
 use crate::output::{CommandOutcome, program_name};
 
 /// The first error that occurred while writing to standard output.
@@ -35,7 +36,7 @@ macro_rules! eprintln {
 
 /// Writes to standard output, and records a failure in `LOST`. This is the implementation of `print!`.
 pub fn print(text: Arguments<'_>) {
-    if let Err(error) = stdout().write_fmt(text) {
+    if let Err(error) = without_line(|| stdout().write_fmt(text)) {
         LOST.get_or_init(|| error);
     }
 }
@@ -43,7 +44,7 @@ pub fn print(text: Arguments<'_>) {
 /// Writes to standard error, and ignores a failure. This is the implementation of `eprint!`.
 pub fn print_error(text: Arguments<'_>) {
     // If standard error fails, there is nowhere left to report the failure.
-    let _ = stderr().write_fmt(text);
+    let _ = without_line(|| stderr().write_fmt(text));
 }
 
 /// Returns the final outcome of a command. If a write to standard output has failed, `CommandOutcome::Good`

@@ -17,6 +17,7 @@ use dqlite::{Error, params};
 use super::dump::dump;
 use super::statements::Shell;
 use crate::failure::SqlWorkError;
+use crate::output::progress::ProgressLine;
 use crate::quoting::terminated;
 
 /// A subquery for all schema objects of the database, and the temporary objects of the connection. For
@@ -123,6 +124,7 @@ impl Shell {
             let database = words.get(1).map_or(self.connection.database().name(), String::as_str);
             return self.copy(database.to_owned()).await;
         }
+        let _progress = (!self.out.is_terminal).then(|| ProgressLine::if_slow("dumping"));
         if self.connection.is_in_transaction() {
             return dump(&mut self.connection, &mut self.out, words).await;
         }

@@ -22,6 +22,7 @@ use crate::backup::partial::PartialFile;
 use crate::failure::SqlWorkError;
 use crate::interruption::remove_on_signal;
 use crate::output::consent::{Consent, is_given};
+use crate::output::progress::ProgressLine;
 
 impl Shell {
     /// Saves `database` in the working directory, as an SQLite file of the same name and possibly a `-wal`
@@ -34,8 +35,11 @@ impl Shell {
         let mut dump = self.client.database(&database).with_read_mode(self.read_mode).dump().await?;
         let mut partial = PartialFile::beside(Path::new(&database))?;
         remove_on_signal(partial.path.clone())?;
+        let mut progress = ProgressLine::if_slow(&format!("copying {database}"));
+        let mut received = 0;
         while let Some(piece) = dump.next().await? {
-            partial.append(&piece).with_context(|| partial.path.display().to_string())?;
+            received += partial.append(&piece).with_context(|| partial.path.display().to_string())? as u64;
+            progress.update(received, dump.size());
         }
         Ok(partial.rename_with_wal().context(database)?)
     }

@@ -45,6 +45,7 @@ impl ShellOutput {
 impl Write for ShellOutput {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.is_terminal {
+            crate::output::progress::dismiss_steps();
             self.out.write_all(printable(bytes).as_bytes())?;
         } else {
             self.out.write_all(bytes)?;

@@ -26,6 +26,7 @@ use super::splitter::{CompleteStatement, STATEMENT_SIZE_MAX, Splitter};
 use super::text::{BYTE_ORDER_MARK, FileEncoding, LinePiece, LineProblem, TextReader};
 use crate::failure::SqlWorkError;
 use crate::interruption::Leftover;
+use crate::output::progress::ProgressLine;
 
 /// The maximum nesting depth of `.read`. The limit stops a file that reads itself.
 const READ_DEPTH_MAX: usize = 10;
@@ -119,7 +120,12 @@ impl ShellSession<'_> {
             SqlWorkError::Other(anyhow!("{}. {state}", problem.text)).at(place, problem.line)
         };
         let untouched = |problem| refuse(problem, "Nothing of this input was executed");
-        if file.metadata().is_ok_and(|found| found.is_file()) {
+        // A pipe has no size, and may be idle because its writer waits for something else.
+        let mut progress = None;
+        if let Ok(found) = file.metadata()
+            && found.is_file()
+        {
+            progress = Some((ProgressLine::if_slow("executing the script"), found.len()));
             check(file, encoding).map_err(untouched)?;
         }
         let mut text = TextReader::new(file, encoding).map_err(untouched)?;
@@ -130,6 +136,9 @@ impl ShellSession<'_> {
             input.admit(&piece).map_err(stopped)?;
             if !self.feed(&mut input, &piece, is_first)? {
                 return Ok(());
+            }
+            if let Some((progress, size)) = &mut progress {
+                progress.update(text.position, *size);
             }
         }
         self.finish(&mut input)
