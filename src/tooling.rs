@@ -149,6 +149,9 @@ pub mod terminal {
     pub use crate::terminal::{is_active, printable};
 }
 
+/// Memory of the machine and of the process's cgroups.
+pub use dqlite_protocol::system_memory;
+
 /// Parsing of durations and sizes with units, as users type them.
 pub use dqlite_protocol::units;
 

@@ -22,8 +22,9 @@ use dqlite::{Client, Database, Dump, Error, Position, ReadMode};
 use serde::Serialize;
 use tokio::runtime::Handle;
 
+use crate::backup::background_sync::BackgroundSync;
 use crate::backup::encryption::{EncryptionKey, describe};
-use crate::backup::partial::{JournalMode, PartialFile};
+use crate::backup::partial::{JournalMode, PartialFile, in_tmpdir};
 use crate::backup::{age_report, signals};
 use crate::cluster::arguments::{explain_read, explained_read, runtime};
 use crate::error::Reword;
@@ -33,9 +34,8 @@ use crate::sqlite_file::CheckedFile;
 
 /// Maximum number of attempts to download a database. Each attempt may wait for a new leader.
 const ATTEMPTS_MAX: u32 = 5;
-/// Number of bytes written between two syncs. One large sync at the end would delay the Raft log of a node
-/// that uses the same disk.
-const SYNC_SIZE: usize = 4 << 20;
+/// Number of bytes that are encrypted between two updates of the progress.
+const CHUNK_SIZE: u64 = 1 << 20;
 /// Amount by which a thread that downloads a database raises its nice value.
 const NICENESS: i32 = 10;
 
@@ -69,7 +69,8 @@ pub fn run(
     let encrypting =
         key.map(|key| PartialFile::temporary()?.unlink().map(|plain| (plain, key))).transpose()?;
     let received = encrypting.as_ref().map_or(&partial, |(plain, _)| plain);
-    let position = copy(&db.with_read_mode(mode), received, !json)?;
+    let position = copy(&db.with_read_mode(mode), received, !json);
+    let position = if key.is_some() { position.map_err(in_tmpdir)? } else { position? };
     let (size, verdict) = match encrypting {
         Some((plain, key)) => complete_encrypted(&plain, key, partial, is_quick)?,
         None => partial.complete(is_quick, !json)?,
@@ -107,14 +108,22 @@ fn complete_encrypted(
     mut partial: PartialFile,
     is_quick: bool,
 ) -> Result<(u64, CheckedFile)> {
+    let _checking = ProgressLine::if_slow("checking the copy");
     let verdict =
         plain.check(JournalMode::Delete, is_quick).reword(|problem| format!("the copy {problem}"))?;
     let mut store = || {
         let mut from = BufReader::with_capacity(1 << 16, File::open(&plain.path)?);
         let mut out = key.encrypt(&partial.file)?;
-        while io::copy(&mut from.by_ref().take(SYNC_SIZE as u64), &mut out)? > 0 {
-            partial.file.sync_data()?;
+        let mut progress = ProgressLine::if_slow("encrypting the copy");
+        let mut sync = BackgroundSync::default();
+        let total = plain.file.metadata()?.len();
+        let mut done = 0;
+        while let size @ 1.. = io::copy(&mut from.by_ref().take(CHUNK_SIZE), &mut out)? {
+            sync.note_written(&partial.file, size)?;
+            done += size;
+            progress.update(done, total);
         }
+        sync.finish()?;
         out.finish()?;
         partial.rename()
     };
@@ -129,7 +138,7 @@ pub fn copy(db: &Database, partial: &PartialFile, shows_progress: bool) -> Resul
 }
 
 /// Works like [`copy`] on the given runtime. Calls `begun` at the start of each attempt, and gives up if
-/// `begun` returns false.
+/// `begun` returns false. Without `shows_progress`, the progress appears only if the download is slow.
 pub fn copy_on(
     runtime: &Handle,
     db: &Database,
@@ -141,7 +150,9 @@ pub fn copy_on(
     let _ = rustix::process::nice(NICENESS);
     let mut attempt = 1;
     loop {
-        let progress = ProgressLine::new(&format!("copying {}", db.name()), shows_progress);
+        let what = format!("copying {}", db.name());
+        let progress =
+            if shows_progress { ProgressLine::new(&what, true) } else { ProgressLine::if_slow(&what) };
         match runtime.block_on(receive(db, partial, progress, &mut begun)) {
             Ok(position) => return Ok(position),
             Err(DownloadError::Interrupted(error)) if attempt < ATTEMPTS_MAX => {
@@ -194,16 +205,13 @@ async fn receive(
         return Err(DownloadError::Unwanted);
     }
     let mut received = 0;
-    let mut unsynced = 0;
+    let mut sync = BackgroundSync::default();
     while let Some(piece) = dump.next().await.map_err(DownloadError::Interrupted)? {
         let size = partial.append(&piece)?;
         received += size as u64;
-        unsynced += size;
-        if unsynced >= SYNC_SIZE {
-            partial.file.sync_data()?;
-            unsynced = 0;
-        }
+        sync.note_written(&partial.file, size as u64)?;
         progress.update(received, dump.size());
     }
+    sync.finish()?;
     Ok(dump.position())
 }

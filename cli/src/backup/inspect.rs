@@ -19,7 +19,7 @@ use crate::backup::archive::{
     self, Archive, BackupContents, BackupGap, Opener, Point, RestorableRange, RestoreTarget, Untimed,
 };
 use crate::backup::encryption::{EncryptionKey, describe};
-use crate::backup::partial::{JournalMode, PartialFile};
+use crate::backup::partial::{JournalMode, PartialFile, in_tmpdir};
 use crate::backup::time::utc;
 use crate::error::{Reword, render};
 use crate::output::progress::{ProgressLine, counted, megabytes};
@@ -236,6 +236,7 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Data
             done += size_of(name);
             progress.update(done, report.size);
         })?;
+        drop(progress);
         if report.problems.is_empty() {
             match check_newest(archive, &contents, is_quick) {
                 Ok(verdict) => report.unchecked = verdict.unchecked,
@@ -250,7 +251,8 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Data
 fn check_newest(archive: &Archive, contents: &BackupContents, is_quick: bool) -> Result<CheckedFile> {
     let index = contents.restorable_ranges().last().map_or(u64::MAX, |stretch| stretch.last.index());
     let partial = PartialFile::temporary()?.unlink()?;
-    archive.restore(contents, RestoreTarget::Index(index), &partial.file)?;
+    archive.restore(contents, RestoreTarget::Index(index), &partial.file).map_err(in_tmpdir)?;
+    let _progress = ProgressLine::if_slow(&format!("checking the state of index {index}"));
     let checked = partial.check(JournalMode::Delete, is_quick);
     checked.reword(|problem| format!("the state of index {index} {problem}"))
 }

@@ -16,6 +16,7 @@
 //! | `inspect` | implements `dqlite backup list` and `dqlite backup verify` |
 //! | `restore_to_file` | restores a state of a continuous backup into an SQLite file |
 //! | `partial` | writes an SQLite file under a temporary name, checks it and renames it |
+//! | `background_sync` | syncs a large file while it is being written |
 //! | `encryption` | encrypts and decrypts backups |
 //! | `unlinked_file` | holds a decrypted backup in an unlinked file, which a crash cannot leave on disk |
 //! | `age_report` | reports to the leader how recent a backup is, for monitoring |
@@ -24,6 +25,7 @@
 
 mod age_report;
 pub mod archive;
+mod background_sync;
 pub mod command;
 mod continuous;
 pub mod copy;

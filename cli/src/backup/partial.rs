@@ -21,14 +21,16 @@ use parking_lot::Mutex;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 use rustix::fs::{FlockOperation, OFlags, flock, fstat};
 
+use crate::backup::archive::is_full_disk;
+use crate::backup::background_sync::BackgroundSync;
 use crate::backup::encryption::is_encrypted;
 use crate::backup::signals;
 pub use crate::backup::unlinked_file::JournalMode;
 use crate::backup::unlinked_file::{UnlinkedDatabase, set_journal_mode};
-use crate::error::Reword;
+use crate::error::{Reword, followed_by};
 use crate::files::{beside, create, is_link_file, remove, remove_side_files};
 use crate::output::progress::ProgressLine;
-use crate::sqlite_file::{CheckedFile, check, with_safe_schema};
+use crate::sqlite_file::{CheckedFile, FileReading, check, with_safe_schema};
 
 /// Maximum number of symbolic links that are followed, the same as in Linux.
 const LINKS_MAX: u32 = 40;
@@ -85,6 +87,18 @@ pub fn resolve(name: &Path) -> Result<PathBuf> {
         path = path.parent().unwrap_or(Path::new("")).join(next);
     }
     Err(anyhow!("{shown}: too many symbolic links"))
+}
+
+/// Adds advice to an error from writing a [`PartialFile::temporary`], if the disk is full. `/tmp` is often
+/// much smaller than a database.
+pub fn in_tmpdir(problem: anyhow::Error) -> anyhow::Error {
+    if !is_full_disk(&problem) {
+        return problem;
+    }
+    let directory = std::env::temp_dir();
+    let advice =
+        format!("{} needs space for the whole database. TMPDIR names another place", directory.display());
+    followed_by(problem, &advice)
 }
 
 fn is_output(file: &Metadata) -> bool {
@@ -244,14 +258,18 @@ impl PartialFile {
         if let Some(db) = self.take_reader()? {
             // This pragma fails if the file is truncated.
             db.query_row("PRAGMA schema_version", [], |_| Ok(())).map_err(failed)?;
-            let verdict = check(&db, is_quick)?;
+            let verdict = check(&db, is_quick, FileReading::Mapped)?;
             set_journal_mode(&self.file, mode).context("cannot be checked")?;
             return Ok(verdict);
         }
         if !self.merge(mode).map_err(failed)? {
             bail!("cannot be checked: its write-ahead log stays separate");
         }
-        check(&self.connect(OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(failed)?, is_quick)
+        check(
+            &self.connect(OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(failed)?,
+            is_quick,
+            FileReading::Mapped,
+        )
     }
 
     fn connect(&self, access: OpenFlags) -> rusqlite::Result<Connection> {
@@ -269,6 +287,8 @@ impl PartialFile {
         // a file is truncated, so first read `schema_version`, which detects that.
         db.query_row("PRAGMA schema_version", [], |_| Ok(()))?;
         db.execute_batch("PRAGMA writable_schema = ON")?;
+        // The file is synced before it gets its final name, and a crash before that leaves nothing of value.
+        db.execute_batch("PRAGMA synchronous = OFF")?;
         match mode {
             JournalMode::Delete => db.query_row("PRAGMA journal_mode = DELETE", [], |row| {
                 row.get(0).map(|mode: String| mode == "delete")
@@ -283,7 +303,12 @@ impl PartialFile {
     /// the check. A file that fails the check is kept under its temporary name.
     pub fn complete(mut self, is_quick: bool, shows_progress: bool) -> Result<(u64, CheckedFile)> {
         let progress = ProgressLine::new(&format!("checking {}", self.path.display()), shows_progress);
+        // Let the disk write the file while SQLite checks it.
+        let unwritable = format!("cannot write {}", self.shown());
+        let mut sync = BackgroundSync::default();
+        let syncing = self.file.metadata().and_then(|found| sync.note_written(&self.file, found.len()));
         let verdict = self.check(JournalMode::Delete, is_quick);
+        syncing.and_then(|()| sync.finish()).context(unwritable)?;
         drop(progress);
         let verdict = verdict.reword(|problem| {
             self.is_kept = true;

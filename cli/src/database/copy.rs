@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::list::{demand_existing, shown};
 use crate::backup::copy::copy;
-use crate::backup::partial::PartialFile;
+use crate::backup::partial::{PartialFile, in_tmpdir};
 use crate::cluster::arguments::{ClusterArguments, runtime};
 use crate::extensions::ExtensionArguments;
 use crate::files::refuse_link_as_database;
@@ -72,7 +72,7 @@ impl DatabaseCopyArguments {
             bail!("{origin} has no tables, so there is nothing to copy");
         }
         let file = PartialFile::temporary()?;
-        let position = copy(&client.database(source), &file, !json)?;
+        let position = copy(&client.database(source), &file, !json).map_err(in_tmpdir)?;
         let consent = Consent { yes: *yes, json: *json };
         let delivery =
             TemporaryFileRestore { cluster, database: target, origin: &origin, way, consent, refusal: None };

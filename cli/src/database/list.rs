@@ -15,7 +15,7 @@
 //!    leader, and then proves nothing about the server from step 1. In that case the module starts again.
 //! 4. It reads `dqlite_databases` from the leader.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::lock_database::is_lock_database;
@@ -33,7 +33,8 @@ use crate::output::{print_json, printable};
 const BARRIER_NAME: &str = "dqlite database list";
 /// Number of retries if the leader changes, or the connection to it fails, while the list is being read.
 const FAILOVER_RETRIES: usize = 3;
-/// Maximum time to wait for a new leader to apply its log. [`APPLY_CHECK_PERIOD`] is the polling interval.
+/// Maximum time to wait for a new leader to apply its next entry. [`APPLY_CHECK_PERIOD`] is the polling
+/// interval.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 const APPLY_CHECK_PERIOD: Duration = Duration::from_millis(20);
 
@@ -128,9 +129,7 @@ async fn confirmed_table(client: &Client) -> Result<Vec<Row>, Error> {
         Err(error @ Error::NotCommitted(Cause::NoLeader(_) | Cause::Timeout)) => return Err(error),
         // The client may lack the right to run that query. Such a client still gets the list, after polling
         // the leader's status instead.
-        Err(_) => tokio::time::timeout(APPLY_TIMEOUT, wait_until_applied(client))
-            .await
-            .unwrap_or(Err(Error::NotCommitted(Cause::Timeout)))?,
+        Err(_) => wait_until_applied(client).await?,
     }
     if client.leader().await?.address != leader {
         return Err(Error::NotCommitted(Cause::Connection("the leader has changed".into())));
@@ -142,19 +141,27 @@ async fn confirmed_table(client: &Client) -> Result<Vec<Row>, Error> {
 /// leader. Every client may read the columns of `dqlite_status` that this needs.
 async fn wait_until_applied(client: &Client) -> Result<(), Error> {
     let mut goal = u64::MAX;
-    loop {
+    let mut highest = 0;
+    let mut advanced_at = Instant::now();
+    while advanced_at.elapsed() < APPLY_TIMEOUT {
         for status in client.status_of(&client.leader().await?.address, "dqlite_status").await? {
             // The status may have been computed before the server won its election. Only a leader's
             // `last_index` is sure to cover all committed entries.
             if status.get::<String>("state")? == "leader" {
                 goal = goal.min(status.get("last_index")?);
             }
-            if status.get::<u64>("applied_index")? >= goal {
+            let applied: u64 = status.get("applied_index")?;
+            if applied >= goal {
                 return Ok(());
+            }
+            if applied > highest {
+                highest = applied;
+                advanced_at = Instant::now();
             }
         }
         tokio::time::sleep(APPLY_CHECK_PERIOD).await;
     }
+    Err(Error::NotCommitted(Cause::Timeout))
 }
 
 /// Fails unless the database exists. Returns a description of its content, such as "3 tables and 1 view", or

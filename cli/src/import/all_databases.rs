@@ -28,13 +28,13 @@ use super::restore::{ExistingContent, RestoreDestination};
 use super::source::SourceFile;
 use crate::backup::archive::{self, Archive, Opener, RestoreTarget, RestoredState};
 use crate::backup::encryption::EncryptionKey;
-use crate::backup::partial::PartialFile;
+use crate::backup::partial::{PartialFile, in_tmpdir};
 use crate::backup::restore_to_file;
 use crate::backup::time::{NEWEST, utc};
 use crate::cluster::arguments::ClusterArguments;
 use crate::error::render;
 use crate::output::consent::{self, Consent};
-use crate::output::progress::{ProgressLine, counted, megabytes};
+use crate::output::progress::{counted, megabytes};
 use crate::output::{CommandOutcome, print_json, printable, program_name};
 use crate::sqlite_file::large_stack_thread;
 
@@ -230,7 +230,7 @@ impl AllDatabases<'_> {
         let is_large = contents.size_of(&contents.plan(self.target)?) > LARGE_SIZE;
         let _turn = is_large.then(|| LARGE_RESTORE_LOCK.lock());
         let file = PartialFile::temporary()?.unlink()?;
-        let restored = archive.restore(&contents, self.target, &file.file)?;
+        let restored = archive.restore(&contents, self.target, &file.file).map_err(in_tmpdir)?;
         let RestoredState { index, time_ms, known_ms, is_deleted, .. } = restored;
         if is_deleted {
             return Ok(RestoreStatus::Absent { reason: format!("it was deleted by index {index}") });
@@ -283,9 +283,6 @@ impl AllDatabases<'_> {
         };
         let number = shared.printed.fetch_add(1, Ordering::Relaxed) + 1;
         let line = printable(&format!("{number}/{} {database} {text}", shared.total));
-        // Erase the progress line that the worker of a large database may be showing. That worker's next
-        // update draws the line again.
-        drop(ProgressLine::new("", true));
         if matches!(fate, RestoreStatus::Failed { .. }) { eprintln!("{line}") } else { println!("{line}") }
     }
 

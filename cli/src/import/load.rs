@@ -42,6 +42,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
 use clap::ValueEnum;
+use dqlite::tooling::page_copy::PAGE_SIZE;
 use dqlite::tooling::rights::Right;
 use dqlite::{Client, Database, Error, Transaction, params};
 use rusqlite::ffi;
@@ -73,6 +74,8 @@ const ATTEMPTS_MAX: u32 = 5;
 /// The target excludes the fixed cost of network round trips and disk syncs, which a smaller batch would not
 /// reduce. That cost is estimated as the duration of the shortest transaction so far.
 const LOCK_HOLD_TARGET: Duration = Duration::from_millis(50);
+/// The lowest rate, in bytes per second, at which a statement is expected to work through a database.
+const SCAN_RATE_MIN: u64 = 1 << 20;
 /// Minimum and maximum size of a batch of rows, in bytes. The last row of a batch may exceed the size.
 const BATCH_SIZES: (usize, usize) = (32 << 10, 4 << 20);
 
@@ -152,8 +155,14 @@ pub fn run(arguments: LoadArguments) -> CommandOutcome {
     warn_of_link_as_database(&database);
     let loaded = extensions.load().and_then(|()| SourceFile::open(&file, !json)).and_then(|source| {
         let client = cluster.builder()?.setup("PRAGMA foreign_keys = OFF").build();
-        let load =
-            Load { db: client.database(&database), source, conflicts, duplicates, shows_progress: !json };
+        let load = Load {
+            db: client.database(&database),
+            timeout: cluster.timeout(),
+            source,
+            conflicts,
+            duplicates,
+            shows_progress: !json,
+        };
         let loaded = runtime()?.block_on(load.run(&client, &file, &way));
         Ok(loaded.map_err(|failure| failure.needing(Right::ReadWrite))?)
     });
@@ -181,6 +190,7 @@ pub fn run(arguments: LoadArguments) -> CommandOutcome {
 /// One run of `dqlite load`: the destination, the opened file, and the user's options.
 struct Load {
     db: Database,
+    timeout: Duration,
     source: SourceFile,
     conflicts: Conflicts,
     duplicates: bool,
@@ -257,6 +267,7 @@ impl Load {
     /// Fills in the counts and notes of the result, for a database that has the pages of the file.
     /// `was_there` says that the database had these pages before this run, so that all rows count as skipped.
     fn summary(&self, mut loaded: LoadOutput, was_there: bool) -> LoadOutput {
+        let _progress = ProgressLine::if_slow("counting the rows and checking the foreign keys");
         for table in self.source.user_tables() {
             loaded.tables += 1;
             if matches!(table.kind, SourceTableKind::Ordinary | SourceTableKind::Virtual(VirtualRows::Own)) {
@@ -628,12 +639,21 @@ impl Load {
         }))
     }
 
+    /// Returns a handle for statements that work through whole tables. Such a statement sends nothing until
+    /// it ends, so its timeout grows with the database. A change of the leader still ends the wait early.
+    async fn for_scans(&self) -> Result<Database, SqlWorkError> {
+        let pages: u64 = self.db.query_one("PRAGMA page_count", params![]).await?;
+        let extra = Duration::from_secs(pages.saturating_mul(PAGE_SIZE as u64) / SCAN_RATE_MIN);
+        Ok(self.db.with_timeout(self.timeout.saturating_add(extra)))
+    }
+
     /// Checks the foreign keys of all tables that the load inserts into. This comes after the last batch,
     /// because a row may refer to a row that is loaded later.
     async fn check_references(&self, plan: &LoadPlan) -> Result<(), SqlWorkError> {
+        let db = self.for_scans().await?;
         let mut missing = Vec::new();
         for SourceTable { name, .. } in self.source.tables.iter().filter(|table| plan.step(table).is_some()) {
-            let found: Result<Vec<(String, i64)>, _> = self.db.query_as(MISSING_PARENTS, params![name]).await;
+            let found: Result<Vec<(String, i64)>, _> = db.query_as(MISSING_PARENTS, params![name]).await;
             let found = found
                 .map_err(explained)
                 .with_context(|| format!("the foreign keys of {name} cannot be checked"))?;
@@ -652,7 +672,7 @@ impl Load {
     async fn finish(&self, plan: &LoadPlan, may_be_done: bool) -> Result<Vec<String>, SqlWorkError> {
         let source = &self.source;
         let method = plan.method(&self.source);
-        let mut transaction = begin(&self.db).await?;
+        let mut transaction = begin(&self.for_scans().await?).await?;
         let existing = plan::names(&exact_reads::objects(&mut transaction).await?);
         if may_be_done && !existing.contains(plan::TABLE) {
             transaction.rollback().await;

@@ -14,7 +14,7 @@ use serde::Serialize;
 use super::pages::ImportOptions;
 use super::temporary_file::{RestoreSummary, TemporaryFileRestore};
 use crate::backup::archive::{Archive, RestoreTarget, RestoredState};
-use crate::backup::partial::PartialFile;
+use crate::backup::partial::{PartialFile, in_tmpdir};
 use crate::backup::restore_to_file;
 use crate::backup::time::utc;
 use crate::cluster::arguments::ClusterArguments;
@@ -58,7 +58,7 @@ impl PointInTimeRestore<'_> {
         let json = consent.json;
         let contents = archive.contents()?;
         let file = PartialFile::temporary()?.unlink()?;
-        let restored = archive.restore(&contents, target, &file.file)?;
+        let restored = archive.restore(&contents, target, &file.file).map_err(in_tmpdir)?;
         restored.print_deletion_hint();
         let RestoredState { index, time_ms, known_ms, .. } = restored;
         let time = utc(time_ms);

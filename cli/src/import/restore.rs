@@ -72,7 +72,7 @@ const USAGE: &str = "dqlite restore [OPTIONS] -s <ADDRESS,...> --from-file <FILE
 ///
 /// Until the last commit all clients read the old content, and whatever interrupts the command, the database
 /// has either the old content or the new one. Other writers wait meanwhile, or fail with "database is
-/// locked". A damaged file is refused before anything changes.
+/// locked". A damaged file is refused, and the database keeps its content.
 ///
 /// The pages of the file are copied as they are, whatever its schema uses. If the command is interrupted in a
 /// new or empty database, run it again, and it continues. With a leader of C dqlite or without the right
@@ -177,6 +177,7 @@ fn restore_file(
 
 /// Decrypts the file at `path` into an unlinked temporary file.
 fn decrypt(path: &Path, key: &EncryptionKey) -> Result<PartialFile> {
+    let _progress = ProgressLine::if_slow(&format!("decrypting {}", path.display()));
     let plain = PartialFile::temporary()?.unlink()?;
     let copy = || {
         let file = File::open(path)?;
@@ -485,6 +486,7 @@ async fn verify(
     source: &SourceFile,
     method: VirtualTableMethod,
 ) -> Result<(), SqlWorkError> {
+    let _progress = ProgressLine::if_slow("comparing");
     let found = exact_reads::objects(transaction).await?;
     let mut differences = compare::schema(method.objects(source), &found);
     // Look for extra objects only if no virtual table was rebuilt from its rows. In a rebuild, the leader's

@@ -5,8 +5,11 @@
 //! transaction open. All reads then see the same committed state.
 //!
 //! Opening also runs an integrity check of the whole file, so that a damaged file is refused before anything
-//! changes in the cluster. After that, [`SourceFile`] provides the file's CREATE statements, its tables with
-//! their columns, and their rows.
+//! changes in the cluster. Only a large file with indexes gets just `PRAGMA quick_check` at first, because
+//! the full check takes about as long as the upload, and the two can run in parallel. No client may see
+//! anything of a file before [`SourceFile::verdict`] has succeeded.
+//!
+//! [`SourceFile`] also provides the file's CREATE statements, its tables with their columns, and their rows.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -31,9 +34,9 @@ use crate::failure::SqlWorkError;
 use crate::files::is_link_file;
 use crate::output::progress::ProgressLine;
 use crate::quoting::identifier;
-use crate::sqlite_file::{CheckedFile, check};
+use crate::sqlite_file::{CheckedFile, FileReading, check, may_defer_check};
 
-/// An open SQLite file that has passed the integrity check. All reads see the same committed state, whatever
+/// An open SQLite file that has a sound structure. All reads see the same committed state, whatever
 /// other processes write.
 pub struct SourceFile {
     /// Name of the file in messages. For a temporary file, this describes where the content comes from,
@@ -54,8 +57,9 @@ pub struct SourceFile {
     pub page_size: u32,
     /// Number of pages, including free pages.
     pub page_count: u32,
-    /// The parts of the file that this SQLite could not check or cannot read.
-    pub verdict: CheckedFile,
+    /// The result of the integrity check, once the file has passed that check.
+    verdict: OnceCell<CheckedFile>,
+    is_schema_utf8: bool,
 }
 
 /// A table of the file, with all that is needed to copy its rows.
@@ -117,22 +121,24 @@ impl SourceFile {
             let remedy = "`restore` takes its key with --encryption-key, and `age --decrypt` opens it";
             bail!("{name} is encrypted: {remedy}");
         }
-        let _progress = ProgressLine::new(&format!("checking {}", path.display()), shows_progress);
+        let _progress = ProgressLine::new(&format!("checking {name}"), shows_progress);
         let (db, verdict) = connect(path, reader).with_context(|| name.to_owned())?;
         SourceFile::read(db, name, verdict).map_err(unreadable).with_context(|| name.to_owned())
     }
 
-    fn read(db: Connection, name: &str, mut verdict: CheckedFile) -> rusqlite::Result<SourceFile> {
+    fn read(db: Connection, name: &str, verdict: Option<CheckedFile>) -> rusqlite::Result<SourceFile> {
+        let mut is_schema_utf8 = true;
         let objects = all(&db, OBJECTS, [], |row| {
             let mut text = |column| -> rusqlite::Result<String> {
                 let text = String::from_utf8_lossy(row.get_ref(column)?.as_bytes()?);
                 if matches!(text, Cow::Owned(_)) {
-                    verdict.unreadable.get_or_insert_with(|| "its schema is not UTF-8".into());
+                    is_schema_utf8 = false;
                 }
                 Ok(text.into_owned())
             };
             Ok(SchemaObject::from((text(0)?, text(1)?, text(2)?, text(3)?, row.get(4)?)))
         })?;
+        let is_readable = is_schema_utf8 && verdict.as_ref().is_none_or(|found| found.unreadable.is_none());
         let virtuals = schema::virtual_tables(&objects)?;
         let owners: HashMap<&String, &String> = virtuals
             .iter()
@@ -153,7 +159,7 @@ impl SourceFile {
                 virtuals.get(&name).is_some_and(|table| table.shadow_tables.contains(&(name + "_node")));
             tables.push(match SourceTable::read(&db, object, kind, is_tree) {
                 // The file cannot be copied through SQL anyway, and an upload of its pages needs no columns.
-                Err(_) if verdict.unreadable.is_some() => SourceTable::without_columns(object),
+                Err(_) if !is_readable => SourceTable::without_columns(object),
                 table => table?,
             });
         }
@@ -172,14 +178,35 @@ impl SourceFile {
             size,
             page_size,
             page_count,
-            verdict,
+            verdict: verdict.map(OnceCell::from).unwrap_or_default(),
+            is_schema_utf8,
         })
+    }
+
+    /// Returns whether the file has passed the full integrity check.
+    pub fn is_checked(&self) -> bool {
+        self.verdict.get().is_some()
+    }
+
+    /// Runs the full integrity check, unless the file has already passed it. Returns the parts of the file
+    /// that this SQLite could not check or cannot read.
+    pub fn verdict(&self) -> Result<&CheckedFile> {
+        if let Some(verdict) = self.verdict.get() {
+            return Ok(verdict);
+        }
+        let verdict = check(&self.db, false, FileReading::Mapped)
+            .reword(|problem| format!("{}: the file {problem}", self.name))?;
+        Ok(self.verdict.get_or_init(|| verdict))
     }
 
     /// Fails if the file cannot be copied through SQL, because this SQLite cannot read all of it, or because
     /// its schema is not UTF-8. `reason` says why the pages were not uploaded instead.
     pub fn check_for_sql(&self, reason: &str) -> Result<()> {
-        let Some(missing) = &self.verdict.unreadable else { return Ok(()) };
+        let missing = match &self.verdict()?.unreadable {
+            Some(missing) => missing,
+            None if self.is_schema_utf8 => return Ok(()),
+            None => "its schema is not UTF-8",
+        };
         let name = &self.name;
         Err(anyhow!(
             "{name}: only your program can read it, and not SQLite version {}: {missing}. Its pages are not \
@@ -352,8 +379,9 @@ impl SourceTable {
 }
 
 /// Opens the file read-only, begins a read transaction, and checks the file's integrity. If `reader` is
-/// given, that connection is used instead of a new connection.
-fn connect(path: &Path, reader: Option<Connection>) -> Result<(Connection, CheckedFile)> {
+/// given, that connection is used instead of a new connection. Returns no verdict if the full check is
+/// deferred.
+fn connect(path: &Path, reader: Option<Connection>) -> Result<(Connection, Option<CheckedFile>)> {
     const NO_STREAM: &str = "SQLite cannot read a pipe, a device or standard input. Save it as a file first";
     match std::fs::metadata(path) {
         Err(_) if path == Path::new("-") => bail!(NO_STREAM),
@@ -375,8 +403,11 @@ fn connect(path: &Path, reader: Option<Connection>) -> Result<(Connection, Check
     db.execute_batch("BEGIN").map_err(explain_first_read)?;
     // BEGIN takes no lock. This first read takes the shared lock, and waits up to five seconds for it.
     db.query_row("PRAGMA schema_version", [], |_| Ok(())).map_err(explain_first_read)?;
-    let verdict = check(&db, false).reword(|problem| format!("the file {problem}"))?;
-    Ok((db, verdict))
+    if may_defer_check(&db) {
+        return Ok((db, None));
+    }
+    let verdict = check(&db, false, FileReading::Cached).reword(|problem| format!("the file {problem}"))?;
+    Ok((db, Some(verdict)))
 }
 
 /// Turns an error from the first read of the file into a message that tells the user what to do.

@@ -58,7 +58,7 @@ fn create(path: &Path, settings: &str) -> Vec<usize> {
 fn verdicts(path: &Path) -> [Result<CheckedFile>; 2] {
     let before = fs::read(path).unwrap();
     let verdicts = [OpenFlags::SQLITE_OPEN_READ_WRITE, OpenFlags::SQLITE_OPEN_READ_ONLY]
-        .map(|flags| check(&Connection::open_with_flags(path, flags).unwrap(), false));
+        .map(|flags| check(&Connection::open_with_flags(path, flags).unwrap(), false, FileReading::Mapped));
     assert!(fs::read(path).unwrap() == before);
     verdicts
 }

@@ -17,10 +17,12 @@
 //! * [`definitions`] tells a schema from a newer SQLite apart from a damaged schema.
 //! * [`integrity_reports`] runs the pragma, and filters out its known false alarms.
 //! * [`structure`] implements step 2.
+//! * [`memory`] speeds up the check of a large file.
 //! * [`stack`] keeps a deeply nested schema from overflowing the stack during a check.
 
 mod definitions;
 mod integrity_reports;
+mod memory;
 mod stack;
 mod structure;
 
@@ -31,6 +33,7 @@ use crate::foreign_messages;
 use crate::output::printable;
 use crate::quoting::{identifier, text};
 use definitions::Definition;
+pub use memory::FileReading;
 pub use stack::{large_stack_thread, with_large_stack, with_safe_schema};
 pub use structure::back_up;
 
@@ -79,20 +82,35 @@ pub fn unchecked_note(subject: &str, unchecked: &str) -> String {
     )
 }
 
-/// Checks the whole database of `db`. The connection must not have read the schema yet. Afterwards, it can
+/// Checks the whole database of `db`. The connection must not have `writable_schema` on. Afterwards, it can
 /// read every object that the local SQLite understands.
 ///
 /// With `is_quick`, indexes are not compared with their tables. A row that violates a CHECK constraint does
 /// not count as damage, because SQLite stores such rows under `PRAGMA ignore_check_constraints`.
 ///
 /// The text of an error continues a sentence about the file: "is damaged: ..." or "cannot be checked: ...".
-pub fn check(db: &Connection, is_quick: bool) -> Result<CheckedFile> {
-    Ok(examine(db, if is_quick { "quick_check" } else { "integrity_check" })?)
+pub fn check(db: &Connection, is_quick: bool, reading: FileReading) -> Result<CheckedFile> {
+    let verdict = examine(db, if is_quick { "quick_check" } else { "integrity_check" }, reading)?;
+    // A failure only keeps the memory until the connection is closed.
+    let _ = memory::release(db);
+    Ok(verdict)
 }
 
-fn examine(db: &Connection, pragma: &str) -> Result<CheckedFile, FileCheckError> {
+/// Returns whether [`check`] is worth running in parallel with other work on the file. That is so for a large
+/// file with indexes that passes `PRAGMA quick_check`: its pages and its schema are sound, but the slow
+/// comparison of the indexes with their tables remains.
+pub fn may_defer_check(db: &Connection) -> bool {
+    let holds = |sql| db.query_row(sql, [], |row| row.get::<_, String>(0)).is_ok_and(|found| found == "ok");
+    memory::large_size(db).is_some()
+        && holds("SELECT 'ok' FROM sqlite_master WHERE type = 'index'")
+        && db.execute_batch("PRAGMA ignore_check_constraints = ON").is_ok()
+        && holds("PRAGMA quick_check(1)")
+}
+
+fn examine(db: &Connection, pragma: &str, reading: FileReading) -> Result<CheckedFile, FileCheckError> {
     db.execute_batch("PRAGMA ignore_check_constraints = ON")?;
     let refusal = read_schema(db)?;
+    memory::enlarge(db, reading)?;
     let definitions = definitions::read(db)?;
     let mut unchecked = Vec::new();
     let mut unreadable = None;

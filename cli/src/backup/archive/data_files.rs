@@ -26,13 +26,18 @@ use dqlite::Change;
 use lz4_flex::frame::{BlockMode, FrameDecoder, FrameEncoder, FrameInfo};
 
 use super::contents::{ChangeFileRange, Point};
-use super::digest::{DatabasePage, DigestChange, PAGE_SIZE};
+use super::digest::{DatabasePage, DigestChange, PAGE_SIZE, RunningDigest};
 use crate::backup::encryption::{BackupId, EncryptingSink, EncryptionKey, Plaintext};
 use crate::files::{create, remove};
+use crate::output::progress::ProgressLine;
 
 /// Upper limit for the number of pages in one change, used to detect a corrupt file. No response of a server
 /// has that many pages.
 const PAGES_MAX: u64 = 1 << 23;
+/// Number of bytes of a base backup that are read together.
+const CHUNK_SIZE: usize = 64 * PAGE_SIZE;
+/// Offset of the number of pages in the header of an SQLite file.
+const PAGE_COUNT_OFFSET: usize = 28;
 /// The bytes of the trailer before the digest: the magic number and the size of a skippable frame.
 const TRAILER: [u8; 8] = [0x50, 0x2a, 0x4d, 0x18, 8, 0, 0, 0];
 /// Offset of the flags byte in an LZ4 frame, and the flag for independent blocks.
@@ -74,26 +79,53 @@ impl Read for EofIsError {
     }
 }
 
-/// Reads the pages of a base backup in order.
+/// Reads the pages of a base backup in order, computes their digest, and shows the progress.
 pub struct BaseBackupReader {
-    from: Decoder,
-    is_empty: bool,
+    from: FrameDecoder<EofIsError>,
+    /// The digest of the pages that were read so far.
+    pub digest: RunningDigest,
+    /// Size of the database in bytes, according to page 1.
+    size: u64,
+    has_ended: bool,
+    progress: ProgressLine,
 }
 
 impl BaseBackupReader {
-    /// Starts to read `file`, which is already decrypted.
-    pub fn new(file: Plaintext) -> BaseBackupReader {
-        BaseBackupReader { from: decoder(file), is_empty: true }
+    /// Starts to read `file`, a base backup of `database` that is already decrypted.
+    pub fn new(file: Plaintext, database: &str) -> BaseBackupReader {
+        BaseBackupReader {
+            from: FrameDecoder::new(EofIsError { file, start: Vec::new() }),
+            digest: RunningDigest::default(),
+            size: 0,
+            has_ended: false,
+            progress: ProgressLine::if_slow(&format!("reading the backup of {database}")),
+        }
     }
 
-    /// Reads the next page. Returns false at the end of the file, once the checksum of the content has been
-    /// verified.
-    pub fn page(&mut self, page: &mut DatabasePage) -> io::Result<bool> {
-        if self.from.fill_buf()?.is_empty() {
-            return if self.is_empty { Err(io::Error::other("it is empty")) } else { Ok(false) };
+    /// Returns the bytes of the next pages. Returns no bytes at the end of the file, once the checksum of the
+    /// content has been verified.
+    pub fn next_pages(&mut self) -> io::Result<Vec<u8>> {
+        let mut chunk = Vec::with_capacity(CHUNK_SIZE);
+        while chunk.len() < CHUNK_SIZE && !self.has_ended {
+            let decoded = self.from.fill_buf()?;
+            let size = decoded.len().min(CHUNK_SIZE - chunk.len());
+            chunk.extend_from_slice(&decoded[..size]);
+            self.from.consume(size);
+            self.has_ended = size == 0;
         }
-        self.is_empty = false;
-        self.from.read_exact(page).map(|()| true)
+        let (pages, []) = chunk.as_chunks::<PAGE_SIZE>() else {
+            return Err(io::Error::other("it ends inside a page"));
+        };
+        if self.digest.size() == 0 {
+            let count = pages.first().and_then(|page| page[PAGE_COUNT_OFFSET..].first_chunk());
+            let count = count.ok_or_else(|| io::Error::other("it is empty"))?;
+            self.size = u64::from(u32::from_be_bytes(*count)) * PAGE_SIZE as u64;
+        }
+        for page in pages {
+            self.digest.push(page);
+        }
+        self.progress.update(self.digest.size(), self.size);
+        Ok(chunk)
     }
 }
 

@@ -471,6 +471,13 @@ impl BackupDestination {
     /// Syncs the local file `partial`, lets `check` read it back, and then stores it under `name`. Returns
     /// the result of `check`.
     pub fn add<T>(&self, partial: &Path, name: &str, check: impl FnOnce(File) -> io::Result<T>) -> Result<T> {
+        let found = BackupDestination::read_back(partial, check)?;
+        self.publish(partial, name)?;
+        Ok(found)
+    }
+
+    /// Does the first half of [`BackupDestination::add`]: syncs `partial`, and lets `check` read it.
+    pub fn read_back<T>(partial: &Path, check: impl FnOnce(File) -> io::Result<T>) -> Result<T> {
         let checked = || {
             let file = File::open(partial)?;
             file.sync_all()?;
@@ -479,10 +486,13 @@ impl BackupDestination {
             let _ = fadvise(&file, 0, None, Advice::DontNeed);
             check(file)
         };
-        let found = checked().map_err(at(partial.display()))?;
+        checked().map_err(at(partial.display()))
+    }
+
+    /// Does the second half of [`BackupDestination::add`]: stores `partial` under `name`.
+    pub fn publish(&self, partial: &Path, name: &str) -> Result<()> {
         self.confirm()?;
-        self.storage.add(partial, &self.stored(name)).map_err(at(self.shown(name)))?;
-        Ok(found)
+        self.storage.add(partial, &self.stored(name)).map_err(at(self.shown(name)))
     }
 
     /// Removes a file if it exists.

@@ -12,7 +12,8 @@
 //! The methods of `Archive` that restore, verify and prune a backup are in the neighbouring modules.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Write};
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use anyhow::{Result, anyhow, bail};
@@ -22,18 +23,20 @@ use lz4_flex::frame::BlockMode;
 use super::contents::{BackupContents, ChangeFileRange, IdleProgress, Point, RestoreTarget, Untimed};
 use super::data_files::{BaseBackupReader, ChangeFileReader, ChangeFileWriter, encoder};
 use super::destination::{BackupDestination, WriteOptions, at};
-use super::digest::{PAGE_SIZE, RunningDigest};
+use super::digest::{DatabasePage, PAGE_SIZE, RunningDigest};
 use super::idle_progress::{SINGLE_NOTE, SetProgress};
 use super::naming::{CLOSED, CLUSTER, CREATED, DATABASE, DIVERGED};
+use crate::backup::background_sync::BackgroundSync;
 use crate::backup::encryption::EncryptingSink;
 use crate::backup::partial::PartialFile;
 use crate::backup::storage::{LOCK, temporary};
 use crate::files::{create, remove};
 use crate::output::print_warning;
+use crate::output::progress::ProgressLine;
 
-/// Number of bytes of a base backup that are compressed between two syncs. One large sync at the end would
-/// delay the Raft log of a node that uses the same disk.
-const SYNC_SIZE: u64 = 4 << 20;
+/// Number of bytes of a base backup that are compressed together. The encoder takes the size of its LZ4
+/// blocks from the first write.
+const BLOCK_SIZE: usize = 64 << 10;
 /// Content of the file [`CLOSED`] while a backup of all databases is writing to this subdirectory of a
 /// bucket.
 ///
@@ -51,6 +54,38 @@ pub struct Archive {
     is_closed: bool,
     /// The idle time after the last file, as the previous writer had recorded it when the backup was opened.
     note: Option<IdleProgress>,
+}
+
+/// A complete SQLite file that is to become a base backup.
+///
+/// SQLite may check the file while it is being compressed, and that check may change the journal mode in
+/// page 1 for a while. So page 1 is read in advance.
+pub struct BaseBackupSource<'a> {
+    file: &'a File,
+    first_page: DatabasePage,
+}
+
+impl BaseBackupSource<'_> {
+    /// Reads page 1 of `file`.
+    pub fn new(file: &File) -> io::Result<BaseBackupSource<'_>> {
+        let mut first_page = [0; PAGE_SIZE];
+        file.read_exact_at(&mut first_page, 0)?;
+        Ok(BaseBackupSource { file, first_page })
+    }
+}
+
+/// A base backup that has been written and read back under a temporary name, where no reader of the backup
+/// finds it. Dropping the value removes the file.
+pub struct PreparedBaseBackup {
+    path: PathBuf,
+    point: Point,
+    digest: RunningDigest,
+}
+
+impl Drop for PreparedBaseBackup {
+    fn drop(&mut self) {
+        remove(&self.path);
+    }
 }
 
 impl Archive {
@@ -321,36 +356,38 @@ impl Archive {
         Ok(contents)
     }
 
-    /// Compresses the complete SQLite file `from`, and stores it as the base backup at `point`. Returns the
-    /// digest of the database.
-    pub fn add_base_backup(&self, from: &File, point: Point) -> Result<RunningDigest> {
-        self.add_base_backup_with("copy.partial", point, |to| self.compress(from, to, point))
+    /// Compresses `from` into a temporary file, which [`Archive::add_base_backup`] can store as the base
+    /// backup at `point`.
+    pub fn prepare_base_backup(&self, from: &BaseBackupSource, point: Point) -> Result<PreparedBaseBackup> {
+        self.prepare_base_backup_with("copy.partial", point, |to| self.compress(from, to, point))
     }
 
-    /// Stores the base backup at `point`, whose final bytes `write` produces. `name` is the temporary name of
-    /// the file. Reads the file back before storing it, and returns the digest of the database.
-    pub(super) fn add_base_backup_with(
+    /// Prepares the base backup at `point`, whose final bytes `write` produces, and reads the file back.
+    /// `name` is the temporary name of the file.
+    pub(super) fn prepare_base_backup_with(
         &self,
         name: &str,
         point: Point,
         write: impl FnOnce(&File) -> io::Result<()>,
-    ) -> Result<RunningDigest> {
-        let partial = self.path(name);
-        remove(&partial);
-        let read_back = |file| {
-            let mut reader =
-                BaseBackupReader::new(self.destination.plaintext(&point.base_backup_name(), file)?);
-            let mut digest = RunningDigest::default();
-            let mut page = [0; PAGE_SIZE];
-            while reader.page(&mut page)? {
-                digest.push(&page);
-            }
-            Ok(digest)
-        };
-        let written = create(&partial).and_then(|to| write(&to)).map_err(at(partial.display()));
-        let added =
-            written.and_then(|()| self.destination.add(&partial, &point.base_backup_name(), read_back));
-        added.inspect_err(|_| remove(&partial))
+    ) -> Result<PreparedBaseBackup> {
+        let mut prepared =
+            PreparedBaseBackup { path: self.path(name), point, digest: RunningDigest::default() };
+        let path = &prepared.path;
+        remove(path);
+        create(path).and_then(|to| write(&to)).map_err(at(path.display()))?;
+        prepared.digest = BackupDestination::read_back(path, |file| {
+            let plaintext = self.destination.plaintext(&point.base_backup_name(), file)?;
+            let mut reader = BaseBackupReader::new(plaintext, self.database());
+            while !reader.next_pages()?.is_empty() {}
+            Ok(reader.digest)
+        })?;
+        Ok(prepared)
+    }
+
+    /// Makes a prepared base backup a part of the backup. Returns the digest of the database.
+    pub fn add_base_backup(&self, mut prepared: PreparedBaseBackup) -> Result<RunningDigest> {
+        self.destination.publish(&prepared.path, &prepared.point.base_backup_name())?;
+        Ok(std::mem::take(&mut prepared.digest))
     }
 
     /// Starts a change file for the transactions after the index `after`.
@@ -433,13 +470,26 @@ impl Archive {
 
     /// Compresses the complete SQLite file `from` into `to`, in the format of the base backup at `point`.
     /// Also encrypts it if the backup has a key.
-    pub(super) fn compress(&self, mut from: &File, to: &File, point: Point) -> io::Result<()> {
-        from.rewind()?;
+    pub(super) fn compress(&self, from: &BaseBackupSource, to: &File, point: Point) -> io::Result<()> {
         let mut encoder =
             encoder(EncryptingSink::new(to.try_clone()?, self.destination.key)?, BlockMode::Independent);
-        while io::copy(&mut from.take(SYNC_SIZE), &mut encoder)? == SYNC_SIZE {
-            to.sync_data()?;
+        let mut progress = ProgressLine::if_slow(&format!("compressing {}", self.database()));
+        let mut sync = BackgroundSync::default();
+        let size = from.file.metadata()?.len();
+        let mut buffer = vec![0; BLOCK_SIZE];
+        for offset in (0..size).step_by(BLOCK_SIZE) {
+            let block = &mut buffer[..(size - offset).min(BLOCK_SIZE as u64) as usize];
+            from.file.read_exact_at(block, offset)?;
+            if offset == 0
+                && let Some(page) = block.first_chunk_mut()
+            {
+                *page = from.first_page;
+            }
+            encoder.write_all(block)?;
+            sync.note_written(to, block.len() as u64)?;
+            progress.update(offset, size);
         }
+        sync.finish()?;
         let mut out = encoder.finish()?;
         out.flush()?;
         out.get_mut().finish(&self.destination.label(&point.base_backup_name()), self.destination.backup_id())

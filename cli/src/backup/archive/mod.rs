@@ -105,7 +105,7 @@ pub use contents::{
 pub use data_files::ChangeFileWriter;
 pub use destination::WriteOptions;
 pub use digest::{DigestChange, RunningDigest};
-pub use files::Archive;
+pub use files::{Archive, BaseBackupSource, PreparedBaseBackup};
 pub use rebase::is_full_disk;
 pub use replay::{RestoredState, Unreadable};
 pub use set::{DatabaseSet, DatabaseSubdirectory, Opener, archives, open_one};

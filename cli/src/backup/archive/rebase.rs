@@ -36,7 +36,7 @@ use anyhow::Result;
 
 use super::contents::{BackupContents, ChangeFileRange, Point, RestoreTarget};
 use super::destination::at;
-use super::files::Archive;
+use super::files::{Archive, BaseBackupSource};
 use crate::backup::storage::{DirectoryStorage, Storage, temporary};
 use crate::error::Reword;
 
@@ -73,7 +73,8 @@ impl Archive {
         self.restore(&contents, RestoreTarget::Index(end.index()), &state).reword(in_tmpdir)?;
         let stash = stash_of(self.location(), former)?;
         temporary::create_private(&stash.0).reword(in_tmpdir)?;
-        let stashed = stash_copy(&stash, move |copy| self.compress(&state, copy, end), end, pieces_size);
+        let compress = move |copy: &File| self.compress(&BaseBackupSource::new(&state)?, copy, end);
+        let stashed = stash_copy(&stash, compress, end, pieces_size);
         // Call this even if stashing has failed, because it also removes a stash with an incomplete base
         // backup.
         let stored = self.store_stash(&contents, former)?;
@@ -133,7 +134,8 @@ impl Archive {
         let write = |mut to: &File| io::copy(&mut File::open(copy)?, &mut to).map(drop);
         let mut remaining = pieces.to_vec();
         loop {
-            match self.add_base_backup_with("base.partial", end, write) {
+            let prepared = self.prepare_base_backup_with("base.partial", end, write);
+            match prepared.and_then(|prepared| self.add_base_backup(prepared)) {
                 Ok(_) => return Ok(pieces.len() - remaining.len()),
                 Err(problem) if remaining.is_empty() || !is_full_disk(&problem) => return Err(problem),
                 // Make room and retry. This can happen repeatedly, because other writers may take the freed

@@ -19,8 +19,10 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufWriter, ErrorKind, Seek, Write};
+use std::io::{self, ErrorKind, Seek, Write};
 use std::os::unix::fs::FileExt;
+use std::sync::mpsc::sync_channel;
+use std::thread;
 
 use anyhow::{Result, anyhow};
 
@@ -31,11 +33,14 @@ use super::digest::{DigestChange, PAGE_SIZE, RunningDigest};
 use super::files::Archive;
 use crate::backup::encryption::Plaintext;
 use crate::error::render;
+use crate::output::progress::ProgressLine;
 
 /// Maximum number of older base backups that a restore tries if the nearest base backup is corrupt.
 const FALLBACKS_MAX: usize = 3;
 /// Maximum number of times that a reader looks for the replacement of a change file that has disappeared.
 const REPLACEMENTS_MAX: u32 = 3;
+/// Maximum number of decompressed chunks of a base backup that wait to be written.
+const QUEUED_CHUNKS_MAX: usize = 16;
 
 /// The reason why a state could not be reconstructed.
 #[derive(Debug)]
@@ -163,20 +168,39 @@ impl Archive {
             plan = fallback;
             eprintln!("{}. An older copy takes its place", render(&problem));
         };
-        for piece in &plan.change_files {
-            replay.apply(*piece)?;
-        }
+        replay.apply_all(&plan)?;
         Ok(RestoredState { known_ms: end.time_ms, ..replay.written })
     }
 
     /// Reads the files of `plan`, and returns the digest of the database at their end. Writes nothing.
     pub fn digest(&self, plan: &RestorePlan) -> Result<RunningDigest, Unreadable> {
         let mut replay = Replay::begin(self, plan.base_backup, None)?;
-        for piece in &plan.change_files {
-            replay.apply(*piece)?;
-        }
+        replay.apply_all(plan)?;
         Ok(replay.digest)
     }
+}
+
+/// Replaces the content of `file` with the chunks that `next` returns, up to the first empty chunk. A second
+/// thread writes the chunks, because writing takes about as long as decompressing.
+fn write_in_parallel(
+    mut file: &File,
+    mut next: impl FnMut() -> Result<Vec<u8>, Unreadable>,
+) -> Result<(), Unreadable> {
+    file.set_len(0).and_then(|()| file.rewind()).map_err(unwritable)?;
+    thread::scope(|scope| {
+        let (queue, chunks) = sync_channel::<Vec<u8>>(QUEUED_CHUNKS_MAX);
+        let write = move || chunks.iter().try_for_each(|chunk| file.write_all(&chunk));
+        let writer = thread::Builder::new().spawn_scoped(scope, write).map_err(unwritable)?;
+        loop {
+            let chunk = next()?;
+            // If the writer has ended, its result has the reason.
+            if chunk.is_empty() || queue.send(chunk).is_err() {
+                break;
+            }
+        }
+        drop(queue);
+        writer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map_err(unwritable)
+    })
 }
 
 impl<'a> Replay<'a> {
@@ -188,30 +212,29 @@ impl<'a> Replay<'a> {
         out: Option<(&'a File, RestoreTarget)>,
     ) -> Result<Self, Unreadable> {
         let name = copy.base_backup_name();
-        let mut reader = BaseBackupReader::new(archive.open_file(&name)?);
+        let mut reader = BaseBackupReader::new(archive.open_file(&name)?, archive.database());
         let damaged = archive.damaged(&name);
-        let mut writer = None;
-        if let Some((mut file, _)) = out {
-            file.set_len(0).and_then(|()| file.rewind()).map_err(unwritable)?;
-            writer = Some(BufWriter::with_capacity(64 * PAGE_SIZE, file));
+        let mut next_pages = || reader.next_pages().map_err(&damaged);
+        match out {
+            Some((file, _)) => write_in_parallel(file, next_pages)?,
+            None => while !next_pages()?.is_empty() {},
         }
-        let mut digest = RunningDigest::default();
-        let mut page = [0; PAGE_SIZE];
-        while reader.page(&mut page).map_err(&damaged)? {
-            digest.push(&page);
-            if let Some(writer) = &mut writer {
-                writer.write_all(&page).map_err(unwritable)?;
-            }
-        }
-        if let Some(writer) = &mut writer {
-            writer.flush().map_err(unwritable)?;
-        }
+        let digest = reader.digest;
         let index = copy.index();
         let time_ms = copy.time_ms;
         let written =
             RestoredState { index, time_ms, digest: digest.sum(), known_ms: time_ms, is_deleted: false };
         let copies = BTreeMap::new();
         Ok(Replay { archive, reached: index, digest, out, written, copies })
+    }
+
+    fn apply_all(&mut self, plan: &RestorePlan) -> Result<(), Unreadable> {
+        let _progress =
+            ProgressLine::if_slow(&format!("replaying the commits of {}", self.archive.database()));
+        for piece in &plan.change_files {
+            self.apply(*piece)?;
+        }
+        Ok(())
     }
 
     /// Applies a change file. The file must start at or before `self.reached`, and end at or after that

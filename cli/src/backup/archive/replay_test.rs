@@ -38,7 +38,8 @@ fn write(location: &str, database: &str) -> Result<Archive> {
 fn add_copy(archive: &Archive, index: u64, pages: &[[u8; PAGE_SIZE]]) {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(&pages.concat()).unwrap();
-    archive.add_base_backup(&file, at_index(index)).unwrap();
+    let source = crate::backup::archive::BaseBackupSource::new(&file).unwrap();
+    archive.add_base_backup(archive.prepare_base_backup(&source, at_index(index)).unwrap()).unwrap();
 }
 
 /// Adds a piece, at whose end the database has these pages.

@@ -41,11 +41,14 @@ impl Archive {
         };
         let mut sound = Vec::new();
         let mut digests = BTreeMap::new();
+        // The replay usually starts at the oldest base backup, which is kept so that it is read only once.
+        let mut oldest = None;
         for copy in &contents.base_backups {
             match Replay::begin(self, *copy, None) {
                 Ok(replay) => {
                     sound.push(*copy);
                     digests.insert(copy.order(), (replay.digest.sum(), copy.base_backup_name()));
+                    oldest.get_or_insert(replay);
                 }
                 Err(unreadable) => note(unreadable)?,
             }
@@ -58,7 +61,10 @@ impl Archive {
                 // within the range of this change file.
                 let copy =
                     sound.iter().find(|copy| (piece.after..=piece.end.index()).contains(&copy.index()));
-                replay = copy.map(|copy| Replay::begin(self, *copy, None)).transpose()?;
+                replay = match oldest.take_if(|_| copy == sound.first()) {
+                    Some(oldest) => Some(oldest),
+                    None => copy.map(|copy| Replay::begin(self, *copy, None)).transpose()?,
+                };
                 if let Some(replay) = &mut replay {
                     replay.copies = digests.clone().split_off(&(replay.reached, 0));
                 }

@@ -3,8 +3,8 @@
 //! A continuous backup stores a base backup from time to time, and fetches every later transaction from the
 //! leader's Raft log. Copying a large database can take minutes, and the cluster keeps only its most recent
 //! log entries. If the backup stopped fetching transactions during the copy, the entries that it needs next
-//! could be gone afterwards. So a background thread downloads the database, lets SQLite check the copy,
-//! compresses and stores it, and then removes expired files. Meanwhile the calling thread goes on fetching
+//! could be gone afterwards. So a background thread downloads the database, checks and compresses the copy in
+//! parallel, stores it, and then removes expired files. Meanwhile the calling thread goes on fetching
 //! transactions, and learns of each step through a channel of [`BaseBackupReport`]s.
 //!
 //! A restarted backup continues from the highest log index in its files, so the copy must not be stored ahead
@@ -24,11 +24,13 @@ use dqlite::Dump;
 use parking_lot::Mutex;
 
 use super::context::{BackupSettings, Context};
-use crate::backup::archive::{Archive, Point, RunningDigest};
+use crate::backup::archive::{Archive, BaseBackupSource, Point, PreparedBaseBackup, RunningDigest};
 use crate::backup::copy::copy_on;
 use crate::backup::partial::{JournalMode, PartialFile};
 use crate::backup::time::milliseconds;
 use crate::error::Reword;
+use crate::output::progress::ProgressLine;
+use crate::sqlite_file::CheckedFile;
 
 /// A database larger than this many bytes is copied only while holding [`LARGE_TURN`].
 const LARGE_SIZE: u64 = 32 << 20;
@@ -58,7 +60,8 @@ pub enum BaseBackupReport {
 
 /// A base backup that is downloaded and checked, but not stored yet.
 struct ReceivedBaseBackup {
-    partial: PartialFile,
+    /// The compressed file, or the reason why it could not be written.
+    prepared: Result<PreparedBaseBackup>,
     point: Point,
     unchecked: Option<String>,
 }
@@ -141,13 +144,33 @@ fn receive(
     };
     copy_on(&context.runtime, &context.db, &partial, false, begun)?;
     let point = latest.context("this needs servers of this library, and the leader runs C dqlite")?;
-    let verdict = partial.check(JournalMode::Wal, false).reword(|problem| format!("the copy {problem}"))?;
+    let (verdict, prepared) = check_and_compress(&context.archive, &partial, point)?;
+    drop(partial);
     if !is_approved(point) {
         let (approval, approved) = channel();
         let _ = reports.send(BaseBackupReport::Received(point, approval));
         approved.recv().map_err(|_| anyhow!("it was given up"))?;
     }
-    Ok(ReceivedBaseBackup { partial, point, unchecked: verdict.unchecked })
+    Ok(ReceivedBaseBackup { prepared, point, unchecked: verdict.unchecked })
+}
+
+/// Lets SQLite check the downloaded copy while a second thread compresses the copy. If the check fails, the
+/// compressed file is removed without ever having been a part of the backup.
+fn check_and_compress(
+    archive: &Archive,
+    partial: &PartialFile,
+    point: Point,
+) -> Result<(CheckedFile, Result<PreparedBaseBackup>)> {
+    let _progress = ProgressLine::if_slow(&format!("checking the copy of {}", archive.database()));
+    let source = BaseBackupSource::new(&partial.file).context("cannot read the copy")?;
+    std::thread::scope(|scope| {
+        let compress = || archive.prepare_base_backup(&source, point);
+        let compressing =
+            std::thread::Builder::new().spawn_scoped(scope, compress).context("cannot start a thread")?;
+        let verdict = partial.check(JournalMode::Wal, false).reword(|problem| format!("the copy {problem}"));
+        let prepared = compressing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        Ok((verdict?, prepared))
+    })
 }
 
 fn store(
@@ -155,8 +178,7 @@ fn store(
     received: ReceivedBaseBackup,
     settings: BackupSettings,
 ) -> Result<StoredBaseBackup> {
-    let ReceivedBaseBackup { partial, point, unchecked } = received;
-    let digest = archive.add_base_backup(&partial.file, point)?;
-    drop(partial);
+    let ReceivedBaseBackup { prepared, point, unchecked } = received;
+    let digest = archive.add_base_backup(prepared?)?;
     Ok(StoredBaseBackup { point, digest, unchecked, removed: archive.prune(settings.kept_since_ms()) })
 }

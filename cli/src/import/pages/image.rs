@@ -21,17 +21,30 @@ use std::sync::Arc;
 
 use anyhow::{Result, anyhow};
 use dqlite::tooling::page_copy::{LOCK_BYTE_PAGE, PAGE_SIZE};
+use parking_lot::Mutex;
 use rusqlite::Connection;
 
 use super::header::{HeaderPage, RawPage};
 use crate::files::beside;
 use crate::import::source::SourceFile;
+use crate::output::progress::ProgressLine;
 use crate::sqlite_file;
+
+/// Number of pages that are read with one system call.
+const READ_AHEAD_PAGES: u32 = 32;
+
+/// The consecutive pages that were read last.
+#[derive(Default)]
+struct PageWindow {
+    first: u32,
+    pages: Vec<RawPage>,
+}
 
 /// A consistent state of an SQLite file, which can be read as pages of 4096 bytes.
 pub struct FilePages {
     /// The file itself, or a temporary copy that has been unlinked.
     file: Arc<File>,
+    window: Mutex<PageWindow>,
     /// Page 1, as it is in the file.
     pub header: HeaderPage,
     /// Size in pages.
@@ -71,6 +84,7 @@ impl FilePages {
             let place = std::env::temp_dir();
             anyhow!("the file cannot be copied to {}, which TMPDIR can change ({error})", place.display())
         };
+        let _progress = ProgressLine::if_slow(&format!("copying {} to TMPDIR", source.name));
         let directory = tempfile::tempdir().map_err(|error| no_copy(&error))?;
         crate::interruption::remove_on_signal(directory.path().into())?;
         let copy = directory.path().join("copy");
@@ -95,14 +109,14 @@ impl FilePages {
         let file = Arc::new(File::open(path)?);
         let mut header = HeaderPage([0; PAGE_SIZE]);
         file.read_exact_at(&mut header.0, 0)?;
-        Ok(FilePages { file, size: size.unwrap_or(header.size()), header, note })
+        Ok(FilePages { file, window: Mutex::default(), size: size.unwrap_or(header.size()), header, note })
     }
 
     /// Returns an image that claims to have `size` pages, none of which can be read.
     #[cfg(test)]
     pub fn of_size(size: u32) -> FilePages {
         let file = Arc::new(tempfile::tempfile().unwrap());
-        FilePages { file, header: HeaderPage([0; PAGE_SIZE]), size, note: None }
+        FilePages { file, window: Mutex::default(), header: HeaderPage([0; PAGE_SIZE]), size, note: None }
     }
 
     /// Reads the page with this number. The lock-byte page, which SQLite never uses for data, reads as zeros.
@@ -111,7 +125,16 @@ impl FilePages {
             page.fill(0);
             return Ok(());
         }
-        self.file.read_exact_at(page, u64::from(number - 1) * PAGE_SIZE as u64)
+        let PageWindow { first, pages } = &mut *self.window.lock();
+        if number < *first || (number - *first) as usize >= pages.len() {
+            let count = READ_AHEAD_PAGES.min(self.size.saturating_sub(number) + 1);
+            *first = number;
+            pages.resize(count as usize, [0; PAGE_SIZE]);
+            let offset = u64::from(number - 1) * PAGE_SIZE as u64;
+            self.file.read_exact_at(pages.as_flattened_mut(), offset).inspect_err(|_| pages.clear())?;
+        }
+        *page = pages[(number - *first) as usize];
+        Ok(())
     }
 }
 

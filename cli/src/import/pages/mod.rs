@@ -35,12 +35,14 @@
 //!
 //! * [`image`] reads the pages of the file.
 //! * [`header`] adjusts the file header in page 1.
+//! * [`pending_check`] lets the upload run in parallel with the integrity check of the file.
 //! * [`pieces`] divides a large file into commits for an empty database.
 //!
 //! [digest]: ../../../../docs/glossary.md#digest
 
 mod header;
 mod image;
+mod pending_check;
 mod pieces;
 
 use std::io;
@@ -66,6 +68,7 @@ use crate::sqlite_file::unchecked_note;
 pub use header::HeaderPage;
 use header::RawPage;
 use image::FilePages;
+use pending_check::{PendingCheck, upload_while_checking};
 use pieces::{FilePieces, PIECE_PAGES, used};
 
 /// Maximum number of consecutive attempts that make no progress. An attempt is repeated if another client has
@@ -143,18 +146,34 @@ enum NextCommit {
 
 /// An upload in progress, for which the pages of the file have been opened.
 struct PageUpload<'a> {
-    copy: &'a PageImport<'a>,
+    client: &'a Client,
+    db: &'a Database,
+    replaces: bool,
+    check: PendingCheck,
     image: &'a FilePages,
     pieces: FilePieces<'a>,
     uploader: PageCopy,
     progress: &'a mut ProgressLine,
     /// Highest number of pieces that the database has held after a commit of this run.
     appended: u32,
+    /// The version and the page 1 that the database had after the latest piece of this run.
+    latest_piece: Option<(Version, HeaderPage)>,
 }
 
 impl PageImport<'_> {
-    /// Uploads the pages of the file, or returns the reason why the caller must use SQL instead.
+    /// Uploads the pages of the file, or returns the reason why the caller must use SQL instead. In both
+    /// cases, the file has then passed its integrity check.
     pub async fn run(&self, progress: &mut ProgressLine) -> Result<PageImportOutcome> {
+        let mut outcome = self.upload(progress).await?;
+        let _checking = ProgressLine::if_slow("checking the indexes");
+        let unchecked = self.source.verdict()?.unchecked.as_ref();
+        if let PageImportOutcome::Done { notes, .. } = &mut outcome {
+            notes.extend(unchecked.map(|unchecked| unchecked_note("The file", unchecked)));
+        }
+        Ok(outcome)
+    }
+
+    async fn upload(&self, progress: &mut ProgressLine) -> Result<PageImportOutcome> {
         if self.way.sql {
             return Ok(PageImportOutcome::NeedsSql("--sql is given".into()));
         }
@@ -176,8 +195,29 @@ impl PageImport<'_> {
             Err(reason) => return Ok(PageImportOutcome::NeedsSql(render(&reason))),
         };
         let pieces = FilePieces::new(&image, self.way.piece_pages.unwrap_or(PIECE_PAGES));
-        let link = PageCopy::new(self.db);
-        PageUpload { copy: self, image: &image, pieces, uploader: link, progress, appended: 0 }.run().await
+        let PageImport { client, db, replaces, .. } = *self;
+        let image = &image;
+        let upload = async move |check| {
+            let uploader = PageCopy::new(db);
+            let mut upload = PageUpload {
+                client,
+                db,
+                replaces,
+                check,
+                image,
+                pieces,
+                uploader,
+                progress,
+                appended: 0,
+                latest_piece: None,
+            };
+            let outcome = upload.run().await;
+            if upload.check.poll() == Some(false) {
+                upload.discard_pieces().await;
+            }
+            outcome
+        };
+        upload_while_checking(self.source, upload).await
     }
 }
 
@@ -225,7 +265,7 @@ impl PageUpload<'_> {
     /// `body` is the part of the file's digest that the pages after page 1 contribute. `doubt` holds the
     /// cause of the last commit's unknown outcome.
     async fn run(&mut self) -> Result<PageImportOutcome> {
-        let name = self.copy.db.name();
+        let name = self.db.name();
         let mut attempts = 0;
         let mut doubt = None;
         // Computing the digest reads the whole file, so it is done before the write lock is taken.
@@ -241,6 +281,13 @@ impl PageUpload<'_> {
                 return Ok(PageImportOutcome::NeedsSql(NO_PAGES.into()));
             };
             let step = self.next_step(&target, body).await?;
+            let has_pieces = matches!(step, NextCommit::Append(count) if count < self.pieces.count());
+            if !has_pieces && self.check.poll().is_none() {
+                // Only pieces may be sent before the check ends. Release the write lock for the wait.
+                self.uploader = PageCopy::new(self.db);
+                self.check.wait();
+                continue;
+            }
             let appended = self.appended;
             let outcome = match (step, doubt.take()) {
                 (NextCommit::None, doubt) => return Ok(self.done(doubt.is_none() && appended == 0)),
@@ -292,7 +339,7 @@ impl PageUpload<'_> {
         {
             return Ok(NextCommit::None);
         }
-        if !header.is_empty() && !self.copy.replaces {
+        if !header.is_empty() && !self.replaces {
             return Ok(NextCommit::Sql(NOT_EMPTY.into()));
         }
         if !header.allows_encoding_of(&image.header) {
@@ -310,7 +357,7 @@ impl PageUpload<'_> {
         };
         let fits = image.size <= TRANSACTION_PAGES_MAX;
         let shrinks = |size| size < current.size || image.header.has_auto_vacuum();
-        if shrinks(next_size) && may_have_c_server(self.copy.client).await {
+        if shrinks(next_size) && may_have_c_server(self.client).await {
             let reason = "the database would shrink, which is not safe while a server may run C dqlite";
             return Ok(if fits && !shrinks(image.size) {
                 NextCommit::Replace
@@ -327,6 +374,9 @@ impl PageUpload<'_> {
         let mut base = target.current.version;
         let pieces = &self.pieces;
         for count in count..pieces.count() {
+            if self.check.poll() == Some(false) {
+                return Err(failed_check());
+            }
             let header = pieces.header_with(count + 1, &target.header);
             let size = pieces.size_with(count + 1);
             let read = |number, page: &mut RawPage| {
@@ -337,6 +387,7 @@ impl PageUpload<'_> {
             self.appended = self.appended.max(count + 1);
             self.progress.update(bytes(size), bytes(self.image.size));
             base = committed.version().ok_or(CommitError::Conflict)?;
+            self.latest_piece = Some((base, header));
         }
         self.finish(base, &target.header, self.pieces.numbers_after(self.pieces.count()), body).await
     }
@@ -354,6 +405,9 @@ impl PageUpload<'_> {
         numbers: Vec<u32>,
         body: u64,
     ) -> Result<bool, CommitError> {
+        if !self.check.wait() {
+            return Err(failed_check());
+        }
         let image = self.image;
         let header = self.image.header.replacing(before, self.image.size);
         let shows_all = self.appended == 0;
@@ -381,12 +435,22 @@ impl PageUpload<'_> {
     }
 
     fn done(&self, was_there: bool) -> PageImportOutcome {
-        let unchecked = self.copy.source.verdict.unchecked.as_ref();
-        let unchecked = unchecked.map(|unchecked| unchecked_note("The file", unchecked));
-        PageImportOutcome::Done {
-            was_there,
-            notes: self.image.note.clone().into_iter().chain(unchecked).collect(),
+        PageImportOutcome::Done { was_there, notes: self.image.note.iter().cloned().collect() }
+    }
+
+    /// Frees the space that the pieces of a damaged file take on the servers. The leader refuses the commit
+    /// if another client has written since the latest piece. After any failure, the pieces just remain as
+    /// free pages.
+    async fn discard_pieces(&mut self) {
+        let Some((base, header)) = self.latest_piece.take() else { return };
+        if may_have_c_server(self.client).await {
+            return;
         }
+        let read = |_, page: &mut RawPage| {
+            *page = header.with_free_pages(1, 0, 0).0;
+            Ok(())
+        };
+        let _ = self.uploader.commit(base, 1, vec![1], read).await;
     }
 
     fn unreadable(&self, error: io::Error) -> anyhow::Error {
@@ -396,7 +460,7 @@ impl PageUpload<'_> {
     /// Adds context to an error after which clients still see the old content. If pieces were committed, the
     /// message says that the same command will resume.
     fn kept(&self, cause: anyhow::Error) -> anyhow::Error {
-        let name = self.copy.db.name();
+        let name = self.db.name();
         match self.appended {
             0 => cause.context(format!("{name} keeps its old content")),
             count => {
@@ -406,6 +470,10 @@ impl PageUpload<'_> {
             }
         }
     }
+}
+
+fn failed_check() -> CommitError {
+    CommitError::Unreadable(io::Error::other("it has failed its integrity check"))
 }
 
 fn bytes(pages: u32) -> u64 {

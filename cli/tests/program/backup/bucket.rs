@@ -62,6 +62,22 @@ fn no_answer_of_a_gateway_counts_as_stored_or_as_a_whole_file() {
 }
 
 #[test]
+fn a_download_may_break_off_any_number_of_times_while_it_advances() {
+    let mock = Mock::start(None);
+    let scene = machine(&mock);
+    let node = with_value("a");
+    exec(&node, "app", "CREATE TABLE large AS SELECT randomblob(8000000) AS b");
+    scene.follow(&node, PLACE, &[]).after("copied").stop();
+    let mut cuts: Vec<_> = (1..=7).rev().map(|attempt| attempt * 1_100_000).collect();
+    mock.hook(move |request, objects| {
+        let cut = cuts.pop_if(|_| request.path.contains("copy-"))?;
+        Some(Answer { cut: Some(cut), ..Answer::new(200, objects[&request.path[3..]].clone()) })
+    });
+    assert_eq!(scene.newest(PLACE), "a");
+    assert_eq!(mock.count(|request| !request.header("range").is_empty()), 7);
+}
+
+#[test]
 fn a_large_copy_is_sent_in_parts_and_a_refusal_in_the_middle_of_one_is_shown() {
     let mock = Mock::start(None);
     let scene = machine(&mock);

@@ -31,7 +31,7 @@ mod upload;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, ErrorKind, Seek};
+use std::io::{self, ErrorKind, Read, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -41,9 +41,13 @@ use super::interface::{Notes, Storage, StorageEntry, WriterLock};
 use super::temporary;
 use crate::error::into_io;
 use crate::files::remove;
+use crate::output::progress::ProgressLine;
 use client::{S3Client, S3Request, header, with_retries};
 use responses::{S3Failure, S3Listing};
 pub use upload::{PART_SIZE, PART_SIZE_MAX, PART_SIZE_MIN};
+
+/// Number of bytes by which a download must advance to count as making progress.
+const DOWNLOAD_STEP: u64 = 1 << 20;
 
 /// The objects of a bucket under one key prefix.
 pub struct Bucket {
@@ -62,7 +66,12 @@ impl Bucket {
 
     /// Downloads the object `name` into `file`. If an earlier attempt has already written part of the object,
     /// requests only the rest.
-    fn receive_rest(&self, name: &str, file: &mut File) -> Result<(), S3Failure> {
+    fn receive_rest(
+        &self,
+        name: &str,
+        file: &mut File,
+        progress: &mut ProgressLine,
+    ) -> Result<(), S3Failure> {
         let begin = file.stream_position()?;
         let mut request = S3Request::new(Method::GET, name);
         if begin > 0 {
@@ -79,8 +88,18 @@ impl Bucket {
                 return Err(S3Failure::Transient(format!("the server sends a wrong part of {name}")));
             }
         }
-        match io::copy(&mut answer.into_body().into_reader(), file) {
-            Ok(_) => Ok(()),
+        let mut done = file.stream_position()?;
+        let total = done.saturating_add(answer.body().content_length().unwrap_or(0));
+        let mut body = answer.into_body().into_reader();
+        let mut receive = || -> io::Result<()> {
+            while let size @ 1.. = io::copy(&mut body.by_ref().take(DOWNLOAD_STEP), file)? {
+                done += size;
+                progress.update(done, total);
+            }
+            Ok(())
+        };
+        match receive() {
+            Ok(()) => Ok(()),
             Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
                 Err(temporary::unwritable(error).into())
             }
@@ -123,7 +142,21 @@ impl Storage for Bucket {
 
     fn open(&self, name: &str) -> io::Result<File> {
         let mut file = tempfile::tempfile().map_err(temporary::unwritable)?;
-        with_retries(|| self.receive_rest(name, &mut file))?;
+        let mut progress = ProgressLine::if_slow(&format!("downloading {name}"));
+        // A download of many gigabytes may be interrupted often. So an attempt that gets further than all
+        // earlier attempts does not count as a failure. The size of the object limits their number.
+        let mut furthest = 0;
+        let mut is_complete = false;
+        while !is_complete {
+            is_complete = with_retries(|| match self.receive_rest(name, &mut file, &mut progress) {
+                Err(S3Failure::Transient(problem)) if file.stream_position()? >= furthest + DOWNLOAD_STEP => {
+                    furthest = file.stream_position()?;
+                    eprintln!("Trying again: {problem}");
+                    Ok(false)
+                }
+                received => received.map(|()| true),
+            })?;
+        }
         file.rewind()?;
         Ok(file)
     }

@@ -16,6 +16,7 @@ use ureq::http::Method;
 
 use super::client::{BodySource, RequestBody, S3Client, S3Request, header, text, with_retries};
 use super::responses::{S3ErrorResponse, S3Failure, document};
+use crate::output::progress::ProgressLine;
 
 /// Default size of a part, in bytes. A file up to this size is sent in one request.
 pub const PART_SIZE: u64 = 64 << 20;
@@ -47,6 +48,7 @@ struct UploadedPart {
 /// Stores `file` as the object `name`. Uses a multipart upload if the file is larger than `part_size` bytes.
 pub fn upload(client: &S3Client, file: &File, name: &str, part_size: u64) -> io::Result<()> {
     let size = file.metadata()?.len();
+    let mut progress = ProgressLine::if_slow(&format!("uploading {name}"));
     if size <= part_size {
         let content = RequestBody::new(BodySource::File { file, offset: 0, size })?;
         let mut request = S3Request::new(Method::PUT, name);
@@ -60,7 +62,9 @@ pub fn upload(client: &S3Client, file: &File, name: &str, part_size: u64) -> io:
     let InitiatedUpload { id } =
         with_retries(|| document("InitiateMultipartUploadResult", &text(client.send(&request)?)?))?;
     let upload = MultipartUpload { client, name, id };
-    let stored = upload.send_parts(file, size, part_size).and_then(|parts| upload.complete(parts, size));
+    let stored = upload
+        .send_parts(file, size, part_size, &mut progress)
+        .and_then(|parts| upload.complete(parts, size));
     if stored.is_err() {
         // Abort the upload, because its parts would cost money. If this fails too, a lifecycle rule of the
         // bucket has to remove them.
@@ -91,15 +95,22 @@ impl MultipartUpload<'_> {
         request
     }
 
-    fn send_parts(&self, file: &File, size: u64, part_size: u64) -> io::Result<Vec<UploadedPart>> {
+    fn send_parts(
+        &self,
+        file: &File,
+        total: u64,
+        part_size: u64,
+        progress: &mut ProgressLine,
+    ) -> io::Result<Vec<UploadedPart>> {
         let send = |(number, (offset, size)): (u64, _)| {
+            progress.update(offset, total);
             let content = RequestBody::new(BodySource::File { file, offset, size })?;
             let mut request = self.request(Method::PUT);
             request.query.push(("partNumber", number.to_string()));
             request.content = Some(&content);
             Ok(UploadedPart { number, tag: with_retries(|| self.client.put(&request))? })
         };
-        (1..).zip(parts(size, part_size)).map(send).collect()
+        (1..).zip(parts(total, part_size)).map(send).collect()
     }
 
     fn complete(&self, parts: Vec<UploadedPart>, size: u64) -> io::Result<()> {
