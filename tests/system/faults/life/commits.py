@@ -67,6 +67,11 @@ class History:
         self.commits.append((database, None, None))
         return DROP
 
+    def existing(self):
+        """Returns the databases that have commits, and have not been dropped since."""
+        last_slots = {database: slot for database, slot, _ in self.commits}
+        return [database for database, slot in last_slots.items() if slot is not None]
+
     def acknowledge(self):
         self.acknowledged = len(self.commits)
 

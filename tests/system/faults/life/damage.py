@@ -3,7 +3,7 @@
 import contextlib
 import os
 
-from machine import CLOSED, SNAPSHOT, numbers
+from machine import CLOSED, PAGE_CACHE, PAGE_INDEX, SNAPSHOT, numbers
 
 # Each kind of file has a pattern, and the position among the matching files. `None` is any position.
 KINDS = {
@@ -21,7 +21,9 @@ KINDS = {
     "cluster id": ("cluster-id", 0),
     "identity": (r"info\.yaml", 0),
     "list of servers": (r"cluster\.yaml", 0),
-    "any file": (r"(?!removed-|dropped-).+", None),
+    PAGE_CACHE: (PAGE_CACHE, 0),
+    PAGE_INDEX: (PAGE_INDEX, 0),
+    "any file": (f"(?!removed-|dropped-|{PAGE_CACHE}).+", None),
 }
 WAYS = ["flip", "zero", "cut", "empty", "delete"]
 BLOCK_SIZE = 4096

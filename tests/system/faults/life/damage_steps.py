@@ -11,7 +11,7 @@ from functools import partial
 from catalogue import all_followers_vote, has_followers, is_bare_with_followers, require, step
 from damage import KINDS, WAYS, Damage
 from full_disk import fill
-from machine import CLOSED, POSITION_DELAY_S, SNAPSHOT, dqlite, numbers
+from machine import CLOSED, PAGE_CACHE, PAGE_INDEX, POSITION_DELAY_S, SNAPSHOT, dqlite, numbers
 from steps import ENDS, LARGE, write_small
 from world import SAYS_LOSS
 
@@ -29,6 +29,9 @@ DEAD_ID, DEAD_ADDRESS = 1000, "192.0.2.10:9001"
 def choose_damage(world, machine, source):
     world.has_damage = True
     kinds = [kind for kind, (pattern, _) in KINDS.items() if machine.files(pattern)]
+    # A running node halts if it loses a page that its log and snapshot lack. `rot_the_cache` spares those.
+    if machine.running() and PAGE_CACHE in kinds:
+        kinds.remove(PAGE_CACHE)
     kind = source.choices(
         kinds, [3 if kind in ("newest snapshot", "first segment") else 1 for kind in kinds]
     )[0]
@@ -294,8 +297,11 @@ def fail_reads(world, source):
     victim = source.choice(world.machines)
     victim.end("stop")
     path = victim.directory / source.choice(
-        victim.files(f"{CLOSED}|{SNAPSHOT}.*|metadata.|.*\\.yaml|cluster-id")
+        victim.files(f"{CLOSED}|{SNAPSHOT}.*|metadata.|.*\\.yaml|cluster-id|{PAGE_INDEX}")
     )
+    # A start from the page cache reads few of the other files.
+    if path.name != PAGE_INDEX and source.random() < 0.5:
+        (victim.directory / PAGE_INDEX).unlink(missing_ok=True)
     set_aside = victim.files("removed-.*|corrupt-.*")
     victim.launch(LD_PRELOAD=os.environ["FAILING_READS_LIBRARY"], FAILING_READS=str(path))
     if victim.has_started():

@@ -11,6 +11,7 @@ mix what users and operators do with accidents. The rules are:
 * Once the faults end, a cluster with an intact majority serves again without a person.
 * With role management, votes and leadership converge to the best zones and weights (placement.py).
 * At the end of its life, a cluster loses a whole zone. It must commit, and have every acknowledged commit.
+* A start from the page cache of disk mode gives the same databases as a start without it (page_cache.py).
 * What C survives with the same history, this library survives.
 * Clients get only those refusals that the manual has for their situation.
 * After each step all databases pass `integrity_check`, all replicas are equal, and monitoring is quiet.

@@ -19,6 +19,8 @@ RELEASED = "released"
 LATENCY_MS = 20
 CLOSED = r"\d{16}-\d{16}"
 SNAPSHOT = r"snapshot-\d+-\d+-\d+"
+PAGE_CACHE = "page-cache"
+PAGE_INDEX = "page-index"
 # A node writes the position of its last commit within this time.
 POSITION_DELAY_S = 1.2
 
@@ -62,6 +64,7 @@ class Machine:
         self.process, self.library, self.log_start = None, OURS, 0
         self.environment = {"MEMBER_MACHINE_OFF": "none"} if profile.dials_in_turn else {}
         self.join = []
+        self.has_disk_mode = profile.has_disk_mode
         # Whether the log may not reach the older snapshot, because this library did not write both.
         self.may_lack_fallback = False
         # Whether the directory says where the log ended.
@@ -99,7 +102,7 @@ class Machine:
 
     def launch(self, library=OURS, **environment):
         environment |= self.environment
-        if self.profile.has_disk_mode and library != C:
+        if self.has_disk_mode and library != C:
             environment |= {"MEMBER_DISK_MODE": "1", "DQLITE_DISK_MODE": "1"}
         self.library = library
         self.may_lack_fallback |= library != OURS
@@ -160,7 +163,12 @@ class Machine:
             self.process.terminate()
             assert self.wait() == 0, f"a stop fails: {self.said()}"
             self.knows_end = True
-        elif how == "cut the power" and self.loop:
+        else:
+            self.crash(how, last_write_at)
+
+    def crash(self, how, last_write_at=0.0):
+        """Kills the node or cuts its power, even if its process has ended already."""
+        if how == "cut the power" and self.loop:
             self.loop.break_down()
             self.kill()
             self.loop.repair()

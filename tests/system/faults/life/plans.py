@@ -6,6 +6,7 @@ from typing import NamedTuple
 # Their steps register themselves.
 import damage_steps
 import deployment_steps  # noqa: F401
+import page_cache_steps  # noqa: F401
 import placement_steps
 import steps  # noqa: F401
 from catalogue import STEPS
@@ -57,7 +58,7 @@ def unplaced_profile(source):
         snapshots=source.choice([None, None, (4, 4), (4, 4), (8, 16)]),
         # Small disks have no room for several copies of the data.
         compresses=has_small_disks or source.random() < 0.75,
-        has_disk_mode=not has_small_disks and source.random() < 0.2,
+        has_disk_mode=not has_small_disks and source.random() < 0.3,
         has_small_disks=has_small_disks,
         first_room_mb=source.choice([14, 20, 28]) if source.random() < 0.1 else None,
         has_power_cuts=source.random() < 0.25,
@@ -97,7 +98,7 @@ def deployment_profile(source):
         dials_in_turn=False,
         snapshots=source.choice([None, None, (64, 256)]),
         compresses=True,
-        has_disk_mode=False,
+        has_disk_mode=source.random() < 0.3,
         has_small_disks=False,
         first_room_mb=None,
         has_power_cuts=source.random() < 0.25,

@@ -185,9 +185,11 @@ def put_back_all(world, source):
     copy = ["cp", source.choice(["-a", "-r"])]
     keeps_small_files = source.random() < 0.5
     copies = {machine: world.root / f"earlier{machine.number}" for machine in world.machines}
+    # Only a clean stop leaves a page cache that a start could mistake for that of the other state.
+    how = source.choice(["kill", "stop"]) if world.profile.has_disk_mode else "kill"
     with world.without_backup():
         for machine in world.machines:
-            machine.end("kill")
+            machine.end(how)
         for machine in world.machines:
             subprocess.run([*copy, machine.directory, copies[machine]], check=True)
         for machine in world.machines:
@@ -196,7 +198,7 @@ def put_back_all(world, source):
         write_small(world, source)
         time.sleep(POSITION_DELAY_S)
         for machine in world.machines:
-            machine.end("kill")
+            machine.end(how)
         for machine in world.machines:
             pattern = FILES_OF_C if keeps_small_files else ".+"
             subprocess.run(["rm", "-rf", *machine.files(pattern)], cwd=machine.directory, check=True)
