@@ -133,7 +133,8 @@ def test_a_voter_with_a_new_disk_is_loading_and_does_not_get_the_leadership(serv
     shutil.rmtree(old.directory)
     line.brake_after = 3 * MB
     everyone = f"{cluster.servers},{line.address}"
-    new = launch("--listen", line.behind, "--cluster", everyone, *cluster.timing_options, address=line.address)
+    options = ["--listen", line.behind, "--cluster", everyone, *cluster.timing_options]
+    new = launch(*options, address=line.address)
     wait_for("a line in its log", lambda: "this server is loading" in new.log.read_text())
     shown = dqlite("status", "-s", cluster.servers, code=1)
     assert "because it is loading: receiving" in shown and " %)" in shown and "another id" not in shown
