@@ -18,7 +18,7 @@ from typing import NamedTuple
 # A job has stalled if its processes neither move PROGRESS_BYTES nor compute for PROGRESS_S within STALL_S.
 STALL_S = 120
 PROGRESS_BYTES = 10_000_000
-PROGRESS_S = 20
+PROGRESS_S = 6
 # Disk and memory that a job must leave to the rest of the machine.
 RESERVE_BYTES = 500_000_000
 SAMPLE_PERIOD_S = 0.5
