@@ -51,7 +51,7 @@ PURGE = "DELETE FROM states WHERE state_id < 100; VACUUM"
 PROGRAM = "import sqlite3, sys; sqlite3.connect(sys.argv[1], isolation_level=None).executescript(sys.argv[2])"
 # The `Meter` ends a job that hangs, so the commands need no time limit of their own.
 PATIENT = "--timeout=1h"
-# Nodes have finished their background work, such as a snapshot, when they have written nothing for so long.
+# Nodes have finished their background work, such as a snapshot, when they have been idle for so long.
 QUIET_S = 3
 
 
@@ -238,15 +238,20 @@ class ClusterTurn(Turn):
         self.newest_row += 1
 
     def settle(self) -> Meter:
-        """Waits until the nodes have stopped writing."""
+        """Waits until the nodes have stopped reading, writing and removing files."""
         meter = self.meter(syncs=False)
-        written = 0.0
+        last_moved = 0.0
+        last_files = set(self.folder.glob("node*/*"))
         busy_at_s = 0.0
 
         def is_quiet() -> bool:
-            nonlocal written, busy_at_s
-            if meter.total().written > written + 500_000 or any(self.folder.glob("node*/tmp-*")):
-                written = meter.total().written
+            nonlocal last_moved, last_files, busy_at_s
+            moved = meter.total().read + meter.total().written
+            files = set(self.folder.glob("node*/*"))
+            has_unfinished_file = any(file.name.startswith("tmp-") for file in files)
+            if moved > last_moved + 500_000 or files != last_files or has_unfinished_file:
+                last_moved = moved
+                last_files = files
                 busy_at_s = meter.seconds
             return meter.seconds > busy_at_s + QUIET_S
 
