@@ -148,7 +148,8 @@ impl MountConnection {
         may_write: bool,
     ) -> MountConnection {
         let state = SqliteFileState { pages, may_write, ..SqliteFileState::default() };
-        MountConnection::inherit(source, saved, state, Default::default(), ConnectionWal::default())
+        let wal = ConnectionWal::new(saved.spilled(0..0));
+        MountConnection::inherit(source, saved, state, Default::default(), wal)
     }
 
     /// Pins the newest state of the database for a reader that takes no locks, such as `cp` or SQLite with
@@ -542,7 +543,7 @@ impl MountConnection {
             },
             Err(_) => WalIndexEdit::Restart { pages: self.state.pages, log_index: 0 },
         })?;
-        self.wal = ConnectionWal::default();
+        self.wal.clear();
         Ok(())
     }
 
@@ -605,7 +606,7 @@ impl MountConnection {
         }
         self.state.holder = None;
         if std::mem::replace(&mut self.state.phase, TransactionPhase::Idle) != TransactionPhase::Idle {
-            self.wal.end_read();
+            self.wal.free_last_commit();
             self.main.source().end();
             self.set_pages(self.state.pages);
         }
@@ -854,7 +855,7 @@ impl MountConnection {
         }
         self.look_for_own_tables(bytes);
         let is_open_frame = !self.wal.is_committed(offset);
-        let commit = self.wal.write(offset, bytes)?;
+        let commit = self.wal.write(offset, bytes).map_err(|cause| self.unsent_error(cause))?;
         if is_open_frame {
             self.saved.add_to_frames(&self.wal, offset, bytes);
         }
@@ -864,7 +865,12 @@ impl MountConnection {
     fn commit(&mut self, commit: &WalCommit) -> Result<(), Error> {
         self.wal.verify(commit)?;
         self.store_record(true);
-        self.main.commit(commit.size, self.wal.pages(commit))?;
+        match self.main.commit(self.wal.pages(commit)) {
+            Err(cause) if cause.code == IOERR_READ && self.main.has_view() => {
+                return Err(self.unsent_error(cause));
+            }
+            committed => committed?,
+        }
         if self.is_exclusive()
             && self.main.source().bookmark().is_overtaken
             && let Err(reason) = self.pin_state_after(commit)
@@ -872,6 +878,10 @@ impl MountConnection {
             self.break_down(error(IOERR_READ, reason.message));
         }
         self.wal.mark_sent(commit);
+        if self.wal.has_spilled_commit() && !self.main.lacks_last_commit() {
+            self.wal.free_last_commit();
+            self.saved.skip_committed_frames(&self.wal);
+        }
         self.set_pages(commit.size);
         // SQLite still has to add the checksums of this commit. If that fails, SQLite's cache keeps the old
         // state, so the next transaction must drop the cache.

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dqlite_client::main_file::codes::{BUSY_RECOVERY, FULL};
-use dqlite_client::main_file::wal::{FRAME_BYTES, FRAME_HEADER_BYTES, HEADER_BYTES, MAGIC, checksum};
-use dqlite_client::main_file::{PageImage, TransactionView, Version, first_page};
+use dqlite_client::main_file::wal::{
+    FRAME_BYTES, FRAME_HEADER_BYTES, HEADER_BYTES, MAGIC, MEMORY_FRAMES, checksum,
+};
+use dqlite_client::main_file::{CommitPages, TransactionView, Version, first_page};
 use dqlite_client::pages::CommitTicket;
 use parking_lot::Mutex;
 
@@ -101,7 +103,8 @@ impl PageSource for Client {
         unreachable!("the mount never waits for the lock")
     }
 
-    fn commit(&mut self, size: u32, pages: &[(u32, &PageImage)]) -> Result<TransactionView, Error> {
+    fn commit(&mut self, pages: &CommitPages<'_>) -> Result<TransactionView, Error> {
+        let size = pages.size;
         let mut cluster = self.0.lock();
         assert!(cluster.is_locked, "a commit needs the lock");
         let answer = cluster.request();
@@ -111,8 +114,8 @@ impl PageSource for Client {
             return Err(error(IOERR_WRITE, "it has changed"));
         }
         cluster.pages.resize(size as usize, 0);
-        for (number, page) in pages {
-            cluster.pages[*number as usize - 1] = page[0];
+        for position in 0..pages.count() {
+            cluster.pages[pages.number(position) as usize - 1] = pages.page(position, &mut None)?[0];
         }
         cluster.commits += 1;
         if !cluster.hides_version {
@@ -152,8 +155,9 @@ impl PageSource for Client {
     }
 }
 
-fn saved_in(records: &OwnedFd) -> SavedConnection {
-    SavedConnection::open(2, &mut Inherited::take(&MountRecords::open(records).unwrap()).unwrap()).unwrap()
+fn saved_in([records, spill]: &[OwnedFd; 2]) -> SavedConnection {
+    let records = MountRecords::with_spill_file(records, Some(spill)).unwrap();
+    SavedConnection::open(2, &mut Inherited::take(&records).unwrap()).unwrap()
 }
 
 /// Moments at which the worker ends.
@@ -177,7 +181,8 @@ struct Sqlite {
     /// Sizes of the database in the headers that were stored.
     headers: Vec<u32>,
     last_change: Option<WalIndexEdit>,
-    records: OwnedFd,
+    /// The file of the records, and the spill file.
+    records: [OwnedFd; 2],
     crashes: Crashes,
 }
 
@@ -185,7 +190,7 @@ impl Sqlite {
     /// Returns a connection to a database with three pages, which has only opened the main file.
     fn unlocked(order: Order, may_write: bool) -> Sqlite {
         let cluster = Arc::new(Mutex::new(Cluster { pages: vec![10, 20, 30], ..Cluster::default() }));
-        let records = tempfile::tempfile().unwrap().into();
+        let records = [(); 2].map(|()| tempfile::tempfile().unwrap().into());
         let connection =
             MountConnection::new(Box::new(Client(cluster.clone())), saved_in(&records), 3, may_write);
         Sqlite {
@@ -770,4 +775,28 @@ fn an_exclusive_lock_that_is_taken_back_frees_the_cluster() {
     assert_eq!(sqlite.read(2), Ok(20));
     sqlite.end();
     assert_eq!(careless_transaction(&mut sqlite), Ok(()));
+}
+
+#[test]
+fn a_transaction_that_spills_to_disk_outlives_a_crash_at_each_call() {
+    for (order, hides_version) in ORDERS.into_iter().zip([false, true]) {
+        let mut sqlite = Sqlite::open(order);
+        sqlite.cluster.lock().hides_version = hides_version;
+        sqlite.begin_write();
+        for _ in 0..MEMORY_FRAMES {
+            sqlite.write(2, 21, 0).unwrap();
+        }
+        sqlite.crashes = Crashes::BeforeEachAnswer;
+        sqlite.write(3, 31, 0).unwrap();
+        assert!(rustix::fs::fstat(&sqlite.records[1]).unwrap().st_size > 0);
+        assert_eq!(sqlite.read_frame(MEMORY_FRAMES), Ok(31));
+        sqlite.write(4, 41, 4).unwrap();
+        sqlite.write(4, 41, 4).expect("a copy of the commit frame is padding");
+        sqlite.lock(Unlock, WRITE_BYTE).unwrap();
+        let frames = [MEMORY_FRAMES - 1, MEMORY_FRAMES, MEMORY_FRAMES + 2];
+        assert_eq!(frames.map(|frame| sqlite.read_frame(frame)), [Ok(21), Ok(31), Ok(41)]);
+        assert_eq!(sqlite.connection.wal.has_spilled_commit(), hides_version);
+        assert_eq!(sqlite.pages(), [10, 21, 31, 41]);
+        assert_eq!(sqlite.cluster.lock().commits, 1);
+    }
 }

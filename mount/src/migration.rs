@@ -83,13 +83,8 @@ impl OldConnection {
         let OldFrames { count, mut page_numbers } = self.frames;
         page_numbers.resize(count, 0);
         let outline = WalOutline { committed: count, has_committed: count > 0, ..WalOutline::default() };
-        MountConnection::inherit(
-            source,
-            saved,
-            state,
-            cookie,
-            ConnectionWal::resume(outline, page_numbers, Vec::new()),
-        )
+        let wal = ConnectionWal::resume(outline, page_numbers, Vec::new(), saved.spilled(0..0));
+        MountConnection::inherit(source, saved, state, cookie, wal)
     }
 }
 

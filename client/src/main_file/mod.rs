@@ -14,19 +14,21 @@
 //!   and its commit. SQLite and its extensions sometimes carry on after a read error, and could otherwise
 //!   commit a result that is based on a missing page.
 //!
-//! The module does no I/O of its own. It gets and commits pages through the trait [`PageSource`], which
+//! The module uses no network itself. It gets and commits pages through the trait [`PageSource`], which
 //! normally leads to the cluster.
 //!
 //! * [`wal`] stores what SQLite writes to the WAL, and detects commits.
+//! * [`spill`] keeps most of a large transaction in a temporary file.
 //! * [`first_page`] adjusts the database header, so that SQLite never keeps a stale schema.
 //! * [`codes`] lists the SQLite result codes that failures map to.
 
 pub mod codes;
 pub mod first_page;
 mod source;
+pub mod spill;
 pub mod wal;
 
-pub use crate::pages::{Bookmark, Error, PAGE_SIZE, PageImage, TransactionView};
+pub use crate::pages::{Bookmark, CommitPages, Error, PAGE_SIZE, PageImage, TransactionView};
 pub use crate::wire::pages::Version;
 pub use codes::error;
 pub use source::PageSource;
@@ -231,22 +233,27 @@ impl MainFile {
         self.source.lock()
     }
 
-    /// Commits a transaction. `pages` are the pages as SQLite has written them, in the order of their WAL
-    /// frames, and `size` is the new size of the database in pages.
-    pub fn commit(&mut self, size: u32, pages: Vec<(u32, &PageImage)>) -> Result<(), Error> {
+    /// Returns whether the file lacks the pages of the connection's last commit, because the version that the
+    /// commit has produced is unknown. The WAL must then keep those pages.
+    pub fn lacks_last_commit(&self) -> bool {
+        self.view.is_some_and(|view| view.version == Version::default())
+    }
+
+    /// Commits a transaction. `pages` are the pages as SQLite has written them.
+    pub fn commit(&mut self, pages: CommitPages<'_>) -> Result<(), Error> {
         self.view()?;
         let mut first_page;
         // The new binding has a shorter lifetime, so that the list can borrow the local `first_page`.
         let mut pages = pages;
-        if let Some(position) = pages.iter().rposition(|(number, _)| *number == 1) {
-            first_page = *pages[position].1;
+        if let Some(position) = pages.position_of(1) {
+            first_page = *pages.page(position, &mut None)?;
             first_page::check(&first_page)?;
             self.cookie.store(&mut first_page);
             first_page::set_wal_mode(&mut first_page);
-            pages[position].1 = &first_page;
+            pages.first_page = Some(&first_page);
         }
         // SQLite keeps its page cache and its schema after its own commit, and both belong to the new state.
-        let view = self.view.insert(self.source.commit(size, &pages)?);
+        let view = self.view.insert(self.source.commit(&pages)?);
         // The version after the commit is unknown. The source keeps following the history from the state
         // before the commit, so it cannot tell whether a later state descends from this one. Treat that as a
         // gap in the history.

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use crate::pages::{Bookmark, CommitTicket, Error, PageImage, PageSession, TransactionView};
+use crate::pages::{Bookmark, CommitPages, CommitTicket, Error, PageSession, TransactionView};
 
 /// Transactions of one connection on the pages of a database. The methods of [`PageSession`] with the same
 /// names have the details.
@@ -22,9 +22,8 @@ pub trait PageSource: Send {
     /// Waits up to `limit` for the write lock, before a transaction begins. Returns whether the lock is now
     /// held.
     fn wait_for_lock(&mut self, limit: Duration) -> Result<bool, Error>;
-    /// Commits these pages and the new `size` in pages, and releases the write lock. The read transaction
-    /// continues on the new state.
-    fn commit(&mut self, size: u32, pages: &[(u32, &PageImage)]) -> Result<TransactionView, Error>;
+    /// Commits these pages and releases the write lock. The read transaction continues on the new state.
+    fn commit(&mut self, pages: &CommitPages<'_>) -> Result<TransactionView, Error>;
     /// Releases the write lock if it is held.
     fn unlock(&mut self);
     /// Sets whether the write lock is kept between transactions, as in SQLite's exclusive locking mode.
@@ -66,8 +65,8 @@ impl PageSource for PageSession {
         PageSession::wait_for_lock(self, limit)
     }
 
-    fn commit(&mut self, size: u32, pages: &[(u32, &PageImage)]) -> Result<TransactionView, Error> {
-        PageSession::commit(self, size, pages)
+    fn commit(&mut self, pages: &CommitPages<'_>) -> Result<TransactionView, Error> {
+        PageSession::commit_pages(self, pages)
     }
 
     fn unlock(&mut self) {

@@ -1,10 +1,10 @@
-//! Emulates the write-ahead log (WAL) of one SQLite connection in memory, and detects when SQLite commits.
+//! Emulates the write-ahead log (WAL) of one SQLite connection, and detects when SQLite commits.
 //!
 //! When an application's own SQLite works on a replicated database, SQLite still commits by appending pages
 //! to what it believes is its WAL file. There is no call that says "commit now". So [`ConnectionWal`]
 //! collects the written frames and recognises the write that completes a transaction. The caller then sends
-//! the pages to the cluster before it lets that write return. This module does no I/O. The format is
-//! described at sqlite.org/fileformat.html:
+//! the pages to the cluster before it lets that write return. The format is described at
+//! sqlite.org/fileformat.html:
 //!
 //! ```text
 //! file     header (32 bytes) | committed frames | open frames
@@ -21,26 +21,34 @@
 //! # Memory
 //!
 //! A WAL can grow large, so only the frames of the open transaction and of the last committed transaction
-//! stay in memory. Older frames are not needed. SQLite only ever reads the newest frame of a page, and a
+//! are kept. Older frames are not needed. SQLite only ever reads the newest frame of a page, and a
 //! committed newest frame has the same content as that page in the cluster. So for each older frame,
 //! `ConnectionWal` remembers just the page number, and a read of the frame is served from the database.
+//!
+//! One transaction can be larger than memory too. So only its first 8 MiB are in memory, and its later frames
+//! *spill* to a temporary file ([`super::spill`]). For example, if a transaction begins at frame 10 and has
+//! 5000 frames, the frames 10 to 2057 are in memory, and 2058 to 5009 are on disk. If no temporary file can
+//! be created, all frames stay in memory.
 
 use std::ops::Range;
 
 use dqlite_protocol::system_memory;
 
-use super::codes::{FULL, IOERR_READ, IOERR_WRITE};
+use super::codes::{FULL, IOERR_READ, IOERR_WRITE, NOMEM};
 use super::first_page::wrong_page_size;
-use super::{Error, PAGE_SIZE, PageImage, error};
+pub use super::spill::FRAME_HEADER_BYTES;
+use super::spill::SpilledFrames;
+use super::{CommitPages, Error, PAGE_SIZE, PageImage, error};
 use crate::config::TRANSACTION_PAGES_MAX;
 
 /// Size of the header of the WAL file.
 pub const HEADER_BYTES: usize = 32;
-/// Size of the header of a frame.
-pub const FRAME_HEADER_BYTES: usize = 24;
 /// Size of a frame, including its header.
 pub const FRAME_BYTES: usize = FRAME_HEADER_BYTES + PAGE_SIZE;
-/// A very large transaction checks the free memory after every this many frames (4 MiB).
+/// Number of frames that a transaction keeps in memory before it spills to disk (8 MiB).
+pub const MEMORY_FRAMES: usize = 2048;
+/// A large transaction in memory checks the free memory, and tries again to spill, after every this many
+/// frames (4 MiB).
 const MEMORY_LOOK_FRAMES: usize = 1024;
 
 /// Magic number of a WAL whose checksums use little-endian words. `MAGIC + 1` stands for big-endian words.
@@ -80,10 +88,13 @@ pub struct WalCommit {
     pub size: u32,
     /// Whether SQLite has yet to add the checksums to the frames.
     pub lacks_checksums: bool,
-    frames: usize,
+    /// Page number of each frame.
+    numbers: Vec<u32>,
+    /// Header of the commit frame.
+    header: [u8; FRAME_HEADER_BYTES],
 }
 
-/// In-memory WAL file of one SQLite connection.
+/// Emulated WAL file of one SQLite connection.
 #[derive(Default)]
 pub struct ConnectionWal {
     header: [u8; HEADER_BYTES],
@@ -96,6 +107,9 @@ pub struct ConnectionWal {
     /// which version the commit has produced.
     last: Vec<BufferedFrame>,
     open: Vec<BufferedFrame>,
+    /// The frames that `last` or `open` leaves out because they are on disk. They belong to one transaction,
+    /// whose first frames are in memory.
+    spilled: SpilledFrames,
     /// Whether the write transaction has committed, but SQLite has not released its write lock yet.
     has_committed: bool,
     /// Whether this WAL was taken over from another process, which received the file header and the earlier
@@ -118,34 +132,68 @@ pub struct WalOutline {
 }
 
 impl ConnectionWal {
+    /// Creates an empty WAL whose large transactions go to the storage of `spilled`, which has no frames.
+    pub fn new(spilled: SpilledFrames) -> ConnectionWal {
+        ConnectionWal { spilled, ..ConnectionWal::default() }
+    }
+
+    /// Empties the WAL.
+    pub fn clear(&mut self) {
+        self.end_write();
+        self.free_last_commit();
+        self.header = [0; HEADER_BYTES];
+        self.committed = Vec::new();
+        self.last_header = [0; FRAME_HEADER_BYTES];
+        self.is_resumed = false;
+    }
+
     /// Rebuilds a WAL that another process has served until now.
     ///
     /// `committed` has the page number of each committed frame, or 0 where the number is unknown. `frames`
-    /// has the content of any number of the last committed frames, followed by all open frames.
+    /// has the content of any number of the last committed frames, followed by all open frames, but without
+    /// the frames in `spilled`.
     pub fn resume(
         outline: WalOutline,
         committed: Vec<u32>,
         frames: Vec<Box<[u8; FRAME_BYTES]>>,
+        spilled: SpilledFrames,
     ) -> ConnectionWal {
         let last_part_end = if outline.writes_page_first { FRAME_HEADER_BYTES } else { FRAME_BYTES };
-        let mut last: Vec<_> =
-            frames.into_iter().map(|bytes| BufferedFrame { bytes, last_part_end }).collect();
-        let open = last.split_off(last.len() - outline.open);
-        ConnectionWal {
+        let mut wal = ConnectionWal {
             committed,
-            last,
-            open,
+            last: frames.into_iter().map(|bytes| BufferedFrame { bytes, last_part_end }).collect(),
             has_committed: outline.has_committed,
             is_resumed: true,
-            ..ConnectionWal::default()
-        }
+            ..ConnectionWal::new(spilled)
+        };
+        let open_in_memory = outline.open - wal.open_on_disk();
+        wal.open = wal.last.split_off(wal.last.len() - open_in_memory);
+        wal
+    }
+
+    /// Returns the positions of the frames that are on disk.
+    pub fn spilled_frames(&self) -> Range<usize> {
+        self.spilled.frames.clone()
+    }
+
+    /// Returns whether frames of a committed transaction are on disk.
+    pub fn has_spilled_commit(&self) -> bool {
+        !self.spilled.frames.is_empty() && self.spilled.frames.start < self.committed.len()
+    }
+
+    fn open_on_disk(&self) -> usize {
+        if self.has_spilled_commit() { 0 } else { self.spilled.frames.len() }
+    }
+
+    fn open_frames(&self) -> usize {
+        self.open.len() + self.open_on_disk()
     }
 
     /// Returns the state that [`ConnectionWal::resume`] needs in addition to the frames.
     pub fn outline(&self) -> WalOutline {
         WalOutline {
             committed: self.committed.len(),
-            open: self.open.len(),
+            open: self.open_frames(),
             writes_page_first: self.open.last().is_some_and(|frame| frame.last_part_end != FRAME_BYTES),
             has_committed: self.has_committed,
         }
@@ -168,7 +216,7 @@ impl ConnectionWal {
 
     /// Returns the number of frames, both committed and open.
     pub fn frames(&self) -> usize {
-        self.committed.len() + self.open.len()
+        self.committed.len() + self.open_frames()
     }
 
     /// Returns the size of the file in bytes.
@@ -178,7 +226,8 @@ impl ConnectionWal {
 
     /// Returns how much memory appending the next frame would allocate, in addition to the frame itself.
     pub fn growth_bytes(&self) -> usize {
-        if self.open.len() == self.open.capacity() { 2 * size_of_val(&*self.open) } else { 0 }
+        let must_grow = self.open.len() == self.open.capacity() && self.open_on_disk() == 0;
+        if must_grow { 2 * size_of_val(&*self.open) } else { 0 }
     }
 
     /// Returns whether the cluster has committed the current write transaction.
@@ -189,7 +238,12 @@ impl ConnectionWal {
     /// Returns whether SQLite has started to write a commit frame that has not been sent to the cluster,
     /// because it was not recognised as complete.
     pub fn has_unsent_commit(&self) -> bool {
-        !self.has_committed && self.open.iter().any(|frame| frame.size() != 0)
+        if self.has_committed {
+            return false;
+        }
+        let mut is_found = self.open.iter().any(|frame| frame.size() != 0);
+        let read = self.spilled.visit_headers(self.open_on_disk(), |header| is_found |= word(header, 4) != 0);
+        is_found || read.is_err()
     }
 
     /// Stores a write of SQLite. If the write completes a commit frame, returns the transaction, which the
@@ -210,22 +264,57 @@ impl ConnectionWal {
             let is_allowed = self.correct_checksum(frame, part, bytes);
             return if is_allowed { Ok(None) } else { Err(unexpected(offset, bytes.len())) };
         };
-        if position == self.open.len() {
+        if position > self.open_frames() {
+            return Err(unexpected(offset, bytes.len()));
+        }
+        if position == self.open_frames() {
             self.append(&part)?;
         }
-        let frame = self.open.get_mut(position).ok_or_else(|| unexpected(offset, bytes.len()))?;
-        let is_complete = part.end == frame.last_part_end;
-        frame.bytes[part].copy_from_slice(bytes);
-        if !is_complete || frame.size() == 0 {
+        let Some(header) = self.write_open_frame(position, part, bytes)? else { return Ok(None) };
+        let size = word(&header, 4);
+        if size == 0 {
             return Ok(None);
         }
-        let lacks_checksums = frame.bytes[FRAME_SALTS.start..FRAME_CHECKSUM.end] == [0; 16];
-        let commit = WalCommit { size: frame.size(), lacks_checksums, frames: position + 1 };
         if self.has_committed {
             let is_padding = self.take_padding();
             return if is_padding { Ok(None) } else { Err(unexpected(offset, bytes.len())) };
         }
-        Ok(Some(commit))
+        let lacks_checksums = header[FRAME_SALTS.start..FRAME_CHECKSUM.end] == [0; 16];
+        Ok(Some(WalCommit { size, lacks_checksums, numbers: self.open_numbers(position + 1)?, header }))
+    }
+
+    /// Writes to the open frame at `position`. Returns the frame's header if the write completes the frame.
+    fn write_open_frame(
+        &mut self,
+        position: usize,
+        part: Range<usize>,
+        bytes: &[u8],
+    ) -> Result<Option<[u8; FRAME_HEADER_BYTES]>, Error> {
+        if let Some(frame) = self.open.get_mut(position) {
+            let is_complete = part.end == frame.last_part_end;
+            frame.bytes[part].copy_from_slice(bytes);
+            return Ok(frame.bytes.first_chunk().copied().filter(|_| is_complete));
+        }
+        let frame = self.committed.len() + position;
+        self.spilled.write(frame, part.start, bytes)?;
+        // SQLite writes the parts of all frames in the same order.
+        if self.open.last().is_none_or(|earlier| part.end != earlier.last_part_end) {
+            return Ok(None);
+        }
+        let mut header = [0; FRAME_HEADER_BYTES];
+        self.spilled.read(frame, 0, &mut header)?;
+        Ok(Some(header))
+    }
+
+    /// Returns the page numbers of the first `count` open frames.
+    fn open_numbers(&self, count: usize) -> Result<Vec<u32>, Error> {
+        let mut numbers = Vec::new();
+        if numbers.try_reserve_exact(count).is_err() {
+            return Err(error(NOMEM, "there is no memory to list the pages of the transaction: split it"));
+        }
+        numbers.extend(self.open.iter().take(count).map(BufferedFrame::number));
+        self.spilled.visit_headers(count - numbers.len(), |header| numbers.push(word(header, 0)))?;
+        Ok(numbers)
     }
 
     /// Handles a write of the file header, with which SQLite starts a new, empty WAL.
@@ -237,17 +326,32 @@ impl ConnectionWal {
         if word(&header, 8) as usize != PAGE_SIZE {
             return Err(wrong_page_size(word(&header, 8)));
         }
-        *self = ConnectionWal { header, ..ConnectionWal::default() };
+        self.clear();
+        self.header = header;
         Ok(())
     }
 
     fn append(&mut self, part: &Range<usize>) -> Result<(), Error> {
-        let frames = self.open.len();
-        let must_look = frames > TRANSACTION_PAGES_MAX as usize && frames % MEMORY_LOOK_FRAMES == 0;
-        if must_look && !system_memory::lets_grow(frames as u64 * FRAME_BYTES as u64, false) {
+        // Only one transaction can be on disk. No transaction gets the write lock while the cluster cannot
+        // supply the pages of the previous one, so those pages are not needed.
+        if self.has_spilled_commit() && !self.has_committed {
+            self.free_last_commit();
+        }
+        let frames = self.open_frames();
+        let is_spilling = self.open_on_disk() > 0;
+        let must_look = frames >= MEMORY_FRAMES && frames % MEMORY_LOOK_FRAMES == 0;
+        if must_look
+            && frames > TRANSACTION_PAGES_MAX as usize
+            && (!is_spilling || self.spilled.storage.is_in_memory())
+            && !system_memory::lets_grow(frames as u64 * FRAME_BYTES as u64, false)
+        {
             let text = "a transaction can take at most four fifths of the free memory of this machine: split \
-                it, or run it with a SQL client";
+                it, or run it with a SQL client. With SQLITE_TMPDIR set to a directory on a disk, it takes \
+                little memory";
             return Err(error(FULL, text));
+        }
+        if (is_spilling || must_look) && !self.has_committed && self.spilled.append(self.frames())? {
+            return Ok(());
         }
         let last_part_end = if part.start == 0 { FRAME_BYTES } else { FRAME_HEADER_BYTES };
         self.open.push(BufferedFrame { bytes: Box::new([0; FRAME_BYTES]), last_part_end });
@@ -270,14 +374,32 @@ impl ConnectionWal {
     /// sector with copies of the commit frame. Returns whether the frame is such a copy.
     fn take_padding(&mut self) -> bool {
         let Some(copy) = self.open.pop() else { return false };
-        let is_original =
-            |frame: &BufferedFrame| frame.bytes[..8] == copy.bytes[..8] && frame.page() == copy.page();
-        if !self.open.is_empty() || !self.last.last().map_or(self.is_resumed, is_original) {
+        let is_copy = match self.committed.len().checked_sub(1).and_then(|last| self.in_memory(last)) {
+            Some(original) => original.bytes[..8] == copy.bytes[..8] && original.page() == copy.page(),
+            None => self.is_resumed || self.last_header[..8] == copy.bytes[..8],
+        };
+        if !self.open.is_empty() || !is_copy {
             return false;
         }
+        self.committed.push(copy.number());
+        self.last_header.copy_from_slice(&copy.bytes[..FRAME_HEADER_BYTES]);
         self.last.push(copy);
-        self.note_committed(self.last.len() - 1);
         true
+    }
+
+    /// Returns the frame at this position of the WAL, if it is in memory.
+    fn in_memory(&self, frame: usize) -> Option<&BufferedFrame> {
+        if let Some(position) = frame.checked_sub(self.committed.len()) {
+            return self.open.get(position);
+        }
+        let mut from_end = self.committed.len() - frame;
+        if self.has_spilled_commit() && frame < self.spilled.frames.end {
+            if frame >= self.spilled.frames.start {
+                return None;
+            }
+            from_end -= self.spilled.frames.len();
+        }
+        self.last.get(self.last.len().checked_sub(from_end)?)
     }
 
     /// Checks the salts and the checksums of a transaction, as SQLite's WAL recovery would.
@@ -285,61 +407,73 @@ impl ConnectionWal {
     /// `dqlite mount` needs this check, because any process can write to its files. The SQLite extension does
     /// not: it has tested the application's SQLite at startup, and it confirms each commit.
     pub fn verify(&self, commit: &WalCommit) -> Result<(), Error> {
-        if commit.lacks_checksums || self.is_resumed || self.checksums_hold(&self.open[..commit.frames]) {
+        if commit.lacks_checksums || self.is_resumed || self.checksums_hold(commit.numbers.len())? {
             return Ok(());
         }
         Err(error(IOERR_WRITE, "the checksums of the frames that SQLite has written are wrong"))
     }
 
-    fn checksums_hold(&self, frames: &[BufferedFrame]) -> bool {
+    fn checksums_hold(&self, count: usize) -> Result<bool, Error> {
         let is_big_endian = word(&self.header, 0) != MAGIC;
-        let mut before = match self.committed.is_empty() {
-            true => &self.header[HEADER_CHECKSUM],
-            false => &self.last_header[FRAME_CHECKSUM],
+        let decode = |sum: &[u8]| [word(sum, 0), word(sum, 4)];
+        let mut sum = match self.committed.is_empty() {
+            true => decode(&self.header[HEADER_CHECKSUM]),
+            false => decode(&self.last_header[FRAME_CHECKSUM]),
         };
-        frames.iter().all(|frame| {
-            let sum = checksum([word(before, 0), word(before, 4)], &frame.bytes[..8], is_big_endian);
-            let sum = checksum(sum, frame.page(), is_big_endian);
-            before = &frame.bytes[FRAME_CHECKSUM];
-            frame.bytes[FRAME_SALTS] == self.header[HEADER_SALTS] && sum == [word(before, 0), word(before, 4)]
-        })
+        let mut room = Vec::new();
+        for position in 0..count {
+            let frame = match self.open.get(position) {
+                Some(frame) => &frame.bytes[..],
+                None => {
+                    room.resize(FRAME_BYTES, 0);
+                    self.spilled.read(self.committed.len() + position, 0, &mut room)?;
+                    &room
+                }
+            };
+            sum = checksum(sum, &frame[..8], is_big_endian);
+            sum = checksum(sum, &frame[FRAME_HEADER_BYTES..], is_big_endian);
+            if frame[FRAME_SALTS] != self.header[HEADER_SALTS] || sum != decode(&frame[FRAME_CHECKSUM]) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
-    /// Returns the pages of a transaction with their page numbers, in the order of their frames.
-    pub fn pages(&self, commit: &WalCommit) -> Vec<(u32, &PageImage)> {
-        self.open[..commit.frames].iter().map(|frame| (frame.number(), frame.page())).collect()
+    /// Returns the pages of a transaction.
+    pub fn pages<'a>(&'a self, commit: &'a WalCommit) -> CommitPages<'a> {
+        let in_memory = self.open.iter().take(commit.numbers.len()).map(BufferedFrame::page).collect();
+        CommitPages::new(commit.size, &commit.numbers, in_memory, Some(&self.spilled))
     }
 
     /// Records that the cluster has committed the transaction, and frees the pages of the previous
     /// transaction.
     pub fn mark_sent(&mut self, commit: &WalCommit) {
         self.last = std::mem::take(&mut self.open);
-        self.last.truncate(commit.frames);
-        self.note_committed(0);
+        self.last.truncate(commit.numbers.len());
+        self.committed.extend(&commit.numbers);
+        self.spilled.truncate(self.committed.len());
+        self.last_header = commit.header;
         self.has_committed = true;
-    }
-
-    /// Marks the frames in `last` as committed, from the position `first` on.
-    fn note_committed(&mut self, first: usize) {
-        self.committed.extend(self.last[first..].iter().map(BufferedFrame::number));
-        if let Some(frame) = self.last.last() {
-            self.last_header.copy_from_slice(&frame.bytes[..FRAME_HEADER_BYTES]);
-        }
     }
 
     /// Ends the write transaction, and drops any frames that were not committed.
     pub fn end_write(&mut self) {
         self.open = Vec::new();
+        self.spilled.truncate(self.committed.len());
         self.has_committed = false;
     }
 
-    /// Ends the read transaction, and frees the pages of the last commit.
-    pub fn end_read(&mut self) {
+    /// Frees the pages of the last commit. Call this when the read transaction ends, or earlier if the main
+    /// file has those pages.
+    pub fn free_last_commit(&mut self) {
         self.last = Vec::new();
+        if self.has_spilled_commit() {
+            self.spilled.truncate(0);
+        }
     }
 
-    /// Serves a read of SQLite by filling `buffer`. If SQLite reads the page of a frame that is no longer in
-    /// memory, returns the page number instead, and the caller must read that page from the database.
+    /// Serves a read of SQLite by filling `buffer`. If SQLite reads the page of a frame that has been
+    /// freed, returns the page number instead, and the caller must read that page from the database.
     pub fn read(&self, offset: u64, buffer: &mut [u8]) -> Result<Option<u32>, Error> {
         let length = buffer.len();
         let in_header =
@@ -349,13 +483,14 @@ impl ConnectionWal {
             return Ok(None);
         }
         let (frame, part) = locate(offset, length).ok_or_else(|| unexpected(offset, length))?;
-        let position = frame.checked_sub(self.committed.len() - self.last.len());
-        let in_memory = position.and_then(|position| self.last.iter().chain(&self.open).nth(position));
+        let is_page = part == (FRAME_HEADER_BYTES..FRAME_BYTES);
         if part.end <= FRAME_HEADER_BYTES && frame + 1 == self.committed.len() {
             buffer.copy_from_slice(&self.last_header[part]);
-        } else if let Some(frame) = in_memory {
+        } else if let Some(frame) = self.in_memory(frame) {
             buffer.copy_from_slice(&frame.bytes[part]);
-        } else if part == (FRAME_HEADER_BYTES..FRAME_BYTES) {
+        } else if self.spilled.frames.contains(&frame) && (is_page || !self.has_committed) {
+            self.spilled.read(frame, part.start, buffer)?;
+        } else if is_page {
             let number = self.committed.get(frame).copied().filter(|number| *number != 0);
             let problem = "SQLite reads a frame that its WAL does not have: open the database again";
             return number.map(Some).ok_or_else(|| error(IOERR_READ, problem));

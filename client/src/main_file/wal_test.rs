@@ -22,7 +22,9 @@ fn play(wal: &mut ConnectionWal, mut writes: Vec<Write>) -> Result<Option<Vec<(u
     }
     let Some(commit) = wal.write(last_offset, &last_bytes)? else { return Ok(None) };
     wal.verify(&commit)?;
-    let pages = wal.pages(&commit).iter().map(|(number, page)| (*number, page[0])).collect();
+    let pages = wal.pages(&commit);
+    let pages =
+        (0..pages.count()).map(|at| (pages.number(at), pages.page(at, &mut None).unwrap()[0])).collect();
     wal.mark_sent(&commit);
     Ok(Some(pages))
 }
@@ -36,7 +38,7 @@ fn the_last_write_of_the_commit_frame_commits_in_both_orders_and_byte_orders() {
             let first = [writer.frame(2, 20, 0), writer.frame(3, 30, 3)].concat();
             assert_eq!(play(wal, first), Ok(Some(vec![(2, 20), (3, 30)])));
             wal.end_write();
-            wal.end_read();
+            wal.free_last_commit();
             // The checksum of a page of zeros holds before the page is written.
             assert_eq!(play(wal, writer.frame(2, 0, 3)), Ok(Some(vec![(2, 0)])));
         }
@@ -157,7 +159,7 @@ fn of_ended_transactions_only_the_page_numbers_stay() {
     wal.end_write();
     let mut page = [0; PAGE_SIZE];
     assert_eq!((wal.read(page_of_frame(0), &mut page), page[0]), (Ok(None), 70));
-    wal.end_read();
+    wal.free_last_commit();
     assert_eq!(wal.read(page_of_frame(0), &mut page), Ok(Some(7)));
     assert!(wal.last.is_empty() && wal.read(page_of_frame(1), &mut page).is_err());
 }
@@ -170,4 +172,37 @@ fn writes_of_an_unknown_shape_are_refused() {
     assert!(wal.write(frame_offset(1), &[0; FRAME_HEADER_BYTES]).is_err(), "a gap");
     assert!(wal.write(frame_offset(0), &[0; FRAME_BYTES + 1]).is_err(), "two frames");
     assert!(wal.write(u64::MAX, &[0]).is_err());
+}
+
+#[test]
+fn frames_that_spill_to_disk_are_verified_rolled_back_and_freed() {
+    let mut writer = Writer::new(Order::PageFirst);
+    let first: Vec<_> = (0..MEMORY_FRAMES - 1).flat_map(|_| writer.frame(2, 20, 0)).collect();
+    let mut early_savepoint = writer;
+    let middle: Vec<_> = (3..=200).flat_map(|number| writer.frame(number, number as u8, 0)).collect();
+    let mut late_savepoint = writer;
+    let last = [writer.frame(3, 0, 0), writer.frame(4, 0, 0)].concat();
+    let spilled_wal = || {
+        let mut wal = ConnectionWal::default();
+        assert_eq!(play(&mut wal, [&first[..], &middle, &last].concat()), Ok(None));
+        assert_eq!(wal.spilled_frames(), MEMORY_FRAMES..writer.frames);
+        wal
+    };
+
+    let wal = &mut spilled_wal();
+    assert_eq!(play(wal, early_savepoint.frame(3, 31, 200)), Ok(Some(vec![(2, 20), (3, 31)])));
+    assert!(wal.spilled_frames().is_empty());
+
+    let commit = late_savepoint.frame(2, 2, 199);
+    let damage = vec![(page_of_frame(MEMORY_FRAMES + 180), vec![0; PAGE_SIZE])];
+    let wal = &mut spilled_wal();
+    assert!(play(wal, [damage, commit.clone()].concat()).is_err() && wal.has_unsent_commit());
+
+    let wal = &mut spilled_wal();
+    assert_eq!(play(wal, commit), Ok(Some((2..=199).map(|number| (number, number as u8)).collect())));
+    wal.end_write();
+    let mut page = [0; PAGE_SIZE];
+    assert_eq!((wal.read(page_of_frame(MEMORY_FRAMES), &mut page), page[0]), (Ok(None), 4));
+    wal.free_last_commit();
+    assert_eq!(wal.read(page_of_frame(MEMORY_FRAMES), &mut page), Ok(Some(4)));
 }

@@ -40,18 +40,24 @@ const FALLBACK_PERIOD: Duration = Duration::from_secs(5);
 const LOCK_SILENCE_MAX: Duration = Duration::from_secs(15);
 /// [`PageCall::prolong`] stops doubling the timeout once it has reached this value.
 const DOUBLED_LIMIT_MAX: Duration = Duration::from_secs(300);
+/// Number of attempts with a long upload whose time does not count toward the timeout. Without this limit, a
+/// commit whose connection always breaks in the middle would be sent almost forever.
+const LONG_UPLOADS_MAX: u32 = 4;
+/// Duration from which an upload counts as long.
+const LONG_UPLOAD: Duration = Duration::from_millis(100);
 /// End of the error text for an attempt that was cut off by the timeout.
 const TOO_LATE: &str = "has not answered within the time limit";
 
 /// One request with all its attempts.
 ///
-/// A call handles three special cases:
+/// A call handles four special cases:
 ///
 /// * If the application accepts stale reads (the option `max_age`) and no leader is found within
 ///   [`FALLBACK_DELAY`], the call uses any other server as a fallback.
 /// * A channel that is still silent after a quarter of the timeout is normally replaced, even if its server
 ///   still leads. But closing a channel that holds the write lock would hand the lock to another writer. So
 ///   such a channel stays open for [`LOCK_SILENCE_MAX`].
+/// * A large commit can take any time to send. So the timeout does not run while its upload makes progress.
 /// * When the client's list of servers is old, a request for a new list is sent along with the actual
 ///   request.
 pub(super) struct PageCall<'a> {
@@ -72,6 +78,9 @@ pub(super) struct PageCall<'a> {
     /// Silent channel on which the COMMIT may still reach the leader, and the time until which the channel
     /// stays open for that. Its write lock makes other writers and later copies of the COMMIT wait.
     replaced: Option<(PageChannel, Duration)>,
+    /// Time by which the upload of the last attempt has postponed the deadline.
+    pub(super) upload_time: Duration,
+    long_uploads: u32,
     backoff: Backoff,
     /// Error of the previous attempt.
     previous: Option<RoundTripError>,
@@ -100,6 +109,8 @@ impl<'a> PageCall<'a> {
             keeps_lock_until: if channel.is_some() { sent + LOCK_SILENCE_MAX } else { Duration::ZERO },
             is_commit: false,
             replaced: None,
+            upload_time: Duration::ZERO,
+            long_uploads: 0,
             channel,
             backoff: Backoff::PAGES,
             previous: None,
@@ -115,6 +126,7 @@ impl<'a> PageCall<'a> {
         &mut self,
         send: impl FnOnce(&mut PageChannel, SocketWait<'_>) -> Result<(), RoundTripError>,
     ) -> Result<Response, RoundTripError> {
+        self.upload_time = Duration::ZERO;
         let may_list = self.channel.is_none() && !self.is_commit;
         let mut channel = self.channel().map_err(RoundTripError::NotSent)?;
         self.sent = now();
@@ -122,7 +134,11 @@ impl<'a> PageCall<'a> {
         let address = channel.address.clone();
         self.replaced.take_if(|(_, until)| *until <= self.sent);
         let late_renewal = self.renewal.max(self.keeps_lock_until);
-        let sent = send(&mut channel, &mut self.supervision(&address, late_renewal));
+        let sent = if self.is_commit && self.long_uploads < LONG_UPLOADS_MAX {
+            self.upload(&address, |wait| send(&mut channel, wait))
+        } else {
+            send(&mut channel, &mut self.supervision(&address, late_renewal))
+        };
         let renewal = if self.is_commit { self.renewal } else { late_renewal };
         let sent = sent.and_then(|()| if lists { self.receive_list(&mut channel, renewal) } else { Ok(()) });
         let answer = match sent.and_then(|()| channel.receive(&mut self.supervision(&address, renewal))) {
@@ -153,6 +169,33 @@ impl<'a> PageCall<'a> {
             }
         }
         answer
+    }
+
+    /// Sends a commit with `send`, so that the time limits apply to each wait instead of the whole upload. A
+    /// wait ends when the server has taken more bytes or has acknowledged a part, and both are progress.
+    fn upload(
+        &mut self,
+        address: &Arc<str>,
+        send: impl FnOnce(SocketWait<'_>) -> Result<(), RoundTripError>,
+    ) -> Result<(), RoundTripError> {
+        let sent = send(&mut |socket, events| {
+            self.note_progress();
+            self.supervision(address, self.renewal.max(self.keeps_lock_until))(socket, events)
+        });
+        if sent.is_ok() {
+            self.note_progress();
+        }
+        self.long_uploads += u32::from(self.upload_time >= LONG_UPLOAD);
+        sent
+    }
+
+    /// Postpones all time limits by the time since the upload last made progress.
+    fn note_progress(&mut self) {
+        let passed = now().saturating_sub(self.sent + self.upload_time);
+        self.upload_time += passed;
+        self.deadline += passed;
+        self.renewal += passed;
+        self.keeps_lock_until += passed;
     }
 
     /// Sleeps before the next attempt. If the timeout has expired, returns the most informative error so far.

@@ -170,7 +170,7 @@ impl PageChannel {
     /// Sends a request without waiting for its response.
     pub(super) fn send(&mut self, request: &Request, wait: SocketWait<'_>) -> Result<(), RoundTripError> {
         request.encode(&mut self.out).expect("the name is checked, and the rest is small");
-        self.send_pages(&[], &[], wait)
+        self.finish_request(&[], wait)
     }
 
     /// Sends a request on behalf of the application `program`. With `None`, that is the channel's previous
@@ -188,26 +188,27 @@ impl PageChannel {
         if self.program.replace(program) != Some(program) {
             program.append(&mut self.out, start);
         }
-        self.send_pages(&[], &[], wait)
+        self.finish_request(&[], wait)
     }
 
-    /// Sends the bytes in [`PageChannel::out`], then the pages, then `tail`. After an error the server lacks
-    /// at least the last byte, so it cannot execute the request.
-    pub(super) fn send_pages(
-        &mut self,
-        pages: &[(u32, &PageImage)],
-        tail: &[u8],
-        wait: SocketWait<'_>,
-    ) -> Result<(), RoundTripError> {
+    /// Appends a page to the request in [`PageChannel::out`]. First sends a full buffer.
+    pub(super) fn add_page(&mut self, page: &PageImage, wait: SocketWait<'_>) -> Result<(), RoundTripError> {
+        if self.out.len() >= PIECE_SIZE {
+            self.check_descriptor().map_err(RoundTripError::NotSent)?;
+            let mut out = std::mem::take(&mut self.out);
+            self.write_all(&out, wait).map_err(RoundTripError::NotSent)?;
+            out.clear();
+            self.out = out;
+        }
+        self.out.extend_from_slice(page);
+        Ok(())
+    }
+
+    /// Sends the bytes in [`PageChannel::out`], and then `tail`. After an error the server lacks at least the
+    /// last byte, so it cannot execute the request.
+    pub(super) fn finish_request(&mut self, tail: &[u8], wait: SocketWait<'_>) -> Result<(), RoundTripError> {
         self.check_descriptor().map_err(RoundTripError::NotSent)?;
         let mut out = std::mem::take(&mut self.out);
-        for (_, page) in pages {
-            if out.len() >= PIECE_SIZE {
-                self.write_all(&out, wait).map_err(RoundTripError::NotSent)?;
-                out.clear();
-            }
-            out.extend_from_slice(&page[..]);
-        }
         out.extend_from_slice(tail);
         self.write_all(&out, wait).map_err(RoundTripError::NotSent)?;
         if out.capacity() <= PIECE_SIZE {

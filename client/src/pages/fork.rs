@@ -9,8 +9,8 @@
 //! locks, and the handlers that run after the fork release them in the parent and in the child. No thread
 //! waits for the network while it holds one of these locks, so taking them cannot block `fork` for long.
 //!
-//! The child keeps the cached database pages, but closes the parent's sockets and forgets the parent's
-//! background threads.
+//! The child keeps the cached database pages, but closes the parent's sockets and temporary files, and
+//! forgets the parent's background threads.
 
 use std::cell::RefCell;
 use std::os::fd::RawFd;
@@ -19,7 +19,7 @@ use std::sync::{MutexGuard, RwLockWriteGuard};
 
 use super::database::{Caches, caches_mut};
 use super::long_transactions::{ReaderSlots, slots};
-use super::process::{CHILDREN, FORKS, InodeId, certificates, sockets};
+use super::process::{CHILDREN, FORKS, InodeId, certificates, descriptors};
 use super::registry::{ProcessRegistry, registry};
 use crate::net::resolver;
 
@@ -34,7 +34,7 @@ struct AllLocks {
     _certificates: MutexGuard<'static, ()>,
     registry: MutexGuard<'static, ProcessRegistry>,
     caches: RwLockWriteGuard<'static, Caches>,
-    sockets: MutexGuard<'static, Vec<(RawFd, InodeId)>>,
+    descriptors: MutexGuard<'static, Vec<(RawFd, InodeId)>>,
 }
 
 thread_local! {
@@ -52,7 +52,7 @@ pub fn before_fork() {
             _certificates: certificates(),
             registry: registry(),
             caches: caches_mut(),
-            sockets: sockets(),
+            descriptors: descriptors(),
         });
     });
     resolver::before_fork();
@@ -74,7 +74,7 @@ pub fn after_fork_in_child(mut close: impl FnMut(RawFd, InodeId)) {
     resolver::after_fork();
     FORKS.fetch_add(1, Ordering::Relaxed);
     let Ok(Some(mut locks)) = HELD.try_with(RefCell::take) else { return };
-    for (descriptor, inode) in locks.sockets.drain(..) {
+    for (descriptor, inode) in locks.descriptors.drain(..) {
         close(descriptor, inode);
     }
     locks.slots.forget_parent();

@@ -23,6 +23,8 @@
 //!
 //! ```text
 //! session            runs the transactions of one SQLite connection; start here
+//! commit_pages       lists the pages of a commit, which may be in memory or on disk
+//! temporary_file     the files without a name that hold the pages of large transactions
 //! call               sends one request to whichever server leads, with retries
 //! route              finds the leader and connects to it
 //! channel, socket    one blocking connection to a server
@@ -38,6 +40,7 @@
 //! turn               decides locally which SQLite connection of the process may write
 //! open_writer        after a failover, lets an open write transaction finish before other local writers
 //! fork, process      keep the client usable in the child of a fork()
+//! descriptor         notices when the application has closed a socket or file of the client
 //! options, error     URI parameters; errors with SQLite's result codes
 //! ```
 //!
@@ -47,8 +50,10 @@
 
 mod call;
 mod channel;
+mod commit_pages;
 pub mod core;
 mod database;
+mod descriptor;
 mod error;
 mod fork;
 mod lease_thread;
@@ -64,11 +69,14 @@ mod route;
 mod session;
 mod shared_state;
 mod socket;
+pub mod temporary_file;
 mod turn;
 
 use std::time::Duration;
 
 pub use self::core::set_memory_low;
+pub(crate) use commit_pages::SpilledPages;
+pub use commit_pages::{CommitPages, PageRoom};
 pub use database::empty_caches;
 pub use error::{Denial, Error};
 pub use fork::{after_fork_in_child, after_fork_in_parent, before_fork};

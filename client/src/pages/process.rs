@@ -19,23 +19,28 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Held while TLS code runs that takes the internal locks for certificates.
 static CERTIFICATES: Mutex<()> = Mutex::new(());
-/// Descriptor and inode of each open socket of the page client.
-static SOCKETS: Mutex<Vec<(RawFd, InodeId)>> = Mutex::new(Vec::new());
+/// Descriptor and inode of each open socket and temporary file of the page client.
+static DESCRIPTORS: Mutex<Vec<(RawFd, InodeId)>> = Mutex::new(Vec::new());
 pub(super) static FORKS: AtomicU64 = AtomicU64::new(0);
-/// Number of times that this process has called `fork`. It changes only under the lock of [`SOCKETS`].
+/// Number of times that this process has called `fork`. It changes only under the lock of [`DESCRIPTORS`].
 pub(super) static CHILDREN: AtomicU64 = AtomicU64::new(0);
 
 /// Device and inode number of an open file. They distinguish a socket from any other file that later gets the
 /// same descriptor number.
+///
+/// A file system gives the inode number of a closed temporary file to the next new file. So for a regular
+/// file, the id also includes the file position, which the client sets to a unique value and never moves.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct InodeId(u64, u64);
+pub struct InodeId(u64, u64, u64);
 
 impl InodeId {
     /// Returns the inode of an open file.
     #[allow(clippy::unnecessary_cast, reason = "the types depend on the processor")]
     pub fn of(descriptor: impl AsFd) -> io::Result<InodeId> {
-        let status = rustix::fs::fstat(descriptor)?;
-        Ok(InodeId(status.st_dev as u64, status.st_ino as u64))
+        let status = rustix::fs::fstat(&descriptor)?;
+        let is_file = rustix::fs::FileType::from_raw_mode(status.st_mode).is_file();
+        let position = if is_file { rustix::fs::tell(&descriptor)? } else { 0 };
+        Ok(InodeId(status.st_dev as u64, status.st_ino as u64, position))
     }
 }
 
@@ -43,8 +48,8 @@ pub(super) fn certificates() -> MutexGuard<'static, ()> {
     CERTIFICATES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-pub(super) fn sockets() -> MutexGuard<'static, Vec<(RawFd, InodeId)>> {
-    SOCKETS.lock().unwrap_or_else(PoisonError::into_inner)
+pub(super) fn descriptors() -> MutexGuard<'static, Vec<(RawFd, InodeId)>> {
+    DESCRIPTORS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the number of forks between the first process and this one. An object that has recorded a lower

@@ -2,23 +2,13 @@
 //! socket exists.
 //!
 //! Our client library is loaded into unmodified SQLite applications, and connects to the cluster from inside
-//! their processes. Such an application may do anything with its process. [`GuardedSocket`] guards against
-//! the following:
-//!
-//! * The application may fork, and the child must not use the parent's connections. So the library keeps a
-//!   list of its sockets, and a `pthread_atfork` handler closes them in the child.
-//! * A daemon may close all descriptors, and its own files then reuse their numbers. Writing a request into
-//!   such a file would corrupt it. So before `GuardedSocket` uses or closes its descriptor, it checks that
-//!   the descriptor still has the socket's inode.
-//! * The descriptor could be reused between that check and the use. To make this unlikely, it is moved to a
-//!   high number, because new files get the lowest free number.
-//! * An application may write to the descriptors 0 to 2 even after closing them. So a socket never has one of
-//!   those numbers.
-//! * The application owns the signal handlers. So no call raises SIGPIPE or fails with EINTR.
+//! their processes. Such an application may fork or close all descriptors, so [`GuardedSocket`] is built on a
+//! [`GuardedDescriptor`]. The application also owns the signal handlers, so no call raises SIGPIPE or fails
+//! with EINTR.
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 use rustix::buffer::spare_capacity;
@@ -26,42 +16,25 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketFlags, SocketType};
 
+use super::descriptor::GuardedDescriptor;
 use super::now;
 use super::process::{self, InodeId};
 
 const FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLOCK);
-/// Lowest descriptor number after the standard streams.
-const FIRST_DESCRIPTOR: RawFd = 3;
-/// Lowest descriptor number for a socket, if the process's descriptor limit allows it.
-const HIGH_DESCRIPTOR: RawFd = 700;
 /// Maximum duration of one `poll`. Its timeout does not advance while the machine is suspended, so the
 /// deadline must be checked regularly.
 const POLL_MAX: Duration = Duration::from_secs(1);
 
 /// Non-blocking stream socket that can tell whether its descriptor still belongs to it.
-pub(super) struct GuardedSocket {
-    /// The descriptor. It is `None` only during `drop`.
-    descriptor: Option<OwnedFd>,
-    inode: InodeId,
-    forks: u64,
-}
+pub(super) struct GuardedSocket(GuardedDescriptor);
 
 impl GuardedSocket {
-    /// Moves a new socket to a high descriptor number, and adds it to `sockets`. The caller must have held
-    /// the lock of that list since it created the socket, so that no `fork` can happen in between.
-    fn register(mut descriptor: OwnedFd, sockets: &mut Vec<(RawFd, InodeId)>) -> io::Result<GuardedSocket> {
-        if let Ok(high) = rustix::io::fcntl_dupfd_cloexec(&descriptor, HIGH_DESCRIPTOR) {
-            descriptor = high;
-        } else if descriptor.as_raw_fd() < FIRST_DESCRIPTOR {
-            descriptor = rustix::io::fcntl_dupfd_cloexec(&descriptor, FIRST_DESCRIPTOR)?;
-        }
-        let inode = InodeId::of(&descriptor)?;
-        sockets.push((descriptor.as_raw_fd(), inode));
-        Ok(GuardedSocket { descriptor: Some(descriptor), inode, forks: process::forks() })
+    fn register(descriptor: OwnedFd, sockets: &mut Vec<(RawFd, InodeId)>) -> io::Result<GuardedSocket> {
+        GuardedDescriptor::register(descriptor, sockets).map(GuardedSocket)
     }
 
     fn new(family: AddressFamily) -> io::Result<GuardedSocket> {
-        let mut sockets = process::sockets();
+        let mut sockets = process::descriptors();
         GuardedSocket::register(net::socket_with(family, SocketType::STREAM, FLAGS, None)?, &mut sockets)
     }
 
@@ -69,7 +42,7 @@ impl GuardedSocket {
     /// [`process::children`] from before its creation. Returns `None` if the process has forked since,
     /// because the child then has a copy.
     pub(super) fn adopt(descriptor: OwnedFd, children: u64) -> Option<GuardedSocket> {
-        let mut sockets = process::sockets();
+        let mut sockets = process::descriptors();
         if children == process::children() {
             GuardedSocket::register(descriptor, &mut sockets).ok()
         } else {
@@ -79,7 +52,7 @@ impl GuardedSocket {
 
     /// Returns two sockets that are connected to each other.
     pub(super) fn pair() -> io::Result<[GuardedSocket; 2]> {
-        let mut sockets = process::sockets();
+        let mut sockets = process::descriptors();
         let (first, second) = net::socketpair(AddressFamily::UNIX, SocketType::STREAM, FLAGS, None)?;
         let [first, second] =
             [first, second].map(|descriptor| GuardedSocket::register(descriptor, &mut sockets));
@@ -127,12 +100,12 @@ impl GuardedSocket {
     /// Whether the socket was inherited from a parent process. Its descriptor has then been closed, and the
     /// number may belong to another file by now.
     pub(super) fn is_inherited(&self) -> bool {
-        self.forks != process::forks()
+        self.0.is_inherited()
     }
 
     /// Whether the descriptor still refers to this socket.
     pub(super) fn is_ours(&self) -> bool {
-        !self.is_inherited() && InodeId::of(self).is_ok_and(|inode| inode == self.inode)
+        self.0.is_ours()
     }
 
     /// Shuts the connection down. Unlike closing, this works even if a child that has not yet called `exec`
@@ -171,7 +144,7 @@ pub(super) fn wait_for_any(sockets: &mut [PollFd<'_>], deadline: Duration) -> io
 
 impl AsFd for GuardedSocket {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.descriptor.as_ref().expect("only drop takes the descriptor").as_fd()
+        self.0.as_fd()
     }
 }
 
@@ -188,23 +161,5 @@ impl io::Write for &GuardedSocket {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
-    }
-}
-
-impl Drop for GuardedSocket {
-    fn drop(&mut self) {
-        let is_ours = self.is_ours();
-        // Do not take the lock for an inherited socket. A child of `fork` drops its parent's sockets while it
-        // already holds that lock.
-        let mut sockets = (!self.is_inherited()).then(process::sockets);
-        if let Some(sockets) = &mut sockets {
-            sockets.retain(|open| *open != (self.as_fd().as_raw_fd(), self.inode));
-        }
-        let descriptor = self.descriptor.take();
-        if is_ours {
-            drop(descriptor);
-        } else {
-            std::mem::forget(descriptor);
-        }
     }
 }

@@ -4,8 +4,8 @@
 //! A VFS is never told that a transaction begins or commits. It sees only locks, reads and writes, and must
 //! infer the transactions from those. An [`ExtensionConnection`] does this for one SQLite connection. It
 //! presents the database to SQLite as a file in WAL mode. Reads of the main file fetch pages from the cluster
-//! ([`MainFile`]). The WAL and the WAL-index exist only in the memory of the `ExtensionConnection`, and are
-//! not shared with other SQLite connections.
+//! ([`MainFile`]). The WAL and the WAL-index belong to the `ExtensionConnection`, and are not shared with
+//! other SQLite connections.
 //!
 //! # The steps of a write transaction
 //!
@@ -45,7 +45,7 @@ use super::link::check_not_moved_back;
 use super::memory;
 
 /// Bytes that a commit allocates for each changed page, for its lists of pages.
-const COMMIT_BYTES_PER_PAGE: usize = 96;
+const COMMIT_BYTES_PER_PAGE: usize = 24;
 
 /// The state that the extension keeps for one SQLite connection to one database in a cluster.
 pub struct ExtensionConnection {
@@ -121,7 +121,7 @@ impl ExtensionConnection {
         self.phase = TransactionPhase::Reading;
         if begun.has_changed {
             self.index.restart(begun.view.size, begun.view.version.index);
-            self.wal = ConnectionWal::default();
+            self.wal.clear();
             self.phase = TransactionPhase::Relocking;
         }
         Ok(())
@@ -133,7 +133,7 @@ impl ExtensionConnection {
         if self.phase == TransactionPhase::Reading {
             self.phase = TransactionPhase::Idle;
             self.index.mark_checkpointed();
-            self.wal.end_read();
+            self.wal.free_last_commit();
             self.main.source().end();
         }
     }
@@ -159,7 +159,7 @@ impl ExtensionConnection {
         }
         // A checkpoint may have restarted the WAL.
         if self.index.frames() == 0 {
-            self.wal = ConnectionWal::default();
+            self.wal.clear();
         }
         self.phase = TransactionPhase::Writing;
         Ok(())
@@ -288,7 +288,7 @@ impl ExtensionConnection {
     /// Reads from the WAL. Older frames are not kept in memory, so their pages are read from the main file.
     /// Returns false if such a page is past the end of the database.
     pub fn read_wal(&mut self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
-        match self.wal.read(offset, buffer)? {
+        match self.wal.read(offset, buffer).inspect_err(|error| self.main.fail(error))? {
             Some(number) => self.read_database(page_offset(number), buffer),
             None => Ok(true),
         }
@@ -309,8 +309,11 @@ impl ExtensionConnection {
         self.main.view()?;
         memory::check(COMMIT_BYTES_PER_PAGE * (self.wal.frames() - self.wal.committed_frames()))?;
         self.index.reserve(self.wal.frames());
-        self.main.commit(commit.size, self.wal.pages(&commit))?;
+        self.main.commit(self.wal.pages(&commit))?;
         self.wal.mark_sent(&commit);
+        if self.wal.has_spilled_commit() && !self.main.lacks_last_commit() {
+            self.wal.free_last_commit();
+        }
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! Reports an out-of-memory condition to SQLite as an error, where Rust would abort the application.
 //!
 //! This SQLite extension runs inside an application that expects an error code when memory runs out. That can
-//! happen here, because a write transaction keeps all its changed pages in memory. But Rust aborts the
+//! happen here, because a write transaction keeps changed pages in memory. But Rust aborts the
 //! process when an ordinary allocation fails.
 //!
 //! The extension's global allocator therefore sets aside a block of 4 MiB as a reserve, and stores nothing in
@@ -79,8 +79,8 @@ pub fn check(bytes: usize) -> Result<(), Error> {
     if has_room(bytes) {
         return Ok(());
     }
-    let problem = "the program has no memory left. A transaction keeps all pages that it has written in \
-        memory: split it, or raise the limit";
+    let problem = "the program has no memory left: raise its limit. Without a writable temporary directory, \
+        a transaction keeps all pages that it has written in memory: split it, or set SQLITE_TMPDIR";
     Err(error(IOERR_NOMEM, problem))
 }
 

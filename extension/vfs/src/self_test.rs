@@ -16,7 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dqlite_client::main_file::codes::{FULL, NOMEM};
-use dqlite_client::main_file::{Error, PAGE_SIZE, PageImage, PageSource, TransactionView, first_page};
+use dqlite_client::main_file::{
+    CommitPages, Error, PAGE_SIZE, PageImage, PageSource, TransactionView, first_page,
+};
 use parking_lot::Mutex;
 
 use super::c_types::{CANTOPEN, Sqlite3File, Sqlite3Vfs, XOpen};
@@ -68,12 +70,12 @@ impl PageSource for InMemoryPages {
         Ok(true)
     }
 
-    fn commit(&mut self, size: u32, changed: &[(u32, &PageImage)]) -> Result<TransactionView, Error> {
+    fn commit(&mut self, changed: &CommitPages<'_>) -> Result<TransactionView, Error> {
         {
             let (pages, commits) = &mut *self.0.lock();
-            pages.resize(size as usize, [0; PAGE_SIZE]);
-            for (number, page) in changed.iter().filter(|(number, _)| *number <= size) {
-                pages[*number as usize - 1] = **page;
+            pages.resize(changed.size as usize, [0; PAGE_SIZE]);
+            for position in 0..changed.count() {
+                pages[changed.number(position) as usize - 1] = *changed.page(position, &mut None)?;
             }
             *commits += 1;
         }

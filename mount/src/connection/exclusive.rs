@@ -16,10 +16,8 @@
 //!
 //! [mount]: ../../../docs/glossary.md#mount
 
-use std::collections::BTreeMap;
-
 use dqlite_client::main_file::first_page::set_wal_mode;
-use dqlite_client::main_file::wal::{ConnectionWal, WalCommit};
+use dqlite_client::main_file::wal::WalCommit;
 use dqlite_client::main_file::{Error, PAGE_SIZE, TransactionPhase};
 use dqlite_protocol::digest::digest_part;
 
@@ -44,7 +42,7 @@ impl MountConnection {
         self.creation = Creation::Over;
         if is_idle {
             self.begin_read()?;
-            self.wal = ConnectionWal::default();
+            self.wal.clear();
         }
         self.main.source().keep_lock(true);
         if let Err(error) = self.main.lock() {
@@ -137,10 +135,15 @@ impl MountConnection {
     pub(super) fn pin_state_after(&mut self, commit: &WalCommit) -> Result<(), Error> {
         let base = self.main.source().bookmark();
         let resized = base.size.min(commit.size) + 1..=base.size.max(commit.size);
-        let mut changed: BTreeMap<_, _> = resized.map(|number| (number, &[0; PAGE_SIZE])).collect();
-        changed.extend(self.wal.pages(commit));
+        let pages = self.wal.pages(commit);
+        let written = (0..pages.count()).map(|position| pages.number(position));
         let mut digest = base.version.digest;
-        for (number, mut page) in changed.into_iter().map(|(number, page)| (number, *page)) {
+        let mut room = None;
+        for number in written.filter(|number| !resized.contains(number)).chain(resized.clone()) {
+            let mut page = match pages.position_of(number) {
+                Some(position) => *pages.page(position, &mut room)?,
+                None => [0; PAGE_SIZE],
+            };
             if number == 1 {
                 let mut cookie = *self.main.cookie();
                 cookie.store(&mut page);

@@ -13,9 +13,10 @@
 //!
 //! [mount]: ../../../docs/glossary.md#mount
 
+use dqlite_client::main_file::codes::UNKNOWN;
 use dqlite_client::main_file::first_page::Cookie;
 use dqlite_client::main_file::wal::ConnectionWal;
-use dqlite_client::main_file::{MainFile, PageSource, error};
+use dqlite_client::main_file::{Error, MainFile, PageSource, error};
 use dqlite_client::pages::CommitTicket;
 
 use super::MountConnection;
@@ -45,6 +46,15 @@ impl MountConnection {
     /// commit of the open transaction.
     pub(super) fn has_ticket(&self) -> bool {
         self.saved.record().ticket.is_some()
+    }
+
+    /// Returns the error for a transaction that this worker cannot send, for example because its temporary
+    /// file has failed. The outcome is unknown if an earlier worker may have sent the commit.
+    pub(super) fn unsent_error(&self, cause: Error) -> Error {
+        if !self.has_ticket() {
+            return cause;
+        }
+        error(UNKNOWN, format!("an earlier worker may have committed the transaction: {cause}"))
     }
 
     /// Rebuilds a connection from the record of an earlier worker, which may have died at any moment. Sends

@@ -9,6 +9,7 @@
 //! To continue a transaction, the new worker needs the connection's locks, the WAL frames that are not
 //! committed yet, and the *[version]* that the transaction reads: a state of the database, named by its Raft
 //! log index. The *record* defined here holds the locks and the version, and the frames are saved next to it.
+//! Most frames of a large transaction are in a temporary file instead, which outlives the worker too.
 //!
 //! # Why a crash is safe at any moment
 //!
@@ -45,9 +46,11 @@
 //! [version]: ../../../docs/glossary.md#version
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use dqlite_client::main_file::first_page::Cookie;
+use dqlite_client::main_file::spill::SpilledFrames;
 use dqlite_client::main_file::wal::{ConnectionWal, FRAME_BYTES, HEADER_BYTES, WalOutline};
 use dqlite_client::main_file::{Bookmark, MainFile, TransactionPhase, Version};
 use dqlite_client::pages::{CommitTicket, PageSession};
@@ -55,7 +58,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::state::{FileUsage, SqliteFileState};
-use crate::records::{Inherited, MappedRecord, RecordStream, StreamName};
+use crate::records::{Inherited, MappedRecord, RecordStream, SpillStream, StreamName};
 
 /// Everything that the next worker needs to continue a connection, apart from the WAL frames. The encoding
 /// (postcard) has no field names, so any change to this type needs a new [`crate::records::VERSION`].
@@ -116,7 +119,9 @@ struct OutlineFields {
 /// transaction, and the page numbers of all committed frames in its WAL.
 pub struct SavedConnection {
     record: Arc<Mutex<MappedRecord<TransactionRecord>>>,
+    /// The frames from `first_frame` on, without those in `spill`.
     frames: RecordStream,
+    spill: SpillStream,
     first_frame: usize,
     page_numbers: RecordStream,
     stored_page_numbers: usize,
@@ -129,6 +134,7 @@ impl SavedConnection {
         let record: MappedRecord<TransactionRecord> = inherited.mapped_record(serial)?;
         Ok(SavedConnection {
             frames: inherited.stream(serial, StreamName::Frames),
+            spill: SpillStream::open(inherited.stream(serial, StreamName::SpillTable)),
             first_frame: record.get().first_frame,
             page_numbers: inherited.stream(serial, StreamName::PageNumbers),
             stored_page_numbers: record.get().wal.committed,
@@ -151,9 +157,31 @@ impl SavedConnection {
         if !wal.has_committed() {
             self.first_frame = wal.committed_frames();
         }
-        if let Some(offset) = offset.checked_sub((HEADER_BYTES + self.first_frame * FRAME_BYTES) as u64) {
-            self.frames.write(offset, bytes);
+        let Some(offset) = offset.checked_sub(HEADER_BYTES as u64) else { return };
+        let frame = (offset / FRAME_BYTES as u64) as usize;
+        if let Some(start) = self.offset_of(frame, &wal.spilled_frames()) {
+            self.frames.write(start + offset % FRAME_BYTES as u64, bytes);
         }
+    }
+
+    /// Returns where `self.frames` has the frame at this position of the WAL, if it has that frame.
+    fn offset_of(&self, frame: usize, spilled: &Range<usize>) -> Option<u64> {
+        if spilled.contains(&frame) {
+            return None;
+        }
+        let skipped = if frame >= spilled.end { spilled.len() } else { 0 };
+        Some(frame.checked_sub(self.first_frame + skipped)? as u64 * FRAME_BYTES as u64)
+    }
+
+    /// Stops leaving room for the frames of a commit that the WAL has freed. SQLite may still append copies
+    /// of the commit frame as padding.
+    pub(super) fn skip_committed_frames(&mut self, wal: &ConnectionWal) {
+        self.first_frame = wal.committed_frames();
+    }
+
+    /// Returns the connection's storage on disk, for a WAL that has these `frames` there.
+    pub fn spilled(&self, frames: Range<usize>) -> SpilledFrames {
+        SpilledFrames { storage: Box::new(self.spill.clone()), frames }
     }
 
     pub(super) fn record(&self) -> TransactionRecord {
@@ -176,6 +204,9 @@ impl SavedConnection {
             self.page_numbers.write(4 * self.stored_page_numbers as u64, &bytes);
         }
         self.stored_page_numbers = numbers.len();
+        if wal.has_spilled_commit() {
+            self.spill.set_committed_end(wal.spilled_frames().end);
+        }
         let is_open = state.phase != TransactionPhase::Idle
             || matches!(state.mode, FileUsage::Snapshot | FileUsage::Exclusive);
         let mut mapped = self.record.lock();
@@ -190,6 +221,9 @@ impl SavedConnection {
             ticket: mapped.get().ticket.filter(|_| keeps_ticket),
         };
         mapped.set(record);
+        if wal.spilled_frames().is_empty() {
+            self.spill.free();
+        }
         if record.needed_frames(wal.frames()).is_empty() {
             self.frames.shrink();
         }
@@ -201,16 +235,19 @@ impl SavedConnection {
         let mut numbers = vec![0; 4 * committed];
         self.page_numbers.read(0, &mut numbers);
         let numbers = numbers.as_chunks().0.iter().copied().map(u32::from_ne_bytes).collect();
-        let load_frame = |frame: usize| {
+        let needed = record.needed_frames(committed + open);
+        let mut spilled = self.spill.frames(committed..committed + open);
+        // The earlier worker may have ended between saving the record and freeing the frames on disk.
+        if !needed.contains(&spilled.start) {
+            spilled = 0..0;
+        }
+        let load_frame = |offset| {
             let mut bytes = Box::new([0; FRAME_BYTES]);
-            self.frames.read(((frame - record.first_frame) * FRAME_BYTES) as u64, &mut *bytes);
+            self.frames.read(offset, &mut *bytes);
             bytes
         };
-        ConnectionWal::resume(
-            record.wal,
-            numbers,
-            record.needed_frames(committed + open).map(load_frame).collect(),
-        )
+        let frames = needed.filter_map(|frame| self.offset_of(frame, &spilled)).map(load_frame).collect();
+        ConnectionWal::resume(record.wal, numbers, frames, self.spilled(spilled))
     }
 }
 
@@ -218,7 +255,7 @@ impl TransactionRecord {
     /// Returns the positions of the frames before `end` that the next worker needs, because the cluster
     /// cannot supply their pages. These are the uncommitted frames, and also the frames of the last commit if
     /// the version after that commit is unknown.
-    fn needed_frames(&self, end: usize) -> std::ops::Range<usize> {
+    fn needed_frames(&self, end: usize) -> Range<usize> {
         let is_overtaken = self.has_view && self.bookmark.is_overtaken;
         if is_overtaken { self.first_frame..end } else { self.wal.committed..end }
     }

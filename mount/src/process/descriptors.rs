@@ -12,7 +12,8 @@
 //! * the in-memory file in which workers save the state of all SQLite connections;
 //! * the local directory beneath the mount point, in which the mount stores SQLite's super-journals;
 //! * each open `/dev/fuse`, together with an in-memory file of the requests that were read from it and are
-//!   not answered yet.
+//!   not answered yet;
+//! * the temporary file that holds large transactions, if there is one.
 //!
 //! There can be more than one open `/dev/fuse`. Stopping `dqlite mount` detaches the file system from the
 //! mount point. But for files that are already open, the kernel still sends requests to the old descriptor.
@@ -25,7 +26,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
 
-use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::fs::{MemfdFlags, fstat, memfd_create};
 use rustix::io::Errno;
 
 use super::channel::MountDescription;
@@ -48,6 +49,8 @@ pub struct MountDescriptors {
     pub beneath: OwnedFd,
     /// The FUSE connections, with the newest last.
     pub devices: Vec<Arc<Device>>,
+    /// File without a name in which workers keep large transactions. It is empty while there are none.
+    pub spill: Option<OwnedFd>,
 }
 
 impl MountDescriptors {
@@ -60,34 +63,51 @@ impl MountDescriptors {
         earlier: Option<MountDescriptors>,
     ) -> Result<MountDescriptors, String> {
         let failed = |error: io::Error| format!("cannot create a file in memory: {error}");
-        let (records, mut devices) = match earlier {
-            Some(earlier) => (earlier.records, earlier.devices),
+        let (records, mut devices, spill) = match earlier {
+            Some(earlier) => (earlier.records, earlier.devices, earlier.spill),
             None => {
                 let created = memfd_create("dqlite-records", MemfdFlags::CLOEXEC);
-                (created.map_err(|error| failed(error.into()))?, Vec::new())
+                (created.map_err(|error| failed(error.into()))?, Vec::new(), None)
             }
         };
         devices.retain(|device| !device.has_ended());
         devices.push(Device::new(mount_table::attach(path, allows_other)?).map_err(failed)?.into());
         let number = mount_table::find(path)?.map(|mount| mount.number);
         let description = MountDescription { version: records::VERSION, path: path.into(), number };
-        Ok(MountDescriptors { description, records, beneath: beneath.directory.into(), devices })
+        Ok(MountDescriptors { description, records, beneath: beneath.directory.into(), devices, spill })
     }
 
     /// Rebuilds the holdings from a message of another process.
-    pub fn adopt(description: MountDescription, descriptors: Vec<OwnedFd>) -> io::Result<MountDescriptors> {
+    pub fn adopt(
+        description: MountDescription,
+        mut descriptors: Vec<OwnedFd>,
+    ) -> io::Result<MountDescriptors> {
+        // All other descriptors come in pairs. Release 0.2.0 sends no spill file, and ignores one.
+        let spill = if descriptors.len() % 2 == 1 { descriptors.pop() } else { None };
         let mut descriptors = descriptors.into_iter();
         let mut next_pair = || descriptors.next().zip(descriptors.next());
         let (records, beneath) = next_pair().ok_or_else(|| io::Error::other("descriptors are missing"))?;
         let devices =
             std::iter::from_fn(next_pair).map(|(fuse, inbox)| Ok(Device::adopt(fuse, inbox)?.into()));
-        Ok(MountDescriptors { description, records, beneath, devices: devices.collect::<io::Result<_>>()? })
+        Ok(MountDescriptors {
+            description,
+            records,
+            beneath,
+            devices: devices.collect::<io::Result<_>>()?,
+            spill,
+        })
     }
 
     /// Returns the descriptors in the order that [`MountDescriptors::adopt`] expects.
     pub fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         let devices = self.devices.iter().flat_map(|device| device.descriptors());
-        [self.records.as_fd(), self.beneath.as_fd()].into_iter().chain(devices).collect()
+        let spill = self.spill.as_ref().map(AsFd::as_fd);
+        [self.records.as_fd(), self.beneath.as_fd()].into_iter().chain(devices).chain(spill).collect()
+    }
+
+    /// Returns whether a transaction has frames in the spill file.
+    pub fn uses_spill_file(&self) -> bool {
+        self.spill.as_ref().is_some_and(|file| !fstat(file).is_ok_and(|status| status.st_size == 0))
     }
 
     /// Returns the mount point.

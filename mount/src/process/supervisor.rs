@@ -32,6 +32,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
+use dqlite_client::pages::temporary_file;
 use signal_hook::consts::{SIGHUP, SIGKILL, SIGUSR2};
 
 use super::channel::{ControlChannel, ControlMessage, HANDOVER_GRACE, ReceivedControlMessage};
@@ -100,6 +101,8 @@ struct MountSupervisor<'a> {
     serving: u64,
     /// Start of the current series of workers that have failed to start or have crashed early.
     failing_since: Option<Instant>,
+    /// Version of the records that the next worker must know.
+    required_version: u32,
 }
 
 /// Runs the supervisor until it is told to stop. `notify` reports states such as `READY=1` to the service
@@ -124,6 +127,7 @@ pub fn run(settings: &MountSettings, notify: fn(&str)) -> Result<(), String> {
         last_number: 0,
         serving: 0,
         failing_since: None,
+        required_version: records::required_version(false),
     };
     loop {
         let (worker, descriptors) = match supervisor.start() {
@@ -156,6 +160,7 @@ impl MountSupervisor<'_> {
     /// of a mount that no other worker is serving.
     fn start(&mut self) -> Result<(SupervisedWorker, MountDescriptors), String> {
         let path = resolve(&self.settings.directory)?;
+        let spill = temporary_file::create();
         let mut predecessor = self.find_predecessor(&path)?;
         let is_attached = predecessor.as_ref().is_some_and(|(_, earlier, _)| earlier.attached().is_some());
         let beneath = if is_attached { None } else { Some(mount_point::prepare(&path)?) };
@@ -191,6 +196,10 @@ impl MountSupervisor<'_> {
             log::say("took over the connections of the earlier mount");
         }
         descriptors.limit_devices();
+        // Prefer the new file to that of an earlier mount, whose temporary directory may have been another.
+        if spill.is_some() && !descriptors.uses_spill_file() {
+            descriptors.spill = spill;
+        }
         Ok((worker, descriptors))
     }
 
@@ -274,7 +283,7 @@ impl MountSupervisor<'_> {
             .process_group(0)
             .spawn();
         let mut worker = self.follow(channel, Some(child.map_err(failed)?))?;
-        worker.channel.send(&ControlMessage::Prepare { version: records::VERSION, asks_cluster });
+        worker.channel.send(&ControlMessage::Prepare { version: self.required_version, asks_cluster });
         let timeout = self.settings.timeout.saturating_add(ANSWER_TIMEOUT);
         let is_needed_elsewhere = |supervisor: &Self| {
             let is_crash = |event: &_| match event {
@@ -369,6 +378,7 @@ impl MountSupervisor<'_> {
                 self.let_serve(&worker, descriptors);
             }
             let event = self.deferred.pop_front().or_else(|| self.events.recv().ok());
+            self.required_version = records::required_version(descriptors.uses_spill_file());
             match event.expect("the supervisor has a sender") {
                 MountSupervisorEvent::Signal(SIGHUP) => match self.prepare_reload(descriptors.path()) {
                     Ok((next, _)) => {

@@ -65,6 +65,7 @@ enum MountWorkerEvent {
 struct MountWorker {
     file_system: Arc<FileSystem>,
     descriptors: MountDescriptors,
+    records: Arc<records::MountRecords>,
     timeout: Duration,
     supervisor: Option<ControlChannel>,
     /// While the worker lingers: the socket for the next supervisor, and the time at which lingering began.
@@ -111,9 +112,9 @@ fn start(
         }
     };
     let failed = |error: io::Error| format!("cannot serve the mount: {error}");
-    let mut descriptors = descriptors.map_err(failed)?;
-    descriptors.description.version = records::VERSION;
-    let records = records::MountRecords::open(&descriptors.records).map_err(failed)?;
+    let descriptors = descriptors.map_err(failed)?;
+    let records = records::MountRecords::with_spill_file(&descriptors.records, descriptors.spill.as_ref());
+    let records = records.map_err(failed)?;
     let beneath = descriptors.beneath.try_clone().map_err(failed)?;
     let file_system = FileSystem::resume(settings, descriptors.path(), databases, &records, beneath);
     let file_system = Arc::new(file_system.map_err(failed)?);
@@ -135,6 +136,7 @@ fn start(
     MountWorker {
         file_system,
         descriptors,
+        records,
         timeout,
         supervisor: Some(supervisor.clone()),
         lingering: None,
@@ -283,6 +285,8 @@ impl MountWorker {
             && follow(&supervisor, &self.sender).is_ok()
         {
             let cluster = self.file_system.directory.databases.cluster_name();
+            let uses_spill_file = !self.records.spill.close_if_unused();
+            self.descriptors.description.version = records::required_version(uses_spill_file);
             let offer = ControlMessage::Offer(self.descriptors.description.clone(), cluster);
             supervisor.send_with(&offer, &self.descriptors.descriptors());
             self.supervisor = Some(supervisor);

@@ -35,6 +35,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::spill_file::MountSpillFile;
 use crate::shared_memory;
 
 const HEAD_BYTES: usize = 4096;
@@ -61,6 +62,8 @@ pub enum MountRecordKind {
 pub struct MountRecords {
     file: File,
     space: Mutex<Space>,
+    /// The file on disk to which the records of large transactions refer.
+    pub spill: MountSpillFile,
 }
 
 #[derive(Default)]
@@ -85,6 +88,12 @@ impl MountRecords {
     /// Reads all records in the file. Only the one process that serves the mount may write to the file
     /// afterwards.
     pub fn open(file: &OwnedFd) -> io::Result<Arc<MountRecords>> {
+        MountRecords::with_spill_file(file, None)
+    }
+
+    /// Works like [`MountRecords::open`], and lets large transactions use the file `spill`.
+    pub fn with_spill_file(file: &OwnedFd, spill: Option<&OwnedFd>) -> io::Result<Arc<MountRecords>> {
+        let spill = MountSpillFile::new(spill.map(OwnedFd::try_clone).transpose()?);
         let file = File::from(file.try_clone()?);
         let mut space = Space { cells: file.metadata()?.len().div_ceil(CELL_BYTES), ..Space::default() };
         for number in 0..space.cells {
@@ -98,7 +107,7 @@ impl MountRecords {
             text.truncate(memchr::memchr(0, &text).unwrap_or(length));
             space.inherited.push((number, kind, text));
         }
-        Ok(Arc::new(MountRecords { file, space: Mutex::new(space) }))
+        Ok(Arc::new(MountRecords { file, space: Mutex::new(space), spill }))
     }
 
     /// Returns the records of one kind that earlier workers have left, without taking over their cells.
@@ -139,6 +148,7 @@ impl MountRecords {
             // Dropping the cell erases its record and frees its data.
             drop(RecordCell { records: self.clone(), kind: MountRecordKind::Piece, number });
         }
+        self.spill.own();
     }
 
     /// Allocates a cell. The file has no record in the cell until [`RecordCell::store`] is called.

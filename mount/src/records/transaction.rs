@@ -40,13 +40,14 @@ use super::cells::{DATA_BYTES, MountRecordKind, MountRecords, RecordCell};
 
 const COPY_BYTES: usize = 512;
 
-/// Says which data of a connection a stream holds: WAL frames, the page numbers of committed frames, or the
-/// WAL-index.
+/// Says which data of a connection a stream holds: WAL frames, the page numbers of committed frames, the
+/// WAL-index, or the table of the frames that are on disk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum StreamName {
     Frames,
     PageNumbers,
     Index,
+    SpillTable,
 }
 
 /// Identifies one cell (a piece) of a stream: the connection's serial number, the stream, and the piece's
@@ -155,6 +156,15 @@ impl RecordStream {
                 piece.read_data(start, &mut buffer[part]);
             }
         }
+    }
+
+    pub(super) fn records(&self) -> &Arc<MountRecords> {
+        &self.records
+    }
+
+    /// Frees all pieces. The first piece goes first, so that the next worker finds all of the stream or none.
+    pub(super) fn clear(&mut self) {
+        self.pieces.clear();
     }
 
     /// Frees all pieces but the first. The last piece goes first, so that a crash leaves no gap.

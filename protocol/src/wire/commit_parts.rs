@@ -46,9 +46,9 @@ use crate::codec::{Reader, Truncated};
 pub(super) const PART_FORMAT: u64 = u64::from_be_bytes(*b"commpart");
 
 /// Number of pages above which a client sends a commit in parts: 8 MiB.
-const WHOLE_COMMIT_PAGES_MAX: usize = 2048;
+pub const WHOLE_COMMIT_PAGES_MAX: usize = 2048;
 /// Number of pages that a client puts into each part: 2 MiB.
-const PART_PAGES: usize = 512;
+pub const PART_PAGES: usize = 512;
 
 /// One part of a page client's large transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]

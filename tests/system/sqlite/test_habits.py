@@ -343,6 +343,8 @@ def test_lack_of_memory_is_an_error(files):
         db.execute("SELECT a FROM t").fetchall()
         used = int(open("/proc/self/statm").read().split()[0]) * resource.getpagesize()
         resource.setrlimit(resource.RLIMIT_AS, (used + (20 << 20),) * 2)
+        # Without a temporary file, the transaction stays in memory.
+        resource.setrlimit(resource.RLIMIT_FSIZE, (0, 0))
         try:
             db.execute('''WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 2000)
                 INSERT INTO t SELECT zeroblob(100000) FROM n''')

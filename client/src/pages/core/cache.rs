@@ -199,13 +199,13 @@ impl Cache {
     }
 
     /// Updates the cache with a commit of this process, which has turned `base` into `version`. Returns the
-    /// state after the commit.
+    /// state after the commit. A page that comes without its content is only evicted.
     pub fn committed<'a>(
         &mut self,
         base: &CacheSnapshot,
         version: Version,
         size: u32,
-        pages: impl IntoIterator<Item = (u32, &'a PageImage)>,
+        pages: impl IntoIterator<Item = (u32, impl Into<Option<&'a PageImage>>)>,
     ) -> CacheSnapshot {
         let mut stamp = NO_STAMP;
         if self.has_content_of(base.version) && self.current.version.index < version.index {
@@ -213,7 +213,7 @@ impl Cache {
             for (position, (number, page)) in pages.into_iter().enumerate() {
                 self.note_change(self.current.stamp, number);
                 // Storing more pages of a large transaction would only evict its first pages.
-                if position < self.capacity {
+                if let Some(page) = page.into().filter(|_| position < self.capacity) {
                     self.store(number, self.current.stamp, page);
                 }
             }

@@ -34,7 +34,7 @@ use std::time::Duration;
 use super::{CommitHook, CommitTicket, PageSession, UnknownHook, current};
 use crate::pages::call::PageCall;
 use crate::pages::error::{AUTH, Error, UNKNOWN};
-use crate::pages::now;
+use crate::pages::{CommitPages, now};
 use crate::rules::page_commit::{CommitAttempt, CommitDecision, CommitRetry, new_commit};
 use crate::values::{Cause, RoundTripError};
 use crate::wire::outcome::{OutcomeRequest, OutcomeResponse};
@@ -181,12 +181,12 @@ impl PageSession {
         let read = self.attempt(call, Operation::Read { version: newest.version, first: 1, count: 1 })?;
         let page = if let Response::Pages(images) = &read { images.first_chunk() } else { None };
         let page = page.ok_or_else(|| RoundTripError::unexpected(&read))?;
-        let fence = new_commit(base, newest.size, vec![1]).map_err(|error| {
+        let fence = new_commit(base, newest.size, Vec::new()).map_err(|error| {
             RoundTripError::NotSent(Cause::Connection(format!("the kernel gives no random id: {error}")))
         })?;
         // Send no fencing token. The commit changes no data, so even a client that has been fenced may use it
         // to learn an outcome.
-        self.send_copy(call, None, &fence, &[(1, page)]).map(drop)
+        self.send_copy(call, None, &fence, &CommitPages::new(newest.size, &[1], vec![page], None)).map(drop)
     }
 
     fn attempt(&self, call: &mut PageCall, operation: Operation) -> Result<Response, RoundTripError> {

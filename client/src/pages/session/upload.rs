@@ -10,61 +10,65 @@
 //!
 //! This module makes one attempt. The caller reads the final response and decides about retries.
 
-use crate::pages::PageImage;
+use std::ops::Range;
+
+use crate::pages::CommitPages;
 use crate::pages::channel::{PageChannel, SocketWait};
 use crate::rules::page_commit::{AfterPart, after_part};
-use crate::values::RoundTripError;
-use crate::wire::commit_parts::CommitPart;
+use crate::values::{Cause, RoundTripError};
+use crate::wire::commit_parts::{CommitPart, PART_PAGES, WHOLE_COMMIT_PAGES_MAX};
 use crate::wire::pages::{Checksum, PageCommit};
 use crate::wire::token::FencingToken;
 
 /// Sends one copy of a commit. Afterwards, the next response on the channel is the response to the whole
-/// commit.
+/// commit. `commit` has no page numbers, because each request gets its own from `pages`.
 pub(super) fn send_commit(
     channel: &mut PageChannel,
     name: &[u8],
     token: Option<&FencingToken>,
     commit: &PageCommit,
-    pages: &[(u32, &PageImage)],
+    pages: &CommitPages<'_>,
     wait: SocketWait<'_>,
 ) -> Result<(), RoundTripError> {
-    let parts = commit.parts();
-    let mut next = 0;
-    while let Some(part) = parts.get(next) {
-        send_part(channel, name, token, part, pages, wait)?;
+    let total = pages.count();
+    let with_numbers = |positions: Range<usize>| PageCommit {
+        numbers: positions.map(|position| pages.number(position)).collect(),
+        ..commit.clone()
+    };
+    let mut next_part = (total > WHOLE_COMMIT_PAGES_MAX).then_some(0);
+    while let Some(start) = next_part {
+        let end = total.min(start + PART_PAGES);
+        let part = CommitPart { offset: start as u32, total: total as u32, commit: with_numbers(start..end) };
+        let checksum = part.encode_head(name, token, &mut channel.out).expect("a part is small");
+        send_images(channel, checksum, pages, start..end, wait)?;
         if part.is_last() {
             return Ok(());
         }
-        match after_part(part, channel.receive(wait))? {
-            AfterPart::Next => next += 1,
-            AfterPart::Last => next = parts.len() - 1,
-            AfterPart::Whole => break,
-        }
+        next_part = match after_part(&part, channel.receive(wait))? {
+            AfterPart::Next => Some(end),
+            AfterPart::Last => Some((total - 1) / PART_PAGES * PART_PAGES),
+            AfterPart::Whole => None,
+        };
     }
-    let checksum = commit.encode_head(name, token, &mut channel.out).expect("the size is checked");
-    send_images(channel, checksum, pages, wait)
-}
-
-fn send_part(
-    channel: &mut PageChannel,
-    name: &[u8],
-    token: Option<&FencingToken>,
-    part: &CommitPart,
-    pages: &[(u32, &PageImage)],
-    wait: SocketWait<'_>,
-) -> Result<(), RoundTripError> {
-    let checksum = part.encode_head(name, token, &mut channel.out).expect("a part is small");
-    send_images(channel, checksum, &pages[part.offset as usize..][..part.commit.numbers.len()], wait)
+    let whole = with_numbers(0..total);
+    let checksum = whole.encode_head(name, token, &mut channel.out).expect("the size is checked");
+    send_images(channel, checksum, pages, 0..total, wait)
 }
 
 fn send_images(
     channel: &mut PageChannel,
     mut checksum: Checksum,
-    pages: &[(u32, &PageImage)],
+    pages: &CommitPages<'_>,
+    positions: Range<usize>,
     wait: SocketWait<'_>,
 ) -> Result<(), RoundTripError> {
-    for (_, page) in pages {
+    let mut room = None;
+    for position in positions {
+        // An unreadable page leaves the request incomplete, so the connection must be closed.
+        let page = pages.page(position, &mut room);
+        let page = page.map_err(|error| RoundTripError::NotSent(Cause::Connection(error.message)))?;
         checksum.add(page);
+        channel.add_page(page, wait)?;
     }
-    channel.send_pages(pages, &checksum.finish(), wait)
+    channel.finish_request(&checksum.finish(), wait)
 }

@@ -59,7 +59,7 @@ use crate::pages::error::{
 use crate::pages::leases::{GrantedLease, IMAGES_MAX};
 use crate::pages::open_writer::MachineMark;
 use crate::pages::turn::{RefusalSeries, WriteTurn};
-use crate::pages::{PageImage, now};
+use crate::pages::{CommitPages, PageImage, now};
 use crate::rules::page_commit::{CommitAttempt, CommitDecision, CommitRetry, new_commit};
 use crate::rules::silence::CHECK_AFTER;
 use crate::values::{Cause, RoundTripError};
@@ -70,7 +70,8 @@ use crate::wire::token::FencingToken;
 
 /// Maximum wait, after a commit, to take the lock again for a session that keeps it between transactions.
 const RELOCK_WAIT: Duration = Duration::from_secs(1);
-/// Time that each page adds to the timeout of its commit. It corresponds to a network with 8 MB/s.
+/// Time that each page adds to the timeout of its commit. The leader reports no progress while it
+/// replicates a commit, so the timeout allows for disks and networks with 8 MB/s.
 const TIME_PER_PAGE: Duration = Duration::from_micros(500);
 
 const CHANGED: &str = "it has changed: repeat the transaction";
@@ -354,19 +355,22 @@ impl PageSession {
     /// If a page number occurs several times, the last page counts. Pages beyond `size` are dropped. Every
     /// error means that nothing was committed, except for the code 10506, with which the outcome is unknown.
     pub fn commit(&mut self, size: u32, pages: &[(u32, &PageImage)]) -> Result<TransactionView, Error> {
+        let (numbers, images): (Vec<_>, Vec<_>) = pages.iter().copied().unzip();
+        self.commit_pages(&CommitPages::new(size, &numbers, images, None))
+    }
+
+    /// Works like [`PageSession::commit`], for pages that may be on disk.
+    pub(crate) fn commit_pages(&mut self, pages: &CommitPages<'_>) -> Result<TransactionView, Error> {
         // Stop announcing the version that this transaction reads. Otherwise the servers would keep all pages
         // that a large commit replaces, only for the committing transaction.
         self.open_view.end();
-        let mut pages: Vec<_> = pages.iter().rev().filter(|(number, _)| *number <= size).copied().collect();
-        pages.sort_by_key(|(number, _)| *number);
-        pages.dedup_by_key(|(number, _)| *number);
-        let commit = self.prepare(size, &pages).inspect_err(|_| self.release_lock())?;
+        let commit = self.prepare(pages.size).inspect_err(|_| self.release_lock())?;
         let turn = self.lock.turn.clone();
         let is_paused = self.end_lease_of_lock();
         if is_paused {
             self.database.with_entry(|entry| entry.leases.begin_pause());
         }
-        let answer = self.send_on_any_base(commit, &pages);
+        let answer = self.send_on_any_base(commit, pages);
         if answer.is_err() {
             // SQLite keeps reading the old version during a rollback or a retry.
             self.open_view.begin(self.snapshot.version);
@@ -375,7 +379,7 @@ impl PageSession {
             self.unlock();
         }
         let view = answer.map(|(committed, lease)| {
-            let view = self.continue_after(&committed, size, pages);
+            let view = self.continue_after(&committed, pages);
             if let Some((channel, grant)) = lease {
                 self.database.adopt_lease(channel, &grant);
             }
@@ -386,6 +390,7 @@ impl PageSession {
             self.database.with_entry(|entry| entry.leases.end_pause(&self.database));
         }
         let view = view?;
+        self.cache_spilled_pages(pages);
         if self.lock.is_reserved() && !self.is_overtaken {
             self.assume_lock();
             // Ignore a failure. The commit has succeeded either way, and the next renewal asks for the lock
@@ -401,15 +406,12 @@ impl PageSession {
     }
 
     /// Moves the session to the state that its commit has produced.
-    fn continue_after(
-        &mut self,
-        committed: &CommittedResponse,
-        size: u32,
-        pages: Vec<(u32, &PageImage)>,
-    ) -> TransactionView {
+    fn continue_after(&mut self, committed: &CommittedResponse, pages: &CommitPages<'_>) -> TransactionView {
+        let size = pages.size;
         self.database.with_entry(|entry| entry.leases.demand.note_write(committed.digest, now()));
         match committed.version() {
             Some(version) => {
+                let pages = (0..pages.count()).map(|at| (pages.number(at), pages.in_memory(at)));
                 let note = |cache: &mut Cache| cache.committed(&self.snapshot, version, size, pages);
                 let snapshot = self.database.change_cache(note);
                 self.show(snapshot)
@@ -432,7 +434,23 @@ impl PageSession {
         }
     }
 
-    fn prepare(&self, size: u32, pages: &[(u32, &PageImage)]) -> Result<PageCommit, Error> {
+    /// Offers the cache those of the first pages of a finished commit that are on disk. Each page is read
+    /// outside the lock of the caches, which all threads of the process need.
+    fn cache_spilled_pages(&self, pages: &CommitPages<'_>) {
+        if self.is_overtaken {
+            return;
+        }
+        let mut room = None;
+        for position in 0..pages.count().min(self.options.cache_pages) {
+            if pages.in_memory(position).is_none() {
+                let Ok(page) = pages.page(position, &mut room) else { return };
+                self.database
+                    .change_cache(|cache| cache.insert(&self.snapshot, pages.number(position), page));
+            }
+        }
+    }
+
+    fn prepare(&self, size: u32) -> Result<PageCommit, Error> {
         self.check_writable()?;
         match &self.lock.writer {
             Some(writer) if !writer.is_inherited() => {}
@@ -442,7 +460,7 @@ impl PageSession {
             }
             None => return Err(self.error(IOERR_WRITE, "a commit needs the write lock")),
         }
-        new_commit(self.snapshot.version, size, pages.iter().map(|(number, _)| *number).collect())
+        new_commit(self.snapshot.version, size, Vec::new())
             .map_err(|error| self.error(IOERR_WRITE, format_args!("the kernel gives no random id: {error}")))
     }
 
@@ -454,7 +472,7 @@ impl PageSession {
     fn send_on_any_base(
         &mut self,
         commit: PageCommit,
-        pages: &[(u32, &PageImage)],
+        pages: &CommitPages<'_>,
     ) -> Result<CommitSuccess, Error> {
         let sent = match self.inherited_commit.take() {
             Some(CommitTicket { id, base }) => {
@@ -470,7 +488,7 @@ impl PageSession {
             Err(_) => return Err(self.error(IOERR_WRITE, CONFLICT)),
             Ok(()) => {}
         }
-        let commit = self.prepare(commit.size, pages)?;
+        let commit = self.prepare(commit.size)?;
         self.send(&commit, pages, CommitRetry::default())?.ok_or_else(|| self.error(IOERR_WRITE, CONFLICT))
     }
 
@@ -479,7 +497,7 @@ impl PageSession {
     fn send(
         &mut self,
         commit: &PageCommit,
-        pages: &[(u32, &PageImage)],
+        pages: &CommitPages<'_>,
         mut copies: CommitRetry,
     ) -> Result<Option<CommitSuccess>, Error> {
         let ticket = CommitTicket::of(commit);
@@ -490,8 +508,8 @@ impl PageSession {
         // in doubt.
         let channel =
             self.lock.held.take().and_then(|mut held| held.channel.is_open().then_some(held.channel));
-        let transfer = TIME_PER_PAGE * pages.len() as u32;
-        let end = (now() + transfer).saturating_add(self.commit_timeout);
+        let transfer = TIME_PER_PAGE * pages.count() as u32;
+        let mut end = (now() + transfer).saturating_add(self.commit_timeout);
         let database = self.database.clone();
         let mut call =
             PageCall::new(&database, channel, self.options.timeout.min(self.commit_timeout) + transfer);
@@ -508,6 +526,14 @@ impl PageSession {
                 }
                 Err(error) => error,
             };
+            end = end.saturating_add(call.upload_time);
+            match pages.failure() {
+                Some(_) if copies.is_in_doubt() => break,
+                Some(cause) => {
+                    return Err(self.error(IOERR_WRITE, format_args!("nothing was committed: {cause}")));
+                }
+                None => {}
+            }
             let is_refusal =
                 CommitRetry::default().decide(CommitAttempt::from(&error)) == CommitDecision::Refused;
             match copies.decide(CommitAttempt::from(&error)) {
@@ -546,7 +572,7 @@ impl PageSession {
         call: &mut PageCall,
         token: Option<&FencingToken>,
         commit: &PageCommit,
-        pages: &[(u32, &PageImage)],
+        pages: &CommitPages<'_>,
     ) -> Result<CommittedResponse, RoundTripError> {
         let answer = call
             .attempt(|channel, wait| send_commit(channel, self.database.name(), token, commit, pages, wait));

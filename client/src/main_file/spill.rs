@@ -1,0 +1,192 @@
+//! Keeps the WAL frames of a large transaction in a temporary file, so that a transaction can be larger than
+//! memory.
+//!
+//! The emulated WAL of a connection ([`super::wal`]) holds the first frames of a transaction in memory, and
+//! *spills* all later frames to a [`SpillStorage`]. The SQLite extension uses a file of its own for each such
+//! transaction. `dqlite mount` supplies storage that outlives its worker process.
+//!
+//! A commit needs the page numbers of all frames before it can send the first page. In SQLite's own layout,
+//! collecting those numbers would read the whole file. So the frame headers are stored apart from the pages,
+//! which also aligns each page with a block of the file system:
+//!
+//! ```text
+//! storage   group | group | ...
+//! group     170 frame headers, padded to 4096 bytes | the 170 pages of these frames
+//! ```
+//!
+//! A *slot* is the position of a frame in the storage. A mount's worker passes its storage on to workers of
+//! later releases, so a change of this layout needs a new version of the mount's records.
+
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::os::fd::BorrowedFd;
+
+use super::codes::{FULL, IOERR_READ, IOERR_WRITE};
+use super::{Error, PAGE_SIZE, PageImage, error};
+use crate::pages::SpilledPages;
+use crate::pages::temporary_file::{self, GuardedFile};
+
+/// Size of the header of a frame.
+pub const FRAME_HEADER_BYTES: usize = 24;
+const GROUP_FRAMES: usize = PAGE_SIZE / FRAME_HEADER_BYTES;
+const GROUP_BYTES: u64 = ((1 + GROUP_FRAMES) * PAGE_SIZE) as u64;
+
+/// Byte array on disk for one transaction at a time. No read or write crosses a multiple of 4096 bytes.
+pub trait SpillStorage: Send {
+    /// Prepares the storage for the frames from position `first_frame` of the WAL on. Returns `false` if
+    /// there is no temporary file, in which case the frames stay in memory.
+    fn begin(&mut self, first_frame: usize) -> bool;
+    /// Writes all `bytes` at `offset`.
+    fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()>;
+    /// Fills `buffer` with the bytes at `offset`.
+    fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
+    /// Returns whether the storage takes memory after all, as a file on tmpfs does.
+    fn is_in_memory(&self) -> bool;
+    /// Reports that the WAL has dropped the stored frames.
+    fn end(&mut self);
+}
+
+/// Storage in a file that only this process holds.
+struct PrivateSpillFile(Option<GuardedFile>);
+
+impl PrivateSpillFile {
+    fn descriptor(&self) -> io::Result<BorrowedFd<'_>> {
+        self.0.as_ref().ok_or(ErrorKind::NotFound)?.descriptor()
+    }
+}
+
+impl SpillStorage for PrivateSpillFile {
+    fn begin(&mut self, _: usize) -> bool {
+        self.0 = GuardedFile::create();
+        self.0.is_some()
+    }
+
+    fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        temporary_file::write_at(self.descriptor()?, offset, bytes)
+    }
+
+    fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        temporary_file::read_at(self.descriptor()?, offset, buffer)
+    }
+
+    fn is_in_memory(&self) -> bool {
+        self.descriptor().is_ok_and(temporary_file::is_in_memory)
+    }
+
+    fn end(&mut self) {
+        if let Some(file) = self.0.take() {
+            file.close();
+        }
+    }
+}
+
+/// The frames of a WAL that are on disk. The default has no frames, and uses a file of its own.
+pub struct SpilledFrames {
+    /// The storage, whose first slot holds the first of `frames`.
+    pub storage: Box<dyn SpillStorage>,
+    /// Positions of the frames in the WAL.
+    pub frames: Range<usize>,
+}
+
+impl Default for SpilledFrames {
+    fn default() -> SpilledFrames {
+        SpilledFrames { storage: Box::new(PrivateSpillFile(None)), frames: 0..0 }
+    }
+}
+
+impl SpilledFrames {
+    /// Adds the frame at position `frame` of the WAL, with a header of zeros. Returns `false` if there is no
+    /// temporary file.
+    pub(super) fn append(&mut self, frame: usize) -> Result<bool, Error> {
+        if self.frames.is_empty() {
+            if !self.storage.begin(frame) {
+                return Ok(false);
+            }
+            self.frames = frame..frame;
+        }
+        let slot = self.frames.len();
+        if slot % GROUP_FRAMES == 0 {
+            if let Err(cause) = self.storage.write(offset_of(slot, 0), &[0; PAGE_SIZE]) {
+                self.truncate(frame);
+                return Err(write_error(cause));
+            }
+        }
+        self.frames.end += 1;
+        Ok(true)
+    }
+
+    /// Drops the frames from position `end` of the WAL on.
+    pub(super) fn truncate(&mut self, end: usize) {
+        self.frames.end = self.frames.end.min(end);
+        if self.frames.is_empty() {
+            self.frames = 0..0;
+            self.storage.end();
+        }
+    }
+
+    /// Writes to a frame, from its byte `start` on.
+    pub(super) fn write(&mut self, frame: usize, start: usize, bytes: &[u8]) -> Result<(), Error> {
+        for (offset, part) in pieces(frame - self.frames.start, start, bytes.len()) {
+            self.storage.write(offset, &bytes[part]).map_err(write_error)?;
+        }
+        Ok(())
+    }
+
+    /// Reads from a frame, from its byte `start` on.
+    pub(super) fn read(&self, frame: usize, start: usize, buffer: &mut [u8]) -> Result<(), Error> {
+        for (offset, part) in pieces(frame - self.frames.start, start, buffer.len()) {
+            self.storage.read(offset, &mut buffer[part]).map_err(read_error)?;
+        }
+        Ok(())
+    }
+
+    /// Calls `visit` with the header of each of the first `count` frames.
+    pub(super) fn visit_headers(&self, count: usize, mut visit: impl FnMut(&[u8])) -> Result<(), Error> {
+        for slot in (0..count).step_by(GROUP_FRAMES) {
+            let mut headers = vec![0; GROUP_FRAMES.min(count - slot) * FRAME_HEADER_BYTES];
+            self.storage.read(offset_of(slot, 0), &mut headers).map_err(read_error)?;
+            for header in headers.chunks(FRAME_HEADER_BYTES) {
+                visit(header);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl SpilledPages for SpilledFrames {
+    fn read_page(&self, slot: usize, page: &mut PageImage) -> Result<(), Error> {
+        self.read(self.frames.start + slot, FRAME_HEADER_BYTES, page)
+    }
+}
+
+/// Returns where the storage has this byte of the frame in `slot`.
+fn offset_of(slot: usize, byte: usize) -> u64 {
+    let position = slot % GROUP_FRAMES;
+    let in_group = match byte.checked_sub(FRAME_HEADER_BYTES) {
+        None => position * FRAME_HEADER_BYTES + byte,
+        Some(in_page) => (1 + position) * PAGE_SIZE + in_page,
+    };
+    (slot / GROUP_FRAMES) as u64 * GROUP_BYTES + in_group as u64
+}
+
+/// Splits `length` bytes of a frame, from its byte `start` on, between header and page. Yields for each piece
+/// its offset in the storage, and its range within the `length` bytes.
+fn pieces(slot: usize, start: usize, length: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
+    let in_header = FRAME_HEADER_BYTES.saturating_sub(start).min(length);
+    let parts = [0..in_header, in_header..length].into_iter().filter(|part| !part.is_empty());
+    parts.map(move |part| (offset_of(slot, start + part.start), part))
+}
+
+fn write_error(cause: io::Error) -> Error {
+    let problem = format!("cannot write the temporary file of a large transaction: {cause}");
+    match cause.kind() {
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => {
+            error(FULL, format!("{problem}. Make room, or set SQLITE_TMPDIR to a directory on a larger disk"))
+        }
+        _ => error(IOERR_WRITE, problem),
+    }
+}
+
+fn read_error(cause: io::Error) -> Error {
+    error(IOERR_READ, format!("cannot read the temporary file of a large transaction: {cause}"))
+}
