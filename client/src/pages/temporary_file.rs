@@ -31,7 +31,8 @@ pub fn create() -> Option<OwnedFd> {
     if getrlimit(Resource::Fsize).current == Some(0) {
         return None;
     }
-    let chosen = ["SQLITE_TMPDIR", "TMPDIR"].into_iter().filter_map(env::var_os).map(PathBuf::from);
+    let chosen =
+        [env::var_os("SQLITE_TMPDIR"), env::var_os("TMPDIR")].into_iter().flatten().map(PathBuf::from);
     let usual = ["/var/tmp", "/usr/tmp", "/tmp"].map(PathBuf::from);
     chosen.chain(usual).find_map(|directory| create_in(&directory).ok())
 }

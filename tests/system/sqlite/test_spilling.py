@@ -245,8 +245,8 @@ def test_a_commit_from_disk_outlives_the_worker(machine):
 
 @pytest.fixture
 def without_spilling(last_release):
-    """The `dqlite` of late 0.1.2, whose mount has the records of 0.2.0, and no temporary file either."""
-    return os.environ.get("MOUNT_WITHOUT_SPILLING") or last_release("5457ad84").program
+    """The `dqlite` of 0.2.0, the last release whose mount has no temporary file."""
+    return os.environ.get("MOUNT_WITHOUT_SPILLING") or last_release("2d70fa85").program
 
 
 @pytest.mark.long
