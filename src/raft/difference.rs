@@ -30,9 +30,10 @@
 //!
 //! S1 leads S2 and S3, and has applied its log up to index 9000. S3 returns after an outage, and its first
 //! reply shows that its log ends at 5000. The log of S1 still has entries 5001 to 9000, which take 40 MiB,
-//! and S1 and S2 form a quorum. So S1 records `LogGap::InLog`. The caller finds that these entries changed
-//! only 2 MiB of distinct pages, and chooses a difference. S3 receives these pages, installs the result as a
-//! snapshot at index 9000, and then receives ordinary entries from 9001 on.
+//! and S1 and S2 form a quorum. So S1 records `LogGap::InLog`. The caller finds that the databases take only
+//! 10 MiB, of which these entries changed 2 MiB, and chooses a difference. S3 receives the changed pages,
+//! installs the result as a snapshot at index 9000, and then receives ordinary entries from 9001 on. With
+//! 4 GiB of databases the caller would choose the log, because a difference reads and rewrites all data.
 //!
 //! # Why this is safe
 //!

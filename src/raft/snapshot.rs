@@ -40,6 +40,7 @@ use super::planted::RaftDefect;
 use super::snapshot_sizing::{ClientPositions, SnapshotSizes};
 use super::types::{Index, Term};
 use super::{Raft, StateData};
+use crate::config::PAGE_SIZE;
 
 /// Amount of log, in bytes, that a leader is always willing to keep for a follower that receives a snapshot.
 /// If the snapshot is larger, the leader keeps up to the size of the snapshot.
@@ -338,6 +339,8 @@ impl Raft {
         let margin_bytes = if self.is_log_followed() { sizes.trailing_bytes_max() / 8 } else { 0 };
         let usual_bytes = sizes.trailing_bytes_max() + margin_bytes;
         let usual = self.entries_within(index, usual_bytes, self.options.snapshot_trailing);
+        let cheap_bytes = sizes.cheap_log_bytes();
+        let usual = usual.max(self.entries_within(index, cheap_bytes, cheap_bytes / PAGE_SIZE as u64));
         let client = self.snapshots.clients.oldest().filter(|_| self.is_log_followed());
         let oldest = client.into_iter().chain(self.slowest_follower()).min().unwrap_or(index);
         let unread = index.0.saturating_sub(oldest.0);

@@ -32,7 +32,9 @@
 //! After a snapshot, every server keeps some of the entries that the snapshot contains, so that as leader it
 //! can send them to followers that are slightly behind. **These trailing entries take at most as much space
 //! as the databases**, or [`TRAILING_BYTES_MIN`] if that is more. For a follower that is further behind, a
-//! snapshot is cheaper than the log.
+//! snapshot is cheaper than the log. The trailing entries are also limited in number, to
+//! `RaftOptions::snapshot_trailing`, but only once they take half as much space as the databases. Otherwise a
+//! follower that has missed some megabytes of small commits would need a snapshot of gigabytes.
 //!
 //! More of the log is kept while an *active reader* still needs it: a follower that is replying, or a client,
 //! such as a continuous backup, that keeps asking for new transactions. The entries that such a reader has
@@ -137,6 +139,12 @@ impl SnapshotSizes {
     /// Returns the largest total size of the trailing entries, in bytes.
     pub fn trailing_bytes_max(&self) -> u64 {
         self.data_bytes.max(TRAILING_BYTES_MIN)
+    }
+
+    /// Returns the size in bytes up to which the log is always cheaper for a follower than a snapshot or a
+    /// difference, which both take a pass over all data.
+    pub fn cheap_log_bytes(&self) -> u64 {
+        self.data_bytes / 2
     }
 
     /// Returns the largest size of the log that is kept for active readers, in bytes.

@@ -29,13 +29,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// A follower that lacks less log than 1/128 of the databases' size always gets the log entries. Catching up
-/// by difference would cost more, because both servers read all data and the follower writes all of it.
-const SHORT_LOG_PART: u64 = 128;
-/// A follower that lacks at least as much log as 1/4 of the databases' size always catches up by difference.
-/// Reading and writing all data is then in proportion to the log, and compression alone makes it pay.
-const LONG_LOG_PART: u64 = 4;
-
 /// The databases of a node, as the state machine of Raft.
 pub struct Applier {
     registry: Arc<DatabaseRegistry>,
@@ -206,15 +199,24 @@ impl StateMachine for Applier {
         self.fsm.capture()
     }
 
-    /// Compares the missing log with the size of the databases: see `SHORT_LOG_PART` and `LONG_LOG_PART`.
-    /// Between these two limits, a difference is chosen if it saves at least half of the bytes.
+    /// Compares the work of both ways, by counting two costs for each page: the network and the disks.
+    ///
+    /// Each page of the log is sent, and is also read by the leader and written by the follower, so the page
+    /// counts twice. A difference sends only the changed pages. But both servers read all pages of all
+    /// databases, and the follower writes all of them into a snapshot.
+    ///
+    /// For example, with 4 GB of data, a log that rewrites the same few pages is cheaper up to 2 GB, and a
+    /// log that writes each page once is cheaper up to 4 GB. A new server thus gets a difference.
     fn is_difference_cheaper(&self, after: Index, log_bytes: u64) -> bool {
+        let log_cost = 2 * (log_bytes / PAGE_SIZE as u64);
+        let all_pages = self.size_bytes() / PAGE_SIZE as u64;
+        // Counting the changed pages takes time in proportion to the data, so skip that for a short log.
+        if log_cost < all_pages {
+            return false;
+        }
         let databases = self.registry.all();
-        let log_pages = log_bytes / PAGE_SIZE as u64;
-        let pages: u64 = databases.iter().map(|database| u64::from(database.vfs.committed_pages().0)).sum();
-        let written = databases.iter().map(|database| database.vfs.pages_written_after(after.0));
-        log_pages >= pages / LONG_LOG_PART
-            || (log_pages >= pages / SHORT_LOG_PART && written.sum::<u64>() <= log_pages / 2)
+        let changed_pages: u64 = databases.iter().map(|one| one.vfs.pages_written_after(after.0)).sum();
+        all_pages + changed_pages <= log_cost
     }
 
     fn restore(&mut self, snapshot: &Snapshot) -> Result<bool, ReplicaFault> {
