@@ -178,8 +178,9 @@ pub const APPEND_BYTES_MAX: usize = 1 << 20;
 pub const LOG_MEMORY_BYTES: usize = 16 << 20;
 /// Number of unacknowledged messages at which the leader stops sending further entries to a follower.
 pub const INFLIGHT_MESSAGES_MAX: usize = 4096;
-/// Time, in milliseconds, after which the leader stops waiting for a follower to confirm a snapshot, and may
-/// send the snapshot again.
+/// Time without progress, in milliseconds, after which the leader stops waiting for a follower to confirm a
+/// snapshot, and may send the snapshot again. A follower makes progress while it accepts bytes of the
+/// snapshot, and while it replies that it is installing the snapshot.
 pub const INSTALL_SNAPSHOT_TIMEOUT_MS: u64 = 30_000;
 
 /// Interval, in milliseconds, at which the sender and the receiver of a long message report its progress to
@@ -187,16 +188,17 @@ pub const INSTALL_SNAPSHOT_TIMEOUT_MS: u64 = 30_000;
 pub const CONTACT_PERIOD_MS: u64 = 5;
 /// Number of election timeouts for which a leader accepts the progress of a long message as a sign of life,
 /// without getting any reply. By default that is one minute, in which the largest message is transmitted at 9
-/// MB/s.
+/// MB/s. The limit does not apply to a snapshot, which can have any size.
 pub const CONTACT_CHECKS_MAX: u32 = 20;
 
 /// Largest header of a message between servers, in bytes. C dqlite has the same limit.
 pub const RAFT_HEADER_SIZE_MAX: usize = 4 << 20;
 /// Largest payload of an AppendEntries message that a server accepts, in bytes. C dqlite has the same limit.
 pub const APPEND_PAYLOAD_SIZE_MAX: u64 = 500 << 20;
-/// Largest snapshot that is accepted from another server, in bytes. C dqlite refuses snapshots above 500 MiB,
-/// so a C dqlite server can never catch up from a larger snapshot.
-pub const SNAPSHOT_PAYLOAD_SIZE_MAX: u64 = if SHORT_ADDRESSES { 1 << 30 } else { 64 << 30 };
+/// Largest size of a snapshot that another server may announce, in bytes. No disk is that large: the limit
+/// only keeps sums of sizes from overflowing. C dqlite refuses snapshots above 500 MiB, so a C dqlite server
+/// can never catch up from a larger snapshot.
+pub const SNAPSHOT_PAYLOAD_SIZE_MAX: u64 = 1 << 56;
 /// Size of the chunks in which a snapshot is copied between the disk and a socket, in bytes.
 pub const SNAPSHOT_PIECE_SIZE: usize = 256 << 10;
 /// Disk space, in bytes, that a snapshot must leave free for the log.

@@ -41,9 +41,12 @@ use crate::raft::message::SnapshotData;
 const FRAME_SIZE_MAX: usize = 2 << 20;
 /// The transfer fails if no byte arrives for this long, or if writing one frame takes this long.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// How long the leader waits for the follower's first request. The follower may have to apply its whole log
-/// first.
-const PREPARATION_MAX: Duration = Duration::from_secs(600);
+/// How long the leader waits for the follower's first request if the databases are small. The follower may
+/// have to apply its whole log first. The follower itself stops waiting when that work stalls, so this limit
+/// matters only if the follower is faulty.
+const PREPARATION_BASE: Duration = Duration::from_secs(600);
+/// The leader waits one second more than [`PREPARATION_BASE`] for each this many bytes of the snapshot.
+const PREPARATION_BYTES_PER_S: u64 = 1 << 20;
 
 /// The leader's side of a transfer, which computes the responses.
 pub trait DifferenceResponder: Send {
@@ -51,6 +54,8 @@ pub trait DifferenceResponder: Send {
     fn answer(&mut self, request: &[u8]) -> io::Result<Vec<u8>>;
     /// Whether the last request has been answered.
     fn is_complete(&self) -> bool;
+    /// Returns the uncompressed size of the whole snapshot in bytes.
+    fn snapshot_bytes(&self) -> u64;
 }
 
 /// The follower's side of a transfer, which computes the requests and assembles the snapshot. A request must
@@ -75,12 +80,14 @@ pub(super) async fn answer_all(
 ) -> io::Result<()> {
     within_silence(stream.write_all(head)).await?;
     let begin = Instant::now();
+    let preparation_max =
+        PREPARATION_BASE + Duration::from_secs(answerer.snapshot_bytes() / PREPARATION_BYTES_PER_S);
     while !answerer.is_complete() {
         let request = read_frame(stream, &mut heard).await?;
         let mut answer = Vec::new();
         if !request.is_empty() {
             (answer, answerer) = blocking(move || Ok((answerer.answer(&request)?, answerer))).await?;
-        } else if begin.elapsed() > PREPARATION_MAX {
+        } else if begin.elapsed() > preparation_max {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "the other server does not get ready"));
         }
         write_frame(stream, &answer).await?;
@@ -186,6 +193,10 @@ mod tests {
 
         fn is_complete(&self) -> bool {
             self.0 == 0
+        }
+
+        fn snapshot_bytes(&self) -> u64 {
+            0
         }
     }
 

@@ -181,7 +181,7 @@ impl NodeThreads {
             orders,
             log,
             inbound,
-            spools: Arc::new(NodeSpools::new(spools, node.compression.clone())),
+            spools: Arc::new(NodeSpools::new(spools, node.compression.clone(), settings.disk_mode)),
             served: RequestCounter::default(),
             metadata: node.metadata.clone(),
             roles: node.roles.clone(),

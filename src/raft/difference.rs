@@ -108,9 +108,7 @@ impl FollowerProgress {
         self.differences.is_supported = result.features.takes_differences();
         let before = std::mem::replace(&mut self.differences.answered_at, now);
         let was_silent = now.0 > before.0 + ABSENCE_HEARTBEATS * heartbeat_ms;
-        // A success at index 0 is the reply of a follower that is installing a snapshot or has a full disk.
-        let is_busy = result.rejected == Index(0) && result.last_index == Index(0);
-        (was_silent || matches!(self.mode, ReplicationMode::Probe { .. })) && !is_busy
+        (was_silent || matches!(self.mode, ReplicationMode::Probe { .. })) && !result.is_busy()
     }
 }
 

@@ -114,3 +114,38 @@ fn a_restarted_follower_commits_what_it_knew_if_the_difference_goes_beyond_that(
     assert_eq!(raft.commit_before_difference(Index(99)), Some((Index(25), Term(1))));
     assert_eq!(raft.commit_before_difference(Index(25)), None);
 }
+
+/// Lets `duration_ms` pass in heartbeat intervals, and calls `each` before every tick. Returns the number of
+/// messages that the ticks have sent to the server that was away.
+fn pass(raft: &mut Raft, duration_ms: u64, each: impl Fn(&mut Raft)) -> usize {
+    let end = Time(raft.now.0 + duration_ms);
+    let mut sent = 0;
+    while raft.now < end {
+        raft.now = Time(raft.now.0 + raft.options.heartbeat_timeout_ms);
+        each(raft);
+        let outputs = step(raft, Input::Tick);
+        sent += outputs.iter().filter(|output| matches!(output, Output::Send { to: AWAY, .. })).count();
+    }
+    sent
+}
+
+fn awaits_installation(raft: &Raft) -> bool {
+    let StateData::Leader(leader) = &raft.state else { panic!("the leader has stepped down") };
+    matches!(leader.progress[&AWAY].mode, ReplicationMode::Snapshot { .. })
+}
+
+#[test]
+fn a_snapshot_for_a_voter_of_the_quorum_times_out_only_without_progress() {
+    let timeout_ms = crate::config::INSTALL_SNAPSHOT_TIMEOUT_MS;
+    let mut raft = leader();
+    reply(&mut raft, 30, 5);
+    choose(&mut raft, true);
+    let queued = pass(&mut raft, 10 * timeout_ms, |raft| drop(step(raft, Input::Contact { id: AWAY })));
+    assert!(awaits_installation(&raft), "the bytes flow");
+    assert_eq!(queued, 0, "heartbeats pile up behind the snapshot");
+    step(&mut raft, Input::SnapshotSent { to: AWAY, ok: true });
+    pass(&mut raft, 10 * timeout_ms, |raft| drop(reply(raft, 0, 0)));
+    assert!(awaits_installation(&raft), "the follower installs");
+    pass(&mut raft, timeout_ms, |raft| drop(step(raft, answer(2, 0, 30))));
+    assert!(!awaits_installation(&raft), "the follower is silent");
+}

@@ -231,6 +231,14 @@ pub struct AppendEntriesResult {
     pub features: Features,
 }
 
+impl AppendEntriesResult {
+    /// Whether this is a success at index 0, the reply of a follower that is installing a snapshot or has a
+    /// full disk.
+    pub(super) fn is_busy(&self) -> bool {
+        self.rejected == Index(0) && self.last_index == Index(0)
+    }
+}
+
 /// The features word of [`AppendEntriesResult`], in which a follower repeats the leader's stamp and describes
 /// itself.
 ///

@@ -157,6 +157,9 @@ pub struct FollowerProgress {
     sent_snapshot: Option<(Index, Time)>,
     /// Whether the leader is still transmitting a snapshot to the follower.
     pub is_sending_snapshot: bool,
+    /// Time of the last sign that the follower is receiving or installing the current snapshot; `None` before
+    /// the first sign.
+    pub snapshot_advanced_at: Option<Time>,
     /// State of catch-up by difference, in which the follower gets only the pages that it lacks.
     pub differences: Differences,
     /// Time of the follower's last reply, or of the last sign that the follower is accepting a long message.
@@ -207,6 +210,7 @@ impl FollowerProgress {
             failed_snapshots: 0,
             sent_snapshot: None,
             is_sending_snapshot: false,
+            snapshot_advanced_at: None,
             differences: Differences::default(),
             last_contact: Time(0),
             last_flow: Time(0),
@@ -343,6 +347,7 @@ impl FollowerProgress {
         self.answers.snapshot_started();
         self.sent_snapshot = Some((index, now));
         self.is_sending_snapshot = true;
+        self.snapshot_advanced_at = None;
         self.set_mode(ReplicationMode::Snapshot { index, since: now });
     }
 

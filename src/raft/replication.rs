@@ -129,6 +129,9 @@ impl Raft {
         let has_returned = progress.returns_with(result, self.now, self.options.heartbeat_timeout_ms);
         progress.answer_received();
         progress.last_contact = self.now;
+        if result.is_busy() {
+            progress.snapshot_advanced_at = Some(self.now);
+        }
         progress.lacks_stamps = stamp.is_none();
         progress.has_amnesia = result.features.has_amnesia();
         progress.is_loading = result.features.is_loading();
@@ -267,6 +270,12 @@ impl Raft {
                 // A leader whose messages are accepted, but which never gets a reply, must give up
                 // eventually.
                 progress.is_active |= progress.checks_since_answer < CONTACT_CHECKS_MAX;
+                // A snapshot can take any time, and no reply is possible before its end. A leader that needs
+                // this follower for its quorum would otherwise abort every attempt to send the snapshot.
+                if progress.is_sending_snapshot {
+                    progress.is_active = true;
+                    progress.snapshot_advanced_at = Some(self.now);
+                }
                 if wrongly_renews_lease {
                     progress.answered_stamp = newest;
                 }
@@ -304,7 +313,8 @@ impl Raft {
         if let StateData::Leader(leader) = &mut self.state {
             for progress in leader.progress.values_mut() {
                 let ReplicationMode::Snapshot { since, .. } = progress.mode else { continue };
-                if self.now.0 >= since.0 + INSTALL_SNAPSHOT_TIMEOUT_MS {
+                let advanced_at = progress.snapshot_advanced_at.unwrap_or(since);
+                if self.now.0 >= advanced_at.0 + INSTALL_SNAPSHOT_TIMEOUT_MS {
                     progress.messages_lost();
                 }
             }
@@ -415,6 +425,12 @@ impl Sender<'_> {
             self.send_snapshot(Some(index), progress, leases, &mut send);
         }
         let due = |sent: Time| self.now.0 >= sent.0 + self.heartbeat_ms;
+        // The bytes of a snapshot serve as heartbeats while they flow. Real heartbeats would wait behind the
+        // snapshot, and overflow the queue during a long transfer.
+        if progress.is_sending_snapshot && progress.snapshot_advanced_at.is_some_and(|at| !due(at)) {
+            progress.last_send = progress.last_send.max(progress.snapshot_advanced_at);
+            return;
+        }
         let again = progress.last_send.is_none_or(due);
         let mut heartbeat = heartbeat || again;
         let mut reading = self.reading;

@@ -224,6 +224,8 @@ fn payloads_above_the_limit_are_refused() {
 
     let mut header = header_of(&Message::InstallSnapshot(snapshot(b"")));
     let at = header.len() - 16;
+    header[at..at + 8].copy_from_slice(&(1_u64 << 40).to_le_bytes());
+    assert!(decode_header(MessageType::InstallSnapshot, header.clone()).is_ok(), "a terabyte is accepted");
     header[at..at + 8].copy_from_slice(&u64::MAX.to_le_bytes());
     let error = decode_header(MessageType::InstallSnapshot, header).unwrap_err();
     assert_eq!(error, MessageError::PayloadSize { size: u64::MAX, limit: SNAPSHOT_PAYLOAD_SIZE_MAX });

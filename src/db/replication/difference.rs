@@ -182,6 +182,11 @@ impl DifferenceSource {
         }
     }
 
+    /// Returns the uncompressed size of the whole snapshot in bytes.
+    pub fn snapshot_bytes(&self) -> u64 {
+        self.snapshot.size()
+    }
+
     /// Whether the reply for the last batch has been produced.
     pub fn is_complete(&self) -> bool {
         self.key.is_some() && self.next.database == self.snapshot.databases.len()

@@ -231,7 +231,8 @@ impl SnapshotDecoder<'_> {
             io::ErrorKind::UnexpectedEof => Truncated { offset: self.offset }.into(),
             _ => SnapshotError::Unreadable(error.to_string()),
         })?;
-        self.offset += out.len();
+        // The offset serves only error messages, and a snapshot can exceed a 32-bit `usize`.
+        self.offset = self.offset.saturating_add(out.len());
         Ok(())
     }
 

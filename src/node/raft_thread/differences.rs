@@ -188,4 +188,8 @@ impl DifferenceResponder for DifferenceSource {
     fn is_complete(&self) -> bool {
         DifferenceSource::is_complete(self)
     }
+
+    fn snapshot_bytes(&self) -> u64 {
+        DifferenceSource::snapshot_bytes(self)
+    }
 }
