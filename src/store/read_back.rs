@@ -249,7 +249,9 @@ impl SegmentReader {
             return Err(damaged(0));
         }
         let segment = Segment::parse(bytes);
-        if segment.count() <= first.0 - name.first.0 {
+        // A file with more entries than its name says has the content of another segment.
+        let is_overlong = segment.count() > name.last.0 - name.first.0 + 1;
+        if is_overlong || segment.count() <= first.0 - name.first.0 {
             return Err(damaged(segment.used));
         }
         let durable = (last.0 - name.first.0 + 1) as usize;

@@ -261,6 +261,12 @@ impl StoredContent {
         Ok(content)
     }
 
+    /// Whether reading the content verifies a checksum. That is not so for raw content from C dqlite, nor for
+    /// an LZ4 frame whose header is so damaged that the frame looks like raw or empty content.
+    pub fn has_checksum(&self) -> bool {
+        self.size > 0 && (self.is_compressed || self.checksum.is_some())
+    }
+
     /// Determines the size of the content by decompressing all of it. Fails if the size exceeds `most`.
     fn count(&self, most: u64) -> io::Result<u64> {
         let size = io::copy(&mut self.decompress().take(most.saturating_add(1)), &mut io::sink())?;

@@ -209,9 +209,12 @@ impl Ports<Applier> for NodePorts {
     /// content.
     fn open_snapshot(&mut self, to: ServerId, address: String, term: Term, index: Index) {
         let reads = self.reads.clone();
+        let stopped = self.stopped.clone();
         let reply = move |opened: Result<StoredSnapshot, store::Error>| {
-            let found = opened.map(|stored| (stored.point, SnapshotData::new(stored.content)));
-            let found = found.map_err(|error| error.to_string());
+            let found = opened.map_err(|error| error.to_string()).and_then(|stored| {
+                verify_unless_checksummed(&stored, stopped)?;
+                Ok((stored.point, SnapshotData::new(stored.content)))
+            });
             let _ =
                 reads.send(ReplicaEvent::SnapshotOpened(SnapshotOpened { to, address, term, index, found }));
         };
@@ -309,6 +312,18 @@ impl Ports<Applier> for NodePorts {
     }
 }
 
+/// Checks the structure of a snapshot that has no checksum, before the snapshot is sent to a follower. The
+/// start of this node may not have read the file, and C dqlite stores a snapshot without checking it. A
+/// snapshot with a checksum needs no extra pass, because the sender holds back the last bytes until the
+/// checksum has matched.
+fn verify_unless_checksummed(stored: &StoredSnapshot, stopped: Arc<AtomicBool>) -> Result<(), String> {
+    if stored.content.has_checksum() {
+        return Ok(());
+    }
+    let inner = stored.content.open().map_err(|error| error.to_string())?;
+    Snapshot::verify(&mut WhileRunning { inner, stopped })
+}
+
 /// Reader that fails as soon as the node stops, so that loading a large snapshot does not delay the stop.
 struct WhileRunning<R> {
     inner: R,
@@ -362,6 +377,34 @@ mod tests {
             panic!("another event")
         };
         read.snapshot.map(|snapshot| snapshot.size())
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_with_damage_in_any_byte_is_not_read_to_its_end_for_a_follower() {
+        let directory = tempfile::tempdir().unwrap();
+        let (Driver { mut ports, mut sources, .. }, ..) = raft_thread(directory.path());
+        ports.compression.store(true, Ordering::Relaxed);
+        let configuration = configuration(&[RaftRole::Voter]);
+        let point =
+            SnapshotPoint { index: Index(1), term: Term(1), configuration, configuration_index: Index(1) };
+        ports.store_snapshot(point, Snapshot { databases: Vec::new() });
+        let mut is_sent = async || {
+            ports.open_snapshot(ServerId(2), "2".into(), Term(1), Index(1));
+            let Some(ReplicaEvent::SnapshotOpened(opened)) = sources.reads.recv().await else {
+                panic!("another event")
+            };
+            opened.found.is_ok_and(|(_, data)| io::copy(&mut data.open().unwrap(), &mut io::sink()).is_ok())
+        };
+        assert!(is_sent().await);
+        let paths = std::fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().path());
+        let path = paths.filter(|path| path.to_string_lossy().contains("/snapshot-")).min().unwrap();
+        let intact = std::fs::read(&path).unwrap();
+        for at in 0..intact.len() {
+            let mut damaged = intact.clone();
+            damaged[at] ^= 0x20;
+            std::fs::write(&path, damaged).unwrap();
+            assert!(!is_sent().await, "byte {at}");
+        }
     }
 
     #[tokio::test]
