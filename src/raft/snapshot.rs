@@ -108,7 +108,8 @@ impl SnapshotSchedule {
 }
 
 impl Raft {
-    fn is_proportional(&self) -> bool {
+    /// Whether the size of the data decides about snapshots, because the host has set no parameters.
+    pub fn is_proportional(&self) -> bool {
         self.options.trailing_strategy == TrailingStrategy::Proportional
     }
 
@@ -341,10 +342,19 @@ impl Raft {
         let usual = self.entries_within(index, usual_bytes, self.options.snapshot_trailing);
         let cheap_bytes = sizes.cheap_log_bytes();
         let usual = usual.max(self.entries_within(index, cheap_bytes, cheap_bytes / PAGE_SIZE as u64));
-        let client = self.snapshots.clients.oldest().filter(|_| self.is_log_followed());
-        let oldest = client.into_iter().chain(self.slowest_follower()).min().unwrap_or(index);
-        let unread = index.0.saturating_sub(oldest.0);
+        let unread = index.0.saturating_sub(self.slowest_reader().unwrap_or(index).0);
         usual.max(self.entries_within(index, sizes.reader_bytes_max(), unread))
+    }
+
+    /// Returns the index after which the slowest active follower or client needs the log.
+    pub fn slowest_reader(&self) -> Option<Index> {
+        let client = self.snapshots.clients.oldest().filter(|_| self.is_log_followed());
+        client.into_iter().chain(self.slowest_follower()).min()
+    }
+
+    /// Returns the size in bytes of the entries after `after`, up to the settled index, that the log has.
+    pub fn settled_bytes_after(&self, after: Index) -> u64 {
+        self.log.size_between(after.max(Index(self.log.first_index().0 - 1)), self.settled_index())
     }
 
     /// Returns the index after which the slowest active follower needs the log. Followers whose next entry

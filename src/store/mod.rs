@@ -81,6 +81,7 @@
 
 mod aligned_buffer;
 mod aside_assessment;
+mod compaction;
 mod configuration_file;
 mod crc;
 mod directory;
@@ -125,6 +126,7 @@ mod truncate;
 mod write_rate;
 mod writer;
 
+pub use compaction::CompactionRequest;
 pub use directory::{
     CLONE_MARK, DataDirectory, LOCK_NAME, LockedDirectory, OTHER_CLUSTER_MARK, has_log, read_mark, write_mark,
 };
@@ -352,6 +354,7 @@ impl Store {
             first_index: first_index.clone(),
             scrub: Default::default(),
             replacement: None,
+            compaction: None,
         };
         let reader = SegmentReader::new(
             Arc::clone(&directory.fs),
@@ -488,6 +491,13 @@ impl Store {
     /// Starts a pass of the scrub as soon as possible, because a file seems to be damaged.
     pub fn scrub_soon(&self) {
         self.snapshots.send(SnapshotJob::ScrubSoon);
+    }
+
+    /// Queues the replacement of the log of a bulk load by two compressed snapshots, if that saves space.
+    /// [`StoreEvent::Replaced`] then reports when the entries are gone.
+    pub fn compact(&self, request: CompactionRequest) {
+        let (done, closed) = channel();
+        self.snapshot_job(Some(DiskRequest::CloseSegment { done }), SnapshotJob::Compact { request, closed });
     }
 
     /// Queues the replacement of the log up to the entry `index` by a snapshot. That entry must be committed.

@@ -368,6 +368,20 @@ impl<R: Read> Read for Complete<R> {
     }
 }
 
+/// A reader that also writes everything that it reads to `copy`.
+struct CopyingReader<'a, R> {
+    source: R,
+    copy: &'a mut SyncingWriter,
+}
+
+impl<R: Read> Read for CopyingReader<'_, R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let size = self.source.read(out)?;
+        self.copy.write_all(&out[..size])?;
+        Ok(size)
+    }
+}
+
 /// The content size according to the header of an LZ4 frame.
 enum AnnouncedSize {
     /// The header states this size in bytes.
@@ -422,6 +436,24 @@ impl SnapshotTarget<'_> {
             self.rename(&temporary_path(self.dir, &data), &data)
         };
         self.or_remove(written())
+    }
+
+    /// Like [`SnapshotTarget::write`], but copies the compressed file of `original`, which is much faster
+    /// than compressing the content again. Fails unless that file is an intact LZ4 frame.
+    pub(super) fn copy_compressed(&self, original: &StoredSnapshot) -> Result<(), Error> {
+        let data = self.name.to_string();
+        let copied = || {
+            let mut sink = self.sink(&data)?;
+            let file = CopyingReader { source: original.content.stored(), copy: &mut sink };
+            let size = io::copy(&mut FrameDecoder::new(Complete(file)), &mut io::sink())?;
+            if size != original.content.size {
+                return Err(original.content.damaged(&"it is cut off"));
+            }
+            sink.finish()?;
+            self.write_meta(&original.point, None)?;
+            self.rename(&temporary_path(self.dir, &data), &data)
+        };
+        self.or_remove(copied())
     }
 
     /// Turns the existing file `content` into this snapshot, by writing the `.meta` file and renaming

@@ -27,11 +27,13 @@
 //! same reason, the whole log is kept while there is only one snapshot. For example, with snapshots at the
 //! indexes 1000 and 2000, a new snapshot at 3000 removes the snapshot at 1000 and the segments that end at or
 //! before 2000. More of the log is kept if the caller asks for it, or if a lagging follower still needs it.
+//! After a bulk load, a [compaction](super::compaction) makes both snapshots equal, so that no old log stays.
 //!
 //! On a full disk, only the newest snapshot and the log after it are kept. Otherwise the old files could keep
 //! the disk full forever: no entry could be written, so no further snapshot would become due, so nothing
 //! would be removed.
 
+use super::compaction::CompactionRequest;
 use super::directory::DataDirectoryLock;
 use super::error::{Error, Shortages, is_shortage};
 use super::file_names::{DataDirectoryListing, SnapshotName};
@@ -111,6 +113,10 @@ pub(super) enum SnapshotJob {
     /// Replaces the log up to the entry `index` by a snapshot (see `replacement`).
     RemoveLog {
         index: Index,
+        closed: Receiver<()>,
+    },
+    Compact {
+        request: CompactionRequest,
         closed: Receiver<()>,
     },
     ScrubEvery(Duration),
@@ -201,6 +207,8 @@ pub(super) struct SnapshotWriter {
     pub(super) first_index: FirstIndex,
     pub(super) scrub: Scrub,
     pub(super) replacement: Option<PendingReplacement>,
+    /// The compaction that is waiting for its snapshot.
+    pub(super) compaction: Option<CompactionRequest>,
 }
 
 impl SnapshotWriter {
@@ -209,8 +217,19 @@ impl SnapshotWriter {
         while let Some(job) = self.next_job(jobs) {
             match job {
                 SnapshotJob::Store { request, closed } => self.store_guarded(&request, &closed),
-                SnapshotJob::Install(install) => self.install(install),
-                SnapshotJob::GiveUp(job) => self.give_up_log(*job),
+                SnapshotJob::Install(install) => {
+                    self.compaction = None;
+                    self.install(install);
+                }
+                SnapshotJob::GiveUp(job) => {
+                    self.compaction = None;
+                    self.give_up_log(*job);
+                }
+                SnapshotJob::Compact { request, closed } => {
+                    if closed.recv().is_ok() {
+                        self.compact(request);
+                    }
+                }
                 SnapshotJob::Open { index, reply } => reply(self.open_guarded(index)),
                 SnapshotJob::Remove(file) => drop(file),
                 SnapshotJob::FreeSpace => self.free_space(),
@@ -290,12 +309,16 @@ impl SnapshotWriter {
             Err(Error::Shortage(_)) => Some(0),
             _ => None,
         };
+        let compaction = self.compaction.take();
         match stored {
             Ok((log_bytes_due, replaced)) => {
                 let size_bytes = request.content.size();
                 (self.on_event)(StoreEvent::SnapshotStored { index, size_bytes, log_bytes_due });
                 if let Some(through) = replaced {
                     (self.on_event)(StoreEvent::Replaced { through });
+                }
+                if let Some(compaction) = compaction {
+                    self.compact(compaction);
                 }
             }
             Err(error) => {
@@ -369,10 +392,10 @@ impl SnapshotWriter {
         }
     }
 
-    /// Removes old snapshots and segments, given that the newest snapshot ends at `index`. The newest
+    /// Removes old snapshots and segments, given that the newest snapshot includes `index`. The newest
     /// `snapshots` snapshots stay. Unless the disk is full, so do the `trailing` entries up to `index`, the
     /// log after the oldest remaining snapshot, and the log that a follower needs.
-    fn remove_old_files(&mut self, index: Index, snapshots: usize, trailing: u64) {
+    pub(super) fn remove_old_files(&mut self, index: Index, snapshots: usize, trailing: u64) {
         let old_snapshots = self.remove_old_snapshots(snapshots);
         let fallback = match self.snapshots.keys().nth_back(snapshots - 1) {
             Some(oldest) => oldest.index,

@@ -468,6 +468,7 @@ fn snapshot_writer(fs: &TestFs, dir: &Path) -> SnapshotWriter {
         first_index: FirstIndex::new(Index(1)),
         scrub: Scrub::default(),
         replacement: None,
+        compaction: None,
         needed_after: Arc::new(AtomicU64::new(u64::MAX)),
         is_full: Arc::default(),
     }

@@ -15,6 +15,7 @@
 
 use super::admin_requests::AdminRequest;
 use super::applier::{Applier, ReplyTo};
+use super::bulk_load::BulkLoadWatch;
 use super::differences::{Base, DifferenceOffer};
 use super::downgrade::{DowngradeWatch, store_last_snapshot};
 use super::inbound::{Inbound, InboundEvent, Receivers};
@@ -72,6 +73,7 @@ pub struct Driver {
     preloaded: Option<Preloaded>,
     /// Saves the databases after a clean stop in disk mode.
     keeper: Option<PageKeeper>,
+    pub(super) bulk_load: BulkLoadWatch,
 }
 
 /// Queues from which the Raft thread takes its events. The queue of session requests is in [`NodePorts`]
@@ -135,6 +137,7 @@ impl Driver {
             downgrade: DowngradeWatch::default(),
             preloaded: None,
             keeper: None,
+            bulk_load: BulkLoadWatch::default(),
         }
     }
 
@@ -380,7 +383,8 @@ impl Driver {
             self.ports.watcher.observe_slow_write(took_ms, Time(now_ms));
         }
         self.downgrade.review(self.replica.core(), &self.ports, Time(now_ms));
-        if self.downgrade.is_waiting || self.publisher.has_unstored(&self.replica) {
+        let watches_load = self.bulk_load.review(&self.replica, &self.ports, Time(now_ms));
+        if watches_load || self.downgrade.is_waiting || self.publisher.has_unstored(&self.replica) {
             self.ports.watcher.wake_soon();
         }
         self.ports.watcher.refresh(self.replica.core(), Time(now_ms), &self.ports.peers, &self.sources.log);

@@ -15,11 +15,13 @@
 //! | `admin_requests` | queues requests to change the configuration or to transfer the leadership |
 //! | `spools` | writes incoming snapshots to temporary files |
 //! | `differences` | lets a follower fetch only the pages of a snapshot that differ from its own |
+//! | `bulk_load` | notices the end of an import, so that compressed snapshots can replace its log |
 //! | `rejoin` | gives up the log and the databases of a server that rejoins a recovered cluster |
 //! | `downgrade` | reports log entries that an older dqlite could not apply, and removes them on request |
 
 pub(super) mod admin_requests;
 pub mod applier;
+mod bulk_load;
 mod differences;
 mod downgrade;
 pub(super) mod driver;

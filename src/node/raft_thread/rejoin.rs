@@ -13,6 +13,7 @@
 //! The Raft thread waits for the disk and for open transactions in steps 2 and 3. That delays nothing,
 //! because the server belongs to no cluster meanwhile.
 
+use super::bulk_load::BulkLoadWatch;
 use super::downgrade::DowngradeWatch;
 use super::driver::Driver;
 use super::inbound::{InboundEvent, Receivers};
@@ -129,6 +130,7 @@ impl Driver {
         self.replica = Replica::new(self.unstarted_core.clone(), self.replica.machine().restarted());
         self.publisher.forget_log();
         self.downgrade = DowngradeWatch::default();
+        self.bulk_load = BulkLoadWatch::default();
         self.sources.receivers = Receivers::new(self.ports.membership.clone());
         self.ports.membership.set_leader(None);
         let no_servers = Output::ConfigurationChanged { configuration: Configuration::default() };
