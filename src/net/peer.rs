@@ -79,12 +79,16 @@ const KEPT_RECONNECT: Duration = Duration::from_millis(50);
 /// such checks.
 const NAME_CHECK_PERIOD: Duration = Duration::from_secs(1);
 
+/// More bytes than the kernel buffers for one socket. If that much of one message was written, the other
+/// server has received some of it.
+const SOCKET_BUFFER_BYTES_MAX: usize = 16 << 20;
+
 /// An event about outgoing messages, which the caller passes on to the Raft core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerEvent {
     /// The content of a snapshot that was being sent could not be read.
     SnapshotDamaged,
-    /// A long message is making progress: the socket was full, and the server has accepted more bytes since.
+    /// A long message is making progress: the server has accepted more bytes than the socket can buffer.
     /// This shows that the server is alive, although it cannot respond to the message yet.
     Accepting {
         /// The id of the receiving server.
@@ -565,8 +569,10 @@ impl PeerTask {
         let mut attached = false;
         // A successful write does not prove that the other server is alive, because the kernel buffers some
         // bytes even if the other machine has disappeared. But if a full socket accepts more bytes, the other
-        // side must have received some.
+        // side must have received some. The socket may never fill if reading a snapshot is slower than the
+        // network, so a long run of bytes counts too.
         let mut is_full = false;
+        let mut run_bytes: usize = 0;
         let mut reported = Instant::now();
         self.outbox.take(&mut writing);
         loop {
@@ -581,6 +587,7 @@ impl PeerTask {
                 }
             }
             if writing.is_empty() && !stream.has_unsent() {
+                run_bytes = 0;
                 if !std::mem::replace(&mut attached, true) {
                     self.outbox.attach(stream.clone());
                 }
@@ -612,7 +619,9 @@ impl PeerTask {
             };
             match sent {
                 Ok(size) => {
-                    if is_full && reported.elapsed() >= Duration::from_millis(CONTACT_PERIOD_MS) {
+                    run_bytes = run_bytes.saturating_add(size);
+                    let is_accepting = is_full || run_bytes > SOCKET_BUFFER_BYTES_MAX;
+                    if is_accepting && reported.elapsed() >= Duration::from_millis(CONTACT_PERIOD_MS) {
                         reported = Instant::now();
                         (self.shared.events)(PeerEvent::Accepting { id: self.to });
                     }
