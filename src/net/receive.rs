@@ -101,6 +101,10 @@ pub type Preparing<'a> = Pin<Box<dyn Future<Output = io::Result<Box<dyn Differen
 pub trait SnapshotSpool: Send {
     /// Appends `bytes` to the snapshot.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()>;
+    /// Appends `bytes`, which have arrived compressed as an LZ4 block. The spool may store that block.
+    fn write_compressed(&mut self, bytes: &[u8], _block: &[u8]) -> io::Result<()> {
+        self.write(bytes)
+    }
     /// Completes the snapshot after all its bytes have been written.
     fn finish(self: Box<Self>) -> io::Result<SnapshotData>;
 }

@@ -81,6 +81,7 @@
 
 mod aligned_buffer;
 mod aside_assessment;
+mod block_frame;
 mod compaction;
 mod configuration_file;
 mod crc;

@@ -30,7 +30,7 @@
 //! ```
 //!
 //! The content file is either uncompressed or one LZ4 frame. A reader recognises a frame by its magic number.
-//! We write the frame as follows:
+//! A snapshot from the leader has [larger blocks](super::block_frame). Other frames are written as follows:
 //!
 //! ```text
 //! magic number       the bytes 0x04 0x22 0x4d 0x18
@@ -48,6 +48,7 @@
 //!
 //! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
+use super::block_frame::BlockFrameWriter;
 use super::crc::crc;
 use super::error::{Error, is_shortage};
 use super::file_names::SnapshotName;
@@ -71,7 +72,7 @@ const META_FORMAT: u64 = 1;
 /// Size in bytes of the part of a `.meta` file that precedes the configuration.
 const META_HEADER_SIZE: usize = 32;
 const CHECKSUM_MARK: &[u8; 8] = b"xxh3sum\0";
-const LZ4_MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
+pub(super) const LZ4_MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
 /// The highest compression ratio that LZ4 can achieve. A frame that announces more content is damaged.
 const LZ4_RATIO_MAX: u64 = 255;
 /// Size in bytes of the start of an LZ4 frame, up to and including the content size.
@@ -532,6 +533,7 @@ pub(super) struct ContentWriter {
 enum Encoder {
     Off(SyncingWriter, Box<XxHash3_64>),
     Lz4(Box<FrameEncoder<SyncingWriter>>),
+    Lz4Blocks(Box<BlockFrameWriter<SyncingWriter>>),
 }
 
 impl ContentWriter {
@@ -548,6 +550,26 @@ impl ContentWriter {
         ContentWriter { out, size, written: 0 }
     }
 
+    /// Like [`ContentWriter::new`], for content that may arrive in compressed parts.
+    pub(super) fn for_received(
+        sink: SyncingWriter,
+        compression: Compression,
+        size: u64,
+    ) -> io::Result<ContentWriter> {
+        if compression == Compression::Off {
+            return Ok(ContentWriter::new(sink, compression, size));
+        }
+        let out = Encoder::Lz4Blocks(Box::new(BlockFrameWriter::new(sink, size)?));
+        Ok(ContentWriter { out, size, written: 0 })
+    }
+
+    /// Appends `content`, of which `block` is the compressed form as an LZ4 block.
+    pub(super) fn write_compressed(&mut self, content: &[u8], block: &[u8]) -> io::Result<()> {
+        let Encoder::Lz4Blocks(encoder) = &mut self.out else { return self.write_all(content) };
+        self.written += content.len() as u64;
+        encoder.write_compressed(content, block)
+    }
+
     /// Completes the file and makes it durable. Returns the checksum of raw content, or `None` for compressed
     /// content. Fails if the announced number of bytes was not written.
     pub(super) fn finish(self) -> io::Result<Option<u64>> {
@@ -558,6 +580,7 @@ impl ContentWriter {
         match out {
             Encoder::Off(sink, hasher) => sink.finish().map(|()| Some(hasher.finish())),
             Encoder::Lz4(encoder) => encoder.finish()?.finish().map(|()| None),
+            Encoder::Lz4Blocks(encoder) => encoder.finish()?.finish().map(|()| None),
         }
     }
 }
@@ -567,6 +590,7 @@ impl Write for ContentWriter {
         let written = match &mut self.out {
             Encoder::Off(sink, hasher) => sink.write(bytes).inspect(|size| hasher.write(&bytes[..*size])),
             Encoder::Lz4(encoder) => encoder.write(bytes),
+            Encoder::Lz4Blocks(encoder) => encoder.write(bytes),
         }?;
         self.written += written as u64;
         Ok(written)

@@ -59,7 +59,8 @@ impl Spools {
         let file = TemporaryFile { shared: Arc::clone(&self.0), path, is_there: AtomicBool::new(true) };
         let sink =
             SyncingWriter::create(&self.0.fs, &file.path, &self.0.cancelled).map_err(|e| file.failed(&e))?;
-        Ok(UnfinishedSpool { writer: ContentWriter::new(sink, compression, size), file })
+        let writer = ContentWriter::for_received(sink, compression, size).map_err(|e| file.failed(&e))?;
+        Ok(UnfinishedSpool { writer, file })
     }
 }
 
@@ -73,6 +74,11 @@ impl UnfinishedSpool {
     /// Appends the next part of the uncompressed content.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.writer.write_all(bytes).map_err(|e| self.file.failed(&e))
+    }
+
+    /// Like [`UnfinishedSpool::write`], for `bytes` that have arrived compressed as the LZ4 `block`.
+    pub fn write_compressed(&mut self, bytes: &[u8], block: &[u8]) -> io::Result<()> {
+        self.writer.write_compressed(bytes, block).map_err(|e| self.file.failed(&e))
     }
 
     /// Completes the file and makes it durable. Fails unless exactly the announced number of bytes was

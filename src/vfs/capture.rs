@@ -22,6 +22,9 @@ use super::pages::{PageNumber, deleted_database, is_wal_page1, note_freed_pages}
 use super::scratch::VfsPage;
 use super::{DatabaseDefect, Error, View};
 
+/// The number of pages that [`DatabaseImage::write_to`] reads at once.
+const WRITTEN_PAGES: usize = 16;
+
 /// An immutable copy of the committed content of a database.
 #[derive(Debug, Clone)]
 pub struct DatabaseImage {
@@ -54,12 +57,14 @@ impl DatabaseImage {
     /// [`VfsDatabase::damaged_page`] then returns the number of that page, until an image of the database is
     /// written without this error.
     pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
-        let mut room = [0; PAGE_SIZE];
-        for (number, page) in (1..).zip(self.pages.iter()) {
-            let content = page.read(&mut room).map_err(|error| {
+        let mut room = vec![0; self.pages.len().min(WRITTEN_PAGES) * PAGE_SIZE];
+        for first in (0..self.pages.len()).step_by(WRITTEN_PAGES) {
+            let content = &mut room[..(self.pages.len() - first).min(WRITTEN_PAGES) * PAGE_SIZE];
+            self.read_pages(first, content).map_err(|(position, error)| {
                 if error.kind() != io::ErrorKind::InvalidData {
                     return error;
                 }
+                let number = position as PageNumber + 1;
                 self.damage.0.store(number, Ordering::Relaxed);
                 io::Error::other(DamagedPage(number))
             })?;

@@ -70,6 +70,7 @@ mod history;
 mod kept_versions;
 mod locks;
 mod old_states;
+mod page_runs;
 mod page_table;
 mod pages;
 mod planted;

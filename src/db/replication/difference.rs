@@ -72,6 +72,14 @@
 //! size before the transfer starts, and asks for further parts until the listed databases add up to that
 //! size.
 //!
+//! # Compressing only once
+//!
+//! A new server lacks every page of every batch. The leader encodes such a body in a particular way: the
+//! fixed LZ4 sequence [`ALL_SENT`] for the flags, followed by the pages as an LZ4 block of their own. An LZ4
+//! block is just a series of sequences, so the whole is still one valid block, which a follower of any release
+//! can read. But a follower that recognises the form stores the second part directly in its snapshot file,
+//! and so need not compress the pages again.
+//!
 //! [catch-up by difference]: ../../../docs/glossary.md#catch-up-by-difference
 
 use super::snapshot::{HEAD_SIZE, Snapshot, SnapshotError, database_head, head};
@@ -81,6 +89,7 @@ use crate::db::DatabaseRegistry;
 use crate::vfs::{DatabaseDefect, DatabaseImage, PageStore, Vfs, VfsPage, page_from};
 use blake3::{Hash, Hasher, KEY_LEN, OUT_LEN, keyed_hash};
 use bytes::{BufMut, Bytes};
+use lz4_flex::block::{compress_into, decompress_into, get_maximum_output_size};
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::fmt;
 use std::io::{self, Write};
@@ -92,11 +101,17 @@ const BATCH_LENGTH: usize = 256;
 /// The number of batches that may be requested and not yet answered. That many requests fit into a socket's
 /// buffers, so the two sides can never deadlock by both waiting to write.
 const BATCHES_AHEAD: usize = 8;
+/// The number of received pages that move to the disk together in disk mode. If more memory were freed at
+/// once, the allocator would return it to the system, and the next pages would cause page faults.
+const STORED_PAGES: usize = 32;
 /// The size of a page's *fingerprint*, in bytes: the prefix of its hash that decides whether the page is
 /// sent.
 const FINGERPRINT_SIZE: usize = 8;
 /// The largest body of a reply before compression, in bytes.
 const BODY_SIZE_MAX: usize = BATCH_LENGTH * (1 + PAGE_SIZE);
+/// The LZ4 sequence for the flags of a batch in which every page is sent: the literal byte 1, and then a
+/// match at the distance 1 with the length 4 + 15 + 236, which makes [`BATCH_LENGTH`] ones.
+const ALL_SENT: [u8; 5] = [0x1f, 1, 1, 0, 236];
 /// The request for the next part of the catalog.
 const MORE_CATALOG: [u8; 1] = [0];
 
@@ -167,6 +182,10 @@ pub struct DifferenceSource {
     /// The number of databases that the catalog has listed so far.
     listed: usize,
     next: PagePosition,
+    /// The body of the current reply. The buffer is reused, because fresh memory costs page faults.
+    body: Vec<u8>,
+    /// A reused buffer for the compressed body.
+    block: Vec<u8>,
 }
 
 impl DifferenceSource {
@@ -179,6 +198,8 @@ impl DifferenceSource {
             listed: 0,
             compared_bytes: Arc::default(),
             next: PagePosition::default(),
+            body: Vec::new(),
+            block: Vec::new(),
         }
     }
 
@@ -194,55 +215,101 @@ impl DifferenceSource {
 
     /// Returns the reply to the follower's next request. In disk mode, this may wait for the disk.
     pub fn answer(&mut self, request: &[u8]) -> Result<Vec<u8>, DifferenceError> {
-        let body = match self.key {
+        match self.key {
             None => {
                 self.key = Some(
                     request.try_into().map_err(|_| DifferenceError::Malformed("a key of another size"))?,
                 );
-                self.list()
+                self.list();
             }
             Some(key) if self.listed == self.snapshot.databases.len() => self.compare(&key, request)?,
             Some(_) if request == MORE_CATALOG => self.list(),
             Some(_) => return Err(DifferenceError::Malformed("hashes before the end of the catalog")),
+        }
+        let (flags, rest) = match self.body.strip_prefix(&[1; BATCH_LENGTH]) {
+            Some(pages) if self.body.len() == BODY_SIZE_MAX => (&ALL_SENT[..], pages),
+            _ => (&[][..], &self.body[..]),
         };
-        Ok([self.described.finalize().as_bytes(), &lz4_flex::block::compress(&body)[..]].concat())
+        self.block.resize(get_maximum_output_size(rest.len()), 0);
+        let size = compress_into(rest, &mut self.block).map_err(io::Error::other)?;
+        Ok([self.described.finalize().as_bytes(), flags, &self.block[..size]].concat())
     }
 
-    /// Returns the next part of the catalog.
-    fn list(&mut self) -> Vec<u8> {
-        let mut body = Vec::new();
+    /// Puts the next part of the catalog into `self.body`.
+    fn list(&mut self) {
+        self.body.clear();
         for (name, image) in self.snapshot.databases.iter().skip(self.listed).take(BATCH_LENGTH) {
-            body.put_text(name);
-            body.put_u64_le(image.pages.len() as u64);
+            self.body.put_text(name);
+            self.body.put_u64_le(image.pages.len() as u64);
             self.listed += 1;
         }
-        self.described.update(&body);
-        body
+        self.described.update(&self.body);
     }
 
-    /// Compares the follower's fingerprints for the next batch with those of the leader's pages. Returns the
-    /// body of the reply, with the pages that differ.
-    fn compare(&mut self, key: &DifferenceKey, fingerprints: &[u8]) -> Result<Vec<u8>, DifferenceError> {
+    /// Compares the follower's fingerprints for the next batch with those of the leader's pages. Puts the
+    /// flags and the pages that differ into `self.body`.
+    fn compare(&mut self, key: &DifferenceKey, fingerprints: &[u8]) -> Result<(), DifferenceError> {
         let databases = &self.snapshot.databases;
         let batch = self.next.take_batch(|database| Some(databases.get(database)?.1.pages.len()));
         if fingerprints.len() != batch.len() * FINGERPRINT_SIZE {
             return Err(DifferenceError::Malformed("hashes for another number of pages"));
         }
         self.compared_bytes.fetch_add((batch.len() * PAGE_SIZE) as u64, Ordering::Relaxed);
-        let mut body = vec![0; batch.len()];
-        let mut room = [0; PAGE_SIZE];
-        for (number, (place, theirs)) in batch.iter().zip(fingerprints.chunks(FINGERPRINT_SIZE)).enumerate() {
-            let content = databases[place.database].1.pages[place.position].read(&mut room)?;
-            let hash = keyed_hash(key, content);
+        self.body.resize(batch.len() * (1 + PAGE_SIZE), 0);
+        let (flags, pages) = self.body.split_at_mut(batch.len());
+        let mut read_bytes = 0;
+        for run in batch.chunk_by(|place, next| place.database == next.database) {
+            let room = &mut pages[read_bytes..][..run.len() * PAGE_SIZE];
+            databases[run[0].database].1.read_pages(run[0].position, room).map_err(|(_, error)| error)?;
+            read_bytes += room.len();
+        }
+        let mut sent_bytes = 0;
+        for (number, theirs) in fingerprints.chunks(FINGERPRINT_SIZE).enumerate() {
+            let page = number * PAGE_SIZE..(number + 1) * PAGE_SIZE;
+            let hash = keyed_hash(key, &pages[page.clone()]);
             self.described.update(hash.as_bytes());
-            if fingerprint(&hash) != theirs {
-                body[number] = 1;
-                body.extend_from_slice(content);
+            let is_sent = fingerprint(&hash) != theirs;
+            flags[number] = u8::from(is_sent);
+            if is_sent {
+                pages.copy_within(page, sent_bytes);
+                sent_bytes += PAGE_SIZE;
             }
         }
-        Ok(body)
+        self.body.truncate(batch.len() + sent_bytes);
+        Ok(())
     }
 }
+
+/// Decompresses the body of a reply into `room`, which has [`BODY_SIZE_MAX`] bytes, and returns the size of
+/// the body. If the reply has all pages of a batch as an LZ4 block of their own, also returns that block.
+fn decompress_body<'a>(
+    block: &'a [u8],
+    room: &mut [u8],
+) -> Result<(usize, Option<&'a [u8]>), DifferenceError> {
+    if let Some(pages_block) = block.strip_prefix(&ALL_SENT) {
+        let (flags, pages) = room.split_at_mut(BATCH_LENGTH);
+        // A block from 0.2.0 can start in the same way, and still refer back to the flags.
+        if decompress_into(pages_block, pages).is_ok_and(|size| size == pages.len()) {
+            flags.fill(1);
+            return Ok((BODY_SIZE_MAX, Some(pages_block)));
+        }
+    }
+    match decompress_into(block, room) {
+        Ok(size) => Ok((size, None)),
+        Err(_) => Err(DifferenceError::Malformed("a block that is damaged or too large")),
+    }
+}
+
+/// The destination to which an [`Assembly`] writes the content of its snapshot.
+pub trait AssemblyOutput: Write {
+    /// Appends `content`, which has arrived compressed as an LZ4 block. The output may store that block.
+    fn write_compressed(&mut self, content: &[u8], _block: &[u8]) -> io::Result<()> {
+        self.write_all(content)
+    }
+}
+
+#[cfg(feature = "internals")]
+impl AssemblyOutput for Vec<u8> {}
 
 /// Statistics about a catch-up by difference, for the follower's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -304,6 +371,8 @@ pub struct Assembly {
     databases: Vec<(Bytes, DatabaseImage)>,
     /// The pages so far of the database that is being assembled.
     pages: Vec<VfsPage>,
+    /// A reused buffer for the body of a reply.
+    body: Vec<u8>,
     figures: DifferenceStats,
     wrongly_skips: bool,
 }
@@ -324,6 +393,7 @@ impl Assembly {
             requested: VecDeque::new(),
             databases: Vec::new(),
             pages: Vec::new(),
+            body: Vec::new(),
             figures: DifferenceStats::default(),
             wrongly_skips: vfs.has(DatabaseDefect::CatchUpSkipsChangedRange),
         }
@@ -332,17 +402,25 @@ impl Assembly {
     /// Processes the leader's reply to the oldest unanswered request, and writes the next bytes of the
     /// snapshot to `out`. Returns the requests that must be sent next. The snapshot is complete when all
     /// requests are answered.
-    pub fn accept(&mut self, answer: &[u8], out: &mut dyn Write) -> Result<Vec<Vec<u8>>, DifferenceError> {
+    pub fn accept(
+        &mut self,
+        answer: &[u8],
+        out: &mut dyn AssemblyOutput,
+    ) -> Result<Vec<Vec<u8>>, DifferenceError> {
         self.figures.received_bytes += answer.len() as u64;
         let (described, block) = answer
             .split_first_chunk::<OUT_LEN>()
             .ok_or(DifferenceError::Malformed("an answer without a hash"))?;
-        let body = lz4_flex::block::decompress(block, BODY_SIZE_MAX);
-        let body = body.map_err(|_| DifferenceError::Malformed("a block that is damaged or too large"))?;
-        match self.unlisted_bytes {
-            Some(unlisted_bytes) => self.accept_catalog(body, unlisted_bytes, out)?,
-            None => self.accept_batch(&body, out)?,
+        let mut body = std::mem::take(&mut self.body);
+        if body.is_empty() {
+            body = vec![0; BODY_SIZE_MAX];
         }
+        let (size, pages_block) = decompress_body(block, &mut body)?;
+        match self.unlisted_bytes {
+            Some(unlisted_bytes) => self.accept_catalog(body[..size].to_vec(), unlisted_bytes, out)?,
+            None => self.accept_batch(&body[..size], pages_block, out)?,
+        }
+        self.body = body;
         if self.assembled.finalize() != *described {
             return Err(DifferenceError::Mismatch);
         }
@@ -371,7 +449,7 @@ impl Assembly {
         &mut self,
         body: Vec<u8>,
         mut unlisted: u64,
-        out: &mut dyn Write,
+        out: &mut dyn AssemblyOutput,
     ) -> Result<(), DifferenceError> {
         const OTHER_SIZE: &str = "a catalog of another size than its snapshot";
         if body.is_empty() && unlisted != HEAD_SIZE {
@@ -422,11 +500,22 @@ impl Assembly {
         request
     }
 
-    fn accept_batch(&mut self, body: &[u8], out: &mut dyn Write) -> Result<(), DifferenceError> {
+    /// Adds the pages of one batch to the result and to `out`. `pages_block` comes from [`decompress_body`].
+    fn accept_batch(
+        &mut self,
+        body: &[u8],
+        pages_block: Option<&[u8]>,
+        out: &mut dyn AssemblyOutput,
+    ) -> Result<(), DifferenceError> {
         const OTHER_PAGES: &str = "other pages than were requested";
         let batch = self.requested.pop_front().ok_or(DifferenceError::Malformed("too many answers"))?;
         let (flags, sent) =
             body.split_at_checked(batch.len()).ok_or(DifferenceError::Malformed(OTHER_PAGES))?;
+        // The leader's block fits into the snapshot only if no head of a database lies between its pages.
+        let pages_block = pages_block.filter(|_| batch.iter().all(|page| page.place.position > 0));
+        if let Some(block) = pages_block {
+            out.write_compressed(sent, block)?;
+        }
         let mut sent = sent.chunks(PAGE_SIZE);
         let mut room = [0; PAGE_SIZE];
         for (Requested { place, own }, flag) in batch.into_iter().zip(flags) {
@@ -443,31 +532,28 @@ impl Assembly {
                 _ => return Err(DifferenceError::Malformed(OTHER_PAGES)),
             };
             self.assembled.update(hash.as_bytes());
-            self.append(place, page, &mut room, out)?;
+            if place.position == 0 {
+                let CatalogEntry { name, pages, .. } = &self.catalog[place.database];
+                out.write_all(&database_head(name, *pages))?;
+            }
+            if pages_block.is_none() {
+                out.write_all(page.read(&mut room)?)?;
+            }
+            self.append(place, page)?;
         }
         if sent.next().is_some() { Err(DifferenceError::Malformed(OTHER_PAGES)) } else { Ok(()) }
     }
 
-    /// Adds a page to the result and to `out`.
-    fn append(
-        &mut self,
-        place: PagePosition,
-        page: VfsPage,
-        room: &mut [u8; PAGE_SIZE],
-        out: &mut dyn Write,
-    ) -> Result<(), DifferenceError> {
+    /// Adds a page to the result.
+    fn append(&mut self, place: PagePosition, page: VfsPage) -> Result<(), DifferenceError> {
         let CatalogEntry { name, pages: size, .. } = &self.catalog[place.database];
-        if place.position == 0 {
-            out.write_all(&database_head(name, *size))?;
-        }
-        out.write_all(page.read(room)?)?;
         self.pages.push(page);
         self.figures.pages += 1;
         let is_last = self.pages.len() == *size;
-        if is_last || self.pages.len() % BATCH_LENGTH == 0 {
+        if is_last || self.pages.len() % STORED_PAGES == 0 {
             // In disk mode, move the latest pages to the scratch file. The first page of a database must stay
             // in memory.
-            let first = self.pages.len().saturating_sub(BATCH_LENGTH).max(1);
+            let first = self.pages.len().saturating_sub(STORED_PAGES).max(1);
             let stored = self.store.take(&mut self.pages[first..]);
             stored.map_err(|error| SnapshotError::NoPlace(error.to_string()))?;
         }

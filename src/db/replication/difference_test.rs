@@ -172,7 +172,7 @@ fn a_catalog_that_no_leader_sends_is_refused_although_its_hash_is_right() {
         }
         let answer = [blake3::hash(&body).as_bytes(), &lz4_flex::block::compress(&body)[..]].concat();
         let mut assembly = Assembly::new(Snapshot { databases: Vec::new() }, 1 << 20, KEY, &vfs);
-        let error = assembly.accept(&answer, &mut io::sink()).unwrap_err();
+        let error = assembly.accept(&answer, &mut Vec::new()).unwrap_err();
         assert!(error.to_string().contains(words), "{error}");
         assert!(assembly.finish().is_err());
     }
@@ -196,4 +196,23 @@ fn pages_that_are_no_database_are_refused() {
     let leader = Snapshot { databases: vec![("a".into(), image)] };
     let result = catch_up_with(&leader, &leader, &new_vfs(), |_, source, request| source.answer(&request));
     assert!(matches!(result, Err(DifferenceError::Snapshot(SnapshotError::NotADatabase { .. }))));
+}
+
+#[test]
+fn a_batch_of_new_pages_is_an_ordinary_block_that_contains_a_block_of_the_pages() {
+    // Pages of ones make a plain compressor continue the match that encodes the flags.
+    let leader = databases([("a", vec![1; 2 * BATCH_LENGTH + 9]), ("b", vec![2; BATCH_LENGTH])]);
+    for is_from_0_2_0 in [false, true] {
+        let mut reusable = 0;
+        let exchange = |_, source: &mut DifferenceSource, request: Vec<u8>| {
+            let answer = source.answer(&request)?;
+            let (hash, block) = answer.split_at(OUT_LEN);
+            let body = lz4_flex::block::decompress(block, BODY_SIZE_MAX).unwrap();
+            assert!(body == source.body);
+            reusable += usize::from(decompress_body(block, &mut vec![0; BODY_SIZE_MAX])?.1.is_some());
+            Ok(if is_from_0_2_0 { [hash, &lz4_flex::block::compress(&body)].concat() } else { answer })
+        };
+        catch_up_with(&Snapshot { databases: Vec::new() }, &leader, &new_vfs(), exchange).unwrap();
+        assert_eq!(reusable, 3);
+    }
 }

@@ -23,7 +23,7 @@
 //! [catch-up by difference]: ../../../docs/glossary.md#catch-up-by-difference
 
 use super::inbound::InboundEvent;
-use crate::db::difference::{Assembly, DifferenceKey, DifferenceSource, DifferenceStats};
+use crate::db::difference::{Assembly, AssemblyOutput, DifferenceKey, DifferenceSource, DifferenceStats};
 use crate::db::{DatabaseRegistry, Snapshot};
 use crate::net::difference::{DifferenceRequester, DifferenceResponder};
 use crate::net::receive::{Preparing, SnapshotSpool, SpoolSource};
@@ -156,6 +156,12 @@ impl Write for SpoolWriter {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+impl AssemblyOutput for SpoolWriter {
+    fn write_compressed(&mut self, content: &[u8], block: &[u8]) -> io::Result<()> {
+        self.0.write_compressed(content, block)
     }
 }
 

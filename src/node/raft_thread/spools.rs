@@ -47,6 +47,10 @@ impl receive::SnapshotSpool for store::UnfinishedSpool {
         store::UnfinishedSpool::write(self, bytes)
     }
 
+    fn write_compressed(&mut self, bytes: &[u8], block: &[u8]) -> io::Result<()> {
+        store::UnfinishedSpool::write_compressed(self, bytes, block)
+    }
+
     fn finish(self: Box<Self>) -> io::Result<SnapshotData> {
         store::UnfinishedSpool::finish(*self).map(SnapshotData::new)
     }
