@@ -98,6 +98,21 @@ def test_a_long_log_of_the_same_pages_is_replaced_by_a_difference(serve, absence
     assert content(cluster, expected) == expected
 
 
+def test_a_log_that_is_short_beside_the_data_is_replayed(serve):
+    cluster = serve(3, *LONG_LOG, *PATIENT)
+    for part in range(4):
+        fill(cluster, f"part{part}", 1800)
+    away = follower_with_all(cluster)
+    away.stop()
+    cluster.exec("UPDATE t SET n = n + 1 WHERE rowid <= 50;" * 48, "part0")
+    expected = content(cluster, ["part0"])
+    away.start()
+    cluster.lead(away)
+    assert content(cluster, expected) == expected
+    assert "by difference" not in away.log.read_text()
+    assert not list(away.directory.glob("snapshot-*"))
+
+
 def test_a_new_server_gets_the_data_compressed_although_the_log_is_complete(serve, stage):
     cluster = serve(1, *LONG_LOG)
     fill(cluster, "app", 2200)
@@ -108,6 +123,11 @@ def test_a_new_server_gets_the_data_compressed_although_the_log_is_complete(serv
         received, pages, size = difference(server)
         assert received == pages > 2200
         assert size < pages * 4096 / 8
+    # The new server starts from a file that consists of the leader's compressed blocks.
+    expected = content(cluster, ["app"])
+    cluster.members[1].restart()
+    cluster.lead(cluster.members[1])
+    assert content(cluster, expected) == expected
 
 
 def requests_after_offer(receiver, sender, term):
