@@ -73,6 +73,12 @@ impl SnapshotSpool for MeteredSpool {
         Ok(())
     }
 
+    fn write_compressed(&mut self, bytes: &[u8], block: &[u8]) -> io::Result<()> {
+        self.inner.write_compressed(bytes, block)?;
+        self.meter.done.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        Ok(())
+    }
+
     fn finish(self: Box<Self>) -> io::Result<SnapshotData> {
         self.inner.finish()
     }
