@@ -79,8 +79,9 @@ impl Raft {
         let end = Index(prev_index.0 + message.entries.len() as u64);
         self.ask_for_log_end(&from, Some(end.max(message.leader_commit)), out);
         // This leader's snapshot may wait for minutes until this server has written its own snapshot. If
-        // messages were rejected meanwhile, the leader would send all data again.
-        let is_waiting = self.next_installation.as_ref().is_some_and(|(_, next)| next.term == self.term);
+        // the messages that follow it were rejected meanwhile, the leader would send all data again.
+        let is_waiting = prev_index > self.log.last_index()
+            && self.next_installation.as_ref().is_some_and(|(_, next)| next.term == self.term);
         if (self.installation.is_some() || is_waiting) && !self.has(RaftDefect::AppendDuringInstallation) {
             // The log cannot be compared while a snapshot is replacing it. A heartbeat is answered with a
             // success at index 0, where all logs match.
