@@ -76,7 +76,7 @@
 //!
 //! A new server lacks every page of every batch. The leader encodes such a body in a particular way: the
 //! fixed LZ4 sequence [`ALL_SENT`] for the flags, followed by the pages as an LZ4 block of their own. An LZ4
-//! block is just a series of sequences, so the whole is still one valid block, which a follower of any release
+//! block is just a series of sequences, so the whole is still one valid block, which a follower of 0.2.0
 //! can read. But a follower that recognises the form stores the second part directly in its snapshot file,
 //! and so need not compress the pages again.
 //!
