@@ -1,9 +1,9 @@
 //! Keeps the pages of a node in disk mode across a clean stop, and keeps them intact while the node runs.
 //!
-//! Rebuilding the scratch file from the snapshot and the log takes about a minute for 10 GB. Most restarts are
-//! planned, so a clean stop saves what the next start needs to use the same file again: the *[page cache]*.
-//! The snapshot and the log remain the only durable copy of the data. Whenever anything here fails or takes
-//! too long, the file is removed, and the next start rebuilds it.
+//! Rebuilding the scratch file from the snapshot and the log takes about a minute for 10 GB. Most restarts
+//! are planned, so a clean stop saves what the next start needs to use the same file again: the *[page
+//! cache]*. The snapshot and the log remain the only durable copy of the data. Whenever anything here fails
+//! or takes too long, the file is removed, and the next start rebuilds it.
 //!
 //! | file | part |
 //! |---|---|

@@ -5,8 +5,8 @@
 //!
 //! * **After a clean stop in disk mode**, the databases come from the [page cache](super::page_cache).
 //!   Neither the snapshot nor the older segments are read.
-//! * **Otherwise, if the log is too long to stay in memory**, its entries are applied as they are verified, up
-//!   to the commit that the file `committed` records. So each byte is read once.
+//! * **Otherwise, if the log is too long to stay in memory**, its entries are applied as they are verified,
+//!   up to the commit that the file `committed` records. So each byte is read once.
 //!
 //! Either shortcut acts before the whole directory is known to be sound. So the result counts only if the
 //! loaded log contains the committed entry on which the shortcut has relied. If not, for example because the
@@ -39,8 +39,8 @@ pub struct Preloading<'a> {
 
 /// Describes the databases after the directory has been loaded.
 pub struct StartingDatabases {
-    /// The state that the databases have. With `None`, they are empty, and the loaded snapshot has the content
-    /// to restore. Otherwise the content of the loaded snapshot is empty.
+    /// The state that the databases have. With `None`, they are empty, and the loaded snapshot has the
+    /// content to restore. Otherwise the content of the loaded snapshot is empty.
     pub preloaded: Option<Preloaded>,
     /// The file with the pages, in disk mode.
     pub page_file: Option<PageCacheFile>,

@@ -56,7 +56,7 @@ use crate::net::http;
 use crate::net::listen::{BoundSocket, DescriptorHeadroom, ListeningSocket};
 use crate::net::peer::Peers;
 use crate::net::tls::Tls;
-use crate::raft::{PeerIdentity, Raft, RaftOptions};
+use crate::raft::{Configuration, PeerIdentity, Raft, RaftOptions};
 use crate::store::{self, LoadedState, LockedDirectory, Store};
 use crate::vfs;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -119,9 +119,7 @@ impl NodeThreads {
     ) -> Result<NodeThreads, Error> {
         check_threads(settings)?;
         let group = Arc::new(db::ProposalGroup::with_client_threads());
-        let clients = client_runtime(settings.client_threads, &group)
-            .map_err(|e| Error::failed(format!("cannot start the client threads: {e}")))?;
-        let clients = Starting::new(clients, settings.stop_timeout / 2);
+        let clients = start_clients(settings, &group)?;
         let spare_thread = occupy_thread(&clients);
         let (requests, requests_in) = mpsc::unbounded_channel();
         let resources =
@@ -161,11 +159,7 @@ impl NodeThreads {
         let keep_until = adopt_databases(node, &shared, &clients, &mut driver, applier, databases);
         let raft = start_raft(driver, loaded, settings.clone(), &shared)?;
         let observer = Observer::new(&shared);
-        let stored = stored.unwrap_or_else(|| shared.membership.configuration());
-        let warnings: Vec<Warning> = shared.membership.warning(&stored).into_iter().chain(warning).collect();
-        for warning in &warnings {
-            tracing::warn!("{}", warning.text);
-        }
+        let warnings = log_warnings(&shared.membership, stored, warning);
         watch_cluster(node, settings, &clients, &shared, id_file, metrics.is_some());
         let handover = manage_roles(node, &clients, shared.for_task());
         manage_memory(node, settings, &clients, &shared);
@@ -242,6 +236,21 @@ impl NodeThreads {
         drop(pause);
         stopped.map_err(Error::failed)
     }
+}
+
+/// Logs and returns the warnings of a start. `foreign` is the configuration of an ignored log of another
+/// cluster, and `damage` is the warning from loading the directory.
+fn log_warnings(
+    membership: &Membership,
+    foreign: Option<Configuration>,
+    damage: Option<Warning>,
+) -> Vec<Warning> {
+    let stored = foreign.unwrap_or_else(|| membership.configuration());
+    let warnings: Vec<Warning> = membership.warning(&stored).into_iter().chain(damage).collect();
+    for warning in &warnings {
+        tracing::warn!("{}", warning.text);
+    }
+    warnings
 }
 
 /// Gives the loaded databases to `driver`, and sets up the care of their page file. Returns the cell for the
@@ -614,6 +623,12 @@ fn core_options(node: &RawNode, settings: &NodeSettings) -> RaftOptions {
         trailing_strategy: settings.trailing_strategy,
         log_memory_bytes: config::LOG_MEMORY_BYTES,
     }
+}
+
+fn start_clients(settings: &NodeSettings, group: &Arc<db::ProposalGroup>) -> Result<Starting, Error> {
+    let clients = client_runtime(settings.client_threads, group)
+        .map_err(|e| Error::failed(format!("cannot start the client threads: {e}")))?;
+    Ok(Starting::new(clients, settings.stop_timeout / 2))
 }
 
 /// Creates the runtime that serves clients. It has `threads` workers, and one more that is kept in reserve in

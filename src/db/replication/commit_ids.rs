@@ -205,6 +205,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn saved_ids_give_the_same_answers_or_admit_that_they_are_forgotten() {
+        let ids = CommitIds::default();
+        let add = |id, name: &[u8]| ids.add(id, name, Some(CommitTag { id, receipt: Receipt::NONE }));
+        ids.restart(10);
+        add(12, b"db");
+        for id in 20..=SAVED_IDS_MAX as u64 + 1000 {
+            add(id, b"busy");
+        }
+        let mut saved = Vec::new();
+        ids.save(&mut saved);
+        let ids = CommitIds::default();
+        ids.restore(&mut Reader::new(saved.into())).unwrap();
+        assert_eq!([12, 8].map(|id| ids.find(b"db", id, 10)), [IdLookup::At(12), IdLookup::No]);
+        assert_eq!(ids.find(b"db", 8, 9), IdLookup::Forgotten);
+        assert_eq!([20, 2000].map(|id| ids.find(b"busy", id, 19)), [IdLookup::Forgotten, IdLookup::At(2000)]);
+        assert_eq!(ids.search(2000, 19).0, OutcomeResponse::Committed(Receipt::NONE));
+    }
+
+    #[test]
     fn the_answer_is_no_only_where_the_list_is_complete() {
         let ids = CommitIds::default();
         let mark = |id| Some(CommitTag { id, receipt: Receipt::NONE });

@@ -13,8 +13,8 @@
 //! Entry 900 was committed, so normally every leader has it. But if the other servers were restored from
 //! backups meanwhile, the leader [lacks committed entries](crate::raft::lost_commits), and a restarted server
 //! must be able to follow that leader. The core then truncates its log, say from entry 800 on. The replica
-//! notices that entry 900 is gone, and *rewinds*: its caller reads the snapshot from the disk, and the replica
-//! continues from entry 100 as after an ordinary start.
+//! notices that entry 900 is gone, and *rewinds*: its caller reads the snapshot from the disk, and the
+//! replica continues from entry 100 as after an ordinary start.
 
 use super::{Ports, Replica, ReplicaFault, StateMachine};
 use crate::raft::{Index, Input, Start, Term, Time};

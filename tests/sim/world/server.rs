@@ -76,7 +76,8 @@ impl World {
         self.after(node, replica, result, sent);
     }
 
-    /// Returns the list after the commit that the server has recorded on its disk, as a real node preloads it.
+    /// Returns the list after the commit that the server has recorded on its disk, as a real node preloads
+    /// it.
     fn preload(&self, node: usize) -> Option<(Preloaded, Vec<u64>)> {
         let disk = &self.nodes[node].disk;
         let (index, term) = disk.recollection.committed?;
