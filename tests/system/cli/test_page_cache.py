@@ -45,7 +45,8 @@ def has_used_cache(server):
 
 
 def counter(server, name):
-    return int(re.search(rf"^{name}: (\d+)", Path(f"/proc/{server.process.pid}/io").read_text(), re.M)[1])
+    text = Path(f"/proc/{server.process.pid}/io").read_text()
+    return int(re.search(rf"^{name}: (\d+)", text, re.MULTILINE)[1])
 
 
 def overwrite(path, offset, size=1):

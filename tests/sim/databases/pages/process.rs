@@ -487,7 +487,7 @@ impl Connection {
             let sent = process.clock();
             let attempt = match self.call(Operation::Commit(commit.clone())).await {
                 Ok(Answer::Committed(committed)) => {
-                    let pages = commit.pages().map(|(number, page)| (number, page.try_into().unwrap()));
+                    let pages = commit.pages().map(|(number, page)| (number, page.first_chunk().unwrap()));
                     if let Some(version) = committed.version() {
                         process.cache.borrow_mut().committed(snapshot, version, commit.size, pages);
                     }
