@@ -33,7 +33,7 @@ use std::time::Instant;
 pub struct PageKeeper {
     /// The file with the pages.
     pub file: PageCacheFile,
-    /// The time by which the pages must be durable. It is set when the node is told to stop.
+    /// The time by which the pages and their index must be durable. It is set when the node is told to stop.
     pub deadline: Arc<OnceLock<Instant>>,
     /// The node's journal and alarms.
     pub records: Arc<NodeRecords>,
@@ -57,18 +57,20 @@ impl PageKeeper {
             return Err(io::Error::other("the replicas differ"));
         }
         let fsm = replica.machine().fsm();
+        let writer = self.file.index_writer();
         let (sender, saved) = mpsc::channel();
+        let save = move || {
+            let write =
+                |state: Vec<u8>| writer.write(&PageIndex { index, term, outline, state: state.into() });
+            let _ = sender.send(fsm.save().and_then(write));
+        };
         // A sync cannot be interrupted. If the thread is late, it goes on with a file that has no name.
-        threads::run_with_timeout(
-            "dqlite/keep",
-            deadline.saturating_duration_since(Instant::now()),
-            move || {
-                let _ = sender.send(fsm.save());
-            },
-        );
-        let state =
-            saved.try_recv().map_err(|_| io::Error::other("the disk did not store the pages in time"));
-        self.file.keep(&PageIndex { index, term, outline, state: state??.into() })
+        if let Some(time_left) = deadline.checked_duration_since(Instant::now()) {
+            threads::run_with_timeout("dqlite/keep", time_left, save);
+        }
+        saved.try_recv().map_err(|_| io::Error::other("the disk did not store the pages in time"))??;
+        self.file.keep();
+        Ok(())
     }
 }
 

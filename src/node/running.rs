@@ -225,7 +225,7 @@ impl NodeThreads {
         // The node must stop even if this step panics, as `Instant::now` does when the system clock fails.
         self.shutdown.fence.guard("of the caller", || {
             let begin = Instant::now();
-            // The last quarter of the time is left for the page index, and for the threads to end.
+            // The last quarter of the time is left for the threads to end.
             self.keep_until.get_or_init(|| begin + timeout / 4 * 3);
             pause = Some(self.resources.leadership.page_locks.drain_blocking(timeout / 3));
             timeout = timeout.saturating_sub(begin.elapsed());

@@ -88,37 +88,58 @@ impl PageIndex {
 }
 
 /// Owns the name `page-cache`, and keeps the directory locked. Dropping the value removes the file, unless
-/// [`PageCacheFile::keep`] has succeeded.
+/// [`PageCacheFile::keep`] was called.
 pub struct PageCacheFile {
-    dir: PathBuf,
-    /// The device and the inode of the file.
-    identity: (u64, u64),
+    writer: PageIndexWriter,
     is_kept: bool,
     _lock: Arc<DataDirectoryLock>,
 }
 
 impl PageCacheFile {
-    /// Writes the index. The pages must be durable, and the log must be closed.
-    pub fn keep(mut self, index: &PageIndex) -> io::Result<()> {
-        if !self.is_in_place() {
-            return Err(io::Error::other(format!("{PAGE_CACHE} was removed or replaced")));
-        }
-        write_file(&Disk, &self.dir, PAGE_INDEX, &index.encode(fingerprint(&self.dir)?))?;
-        self.is_kept = true;
-        Ok(())
+    /// Returns a writer for the index of this file.
+    pub fn index_writer(&self) -> PageIndexWriter {
+        self.writer.clone()
     }
 
-    fn is_in_place(&self) -> bool {
-        fs::metadata(self.dir.join(PAGE_CACHE)).is_ok_and(|found| (found.dev(), found.ino()) == self.identity)
+    /// Leaves the file for the next start, because its index has been written.
+    pub fn keep(mut self) {
+        self.is_kept = true;
     }
 }
 
 impl Drop for PageCacheFile {
     fn drop(&mut self) {
-        if !self.is_kept && self.is_in_place() {
+        if !self.is_kept && self.writer.is_file_in_place() {
             // If the removal fails, the next start removes the file.
-            let _ = fs::remove_file(self.dir.join(PAGE_CACHE));
+            let _ = fs::remove_file(self.writer.dir.join(PAGE_CACHE));
         }
+    }
+}
+
+/// Writes the file `page-index`, without holding the lock of the directory.
+///
+/// A stop that runs out of time does not wait for the writer, but removes the page file before it unlocks the
+/// directory. An index that appears after that has the fingerprint of the removed file, and is never used.
+#[derive(Clone)]
+pub struct PageIndexWriter {
+    dir: PathBuf,
+    /// The device and the inode of the page file.
+    identity: (u64, u64),
+}
+
+impl PageIndexWriter {
+    /// Writes the index durably. The page file must be durable and still open, and the log must be closed.
+    pub fn write(&self, index: &PageIndex) -> io::Result<()> {
+        // The check comes second, so that it proves that the directory was locked during the fingerprint.
+        let fingerprint = fingerprint(&self.dir)?;
+        if !self.is_file_in_place() {
+            return Err(io::Error::other(format!("{PAGE_CACHE} was removed or replaced")));
+        }
+        write_file(&Disk, &self.dir, PAGE_INDEX, &index.encode(fingerprint))
+    }
+
+    fn is_file_in_place(&self) -> bool {
+        fs::metadata(self.dir.join(PAGE_CACHE)).is_ok_and(|found| (found.dev(), found.ino()) == self.identity)
     }
 }
 
@@ -167,8 +188,7 @@ impl LockedDirectory {
         let file = open_existing(&mut options, &self.path.join(PAGE_CACHE))?;
         let found = file.metadata()?;
         let owner = PageCacheFile {
-            dir: self.path.clone(),
-            identity: (found.dev(), found.ino()),
+            writer: PageIndexWriter { dir: self.path.clone(), identity: (found.dev(), found.ino()) },
             is_kept: false,
             _lock: Arc::clone(&self.lock),
         };
