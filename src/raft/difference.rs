@@ -186,8 +186,11 @@ impl Raft {
     pub(super) fn close_gap(&mut self, id: ServerId, by_difference: bool, out: &mut Outputs) {
         let index = self.settled_index();
         let Some(differences) = self.differences_of(id) else { return };
-        if differences.gap.take().is_none() {
-            return;
+        let Some(gap) = differences.gap.take() else { return };
+        if gap == LogGap::BeyondLog && !by_difference {
+            // The log cannot close this gap, so send the snapshot file, as after failed differences.
+            differences.attempts = ATTEMPTS_MAX;
+            differences.sent = index;
         }
         differences.chosen = by_difference.then_some(index);
         self.replicate_to(id, false, out);

@@ -92,6 +92,14 @@ fn the_file_is_sent_if_either_server_has_no_differences() {
 }
 
 #[test]
+fn the_file_is_sent_if_the_owner_declines_a_difference_and_the_log_is_gone() {
+    let mut raft = leader();
+    reply(&mut raft, 30, 5);
+    assert_eq!(raft.gap(AWAY), Some(LogGap::BeyondLog));
+    assert_eq!(snapshot_in(choose(&mut raft, false)), Some((10, false)));
+}
+
+#[test]
 fn after_repeated_failures_the_file_or_the_log_is_sent() {
     for (stored, fallback) in [(5, Some((10, false))), (20, None)] {
         let mut raft = leader();

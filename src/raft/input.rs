@@ -279,7 +279,7 @@ pub enum Input {
     CloseGap {
         /// Follower that has the gap.
         id: ServerId,
-        /// Whether the follower gets only the pages that differ, instead of the log entries.
+        /// Whether the follower gets only the pages that differ, instead of the log or the snapshot file.
         by_difference: bool,
     },
     /// Reports that the transmission requested by [`Output::SendSnapshot`](super::Output::SendSnapshot) has

@@ -165,6 +165,24 @@ def test_cached_commits_that_the_leader_lacks_are_given_up(serve, work, snapshot
 
 
 @pytest.mark.long
+def test_a_slow_disk_costs_the_cache_but_does_not_fail_the_stop(serve, cc, work):
+    library = cc("slow_syncs.so", "-shared", "-fPIC", "tests/system/faults/slow_syncs.c")
+    cluster = serve(1, "--disk-mode")
+    (node,) = cluster.members
+    node.enter = ["env", f"LD_PRELOAD={library}", f"SLOW_SYNCS={work / 'slow'}"]
+    node.restart()
+    fill(cluster, 1)
+    expected = state(cluster)
+    (work / "slow").touch()
+    node.stop()
+    (work / "slow").unlink()
+    assert "the disk did not store the pages in time" in node.log.read_text()
+    node.start()
+    assert not has_used_cache(node)
+    assert state(cluster) == expected
+
+
+@pytest.mark.long
 def test_the_files_are_checked_soon_after_a_quick_start(serve):
     cluster = serve(1, "--disk-mode")
     (node,) = cluster.members
