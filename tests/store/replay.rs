@@ -7,7 +7,7 @@ use dqlite::internals::config::{CHECKPOINT_THRESHOLD_FRAMES, PAGE_SIZE};
 use dqlite::internals::db::{DatabaseRegistry, Fsm, Snapshot};
 use dqlite::internals::raft::{EntryKind, Index};
 use dqlite::internals::sqlite::{self, SqliteStep, SqliteValue};
-use dqlite::internals::store::{AutoRecovery, DataDirectory};
+use dqlite::internals::store::{AutoRecovery, DataDirectory, Store, StoreOptions};
 use dqlite::internals::vfs::{Vfs, VfsConnection};
 use serde_json::Value as Json;
 use sha2::{Digest, Sha256};
@@ -27,9 +27,9 @@ fn fixtures() -> Vec<PathBuf> {
 /// Applies snapshot and log, whatever the configuration says about who leads.
 fn replay(directory: &Path) -> DatabaseRegistry {
     sqlite::initialize().unwrap();
-    // With this mark, a server starts with all entries in memory.
-    std::fs::write(directory.join("past-unknown"), "").unwrap();
-    let loaded = DataDirectory::open(directory).unwrap().lock().unwrap().load(AutoRecovery::On).unwrap();
+    let mut directory = DataDirectory::open(directory).unwrap().lock().unwrap();
+    let loaded = directory.load(AutoRecovery::On).unwrap();
+    let store = Store::start(directory, &loaded, StoreOptions::default(), Box::new(drop)).unwrap();
     let vfs = Arc::new(Vfs::register(CHECKPOINT_THRESHOLD_FRAMES).unwrap());
     let registry = Arc::new(DatabaseRegistry::new(vfs));
     let fsm = Fsm::new(registry.clone());
@@ -38,9 +38,15 @@ fn replay(directory: &Path) -> DatabaseRegistry {
         applied = snapshot.point.index;
         fsm.replace(&Snapshot::read_from(&mut &snapshot.content[..]).unwrap()).unwrap();
     }
-    for (at, entry) in (loaded.log.first_index.0..).zip(loaded.log.entries) {
-        if at > applied.0 && entry.kind == EntryKind::Command {
-            fsm.apply(entry.payload).unwrap();
+    let last = Index(loaded.log.next_index().0 - 1);
+    while applied < last {
+        let (reply, entries) = std::sync::mpsc::channel();
+        store.read_segment(applied.next(), last, Box::new(move |read| reply.send(read).unwrap()));
+        for entry in entries.recv().unwrap().unwrap() {
+            applied = applied.next();
+            if entry.kind == EntryKind::Command {
+                fsm.apply(entry.payload).unwrap();
+            }
         }
     }
     drop(fsm);

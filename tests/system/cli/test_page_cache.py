@@ -170,8 +170,8 @@ def test_a_slow_disk_costs_the_cache_but_does_not_fail_the_stop(serve, cc, work)
     cluster = serve(1, "--disk-mode")
     (node,) = cluster.members
     node.enter = ["env", f"LD_PRELOAD={library}", f"SLOW_SYNCS={work / 'slow'}"]
-    node.restart()
     fill(cluster, 1)
+    node.restart()
     expected = state(cluster)
     (work / "slow").touch()
     node.stop()
