@@ -6,8 +6,9 @@
 //! [`LogOutline`] as it appends entries, and saves the outline in its [page index](super::page_cache). The
 //! core's own copy would not do, because the disk keeps older entries than the core does.
 //!
-//! The outline is never asked which entries exist; the names of the segments say that. So it may have
-//! entries that are gone from the disk, and a segment that it does not cover completely is simply read.
+//! The names of the segment files, not the outline, decide which entries exist. So it is harmless if the
+//! outline lists entries that are gone from the disk. If the outline lacks an entry of a segment, the start
+//! reads that segment.
 //!
 //! ```text
 //! u64 first index | u64 count | for each entry: u64 term, u32 size, u8 kind, u8 is a staged commit,

@@ -1,9 +1,9 @@
-//! Reads the log and the newest snapshot of a directory that has already been loaded, beside the store's
-//! threads.
+//! Reads the log and the newest snapshot again while the node runs.
 //!
-//! A node rarely needs its own files again: to find a page that its scratch file has lost, or to go back to
-//! its snapshot. Both take long, so they run on the caller's thread and delay no request to the store. The
-//! store may rename or remove files meanwhile.
+//! A running node needs to reread its files in two rare cases. In disk mode, it looks there for the content
+//! of a page that is damaged in its page file. And if a leader contradicts entries that the node has already
+//! applied, the node reloads its snapshot to undo them. Both jobs take long, so they run on the caller's
+//! thread and delay no request to the store. The store's own threads may rename or remove files meanwhile.
 
 use super::file_names::DataDirectoryListing;
 use super::fs::{Disk, Fs};

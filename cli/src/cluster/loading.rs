@@ -1,10 +1,12 @@
 //! Finds out whether a server is loading its data, and how far it is.
 //!
-//! A server that joins, catches up or starts may need minutes for its data. Meanwhile it looks faulty,
-//! because it knows no servers or outdated ones, and it must not get the leadership. Two status tables show
-//! the progress: the server's own `dqlite_status`, and the leader's `dqlite_servers`. The server's own report
-//! is preferred, because it covers all phases. But only the leader knows how much log is left to send, and a
-//! server that runs C dqlite or release 0.2.0 reports nothing.
+//! A server that joins, catches up or starts may need minutes for its data. Until then its list of cluster
+//! members is empty or outdated, which `dqlite status` must not report as a fault. Such a server also must
+//! not get the leadership.
+//!
+//! Two status tables show the progress: the server's own `dqlite_status`, and the leader's `dqlite_servers`.
+//! The server's own report is preferred, because it covers all phases. But only the leader knows how much log
+//! is left to send, and a server that runs C dqlite or release 0.2.0 reports nothing.
 
 use std::fmt;
 

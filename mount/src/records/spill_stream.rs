@@ -7,8 +7,11 @@
 //! memory says which frames these are, and lists their extents. It consists of 32-bit words:
 //!
 //! ```text
-//! position in the WAL of the first frame | position after the last committed frame | extent + 1 ... | 0
+//! position in the WAL of the first frame | position after the last committed frame | extents ... | 0
 //! ```
+//!
+//! An *extent* is a numbered block of the file. The table stores that number plus one, so that 0 can end the
+//! list.
 //!
 //! An extent is added to the table before it is written, and the table is erased before its extents are
 //! freed. So whenever the worker is killed, the table has all written extents, and no extent is in two

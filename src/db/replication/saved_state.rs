@@ -1,17 +1,23 @@
 //! Saves the state machine of a node in disk mode at a clean stop, and restores it at the next start.
 //!
-//! The pages stay in the scratch file, so only their locations are saved. But a node that applies its log
-//! gains more than pages. It learns the ids of recent commits, about which a client may ask after the
-//! restart. And it learns when each database changed and which digests it had, which lets page clients keep
-//! their caches and lets backups continue. This *history* is saved too.
+//! The pages stay in the file of the [page cache], so only their locations are saved. But a node that applies
+//! its log gains more than pages. It learns the ids of recent commits, about which a client may ask after the
+//! restart. And it learns when each database changed and which [digests] it had, which lets [page clients]
+//! keep their caches and lets backups continue. This *history* is saved too.
 //!
 //! ```text
 //! u64 number of databases | for each database: name, locations of its pages
 //! history, if any:          for each database: its digests | the commit ids
 //! ```
 //!
-//! While a staged transaction is unfinished, the saved pages are those from before its first piece, as in a
-//! snapshot. The history would be ahead of those pages, so it is left out, as it is from a snapshot.
+//! A large transaction is [staged] in many log entries. While it is unfinished, the saved pages are those
+//! from before its first entry, as in a snapshot. The history would be ahead of those pages, so it is left
+//! out, as it is from a snapshot.
+//!
+//! [page cache]: ../../../docs/glossary.md#page-cache
+//! [digests]: ../../../docs/glossary.md#digest
+//! [page clients]: ../../../docs/glossary.md#page-client
+//! [staged]: ../../../docs/glossary.md#staging
 
 use super::fsm::Fsm;
 use super::snapshot::Snapshot;
