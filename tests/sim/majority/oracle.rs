@@ -83,7 +83,8 @@ impl Oracle {
             return Err(format!("leader {} discards entry {} without an alarm", node + 1, length + 1));
         }
         self.discarded.extend((length + 1..).zip(self.history.drain(length..)));
-        // A restored snapshot can bring entries back that an earlier leader has discarded.
+        // A restored snapshot or a late message can bring entries back that an earlier leader has discarded.
+        // All servers were without those entries once, so promise 2 covers them only after the next commit.
         for (index, entry) in (1..).zip(&servers[node].applied).skip(length) {
             if !self.discarded.contains(&(index, entry.clone())) {
                 return Err(format!(
@@ -92,6 +93,7 @@ impl Oracle {
                 ));
             }
             self.history.push(entry.clone());
+            self.surviving.get_or_insert(length);
         }
         self.surviving = self.surviving.filter(|surviving| *surviving < self.history.len());
         Ok(())
