@@ -387,7 +387,9 @@ impl Driver {
         if watches_load || self.downgrade.is_waiting || self.publisher.has_unstored(&self.replica) {
             self.ports.watcher.wake_soon();
         }
-        self.ports.watcher.refresh(self.replica.core(), Time(now_ms), &self.ports.peers, &self.sources.log);
+        let core = self.replica.core();
+        let is_preloaded = self.replica.preloaded().is_some();
+        self.ports.watcher.refresh(core, is_preloaded, Time(now_ms), &self.ports.peers, &self.sources.log);
         if self.is_on_hold {
             self.ports.watcher.forget_deadline();
         }

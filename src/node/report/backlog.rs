@@ -70,7 +70,7 @@ impl Backlogs {
             let amount = LoadAmount { done: size, total: Some(size) };
             return Some(LoadProgress { phase: LoadPhase::InstallingSnapshot, amount });
         }
-        if core.is_loading() && (view.leader.is_some() || view.applied_index < view.commit_index) {
+        if core.is_loading() && (view.leader.is_some() || view.is_applying) {
             let sums = self.applying.insert(BacklogSums::advance(applying, core, view.applied_index));
             return Some(LoadProgress { phase: LoadPhase::ApplyingLog, amount: sums.amount() });
         }

@@ -133,7 +133,7 @@ impl NodeRecords {
     pub fn loading(&self) -> Option<LoadProgress> {
         let view = self.view();
         let hears_leader = view.hears_leader(Time(clock_ms()), LEADER_SILENCE_MS_MAX);
-        let is_moving = hears_leader || view.applied_index < view.commit_index;
+        let is_moving = hears_leader || view.is_applying;
         let of_log = view.loading.filter(|own| is_moving || own.phase == LoadPhase::InstallingSnapshot);
         let metered = self.meter.lock().upgrade().map(|meter| meter.read());
         let progress = match (metered, of_log) {

@@ -40,6 +40,9 @@ pub struct RaftView {
     pub leader_commit: Index,
     /// Highest index that is applied to the databases.
     pub applied_index: Index,
+    /// Whether this server has committed entries that it can apply without hearing from a leader. Databases
+    /// that a start has preloaded are ahead of both indexes, so their server has nothing to apply.
+    pub is_applying: bool,
     /// Last index of the newest snapshot.
     pub snapshot_index: Index,
     /// Whether this server is transferring its leadership.

@@ -244,7 +244,8 @@ impl Watcher {
 
     /// Publishes the view if that is due, and otherwise starts the timer. Must be called before the Raft
     /// thread waits for an event. The thread must then wait for [`Watcher::delayed`] too.
-    pub fn refresh(&mut self, core: &Raft, now: Time, peers: &Peers, log: &LogSource) {
+    /// `is_preloaded` says that the databases are ahead of the core's applied index.
+    pub fn refresh(&mut self, core: &Raft, is_preloaded: bool, now: Time, peers: &Peers, log: &LogSource) {
         // A deadline that is already past, such as the first heartbeat to a new server, shows no pause.
         self.core_deadline = core.deadline().map(|deadline| deadline.max(now));
         self.is_urgent |= self.view.lag != core.follower_lag();
@@ -261,6 +262,7 @@ impl Watcher {
                 self.view.leaderless_since = now;
             }
             self.update_view(core, log);
+            self.view.is_applying = !is_preloaded && self.view.applied_index < self.view.commit_index;
             self.view.loading = self.backlogs.of_this_server(core, &self.view);
             self.view.transfers = self.backlogs.of_followers(core, &self.view, now);
             if self.view.leader.is_none() {
