@@ -198,3 +198,26 @@ def test_the_files_are_checked_soon_after_a_quick_start(serve):
     wait_for("the repair of the page", lambda: "page-cache has lost 1 " in node.log.read_text(), 90)
     node.restart()
     assert cluster.query(ROWS) == expected
+
+
+@pytest.mark.parametrize("options", [["--disk-mode"], []], ids=["disk", "memory"])
+def test_a_first_node_reports_its_start_without_a_quorum(serve, options):
+    """The node has its data, although no leader has confirmed the commits. It must not count as loading."""
+    cluster = serve(3, *options)
+    first, *others = cluster.members
+    # A start applies the log early only if the log is too long to stay in memory.
+    fill(cluster, 48)
+    recorded = first.directory / "committed"
+    [(last,)] = cluster.query("SELECT last_index FROM dqlite_status")
+    wait_for(
+        "the record of the last commit",
+        lambda: recorded.exists() and int.from_bytes(recorded.read_bytes()[:8], "little") >= last,
+    )
+    for node in others:
+        node.kill()
+    for end in first.stop, first.kill:
+        end()
+        first.log.write_text("")
+        first.start()
+        wait_for("the report of the start", first.was_ready)
+        assert "stop no other node" in first.log.read_text()
