@@ -49,3 +49,10 @@ def test_a_crate_has_no_fixtures_and_no_private_keys(run, work, package, folder)
     files = [path for name in names if (path := ROOT / folder / name).exists()]
     key = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY-----(\s|\\n?)+[A-Za-z0-9+/]{16}")
     assert [path for path in files if key.search(path.read_bytes())] == []
+
+
+def test_the_chart_is_complete_without_the_repository():
+    chart = ROOT / "packaging/helm/dqlite"
+    assert [path for path in chart.rglob("*") if path.is_symlink()] == []
+    rules = (ROOT / "docs/alerts.yml").read_text()
+    assert (chart / "alerts.yml").read_text() == rules, f"run: cp docs/alerts.yml {chart}"
