@@ -151,6 +151,10 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("This program", &["completions"]),
 ];
 
+/// Words that are no subcommands, but that people know from similar tools.
+const GUESSED_COMMANDS: &str = "alive cluster health healthcheck healthy help info leader members nodes ping \
+    ready servers show start stop verify version wait";
+
 /// Returns the clap definition of the whole command line: the arguments of the SQL shell, and all
 /// subcommands.
 fn definition() -> clap::Command {
@@ -279,7 +283,7 @@ fn main() -> ExitCode {
         for sentence in option_warnings::warnings(&definition, &matches) {
             eprintln!("{}: {sentence}", program_name());
         }
-        run(&matches)
+        run(&matches, word.is_some())
     });
     let outcome = done.unwrap_or_else(|error| {
         if let Some(problem) =
@@ -322,13 +326,14 @@ fn activity(name: &str, given: &ArgMatches) -> Option<&'static str> {
     }
 }
 
-/// Runs the subcommand that `matches` names, or the SQL shell if there is none.
-fn run(matches: &ArgMatches) -> Result<CommandOutcome, clap::Error> {
+/// Runs the subcommand that `matches` names, or the SQL shell if there is none. `is_name_first` says that
+/// the name of the shell's database is the first argument, where a subcommand would stand.
+fn run(matches: &ArgMatches, is_name_first: bool) -> Result<CommandOutcome, clap::Error> {
     // The application that `dqlite run` starts must inherit the signal settings unchanged.
     if matches.subcommand_name() != Some("run") {
         survive_file_size_limit();
     }
-    let Some((name, given)) = matches.subcommand() else { return run_shell(matches) };
+    let Some((name, given)) = matches.subcommand() else { return run_shell(matches, is_name_first) };
     if wants_json(given) {
         progress::disable();
     }
@@ -379,7 +384,7 @@ fn opening_sqlite_files(subcommand: impl FnOnce() -> CommandOutcome + Send) -> C
 /// Runs the SQL shell. If the database does not exist and its name resembles a subcommand, also prints a
 /// hint. The hint comes before the shell reads its input. If the SQL was given as an argument, the hint comes
 /// only after that SQL has failed.
-fn run_shell(matches: &ArgMatches) -> Result<CommandOutcome, clap::Error> {
+fn run_shell(matches: &ArgMatches, is_name_first: bool) -> Result<CommandOutcome, clap::Error> {
     let cluster = ClusterArguments::from_arg_matches(matches)?;
     let name = matches.get_one::<String>("database").expect("clap demands a database");
     let hint =
@@ -388,7 +393,12 @@ fn run_shell(matches: &ArgMatches) -> Result<CommandOutcome, clap::Error> {
     if !has_sql {
         hint();
     }
-    let outcome = shell::run(shell::ShellArguments::from_arg_matches(matches)?, takes_servers);
+    // Other names must keep working without SQL, because a script may pass an empty file to a new database.
+    let may_be_command = is_name_first
+        || similar_command(name).is_some()
+        || GUESSED_COMMANDS.split(' ').any(|word| word.eq_ignore_ascii_case(name));
+    let outcome =
+        shell::run(shell::ShellArguments::from_arg_matches(matches)?, may_be_command, takes_servers);
     if has_sql && outcome != CommandOutcome::Good {
         hint();
     }

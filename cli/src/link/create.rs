@@ -21,7 +21,9 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
-use dqlite::tooling::link_files::{CLUSTER_PARAMETER, COPIES, PageSession, Uri, UriOptions, is_link};
+use dqlite::tooling::link_files::{
+    CLUSTER_PARAMETER, COPIES, PageSession, Uri, UriOptions, is_link, record_path,
+};
 use dqlite::tooling::rights::Right;
 use serde::Serialize;
 
@@ -42,6 +44,11 @@ use crate::output::{CommandOutcome, failed, print_json, print_warning, printable
 const USAGE: &str = "dqlite link [OPTIONS] -s <ADDRESS,...> [--move] <DATABASE> <FILE>
        dqlite link [OPTIONS] --move-back <FILE>";
 
+/// Position in page 1 of the b-tree header of `sqlite_schema`.
+const SCHEMA_HEADER_OFFSET: usize = 100;
+/// Start of that header in a database without tables: a leaf page, with no free block and no cell.
+const EMPTY_SCHEMA_HEADER: [u8; 5] = [0x0d, 0, 0, 0, 0];
+
 /// Puts a link to a database where a SQLite program expects its file
 ///
 /// The link file has one line, with the servers, the certificate and the time limit. A program that is
@@ -59,8 +66,8 @@ pub struct LinkArguments {
     cluster: ClusterArguments,
     #[command(flatten)]
     parameters: Parameters,
-    /// Make it an error to open a copy of the link. Otherwise its first write warns that it changes the
-    /// original
+    /// Make it an error to open a copy of the link. Otherwise a copy in the link's directory can only read,
+    /// and a copy elsewhere warns that it changes the original
     #[arg(long)]
     refuse_copies: bool,
     /// If FILE is a SQLite database, move it into the cluster. A copy stays in FILE.before-dqlite
@@ -93,6 +100,9 @@ struct Linked<'a> {
     uri: String,
     /// Whether the database exists in the cluster. If not, the application's first write creates it.
     database_exists: bool,
+    /// Whether the database has no tables. The field is left out if it has some.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    database_is_empty: bool,
     #[serde(flatten)]
     of_move: Option<MoveOutput>,
 }
@@ -138,10 +148,16 @@ impl LinkArguments {
             check_place(&path)?;
             self.confirm_other_database(&path, database)?;
         }
-        let met = PageSession::open(&options)
-            .and_then(|mut session| Ok((session.begin_read()?, session.cluster())));
+        let met = PageSession::open(&options).and_then(|mut session| {
+            let exists = session.begin_read()?.exists;
+            let mut header = EMPTY_SCHEMA_HEADER;
+            if exists {
+                session.read(1, SCHEMA_HEADER_OFFSET, &mut header)?;
+            }
+            Ok((exists, header == EMPTY_SCHEMA_HEADER, session.cluster()))
+        });
         let right = if has_data { Right::WritePages } else { Right::ReadOnly };
-        let (view, cluster) = met.map_err(|error| {
+        let (exists, is_empty, cluster) = met.map_err(|error| {
             let problem = foreign_messages::with_needed_right(&error.message, right);
             anyhow!("{problem}. No link file was written")
         })?;
@@ -175,10 +191,18 @@ impl LinkArguments {
             written.with_context(|| format!("cannot write {}", path.display()))?;
         }
         let file = &file.to_string_lossy();
-        let database_exists = view.exists || has_data;
+        let database_exists = exists || has_data;
+        let database_is_empty = is_empty && !has_data;
         self.print(
             database,
-            &Linked { result: "done", file, uri: uri.to_string(), database_exists, of_move },
+            &Linked {
+                result: "done",
+                file,
+                uri: uri.to_string(),
+                database_exists,
+                database_is_empty,
+                of_move,
+            },
         );
         Ok(())
     }
@@ -219,6 +243,9 @@ impl LinkArguments {
             Some(_) => println!("There was no SQLite file to move."),
             None => {}
         }
+        if linked.database_is_empty {
+            println!("{}", printable(&empty_database_advice(Path::new(linked.file))));
+        }
         println!("Start your program with: {} run -- PROGRAM", program_name());
     }
 
@@ -231,6 +258,18 @@ impl LinkArguments {
         }
         Uri::from_link(format!("{uri}\n").as_bytes()).map_err(anyhow::Error::msg)
     }
+}
+
+/// Returns the advice for a link to an empty database. To an application, the link is a file that exists.
+fn empty_database_advice(file: &Path) -> String {
+    let link = file.canonicalize().unwrap_or_else(|_| file.into());
+    format!(
+        "The database is empty. A program that creates its tables or its first user only when its file is \
+         missing will skip that step. For such a program, remove {} and {}, start the program once so that \
+         it creates its file, stop it, and repeat this command with --move.",
+        link.display(),
+        record_path(&link).display()
+    )
 }
 
 /// Warns if the link file at `path` has parameters that the `new` URI lacks. Otherwise a safeguard such as

@@ -53,6 +53,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
 use crate::cluster::arguments::{AgeArgument, ClusterArguments, explained_read, runtime};
+use crate::database::list::{databases, shown};
 use crate::error::render;
 use crate::failure::SqlWorkError;
 use crate::foreign_messages;
@@ -105,11 +106,21 @@ struct ShellSession<'a> {
     /// A message that says up to which statement the input is committed. It is printed after a failure or a
     /// fatal signal. `None` if nothing has been committed.
     committed: Option<Leftover>,
+    /// Whether the input has had a statement, or a dot command other than `.quit` and `.exit`.
+    has_input: bool,
 }
 
 /// Runs the shell until its input ends, and returns the exit code. `takes_servers` returns whether the
 /// subcommand with a given name has the option `-s`, or `None` if there is no such subcommand.
-pub fn run(arguments: ShellArguments, takes_servers: fn(&str) -> Option<bool>) -> CommandOutcome {
+///
+/// `may_be_command` says that the user may have meant the database's name as a subcommand. The shell then
+/// fails if it gets no SQL and the database does not exist. Otherwise a script would take the exit code of
+/// `dqlite -s ADDRESS status` for that of a healthy cluster.
+pub fn run(
+    arguments: ShellArguments,
+    may_be_command: bool,
+    takes_servers: fn(&str) -> Option<bool>,
+) -> CommandOutcome {
     let is_terminal = arguments.sql.is_none() && io::stdin().is_terminal();
     let mut session = match start(&arguments, is_terminal) {
         Ok(session) => session,
@@ -130,7 +141,11 @@ pub fn run(arguments: ShellArguments, takes_servers: fn(&str) -> Option<bool>) -
             None => session.read_standard_input(),
         }),
     };
-    let outcome = result.map_or_else(|failure| report(&failure), |()| CommandOutcome::Good);
+    let outcome = match result {
+        Ok(()) if may_be_command && !session.has_input => session.demand_database(),
+        Ok(()) => CommandOutcome::Good,
+        Err(failure) => report(&failure),
+    };
     session.runtime.block_on(session.shell.close());
     if outcome != CommandOutcome::Good {
         session.report_committed();
@@ -176,6 +191,7 @@ fn start(arguments: &ShellArguments, is_terminal: bool) -> Result<ShellSession<'
         interrupts: None,
         depth: 0,
         committed: None,
+        has_input: false,
     })
 }
 
@@ -206,6 +222,38 @@ impl ShellSession<'_> {
         Ok(self.runtime.block_on(client.connect_ahead()).map_err(explained_read)?)
     }
 
+    /// Returns the exit code for a shell that has got no SQL, and prints an error unless its database exists.
+    fn demand_database(&self) -> CommandOutcome {
+        let name = self.shell.connection.database().name();
+        // A leader that runs C dqlite lists no databases, so look for tables first.
+        let is_listed = || {
+            let listed =
+                self.runtime.block_on(databases(&self.cluster.with_short_timeout(&self.shell.client)));
+            listed.is_ok_and(|listed| listed.iter().any(|database| database.name == name))
+        };
+        match self.has_empty_schema() {
+            Ok(true) if !is_listed() => {
+                warn(&format!(
+                    "Error: there is no database {}, and no SQL was given, so nothing was done. A command \
+                     stands before all options, and `{} --help` lists the commands",
+                    shown(name),
+                    crate::output::program_name()
+                ));
+                CommandOutcome::Unusable
+            }
+            Ok(_) => CommandOutcome::Good,
+            Err(error) => report(&explained_read(error).into()),
+        }
+    }
+
+    fn has_empty_schema(&self) -> Result<bool, dqlite::Error> {
+        let timeout = CONTACT_TIMEOUT.min(self.cluster.timeout());
+        let database = self.shell.connection.database().with_timeout(timeout);
+        let counts: Vec<i64> =
+            self.runtime.block_on(database.query_as("SELECT count(*) FROM sqlite_master", params![]))?;
+        Ok(counts == [0])
+    }
+
     /// After a failure, prints which part of the input was committed, and what the failed statement or dot
     /// command may have committed.
     fn report_committed(&mut self) {
@@ -226,6 +274,7 @@ impl ShellSession<'_> {
     }
 
     fn execute(&mut self, statement: &str) -> Result<(), SqlWorkError> {
+        self.has_input = true;
         let writes = || !outline(statement).only_reads;
         let executed = self.until_interrupt(writes, async |shell| shell.execute(statement).await);
         executed.map_err(|failure| self.with_advice(failure))
@@ -240,11 +289,9 @@ impl ShellSession<'_> {
         if !is_missing || connection.is_in_transaction() {
             return failure;
         }
-        let database = connection.database().with_timeout(CONTACT_TIMEOUT.min(self.cluster.timeout()));
-        let count = database.query_as("SELECT count(*) FROM sqlite_master", params![]);
-        match self.runtime.block_on(count).as_deref() {
-            Ok([0]) => {
-                let name = database.name();
+        match self.has_empty_schema() {
+            Ok(true) => {
+                let name = connection.database().name();
                 let command = self.cluster.command("status", "--table databases");
                 SqlWorkError::Other(anyhow!(
                     "{failure}. The database {name} is empty. To list all databases: {command}"

@@ -189,6 +189,7 @@ impl ShellSession<'_> {
                         Err(_) => Err(SqlWorkError::Other(anyhow!("the command is not UTF-8"))),
                     };
                     let goes_on = done.map_err(|failure| input.at(piece.line, failure))?;
+                    self.has_input |= goes_on;
                     self.count(input, self.shell.may_commit);
                     return Ok(goes_on);
                 }
