@@ -74,6 +74,8 @@ pub mod extensions {
 /// with which the command checks that cluster.
 pub mod link_files {
     pub use crate::client::link_file::*;
+    pub use crate::client::link_marker::{LinkMarker, directory_inode};
+    pub use crate::client::link_report::LinkReport;
     pub use crate::client::pages::{LINGER, PageSession, Program, UriOptions};
 }
 

@@ -49,7 +49,7 @@ pub fn remove_side_files(path: &Path) {
 }
 
 /// Returns the first bytes of a regular file, up to the maximum size of a link file.
-fn start_of(path: &Path) -> Option<Vec<u8>> {
+pub fn start_of(path: &Path) -> Option<Vec<u8>> {
     // Opening a named pipe would block until it has a writer.
     if !path.is_file() {
         return None;

@@ -34,7 +34,7 @@
 //!   SQL client, but has blocking sockets of its own.
 //! * `main_file` presents these pages to SQLite as a database file with a write-ahead log.
 //! * `link_file` parses the small text files that stand in place of an SQLite file and name a database in a
-//!   cluster.
+//!   cluster. `link_marker` and `link_report` help `dqlite run --lock` to notice that a link was replaced.
 //!
 //! [page client]: ../../docs/glossary.md#page-client
 
@@ -46,6 +46,12 @@ mod config;
 mod execution;
 #[doc(hidden)]
 pub mod link_file;
+#[cfg(target_os = "linux")]
+#[doc(hidden)]
+pub mod link_marker;
+#[cfg(target_os = "linux")]
+#[doc(hidden)]
+pub mod link_report;
 #[cfg(target_os = "linux")]
 #[doc(hidden)]
 pub mod main_file;

@@ -11,6 +11,9 @@
 //! one machine at a time, so that another machine can take over. The mount never repairs a replaced link,
 //! because the local file may hold the newest data.
 //!
+//! A link can also be replaced while no mount runs. So the mount leaves a hidden file beside each link, a
+//! [`LinkMarker`], by which `dqlite run --lock` recognises the path without the mount's help.
+//!
 //! [mount]: ../../docs/glossary.md#mount
 
 use std::fs;
@@ -18,6 +21,8 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{lchown, symlink};
 use std::path::{self, Path, PathBuf};
 
+use dqlite_client::link_file::record_path;
+use dqlite_client::link_marker::LinkMarker;
 use dqlite_protocol::config::DATABASE_NAME_MAX;
 
 use super::attributes::FileOwnership;
@@ -53,13 +58,29 @@ impl WatchedLink {
         mount_point.join(DIRECTORY_NAME).join(file_name::public(&self.database))
     }
 
-    /// Creates the link unless it exists already. Fails if anything else is at its path.
+    /// Creates the link unless it exists already, and its marker. Fails if anything else is at its path.
     pub(crate) fn create(&self, mount_point: &Path, owner: FileOwnership) -> Result<(), String> {
         let shown = self.path.display();
         let directory = self.path.ancestors().skip(1).find_map(|ancestor| ancestor.canonicalize().ok());
         if directory.is_some_and(|directory| directory.starts_with(mount_point)) {
             return Err(format!("the link {shown} would be inside the mount: name the program's own path"));
         }
+        let created = self.create_symbolic_link(mount_point, owner);
+        // A file in the link's place gets a marker too, because an application that has started before the
+        // mount may be writing to that file. But a link file keeps its record.
+        let is_unmarked_file = || {
+            self.path.symlink_metadata().is_ok_and(|found| found.is_file())
+                && !record_path(&self.path).exists()
+        };
+        if created.is_ok() || is_unmarked_file() {
+            // The link works without a marker, for example in a read-only directory.
+            let _ = LinkMarker::write(&self.path, &self.database, Some(mount_point));
+        }
+        created
+    }
+
+    fn create_symbolic_link(&self, mount_point: &Path, owner: FileOwnership) -> Result<(), String> {
+        let shown = self.path.display();
         match symlink(self.target(mount_point), &self.path) {
             Ok(()) => {
                 // The owner of a link matters only in sticky directories such as /tmp.

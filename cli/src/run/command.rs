@@ -36,8 +36,8 @@ const LOCK_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// it cannot be started.
 ///
 /// With --lock, this process first waits for the lock, and then stays to renew it and to pass on signals. If
-/// it loses the lock, or the program its mount, it kills the program and all its children, and the exit code
-/// is 75. It preloads nothing if the libraries are not installed.
+/// it loses the lock, or the program its mount or link, it kills the program and all its children, and the
+/// exit code is 75. It preloads nothing if the libraries are not installed.
 #[derive(clap::Args)]
 #[command(mut_arg("certificate", |certificate| certificate.requires("lock")))]
 pub struct RunArguments {

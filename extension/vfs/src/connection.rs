@@ -31,7 +31,7 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
-use dqlite_client::main_file::codes::{IOERR_LOCK, IOERR_READ, IOERR_WRITE, is_contention};
+use dqlite_client::main_file::codes::{IOERR_LOCK, IOERR_READ, IOERR_WRITE, READONLY, is_contention};
 use dqlite_client::main_file::first_page::{self, PLACEHOLDER_PAGES};
 use dqlite_client::main_file::wal::ConnectionWal;
 use dqlite_client::main_file::{
@@ -63,6 +63,8 @@ pub struct ExtensionConnection {
     pub must_exist: Option<String>,
     /// A warning to print at the first write, for a connection that was opened through a copy of a link file.
     pub write_warning: Option<String>,
+    /// The reason with which writes fail, if that copy lies beside its original.
+    pub write_refusal: Option<String>,
     /// Path of the link file through which the database was opened. `None` if it was opened by URI.
     pub link_path: Option<PathBuf>,
 }
@@ -79,6 +81,7 @@ impl ExtensionConnection {
             is_leaving_wal: false,
             must_exist: None,
             write_warning: None,
+            write_refusal: None,
             link_path: None,
         }
     }
@@ -144,6 +147,9 @@ impl ExtensionConnection {
     pub fn lock_for_writing(&mut self) -> Result<(), Error> {
         if self.phase == TransactionPhase::Idle {
             return Ok(());
+        }
+        if let Some(reason) = &self.write_refusal {
+            return Err(error(READONLY, reason.clone()));
         }
         if let Err(error) = self.main.lock() {
             if is_contention(&error) {

@@ -22,6 +22,7 @@
 //! | `file` | implements the `sqlite3_io_methods` of a database in a cluster |
 //! | `connection` | turns SQLite's locks and WAL writes into transactions of the page client |
 //! | `busy` | turns the sleeps of SQLite's busy handler into a fair wait for the write lock |
+//! | `lock_holder` | reports links to `dqlite run --lock`, and refuses local files in their place |
 //! | `pragma` | classifies the pragmas that cannot work as they do on a local file |
 //! | `self_test` | checks at load time that this SQLite commits in a way that the extension recognizes |
 //! | `process_hooks`, `memory` | handle signals, `fork`, `exit` and allocation failures in the application |
@@ -38,6 +39,7 @@ mod diagnostics;
 mod file;
 mod file_name;
 mod link;
+mod lock_holder;
 mod memory;
 mod opening;
 mod overlay;

@@ -13,12 +13,17 @@
 //!   leads to the cluster. The extension prints a warning, and recreates the link file if the application
 //!   opens it for writing.
 //! * If `app.db` has become an ordinary SQLite database, the extension uses that local database and warns
-//!   that it is not replicated.
+//!   that it is not replicated. Under `dqlite run --lock`, it refuses to open that database for writing.
 //!
 //! To make copies recognizable, `dqlite link` stores the link's own path in the link file. For example, after
-//! `cp /data/app.db /data/backup.db`, the file `backup.db` still contains the path `/data/app.db`. The first
-//! write through `backup.db` then prints a warning. If the URI has the parameter `copies=refuse`, opening
-//! `backup.db` fails instead.
+//! `cp /data/app.db /data/backup.db`, the file `backup.db` still contains the path `/data/app.db`. What happens
+//! then depends on where the copy is:
+//!
+//! * A copy beside its original can read, but its writes fail. Applications make such copies for a dry run or
+//!   as a backup, and do not expect them to change the real data.
+//! * A copy elsewhere prints a warning at its first write, because deployments distribute links by copying.
+//!
+//! With the parameter `copies=warn`, every copy only warns. With `copies=refuse`, opening any copy fails.
 //!
 //! `client/src/link_file.rs` defines the file formats.
 //!
@@ -29,11 +34,14 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 
+use dqlite_client::link_marker::{LinkMarker, directory_inode};
 use dqlite_client::main_file::codes::READONLY_DBMOVED;
 use dqlite_client::main_file::{Error, PAGE_SIZE, error};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
-use crate::link_file::{COPIES, DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Typo, Uri, has_stray_edge, record_path};
+use crate::link_file::{
+    CLUSTER_PARAMETER, COPIES, DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Typo, Uri, has_stray_edge, record_path,
+};
 
 /// The location of a database in a cluster, taken from a link file or from a URI.
 pub struct Link {
@@ -42,6 +50,8 @@ pub struct Link {
     pub uri: Uri,
     /// A warning to print at the first write. Set if the link file is a copy of another link file.
     pub write_warning: Option<String>,
+    /// The reason with which writes fail. Set if the link file is a copy that lies beside its original.
+    pub write_refusal: Option<String>,
     /// Path of the link file. `None` if the application passed a URI.
     pub path: Option<PathBuf>,
     /// A likely typing error in the URI, which causes a warning when the database is opened.
@@ -56,7 +66,7 @@ impl From<Uri> for Link {
             text: format!("the name {:?} begins or ends with a blank or a quote", uri.name),
             forbids_creation: false,
         });
-        Link { uri, write_warning: None, path: None, typo }
+        Link { uri, write_warning: None, write_refusal: None, path: None, typo }
     }
 }
 
@@ -82,12 +92,94 @@ impl Link {
                 uri.name
             )
         });
+        let neighbour =
+            if uri.parameter(COPIES) == Some("warn") { None } else { original_beside(&uri, path) };
+        let write_refusal = neighbour.map(|original| {
+            format!(
+                "{} is a copy of the link {}, and no copy of the data. The write was refused, because it \
+                 would change the original database {:?}. `dqlite backup` copies the data; `dqlite link` \
+                 makes this path a link of its own",
+                path.display(),
+                original.display(),
+                uri.name
+            )
+        });
         match write_warning {
             Some(reason) if uri.parameter(COPIES) == Some("refuse") => Err(reason),
             _ => {
                 resolve_files(&mut uri, path);
-                Ok(Link { uri, write_warning, path: Some(path.into()), typo: None })
+                Ok(Link { uri, write_warning, write_refusal, path: Some(path.into()), typo: None })
             }
+        }
+    }
+}
+
+/// Returns the path of the original, if the link file at `path` is a copy that lies beside its original.
+///
+/// The original is found by its file name alone, because the directory may have been moved, or the original
+/// may itself have been deployed from elsewhere. A renamed link has no such neighbour, and a hard link is the
+/// same file as its neighbour. A copy that was edited to name another database does not count either.
+fn original_beside(uri: &Uri, path: &Path) -> Option<PathBuf> {
+    /// The size of every SQLite database is a multiple of this number.
+    const PAGE_SIZE_MIN: u64 = 512;
+
+    let original = path.with_file_name(Path::new(uri.parameter(ORIGINAL)?).file_name()?);
+    if original == path {
+        return None;
+    }
+    let own = path.metadata().ok()?;
+    let other = original.metadata().ok()?;
+    // Opening and closing a local database would release the POSIX locks that the application holds on it.
+    let may_be_link = other.is_file() && (other.len() == own.len() || other.len() % PAGE_SIZE_MIN != 0);
+    if !may_be_link || (own.dev(), own.ino()) == (other.dev(), other.ino()) {
+        return None;
+    }
+    let other = Uri::from_link(&read_link_text(&original).ok()?).ok()?;
+    let agree_on = |name| uri.parameter(name).is_some() && uri.parameter(name) == other.parameter(name);
+    let is_same_database = other.name == uri.name && (agree_on(CLUSTER_PARAMETER) || agree_on("servers"));
+    (is_same_database && agree_on(ORIGINAL)).then_some(original)
+}
+
+/// Reads a link file or its hidden file, up to one byte more than such a file may have.
+fn read_link_text(path: &Path) -> io::Result<Vec<u8>> {
+    let mut content = Vec::new();
+    File::open(path)?.take(LINK_BYTES_MAX as u64 + 1).read_to_end(&mut content)?;
+    Ok(content)
+}
+
+/// The hidden file beside a path, which shows that the path is or has been a link.
+pub enum HiddenLinkFile {
+    Missing,
+    Record(LinkRecord),
+    /// A [`LinkMarker`], from which the link cannot be restored.
+    Marker,
+    /// A file that cannot be read or parsed. Contains the message for a path whose link is gone.
+    Unreadable(String),
+}
+
+impl HiddenLinkFile {
+    /// Reads the hidden file that belongs to the path `link`.
+    pub fn beside(link: &Path) -> HiddenLinkFile {
+        let path = record_path(link);
+        // Most paths are local databases without a record. Opening those must not need an extra file
+        // descriptor.
+        if !path.is_file() {
+            return HiddenLinkFile::Missing;
+        }
+        let content = read_link_text(&path).map_err(|error| error.to_string());
+        if let Some(marker) = content.as_deref().ok().and_then(LinkMarker::parse) {
+            return if marker.belongs_to(link) { HiddenLinkFile::Marker } else { HiddenLinkFile::Missing };
+        }
+        match content.and_then(|content| Uri::from_link(&content)) {
+            Ok(mut uri) => {
+                let directory_inode = uri.parameter(DIRECTORY).and_then(|inode| inode.parse().ok());
+                uri.parameters.retain(|(name, _)| name != DIRECTORY);
+                HiddenLinkFile::Record(LinkRecord { uri, directory_inode })
+            }
+            Err(reason) => HiddenLinkFile::Unreadable(format!(
+                "its link is gone, and the record {} cannot be read ({reason}): repeat `dqlite link`",
+                path.display()
+            )),
         }
     }
 }
@@ -102,34 +194,13 @@ pub struct LinkRecord {
 }
 
 impl LinkRecord {
-    /// Reads the record that belongs to the path `link`. Returns `None` if the path has no record.
-    pub fn beside(link: &Path) -> Result<Option<LinkRecord>, String> {
-        let path = record_path(link);
-        // Most paths are local databases without a record. Opening those must not need an extra file
-        // descriptor.
-        if !path.is_file() {
-            return Ok(None);
-        }
-        let mut content = Vec::new();
-        let read =
-            File::open(&path).and_then(|file| file.take(LINK_BYTES_MAX as u64 + 1).read_to_end(&mut content));
-        let uri = read.map_err(|error| error.to_string()).and_then(|_| Uri::from_link(&content));
-        let mut uri = uri.map_err(|reason| {
-            let path = path.display();
-            format!("its link is gone, and the record {path} cannot be read ({reason}): repeat `dqlite link`")
-        })?;
-        let directory_inode = uri.parameter(DIRECTORY).and_then(|inode| inode.parse().ok());
-        uri.parameters.retain(|(name, _)| name != DIRECTORY);
-        Ok(Some(LinkRecord { uri, directory_inode }))
-    }
-
     /// Whether the link that was created at `original` is at `link` because its directory was moved or
     /// mounted elsewhere, rather than because the link was copied.
     ///
     /// In both cases the link is not at the path that it names. But a directory keeps its inode number when
     /// it is moved, and the record contains the inode number of the directory in which the link was created.
     fn has_moved_with(&self, original: &str, link: &Path) -> bool {
-        let inode = link.parent().and_then(|directory| directory.metadata().ok()).map(|found| found.ino());
+        let inode = directory_inode(link);
         self.uri.parameter(ORIGINAL) == Some(original) && inode.is_some() && inode == self.directory_inode
     }
 
@@ -187,7 +258,7 @@ impl LinkRecord {
     }
 }
 
-/// Returns the warning for a path that has a record, but where a local database has replaced the link file.
+/// Returns the warning for a path that has a hidden file, but where a local database has replaced the link.
 pub fn replaced(link: &Path) -> String {
     format!(
         "{} has been a link to a cluster, and is a local file now: what is written to it is NOT replicated. \

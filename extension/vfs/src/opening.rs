@@ -29,9 +29,9 @@ use super::c_types::{
 };
 use super::connection::ExtensionConnection;
 use super::diagnostics::{report, warn};
-use super::link::{self, Link, LinkRecord};
+use super::link::{self, HiddenLinkFile, Link};
 use super::routines::Routines;
-use super::{file, memory};
+use super::{file, lock_holder, memory};
 use crate::link_file::{self, LINK_BYTES_MAX, START_BYTES, Uri, VFS_NAME};
 
 /// URI parameters that make SQLite skip locking. They are switched off for a database in a cluster, because a
@@ -147,9 +147,9 @@ impl Opening {
     fn open_path(&self, given: &Uri, c_path: &CStr) -> Result<c_int, Error> {
         let refuse = |reason: String| error(CANTOPEN, reason);
         let path = Path::new(OsStr::from_bytes(c_path.to_bytes()));
-        let record = LinkRecord::beside(path);
+        let hidden = HiddenLinkFile::beside(path);
         let asks_for_cluster = given.parameter("vfs") == Some(VFS_NAME);
-        let may_be_new = !asks_for_cluster && matches!(record, Ok(None));
+        let may_be_new = !asks_for_cluster && matches!(hidden, HiddenLinkFile::Missing);
         let (code, flags) = self.open_local(if may_be_new { self.flags } else { self.flags & !OPEN_CREATE });
         let content = match code {
             OK => self.content(),
@@ -159,22 +159,29 @@ impl Opening {
         if !matches!(content, PathContent::Link(_)) && may_be_new {
             return Ok(code);
         }
-        if matches!(content, PathContent::Other) && !asks_for_cluster {
-            if code == OK {
-                warn(&self.routines, &link::replaced(path));
-            }
-            return Ok(code);
-        }
+        let is_local = match content {
+            PathContent::Link(_) => false,
+            PathContent::Empty => matches!(hidden, HiddenLinkFile::Marker),
+            // A link file that cannot be opened, for example for lack of descriptors, was not replaced.
+            PathContent::Other if code != OK && !asks_for_cluster => return Ok(code),
+            PathContent::Other => true,
+        };
         // SAFETY: `self.file` has been passed to SQLite's `xOpen`.
         unsafe { Sqlite3File::close(self.file) };
-        let (mut link, flags) = match (content, record) {
-            (PathContent::Link(line), record) => (Link::read(&line, path, record.ok().flatten()), flags),
-            (PathContent::Empty, Ok(Some(record))) => {
+        if is_local && !asks_for_cluster {
+            return self.open_replaced_link(path);
+        }
+        let (mut link, flags) = match (content, hidden) {
+            (PathContent::Link(line), HiddenLinkFile::Record(record)) => {
+                (Link::read(&line, path, Some(record)), flags)
+            }
+            (PathContent::Link(line), _) => (Link::read(&line, path, None), flags),
+            (PathContent::Empty, HiddenLinkFile::Record(record)) => {
                 warn(&self.routines, &record.explain(path));
                 let may_write = record.restore(path, self.flags & OPEN_READWRITE != 0);
                 (record.into_link(path), if may_write { self.flags } else { read_only(self.flags) })
             }
-            (PathContent::Empty, Err(reason)) => return Err(refuse(reason)),
+            (PathContent::Empty, HiddenLinkFile::Unreadable(reason)) => return Err(refuse(reason)),
             _ => return Err(refuse("this is no link file, and the URI has no servers=HOST:PORT".into())),
         };
         let link = link.as_mut().map_err(|reason| refuse(reason.clone()))?;
@@ -186,9 +193,30 @@ impl Opening {
                 link.uri.set(name, value);
             }
         }
+        if let Some(token) = self.token_of_writer().filter(|_| link.write_refusal.is_none()) {
+            lock_holder::report_link(&token, path);
+        }
         // The link file exists, so from the application's point of view the database exists. Allow creating
         // it in the cluster even if the application did not pass `SQLITE_OPEN_CREATE`.
         self.open_cluster(link, flags | OPEN_CREATE, c_path)
+    }
+
+    /// Returns the fencing token, if a process under `dqlite run --lock` opens the file for writing.
+    fn token_of_writer(&self) -> Option<FencingToken> {
+        if self.flags & OPEN_READWRITE == 0 { None } else { own_token() }
+    }
+
+    /// Opens a local database at a path that has been a link, with a warning. Under `dqlite run --lock`, such
+    /// a database can only be opened for reading.
+    fn open_replaced_link(&self, path: &Path) -> Result<c_int, Error> {
+        if let Some(token) = self.token_of_writer() {
+            return Err(error(CANTOPEN, lock_holder::refuse_local_file(&token, path)));
+        }
+        let (code, _) = self.open_local(self.flags);
+        if code == OK {
+            warn(&self.routines, &link::replaced(path));
+        }
+        Ok(code)
     }
 
     /// Opens the path as a local file. Returns SQLite's result code and the output flags, which say whether
@@ -239,6 +267,7 @@ impl Opening {
         let mut connection = ExtensionConnection::new(Box::new(session));
         connection.must_exist = must_exist.then(|| link.uri.name.clone());
         connection.write_warning.clone_from(&link.write_warning);
+        connection.write_refusal.clone_from(&link.write_refusal);
         connection.link_path.clone_from(&link.path);
         for name in WITHOUT_LOCKS {
             // SAFETY: `self.path` is the path of a main database, and SQLite reads these parameters only

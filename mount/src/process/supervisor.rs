@@ -212,7 +212,12 @@ impl MountSupervisor<'_> {
         earlier: Option<&ClusterName>,
     ) -> Result<(SupervisedWorker, ClusterName), String> {
         let Some(earlier) = earlier else {
-            self.settings.links.iter().try_for_each(|link| link.create(path, self.settings.rights))?;
+            // Go on after a failure, so that every replaced link gets its marker.
+            let mut created = Ok(());
+            for link in &self.settings.links {
+                created = created.and(link.create(path, self.settings.rights));
+            }
+            created?;
             return self.prepare(&self.installed_program.clone(), true);
         };
         self.prepare_reload(path).or_else(|problem| {

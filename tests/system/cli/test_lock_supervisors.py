@@ -122,6 +122,44 @@ def test_systemd_hears_the_program_and_a_waiter_from_its_main_process(locked, st
     assert [each for each in hear(serving[1][0]) if each[0] != "WATCHDOG=1"] == [("STATUS=", 0), *serving]
 
 
+FAMILY = """
+import os, signal, socket
+manager = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+manager.connect(os.environ["NOTIFY_SOCKET"].replace("@", "\\0"))
+if os.fork() == 0:
+    manager.send(f"MAINPID={os.getpid()}\\nSTOPPING=1".encode())
+    manager.send(b"WATCHDOG=1")
+    os._exit(0)
+os.wait()
+reading, writing = os.pipe()
+if successor := os.fork():
+    manager.send(f"MAINPID={successor}\\nREADY=1".encode())
+    os.write(writing, b"x")
+else:
+    os.read(reading, 1)
+    manager.send(b"STATUS=Successor")
+signal.pause()
+"""
+
+
+def test_systemd_hears_children_from_another_process_than_the_main_one(locked, start, work):
+    senders = {}
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(f"\0{work}")
+        manager.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+        manager.settimeout(PATIENCE_S)
+        process, _ = start("unit", *locked, sys.executable, "-c", FAMILY, env={"NOTIFY_SOCKET": f"@{work}"})
+        for _ in range(4):
+            text, control, _, _ = manager.recvmsg(4096, 4096)
+            senders[text.decode()] = struct.unpack("3i", control[0][2])[0]
+    is_main = {text: sender == process.pid for text, sender in senders.items()}
+    assert is_main == {"STOPPING=1": False, "WATCHDOG=1": False, "READY=1": True, "STATUS=Successor": True}
+    # systemd finds the unit of a sender through its process, which must therefore still exist.
+    assert command_line(senders["STOPPING=1"])
+    process.kill()
+    wait_for("the end of the helper", lambda: not command_line(senders["STOPPING=1"]))
+
+
 # A file capability has these effects: no dumps, and no signal at the death of the parent.
 HIDING = """
 import ctypes, os, signal

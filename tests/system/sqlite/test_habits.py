@@ -132,6 +132,36 @@ def test_a_copy_warns_at_its_first_write_and_a_moved_directory_does_not(files):
     assert rows() == 9
 
 
+def test_a_copy_beside_its_original_reads_and_cannot_write(files):
+    os.mkdir("site")
+    link("site/db")
+    os.rename("site", "moved")
+    os.mkdir("deployed")
+    copies = [shutil.copy(path, f"{path}.test") for path in ("link", "moved/db", shutil.copy("link", "deployed"))]
+    code = """
+        for name in sys.argv[1:]:
+            db = connect(name)
+            for sql in "DELETE FROM t", "VACUUM", "SELECT a FROM t":
+                show(db, sql)"""
+    output, errors = python(code, *copies)
+    assert output.splitlines() == ["SQLITE_READONLY", "SQLITE_READONLY", "[(42,)] a"] * 3
+    assert "link.test is a copy of the link" in errors
+
+
+def test_other_names_of_a_link_in_its_directory_can_write(files):
+    link("second")
+    link("old")
+    os.rename("old", "renamed")
+    os.link("link", "hard")
+    os.symlink("link", "symbolic")
+    link("lenient", "-p", "copies=warn")
+    shutil.copy("lenient", "allowed")
+    Path("edited").write_text(Path("link").read_text().replace(f"file:{NAME}?", f"file:{new_name()}?"))
+    names = ["second", "renamed", "hard", "symbolic", "allowed", "edited"]
+    code = 'for name in sys.argv[1:]: show(connect(name), f"CREATE TABLE {name} (a)")'
+    assert python(code, *names)[0].split() == ["[]"] * len(names)
+
+
 @PRELOADED
 def test_copies_can_be_refused(files):
     link("link", "--refuse-copies")

@@ -26,6 +26,7 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{self, Command, ExitCode};
+use std::sync::mpsc;
 
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -59,8 +60,15 @@ pub enum GuardCommand {
     Signal(ReceivedSignal),
 }
 
-/// The only message from the guard to `dqlite run`. The guard sends it when no process of the application is
-/// left.
+/// Message from the guard to `dqlite run`.
+#[derive(Serialize, Deserialize)]
+enum GuardEvent {
+    /// The application has started with this process ID.
+    Started(i32),
+    Finished(GuardReport),
+}
+
+/// The guard's last message to `dqlite run`. The guard sends it when no process of the application is left.
 #[derive(Serialize, Deserialize)]
 pub enum GuardReport {
     /// The application has exited by itself. `status` is its raw wait status, and `leftovers` is the number
@@ -96,10 +104,19 @@ pub fn send(mut socket: &UnixStream, message: &impl Serialize) -> io::Result<()>
 }
 
 /// Waits for the report of the guard. Returns `None` if the guard has exited without sending one.
-pub async fn report(mut socket: tokio::net::UnixStream) -> Option<GuardReport> {
+/// Meanwhile, passes the ID of the application's main process to `started`.
+pub async fn report(mut socket: tokio::net::UnixStream, started: mpsc::Sender<Pid>) -> Option<GuardReport> {
     let mut bytes = [0; MESSAGE_SIZE];
-    socket.read_exact(&mut bytes).await.ok()?;
-    postcard::from_bytes(&bytes).ok()
+    loop {
+        socket.read_exact(&mut bytes).await.ok()?;
+        match postcard::from_bytes(&bytes).ok()? {
+            GuardEvent::Started(pid) => {
+                // There is a receiver only under systemd.
+                let _ = started.send(Pid::from_raw(pid)?);
+            }
+            GuardEvent::Finished(report) => return Some(report),
+        }
+    }
 }
 
 fn receive<T: DeserializeOwned>(mut socket: &UnixStream) -> io::Result<T> {
@@ -127,7 +144,7 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
         print_warning(&format!("{survivor}. Waiting for its end"));
         while descendants.end().is_err() {}
     }
-    match report.and_then(|report| send(&socket, &report)) {
+    match report.and_then(|report| send(&socket, &GuardEvent::Finished(report))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
     }
@@ -150,6 +167,8 @@ fn guard(
         Ok(program) => Pid::from_child(&program),
         Err(error) => return Ok(GuardReport::NotStarted(error.raw_os_error().unwrap_or(libc::EINVAL))),
     };
+    // This first message cannot block, because the socket's buffer is empty.
+    send(socket, &GuardEvent::Started(program.as_raw_pid()))?;
     let (signals, forwarder) = start_signal_forwarder(socket, program)?;
     // Only now does the guard leave the session. The application was started before, so it stays in the
     // process group of `dqlite run` and keeps the controlling terminal.

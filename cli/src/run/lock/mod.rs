@@ -38,13 +38,17 @@
 //! * `systemd` forwards the application's notifications to systemd.
 //! * `mount_watch` detects that the application has lost the FUSE file system (`dqlite mount`) through which
 //!   it uses its database.
+//! * `link_watch` detects that a local file has replaced the link to the application's database.
+//! * `datagram` receives the application's messages for `systemd` and `link_watch`.
 //! * `exit_notes` handles an application that ends while the cluster is unreachable. It leaves a local file
 //!   that lets the next `dqlite run` on that machine release the lock.
 
 mod clock;
+mod datagram;
 mod descendants;
 mod exit_notes;
 pub mod guard;
+mod link_watch;
 mod mount_watch;
 mod requests;
 mod rules;

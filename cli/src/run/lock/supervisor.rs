@@ -22,6 +22,7 @@ use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{self, ExitStatus};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use dqlite::Client;
@@ -32,6 +33,7 @@ use tokio::time::timeout;
 use super::clock::now;
 use super::descendants::{Descendants, Survivor};
 use super::guard::{self, GuardCommand, GuardReport};
+use super::link_watch::LinkWatch;
 use super::requests::{LockFailure, LockRequests};
 use super::rules::Time;
 use super::statements::ContenderIdentity;
@@ -64,8 +66,8 @@ enum StopReason {
     LockFailed(LockFailure),
     /// The deadline has passed, and the guard has not reported that yet.
     Overdue,
-    /// The application can no longer use its database through `dqlite mount`. Contains the reason.
-    MountFailed(String),
+    /// The application can no longer use its database through its mount or link. Contains the reason.
+    DatabaseLost(String),
     /// This signal has cancelled the wait for the lock.
     Cancelled(i32),
 }
@@ -77,13 +79,17 @@ enum StopReason {
 pub fn run(wanted: &LockSettings, libraries: &Path, command: &[OsString]) -> io::Result<Infallible> {
     let identity = identity(wanted.timeout, &command[0])?;
     identity.export_token(wanted.database);
+    // The relay comes first, so that its helper process does not count as a part of the application.
+    let relay = systemd::Relay::create()?;
     let descendants = Descendants::adopt()?;
-    let (guard, relay) = systemd::with_relay(|| guard::start(libraries, command))?;
+    let links = LinkWatch::new(wanted.database, identity.token, descendants.clone())?;
+    let guard = systemd::with_relay(relay.as_ref(), || guard::start(libraries, command))?;
     guard.set_nonblocking(true)?;
     let (deadline, deadlines) = watch::channel(None);
     let cancellation = signals::relay(guard.try_clone()?, deadlines.clone())?;
+    let (started, main_process) = mpsc::channel();
     if let Some(relay) = relay {
-        relay.start(descendants.clone())?;
+        relay.start(main_process, descendants.clone())?;
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let _context = runtime.enter();
@@ -104,15 +110,18 @@ pub fn run(wanted: &LockSettings, libraries: &Path, command: &[OsString]) -> io:
             _ = starts.wait_for(Option::is_some) => {}
             () = systemd::feed_watchdog() => {}
         }
-        mount_watch::failure(wanted.database, descendants.clone()).await
+        tokio::select! {
+            problem = mount_watch::failure(wanted.database, descendants.clone()) => problem,
+            problem = links.failure() => problem,
+        }
     };
     let end = runtime.block_on(async {
         tokio::select! {
             biased;
-            report = guard::report(reports) => StopReason::Guard(report),
+            report = guard::report(reports, started) => StopReason::Guard(report),
             () = overdue(deadlines) => StopReason::Overdue,
             Ok(signal) = cancellation => StopReason::Cancelled(signal),
-            problem = unable => StopReason::MountFailed(problem),
+            problem = unable => StopReason::DatabaseLost(problem),
             defeat = contest.contend(extend) => StopReason::LockFailed(defeat),
         }
     });
@@ -127,6 +136,11 @@ pub fn run(wanted: &LockSettings, libraries: &Path, command: &[OsString]) -> io:
     let left = runtime.block_on(timeout(RELEASE_TIMEOUT, contest.leave()));
     if matches!(end, StopReason::Guard(Some(GuardReport::Ended { .. }))) && !matches!(left, Ok(Ok(()))) {
         print_warning(&format!("the lock of {} may not be free until it expires", contest.name));
+    }
+    if !matches!(end, StopReason::DatabaseLost(_))
+        && let Some(warning) = links.final_warning()
+    {
+        print_warning(&warning);
     }
     match status.signal() {
         Some(signal) => inherited::die_of(signal),
@@ -206,7 +220,7 @@ fn announce(
         StopReason::LockFailed(LockFailure::Replaced) => {
             lost(&format!("the lock of {name} was taken over or deleted"))
         }
-        StopReason::MountFailed(problem) => lost(problem),
+        StopReason::DatabaseLost(problem) => lost(problem),
         StopReason::Guard(None) => lost(&format!("the process {} has died", guard::NAME)),
     };
     failed(false, &printable(&problem));

@@ -7,99 +7,137 @@
 //! ignore the application's messages.
 //!
 //! `dqlite run` therefore creates a socket, and puts that socket's address into the application's
-//! `NOTIFY_SOCKET` variable. It forwards each message that arrives there to systemd, which then sees
-//! `dqlite run` as the sender.
+//! `NOTIFY_SOCKET` variable. It forwards each message of the application's main process to systemd, which
+//! then sees `dqlite run` as the sender.
+//!
+//! The messages of the application's other processes must not arrive in that way. For example, a child that
+//! says `STOPPING=1` at its own end would stop the whole unit. Nor can they be dropped, because a unit with
+//! `NotifyAccess=all` relies on them. So a helper process, `lock-notify`, forwards these messages. systemd
+//! sees a process of the unit that is not the main process, and applies the same rule as without a lock.
 //!
 //! While `dqlite run` waits for the lock, the application has not been started, and so cannot send the
 //! keep-alive messages that systemd's watchdog expects. [`feed_watchdog`] sends them during that time.
 
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixDatagram;
+use std::sync::mpsc;
 use std::time::Duration;
-use std::{env, process, thread};
+use std::{env, io, process, thread};
 
-use rustix::net::{self, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SocketAddrUnix};
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
-use rustix::process::getuid;
+use nix::sys::signal::SigSet;
+use rustix::net::{self, SocketAddrUnix};
+use rustix::process::{Pid, Signal, getpid, getppid, set_parent_process_death_signal};
 
+use super::datagram::ReceivedDatagram;
 use super::descendants::Descendants;
-use crate::run::inherited::set_variables;
+use crate::run::inherited::{fork, set_variables};
 use crate::serve::notify::notify;
 
 const VARIABLE: &str = "NOTIFY_SOCKET";
-/// Maximum size of a notification that systemd accepts.
-const MESSAGE_BYTES_MAX: usize = 4096;
-/// Space for the ancillary data of a notification: the most descriptors that one message can carry, and the
-/// sender's credentials.
-const CONTROL_BYTES_MAX: usize = rustix::cmsg_space!(ScmRights(253), ScmCredentials(1));
 
-/// The socket that receives the application's notifications, and the address of systemd's socket.
-pub struct Relay(UnixDatagram, SocketAddrUnix);
+/// The sockets through which the application's notifications reach systemd.
+pub struct Relay {
+    /// The socket to which the application sends.
+    socket: UnixDatagram,
+    /// The address of systemd's socket.
+    manager: SocketAddrUnix,
+    /// The socket to the process `lock-notify`.
+    helper: UnixDatagram,
+}
 
-/// Creates a [`Relay`], and calls `start` while `NOTIFY_SOCKET` names the relay's socket, so that a child
-/// started by `start` inherits that value. The variable is restored afterwards. The process must have no
-/// other thread.
-///
-/// If `NOTIFY_SOCKET` does not name a Unix socket, only calls `start` and returns no relay.
-pub fn with_relay<T>(start: impl FnOnce() -> io::Result<T>) -> io::Result<(T, Option<Relay>)> {
+/// Calls `start` while `NOTIFY_SOCKET` names the socket of `relay`, so that a child started by `start`
+/// inherits that value. The variable is restored afterwards. The process must have no other thread.
+pub fn with_relay<T>(relay: Option<&Relay>, start: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let Some(relay) = relay else { return start() };
     let original = env::var_os(VARIABLE).unwrap_or_default();
-    let manager = match original.as_bytes() {
-        [b'@', name @ ..] => SocketAddrUnix::new_abstract_name(name)?,
-        [b'/', ..] => SocketAddrUnix::new(&original)?,
-        _ => return Ok((start()?, None)),
-    };
-    let socket = UnixDatagram::unbound()?;
-    net::sockopt::set_socket_passcred(&socket, true)?;
-    net::bind(&socket, &SocketAddrUnix::new_unnamed())?;
-    let own = SocketAddrUnix::try_from(net::getsockname(&socket)?)?;
+    let own = SocketAddrUnix::try_from(net::getsockname(&relay.socket)?)?;
     set_variables(&[(VARIABLE, format!("@{}", own.abstract_name().unwrap_or_default().escape_ascii()))]);
     let started = start();
     set_variables(&[(VARIABLE, original)]);
-    Ok((started?, Some(Relay(socket, manager))))
+    started
 }
 
 impl Relay {
-    /// Starts the thread that forwards notifications to systemd.
-    pub fn start(self, descendants: Descendants) -> io::Result<()> {
-        let relay = move || loop {
-            // Errors are ignored. A sender is not told either when systemd itself drops a notification.
-            let _ = self.forward_one(&descendants);
+    /// Creates the sockets, and forks `lock-notify`. Returns `None` if `NOTIFY_SOCKET` does not name a Unix
+    /// socket. The process must have no other thread.
+    pub fn create() -> io::Result<Option<Relay>> {
+        let address = env::var_os(VARIABLE).unwrap_or_default();
+        let manager = match address.as_bytes() {
+            [b'@', name @ ..] => SocketAddrUnix::new_abstract_name(name)?,
+            [b'/', ..] => SocketAddrUnix::new(&address)?,
+            _ => return Ok(None),
         };
-        thread::Builder::new().name("dqlite/notify".into()).spawn::<_, ()>(relay)?;
+        let (helper, helper_end) = UnixDatagram::pair()?;
+        let parent = getpid();
+        if fork()?.is_none() {
+            let _ = run_helper(parent, &helper_end, &manager);
+            process::exit(0);
+        }
+        let socket = UnixDatagram::unbound()?;
+        net::sockopt::set_socket_passcred(&socket, true)?;
+        net::bind(&socket, &SocketAddrUnix::new_unnamed())?;
+        Ok(Some(Relay { socket, manager, helper }))
+    }
+
+    /// Starts the thread that forwards notifications to systemd. Notifications wait in the socket until the
+    /// ID of the application's main process has arrived through `main_process`.
+    pub fn start(self, main_process: mpsc::Receiver<Pid>, descendants: Descendants) -> io::Result<()> {
+        let relay = move || {
+            let Ok(mut main_process) = main_process.recv() else { return };
+            loop {
+                // Errors are ignored. A sender is not told either when systemd itself drops a notification.
+                let _ = self.forward_one(&mut main_process, &descendants);
+            }
+        };
+        thread::Builder::new().name("dqlite/notify".into()).spawn(relay)?;
         Ok(())
     }
 
-    /// Receives one notification, and forwards it to systemd together with any descriptors that it carries.
-    fn forward_one(&self, descendants: &Descendants) -> io::Result<usize> {
-        let mut bytes = [0; MESSAGE_BYTES_MAX];
-        let mut space = [MaybeUninit::uninit(); CONTROL_BYTES_MAX];
-        let mut control = RecvAncillaryBuffer::new(&mut space);
-        let buffers = &mut [IoSliceMut::new(&mut bytes)];
-        let length = net::recvmsg(&self.0, buffers, &mut control, RecvFlags::CMSG_CLOEXEC)?.bytes;
-        let mut files: Vec<OwnedFd> = Vec::new();
-        for message in control.drain() {
-            match message {
-                RecvAncillaryMessage::ScmRights(sent) => files.extend(sent),
-                // The socket has an abstract address, which every user can reach. So accept only senders that
-                // have our user ID or belong to the application.
-                RecvAncillaryMessage::ScmCredentials(sender)
-                    if sender.uid == getuid() || descendants.list().contains(&sender.pid) => {}
-                _ => return Err(io::ErrorKind::PermissionDenied.into()),
+    /// Receives one notification and forwards it. Updates `main_process` if that process names a successor.
+    fn forward_one(&self, main_process: &mut Pid, descendants: &Descendants) -> io::Result<()> {
+        let mut notification = ReceivedDatagram::receive(&self.socket)?;
+        let sender = notification.sender.ok_or(io::ErrorKind::PermissionDenied)?;
+        let successor = take_main_process(&mut notification);
+        if sender.pid == *main_process {
+            if let Some(successor) = successor.filter(|successor| descendants.list().contains(successor)) {
+                *main_process = successor;
             }
+            return notification.send(&self.socket, Some(&self.manager));
         }
-        // Drop lines such as `MAINPID=`. systemd must keep treating `dqlite run` as the main process, because
-        // `dqlite run` still has to release the lock after the application has ended.
-        let lines = bytes[..length].split_inclusive(|&byte| byte == b'\n');
-        let text = lines.filter(|line| !line.starts_with(b"MAINPID")).collect::<Vec<_>>().concat();
-        let files: Vec<_> = files.iter().map(AsFd::as_fd).collect();
-        let mut space = [MaybeUninit::uninit(); CONTROL_BYTES_MAX];
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        control.push(SendAncillaryMessage::ScmRights(&files));
-        Ok(net::sendmsg_addr(&self.0, &self.1, &[IoSlice::new(&text)], &mut control, SendFlags::empty())?)
+        if !notification.is_trusted(descendants) {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        notification.send(&self.helper, None)
     }
+}
+
+/// Main function of `lock-notify`. Forwards each message from `input` to `manager`, until `parent` ends.
+fn run_helper(parent: Pid, input: &UnixDatagram, manager: &SocketAddrUnix) -> io::Result<()> {
+    // A signal to the whole process group or unit is meant for the application.
+    SigSet::all().thread_block()?;
+    set_parent_process_death_signal(Some(Signal::KILL))?;
+    let _ = rustix::thread::set_name(c"lock-notify");
+    let output = UnixDatagram::unbound()?;
+    while getppid() == Some(parent) {
+        let _ = ReceivedDatagram::receive(input)?.send(&output, Some(manager));
+    }
+    Ok(())
+}
+
+/// Removes the lines such as `MAINPID=`, and returns the process that they name. systemd must keep
+/// treating `dqlite run` as the main process, because `dqlite run` still has to release the lock after
+/// the application has ended.
+fn take_main_process(notification: &mut ReceivedDatagram) -> Option<Pid> {
+    let text = std::mem::take(&mut notification.text);
+    let mut number = None;
+    for line in text.split_inclusive(|&byte| byte == b'\n') {
+        match line.strip_prefix(b"MAINPID") {
+            Some([b'=', digits @ ..]) => number = String::from_utf8_lossy(digits).trim().parse().ok(),
+            Some(_) => {}
+            None => notification.text.extend(line),
+        }
+    }
+    Pid::from_raw(number.filter(|number| *number > 0)?)
 }
 
 /// Sends `WATCHDOG=1` four times in each watchdog interval, if systemd has enabled the watchdog for this
