@@ -23,7 +23,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use dqlite::tooling::units;
 
-use crate::backup::continuous::{self, ANSWER_TIMEOUT, BackupSettings};
+use crate::backup::continuous::{self, ANSWER_TIMEOUT, BackupSettings, KEEP_ALL};
 use crate::backup::copy;
 use crate::backup::encryption::{KeyArgument, warn_of_plain};
 use crate::backup::inspect::{self, Depth};
@@ -72,10 +72,11 @@ pub struct BackupArguments {
     /// created later. Without it, the command brings such a backup up to date once, and exits.
     #[arg(long, conflicts_with_all = ["file", "quick", "max_age"])]
     all: bool,
-    /// Time for which a continuous backup keeps all states, as in 36h, 6mo or 1y. A number alone is days.
-    #[arg(long, value_name = "DURATION", default_value = "7d",
+    /// Time for which a continuous backup keeps all states, as in 36h, 6mo or 1y. A number alone is days. The
+    /// backup stores this time, and later runs without --keep use it. A new backup has 7d.
+    #[arg(long, value_name = "DURATION",
         value_parser = |text: &str| refuse_ambiguous_unit(text).and_then(|()| positive(text, 24 * 3600)))]
-    keep: Duration,
+    keep: Option<Duration>,
     /// Time between two copies in a continuous backup. More copies make it larger, and the restore faster. A
     /// number alone is minutes.
     #[arg(long, value_name = "DURATION", default_value = "1d",
@@ -210,8 +211,17 @@ fn execute(arguments: &BackupArguments) -> Result<CommandOutcome> {
     }
     let BackupArguments { keep, copy_every, store_every, part_size, json, all, .. } = *arguments;
     let answer_timeout = cluster.timeout().min(ANSWER_TIMEOUT);
-    let settings =
-        BackupSettings { keep, copy_every, store_every, answer_timeout, part_size, key, json, is_all: all };
+    let settings = BackupSettings {
+        keep: KEEP_ALL,
+        given_keep: keep,
+        copy_every,
+        store_every,
+        answer_timeout,
+        part_size,
+        key,
+        json,
+        is_all: all,
+    };
     let database = database.as_deref().filter(|_| !all);
     let once = arguments.continuous.is_none().then(|| cluster.timeout());
     continuous::run(&client, database, location, settings, once).map(|()| CommandOutcome::Good)

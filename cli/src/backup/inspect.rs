@@ -16,11 +16,12 @@ use anyhow::{Context, Result, anyhow};
 use serde::Serialize;
 
 use crate::backup::archive::{
-    self, Archive, BackupContents, BackupGap, Opener, Point, RestorableRange, RestoreTarget, Untimed,
+    self, Archive, BackupContents, BackupGap, Opener, Point, RestorableRange, RestoreTarget, Retention,
+    RetentionOrigin, Untimed,
 };
 use crate::backup::encryption::{EncryptionKey, describe};
 use crate::backup::partial::{JournalMode, PartialFile, in_tmpdir};
-use crate::backup::time::utc;
+use crate::backup::time::{in_words, utc};
 use crate::error::{Reword, render};
 use crate::output::progress::{ProgressLine, counted, megabytes};
 use crate::output::table::aligned;
@@ -60,6 +61,8 @@ struct DatabaseReport {
     encrypted: Option<bool>,
     /// Id of the cluster that the data comes from, if the backup has recorded an id.
     cluster_id: Option<String>,
+    /// `None` if the backup cannot be opened.
+    retention: Option<RetentionInfo>,
     /// Total size of the base backups and change files, in bytes.
     size: u64,
     /// Whether the last cluster that a writer contacted had a history that contradicts the backup.
@@ -77,6 +80,47 @@ struct DatabaseReport {
     problems: Vec<String>,
     /// The tables and indexes of the newest state whose content SQLite could not check, each with the reason.
     unchecked: Option<String>,
+}
+
+/// The stored retention period of a backup.
+#[derive(Serialize)]
+struct RetentionInfo {
+    keep_ms: Option<u64>,
+    /// The name of a [`RetentionOrigin`], or `missing` or `unreadable` if there is no period.
+    origin: &'static str,
+    text: String,
+}
+
+impl RetentionInfo {
+    fn of(stored: &Result<Option<Retention>>) -> RetentionInfo {
+        match stored {
+            Ok(Some(Retention { period, origin })) => {
+                let source = match origin {
+                    RetentionOrigin::Given => "set with --keep",
+                    RetentionOrigin::Default => "the default",
+                    RetentionOrigin::Inferred => "inferred from the oldest state",
+                };
+                RetentionInfo {
+                    keep_ms: Some(period.as_millis() as u64),
+                    origin: origin.name(),
+                    text: format!("The retention is {}, {source}", in_words(*period)),
+                }
+            }
+            Ok(None) => RetentionInfo {
+                keep_ms: None,
+                origin: "missing",
+                text: "No retention is stored. A run without --keep infers one from the oldest state".into(),
+            },
+            Err(problem) => RetentionInfo {
+                keep_ms: None,
+                origin: "unreadable",
+                text: format!(
+                    "The retention is unknown, so only a run with --keep prunes: {}",
+                    render(problem)
+                ),
+            },
+        }
+    }
 }
 
 #[derive(Serialize)]
@@ -158,6 +202,7 @@ pub fn run(
         print_json(&InspectionOutput { location, encrypted: key.is_some(), result, databases });
     } else if databases.is_empty() {
         println!("{location} has no database yet, and is {}", describe(key.is_some()));
+        println!("{}", RetentionInfo::of(&archive::retention_at(location, key)).text);
     } else if is_verified {
         let files = databases.iter().map(|report| (report.copies.len() + report.pieces) as u64).sum();
         let verdict =
@@ -213,12 +258,14 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Data
         size: size_of(&copy.base_backup_name()),
         file: archive.stored_name(&copy.base_backup_name()),
     };
+    let retention = archive.retention().read();
     let mut report = DatabaseReport {
         database: archive.database().into(),
         location: Some(archive.location().into()),
         format: Some(archive.version()),
         encrypted: Some(archive.is_encrypted()),
         cluster_id: archive.cluster().ok().flatten().map(|cluster| cluster.to_string()),
+        retention: Some(RetentionInfo::of(&retention)),
         size: sizes.values().sum(),
         diverged: archive.has_diverged(),
         deleted: contents.deletion().map(PointInfo::from),
@@ -242,6 +289,9 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Data
                 Ok(verdict) => report.unchecked = verdict.unchecked,
                 Err(problem) => report.problems.push(render(&problem)),
             }
+        }
+        if let Err(problem) = &retention {
+            report.problems.push(render(problem));
         }
     }
     Ok(report)
@@ -296,6 +346,9 @@ impl DatabaseReport {
             }
             true => {}
             false => print!("{}", aligned(rows)),
+        }
+        if let Some(retention) = &self.retention {
+            println!("{}", retention.text);
         }
         for gap in &self.gaps {
             println!("{}", gap.text);

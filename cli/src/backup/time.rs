@@ -4,7 +4,7 @@
 //! [`parse`] accepts `now`, a relative time such as `10 minutes ago`, ISO 8601 with or without an offset, `@`
 //! followed by Unix seconds, and a Julian day number as SQLite uses it.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Result, anyhow, bail};
 use jiff::civil::DateTime;
@@ -12,7 +12,10 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Span, Timestamp, ZonedDateTime};
 
 use crate::foreign_messages;
+use crate::output::progress::counted;
 
+/// Number of milliseconds in a day.
+pub const DAY_MS: u64 = 86_400_000;
 /// The value of the time `now`. It is later than every state, so it selects the newest state whatever the
 /// servers' clocks say.
 pub const NEWEST: u64 = u64::MAX;
@@ -33,6 +36,15 @@ pub fn utc(time_ms: u64) -> String {
         Some(time) => time.strftime("%Y-%m-%d %H:%M:%S%.3f").to_string(),
         None => format!("{time_ms} ms after 1970"),
     }
+}
+
+/// Formats a duration in the largest unit that divides it exactly, as in "36 hours".
+pub fn in_words(duration: Duration) -> String {
+    let time_ms = duration.as_millis() as u64;
+    let units = [(DAY_MS, "day"), (3_600_000, "hour"), (60_000, "minute"), (1000, "second")];
+    let unit = units.into_iter().find(|(unit_ms, _)| time_ms.is_multiple_of(*unit_ms));
+    let (unit_ms, name) = unit.unwrap_or((1, "millisecond"));
+    counted(time_ms / unit_ms, name)
 }
 
 /// Fails if the duration `text` has the unit `M`, which means months in some programs and minutes in others.

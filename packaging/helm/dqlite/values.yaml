@@ -63,7 +63,8 @@ backup:
   tlsSecret: ""
   # Secret whose entry `key` is an identity of age, with which the backup is encrypted.
   encryptionSecret: ""
-  # Variables, such as DQLITE_KEEP or AWS_REGION.
+  # Variables, such as DQLITE_KEEP or AWS_REGION. Without DQLITE_KEEP, a backup keeps the retention that it has
+  # stored, and a new one has 7 days.
   env: {}
   # Secret with further variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
   envSecret: ""

@@ -107,7 +107,7 @@ def test_continuous_backup_on_a_full_disk(work, stage, node):
 
     # With the space of one copy the changes are stored again, although no new copy fits.
     (disk / "foreign").unlink()
-    with commands.backup():
+    with commands.backup("--keep", "7d"):
         wait_for("a sound copy", lambda: "copied" in commands.events())
     copies = commands.copies()
     copies[-2].unlink()
@@ -140,6 +140,8 @@ def test_a_shorter_keep_frees_the_changes_after_the_only_copy(work, stage, node,
     with commands.backup("--keep", "1s"):
         wait_for("the pruning", lambda: "pruned" in commands.events())
         wait_for("the last change", lambda: commands.newest() == 6)
+    # The shorter retention could be stored only after the pruning had made room.
+    assert (commands.root / ".retention").read_text().startswith("1000 ms")
     commands.run("backup", "verify", commands.root)
 
 
@@ -186,7 +188,7 @@ def test_a_crash_while_a_copy_takes_the_space_of_changes_leaves_no_gap(work, sta
     (disk / "foreign").unlink()
     # Without the cluster, only what the backup has kept can bring its newest state back.
     node.kill()
-    with commands.backup():
+    with commands.backup("--keep", "7d"):
         wait_for("the new copy", lambda: len(commands.copies()) == 2)
     assert commands.newest() == 5
     assert not list(temporary.glob("dqlite-backup-*"))

@@ -30,7 +30,8 @@ use parking_lot::Mutex;
 use rustix::fs::{Advice, FlockOperation, fadvise, flock};
 
 use super::contents::BackupContents;
-use super::naming::{self, AGE, DATABASE, DATABASES, FORMAT, LONG_LIVED, OWN_FILES};
+use super::naming::{self, AGE, DATABASE, DATABASES, FORMAT, LONG_LIVED, OWN_FILES, RETENTION};
+use super::retention_record::RetentionRecord;
 use crate::backup::encryption::{BackupId, EncryptionKey, Plaintext};
 use crate::backup::storage::{
     self, ARCHIVED, LOCK, Notes, SET_NOTE_FILE, Storage, StorageEntry, WriterLock, temporary,
@@ -78,6 +79,10 @@ pub struct BackupDestination {
     /// Contents of those [`LONG_LIVED`] files that were read or written, so that [`BackupDestination::renew`]
     /// can rewrite them.
     long_lived: Mutex<BTreeMap<String, String>>,
+    /// New content for the file [`RETENTION`], until [`RetentionRecord::flush`] has stored it.
+    pub(super) unstored_retention: Mutex<Option<String>>,
+    /// Whether the enclosing backup of all databases has the file [`RETENTION`].
+    pub(super) set_has_retention: bool,
     /// The [backup id](super::backup_id) of this destination, and that of the enclosing backup of all
     /// databases.
     pub(super) own_backup_id: Mutex<Option<BackupId>>,
@@ -142,6 +147,8 @@ impl BackupDestination {
             set_notes: None,
             names: Mutex::default(),
             long_lived: Mutex::default(),
+            unstored_retention: Mutex::default(),
+            set_has_retention: false,
             own_backup_id: Mutex::default(),
             set_backup_id: None,
             writer: None,
@@ -152,7 +159,13 @@ impl BackupDestination {
     pub fn folder(&self, name: &str) -> BackupDestination {
         let set_notes = self.writer.as_ref().and_then(|_| self.notes().cloned());
         let folder = BackupDestination::in_storage(self.below(name), self.storage.folder(name), self.key);
-        BackupDestination { is_in_set: true, set_notes, set_backup_id: self.backup_id(), ..folder }
+        BackupDestination {
+            is_in_set: true,
+            set_notes,
+            set_backup_id: self.backup_id(),
+            set_has_retention: self.has(RETENTION),
+            ..folder
+        }
     }
 
     /// Opens the destination for reading. Takes no lock.
@@ -217,16 +230,18 @@ impl BackupDestination {
     }
 
     /// Reads all encrypted metadata files, and fails if one of them cannot be decrypted or authenticated.
+    /// Skips [`RETENTION`], whose damage must not prevent a restore.
     pub fn check_texts(&self) -> Result<()> {
-        for name in self.secret_texts() {
-            self.text(&name)?;
+        for name in self.secret_texts().iter().filter(|name| *name != RETENTION) {
+            self.text(name)?;
         }
         Ok(())
     }
 
     /// Rewrites all [`LONG_LIVED`] files if `is_due` is set. Otherwise rewrites only those that have
-    /// disappeared from a directory, and does nothing in a bucket.
+    /// disappeared from a directory, and does nothing in a bucket. Also stores a changed retention period.
     pub fn renew(&self, is_due: bool) -> Result<()> {
+        RetentionRecord(self).flush()?;
         let is_lost = |name: &str| self.notes().is_none() && !self.path(&self.stored(name)).exists();
         let long_lived = self.long_lived.lock().clone();
         for (name, text) in &long_lived {

@@ -25,7 +25,7 @@ use super::data_files::{BaseBackupReader, ChangeFileReader, ChangeFileWriter, en
 use super::destination::{BackupDestination, WriteOptions, at};
 use super::digest::{DatabasePage, PAGE_SIZE, RunningDigest};
 use super::idle_progress::{SINGLE_NOTE, SetProgress};
-use super::naming::{CLOSED, CLUSTER, CREATED, DATABASE, DIVERGED};
+use super::naming::{CLOSED, CLUSTER, CREATED, DATABASE, DIVERGED, RETENTION};
 use crate::backup::background_sync::BackgroundSync;
 use crate::backup::encryption::EncryptingSink;
 use crate::backup::partial::PartialFile;
@@ -227,8 +227,9 @@ impl Archive {
     /// afterwards.
     pub fn remove_destination(&self) -> Result<()> {
         self.remove_incomplete();
-        let is_own =
-            |name: &str| [CLOSED, DIVERGED, CLUSTER, CREATED].contains(&name) || name.starts_with("deleted-");
+        let is_own = |name: &str| {
+            [CLOSED, DIVERGED, CLUSTER, CREATED, RETENTION].contains(&name) || name.starts_with("deleted-")
+        };
         self.destination.remove_itself(is_own)
     }
 

@@ -24,6 +24,7 @@
 //! format                              format version: "2", or "3" if encrypted; missing in version 1
 //! database                            name of the database
 //! cluster                             the random id of the cluster that the data comes from
+//! .retention                          the time for which states are kept; release 0.2.0 ignores it
 //! writer                              the writer's lock file; in S3, a lease that the writer keeps renewing
 //! diverged                            exists while the cluster's data does not continue the backed-up data,
 //!                                     for example because the cluster was replaced by a new one
@@ -61,6 +62,7 @@
 //!
 //! ```text
 //! format, writer      as above
+//! .retention          as above, for all databases
 //! databases           names of the databases
 //! .progress, .idle    two parts of the shared record, which says up to which point each database was idle
 //! NAME/               a subdirectory for each database, with the files of a backup of one database
@@ -81,6 +83,7 @@
 //! | `replay`, `verify` | restore a state; check all files |
 //! | `digest` | computes a checksum of the database that can be compared with the servers' checksum |
 //! | `retention` | removes old files |
+//! | `retention_record` | the file `.retention` |
 //! | `rebase` | frees space on a full disk, by merging old change files into a new base backup |
 //! | `idle_progress` | the files `.progress` and `.idle` |
 //! | `backup_id` | detects encrypted files that belong to a different backup |
@@ -96,6 +99,7 @@ mod naming;
 mod rebase;
 mod replay;
 mod retention;
+mod retention_record;
 mod set;
 mod verify;
 
@@ -108,4 +112,5 @@ pub use digest::{DigestChange, RunningDigest};
 pub use files::{Archive, BaseBackupSource, PreparedBaseBackup};
 pub use rebase::is_full_disk;
 pub use replay::{RestoredState, Unreadable};
+pub use retention_record::{Retention, RetentionOrigin, RetentionRecord, retention_at};
 pub use set::{DatabaseSet, DatabaseSubdirectory, Opener, archives, open_one};

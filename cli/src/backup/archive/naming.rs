@@ -35,6 +35,8 @@ pub const DIVERGED: &str = "diverged";
 /// File with the id of the cluster that the data comes from. It is written once a cluster has reported an id
 /// and has proved to have the backup's history.
 pub const CLUSTER: &str = "cluster";
+/// File with the retention period. See the module `retention_record`.
+pub const RETENTION: &str = ".retention";
 /// Names that the top directory of a backup uses for its own files. The subdirectory of a database must not
 /// have one of these names.
 pub const OWN_FILES: [&str; 4] = [FORMAT, LOCK, DATABASE, DATABASES];
@@ -43,13 +45,13 @@ pub const OWN_FILES: [&str; 4] = [FORMAT, LOCK, DATABASE, DATABASES];
 /// A lifecycle rule of a bucket may expire these files because of their age, so the writer rewrites them from
 /// time to time. No state depends on [`FORMAT`], [`DATABASE`], [`DATABASES`] or [`CLUSTER`]: if those files
 /// are lost, a reader takes the database names from the names of the directories.
-pub const LONG_LIVED: [&str; 6] = [FORMAT, DATABASE, DATABASES, IDLE, CLUSTER, CLOSED];
+pub const LONG_LIVED: [&str; 7] = [FORMAT, DATABASE, DATABASES, IDLE, CLUSTER, CLOSED, RETENTION];
 /// Suffix of the name of an encrypted file.
 pub const AGE: &str = ".age";
 
 /// Files whose [`label`] contains no database name, because a reader opens them before it knows such a name,
 /// or because they concern all databases.
-const UNBOUND: [&str; 4] = [DATABASE, DATABASES, IDLE, SET_NOTE_FILE];
+const UNBOUND: [&str; 5] = [DATABASE, DATABASES, IDLE, SET_NOTE_FILE, RETENTION];
 
 /// Returns whether an encrypted backup encrypts the file `name`. `is_set` is true for the top directory of a
 /// backup of all databases. There, a name such as `cluster` is the subdirectory of a database, and not a

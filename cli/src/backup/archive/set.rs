@@ -26,7 +26,7 @@ use super::contents::{BackupContents, IdleProgress, Point, RestoreTarget};
 use super::destination::{BackupDestination, WriteOptions, at};
 use super::files::Archive;
 use super::idle_progress::SetProgress;
-use super::naming::{AGE, DATABASE, DATABASES, DIVERGED, FORMAT, OWN_FILES};
+use super::naming::{AGE, DATABASE, DATABASES, DIVERGED, FORMAT, OWN_FILES, RETENTION};
 use super::rebase::has_stash;
 use crate::backup::encryption::{BackupId, EncryptionKey};
 use crate::backup::storage::PART_SIZE;
@@ -231,12 +231,12 @@ impl DatabaseSubdirectory {
     /// the listing, and the base backup from which the newest state is restored.
     ///
     /// Returns `None` if the backup must be opened: if its files do not lead up to `progress`, if a metadata
-    /// file is missing, if the backup has diverged from the cluster, if the database was deleted, or if an
-    /// [`Archive::rebase`] was interrupted.
+    /// file is missing, if the backup has diverged from the cluster, if the database was deleted, if an
+    /// [`Archive::rebase`] was interrupted, or if the subdirectory has a retention period of its own.
     pub fn check_listing(&self, progress: IdleProgress) -> Option<(BackupContents, Point)> {
         let entries = self.place.list().ok()?;
         let has = |name| entries.iter().any(|entry| entry.name == name);
-        let is_in_order = has(DATABASE) && has(FORMAT) && !has(DIVERGED);
+        let is_in_order = has(DATABASE) && has(FORMAT) && !has(DIVERGED) && !has(RETENTION);
         let contents = BackupContents::of(entries);
         let newest = contents.newest()?.index();
         let copy = contents.plan(RestoreTarget::Index(newest)).ok()?.base_backup;
@@ -248,7 +248,7 @@ impl DatabaseSubdirectory {
 
 /// A backup set that is open for writing. It holds the lock of the top directory.
 pub struct DatabaseSet {
-    place: BackupDestination,
+    pub(super) place: BackupDestination,
     names: BTreeSet<String>,
     progress: SetProgress,
 }

@@ -20,11 +20,10 @@ use tokio::runtime::Handle;
 
 use super::mailboxes::Feed;
 use crate::backup::archive::{Archive, WriteOptions};
-use crate::backup::encryption::{EncryptionKey, describe};
+use crate::backup::encryption::EncryptionKey;
 use crate::backup::signals;
 use crate::backup::time::milliseconds;
-use crate::output::progress::counted;
-use crate::output::{FailureJson, announce, print_warning, printable};
+use crate::output::{FailureJson, announce, printable};
 
 /// Maximum time to wait for a response of the cluster before the event `waiting` is printed.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,8 +37,11 @@ const SCHEMA_PAGE_HEADER: std::ops::Range<usize> = 100..105;
 /// The options of a continuous backup.
 #[derive(Clone, Copy)]
 pub struct BackupSettings {
-    /// The retention period: every state within this time can be restored.
+    /// The retention period: every state within this time can be restored. The module `retention_choice`
+    /// sets this field once the backup is open.
     pub keep: Duration,
+    /// The value of `--keep`, if the command has that option.
+    pub given_keep: Option<Duration>,
     /// Interval between two base backups.
     pub copy_every: Duration,
     /// Maximum time for which a received transaction waits before it is stored.
@@ -73,22 +75,6 @@ impl BackupSettings {
         milliseconds(SystemTime::now()).saturating_sub(self.keep_ms())
     }
 
-    /// Prints the event `started`, and warns if the retention period is suspiciously short. Must be called
-    /// before anything is pruned.
-    pub fn print_start(&self, database: Option<&str>, location: &str) {
-        let text = format!("The backup in {location} is {}", describe(self.key.is_some()));
-        self.print_event(database, 0, "started", &text);
-        if self.keep < self.copy_every {
-            let keep = in_words(self.keep);
-            let text = format!(
-                "--keep means {keep}, which is less than the {} between two base backups: older states are \
-                 pruned for good. Months are written as in 6mo",
-                in_words(self.copy_every)
-            );
-            if self.json { self.print_event(database, 0, "warning", &text) } else { print_warning(&text) }
-        }
-    }
-
     /// Prints an event. `stored_index` is the log index up to which transactions are stored, and appears only
     /// in JSON.
     pub fn print_event(&self, database: Option<&str>, stored_index: u64, event: &str, text: &str) {
@@ -103,15 +89,6 @@ impl BackupSettings {
         };
         announce(self.json, event, &text, &Details { stored_index, database });
     }
-}
-
-/// Formats a duration in the largest unit that divides it exactly, as in "36 hours".
-fn in_words(duration: Duration) -> String {
-    let time_ms = duration.as_millis() as u64;
-    let units = [(86_400_000, "day"), (3_600_000, "hour"), (60_000, "minute"), (1000, "second")];
-    let unit = units.into_iter().find(|(unit_ms, _)| time_ms.is_multiple_of(*unit_ms));
-    let (unit_ms, name) = unit.unwrap_or((1, "millisecond"));
-    counted(time_ms / unit_ms, name)
 }
 
 /// Prints the event `failed` as JSON, as the last line of a backup that exits with an error. The line also

@@ -515,8 +515,10 @@ impl DatabaseFollower {
     }
 
     /// Records the id of the cluster from which the backup has accepted data. The id can change, because a
-    /// disaster recovery gives the cluster a new id.
+    /// disaster recovery gives the cluster a new id. Also stores a retention period that has waited for the
+    /// cluster to be recognised.
     fn record_cluster(&mut self) -> Result<()> {
+        self.context.archive.retention().flush()?;
         let met = self.context.client.cluster();
         if let Some(cluster) = met
             && met != self.cluster

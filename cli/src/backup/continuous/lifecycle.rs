@@ -231,6 +231,7 @@ fn await_creation(context: &Context) -> Result<Option<BackupExit>, BackupFault> 
                 }
                 if prune_at_ms.is_some_and(|due_ms| due_ms <= milliseconds(SystemTime::now())) {
                     prune_at_ms = prune_deleted(context, index)?;
+                    context.archive.retention().flush()?;
                 }
                 if context.settings.is_all {
                     let is_empty = context.archive.contents()?.files.is_empty();
@@ -264,6 +265,9 @@ fn describe(context: &Context, contents: &BackupContents) -> String {
                 ends and keeps its last states"
             .into();
     };
+    if context.settings.keep == super::KEEP_ALL {
+        return "The database is deleted, and its backup ends".into();
+    }
     let end = utc(deletion.time_ms.saturating_add(context.settings.keep_ms()));
     format!("The database is deleted, and its backup ends. It is kept until {end} UTC")
 }

@@ -18,6 +18,7 @@
 //! | `history` | checks that the cluster's data is a continuation of the data in the backup |
 //! | `base_backup` | takes a base backup in a background thread |
 //! | `pruning` | removes old files in a background thread |
+//! | `retention_choice` | chooses the retention period from `--keep` and from what the backup has stored |
 //! | `context` | settings, clients and progress messages that these modules share |
 //!
 //! With `--all`, four more modules run the loops above for many databases:
@@ -37,6 +38,7 @@ mod history;
 mod lifecycle;
 mod mailboxes;
 mod pruning;
+mod retention_choice;
 mod scheduler;
 mod stream;
 mod task;
@@ -47,6 +49,7 @@ use anyhow::Result;
 use dqlite::Client;
 
 pub use context::{ANSWER_TIMEOUT, BackupSettings, print_failure};
+pub use retention_choice::KEEP_ALL;
 
 use crate::backup::archive::Archive;
 use crate::backup::signals;
@@ -70,7 +73,8 @@ pub fn run(
         Some(database) => {
             let waiting = |text: &str| settings.print_event(Some(database), 0, "waiting", text);
             let archive = Archive::write(location, database, settings.access(&waiting))?;
-            settings.print_start(Some(database), location);
+            let settings = retention_choice::start(settings, &archive.retention(), Some(database), location)
+                .inspect_err(|_| archive.release())?;
             Backup::new(Context::new(client, runtime, settings, archive)).run(None).map(drop)
         }
         None => scheduler::run(client, runtime, location, settings, once),

@@ -39,7 +39,7 @@ use super::lifecycle::{Backup, BackupExit};
 use super::mailboxes::{Feed, VerifiedIdle};
 use super::stream::CHANGE_FILE_ENTRIES;
 use super::task::{BackupTask, BackupTaskState, PlanningInputs, TurnReason};
-use super::{base_backup, feed, pruning};
+use super::{base_backup, feed, pruning, retention_choice};
 use crate::backup::age_report::{self, Notices};
 use crate::backup::archive::{DatabaseSet, Point};
 use crate::backup::signals;
@@ -122,7 +122,8 @@ pub fn run(
 ) -> Result<()> {
     let waiting = |text: &str| settings.print_event(None, 0, "waiting", text);
     let set = DatabaseSet::write(location, settings.access(&waiting))?;
-    settings.print_start(None, location);
+    let settings =
+        retention_choice::start(settings, &set.retention(), None, location).inspect_err(|_| set.release())?;
     let idle = |name| set.progress_of(name).map(|progress| VerifiedIdle { progress, epoch: 0 });
     let tasks = set
         .names()
@@ -583,6 +584,7 @@ impl BackupScheduler<'_> {
                 pruning::note_if_disk_is_full(problem);
             }
             state_after(opened.and_then(|archive| {
+                let settings = retention_choice::for_subdirectory(settings, &archive);
                 Backup::new(Context {
                     feed: Some(feed),
                     ..Context::new(&client, &runtime, settings, archive)
