@@ -1,9 +1,17 @@
-"""The certificates with which the manual runs backups."""
+"""The certificates and the bucket with which the manual runs backups."""
 
+import shutil
 from collections.abc import Callable
+from contextlib import closing, suppress
+from http import HTTPStatus
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
+
+from cluster import PATIENCE_S, wait_for
+from harness import BUILD
+from harness.processes import Runner
 
 DUMP = ["-c", "backup.crt", "-k", "backup.key"]
 
@@ -20,3 +28,33 @@ def with_certificates(dqlite: Callable[..., str], work: Path, patch: pytest.Monk
         return dqlite(*arguments, *(DUMP if is_backup else []), **options)
 
     return call
+
+
+def start_bucket(run: Runner, work: Path, address: str, patch: pytest.MonkeyPatch) -> None:
+    """Starts MinIO with the bucket s3://backups, and gives later commands its address and credentials."""
+    minio = shutil.which("minio") or shutil.which(BUILD / "minio/bin/minio")
+    if not minio:
+        pytest.skip("there is no MinIO (make deps installs it with micromamba)")
+    (work / "s3/backups").mkdir(parents=True)
+    settings = {
+        "AWS_ACCESS_KEY_ID": "operator",
+        "AWS_SECRET_ACCESS_KEY": "only for tests",
+        "AWS_ENDPOINT_URL": f"http://{address}",
+        "AWS_EC2_METADATA_DISABLED": "true",
+        "MINIO_ROOT_USER": "operator",
+        "MINIO_ROOT_PASSWORD": "only for tests",
+        "MINIO_BROWSER": "off",
+        "MINIO_UPDATE": "off",
+        "no_proxy": "*",
+    }
+    for name, value in settings.items():
+        patch.setenv(name, value)
+    run.start(minio, "server", "--address", address, "--certs-dir", work / "minio", work / "s3")
+
+    def is_ready() -> bool:
+        with suppress(OSError), closing(HTTPConnection(address, timeout=PATIENCE_S)) as connection:
+            connection.request("GET", "/minio/health/cluster")
+            return connection.getresponse().status == HTTPStatus.OK
+        return False
+
+    wait_for("MinIO", is_ready)

@@ -1,0 +1,150 @@
+"""A backup remembers its retention, and no run without --keep prunes more than that retention allows."""
+
+import json
+
+import pytest
+
+from cluster import PATIENCE_S, wait_for
+from harness.backups import start_bucket
+
+DAY_MS = 86_400_000
+SHIFTED_CLOCK = r"""
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+
+int clock_gettime(clockid_t clock, struct timespec *now) {
+    int result = syscall(SYS_clock_gettime, clock, now);
+    if (clock == CLOCK_REALTIME) now->tv_sec -= 86400L * atol(getenv("DAYS_AGO"));
+    return result;
+}
+"""
+long = pytest.mark.long
+both_kinds = pytest.mark.parametrize("what", ["--all", pytest.param("app", marks=long)], ids=["all", "one"])
+
+
+@pytest.fixture(params=[pytest.param("plain", marks=long), "encrypted"])
+def backup(request, launch, dqlite, run, stage, work, monkeypatch):
+    if request.param == "encrypted":
+        run("age-keygen", "-o", work / "key")
+        monkeypatch.setenv("DQLITE_ENCRYPTION_KEY", str(work / "key"))
+    (work / "clock.c").write_text(SHIFTED_CLOCK)
+    run("cc", "-shared", "-fPIC", "-o", work / "clock.so", work / "clock.c")
+    servers = "-s", launch().address
+    dqlite(*servers, "app", "CREATE TABLE t (v)")
+
+    class Backup:
+        place = "place"
+        record = work / "place" / (".retention.age" if request.param == "encrypted" else ".retention")
+
+        def update(self, what, *options, days_ago=0, folder="", program=stage.program):
+            """Commits a row, and runs the backup until it has taken a base backup and pruned. Returns its output."""
+            dqlite(*servers, "app", "INSERT INTO t VALUES (1)")
+            env = {"LD_PRELOAD": work / "clock.so", "DAYS_AGO": days_ago}
+            command = program, "backup", *servers, *options, *([] if days_ago else ["--copy-every=1ms"]), what
+            if what == "--all":
+                return run(*command, self.place, cwd=work, env=env)
+            log = work / "backup.log"
+            with log.open("w") as file:
+                arguments = *command, "--continuous", self.place + folder
+                process = run.start(*arguments, cwd=work, env=env, stdout=file, stderr=file)
+            wait_for("a base backup", lambda: "copy of index" in log.read_text())
+            process.terminate()
+            process.wait(PATIENCE_S)
+            return log.read_text()
+
+        def listed(self):
+            return json.loads(dqlite("backup", "list", self.place, "--json"))["databases"][0]
+
+        def oldest(self):
+            return self.listed()["ranges"][0]["first"]["index"]
+
+        def retention(self):
+            found = self.listed()["retention"]
+            return found["keep_ms"] and found["keep_ms"] / DAY_MS, found["origin"]
+
+        def with_history(self, what, **options):
+            """Takes base backups 150 and 140 days ago, with --keep 6mo. Returns the index of the first."""
+            for days in 150, 140:
+                self.update(what, "--keep=6mo", days_ago=days, **options)
+            return self.oldest()
+
+    return Backup()
+
+
+@both_kinds
+def test_only_keep_changes_the_retention(backup, dqlite, what):
+    oldest = backup.with_history(what)
+    assert "retention is 186 days, as stored" in backup.update(what)
+    assert backup.oldest() == oldest
+    assert "retention is 186 days" in dqlite("backup", "list", "place")
+    assert "30 days, as --keep says, instead of 186 days" in backup.update(what, "--keep=30d")
+    assert backup.oldest() > oldest
+    assert backup.retention() == (30, "given")
+
+
+@both_kinds
+def test_a_missing_retention_is_inferred_once_so_that_pruning_goes_on(backup, what):
+    oldest = backup.with_history(what)
+    backup.record.unlink()
+    assert backup.retention() == (None, "missing")
+    assert "101 days, inferred from its oldest state" in backup.update(what, days_ago=50)
+    assert backup.oldest() == oldest
+    backup.update(what)
+    assert backup.oldest() > oldest
+    assert backup.retention() == (101, "inferred")
+
+
+@both_kinds
+def test_a_damaged_retention_prunes_nothing_until_keep_replaces_it(backup, dqlite, what):
+    oldest = backup.with_history(what)
+    backup.record.write_bytes(backup.record.read_bytes()[1:])
+    assert "Nothing is pruned" in backup.update(what, days_ago=130)
+    assert '"prune_failed"' in backup.update(what, "--json")
+    assert backup.retention() == (None, "unreadable")
+    assert backup.record.name in dqlite("backup", "verify", "place", code=1)
+    dqlite("restore", "--from-backup", backup.listed()["location"], "--index", oldest, "--to-file=old.db")
+    backup.update(what, "--keep=1y")
+    assert backup.retention() == (366, "given")
+    dqlite("backup", "verify", "place")
+
+
+@long
+@both_kinds
+def test_a_run_against_another_cluster_does_not_shorten_the_retention(backup, dqlite, launch, what):
+    backup.with_history(what)
+    other = "-s", launch().address
+    dqlite(*other, "app", "CREATE TABLE other (v)")
+    dqlite("backup", *other, what, "--continuous=place", "--keep=1h", code=1)
+    assert backup.retention() == (186, "given")
+
+
+@long
+@pytest.mark.parametrize("place", ["place", "s3://backups/all"], ids=["directory", "s3"])
+def test_a_folder_and_its_set_respect_each_others_retention(backup, place, run, work, free_address, monkeypatch):
+    if place.startswith("s3:"):
+        start_bucket(run, work, free_address(), monkeypatch)
+    backup.place = place
+    assert "7 days, the default" in backup.update("--all")
+    backup.update("--all", "--keep=1ms")
+    assert "retention is 1 millisecond" in backup.update("app", folder="/app")
+    backup.update("app", "--keep=1y", folder="/app")
+    oldest = backup.oldest()
+    assert "retention is 366 days" in backup.update("app", folder="/app")
+    assert "a retention of its own, 366 days" in backup.update("--all")
+    assert backup.oldest() == oldest
+    backup.update("--all", "--keep=6mo")
+    assert backup.retention() == (186, "given")
+
+
+@long
+@both_kinds
+def test_the_last_release_reads_and_continues_a_backup_with_a_retention(backup, dqlite, last_release, what):
+    program = last_release().program
+    oldest = backup.with_history(what, program=program)
+    assert "retention is 151 days" in backup.update(what)
+    backup.update(what, "--keep=6mo", program=program)
+    dqlite("backup", "verify", "place", program=program)
+    assert backup.oldest() == oldest
+    assert backup.retention() == (151, "inferred")
