@@ -75,6 +75,8 @@ def test_a_mistake_is_found_and_undone(shop, run, stage, work):
     found = shop.follow("backup.md", "Find the last good state", GOOD=stored()["first"]["index"], BAD=last)
     good = int(re.findall(r"Index (\d+) is good", found)[0])
     assert good == mistake - 1
+    with pytest.raises(pytest.fail.Exception, match="exit code 1"):
+        shop.follow("backup.md", "Find the last good state", GOOD=mistake, BAD=last)
 
     shop.dqlite("shop", "INSERT INTO orders VALUES (3, 'newer')")
     with pytest.raises(pytest.fail.Exception, match="exit code 1"):
