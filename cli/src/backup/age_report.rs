@@ -1,8 +1,8 @@
 //! Reports to the leader how recent the backup of a database is.
 //!
-//! The cluster exports the age of each database's backup as a metric, so that operators get an alert when
-//! backups stop. Backups are taken by a separate process, so that process must send the leader a report (a
-//! *notice*) of what it has stored.
+//! The cluster exports the age of each database's backup as a metric and for `dqlite status`, so that
+//! operators notice when backups stop. Backups are taken by a separate process, so that process must send the
+//! leader a report (a *notice*) of what it has stored.
 //!
 //! A lost notice does not harm the backup, but makes the backup look older than it is, and can raise a false
 //! alert. A continuous backup, which keeps running, sends a notice every 30 seconds in the background. It
@@ -48,25 +48,31 @@ pub async fn report_copy(client: &Client, database: &str, mode: ReadMode, begun:
 #[derive(Default)]
 pub struct Notices {
     sent_at: Option<Instant>,
+    /// Number of databases in the last notice, if a notice has been sent.
+    database_count: Option<usize>,
 }
 
 impl Notices {
     /// Returns a sender whose first notice is due only after [`NOTICE_PERIOD`].
     pub fn deferred() -> Notices {
-        Notices { sent_at: Some(Instant::now()) }
+        Notices { sent_at: Some(Instant::now()), database_count: None }
     }
 
-    /// Runs [`report_stored`] in the background if a notice is due. Never blocks.
+    /// Runs [`report_stored`] in the background if a notice is due. Never blocks. A notice is due early if
+    /// the backup has gained a database, which would otherwise seem to have no backup.
     pub fn send_if_due<'a>(
         &mut self,
         client: &Client,
         runtime: &Handle,
         stored: impl IntoIterator<Item = (&'a str, u64)>,
     ) {
-        if self.sent_at.is_some_and(|at| at.elapsed() < NOTICE_PERIOD) {
+        let stored = Vec::from_iter(stored);
+        let has_grown = self.database_count.is_some_and(|count| count < stored.len());
+        if !has_grown && self.sent_at.is_some_and(|at| at.elapsed() < NOTICE_PERIOD) {
             return;
         }
         self.sent_at = Some(Instant::now());
+        self.database_count = Some(stored.len());
         runtime.spawn(report_stored(&client.with_timeout(NOTICE_PERIOD), stored));
     }
 }

@@ -28,6 +28,7 @@
 //! * `memory`: finds servers near their memory limits, and databases near their size limits.
 //! * `rights`: finds servers that disagree about the access rights of clients.
 //! * `cluster_ids`: collects the [cluster id], a random number that identifies the cluster, from each server.
+//! * `backups`: finds the backups that follow the cluster, and their age.
 //! * `locks`: shows the state of `dqlite run --lock`. That command uses a lock to run an application on only
 //!   one machine at a time, and this module reads which process holds the lock.
 //!
@@ -35,6 +36,7 @@
 
 pub mod address_change;
 pub mod arguments;
+mod backups;
 pub mod blockers;
 pub mod change;
 mod cluster_ids;

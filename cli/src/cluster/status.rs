@@ -24,6 +24,7 @@ use dqlite::{Client, Role, Server, ServerView};
 use serde::Serialize;
 
 use crate::cluster::arguments::{ClusterArguments, role_name, runtime};
+use crate::cluster::backups::BackupOverview;
 use crate::cluster::blockers::{BlockingTransaction, blockers_of};
 use crate::cluster::cluster_ids::ClusterIds;
 use crate::cluster::digests::{self, Comparison};
@@ -46,7 +47,8 @@ use crate::output::{CommandOutcome, failed, print_json, printable};
 /// no leader, a server does not answer, a voter lacks data or gives no votes, commits were lost, servers
 /// disagree, a transaction blocks other writers, a server cannot use a changed file of TLS, the rights of
 /// clients differ or are missing, a revocation has no effect, or clients hold more memory than they may.
-/// If the servers belong to two clusters, the first line says so.
+/// If the servers belong to two clusters, the first line says so. Backups are shown with their age, and do
+/// not change the exit code.
 #[derive(clap::Args)]
 pub struct StatusArguments {
     #[command(flatten)]
@@ -82,6 +84,7 @@ struct StatusDetails {
     blockers: Vec<BlockingTransaction>,
     /// Locks of `dqlite run --lock` that have a holder or a waiter.
     locks: Vec<RunLockStatus>,
+    backups: BackupOverview,
     /// Findings that do not change the exit code.
     warnings: Vec<String>,
 }
@@ -156,7 +159,9 @@ async fn report(arguments: &StatusArguments, client: &Client) -> Result<CommandO
     // Compare only the servers that have sent a status table. Servers that run C dqlite have no digests
     // either.
     let comparable = tables.iter().filter(|table| table.rows.is_ok()).map(|table| table.address.clone());
-    details.comparison = digests::compare(client, comparable.collect()).await;
+    details.comparison = digests::compare(client, comparable.clone().collect()).await;
+    let leader = survey.leader.as_ref().map(|leader| &*leader.address);
+    details.backups = BackupOverview::fetch(client, comparable.collect(), leader).await;
     let mut problems = problems(&survey, &details, lost_majority(&survey, &tables));
     let list: Vec<Server> = survey.members.iter().map(|member| member.server.clone()).collect();
     let troubled = survey
@@ -223,6 +228,13 @@ fn print(survey: &ClusterSurvey, problems: &[String], details: &StatusDetails) {
     print!("{}", aligned([heading.to_vec()].into_iter().chain(rows)));
     for lock in &details.locks {
         println!("\n{}", printable(&lock.to_string()));
+    }
+    let backups = details.backups.lines();
+    if !backups.is_empty() {
+        println!("\nBackups:");
+        for line in backups {
+            println!("  {}", printable(&line));
+        }
     }
     if !problems.is_empty() {
         println!("\nProblems:");
@@ -441,6 +453,8 @@ struct StatusJson<'a> {
     warnings: &'a [String],
     blockers: &'a [BlockingTransaction],
     locks: &'a [RunLockStatus],
+    #[serde(flatten)]
+    backups: &'a BackupOverview,
     explanations: &'a [NoLeaderExplanation],
     two_clusters: bool,
     clusters: Vec<ClusterJson<'a>>,
@@ -497,6 +511,7 @@ fn as_json<'a>(
         warnings: &details.warnings,
         blockers: &details.blockers,
         locks: &details.locks,
+        backups: &details.backups,
         explanations: &details.explanations,
         two_clusters: survey.clusters.len() > 1,
         clusters: clusters.collect(),

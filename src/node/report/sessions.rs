@@ -9,6 +9,7 @@
 //! locked only when a connection opens or closes, and when somebody reads the list.
 
 use super::slow::printable;
+use crate::config::DATABASE_NAME_MAX;
 use crate::db::{
     BlockerReport, ClientName, RequestProgress, RunningRequest, WatchedClient, WriteTransaction,
 };
@@ -54,12 +55,22 @@ pub struct SessionActivity {
     has_database: AtomicBool,
     /// Whether the client has opened a database as a page client.
     uses_pages: AtomicBool,
+    /// The subject of the last request CHANGES, with which a continuous backup fetches transactions.
+    followed: Mutex<Followed>,
     requests: AtomicU64,
     /// Time of the last request, in milliseconds after `since`.
     last_request_ms: AtomicU64,
     is_busy: AtomicBool,
     is_in_transaction: AtomicBool,
     write_lock_ns: Arc<AtomicU64>,
+}
+
+/// The databases whose committed transactions a client streams.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Followed {
+    Nothing,
+    Database(Bytes),
+    AllDatabases,
 }
 
 /// Copy of a session's state at one moment.
@@ -146,6 +157,7 @@ impl Sessions {
             progress: Mutex::default(),
             has_database: AtomicBool::new(false),
             uses_pages: AtomicBool::new(false),
+            followed: Mutex::new(Followed::Nothing),
             requests: AtomicU64::new(0),
             last_request_ms: AtomicU64::new(0),
             is_busy: AtomicBool::new(false),
@@ -212,6 +224,21 @@ impl SessionActivity {
     pub fn client(&self) -> ClientName {
         let certificate = self.certificate.as_ref().map(|certificate| certificate.names.join(","));
         ClientName { address: self.address.clone(), certificate, program: self.program() }
+    }
+
+    /// Records that the client streams the transactions of `database`, or of all databases if it is `None`.
+    pub fn follow(&self, database: Option<&[u8]>) {
+        *self.followed.lock() = match database {
+            Some(name) => {
+                Followed::Database(Bytes::copy_from_slice(&name[..name.len().min(DATABASE_NAME_MAX)]))
+            }
+            None => Followed::AllDatabases,
+        };
+    }
+
+    /// Returns the databases whose transactions the client streams.
+    pub fn followed(&self) -> Followed {
+        self.followed.lock().clone()
     }
 
     /// Returns how many bytes of the memory pool `pool` the session holds.

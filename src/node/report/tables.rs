@@ -16,7 +16,7 @@ use super::explanation::{Facts, LeaderExplanation};
 use super::failure_domains::{PlacedServer, quorum_domain};
 use super::names::distinct;
 use super::progress::LoadProgress;
-use super::sessions::{SessionActivity, SessionBlocker};
+use super::sessions::{Followed, SessionActivity, SessionBlocker};
 use crate::config::PAGE_SIZE;
 use crate::db::{
     DatabaseRegistry, DiskSpace, Latency, LeaseStats, PageCommits, RequestStage, Timeouts, Totals, clock_ms,
@@ -170,6 +170,8 @@ const CONNECTIONS: &[(&str, &str)] = &[
     ("heap_size", "INTEGER"),
     ("buffers_size", "INTEGER"),
     ("write_lock_ms", "INTEGER"),
+    ("follows", "TEXT"),
+    ("follows_all", "INTEGER"),
 ];
 
 const BLOCKERS: &[(&str, &str)] = &[
@@ -490,6 +492,11 @@ fn connections(sources: &ReportSources) -> TableRows {
     let rows = sessions.iter().map(|(number, activity)| {
         let state = activity.state();
         let [certificate, program, pid] = identity(activity);
+        let (follows, follows_all) = match activity.followed() {
+            Followed::Nothing => (None, false),
+            Followed::Database(name) => (Some(TableCell::Text(name.into())), false),
+            Followed::AllDatabases => (None, true),
+        };
         vec![
             (*number).into(),
             activity.address.as_str().into(),
@@ -507,6 +514,8 @@ fn connections(sources: &ReportSources) -> TableRows {
             activity.memory(MemoryPool::Heap).into(),
             activity.memory(MemoryPool::Buffers).into(),
             milliseconds(state.write_lock),
+            follows.into(),
+            follows_all.into(),
         ]
     });
     rows.collect()

@@ -109,6 +109,7 @@ impl GatewaySession {
         database: &Bytes,
         extras: ChangesFlags,
     ) -> Result<(), Unanswered> {
+        self.activity.follow(if extras.all_databases { None } else { Some(database) });
         let deadline = Instant::now() + Duration::from_millis(wait_ms.min(CHANGES_WAIT_MAX_MS));
         let log = self.gateway.log.clone();
         let applied = self.gateway.resources.registry.applied();
