@@ -120,6 +120,9 @@ pub use dqlite_protocol::lock_database;
 /// Fencing tokens, which let the cluster refuse writes from a former holder of such a lock.
 pub use dqlite_protocol::wire::token;
 
+/// The search for the fencing token of a process.
+pub use dqlite_protocol::token_search;
+
 /// Access rights of clients, and the file that lists these rights.
 pub mod rights {
     pub use crate::net::grants::{read_rights, rights_digest, rights_path};

@@ -1,9 +1,10 @@
 #!/bin/sh
-# deps.sh [build|deb|runner|architectures|php|etcd|vm|kubernetes]: installs what is missing of what the build and the demo need, and without "build" also what
+# deps.sh [build|deb|runner|architectures|php|php-fpm|etcd|vm|kubernetes]: installs what is missing of what the build and the demo need, and without "build" also what
 # the tests need: Debian's packages, pytest, the Python clients used in tests/system/clients, go-dqlite
 # with its tests, cargo-deny and the S3 server MinIO. "runner" stops after the packages and pytest.
 # "deb" adds to "build" only the tools of `make deb`.
 # "php" adds to "build" only PHP with its SQLite modules, for tests/system/sqlite/test_applications.py.
+# "php-fpm" adds php-fpm to that, for tests/system/cli/test_fenced_processes.py. Debian's package starts a service.
 # "etcd" adds to "build" only etcd, beside which `make bench` measures.
 # "vm" adds to "deb" pytest, QEMU, Compose and a kubelet, for tests/system/packages/vm.
 # "kubernetes" adds to "build" pytest, MinIO and the tools of tests/system/packages/kubernetes.
@@ -179,9 +180,10 @@ vm) packages="$BUILD_PACKAGES build-essential debhelper git python3-venv e2fspro
 kubernetes) packages="$BUILD_PACKAGES age buildah git iproute2 iptables mmdebstrap openssl python3-venv" ;;
 all | runner) packages="$BUILD_PACKAGES $TEST_PACKAGES cmake" ;;
 php) packages="$BUILD_PACKAGES php-cli php-sqlite3" ;;
+php-fpm) packages="$BUILD_PACKAGES php-cli php-sqlite3 php-fpm" ;;
 architectures) packages="$BUILD_PACKAGES $TEST_PACKAGES $CROSS_PACKAGES" ;;
 *)
-    echo "usage: deps.sh [build|deb|runner|architectures|php|etcd|vm|kubernetes]" >&2
+    echo "usage: deps.sh [build|deb|runner|architectures|php|php-fpm|etcd|vm|kubernetes]" >&2
     exit 2
     ;;
 esac

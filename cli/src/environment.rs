@@ -25,6 +25,7 @@ use crate::output::printable;
 const OTHERS: &[&str] = &[
     "DQLITE_ABORT_ON_PANIC",
     "DQLITE_LOCK_TOKEN",
+    "DQLITE_OUTER_LOCKS",
     "DQLITE_VFS_QUIET",
     "LIBDQLITE_TRACE",
     "LIBDQLITE_TRACE_FORMAT",

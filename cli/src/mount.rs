@@ -23,7 +23,7 @@ use dqlite::Client;
 use dqlite::tooling::clusters::ClusterId;
 use dqlite::tooling::rights::Pattern;
 use dqlite::tooling::units::positive_duration;
-use dqlite_mount::{Catalog, FileOwnership, MountSettings, WORKER_OPTION, WatchedLink};
+use dqlite_mount::{Catalog, FencedDeletion, FileOwnership, MountSettings, WORKER_OPTION, WatchedLink};
 use nix::unistd::{Group, Uid, User, getegid, geteuid};
 use tokio::runtime::Runtime;
 
@@ -159,9 +159,14 @@ impl Catalog for SqlCatalog {
         Ok(listed.map_err(|error| explain_read(&error))?.into_iter().map(|database| database.name).collect())
     }
 
-    fn delete(&self, cluster: Option<ClusterId>, name: &str) -> Result<(), String> {
+    fn delete(
+        &self,
+        cluster: Option<ClusterId>,
+        name: &str,
+        fenced: Option<FencedDeletion<'_>>,
+    ) -> Result<(), String> {
         let client = self.client(cluster).map_err(|error| explain_read(&error))?;
-        self.runtime.block_on(drop_database(client, name)).map_err(|error| render(&error))
+        drop_database(&self.runtime, client, name, fenced).map_err(|error| render(&error))
     }
 }
 

@@ -7,21 +7,31 @@
 //! database. The mount must send that token with the application's writes, so that the leader can refuse the
 //! writes once another machine holds the lock.
 //!
-//! Normally the mount reads the token from the application's environment in `/proc`. That fails if the mount
-//! runs in another PID namespace, for example in a sidecar container. So before `dqlite run` starts the
-//! application, it also writes the token to `.health`, a special file in the root of the mount, and keeps
-//! that file open. The mount stores this *announcement* until the file is closed. During that time, if a
-//! process that is hidden from the mount opens the database for writing, the mount attaches the announced
-//! token to that connection.
+//! Normally the mount finds the token in `/proc`. That fails if the mount runs in another PID namespace, for
+//! example in a sidecar container. So before `dqlite run` starts the application, it also writes the token to
+//! `.health`, a special file in the root of the mount, and keeps that file open. The mount stores this
+//! *announcement* until the file is closed. During that time, if a process that is hidden from the mount
+//! opens the database for writing, the mount attaches the announced token to that connection.
 //!
 //! # Example
 //!
-//! 1. `dqlite run --lock shop` chooses the token `77:shop`, and passes it to [`announce`]. Once it holds the
-//!    lock, it starts application A.
+//! 1. `dqlite run --lock shop` chooses the token `77:shop`, and passes it to [`Announcer::new`]. Once it
+//!    holds the lock, it starts application A.
 //! 2. A opens the database `shop`. The mount cannot find A in `/proc`, so it attaches the announced token
 //!    `77:shop` to A's connection.
 //! 3. A's container freezes, and another machine takes the lock. When A resumes, its commit carries
 //!    `77:shop`, and the leader refuses the commit. Without the token, both machines would write.
+//!
+//! # Two holders on one mount
+//!
+//! If the successor `88:shop` uses the same mount while A is frozen, the mount has two *rival* announcements.
+//! A new connection may then belong to either application. The successor's `dqlite run` can tell, because it
+//! sees the open files of its own application, and each connection has a unique inode number.
+//!
+//! So while there are rivals, the successor polls `.health` for questions. At the first lock of a new
+//! connection, the mount asks "has your application opened this inode?". The connection keeps `88:shop` if
+//! the answer is yes, and otherwise gets `77:shop`. If the successor does not answer, as a `dqlite run` of
+//! 0.2.0 does not, the connection keeps `88:shop`, and the mount logs a warning.
 //!
 //! # Unrelated applications
 //!
@@ -33,85 +43,280 @@
 //!
 //! [mount]: ../../docs/glossary.md#mount
 
+use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use dqlite_client::pages::FencingToken;
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
 
 use super::caller::CallingThread;
 use super::file_name::{ALIVE_NAME, SqliteFileKind};
 use super::fuse::FuseRequest;
 use super::health::WANTS_PROBLEM;
+use super::log;
 use super::open_files::OpenFileHandle;
 use super::records::{MountRecordKind, MountRecords, RecordCell};
 
 /// Maximum number of announcements at one time.
 const ANNOUNCEMENTS_MAX: usize = 1024;
+/// Offset in `.health` at which a read returns an [`AnnouncementStatus`]. A mount of 0.2.0 fails such a read.
+pub const STATUS_OFFSET: u64 = 1 << 30;
+/// Maximum number of questions in one [`AnnouncementStatus`], which then fits into [`STATUS_BYTES_MAX`].
+const QUESTIONS_MAX: usize = 128;
+const STATUS_BYTES_MAX: usize = 4096;
+/// Time after which the mount gives up on a question, or on a `dqlite run` that has stopped polling.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which a wait for an answer checks whether the application has been interrupted.
+const INTERRUPT_PERIOD: Duration = Duration::from_millis(100);
 
-/// The current announcements. Each has the open file that it was written to, the token as text, and the cell
-/// in which both are saved for the next worker.
-pub struct Announcements {
-    all: Mutex<Vec<((OpenFileHandle, String), RecordCell)>>,
-    records: Arc<MountRecords>,
+/// The end of each warning about a mount that cannot see an application.
+pub const FENCED_SETUP: &str = "For complete fencing, use a link, or let the mount see the program's \
+    processes, as with shareProcessNamespace in Kubernetes or --pid in Docker";
+
+/// The mount's view of one announcement.
+#[derive(Serialize, Deserialize)]
+pub enum AnnouncementStatus {
+    /// The mount finds the application's token in `/proc`.
+    Visible,
+    /// The mount cannot see the application. No other holder of the lock has an announcement.
+    Alone,
+    /// Another holder has an announcement too. The mount asks whether the application has opened the files
+    /// with these inode numbers.
+    Rivalled(Vec<u64>),
 }
 
-/// Announces a fencing token to the mount at `directory`. The announcement lasts until the returned file is
-/// closed. Fails if the mount can see this process in `/proc`, and so needs no announcement.
-pub fn announce(directory: &Path, token: &FencingToken) -> io::Result<File> {
-    let mut file =
-        File::options().write(true).custom_flags(WANTS_PROBLEM).open(directory.join(ALIVE_NAME))?;
-    file.write_all(token.to_string().as_bytes())?;
-    Ok(file)
+/// Message that `dqlite run` writes to `.health` after its token. A mount of 0.2.0 refuses these messages,
+/// and keeps the token.
+#[derive(Serialize, Deserialize)]
+enum AnnouncerMessage {
+    OuterLocks(String),
+    Answer { inode: u64, is_own: bool },
+}
+
+/// The side of an announcement that `dqlite run` holds. The announcement lasts until this value is dropped.
+pub struct Announcer(File);
+
+impl Announcer {
+    /// Announces a fencing token to the mount at `directory`. Fails if the mount can read the environment of
+    /// this process in `/proc`, and so needs no announcement.
+    pub fn new(directory: &Path, token: &FencingToken) -> io::Result<Announcer> {
+        let path = directory.join(ALIVE_NAME);
+        let file = File::options().read(true).write(true).custom_flags(WANTS_PROBLEM).open(path)?;
+        file.write_all_at(token.to_string().as_bytes(), 0)?;
+        let announcer = Announcer(file);
+        if token.outer.is_some() {
+            let _ = announcer.send(&AnnouncerMessage::OuterLocks(token.outer_text()));
+        }
+        Ok(announcer)
+    }
+
+    /// Polls the mount. Fails if the mount has ended, or is of 0.2.0.
+    pub fn status(&self) -> io::Result<AnnouncementStatus> {
+        let mut bytes = [0; STATUS_BYTES_MAX];
+        let length = self.0.read_at(&mut bytes, STATUS_OFFSET)?;
+        Ok(serde_json::from_slice(&bytes[..length])?)
+    }
+
+    /// Tells the mount whether the application has opened the file with this inode number.
+    pub fn answer(&self, inode: u64, is_own: bool) -> io::Result<()> {
+        self.send(&AnnouncerMessage::Answer { inode, is_own })
+    }
+
+    /// Returns the device number of the mount's files.
+    pub fn device(&self) -> io::Result<u64> {
+        Ok(self.0.metadata()?.dev())
+    }
+
+    fn send(&self, message: &AnnouncerMessage) -> io::Result<()> {
+        self.0.write_all_at(&serde_json::to_vec(message)?, 0)
+    }
+}
+
+/// First half of the record of an announcement; the second half is the innermost token as text. A worker of
+/// 0.2.0 reads this half as a plain [`OpenFileHandle`].
+#[derive(Serialize, Deserialize)]
+struct AnnouncedFile {
+    #[serde(flatten)]
+    handle: OpenFileHandle,
+    #[serde(default)]
+    outer_locks: String,
+}
+
+struct Announcement {
+    /// The open file that the token was written to.
+    handle: OpenFileHandle,
+    token: FencingToken,
+    /// The cell in which `handle` and `token` are saved for the next worker.
+    cell: RecordCell,
+    polled_at: Option<Instant>,
+    /// The inode numbers for which a request is waiting, each with the answer once that has arrived.
+    questions: BTreeMap<u64, Option<bool>>,
+}
+
+impl Announcement {
+    fn save(&self) {
+        let file = AnnouncedFile { handle: self.handle, outer_locks: self.token.outer_text() };
+        self.cell.store(&(file, self.token.to_string()));
+    }
+}
+
+/// The current announcements of a mount.
+pub struct Announcements {
+    all: Mutex<Vec<Announcement>>,
+    answered: Condvar,
+    records: Arc<MountRecords>,
 }
 
 impl Announcements {
     /// Restores the announcements that earlier workers have saved.
     pub fn resume(records: &Arc<MountRecords>) -> io::Result<Announcements> {
-        Ok(Announcements {
-            all: Mutex::new(records.take(MountRecordKind::Announcement)?),
-            records: records.clone(),
-        })
+        let mut all = Vec::new();
+        for ((file, text), cell) in records.take::<(AnnouncedFile, String)>(MountRecordKind::Announcement)? {
+            let Some(token) = FencingToken::parse(text) else { continue };
+            all.push(Announcement {
+                handle: file.handle,
+                token: token.with_outer_text(&file.outer_locks),
+                cell,
+                // The announcer may have been polling the previous worker.
+                polled_at: Some(Instant::now()),
+                questions: BTreeMap::new(),
+            });
+        }
+        Ok(Announcements { all: Mutex::new(all), answered: Condvar::new(), records: records.clone() })
     }
 
-    /// Handles a write of a token to `.health`. `id` is the handle of the open file, whose earlier
-    /// announcement is replaced. Fails with `EPERM` if the text is not a token, or if the mount can see the
-    /// caller.
-    pub fn add(&self, request: &FuseRequest<'_>, id: u64, text: &[u8]) -> Result<(), Errno> {
-        let is_hidden = CallingThread::of(&request.header).process().token().is_err();
-        let token = FencingToken::parse(text).filter(|_| is_hidden).ok_or(Errno::PERM)?;
-        let handle = OpenFileHandle { device: request.device.id, id, part: SqliteFileKind::Main };
+    /// Handles a write to `.health`. `id` is the handle of the open file. Fails with `EPERM` unless the text
+    /// is a token that the mount needs, or an [`AnnouncerMessage`] after such a token.
+    pub fn write(&self, request: &FuseRequest<'_>, id: u64, text: &[u8]) -> Result<(), Errno> {
+        let handle = handle_of(request, id);
+        if let Some(token) = FencingToken::parse(text) {
+            if CallingThread::of(&request.header).shows("environ") {
+                return Err(Errno::PERM);
+            }
+            return self.add(handle, token);
+        }
+        let mut all = self.all.lock();
+        let own = all.iter_mut().find(|own| own.handle == handle).ok_or(Errno::PERM)?;
+        match serde_json::from_slice(text).map_err(|_| Errno::PERM)? {
+            AnnouncerMessage::OuterLocks(outer) => {
+                own.token = own.token.with_outer_text(&outer);
+                own.save();
+            }
+            AnnouncerMessage::Answer { inode, is_own } => {
+                own.questions.entry(inode).and_modify(|answer| *answer = Some(is_own));
+                self.answered.notify_all();
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&self, handle: OpenFileHandle, token: FencingToken) -> Result<(), Errno> {
         self.end(|other| *other == handle);
         let mut all = self.all.lock();
         if all.len() >= ANNOUNCEMENTS_MAX {
             return Err(Errno::NFILE);
         }
-        let record = (handle, token.to_string());
         let cell = self.records.cell(MountRecordKind::Announcement);
-        cell.store(&record);
-        all.push((record, cell));
+        let announcement = Announcement { handle, token, cell, polled_at: None, questions: BTreeMap::new() };
+        announcement.save();
+        all.push(announcement);
         Ok(())
+    }
+
+    /// Handles a read of `length` bytes at [`STATUS_OFFSET`]. `id` is the handle of the open file.
+    pub fn read(&self, request: &FuseRequest<'_>, id: u64, length: usize) -> Result<Vec<u8>, Errno> {
+        let is_visible = CallingThread::of(&request.header).shows("stat");
+        let mut all = self.all.lock();
+        let index = all.iter().position(|own| own.handle == handle_of(request, id)).ok_or(Errno::NOLINK)?;
+        let status = if is_visible {
+            AnnouncementStatus::Visible
+        } else if newest_rival(&all, &all[index].token).is_none() {
+            AnnouncementStatus::Alone
+        } else {
+            all[index].polled_at = Some(Instant::now());
+            let open = all[index].questions.iter().filter(|(_, answer)| answer.is_none());
+            AnnouncementStatus::Rivalled(open.map(|(inode, _)| *inode).take(QUESTIONS_MAX).collect())
+        };
+        let mut text = serde_json::to_vec(&status).expect("a status is plain data");
+        text.truncate(length);
+        Ok(text)
     }
 
     /// Removes the announcements whose files `is_closed` selects.
     pub fn end(&self, is_closed: impl Fn(&OpenFileHandle) -> bool) {
-        self.all.lock().retain(|((handle, _), _)| !is_closed(handle));
+        self.all.lock().retain(|announcement| !is_closed(&announcement.handle));
     }
 
     /// Returns whether `token` is still announced.
-    pub fn has(&self, token: &str) -> bool {
-        self.all.lock().iter().any(|((_, announced), _)| announced == token)
+    pub fn has(&self, token: &FencingToken) -> bool {
+        self.all.lock().iter().any(|announcement| announcement.token.holder == token.holder)
     }
 
     /// Returns the most recently announced token for the lock on `database`.
-    pub fn newest(&self, database: &str) -> Option<String> {
-        let all = self.all.lock();
-        let is_for = |text: &str| FencingToken::parse(text).is_some_and(|token| token.database == database);
-        let records = all.iter().map(|(record, _)| record).filter(|(_, text)| is_for(text));
-        records.max_by_key(|(handle, _)| handle.id).map(|(_, text)| text.clone())
+    pub fn newest(&self, database: &str) -> Option<FencingToken> {
+        newest_where(&self.all.lock(), |token| token.database == database)
     }
+
+    /// Returns the token of another holder of the same lock as `token`, if one is announced.
+    pub fn rival_of(&self, token: &FencingToken) -> Option<FencingToken> {
+        newest_rival(&self.all.lock(), token)
+    }
+
+    /// Asks the announcer of `token` whether its application has opened the file `inode`, and returns the
+    /// token for that connection: `token` itself, or that of a rival. Fails if `request` is interrupted.
+    pub fn confirm(
+        &self,
+        request: &FuseRequest<'_>,
+        token: FencingToken,
+        inode: u64,
+    ) -> Result<FencingToken, Errno> {
+        let asked_at = Instant::now();
+        let mut all = self.all.lock();
+        loop {
+            let rival = newest_rival(&all, &token);
+            let asked = all.iter_mut().filter(|asked| asked.token.holder == token.holder);
+            // If either holder has ended, so has its application.
+            let Some(asked) = asked.max_by_key(|asked| asked.handle.device == request.device.id) else {
+                return Ok(rival.unwrap_or(token));
+            };
+            let answer = asked.questions.remove(&inode).flatten();
+            let Some(rival) = rival else { return Ok(token) };
+            if let Some(is_own) = answer {
+                return Ok(if is_own { token } else { rival });
+            }
+            request.check_awaited()?;
+            if asked.polled_at.is_none_or(|polled_at| polled_at.min(asked_at).elapsed() > ANSWER_TIMEOUT) {
+                break;
+            }
+            asked.questions.insert(inode, None);
+            self.answered.wait_for(&mut all, INTERRUPT_PERIOD);
+        }
+        drop(all);
+        let reason = format!(
+            "a new connection may belong to a former holder of the lock, and the successor's `dqlite run` \
+             does not tell. {FENCED_SETUP}"
+        );
+        log::not_fenced(&String::from_utf8_lossy(&token.database), &reason);
+        Ok(token)
+    }
+}
+
+fn handle_of(request: &FuseRequest<'_>, id: u64) -> OpenFileHandle {
+    OpenFileHandle { device: request.device.id, id, part: SqliteFileKind::Main }
+}
+
+fn newest_rival(all: &[Announcement], own: &FencingToken) -> Option<FencingToken> {
+    newest_where(all, |token| token.database == own.database && !own.names(token))
+}
+
+fn newest_where(all: &[Announcement], is_wanted: impl Fn(&FencingToken) -> bool) -> Option<FencingToken> {
+    let wanted = all.iter().filter(|announcement| is_wanted(&announcement.token));
+    Some(wanted.max_by_key(|announcement| announcement.handle.id)?.token.clone())
 }

@@ -8,9 +8,10 @@
 //!
 //! [mount]: ../../docs/glossary.md#mount
 
-use std::{fs, io};
+use std::fs;
 
-use dqlite_client::pages::{FencingToken, Program};
+use dqlite_client::pages::Program;
+use dqlite_protocol::token_search::{self, TokenSearch};
 use serde::{Deserialize, Serialize};
 
 use super::fuse::abi::InHeader;
@@ -58,9 +59,14 @@ impl CallingThread {
     }
 
     /// Returns the fencing token of this process, if it runs under `dqlite run --lock`. Fails if `/proc` does
-    /// not show the environment of the process.
-    pub fn token(self) -> io::Result<Option<FencingToken>> {
-        FencingToken::of_process(self.0)
+    /// not tell.
+    pub fn token(self) -> TokenSearch {
+        token_search::of_process(self.0)
+    }
+
+    /// Returns whether the mount may read this file of the thread in `/proc`.
+    pub fn shows(self, file: &str) -> bool {
+        fs::File::open(format!("/proc/{}/{file}", self.0)).is_ok()
     }
 
     /// Returns whether a signal is terminating the thread, or `None` if `/proc` does not show the thread. The

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use dqlite_client::link_file::{CLUSTER_PARAMETER, Uri};
 use dqlite_client::main_file::Error;
-use dqlite_client::pages::{PageSession, UriOptions};
+use dqlite_client::pages::{FencingToken, PageSession, UriOptions};
 use dqlite_protocol::cluster_id::ClusterId;
 use dqlite_protocol::wire::rights::Pattern;
 use parking_lot::Mutex;
@@ -200,14 +200,22 @@ impl MountedDatabases {
         database.status(staleness_max, |cluster| self.note_cluster(cluster))
     }
 
-    /// Deletes a database from the cluster. Fails unless `--allow-remove` matches the name.
-    pub fn delete(&self, name: &str) -> Result<(), String> {
+    /// Deletes a database from the cluster. Fails unless `--allow-remove` matches the name, and fails if
+    /// `token` belongs to a former holder of a lock.
+    pub fn delete(&self, name: &str, token: Option<FencingToken>) -> Result<(), String> {
         if !self.removable.iter().any(|pattern| pattern.matches(name.as_bytes())) {
             return Err("a program may not remove it, which would delete it for all its users. To allow \
                 that, name it in --allow-remove; or run `dqlite database drop`"
                 .into());
         }
-        self.catalog.delete(self.cluster.get().copied(), name)
+        let cluster = self.cluster.get().copied();
+        if token.is_none() {
+            return self.catalog.delete(cluster, name, None);
+        }
+        let mut session =
+            self.options(name, None).and_then(|options| PageSession::open(&options)).map_err(explain)?;
+        session.set_token(token);
+        self.catalog.delete(cluster, name, Some(&|| session.delete_database().map_err(explain)))
     }
 
     /// Returns the names of the databases in the cluster. After a failure, logs the reason and returns

@@ -35,7 +35,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use dqlite_client::main_file::Error;
+use dqlite_client::pages::FencingToken;
 use dqlite_protocol::config::{DATABASE_NAME_MAX, PAGE_SIZE};
+use dqlite_protocol::token_search::TokenSearchError;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
@@ -52,7 +54,7 @@ use super::inodes::{InodeKind, InodeOffer, Inodes, common_inode, file_inode};
 use super::log;
 use super::migration::OldCommit;
 use super::open_database::{OpenDatabase, refuse_overwriting, unreadable};
-use super::open_files::{OpenFileHandle, OpenFileIdentity, OpenFilesRecord};
+use super::open_files::{AnnouncedToken, OpenFileHandle, OpenFileIdentity, OpenFilesRecord};
 use super::records::{Inherited, MountRecordKind, MountRecords};
 use super::shared_file_name::SharedFileName;
 use super::shown_sizes::ShownSizes;
@@ -390,13 +392,14 @@ impl DatabaseDirectory {
         let own_rights =
             FileOwnership { user: request.header.user, group: request.header.group, mode: 0o600 };
         let writer = may_write.then(|| CallingThread::of(&request.header).process());
-        let token = writer.map_or(Ok(None), CallingThread::token);
-        let announced = if token.is_err() { self.announcements.newest(&database.name) } else { None };
+        let (token, announced) =
+            writer.map(|writer| self.token_of(writer, &database.name)).unwrap_or_default();
         let identity = OpenFileIdentity {
             serial,
             device: request.device.id,
             name: offer.name.clone(),
-            token: token.unwrap_or_default().as_ref().map(ToString::to_string),
+            token: token.as_ref().map(ToString::to_string),
+            outer_locks: token.as_ref().map(FencingToken::outer_text).unwrap_or_default(),
             shown_inode: if may_be_sqlite {
                 file_inode(serial, SqliteFileKind::Main)
             } else {
@@ -440,6 +443,30 @@ impl DatabaseDirectory {
         Ok(self.opened.lock().add(open))
     }
 
+    /// Returns the fencing token for the writes of `process` to `database`: either the token that `/proc`
+    /// shows, or, if `/proc` does not tell, an announced token.
+    fn token_of(&self, process: CallingThread, database: &str) -> (Option<FencingToken>, AnnouncedToken) {
+        let cause = match process.token() {
+            Ok(token) => return (token, AnnouncedToken::default()),
+            Err(cause) => cause,
+        };
+        let newest = self.announcements.newest(database);
+        if newest.is_none() && cause == TokenSearchError::UnreadableGuard {
+            log::not_fenced(database, &format!("a program has opened it, and {cause}"));
+        }
+        let has_rival = newest.as_ref().is_some_and(|token| self.announcements.rival_of(token).is_some());
+        (None, AnnouncedToken::new(newest.as_ref(), has_rival))
+    }
+
+    /// Returns the fencing token with which `process` removes `database`. A removal has no open file by which
+    /// two announced holders could be told apart, so it counts as a removal by the former holder.
+    fn token_for_removal(&self, process: CallingThread, database: &str) -> Option<FencingToken> {
+        let (found, announced) = self.token_of(process, database);
+        let Some(newest) = announced.token() else { return found };
+        let rival = self.announcements.rival_of(&newest);
+        FencingToken::nested(rival.iter().chain(newest.locks()))
+    }
+
     /// Closes the files of a connection that `is_closed` selects. Removes the connection when its last file
     /// is closed.
     pub fn close(&self, open: &OpenDatabase, is_closed: impl Fn(&OpenFileHandle) -> bool) {
@@ -476,7 +503,8 @@ impl DatabaseDirectory {
                 }
                 false => self.copied_links.check_removal(&database.name, caller),
             };
-            if let Err(problem) = checked.and_then(|()| self.databases.delete(&database.name)) {
+            let token = self.token_for_removal(caller.process(), &database.name);
+            if let Err(problem) = checked.and_then(|()| self.databases.delete(&database.name, token)) {
                 log::refused(&database.name, &problem);
                 return Err(Errno::PERM);
             }

@@ -28,6 +28,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use zerocopy::{Immutable, IntoBytes};
 
+use super::announcements::STATUS_OFFSET;
 use super::caller::CallingThread;
 use super::connection::{FcntlLock, LockKind, LockOwnerId};
 use super::databases::MountedDatabases;
@@ -268,6 +269,10 @@ impl FileSystem {
         let read: TransferIn = request.arguments()?;
         body.resize(read.length as usize, 0);
         match InodeKind::of(inode) {
+            InodeKind::Health if read.offset == STATUS_OFFSET => {
+                *body = self.directory.announcements.read(request, read.handle, body.len())?;
+                Ok(())
+            }
             InodeKind::Health => {
                 *body = self.health.read(self.cluster_for(request), read.offset, body.len())?;
                 Ok(())
@@ -309,7 +314,7 @@ impl FileSystem {
         if InodeKind::of(inode) == InodeKind::SuperJournal {
             self.super_journals.write(inode, write.offset, bytes)?;
         } else if inode == ALIVE_INODE {
-            self.directory.announcements.add(request, write.handle, bytes)?;
+            self.directory.announcements.write(request, write.handle, bytes)?;
         } else {
             match self.directory.open_file(inode)? {
                 (open, SqliteFileKind::Wal) => {

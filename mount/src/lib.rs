@@ -97,13 +97,13 @@ mod super_journals;
 mod usage;
 mod watched_link;
 
-pub use announcements::announce;
+pub use announcements::{AnnouncementStatus, Announcer, FENCED_SETUP};
 pub use attributes::FileOwnership;
 pub use databases::validate;
 pub use health::probe;
-pub use process::mount_table::mount_points;
+pub use process::mount_table::{mount_device, mount_points};
 pub use process::supervisor::run as run_supervisor;
 pub use process::worker::run as run_worker;
-pub use settings::{Catalog, MountSettings, WORKER_OPTION};
+pub use settings::{Catalog, FencedDeletion, MountSettings, WORKER_OPTION};
 pub use usage::{Usage, usage_of};
 pub use watched_link::WatchedLink;

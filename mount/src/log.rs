@@ -59,6 +59,11 @@ pub fn refused(database: &str, reason: &str) {
     say_once(&line("refused", database, reason));
 }
 
+/// Logs that an application may be below a lock of `dqlite run`, and could write after losing that lock.
+pub fn not_fenced(database: &str, reason: &str) {
+    say_once(&line("warning: not fenced", database, reason));
+}
+
 fn line(kind: &str, database: &str, reason: &str) -> String {
     // Error messages of the client library begin with the same words, which must not appear twice.
     let subject = format!("database {database:?}: ");

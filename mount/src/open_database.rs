@@ -44,7 +44,9 @@ use super::index::Index;
 use super::inodes::file_inode;
 use super::log;
 use super::migration::OldCommit;
-use super::open_files::{MainLock, OpenFileHandle, OpenFileIdentity, OpenFiles, OpenFilesRecord};
+use super::open_files::{
+    AnnouncedToken, MainLock, OpenFileHandle, OpenFileIdentity, OpenFiles, OpenFilesRecord,
+};
 use super::records::{Inherited, MountRecordKind, MountRecords, RecordCell, StreamName};
 use super::shared_file_name::{NameTurn, SharedFileName};
 use super::shown_sizes::ShownState;
@@ -90,7 +92,7 @@ impl OpenDatabase {
     pub fn new(
         database: Arc<MountedDatabase>,
         mut identity: OpenFileIdentity,
-        announced_token: Option<String>,
+        announced: AnnouncedToken,
         handle: OpenFileHandle,
         pages: u32,
         shown: Option<ShownState>,
@@ -100,7 +102,7 @@ impl OpenDatabase {
         let saved = SavedConnection::open(identity.serial, places);
         let saved = saved.map_err(|cause| error(IOERR_READ, format!("the mount has no memory: {cause}")))?;
         let may_write = identity.writer.is_some();
-        let source = source(&database, &identity, announced_token.as_ref(), &saved)?;
+        let source = source(&database, &identity, &announced, &saved)?;
         let mut connection = MountConnection::new(source, saved, pages, may_write);
         if !may_write {
             connection.take_snapshot()?;
@@ -122,7 +124,7 @@ impl OpenDatabase {
             main_lock: MainLock::default(),
             holder_alias: None,
             flock: None,
-            announced_token,
+            announced,
             index_bytes: 0,
             connection: None,
             stamp_limit: 0,
@@ -140,7 +142,7 @@ impl OpenDatabase {
         old_commit: Option<OldCommit>,
     ) -> io::Result<OpenDatabase> {
         let saved = SavedConnection::open(record.identity.serial, inherited)?;
-        let source = source(&database, &record.identity, record.announced_token.as_ref(), &saved);
+        let source = source(&database, &record.identity, &record.announced, &saved);
         let source = source.map_err(io::Error::other)?;
         let connection = match record.connection.take() {
             Some(old) => {
@@ -241,14 +243,20 @@ impl OpenDatabase {
         }
     }
 
-    /// Removes the connection's fencing token if the token came from an announcement that has ended; see the
-    /// module `announcements`. An open write transaction keeps the token.
+    /// Updates a fencing token that came from an announcement; see the module `announcements`. Finds out to
+    /// which of two holders a new connection belongs, and removes a token whose announcement has ended. An
+    /// open write transaction keeps its token.
     pub fn check_announcement(&self, request: &FuseRequest<'_>, all: &Announcements) -> Result<(), Errno> {
-        let token = self.files.get(|record| record.announced_token.clone());
-        if token.is_some_and(|token| !all.has(&token)) && !self.may_commit() {
-            self.state_for(request)?.connection.forget_token();
-            self.files.update(|record| record.announced_token = None);
-        }
+        let Some(token) = self.files.get(|record| record.announced.token()) else { return Ok(()) };
+        let token = if self.files.get(|record| record.announced.needs_confirmation) {
+            Some(all.confirm(request, token, self.identity.shown_inode)?)
+        } else if all.has(&token) || self.may_commit() {
+            return Ok(());
+        } else {
+            None
+        };
+        self.state_for(request)?.connection.set_token(token.clone());
+        self.files.update(|record| record.announced = AnnouncedToken::new(token.as_ref(), false));
         Ok(())
     }
 
@@ -531,12 +539,13 @@ impl OpenDatabase {
 fn source(
     database: &MountedDatabase,
     identity: &OpenFileIdentity,
-    announced_token: Option<&String>,
+    announced: &AnnouncedToken,
     saved: &SavedConnection,
 ) -> Result<Box<dyn PageSource>, Error> {
     let mut session = database.session()?;
     session.program = identity.writer.map(|writer| writer.program().unwrap_or_else(Program::current));
-    session.set_token(identity.token.as_ref().or(announced_token).and_then(FencingToken::parse));
+    let found = identity.token.as_ref().and_then(FencingToken::parse);
+    session.set_token(found.map(|token| token.with_outer_text(&identity.outer_locks)).or(announced.token()));
     saved.watch(&mut session);
     Ok(Box::new(session))
 }

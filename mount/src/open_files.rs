@@ -17,6 +17,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use dqlite_client::pages::FencingToken;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -51,6 +52,37 @@ pub struct OpenFileIdentity {
     /// Fencing token of that process as text, if `/proc` has shown one.
     #[serde(default)]
     pub token: Option<String>,
+    /// The outer locks of `token`, as [`FencingToken::outer_text`] returns them.
+    #[serde(default)]
+    pub outer_locks: String,
+}
+
+/// Fencing token that a process hidden from `/proc` has got from an announcement, in place of
+/// [`OpenFileIdentity::token`]; see the module `announcements`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AnnouncedToken {
+    announced_token: Option<String>,
+    announced_outer_locks: String,
+    /// Whether two holders were announced at the open, and the mount has yet to ask which of them has opened
+    /// the file.
+    pub needs_confirmation: bool,
+}
+
+impl AnnouncedToken {
+    pub fn new(token: Option<&FencingToken>, needs_confirmation: bool) -> AnnouncedToken {
+        AnnouncedToken {
+            announced_token: token.map(ToString::to_string),
+            announced_outer_locks: token.map(FencingToken::outer_text).unwrap_or_default(),
+            needs_confirmation,
+        }
+    }
+
+    pub fn token(&self) -> Option<FencingToken> {
+        Some(
+            FencingToken::parse(self.announced_token.as_ref()?)?.with_outer_text(&self.announced_outer_locks),
+        )
+    }
 }
 
 /// Identifies an open file. If `dqlite mount` has unmounted and mounted again, the files of one connection
@@ -87,10 +119,8 @@ pub struct OpenFilesRecord {
     /// another device. Each FUSE device numbers lock owners differently.
     pub holder_alias: Option<LockOwnerId>,
     pub flock: Option<Flock>,
-    /// Fencing token that a process hidden from `/proc` has got from an announcement, in place of
-    /// `identity.token`.
-    #[serde(default)]
-    pub announced_token: Option<String>,
+    #[serde(flatten)]
+    pub announced: AnnouncedToken,
     /// Size of the WAL-index. A smaller size would truncate the application's mapping, and the application
     /// would get SIGBUS.
     pub index_bytes: u64,

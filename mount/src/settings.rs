@@ -50,11 +50,20 @@ pub struct MountSettings {
     pub links: Vec<WatchedLink>,
 }
 
+/// Function that deletes a database for a holder of `dqlite run --lock`, unless the lock was lost.
+pub type FencedDeletion<'a> = &'a dyn Fn() -> Result<(), String>;
+
 /// The operations of a mount that need a SQL client. They may block. If `cluster` is given, they fail on a
 /// cluster with another id.
 pub trait Catalog: Send + Sync {
     /// Returns the names of the databases in the cluster.
     fn list(&self, cluster: Option<ClusterId>) -> Result<BTreeSet<String>, String>;
-    /// Deletes a database from the cluster.
-    fn delete(&self, cluster: Option<ClusterId>, name: &str) -> Result<(), String>;
+    /// Deletes a database from the cluster. If `fenced` is given, it carries out the deletion itself, and the
+    /// catalog only checks before and cleans up afterwards.
+    fn delete(
+        &self,
+        cluster: Option<ClusterId>,
+        name: &str,
+        fenced: Option<FencedDeletion<'_>>,
+    ) -> Result<(), String>;
 }

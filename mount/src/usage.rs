@@ -22,10 +22,12 @@ use std::os::fd::OwnedFd;
 use rustix::fs::{AtFlags, FsWord, fstatfs, statat};
 use rustix::io::Errno;
 
+use super::announcements::FENCED_SETUP;
 use super::caller::CallingThread;
 use super::directory::DatabaseDirectory;
 use super::file_name;
 use super::health::Health;
+use super::log;
 
 pub const USAGE_PREFIX: &str = ".usage@";
 /// File system type that `statfs` shows for FUSE (`FUSE_SUPER_MAGIC`).
@@ -74,11 +76,16 @@ pub fn answer(name: &str, asker: CallingThread, directory: &DatabaseDirectory, h
     own.retain(|open| open.database.name == database.name || open.is_broken() && asker.is_seen());
     own.retain(|open| open.identity.writer.is_some_and(|writer| writer.is_below(asker)));
     let has_opened = database.was_opened_below(asker);
+    let is_used = has_opened || !own.is_empty();
+    if is_used && !asker.is_seen() && directory.announcements.newest(&database.name).is_none() {
+        let reason = format!("a hidden `dqlite run --lock` has not announced its token. {FENCED_SETUP}");
+        log::not_fenced(&database.name, &reason);
+    }
     if health.is_link_replaced(&database.name) {
         Errno::NOLINK
     } else if own.iter().any(|open| open.is_broken()) {
         Errno::BADFD
-    } else if has_opened || !own.is_empty() {
+    } else if is_used {
         Errno::EXIST
     } else {
         Errno::NOENT

@@ -15,6 +15,7 @@
 //! | [`wal_index`] | an in-memory replacement for SQLite's WAL-index (the `-shm` file) |
 //! | [`sql_tokens`] | a tokenizer for SQL |
 //! | [`lock_database`] | names and schema of the databases in which `dqlite run` stores distributed locks |
+//! | [`token_search`] | finds the fencing token of a process that runs under such a lock |
 //! | [`host`] | keeps the library from taking an application's signals or its file descriptors 0 to 2 |
 //! | [`system_memory`] | free memory of the machine and of the process's cgroups |
 //! | [`units`] | parsing of durations and sizes |
@@ -32,6 +33,7 @@ pub mod net;
 pub mod sql_tokens;
 pub mod system_memory;
 pub mod terminal;
+pub mod token_search;
 pub mod units;
 pub mod wal_index;
 pub mod wire;

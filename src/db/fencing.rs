@@ -25,6 +25,9 @@
 //!   list whose tokens are fenced. It completes the reply to the query only when those connections have left
 //!   the list ([`DatabaseRegistry::evict`]).
 //!
+//! An application under nested locks has a token that names a holder of each lock. Its connection is in the
+//! list of each lock, and the token is fenced as soon as one of these holders is a former holder.
+//!
 //! # Example
 //!
 //! 1. Contender 7 holds the lock. Its application sends a commit with token 7. The leader adds the connection
@@ -95,23 +98,38 @@ impl DatabaseRegistry {
         self.get(lock_database_of(std::str::from_utf8(&token.database).ok()?).as_bytes())
     }
 
-    /// Registers a session that uses `token`. Returns `None` if this cluster does not have the token's lock
-    /// database. The caller must check the token with [`DatabaseRegistry::is_fenced`] after this call, not
+    /// Registers a session that uses `token`. Returns `None` if this cluster has none of the token's lock
+    /// databases. The caller must check the token with [`DatabaseRegistry::is_fenced`] after this call, not
     /// before.
     pub(super) fn admit(&self, token: &FencingToken, client: &ClientWatch) -> Option<Arc<TokenAdmission>> {
-        let lock = self.lock_of(token)?;
+        let locks: Vec<_> = token.locks().filter_map(|lock| self.lock_of(lock)).collect();
+        if locks.is_empty() {
+            return None;
+        }
         let client = Arc::downgrade(client);
         let admission =
             Arc::new(TokenAdmission { token: token.clone(), client, ended: watch::Sender::new(()) });
-        let mut admitted = lock.fencing.admitted.lock();
-        admitted.retain(|other| other.strong_count() > 0);
-        admitted.push(Arc::downgrade(&admission));
+        for lock in locks {
+            let mut admitted = lock.fencing.admitted.lock();
+            admitted.retain(|other| other.strong_count() > 0);
+            admitted.push(Arc::downgrade(&admission));
+        }
         Some(admission)
     }
 
-    /// Whether the committed state of the lock database shows that `token` belongs to a former holder. This
+    /// Whether the committed state of a lock database shows that `token` belongs to a former holder. This
     /// may run SQL, so the caller must not hold any of the node's mutexes.
     pub(super) fn is_fenced(&self, token: &FencingToken) -> Result<bool, RequestFailure> {
+        for lock in token.locks() {
+            if self.is_former_holder(lock)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Checks only the innermost lock of `token`.
+    fn is_former_holder(&self, token: &FencingToken) -> Result<bool, RequestFailure> {
         let Some(lock) = self.lock_of(token) else { return Ok(false) };
         let question = (lock.vfs.head().digest, token.holder);
         if let Some((_, is_fenced)) = lock.fencing.verdict.lock().filter(|(last, _)| *last == question) {
@@ -147,11 +165,14 @@ impl DatabaseRegistry {
         Ok(())
     }
 
-    /// Calls [`DatabaseRegistry::evict`] for the lock database that `token` refers to, if that database
+    /// Calls [`DatabaseRegistry::evict`] for each lock database that `token` refers to, if that database
     /// exists.
     pub(super) async fn evict_with(&self, token: &FencingToken) -> Result<(), RequestFailure> {
-        let Some(lock) = self.lock_of(token) else { return Ok(()) };
-        self.evict(&lock).await
+        let locks: Vec<_> = token.locks().filter_map(|lock| self.lock_of(lock)).collect();
+        for lock in locks {
+            self.evict(&lock).await?;
+        }
+        Ok(())
     }
 }
 

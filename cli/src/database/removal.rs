@@ -177,10 +177,20 @@ impl DropArguments {
 
 /// Deletes a database and its lock database without asking the user. Fails, and deletes nothing, if a server
 /// may be running C dqlite. `dqlite mount` calls this when an application removes the file of a database.
-pub async fn drop_database(client: &Client, name: &str) -> Result<()> {
-    check_servers(client, name).await?;
-    delete(&client.database(name)).await?;
-    drop_lock(client, name).await;
+///
+/// `fenced` takes the place of the ordinary deletion if the application runs under `dqlite run --lock`.
+pub fn drop_database(
+    runtime: &tokio::runtime::Runtime,
+    client: &Client,
+    name: &str,
+    fenced: Option<dqlite_mount::FencedDeletion<'_>>,
+) -> Result<()> {
+    runtime.block_on(check_servers(client, name))?;
+    match fenced {
+        Some(delete) => delete().map_err(anyhow::Error::msg)?,
+        None => runtime.block_on(delete(&client.database(name)))?,
+    }
+    runtime.block_on(drop_lock(client, name));
     Ok(())
 }
 

@@ -121,6 +121,12 @@ impl RunArguments {
                  Put `dqlite run --lock` inside the container or unit, directly before the program"
             ));
         }
+        if launch::hides_token(&self.command) {
+            print_warning(
+                "a program in a sandbox without DQLITE_LOCK_TOKEN is not fenced on a link. Pass that \
+                 variable on, or use a mount",
+            );
+        }
         // The application must not inherit `DQLITE_LOCK`, which stands for `--lock`. Otherwise a `dqlite run`
         // that the application starts would wait for the lock that this process holds.
         inherited::remove_variable("DQLITE_LOCK");

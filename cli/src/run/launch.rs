@@ -3,13 +3,15 @@
 //!
 //! With `--lock`, `dqlite run` starts an application only once it holds a lock in the cluster, and kills the
 //! application if it loses the lock. A machine may wait for the lock for months, until the machine that holds
-//! the lock fails. Two mistakes in the command line would show only during such a failover, so `dqlite run`
+//! the lock fails. Some mistakes in the command line would show only during such a failover, so `dqlite run`
 //! looks for them before it starts to wait:
 //!
 //! * The executable is missing, or lacks execute permission. This is an error ([`check`]).
 //! * The command, for example `docker run`, only asks a daemon to start the real application. Killing that
 //!   command would leave the application running without the lock. [`daemon_client`] recognises well-known
 //!   commands of this kind by name, and `dqlite run` prints a warning.
+//! * The command starts a sandbox with an empty environment, in which the application cannot find the fencing
+//!   token of the lock. [`hides_token`] recognises well-known forms, and `dqlite run` prints a warning.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind};
@@ -36,6 +38,16 @@ pub fn daemon_client(command: &[OsString]) -> Option<String> {
     let client = line.split_whitespace().take(count).find(|word| is_in(DAEMON_CLIENTS, word))?;
     // With `--scope`, `systemd-run` replaces itself with the application, which can therefore be killed.
     (!line.contains(" --scope ")).then(|| client.into())
+}
+
+/// Returns whether `command` seems to both enter a PID namespace and remove the fencing token from the
+/// environment. The application could then not even tell that it runs under a lock.
+pub fn hides_token(command: &[OsString]) -> bool {
+    let line = command.join(OsStr::new(" ")).to_string_lossy().into_owned();
+    let has_any = |phrases: &[&str]| phrases.iter().any(|phrase| line.contains(phrase));
+    has_any(&["--mount-proc", "--unshare-pid", "--unshare-all", "firejail "])
+        && has_any(&["env -i ", "--clearenv", "--reset-env", " DQLITE_LOCK_TOKEN "])
+        && !has_any(&["DQLITE_LOCK_TOKEN=", "--setenv DQLITE_LOCK_TOKEN"])
 }
 
 /// Returns the message and the exit code for an application that could not be started. As in shells, the code

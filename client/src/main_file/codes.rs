@@ -19,6 +19,7 @@
 //! | `UNKNOWN` | a commit may or may not have succeeded; this code is specific to dqlite |
 
 use crate::pages::Error;
+use crate::wire::failure::FENCED;
 pub use crate::wire::result_code::int::*;
 
 /// Creates an error from an SQLite result code and a message.
@@ -34,7 +35,7 @@ pub fn is_busy(error: &Error) -> bool {
 }
 
 /// Returns whether the error only means that another writer was faster. That also happens with a local file,
-/// so it is not worth reporting.
+/// so it is not worth reporting. The refusal of a former lock holder has the same code, but never ends.
 pub fn is_contention(error: &Error) -> bool {
-    matches!(error.code, BUSY | BUSY_SNAPSHOT)
+    matches!(error.code, BUSY | BUSY_SNAPSHOT) && !error.message.contains(FENCED.text)
 }

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use crate::pages::{Bookmark, CommitPages, CommitTicket, Error, PageSession, TransactionView};
+use crate::pages::{Bookmark, CommitPages, CommitTicket, Error, FencingToken, PageSession, TransactionView};
 
 /// Transactions of one connection on the pages of a database. The methods of [`PageSession`] with the same
 /// names have the details.
@@ -44,8 +44,8 @@ pub trait PageSource: Send {
     fn renew_lock(&mut self) -> Result<(), Error> {
         Ok(())
     }
-    /// Stops sending a fencing token with writes.
-    fn forget_token(&mut self) {}
+    /// Replaces the fencing token that is sent with writes.
+    fn set_token(&mut self, _: Option<FencingToken>) {}
 }
 
 impl PageSource for PageSession {
@@ -97,7 +97,7 @@ impl PageSource for PageSession {
         PageSession::renew_lock(self)
     }
 
-    fn forget_token(&mut self) {
-        self.set_token(None);
+    fn set_token(&mut self, token: Option<FencingToken>) {
+        PageSession::set_token(self, token);
     }
 }

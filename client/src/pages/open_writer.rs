@@ -92,7 +92,7 @@ impl OpenWriter {
     /// `dqlite run` lock, because this transaction has then been fenced and cannot commit.
     pub(super) fn has_precedence(&self, digest: u64, token: Option<&FencingToken>) -> bool {
         let tokens = self.token.as_ref().zip(token);
-        let is_fenced = tokens.is_some_and(|(own, other)| own.database == other.database && own != other);
+        let is_fenced = tokens.is_some_and(|(own, other)| own.is_rival_of(other));
         if is_fenced || self.is_inherited() || self.digest != digest {
             return false;
         }

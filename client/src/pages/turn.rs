@@ -95,7 +95,7 @@ mod tests {
     #[test]
     fn only_a_young_turn_of_the_same_holder_keeps_others_out() {
         let turn = |holder: Option<i64>, at_ms| {
-            let token = holder.map(|holder| FencingToken { holder, database: "app".into() });
+            let token = holder.map(|holder| FencingToken { holder, database: "app".into(), outer: None });
             WriteTurn::new(token, Duration::from_millis(at_ms))
         };
         assert!(turn(None, 0).keeps_out(&turn(None, 249)));

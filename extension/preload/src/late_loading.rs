@@ -39,7 +39,10 @@ extern "C" fn record_initial_libraries() {
         let paths = sqlite_paths();
         // Load `vfs.so` early, because a daemon may be unable to read the file later. A failure is reported
         // when the application first opens a database in a cluster.
-        if !paths.is_empty() {
+        //
+        // Under `dqlite run --lock`, do so even without an SQLite. `vfs.so` remembers the fencing token when
+        // it is loaded, and the application may clear its environment before it loads SQLite.
+        if !paths.is_empty() || std::env::var_os("DQLITE_LOCK_TOKEN").is_some() {
             let _ = load_extension();
         }
         *SEEN.lock().unwrap_or_else(PoisonError::into_inner) = Some(paths);

@@ -41,6 +41,7 @@ use dqlite_protocol::wal_index::WalIndex;
 
 use super::busy::BusyRetry;
 use super::c_types::CANTOPEN;
+use super::fencing::MissingToken;
 use super::link::check_not_moved_back;
 use super::memory;
 
@@ -55,6 +56,8 @@ pub struct ExtensionConnection {
     wal: ConnectionWal,
     phase: TransactionPhase,
     writer: BusyRetry,
+    /// Set until the first write if the search for the fencing token has failed.
+    pub missing_token: Option<MissingToken>,
     /// Whether SQLite has taken the exclusive lock in order to close the WAL, and has not yet released all
     /// locks on the main file.
     pub is_leaving_wal: bool,
@@ -78,6 +81,7 @@ impl ExtensionConnection {
             wal: ConnectionWal::default(),
             phase: TransactionPhase::Idle,
             writer: BusyRetry::new(),
+            missing_token: None,
             is_leaving_wal: false,
             must_exist: None,
             write_warning: None,

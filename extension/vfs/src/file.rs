@@ -28,6 +28,7 @@ use super::c_types::{
 };
 use super::connection::ExtensionConnection;
 use super::diagnostics::{report, warn};
+use super::fencing::MissingToken;
 use super::pragma::{self, EXCLUSIVE_WARNING, Treatment};
 use super::routines::Routines;
 use crate::link_file::VFS_NAME;
@@ -374,6 +375,9 @@ unsafe extern "C" fn write_wal(
     let bytes = unsafe { slice::from_raw_parts(bytes.cast(), length as usize) };
     let write = |database: &mut OpenClusterDatabase| {
         if let Some(warning) = database.connection.write_warning.take() {
+            warn(&database.routines, &warning);
+        }
+        if let Some(warning) = database.connection.missing_token.take().and_then(MissingToken::warning) {
             warn(&database.routines, &warning);
         }
         let written = database.connection.write_wal(offset as u64, bytes);

@@ -23,6 +23,7 @@
 //! | `connection` | turns SQLite's locks and WAL writes into transactions of the page client |
 //! | `busy` | turns the sleeps of SQLite's busy handler into a fair wait for the write lock |
 //! | `lock_holder` | reports links to `dqlite run --lock`, and refuses local files in their place |
+//! | `fencing` | finds the token with which the leader can refuse a former holder of `dqlite run --lock` |
 //! | `pragma` | classifies the pragmas that cannot work as they do on a local file |
 //! | `self_test` | checks at load time that this SQLite commits in a way that the extension recognizes |
 //! | `process_hooks`, `memory` | handle signals, `fork`, `exit` and allocation failures in the application |
@@ -36,6 +37,7 @@ mod busy;
 mod c_types;
 mod connection;
 mod diagnostics;
+mod fencing;
 mod file;
 mod file_name;
 mod link;

@@ -18,7 +18,6 @@
 use std::ffi::{CStr, OsStr, c_char, c_int};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::OnceLock;
 
 use dqlite_client::main_file::{Error, error};
 use dqlite_client::pages::{FencingToken, PageSession, UriOptions};
@@ -29,6 +28,7 @@ use super::c_types::{
 };
 use super::connection::ExtensionConnection;
 use super::diagnostics::{report, warn};
+use super::fencing::{MissingToken, own_token};
 use super::link::{self, HiddenLinkFile, Link};
 use super::routines::Routines;
 use super::{file, lock_holder, memory};
@@ -37,20 +37,6 @@ use crate::link_file::{self, LINK_BYTES_MAX, START_BYTES, Uri, VFS_NAME};
 /// URI parameters that make SQLite skip locking. They are switched off for a database in a cluster, because a
 /// connection learns of other clients' commits only when it takes a lock.
 const WITHOUT_LOCKS: [&CStr; 2] = [c"immutable", c"nolock"];
-
-/// Returns the fencing token of this process, if the process was started by `dqlite run` under a cluster-wide
-/// lock. The leader uses the token to refuse writes from a former holder of that lock.
-fn own_token() -> Option<FencingToken> {
-    static TOKEN: OnceLock<Option<FencingToken>> = OnceLock::new();
-    // Compute the token outside `get_or_init`. If another thread forked during the initialization, the child
-    // would wait for the `OnceLock` forever.
-    TOKEN.get().cloned().unwrap_or_else(|| {
-        let named = std::env::var("DQLITE_LOCK_TOKEN").ok().and_then(FencingToken::parse);
-        let token =
-            named.map_or_else(|| FencingToken::of_process(std::process::id()), |token| Ok(Some(token)));
-        TOKEN.get_or_init(|| token.unwrap_or_default()).clone()
-    })
-}
 
 /// The arguments of one call of `xOpen`, with what is needed to carry out the call.
 pub struct Opening {
@@ -203,7 +189,7 @@ impl Opening {
 
     /// Returns the fencing token, if a process under `dqlite run --lock` opens the file for writing.
     fn token_of_writer(&self) -> Option<FencingToken> {
-        if self.flags & OPEN_READWRITE == 0 { None } else { own_token() }
+        if self.flags & OPEN_READWRITE == 0 { None } else { own_token().unwrap_or_default() }
     }
 
     /// Opens a local database at a path that has been a link, with a warning. Under `dqlite run --lock`, such
@@ -262,9 +248,11 @@ impl Opening {
             must_exist |= typo.forbids_creation;
         }
         let mut session = PageSession::open(&options)?;
-        session.set_token(own_token());
+        let token = own_token();
+        session.set_token(token.clone().unwrap_or_default());
         session.use_machine_marks();
         let mut connection = ExtensionConnection::new(Box::new(session));
+        connection.missing_token = token.err().map(|cause| MissingToken { cause, uri: link.uri.clone() });
         connection.must_exist = must_exist.then(|| link.uri.name.clone());
         connection.write_warning.clone_from(&link.write_warning);
         connection.write_refusal.clone_from(&link.write_refusal);

@@ -17,7 +17,7 @@ use dqlite_client::main_file::codes::UNKNOWN;
 use dqlite_client::main_file::first_page::Cookie;
 use dqlite_client::main_file::wal::ConnectionWal;
 use dqlite_client::main_file::{Error, MainFile, PageSource, error};
-use dqlite_client::pages::CommitTicket;
+use dqlite_client::pages::{CommitTicket, FencingToken};
 
 use super::MountConnection;
 use super::creation::Creation;
@@ -36,10 +36,10 @@ impl MountConnection {
         self.saved.store(self.state, &mut self.main, &self.wal, write_failure, keeps_ticket);
     }
 
-    /// Removes the fencing token, so that later writes are not made on behalf of a holder of
-    /// `dqlite run --lock`.
-    pub fn forget_token(&mut self) {
-        self.main.source().forget_token();
+    /// Replaces the fencing token, which names the holder of `dqlite run --lock` for whom later writes are
+    /// made.
+    pub fn set_token(&mut self, token: Option<FencingToken>) {
+        self.main.source().set_token(token);
     }
 
     /// Returns whether the record has a commit ticket, which means that an earlier worker may have sent the

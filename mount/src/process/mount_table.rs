@@ -64,6 +64,11 @@ pub fn find(path: &Path) -> Result<Option<FuseMount>, String> {
     })
 }
 
+/// Returns the device number of the FUSE mount on `path`, which tells a restarted mount from its predecessor.
+pub fn mount_device(path: &Path) -> Option<String> {
+    Some(find(path).ok()??.number)
+}
+
 /// Returns the mount points of all file systems of `dqlite mount`, including dead ones.
 pub fn mount_points() -> Vec<PathBuf> {
     let table = fs::read(TABLE).unwrap_or_default();

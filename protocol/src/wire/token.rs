@@ -23,9 +23,14 @@
 //! [KEEP](super::keep), which can reserve the write lock for the time after a failover. Servers that do not
 //! know tokens ignore the additional bytes.
 //!
+//! Locks can be nested, as in `dqlite run --lock a -- dqlite run --lock b -- APPLICATION`. The three fields
+//! are then repeated for each lock, innermost first, and the loss of any lock fences the application. A
+//! server of 0.2.0 reads only the innermost lock.
+//!
 //! [page clients]: ../../../docs/glossary.md#page-client
 
-use std::{fmt, fs, io};
+use std::fmt;
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -37,8 +42,10 @@ use crate::config::DATABASE_NAME_MAX;
 /// expires.
 pub const TOKEN_VARIABLE: &str = "DQLITE_LOCK_TOKEN";
 const TOKEN_MARK: [u8; 8] = u64::from_be_bytes(*b"fencetok").to_le_bytes();
-/// Maximum number of ancestors that are searched for the process `lock-guard`.
-const ANCESTORS_MAX: usize = 64;
+/// Environment variable with [`FencingToken::outer_text`]. It is set only under nested locks.
+pub const OUTER_LOCKS_VARIABLE: &str = "DQLITE_OUTER_LOCKS";
+/// Maximum number of locks that one token names.
+pub const NESTED_LOCKS_MAX: usize = 8;
 
 /// A fencing token, which identifies one holder of a lock. The token is not a secret, because a client can
 /// only restrict itself by sending it.
@@ -48,8 +55,11 @@ pub struct FencingToken {
     pub holder: i64,
     /// Name of the locked database. The token fences writes to all databases, not only to this one.
     pub database: Bytes,
+    /// The token of the lock under which the holder's `dqlite run` itself runs.
+    pub outer: Option<Arc<FencingToken>>,
 }
 
+/// Shows only the innermost lock, as `NUMBER:DATABASE`.
 impl fmt::Display for FencingToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.holder, String::from_utf8_lossy(&self.database))
@@ -61,54 +71,78 @@ impl FencingToken {
     pub fn parse(text: impl AsRef<[u8]>) -> Option<FencingToken> {
         let (holder, name) = std::str::from_utf8(text.as_ref()).ok()?.split_once(':')?;
         let is_name = name.len() <= DATABASE_NAME_MAX && !name.contains('\0');
-        is_name.then_some(FencingToken { holder: holder.parse().ok()?, database: name.to_owned().into() })
+        is_name.then_some(FencingToken {
+            holder: holder.parse().ok()?,
+            database: name.to_owned().into(),
+            outer: None,
+        })
     }
 
-    /// Returns the token under which the process `pid` runs, if there is one. Fails if `/proc` does not show
-    /// the environment of the process.
-    ///
-    /// Many applications clear their environment, or overwrite it with a process title. So if the process has
-    /// no token, the token of its ancestor `lock-guard` counts.
-    pub fn of_process(mut pid: u32) -> io::Result<Option<FencingToken>> {
-        let own = FencingToken::in_environment(pid);
-        if matches!(own, Ok(Some(_))) {
-            return own;
-        }
-        for _ in 0..ANCESTORS_MAX {
-            let Ok(stat) = fs::read(format!("/proc/{pid}/stat")) else { break };
-            let stat = String::from_utf8_lossy(&stat);
-            let Some((start, fields)) = stat.rsplit_once(") ") else { break };
-            if start.ends_with("(lock-guard") {
-                return FencingToken::in_environment(pid);
+    /// Returns this token and its outer tokens, innermost first.
+    pub fn locks(&self) -> impl Iterator<Item = &FencingToken> {
+        std::iter::successors(Some(self), |token| token.outer.as_deref())
+    }
+
+    /// Returns whether the innermost holder of `other` is one of this token's holders.
+    pub fn names(&self, other: &FencingToken) -> bool {
+        self.locks().any(|lock| lock.holder == other.holder)
+    }
+
+    /// Returns whether `other` names a different holder for one of this token's locks.
+    pub fn is_rival_of(&self, other: &FencingToken) -> bool {
+        self.locks().any(|own| !other.names(own) && other.locks().any(|lock| lock.database == own.database))
+    }
+
+    /// Builds one token from the innermost holder of each of `locks`. Leaves out repetitions, and all locks
+    /// after the first [`NESTED_LOCKS_MAX`].
+    pub fn nested<'a>(locks: impl IntoIterator<Item = &'a FencingToken>) -> Option<FencingToken> {
+        let mut distinct = Vec::new();
+        for lock in locks {
+            if distinct.len() < NESTED_LOCKS_MAX && !distinct.contains(&(lock.holder, &lock.database)) {
+                distinct.push((lock.holder, &lock.database));
             }
-            pid = fields.split(' ').nth(1).and_then(|parent| parent.parse().ok()).unwrap_or_default();
         }
-        own
+        let mut token = None;
+        for (holder, database) in distinct.into_iter().rev() {
+            token = Some(FencingToken { holder, database: database.clone(), outer: token.map(Arc::new) });
+        }
+        token
     }
 
-    fn in_environment(pid: u32) -> io::Result<Option<FencingToken>> {
-        let environment = fs::read(format!("/proc/{pid}/environ"))?;
-        let mut entries = environment.split(|byte| *byte == 0);
-        let value =
-            entries.find_map(|entry| entry.strip_prefix(TOKEN_VARIABLE.as_bytes())?.strip_prefix(b"="));
-        Ok(value.and_then(FencingToken::parse))
+    /// Returns the outer locks as text, such as `77:shop,5:mail`. Commas and percent signs in names are
+    /// percent-encoded.
+    pub fn outer_text(&self) -> String {
+        let escape = |lock: &FencingToken| lock.to_string().replace('%', "%25").replace(',', "%2C");
+        self.locks().skip(1).map(escape).collect::<Vec<_>>().join(",")
+    }
+
+    /// Returns this token with the outer locks of `text`, which comes from [`FencingToken::outer_text`].
+    pub fn with_outer_text(&self, text: &str) -> FencingToken {
+        let parse = |lock: &str| FencingToken::parse(lock.replace("%2C", ",").replace("%25", "%"));
+        let outer: Vec<_> = text.split(',').filter_map(parse).take(NESTED_LOCKS_MAX - 1).collect();
+        FencingToken { outer: FencingToken::nested(&outer).map(Arc::new), ..self.clone() }
     }
 
     pub(super) fn encode(token: Option<&FencingToken>, out: &mut BytesMut) {
-        let Some(token) = token else { return };
-        out.put_slice(&TOKEN_MARK);
-        out.put_i64_le(token.holder);
-        out.put_text(&token.database);
+        for lock in token.into_iter().flat_map(FencingToken::locks) {
+            out.put_slice(&TOKEN_MARK);
+            out.put_i64_le(lock.holder);
+            out.put_text(&lock.database);
+        }
     }
 
     pub(super) fn decode(body: &mut Reader) -> Result<Option<FencingToken>, Truncated> {
-        if body.remaining() <= TOKEN_MARK.len() || !body.rest().starts_with(&TOKEN_MARK) {
-            return Ok(None);
+        let mut locks = Vec::new();
+        while locks.len() < NESTED_LOCKS_MAX
+            && body.remaining() > TOKEN_MARK.len()
+            && body.rest().starts_with(&TOKEN_MARK)
+        {
+            body.skip(TOKEN_MARK.len())?;
+            let holder = body.u64()? as i64;
+            // Copy the name, because a slice would keep the whole request with its pages in memory.
+            locks.push(FencingToken { holder, database: Bytes::copy_from_slice(&body.text()?), outer: None });
         }
-        body.skip(TOKEN_MARK.len())?;
-        let holder = body.u64()? as i64;
-        // Copy the name, because a slice would keep the whole request with its pages in memory.
-        Ok(Some(FencingToken { holder, database: Bytes::copy_from_slice(&body.text()?) }))
+        Ok(FencingToken::nested(&locks))
     }
 }
 
@@ -121,9 +155,20 @@ mod tests {
     use crate::wire::request::Request;
 
     #[test]
+    fn nested_locks_survive_the_wire_and_the_environment() {
+        let locks = ["1:a", "2:b,3:c", "4:%2C"].map(|text| FencingToken::parse(text).unwrap());
+        let token = FencingToken::nested(&locks).unwrap();
+        assert_eq!(locks[0].with_outer_text(&token.outer_text()), token);
+        assert!(token.is_rival_of(&FencingToken::parse("5:%2C").unwrap()) && !token.is_rival_of(&locks[2]));
+        let mut out = BytesMut::new();
+        FencingToken::encode(Some(&token), &mut out);
+        assert_eq!(FencingToken::decode(&mut Reader::new(out.freeze())).unwrap(), Some(token));
+    }
+
+    #[test]
     fn a_token_is_only_further_words_of_its_request() {
         let token = FencingToken::parse("-7:a:b");
-        assert_eq!(token, Some(FencingToken { holder: -7, database: "a:b".into() }));
+        assert_eq!(token, Some(FencingToken { holder: -7, database: "a:b".into(), outer: None }));
         assert_eq!(["", "7", "x:a", "7:a\0"].map(FencingToken::parse), [None, None, None, None]);
         let images = vec![1; crate::config::PAGE_SIZE].into();
         let commit = PageCommit { base: Version::NONE, id: 1, size: 1, numbers: vec![1], images };

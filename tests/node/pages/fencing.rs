@@ -8,7 +8,7 @@ use dqlite::tooling::token::FencingToken;
 
 /// The lock has another name than the database, because a token counts for all of them.
 fn token(holder: i64) -> Option<FencingToken> {
-    Some(FencingToken { holder, database: "app".into() })
+    Some(FencingToken { holder, database: "app".into(), outer: None })
 }
 
 fn send(client: &mut RawClient, holder: i64, operation: Operation) -> Result<Response, Failure> {

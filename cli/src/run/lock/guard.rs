@@ -28,6 +28,7 @@ use std::path::Path;
 use std::process::{self, Command, ExitCode};
 use std::sync::mpsc;
 
+use dqlite::tooling::token::{FencingToken, TOKEN_VARIABLE};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::event::{PollFd, PollFlags, poll};
@@ -86,12 +87,14 @@ pub enum GuardReport {
 /// The application later inherits its environment and descriptors from the guard, so they must be set up
 /// before this call. `libraries` is the directory of the library to preload, or empty if nothing is
 /// preloaded.
-pub fn start(libraries: &Path, command: &[OsString]) -> io::Result<UnixStream> {
+pub fn start(token: &FencingToken, libraries: &Path, command: &[OsString]) -> io::Result<UnixStream> {
     let (own, other) = UnixStream::pair()?;
     fcntl_setfd(&other, FdFlags::empty())?;
     // `/proc/self/exe` still works after an upgrade has replaced the executable file.
     let mut guard = Command::new("/proc/self/exe");
-    guard.arg0(NAME).arg(other.as_raw_fd().to_string()).arg(libraries).args(command);
+    // The first argument is for the application's processes, which can read it in `/proc` as any user.
+    guard.arg0(NAME).arg(format!("{TOKEN_VARIABLE}={token}"));
+    guard.arg(other.as_raw_fd().to_string()).arg(libraries).args(command);
     inherited::spawn(&mut guard)?;
     Ok(own)
 }
@@ -125,12 +128,14 @@ fn receive<T: DeserializeOwned>(mut socket: &UnixStream) -> io::Result<T> {
     postcard::from_bytes(&bytes).map_err(io::Error::other)
 }
 
-/// Main function of the guard process. `arguments` are those that [`start`] passes: the socket's descriptor,
-/// the directory of the libraries, and the application's command line.
+/// Main function of the guard process. `arguments` are those that [`start`] passes: the fencing token, the
+/// socket's descriptor, the directory of the libraries, and the application's command line.
 ///
 /// After an error the guard exits without a report, which `dqlite run` treats as a failure.
 pub fn main(arguments: &[OsString]) -> ExitCode {
-    let [descriptor, libraries, program, arguments @ ..] = arguments else { return ExitCode::FAILURE };
+    let [_token, descriptor, libraries, program, arguments @ ..] = arguments else {
+        return ExitCode::FAILURE;
+    };
     let socket = descriptor.to_str().and_then(|number| inherited::socket(number.parse().ok()?));
     let variables = if libraries.is_empty() { Ok(Vec::new()) } else { preloading(Path::new(libraries)) };
     let (Some(mut socket), Ok(variables), Ok(descendants)) = (socket, variables, Descendants::adopt()) else {

@@ -31,6 +31,7 @@
 //! * `rules` decides when to renew the lock or take it over. `statements` has the SQL for these decisions,
 //!   and `requests` sends that SQL to the cluster.
 //! * `supervisor` is the main function of the `dqlite run` process, and `guard` is that of `lock-guard`.
+//! * `fencing` passes on the token with which the leader refuses the writes of a former holder.
 //! * `descendants` finds and kills all processes of the application.
 //! * `clock` measures deadlines, including time during which the machine is suspended.
 //! * `signals` receives the signals of `dqlite run`, and `signal_forwarder` is the main loop of
@@ -47,6 +48,7 @@ mod clock;
 mod datagram;
 mod descendants;
 mod exit_notes;
+mod fencing;
 pub mod guard;
 mod link_watch;
 mod mount_watch;

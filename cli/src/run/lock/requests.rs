@@ -18,9 +18,6 @@
 //! While the process waits for the lock, it prints who holds the lock. It also lists itself in a table of
 //! waiters, which `dqlite status` shows.
 
-use std::fs::File;
-use std::io;
-use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use dqlite::tooling::lock_database::{SCHEMA, lock_database_of};
@@ -29,6 +26,7 @@ use dqlite::{Cause, Client, Database, Error, Watch};
 
 use super::clock::now;
 use super::exit_notes;
+use super::fencing::MountAnnouncements;
 use super::rules::{Contender, LockChange, LockRow, LockStep, Time};
 use super::statements::{ContenderIdentity, LockStatement, READ};
 use crate::cluster::arguments::explain_read;
@@ -68,10 +66,8 @@ pub struct LockRequests {
     database: String,
     /// The separate database that stores the lock.
     lock: Database,
-    /// The threads of [`LockRequests::announce_token`]. Each returns an open file, and the announcement to a
-    /// mount lasts as long as that file stays open. This is `Some` from the moment at which a read shows this
-    /// process as the holder.
-    announcements: Option<Vec<JoinHandle<io::Result<File>>>>,
+    /// The announcements of the fencing token. They start when a read shows this process as the holder.
+    announcements: MountAnnouncements,
     watch: Watch,
     identity: ContenderIdentity,
     rules: Contender,
@@ -87,7 +83,12 @@ pub struct LockRequests {
 
 impl LockRequests {
     /// Prepares to compete for the lock of `database`. Sends no request yet.
-    pub fn new(client: &Client, database: &str, identity: ContenderIdentity) -> LockRequests {
+    pub fn new(
+        client: &Client,
+        database: &str,
+        identity: ContenderIdentity,
+        announcements: MountAnnouncements,
+    ) -> LockRequests {
         // A request may take only a quarter of the lock's timeout, so that a request that hangs leaves time
         // for retries.
         let client = client.with_timeout(REQUEST_TIMEOUT_MIN.max(identity.timeout / 4));
@@ -97,7 +98,7 @@ impl LockRequests {
             lock: client.database(&lock_database_of(database)),
             client,
             database: database.into(),
-            announcements: None,
+            announcements,
             watch: Watch::new(),
             rules: Contender::new(identity.token, identity.timeout),
             identity,
@@ -130,7 +131,7 @@ impl LockRequests {
     /// A holder first writes a marker file with [`exit_notes::write`]. If the release fails, the file remains
     /// and lets the next `dqlite run` on this machine release the lock.
     pub async fn leave(&mut self) -> Result<(), Error> {
-        if self.announcements.is_some() {
+        if self.announcements.is_started() {
             exit_notes::write(self.identity.token);
         }
         self.write(LockChange::Release(self.identity.token)).await?;
@@ -141,27 +142,6 @@ impl LockRequests {
         Ok(())
     }
 
-    /// Sends the fencing token of this process to every `dqlite mount` on this machine.
-    ///
-    /// A mount attaches the token to the application's writes, so that the leader can refuse them once the
-    /// lock is lost. A mount normally reads the token from the application's environment in `/proc`, but a
-    /// mount in another container cannot see the application.
-    ///
-    /// A paused mount does not respond, so each mount gets a thread. This function waits for at most a
-    /// quarter of the lock's timeout. A mount that responds later still gets the token then.
-    async fn announce_token(&mut self) {
-        let announce = |directory: std::path::PathBuf| {
-            let token = self.identity.fencing_token(&self.database);
-            thread::Builder::new().spawn(move || dqlite_mount::announce(&directory, &token)).ok()
-        };
-        let threads: Vec<_> = dqlite_mount::mount_points().into_iter().filter_map(announce).collect();
-        let end = now() + self.identity.timeout / 4;
-        let threads = self.announcements.insert(threads);
-        while now() < end && !threads.iter().all(JoinHandle::is_finished) {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    }
-
     /// Reads the row of the lock once, carries out the step that the rules choose, and returns that step.
     async fn round(&mut self, extend: impl Fn(Time)) -> Result<LockStep, Error> {
         let sent = now();
@@ -169,12 +149,14 @@ impl LockRequests {
         let is_own = holder.as_ref().is_some_and(|(holder, _)| holder.token == self.identity.token);
         // The mounts should know the token before the first deadline starts the application. So the rules do
         // not see this read, and the next round reads again.
-        if is_own && self.announcements.is_none() {
-            self.announce_token().await;
+        if is_own && !self.announcements.is_started() {
+            self.announcements.start(self.identity.timeout / 4).await;
             return Ok(LockStep::Wait(Duration::ZERO));
         }
-        if !is_own && self.rules.deadline().is_none() {
-            self.announcements = None;
+        if is_own {
+            self.announcements.add_new_mounts();
+        } else if self.rules.deadline().is_none() {
+            self.announcements.withdraw();
         }
         let was_waiting = self.rules.deadline().is_none();
         let step = self.rules.after_read(holder.as_ref().map(|(holder, _)| *holder), sent, now());

@@ -14,11 +14,8 @@ use std::time::Duration;
 
 use dqlite::Value::{self, Integer, Null, Text};
 
-use dqlite::tooling::token::{FencingToken, TOKEN_VARIABLE};
-
 use super::rules::LockChange;
 use crate::cluster::locks::{IS_SILENT, Instance};
-use crate::run::inherited;
 
 /// Query for the row of the lock's holder. Returns no row if the lock is free.
 pub const READ: &str = "SELECT token, version, is_warned, timeout_ms, host, pid, program FROM holder";
@@ -37,18 +34,6 @@ pub struct ContenderIdentity {
 }
 
 impl ContenderIdentity {
-    /// Returns the fencing token that accompanies the application's writes while it runs under the lock of
-    /// `database`. The leader refuses writes with this token once this process has lost the lock.
-    pub fn fencing_token(&self, database: &str) -> FencingToken {
-        FencingToken { holder: self.token, database: database.to_owned().into() }
-    }
-
-    /// Puts the fencing token into the environment, from where the guard process and then the application
-    /// inherit it. The process must have no other thread.
-    pub fn export_token(&self, database: &str) {
-        inherited::set_variables(&[(TOKEN_VARIABLE, self.fencing_token(database).to_string())]);
-    }
-
     /// Returns the statement for `change`. The statement changes one row if the condition of the change is
     /// met, and no row otherwise.
     pub fn change(&self, change: LockChange) -> LockStatement {

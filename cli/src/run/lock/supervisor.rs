@@ -32,6 +32,7 @@ use tokio::time::timeout;
 
 use super::clock::now;
 use super::descendants::{Descendants, Survivor};
+use super::fencing::{MountAnnouncements, export_token};
 use super::guard::{self, GuardCommand, GuardReport};
 use super::link_watch::LinkWatch;
 use super::requests::{LockFailure, LockRequests};
@@ -78,12 +79,12 @@ enum StopReason {
 /// `libraries` is the directory of the library to preload, or empty if nothing is preloaded.
 pub fn run(wanted: &LockSettings, libraries: &Path, command: &[OsString]) -> io::Result<Infallible> {
     let identity = identity(wanted.timeout, &command[0])?;
-    identity.export_token(wanted.database);
+    let token = export_token(identity.token, wanted.database)?;
     // The relay comes first, so that its helper process does not count as a part of the application.
     let relay = systemd::Relay::create()?;
     let descendants = Descendants::adopt()?;
     let links = LinkWatch::new(wanted.database, identity.token, descendants.clone())?;
-    let guard = systemd::with_relay(relay.as_ref(), || guard::start(libraries, command))?;
+    let guard = systemd::with_relay(relay.as_ref(), || guard::start(&token, libraries, command))?;
     guard.set_nonblocking(true)?;
     let (deadline, deadlines) = watch::channel(None);
     let cancellation = signals::relay(guard.try_clone()?, deadlines.clone())?;
@@ -94,7 +95,8 @@ pub fn run(wanted: &LockSettings, libraries: &Path, command: &[OsString]) -> io:
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let _context = runtime.enter();
     let reports = tokio::net::UnixStream::from_std(guard.try_clone()?)?;
-    let mut contest = LockRequests::new(&wanted.client, wanted.database, identity);
+    let announcements = MountAnnouncements::new(token, descendants.clone());
+    let mut contest = LockRequests::new(&wanted.client, wanted.database, identity, announcements);
     runtime.spawn(warn_unless_existing(wanted.client.clone(), wanted.database.into()));
     let extend = |until| {
         if *deadline.borrow() != Some(until) {

@@ -39,6 +39,7 @@
 //! [mount]: ../../../../docs/glossary.md#mount
 //! [read lease]: ../../../../docs/glossary.md#read-lease
 
+mod deletion;
 mod failure;
 mod fetched;
 mod outcome;
@@ -56,7 +57,7 @@ use super::call::PageCall;
 use super::channel::PageChannel;
 use super::core::{Cache, CacheSnapshot};
 use super::database::PageDatabase;
-use super::error::{BUSY_RECOVERY, Error};
+use super::error::{BUSY_RECOVERY, BUSY_SNAPSHOT, Error};
 use super::leases::GrantedLease;
 use super::long_transactions::OpenView;
 use super::now;
@@ -64,6 +65,7 @@ use super::options::{MaxAge, UriOptions};
 use super::read_ahead::ReadAhead;
 use crate::cluster_id::ClusterId;
 use crate::values::RoundTripError;
+use crate::wire::failure::FENCED;
 use crate::wire::pages::{Operation, Version, VersionResponse, Wants};
 use crate::wire::program::Program;
 use crate::wire::response::Response;
@@ -169,6 +171,19 @@ impl PageSession {
     pub fn set_token(&mut self, token: Option<FencingToken>) {
         self.open_view.set_token(token.clone());
         self.token = token;
+    }
+
+    /// Explains to the user why the leader has refused this session's fencing token.
+    fn fenced_reason(&self) -> String {
+        let locks = self.token.iter().flat_map(FencingToken::locks);
+        let names: Vec<_> =
+            locks.map(|lock| format!("{:?}", String::from_utf8_lossy(&lock.database))).collect();
+        format!(
+            "{}. It has the fencing token of a former holder of the lock of {}. A job that is meant to run \
+             without the lock must not inherit DQLITE_LOCK_TOKEN",
+            FENCED.text,
+            names.join(" or ")
+        )
     }
 
     /// Returns the id of the cluster, or `None` if it is not known yet.
@@ -377,6 +392,9 @@ impl PageSession {
                 Ok(answer) => break Ok((answer, (!call.has_fallback()).then_some(call.sent))),
                 Err(error) => error,
             };
+            if error.says(FENCED) {
+                break Err(self.error(BUSY_SNAPSHOT, self.fenced_reason()));
+            }
             if let Some(error) = self.failures.final_error(stage, &error, call.has_searched) {
                 break Err(error);
             }

@@ -558,7 +558,10 @@ impl PageSession {
                 {
                     return Ok(None);
                 }
-                CommitDecision::Conflict if error.says(FENCED) => return Err(self.refusal_error(&error)),
+                CommitDecision::Conflict if error.says(FENCED) => {
+                    let reason = self.fenced_reason();
+                    return Err(self.error(IOERR_WRITE, format_args!("nothing was committed: {reason}")));
+                }
                 CommitDecision::Conflict => return Err(self.error(IOERR_WRITE, CONFLICT)),
                 CommitDecision::Unknown => break,
             }

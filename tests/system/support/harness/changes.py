@@ -11,7 +11,7 @@ from harness import ROOT
 ALWAYS = r"\[tidy\]|::test_(format|clippy)$|test_lint"
 NODE = r"\[(unit-dqlite|node)\]"
 PAGE_CLIENT = (
-    r"\[unit-dqlite-(client|mount)\]|^sqlite/|^cli/test_(lock|fencing)|^docs/test_(recipes|one_instance)"
+    r"\[unit-dqlite-(client|mount)\]|^sqlite/|^cli/test_(lock|fenc)|^docs/test_(recipes|one_instance)"
 )
 # Patterns for paths, with their tests. The first row that matches counts, and any other path chooses all tests.
 AREAS = {
