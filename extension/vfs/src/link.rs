@@ -16,8 +16,8 @@
 //!   that it is not replicated. Under `dqlite run --lock`, it refuses to open that database for writing.
 //!
 //! To make copies recognizable, `dqlite link` stores the link's own path in the link file. For example, after
-//! `cp /data/app.db /data/backup.db`, the file `backup.db` still contains the path `/data/app.db`. What happens
-//! then depends on where the copy is:
+//! `cp /data/app.db /data/backup.db`, the file `backup.db` still contains the path `/data/app.db`. The effect
+//! depends on where the copy is:
 //!
 //! * A copy beside its original can read, but its writes fail. Applications make such copies for a dry run or
 //!   as a backup, and do not expect them to change the real data.

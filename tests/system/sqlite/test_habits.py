@@ -137,7 +137,9 @@ def test_a_copy_beside_its_original_reads_and_cannot_write(files):
     link("site/db")
     os.rename("site", "moved")
     os.mkdir("deployed")
-    copies = [shutil.copy(path, f"{path}.test") for path in ("link", "moved/db", shutil.copy("link", "deployed"))]
+    copies = [
+        shutil.copy(path, f"{path}.test") for path in ("link", "moved/db", shutil.copy("link", "deployed"))
+    ]
     code = """
         for name in sys.argv[1:]:
             db = connect(name)

@@ -31,7 +31,9 @@ def locked(dqlite, servers):
 
     def call(source, *arguments, code=LOST, enter=()):
         program = *enter, sys.executable, "-S", "-c", PRELUDE + source, *arguments
-        return dqlite("run", "-s", servers, "--lock", "app", "--lock-timeout", "10m", "--", *program, code=code)
+        return dqlite(
+            "run", "-s", servers, "--lock", "app", "--lock-timeout", "10m", "--", *program, code=code
+        )
 
     return call
 
