@@ -42,7 +42,7 @@ pub struct Relay {
     /// The address of systemd's socket.
     manager: SocketAddrUnix,
     /// The socket to the process `lock-notify`.
-    helper: UnixDatagram,
+    notifier: UnixDatagram,
 }
 
 /// Calls `start` while `NOTIFY_SOCKET` names the socket of `relay`, so that a child started by `start`
@@ -67,16 +67,16 @@ impl Relay {
             [b'/', ..] => SocketAddrUnix::new(&address)?,
             _ => return Ok(None),
         };
-        let (helper, helper_end) = UnixDatagram::pair()?;
+        let (notifier, notifier_end) = UnixDatagram::pair()?;
         let parent = getpid();
         if fork()?.is_none() {
-            let _ = run_helper(parent, &helper_end, &manager);
+            let _ = run_notifier(parent, &notifier_end, &manager);
             process::exit(0);
         }
         let socket = UnixDatagram::unbound()?;
         net::sockopt::set_socket_passcred(&socket, true)?;
         net::bind(&socket, &SocketAddrUnix::new_unnamed())?;
-        Ok(Some(Relay { socket, manager, helper }))
+        Ok(Some(Relay { socket, manager, notifier }))
     }
 
     /// Starts the thread that forwards notifications to systemd. Notifications wait in the socket until the
@@ -107,12 +107,12 @@ impl Relay {
         if !notification.is_trusted(descendants) {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        notification.send(&self.helper, None)
+        notification.send(&self.notifier, None)
     }
 }
 
 /// Main function of `lock-notify`. Forwards each message from `input` to `manager`, until `parent` ends.
-fn run_helper(parent: Pid, input: &UnixDatagram, manager: &SocketAddrUnix) -> io::Result<()> {
+fn run_notifier(parent: Pid, input: &UnixDatagram, manager: &SocketAddrUnix) -> io::Result<()> {
     // A signal to the whole process group or unit is meant for the application.
     SigSet::all().thread_block()?;
     set_parent_process_death_signal(Some(Signal::KILL))?;
