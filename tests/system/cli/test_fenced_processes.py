@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import signal
 import socket
 import struct
 import subprocess
@@ -206,6 +207,44 @@ def test_fencing_works_together_with_the_last_release(site, stage, last_release,
     path = site.path(way, client.program)
     preload = f"LD_PRELOAD={client.lib}/dqlite/preload.so"
     site.check_fenced(Program(site, *site.lock(program=supervisor.program), *WITHOUT_TOKEN, preload), path)
+
+
+@LONG
+def test_a_leader_of_the_last_release_fences_the_inner_lock_and_a_removal(serve, mount_host, run, last_release):
+    site = Site(serve(1, program=last_release().program), mount_host, run)
+    path = site.path("mount")
+    old = Program(site, *site.lock("outer"), *site.lock())
+    assert old.insert(path, "early") is None
+    with site.successor() as new:
+        assert old.insert(path, "late") is not None and old.do(f"os.remove('{path}')") is not None
+        assert site.authors() == ["early"]
+        assert new.do(f"os.remove('{path}')") is None
+
+
+@LONG
+@pytest.mark.parametrize("way", ["mount", "sidecar"])
+@pytest.mark.parametrize("direction", [1, -1], ids=["upgrade", "downgrade"])
+def test_tokens_survive_a_change_of_the_mounts_release(site, stage, last_release, work, way, direction):
+    before, after = [last_release(), stage][::direction]
+    installed = Path(shutil.copy(before.program, work))
+    path = site.path(way, installed)
+    old = Program(site, *site.lock("outer"), *site.lock())
+    assert old.do(f"held = sqlite3.connect('{path}', 0.2, isolation_level=None)") is None
+    installed.unlink()
+    shutil.copy(after.program, installed)
+    pid = site.mount.process.pid
+    if way == "sidecar":
+        # The mount is the child of `unshare`.
+        pid = int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
+    os.kill(pid, signal.SIGHUP)
+    site.mount.await_line("reloaded")
+    assert "not reloaded" not in site.mount.logged()
+    assert old.do(f"later = sqlite3.connect('{path}', 0.2, isolation_level=None)") is None
+    inserts = [f"{name}.execute('INSERT INTO t VALUES (1)')" for name in ("held", "later")]
+    assert [old.do(insert) for insert in inserts] == [None, None]
+    with site.successor():
+        assert None not in [old.do(insert) for insert in inserts]
+    assert site.authors() == [1, 1]
 
 
 PAGE = """<?php
