@@ -14,12 +14,15 @@
 //! chroot. If both sources name a lock, `lock-guard` counts, because a process manager may have saved the
 //! environment under an earlier holder.
 
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 use std::{env, fs};
 
-use crate::wire::token::{FencingToken, OUTER_LOCKS_VARIABLE, TOKEN_VARIABLE};
+use crate::wire::token::FencingToken;
 
+/// Environment variable that holds the token of the innermost lock as `NUMBER:DATABASE`. It is set for the
+/// application and for `lock-guard`.
+pub const TOKEN_VARIABLE: &str = "DQLITE_LOCK_TOKEN";
+/// Environment variable with [`FencingToken::outer_text`]. It is set only under nested locks.
+pub const OUTER_LOCKS_VARIABLE: &str = "DQLITE_OUTER_LOCKS";
 /// Maximum number of ancestors that are searched for `lock-guard`.
 const ANCESTORS_MAX: usize = 1024;
 
@@ -57,7 +60,8 @@ pub fn of_own_guards() -> TokenSearch {
 
 /// Returns the token in the environment of the calling process.
 pub fn in_own_environment() -> Option<FencingToken> {
-    in_variables(|name| env::var_os(name).map(OsString::into_vec))
+    let innermost = FencingToken::parse(env::var(TOKEN_VARIABLE).ok()?)?;
+    Some(innermost.with_outer_text(&env::var(OUTER_LOCKS_VARIABLE).unwrap_or_default()))
 }
 
 fn read_proc(pid: &str, file: &str) -> Option<Vec<u8>> {
@@ -117,16 +121,13 @@ fn parse_stat(stat: &[u8]) -> Option<(bool, String)> {
 
 /// Finds a token among entries of the form `NAME=VALUE`, which are separated by NUL bytes.
 fn in_entries(entries: &[u8]) -> Option<FencingToken> {
-    in_variables(|name| {
+    let value_of = |name: &str| {
         let mut entries = entries.split(|byte| *byte == 0);
-        entries.find_map(|entry| Some(entry.strip_prefix(name.as_bytes())?.strip_prefix(b"=")?.to_vec()))
-    })
-}
-
-fn in_variables(value_of: impl Fn(&str) -> Option<Vec<u8>>) -> Option<FencingToken> {
+        entries.find_map(|entry| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"="))
+    };
     let innermost = FencingToken::parse(value_of(TOKEN_VARIABLE)?)?;
     let outer = value_of(OUTER_LOCKS_VARIABLE).unwrap_or_default();
-    Some(innermost.with_outer_text(&String::from_utf8_lossy(&outer)))
+    Some(innermost.with_outer_text(&String::from_utf8_lossy(outer)))
 }
 
 #[cfg(test)]

@@ -41,6 +41,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("sql_tokens", &[]),
     ("system_memory", &[]),
     ("terminal", &[]),
+    ("token_search", &["wire"]),
     ("units", &[]),
     ("wal_index", &["config"]),
     ("sqlite", &["config", "lock_order", "memory_budget", "sql_tokens"]),

@@ -37,13 +37,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::codec::{Reader, Truncated, Writer};
 use crate::config::DATABASE_NAME_MAX;
 
-/// Environment variable that holds the token as `NUMBER:DATABASE`. It is set for the application, and for its
-/// ancestor `lock-guard`, the helper process of `dqlite run` that kills the application when the lock
-/// expires.
-pub const TOKEN_VARIABLE: &str = "DQLITE_LOCK_TOKEN";
 const TOKEN_MARK: [u8; 8] = u64::from_be_bytes(*b"fencetok").to_le_bytes();
-/// Environment variable with [`FencingToken::outer_text`]. It is set only under nested locks.
-pub const OUTER_LOCKS_VARIABLE: &str = "DQLITE_OUTER_LOCKS";
 /// Maximum number of locks that one token names.
 pub const NESTED_LOCKS_MAX: usize = 8;
 

@@ -14,8 +14,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 use std::{fs, thread};
 
-use dqlite::tooling::token::{FencingToken, NESTED_LOCKS_MAX, OUTER_LOCKS_VARIABLE, TOKEN_VARIABLE};
-use dqlite::tooling::token_search;
+use dqlite::tooling::token::{FencingToken, NESTED_LOCKS_MAX};
+use dqlite::tooling::token_search::{self, OUTER_LOCKS_VARIABLE, TOKEN_VARIABLE};
 use dqlite_mount::{AnnouncementStatus, Announcer, FENCED_SETUP, mount_device, mount_points};
 use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 use tokio::sync::oneshot;

@@ -28,7 +28,8 @@ use std::path::Path;
 use std::process::{self, Command, ExitCode};
 use std::sync::mpsc;
 
-use dqlite::tooling::token::{FencingToken, TOKEN_VARIABLE};
+use dqlite::tooling::token::FencingToken;
+use dqlite::tooling::token_search::TOKEN_VARIABLE;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::event::{PollFd, PollFlags, poll};
