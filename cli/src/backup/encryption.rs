@@ -261,6 +261,20 @@ impl EncryptionKey {
         Ok((start, bytes.last_chunk().copied().filter(|mark: &BackupId| mark[0] == b'@')))
     }
 
+    /// Returns whether a file that an [`EncryptingSink`] has written is encrypted to each identity of this key.
+    /// That is not so if an identity was added later. Leaves `file` at its start.
+    pub fn is_for_all_identities(&self, mut file: &File) -> io::Result<bool> {
+        for identity in &self.identities {
+            let decryptor = Decryptor::new_buffered(BufReader::new(file));
+            let opens = decryptor.and_then(|file| file.decrypt(std::iter::once(&**identity as _))).is_ok();
+            file.rewind()?;
+            if !opens {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Appends the seal for `label` and `mark` to `text`, and encrypts the result in ASCII armor.
     pub fn encrypt_text(&self, label: &str, mark: Option<BackupId>, text: &str) -> io::Result<String> {
         let mut out = self.encrypt(ArmoredWriter::wrap_output(Vec::new(), Format::AsciiArmor)?)?;

@@ -115,7 +115,7 @@ pub fn run(
     target: RestoreTarget,
     consent: &Consent,
 ) -> Result<CommandOutcome> {
-    let contents = archive.contents()?;
+    let contents = archive.contents_for(target)?;
     // Check that the state exists before asking the user for confirmation.
     contents.plan(target)?;
     // Replace an empty file, such as one from `mktemp`, without asking.

@@ -223,7 +223,7 @@ impl AllDatabases<'_> {
             return Ok(RestoreStatus::Pending);
         }
         let archive: &Archive = &*(item.open)()?;
-        let contents = archive.contents()?;
+        let contents = archive.contents_for(self.target)?;
         if let Some(reason) = archive.absence(&contents, self.target)? {
             return Ok(RestoreStatus::Absent { reason });
         }

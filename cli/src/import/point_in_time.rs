@@ -56,7 +56,7 @@ impl PointInTimeRestore<'_> {
     pub fn run(self) -> Result<()> {
         let PointInTimeRestore { cluster, archive, target, database, way, replaces, consent } = self;
         let json = consent.json;
-        let contents = archive.contents()?;
+        let contents = archive.contents_for(target)?;
         let file = PartialFile::temporary()?.unlink()?;
         let restored = archive.restore(&contents, target, &file.file).map_err(in_tmpdir)?;
         restored.print_deletion_hint();

@@ -209,7 +209,11 @@ def damage(program, backup, index, directory):
     """A damaged piece is named, and no state comes out of it."""
     numbers = lambda piece: [int(number) for number in os.path.basename(piece)[:-4].split("-")[1:3]]
     pieces = glob.glob(os.path.join(backup.storage.files, "changes-*.lz4"))
-    piece = next(piece for piece in pieces if numbers(piece)[0] < index <= numbers(piece)[1])
+    # A merged file and one of its sources may both have this index.
+    pieces = [piece for piece in pieces if numbers(piece)[0] < index <= numbers(piece)[1]]
+    piece = max(pieces, key=lambda piece: numbers(piece)[1] - numbers(piece)[0])
+    for source in set(pieces) - {piece}:
+        os.remove(source)
     with open(piece, "r+b") as opened:
         opened.seek(os.path.getsize(piece) // 2)
         byte = opened.read(1)[0]

@@ -88,7 +88,10 @@ def test_continuous_backup_on_a_full_disk(work, stage, node):
     commands = Commands(work, stage.program, node.address)
     commands.sql("CREATE TABLE t (n); INSERT INTO t VALUES (0); CREATE TABLE b AS SELECT randomblob(300000)")
     with commands.backup("--copy-every", "200ms"):
-        wait_for("three copies", lambda: len(commands.copies()) >= 3)
+        wait_for("the first copy", commands.copies)
+        for count in 2, 3:
+            commands.sql(f"PRAGMA user_version = {count}")
+            wait_for("the next copy", lambda count=count: len(commands.copies()) >= count)
     copies = commands.copies()
     fill(disk)
     commands.sql("INSERT INTO t VALUES (1)")

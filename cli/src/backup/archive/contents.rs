@@ -24,7 +24,6 @@
 //! fails. We do not return the state at 190 instead, because transactions may have been committed between 190
 //! and 250, and the user would silently lose them.
 
-use std::collections::HashSet;
 use std::fmt;
 
 use anyhow::{Result, anyhow, bail};
@@ -106,7 +105,7 @@ pub struct IdleProgress {
 
 /// The files of the backup of one database, as parsed from a directory listing. The lists of points and
 /// ranges are sorted from oldest to newest.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub struct BackupContents {
     /// The points of the base backups.
     pub base_backups: Vec<Point>,
@@ -115,11 +114,13 @@ pub struct BackupContents {
     untimed: Vec<Untimed>,
     /// The points by which the database had been deleted. There can be several, because a database can be
     /// created again.
-    deletions: Vec<Point>,
+    pub(super) deletions: Vec<Point>,
     /// Idle time after the newest file, if the writer has recorded any without a file.
     pub progress: Option<IdleProgress>,
-    /// The names and sizes of all base backups and change files.
+    /// The base backups and change files, sorted by name.
     pub files: Vec<StorageEntry>,
+    /// Whether only the change files for one restore were listed.
+    pub(super) is_excerpt: bool,
 }
 
 /// The files from which a state is restored: a base backup, and the change files to apply to it, in order.
@@ -223,6 +224,11 @@ impl ChangeFileRange {
     pub fn name(self) -> String {
         format!("changes-{:012}-{}.lz4", self.after, self.end.in_name())
     }
+
+    /// Returns whether this range includes the whole range `other`.
+    pub fn covers(self, other: ChangeFileRange) -> bool {
+        self.after <= other.after && other.end.order() <= self.end.order()
+    }
 }
 
 impl IdleProgress {
@@ -237,15 +243,18 @@ impl IdleProgress {
         Some(IdleProgress { piece: ChangeFileRange { after, end: Point::new(index, term, time_ms) }, digest })
     }
 
-    /// Returns whether the progress starts where a file of `contents` ends, and reaches beyond all files.
+    /// Returns whether the progress continues a file of `contents`, and reaches beyond all files.
     pub fn extends(self, contents: &BackupContents) -> bool {
         self.continues(contents)
             && contents.newest().is_some_and(|newest| newest.order() < self.piece.end.order())
     }
 
-    /// Returns whether the progress starts where a base backup or change file of `contents` ends.
+    /// Returns whether the progress starts where a base backup or change file of `contents` ends. It may also
+    /// start inside a change file, into which the file that ended there was merged.
     pub fn continues(self, contents: &BackupContents) -> bool {
-        contents.points().any(|point| point.index() == self.piece.after)
+        let start = self.piece.after;
+        contents.points().any(|point| point.index() == start)
+            || contents.change_files.iter().any(|piece| piece.after < start && start < piece.end.index())
     }
 }
 
@@ -267,7 +276,7 @@ impl RestoreTarget {
     }
 
     /// Returns whether the target state may include transactions after `point`.
-    fn is_after(self, point: Point) -> bool {
+    pub(super) fn is_after(self, point: Point) -> bool {
         self.includes(point.index().saturating_add(1), point.time_ms)
     }
 }
@@ -295,6 +304,7 @@ impl BackupContents {
             }
             contents.files.push(entry);
         }
+        contents.files.sort_by(|a, b| a.name.cmp(&b.name));
         contents.base_backups.sort_by_key(Point::order);
         contents.change_files.sort_by_key(|piece| (piece.after, piece.end.order()));
         contents.deletions.sort_by_key(Point::order);
@@ -348,8 +358,9 @@ impl BackupContents {
 
     /// Collects the change files that lead from the base backup `copy` towards `target`. Stops when the
     /// target is reached, or at a gap. The caller can tell the two cases apart by [`RestorePlan::end`].
+    /// Prefers a merged file to the files that it covers.
     pub fn follow(&self, copy: Point, target: RestoreTarget) -> RestorePlan {
-        let mut pieces = Vec::new();
+        let mut pieces: Vec<ChangeFileRange> = Vec::new();
         let mut end = copy;
         for piece in &self.change_files {
             if piece.after > end.index() {
@@ -362,6 +373,7 @@ impl BackupContents {
                 if !target.is_after(end) {
                     break;
                 }
+                pieces.pop_if(|shorter| piece.covers(*shorter));
                 pieces.push(*piece);
                 end = Point { time_ms: end.time_ms.max(piece.end.time_ms), ..piece.end };
             }
@@ -378,8 +390,23 @@ impl BackupContents {
     pub fn size_of(&self, plan: &RestorePlan) -> u64 {
         let names =
             plan.change_files.iter().map(|piece| piece.name()).chain([plan.base_backup.base_backup_name()]);
-        let names: HashSet<String> = names.collect();
-        self.files.iter().filter(|file| names.contains(&file.name)).map(|file| file.size).sum()
+        names.map(|name| self.file_size(&name)).sum()
+    }
+
+    fn file(&self, name: &str) -> Option<&StorageEntry> {
+        let position = self.files.binary_search_by(|file| file.name.as_str().cmp(name)).ok()?;
+        Some(&self.files[position])
+    }
+
+    /// Returns the size of the base backup or change file `name` in bytes, or 0 if it is not listed.
+    pub(super) fn file_size(&self, name: &str) -> u64 {
+        self.file(name).map_or(0, |file| file.size)
+    }
+
+    /// Returns when the file `name`, which ends at `end`, was last written. Returns the time of `end` if the
+    /// storage reports no later time.
+    pub(super) fn written_ms(&self, name: &str, end: Point) -> u64 {
+        self.file(name).map_or(0, |file| file.modified_ms).max(end.time_ms)
     }
 
     /// Returns the ranges in which every state can be restored, oldest first.

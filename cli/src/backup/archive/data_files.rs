@@ -127,6 +127,12 @@ impl BaseBackupReader {
         self.progress.update(self.digest.size(), self.size);
         Ok(chunk)
     }
+
+    /// Reads the whole file to verify its checksums, and returns the digest of the database.
+    pub fn check(mut self) -> io::Result<RunningDigest> {
+        while !self.next_pages()?.is_empty() {}
+        Ok(self.digest)
+    }
 }
 
 /// The header of one transaction in a change file.
@@ -205,15 +211,16 @@ impl ChangeFileReader {
         }
     }
 
-    /// Reads the whole file and discards the content, to verify its structure and checksums.
-    pub fn check(mut self) -> io::Result<()> {
+    /// Reads the whole file and discards the content, to verify its structure and checksums. Returns the
+    /// result of [`ChangeFileReader::finish`].
+    pub fn check(mut self) -> io::Result<Option<u64>> {
         let mut page = [0; PAGE_SIZE];
         while let Some(head) = self.change()? {
             for _ in &head.numbers {
                 self.page(&mut page)?;
             }
         }
-        self.finish().map(drop)
+        self.finish()
     }
 }
 
@@ -222,6 +229,8 @@ impl ChangeFileReader {
 pub struct ChangeFileWriter {
     pub path: PathBuf,
     after: u64,
+    /// Index of the last transaction written, or `after` if there is none.
+    pub(super) last: u64,
     size: usize,
     out: FrameEncoder<BufWriter<EncryptingSink>>,
 }
@@ -236,7 +245,7 @@ impl ChangeFileWriter {
     ) -> io::Result<ChangeFileWriter> {
         remove(&path);
         let sink = EncryptingSink::new(create(&path)?, key).inspect_err(|_| remove(&path))?;
-        Ok(ChangeFileWriter { out: encoder(sink, BlockMode::Linked), path, after, size: 0 })
+        Ok(ChangeFileWriter { out: encoder(sink, BlockMode::Linked), path, after, last: after, size: 0 })
     }
 
     /// Returns the number of bytes written so far, before compression.
@@ -255,11 +264,8 @@ impl ChangeFileWriter {
         time_ms: u64,
         mut next_spooled: impl FnMut(&mut DatabasePage) -> io::Result<()>,
     ) -> io::Result<DigestChange> {
-        let numbers = change.pages.iter().map(|(number, _)| u64::from(*number));
-        let head = [change.position.index, time_ms, change.pages.len() as u64].into_iter().chain(numbers);
-        for word in head {
-            self.write(&word.to_le_bytes())?;
-        }
+        let numbers = change.pages.iter().map(|(number, _)| *number).collect();
+        self.write_header(&ChangeHeader { index: change.position.index, time_ms, numbers })?;
         let mut step = DigestChange::new(change.position.index);
         let mut spooled = [0; PAGE_SIZE];
         for (number, content) in &change.pages {
@@ -273,7 +279,18 @@ impl ChangeFileWriter {
         Ok(step)
     }
 
-    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+    /// Starts a transaction. The caller must then pass each of its pages to [`ChangeFileWriter::write`].
+    pub(super) fn write_header(&mut self, head: &ChangeHeader) -> io::Result<()> {
+        self.last = head.index;
+        let numbers = head.numbers.iter().copied().map(u64::from);
+        for word in [head.index, head.time_ms, head.numbers.len() as u64].into_iter().chain(numbers) {
+            self.write(&word.to_le_bytes())?;
+        }
+        Ok(())
+    }
+
+    /// Appends bytes to the current transaction.
+    pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.size = self.size.saturating_add(bytes.len());
         self.out.write_all(bytes)
     }

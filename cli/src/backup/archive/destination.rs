@@ -24,18 +24,24 @@ use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread;
+use std::time::SystemTime;
 
 use anyhow::{Context, Result, anyhow, bail};
 use parking_lot::Mutex;
 use rustix::fs::{Advice, FlockOperation, fadvise, flock};
 
 use super::contents::BackupContents;
+use super::fetch::PARALLEL_REQUESTS_MAX;
+use super::listing::{ListingCache, ListingScope};
 use super::naming::{self, AGE, DATABASE, DATABASES, FORMAT, LONG_LIVED, OWN_FILES, RETENTION};
 use super::retention_record::RetentionRecord;
 use crate::backup::encryption::{BackupId, EncryptionKey, Plaintext};
 use crate::backup::storage::{
     self, ARCHIVED, LOCK, Notes, SET_NOTE_FILE, Storage, StorageEntry, WriterLock, temporary,
 };
+use crate::backup::time::milliseconds;
 use crate::files::remove;
 
 /// The format versions that this release writes, without and with encryption. It can read all versions up to
@@ -60,7 +66,10 @@ pub struct WriteOptions<'a> {
 pub struct BackupDestination {
     /// The path or URL, as shown in messages.
     pub location: String,
-    pub storage: Box<dyn Storage>,
+    pub storage: Arc<dyn Storage>,
+    pub(super) listing: ListingCache,
+    /// Held while a metadata file is written, because two threads would share its temporary name.
+    writing_text: Mutex<()>,
     pub key: Option<&'static EncryptionKey>,
     /// Name of the database, once it is known. Empty for the top directory of a backup of all databases.
     pub database: String,
@@ -138,7 +147,9 @@ impl BackupDestination {
     ) -> BackupDestination {
         BackupDestination {
             location,
-            storage,
+            storage: storage.into(),
+            listing: ListingCache::default(),
+            writing_text: Mutex::default(),
             key,
             database: String::new(),
             version: 1,
@@ -170,8 +181,15 @@ impl BackupDestination {
 
     /// Opens the destination for reading. Takes no lock.
     pub fn read(mut self) -> Result<BackupDestination> {
-        self.look()?;
+        self.look(ListingScope::WithoutChangeFiles)?;
         Ok(self)
+    }
+
+    /// Opens the backup of one database only far enough to read the files of [`ListingScope::Identity`].
+    /// Returns false if that has not found the file [`DATABASE`], so that a full listing is needed.
+    pub fn read_identity(&mut self) -> Result<bool> {
+        self.look(ListingScope::Identity)?;
+        Ok(self.has(DATABASE))
     }
 
     /// Opens the destination as its only writer.
@@ -195,7 +213,9 @@ impl BackupDestination {
         if !place.is_in_set && [DATABASES, LOCK].iter().all(|name| above.join(place.stored(name)).is_file()) {
             place.lock(&above.join(LOCK))?;
         }
-        place.check_kind(kind)?;
+        if kind != DATABASE || !place.read_identity()? {
+            place.check_kind(kind)?;
+        }
         check(&place)?;
         let lock = place.storage.lock(&work_lock, waiting, place.set_notes.as_ref()).map_err(at(location))?;
         let lock = (!place.is_in_set || lock.notes().is_some()).then_some(lock);
@@ -265,6 +285,7 @@ impl BackupDestination {
     /// that directory from `TMPDIR`. An idle database of a backup of all databases then uses no local
     /// resources.
     pub fn rest(&self) {
+        self.listing.forget();
         if self.notes().is_some() {
             let _ = fs::remove_dir(&self.writer().work);
         }
@@ -288,10 +309,10 @@ impl BackupDestination {
     }
 
     /// Lists the destination, reads its format version, and checks that a key was given exactly if the backup
-    /// is encrypted. Returns all files under their plain names.
-    fn look(&mut self) -> Result<Vec<StorageEntry>> {
+    /// is encrypted. Returns the files of `scope` under their plain names.
+    fn look(&mut self, scope: ListingScope) -> Result<Vec<StorageEntry>> {
         let location = &self.location;
-        let stored = match self.storage.list() {
+        let stored = match self.listing.load(&*self.storage, scope) {
             Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => {
                 Vec::new()
             }
@@ -325,7 +346,11 @@ impl BackupDestination {
                  as it is. An encrypted backup needs a new place"
             );
         }
-        let entries = self.with_plain_names(stored)?;
+        let entries = match self.with_plain_names(stored) {
+            // Whether an encrypted file in a plain backup is harmless depends on the skipped files.
+            Err(_) if scope != ListingScope::Everything => return self.look(ListingScope::Everything),
+            entries => entries?,
+        };
         let names = entries.iter().map(|entry| &entry.name);
         let contents = BackupContents::of(entries.clone());
         self.has_states = contents.newest().or(contents.deletion()).is_some();
@@ -336,7 +361,7 @@ impl BackupDestination {
     /// Lists the destination again, and fails unless it is empty or holds a backup of this `kind`. Also
     /// recognizes a backup that has lost its file [`DATABASE`] or [`DATABASES`].
     fn check_kind(&mut self, kind: &str) -> Result<()> {
-        let entries = self.look()?;
+        let entries = self.look(ListingScope::Everything)?;
         let location = &self.location;
         let is_left = |name: &str| self.is_in_set && LONG_LIVED.contains(&name);
         match entries.iter().map(|entry| &entry.name).find(|name| !is_harmless(name) && !is_left(name)) {
@@ -421,12 +446,14 @@ impl BackupDestination {
         naming::label(&self.database, name)
     }
 
-    /// Lists all files under their plain names. Fails if plain and encrypted files are mixed.
+    /// Returns all files under their plain names, from the cached listing if there is one. Fails if plain and
+    /// encrypted files are mixed.
     pub fn list(&self) -> Result<Vec<StorageEntry>> {
-        self.with_plain_names(self.storage.list().map_err(at(&self.location))?)
+        self.with_plain_names(self.listing.all(&*self.storage).map_err(at(&self.location))?)
     }
 
-    fn with_plain_names(&self, stored: Vec<StorageEntry>) -> Result<Vec<StorageEntry>> {
+    /// Converts a listing to plain names. Fails if plain and encrypted files are mixed.
+    pub(super) fn with_plain_names(&self, stored: Vec<StorageEntry>) -> Result<Vec<StorageEntry>> {
         let refusal = |name: &str, kind| anyhow!("{} is {kind} backup: move it elsewhere", self.below(name));
         if self.key.is_some() {
             return naming::decrypted(stored)
@@ -474,6 +501,7 @@ impl BackupDestination {
 
     /// Stores a metadata file, or replaces it atomically.
     pub fn add_text(&self, name: &str, text: &str) -> Result<()> {
+        let _writing = self.writing_text.lock();
         let partial = self.path(&format!("{name}.partial"));
         let written = self.encode(name, text).and_then(|text| fs::write(&partial, text));
         written.inspect_err(|_| remove(&partial)).map_err(at(partial.display()))?;
@@ -507,16 +535,49 @@ impl BackupDestination {
     /// Does the second half of [`BackupDestination::add`]: stores `partial` under `name`.
     pub fn publish(&self, partial: &Path, name: &str) -> Result<()> {
         self.confirm()?;
-        self.storage.add(partial, &self.stored(name)).map_err(at(self.shown(name)))
+        let size = fs::metadata(partial).map_err(at(partial.display()))?.len();
+        let stored = self.stored(name);
+        // After a failure, it is unknown whether the file exists.
+        self.storage
+            .add(partial, &stored)
+            .inspect_err(|_| self.listing.forget())
+            .map_err(at(self.shown(name)))?;
+        self.listing.insert(StorageEntry {
+            name: stored,
+            size,
+            modified_ms: milliseconds(SystemTime::now()),
+        });
+        Ok(())
     }
 
     /// Removes a file if it exists.
     pub fn remove(&self, name: &str) -> Result<()> {
         self.confirm()?;
-        self.storage.remove(&self.stored(name)).map_err(at(self.shown(name)))?;
+        let stored = self.stored(name);
+        self.storage.remove(&stored).inspect_err(|_| self.listing.forget()).map_err(at(self.shown(name)))?;
+        self.listing.remove(&stored);
         self.names.lock().remove(name);
         self.long_lived.lock().remove(name);
         Ok(())
+    }
+
+    /// Removes files in any order. In a bucket, several requests run at the same time.
+    pub fn remove_in_parallel(&self, names: &[String]) -> Result<()> {
+        let remove_each = |names: &[String]| names.iter().try_for_each(|name| self.remove(name));
+        if !self.storage.is_remote() || names.len() < 2 {
+            return remove_each(names);
+        }
+        thread::scope(|scope| {
+            let mut threads = Vec::new();
+            for share in names.chunks(names.len().div_ceil(PARALLEL_REQUESTS_MAX)) {
+                let thread = thread::Builder::new().spawn_scoped(scope, move || remove_each(share));
+                threads.push(thread.context("cannot start a thread")?);
+            }
+            for thread in threads {
+                thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+            }
+            Ok(())
+        })
     }
 
     /// Removes a destination whose states have all been pruned. Nothing can be written afterwards. Removes

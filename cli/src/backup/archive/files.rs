@@ -29,7 +29,7 @@ use super::naming::{CLOSED, CLUSTER, CREATED, DATABASE, DIVERGED, RETENTION};
 use crate::backup::background_sync::BackgroundSync;
 use crate::backup::encryption::EncryptingSink;
 use crate::backup::partial::PartialFile;
-use crate::backup::storage::{LOCK, temporary};
+use crate::backup::storage::{LOCK, StorageEntry, temporary};
 use crate::files::{create, remove};
 use crate::output::print_warning;
 use crate::output::progress::ProgressLine;
@@ -241,6 +241,8 @@ impl Archive {
             "copy.partial",
             "copy.db.partial",
             "copy.db",
+            "merged.partial",
+            "renewed.partial",
         ] {
             remove(&self.path(name));
         }
@@ -349,12 +351,53 @@ impl Archive {
         if self.is_encrypted() { partial.unlink() } else { Ok(partial) }
     }
 
-    /// Lists the files of the backup, together with the idle time that was recorded after them.
+    /// Returns whether the backup is in S3.
+    pub fn is_in_bucket(&self) -> bool {
+        self.destination.storage.is_remote()
+    }
+
+    /// Returns the files of the backup, together with the idle time that was recorded after them. Until
+    /// [`Archive::forget_listing`], the result does not show what other processes have changed since the
+    /// backup was opened.
     pub fn contents(&self) -> Result<BackupContents> {
-        let mut contents = BackupContents::of(self.destination.list()?);
-        let progress = self.note.filter(|note| note.extends(&contents));
-        contents.progress = progress;
-        Ok(contents)
+        Ok(self.contents_of(self.destination.list()?))
+    }
+
+    fn contents_of(&self, entries: Vec<StorageEntry>) -> BackupContents {
+        let mut contents = BackupContents::of(entries);
+        contents.progress = self.note.filter(|note| note.extends(&contents));
+        contents
+    }
+
+    /// Works like [`Archive::contents`], but may leave out change files that a restore of `target` does not
+    /// need.
+    pub fn contents_for(&self, target: RestoreTarget) -> Result<BackupContents> {
+        let place = &self.destination;
+        let listed = || Some(self.contents_of(place.with_plain_names(place.listing.incomplete()?).ok()?));
+        // Whether a deleted database exists again can depend on any change file.
+        if let Some(BackupContents { base_backups: copies, deletions, .. }) = listed()
+            && deletions.is_empty()
+            && let Some(nearest) = copies.iter().rposition(|copy| target.includes(copy.index(), copy.time_ms))
+        {
+            let first = nearest.checked_sub(1).map_or(0, |previous| copies[previous].index());
+            let last = copies.get(nearest + 1).map_or(u64::MAX, |next| next.index());
+            place.listing.load_change_files(&*place.storage, first..=last).map_err(at(self.location()))?;
+            // The file that spans the base backup may start before `first`. So accept the excerpt only if it
+            // reaches the target or gets past the base backup.
+            if let Some(mut contents) = listed()
+                && let Ok(plan) = contents.plan(target)
+                && (target.is_at_or_before(plan.end) || last == u64::MAX && !plan.change_files.is_empty())
+            {
+                contents.is_excerpt = true;
+                return Ok(contents);
+            }
+        }
+        self.contents()
+    }
+
+    /// Makes each later call of [`Archive::contents`] list the storage, and frees the cached listing.
+    pub fn forget_listing(&self) {
+        self.destination.listing.forget();
     }
 
     /// Compresses `from` into a temporary file, which [`Archive::add_base_backup`] can store as the base
@@ -378,9 +421,7 @@ impl Archive {
         create(path).and_then(|to| write(&to)).map_err(at(path.display()))?;
         prepared.digest = BackupDestination::read_back(path, |file| {
             let plaintext = self.destination.plaintext(&point.base_backup_name(), file)?;
-            let mut reader = BaseBackupReader::new(plaintext, self.database());
-            while !reader.next_pages()?.is_empty() {}
-            Ok(reader.digest)
+            BaseBackupReader::new(plaintext, self.database()).check()
         })?;
         Ok(prepared)
     }
@@ -401,6 +442,22 @@ impl Archive {
     /// digest of the database at `end`.
     pub fn add_change_file(
         &self,
+        writer: ChangeFileWriter,
+        end: Point,
+        digest: u64,
+    ) -> Result<ChangeFileRange> {
+        self.destination.renew(false)?;
+        let piece = self.store_change_file(writer, end, digest)?;
+        if let Some(notes) = self.destination.notes() {
+            notes.lock().remove(self.database());
+        }
+        Ok(piece)
+    }
+
+    /// Works like [`Archive::add_change_file`] for a file that does not extend the history, and so leaves the
+    /// recorded idle time valid.
+    pub(super) fn store_change_file(
+        &self,
         mut writer: ChangeFileWriter,
         end: Point,
         digest: u64,
@@ -411,11 +468,7 @@ impl Archive {
             .finish(digest, &self.destination.label(name), self.destination.backup_id())
             .map_err(at(writer.path.display()))?;
         let read_back = |file| ChangeFileReader::new(self.destination.plaintext(name, file)?, piece).check();
-        self.destination.renew(false)?;
         self.destination.add(&writer.path, name, read_back)?;
-        if let Some(notes) = self.destination.notes() {
-            notes.lock().remove(self.database());
-        }
         Ok(piece)
     }
 

@@ -36,7 +36,8 @@
 //!
 //! The first change file starts at a base backup, and each further change file starts where the previous one
 //! ends. For example, `copy-100-…`, `changes-100-150-…` and `changes-150-190-…` can restore every state from
-//! index 100 to index 190.
+//! index 100 to index 190. The writer later merges the two change files into `changes-100-190-…`, and all
+//! three exist side by side for a while.
 //!
 //! Base backups and change files are LZ4 frames with checksums. Each file gets its name only after it has
 //! been synced and read back, so a crash cannot leave an incomplete file under a final name.
@@ -79,11 +80,14 @@
 //! | `destination` | opens and locks a destination, and stores files in it safely |
 //! | `naming` | the names of the metadata files, and of encrypted files (which end in `.age`) |
 //! | `data_files` | the byte format of base backups and change files |
+//! | `listing`, `fetch` | list only the files that a command needs; download change files in parallel |
 //! | `contents` | computes from the file names which states can be restored |
 //! | `replay`, `verify` | restore a state; check all files |
 //! | `digest` | computes a checksum of the database that can be compared with the servers' checksum |
 //! | `retention` | removes old files |
 //! | `retention_record` | the file `.retention` |
+//! | `merge_plan`, `merge` | choose small change files, and merge them into larger ones |
+//! | `renewal` | uploads old files again before a lifecycle rule of the bucket expires them |
 //! | `rebase` | frees space on a full disk, by merging old change files into a new base backup |
 //! | `idle_progress` | the files `.progress` and `.idle` |
 //! | `backup_id` | detects encrypted files that belong to a different backup |
@@ -93,10 +97,15 @@ mod contents;
 mod data_files;
 mod destination;
 mod digest;
+mod fetch;
 mod files;
 mod idle_progress;
+mod listing;
+mod merge;
+mod merge_plan;
 mod naming;
 mod rebase;
+mod renewal;
 mod replay;
 mod retention;
 mod retention_record;
@@ -110,7 +119,10 @@ pub use data_files::ChangeFileWriter;
 pub use destination::WriteOptions;
 pub use digest::{DigestChange, RunningDigest};
 pub use files::{Archive, BaseBackupSource, PreparedBaseBackup};
+pub use merge::{MergeMemory, MergeOutcome, MergePass};
+pub use merge_plan::MergeTimes;
 pub use rebase::is_full_disk;
-pub use replay::{RestoredState, Unreadable};
+pub use renewal::RenewalTimes;
+pub use replay::{RestoredState, StoredState, Unreadable};
 pub use retention_record::{Retention, RetentionOrigin, RetentionRecord, retention_at};
 pub use set::{DatabaseSet, DatabaseSubdirectory, Opener, archives, open_one};

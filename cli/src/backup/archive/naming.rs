@@ -100,7 +100,11 @@ pub fn decrypted(mut entries: Vec<StorageEntry>) -> Result<Vec<StorageEntry>, Pl
 /// and can exist because users encrypt files of a plain backup to copy them elsewhere.
 pub fn stray(entries: &[StorageEntry]) -> Option<&StorageEntry> {
     let end = |name: &str| {
-        Some(BackupContents::of(vec![StorageEntry { name: name.into(), size: 0 }]).newest()?.index())
+        Some(
+            BackupContents::of(vec![StorageEntry { name: name.into(), size: 0, modified_ms: 0 }])
+                .newest()?
+                .index(),
+        )
     };
     let encrypted = entries.iter().filter_map(|entry| Some((end(entry.name.strip_suffix(AGE)?)?, entry)));
     let (index, last) = encrypted.max_by_key(|(index, _)| *index)?;

@@ -17,6 +17,7 @@
 //!
 //! [digest]: ../../../../docs/glossary.md#digest
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, ErrorKind, Seek, Write};
@@ -27,18 +28,17 @@ use std::thread;
 use anyhow::{Result, anyhow};
 
 use super::contents::{BackupContents, ChangeFileRange, Point, RestorePlan, RestoreTarget};
-use super::data_files::{BaseBackupReader, ChangeFileReader};
+use super::data_files::{BaseBackupReader, ChangeFileWriter};
 use super::destination::at;
-use super::digest::{DigestChange, PAGE_SIZE, RunningDigest};
+use super::digest::{DatabasePage, DigestChange, PAGE_SIZE, RunningDigest};
+use super::fetch::{ChangeFileFetcher, FetchedChangeFile};
 use super::files::Archive;
 use crate::backup::encryption::Plaintext;
 use crate::error::render;
 use crate::output::progress::ProgressLine;
 
-/// Maximum number of older base backups that a restore tries if the nearest base backup is corrupt.
+/// Maximum number of corrupt files that a restore tries to do without.
 const FALLBACKS_MAX: usize = 3;
-/// Maximum number of times that a reader looks for the replacement of a change file that has disappeared.
-const REPLACEMENTS_MAX: u32 = 3;
 /// Maximum number of decompressed chunks of a base backup that wait to be written.
 const QUEUED_CHUNKS_MAX: usize = 16;
 
@@ -90,12 +90,24 @@ impl RestoredState {
     }
 }
 
+/// Describes the state from which a restarted backup continues.
+pub struct StoredState {
+    pub digest: RunningDigest,
+    /// Whether a new base backup would add nothing: no transaction follows the stored base backup, and each
+    /// identity of the encryption key can read that file.
+    pub is_base_backup_current: bool,
+}
+
 /// A replay in progress. It always computes the digest, and can also write the database to a file.
 pub(super) struct Replay<'a> {
     archive: &'a Archive,
     /// Log index up to which all transactions have been applied to `digest`.
     pub reached: u64,
     pub digest: RunningDigest,
+    /// Whether a transaction has been applied.
+    has_changed: bool,
+    /// The change file that was read last.
+    last_piece: Option<ChangeFileRange>,
     /// The output file and the requested state. Becomes `None` at the first transaction that is not part of
     /// that state.
     out: Option<(&'a File, RestoreTarget)>,
@@ -107,36 +119,25 @@ pub(super) struct Replay<'a> {
 }
 
 impl Archive {
-    fn open_file(&self, name: &str) -> Result<Plaintext, Unreadable> {
-        let place = self.destination.shown(name);
-        let file =
-            self.destination.storage.open(&self.destination.stored(name)).map_err(|error| {
-                match error.kind() {
-                    ErrorKind::NotFound => Unreadable::Damaged(anyhow!("{place} is missing")),
-                    _ => Unreadable::Failed(at(&place)(error)),
-                }
-            })?;
-        self.destination.plaintext(name, file).map_err(|error| Unreadable::Damaged(at(&place)(error)))
+    /// Opens or downloads the file `name`, without decrypting it.
+    pub(super) fn open_stored(&self, name: &str) -> io::Result<File> {
+        self.destination.storage.open(&self.destination.stored(name))
     }
 
-    /// Opens a change file, and returns the range of the file that was actually opened. A running backup
-    /// regularly replaces an empty change file with a longer one, so a listed file may be gone. In that case,
-    /// opens the replacement.
-    pub(super) fn open_piece(
-        &self,
-        mut piece: ChangeFileRange,
-    ) -> Result<(ChangeFileRange, ChangeFileReader), Unreadable> {
-        let mut opened = self.open_file(&piece.name());
-        for _ in 0..REPLACEMENTS_MAX {
-            let Err(Unreadable::Damaged(_)) = opened else { break };
-            let pieces = self.contents().map_err(Unreadable::Failed)?.change_files;
-            let covers =
-                |other: &ChangeFileRange| other.after == piece.after && other.end.order() > piece.end.order();
-            let Some(longer) = pieces.into_iter().find(covers) else { break };
-            piece = longer;
-            opened = self.open_file(&longer.name());
+    /// Classifies an error of [`Archive::open_stored`].
+    pub(super) fn unopened(&self, name: &str, error: io::Error) -> Unreadable {
+        let place = self.destination.shown(name);
+        match error.kind() {
+            ErrorKind::NotFound => Unreadable::Damaged(anyhow!("{place} is missing")),
+            _ => Unreadable::Failed(at(&place)(error)),
         }
-        Ok((piece, ChangeFileReader::new(opened?, piece)))
+    }
+
+    /// Returns a reader for the content of the file `name`, given the result of [`Archive::open_stored`].
+    pub(super) fn decrypt(&self, name: &str, opened: io::Result<File>) -> Result<Plaintext, Unreadable> {
+        let file = opened.map_err(|error| self.unopened(name, error))?;
+        let plaintext = self.destination.plaintext(name, file);
+        plaintext.map_err(|error| Unreadable::Damaged(at(self.destination.shown(name))(error)))
     }
 
     /// Returns a function that reports an error as corruption of the file `name`.
@@ -145,8 +146,8 @@ impl Archive {
         move |error| Unreadable::Damaged(anyhow!(error).context(format!("{place} is damaged")))
     }
 
-    /// Writes the state `target` of the database into `file`. If the nearest base backup is corrupt, starts
-    /// from an older base backup whose change files reach as far.
+    /// Writes the state `target` of the database into `file`. If a file is corrupt, starts again with other
+    /// files that reach as far: an older base backup, or the sources of a merged change file.
     pub fn restore(
         &self,
         contents: &BackupContents,
@@ -154,29 +155,62 @@ impl Archive {
         file: &File,
     ) -> Result<RestoredState> {
         let mut plan = contents.plan(target)?;
-        let nearest = plan.base_backup;
         let end = plan.end;
-        let older = contents.base_backups.iter().rev().filter(|copy| copy.order() < nearest.order());
-        let plans = older.take(FALLBACKS_MAX).map(|copy| contents.follow(*copy, target));
-        let mut fallbacks = plans.filter(|plan| plan.end.index() >= end.index());
-        let mut replay = loop {
-            let problem = match Replay::begin(self, plan.base_backup, Some((file, target))) {
-                Err(Unreadable::Damaged(problem)) => problem,
-                begun => break begun?,
+        let mut usable = Cow::Borrowed(contents);
+        let mut fallbacks = 0;
+        loop {
+            let (unreadable, piece) = match Replay::begin(self, plan.base_backup, Some((file, target))) {
+                Ok(mut replay) => match replay.apply_all(&usable, &plan.change_files) {
+                    Ok(()) => return Ok(RestoredState { known_ms: end.time_ms, ..replay.written }),
+                    Err(unreadable) => (unreadable, replay.last_piece),
+                },
+                Err(unreadable) => (unreadable, None),
             };
-            let Some(fallback) = fallbacks.next() else { return Err(problem) };
-            plan = fallback;
-            eprintln!("{}. An older copy takes its place", render(&problem));
-        };
-        replay.apply_all(&plan)?;
-        Ok(RestoredState { known_ms: end.time_ms, ..replay.written })
+            let problem = match unreadable {
+                Unreadable::Damaged(problem) if fallbacks < FALLBACKS_MAX => problem,
+                _ => return Err(unreadable.into()),
+            };
+            fallbacks += 1;
+            if usable.is_excerpt {
+                usable = Cow::Owned(self.contents()?);
+            }
+            let mut copy = plan.base_backup;
+            if let Some(piece) = piece {
+                usable.to_mut().change_files.retain(|other| *other != piece);
+            } else {
+                let older = usable.base_backups.iter().rfind(|older| older.order() < copy.order());
+                let Some(older) = older else { return Err(problem) };
+                copy = *older;
+            }
+            plan = usable.follow(copy, target);
+            if plan.end.index() < end.index() && target.is_after(plan.end) {
+                return Err(problem);
+            }
+            let substitute = if piece.is_some() { "Other files take" } else { "An older copy takes" };
+            eprintln!("{}. {substitute} its place", render(&problem));
+        }
     }
 
-    /// Reads the files of `plan`, and returns the digest of the database at their end. Writes nothing.
-    pub fn digest(&self, plan: &RestorePlan) -> Result<RunningDigest, Unreadable> {
-        let mut replay = Replay::begin(self, plan.base_backup, None)?;
-        replay.apply_all(plan)?;
-        Ok(replay.digest)
+    /// Reads the files of `plan`, and describes the state at their end. Writes nothing.
+    pub fn read_state(
+        &self,
+        contents: &BackupContents,
+        plan: &RestorePlan,
+    ) -> Result<StoredState, Unreadable> {
+        let name = plan.base_backup.base_backup_name();
+        let file = self.open_stored(&name).map_err(|error| self.unopened(&name, error))?;
+        let has_current_key = match self.destination.key.filter(|key| key.has_several()) {
+            Some(key) => key.is_for_all_identities(&file).map_err(self.damaged(&name))?,
+            None => true,
+        };
+        let reader = BaseBackupReader::new(self.decrypt(&name, Ok(file))?, self.database());
+        let digest = reader.check().map_err(self.damaged(&name))?;
+        let mut replay = Replay::resume(self, plan.base_backup.index(), digest);
+        replay.apply_all(contents, &plan.change_files)?;
+        Ok(StoredState {
+            digest: replay.digest,
+            is_base_backup_current: has_current_key && !replay.has_changed,
+        })
     }
 }
 
@@ -212,27 +246,47 @@ impl<'a> Replay<'a> {
         out: Option<(&'a File, RestoreTarget)>,
     ) -> Result<Self, Unreadable> {
         let name = copy.base_backup_name();
-        let mut reader = BaseBackupReader::new(archive.open_file(&name)?, archive.database());
+        let plaintext = archive.decrypt(&name, archive.open_stored(&name))?;
+        let mut reader = BaseBackupReader::new(plaintext, archive.database());
         let damaged = archive.damaged(&name);
         let mut next_pages = || reader.next_pages().map_err(&damaged);
         match out {
             Some((file, _)) => write_in_parallel(file, next_pages)?,
             None => while !next_pages()?.is_empty() {},
         }
-        let digest = reader.digest;
-        let index = copy.index();
-        let time_ms = copy.time_ms;
-        let written =
-            RestoredState { index, time_ms, digest: digest.sum(), known_ms: time_ms, is_deleted: false };
-        let copies = BTreeMap::new();
-        Ok(Replay { archive, reached: index, digest, out, written, copies })
+        let mut replay = Replay::resume(archive, copy.index(), reader.digest);
+        replay.out = out;
+        replay.written.time_ms = copy.time_ms;
+        Ok(replay)
     }
 
-    fn apply_all(&mut self, plan: &RestorePlan) -> Result<(), Unreadable> {
+    /// Starts a replay without an output file, from the digest that the database had at `index`.
+    pub fn resume(archive: &'a Archive, index: u64, digest: RunningDigest) -> Self {
+        let written =
+            RestoredState { index, time_ms: 0, digest: digest.sum(), known_ms: 0, is_deleted: false };
+        let copies = BTreeMap::new();
+        Replay {
+            archive,
+            reached: index,
+            digest,
+            has_changed: false,
+            last_piece: None,
+            out: None,
+            written,
+            copies,
+        }
+    }
+
+    /// Applies `pieces`, which are consecutive change files of `contents`.
+    pub fn apply_all(
+        &mut self,
+        contents: &BackupContents,
+        pieces: &[ChangeFileRange],
+    ) -> Result<(), Unreadable> {
         let _progress =
             ProgressLine::if_slow(&format!("replaying the commits of {}", self.archive.database()));
-        for piece in &plan.change_files {
-            self.apply(*piece)?;
+        for fetched in ChangeFileFetcher::new(self.archive, contents, pieces) {
+            self.apply(fetched, None)?;
         }
         Ok(())
     }
@@ -242,14 +296,33 @@ impl<'a> Replay<'a> {
     ///
     /// The digest also gets the transactions after the requested state, because it can be checked only at the
     /// end of the file.
-    pub fn apply(&mut self, piece: ChangeFileRange) -> Result<(), Unreadable> {
-        let (piece, mut reader) = self.archive.open_piece(piece)?;
+    ///
+    /// If `merged` is given, the transactions that it does not have yet are appended to it.
+    pub fn apply(
+        &mut self,
+        FetchedChangeFile { piece, reader }: FetchedChangeFile,
+        mut merged: Option<&mut ChangeFileWriter>,
+    ) -> Result<(), Unreadable> {
+        self.last_piece = Some(piece);
+        let mut reader = reader?;
         let damaged = self.archive.damaged(&piece.name());
+        let unmerged = |error| Unreadable::Failed(at("cannot write the merged file")(error));
         let mut page = [0; PAGE_SIZE];
         while let Some(head) = reader.change().map_err(&damaged)? {
+            let mut merged = merged.as_deref_mut().filter(|merged| merged.last < head.index);
+            if let Some(merged) = &mut merged {
+                merged.write_header(&head).map_err(unmerged)?;
+            }
+            let mut read_page = |page: &mut DatabasePage| {
+                reader.page(page).map_err(&damaged)?;
+                match &mut merged {
+                    Some(merged) => merged.write(page).map_err(unmerged),
+                    None => Ok(()),
+                }
+            };
             if head.index <= self.reached {
                 for _ in &head.numbers {
-                    reader.page(&mut page).map_err(&damaged)?;
+                    read_page(&mut page)?;
                 }
                 continue;
             }
@@ -258,7 +331,7 @@ impl<'a> Replay<'a> {
             let mut step = DigestChange::new(head.index);
             let mut size = self.digest.size();
             for number in head.numbers {
-                reader.page(&mut page).map_err(&damaged)?;
+                read_page(&mut page)?;
                 step.write(number, &page);
                 if let Some((file, _)) = self.out {
                     let offset = (u64::from(number) - 1) * PAGE_SIZE as u64;
@@ -268,6 +341,7 @@ impl<'a> Replay<'a> {
             }
             self.digest.apply(&step);
             self.reached = head.index;
+            self.has_changed = true;
             if let Some((file, _)) = self.out {
                 if size != self.digest.size() {
                     file.set_len(self.digest.size()).map_err(unwritable)?;

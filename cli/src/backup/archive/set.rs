@@ -16,6 +16,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail};
 use dqlite::tooling::clusters::ClusterId;
@@ -30,6 +31,7 @@ use super::naming::{AGE, DATABASE, DATABASES, DIVERGED, FORMAT, OWN_FILES, RETEN
 use super::rebase::has_stash;
 use crate::backup::encryption::{BackupId, EncryptionKey};
 use crate::backup::storage::PART_SIZE;
+use crate::backup::time::milliseconds;
 use crate::output::print_warning;
 
 /// Characters of a database name that are percent-encoded in the name of its subdirectory.
@@ -228,21 +230,26 @@ impl DatabaseSubdirectory {
     }
 
     /// Checks the backup of an idle database from a directory listing alone, without reading a file. Returns
-    /// the listing, and the base backup from which the newest state is restored.
+    /// the listing, and the time of the last base backup or of the last check that none was needed. Both
+    /// rewrite the file [`FORMAT`].
     ///
     /// Returns `None` if the backup must be opened: if its files do not lead up to `progress`, if a metadata
     /// file is missing, if the backup has diverged from the cluster, if the database was deleted, if an
     /// [`Archive::rebase`] was interrupted, or if the subdirectory has a retention period of its own.
-    pub fn check_listing(&self, progress: IdleProgress) -> Option<(BackupContents, Point)> {
+    pub fn check_listing(&self, progress: IdleProgress) -> Option<(BackupContents, u64)> {
         let entries = self.place.list().ok()?;
         let has = |name| entries.iter().any(|entry| entry.name == name);
         let is_in_order = has(DATABASE) && has(FORMAT) && !has(DIVERGED) && !has(RETENTION);
+        let format = entries.iter().find(|entry| entry.name == FORMAT)?;
+        // A time in the future comes from a wrong clock, and must not postpone a base backup.
+        let checked_ms =
+            if format.modified_ms <= milliseconds(SystemTime::now()) { format.modified_ms } else { 0 };
         let contents = BackupContents::of(entries);
         let newest = contents.newest()?.index();
         let copy = contents.plan(RestoreTarget::Index(newest)).ok()?.base_backup;
         let is_reached = progress.continues(&contents) && newest <= progress.piece.end.index();
         let is_busy = contents.deletion().is_some() || has_stash(self.location(), &contents);
-        (is_in_order && is_reached && !is_busy).then_some((contents, copy))
+        (is_in_order && is_reached && !is_busy).then_some((contents, copy.time_ms.max(checked_ms)))
     }
 }
 
@@ -314,7 +321,12 @@ impl DatabaseSet {
 
     /// Returns the cluster id from the first subdirectory that has a readable one.
     pub fn cluster(&self) -> Option<ClusterId> {
-        self.names.iter().find_map(|name| self.folder(name).read(&self.progress).ok()?.cluster().ok()?)
+        self.names.iter().find_map(|name| {
+            let mut place = self.folder(name).into_place();
+            place.read_identity().ok()?;
+            let archive = Archive::read(place, Some(&self.progress)).ok()?;
+            archive.cluster().ok()?.filter(|_| archive.database() == name)
+        })
     }
 
     /// Returns the subdirectory for `database`, which should be in the list.

@@ -21,7 +21,8 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 
-use super::contents::{BackupContents, ChangeFileRange};
+use super::contents::BackupContents;
+use super::fetch::{ChangeFileFetcher, FetchedChangeFile};
 use super::files::Archive;
 use super::replay::{Replay, Unreadable};
 use crate::error::render;
@@ -55,7 +56,8 @@ impl Archive {
             read(&copy.base_backup_name());
         }
         let mut replay: Option<Replay> = None;
-        for piece in &contents.change_files {
+        for fetched in ChangeFileFetcher::new(self, contents, &contents.change_files) {
+            let piece = fetched.piece;
             if replay.as_ref().is_none_or(|replay| replay.reached < piece.after) {
                 // At the start, and after a gap or a corrupt file, the replay needs an intact base backup
                 // within the range of this change file.
@@ -70,8 +72,8 @@ impl Archive {
                 }
             }
             let checked = match &mut replay {
-                Some(replay) => replay.apply(*piece),
-                None => self.check_piece(*piece),
+                Some(replay) => replay.apply(fetched, None),
+                None => self.check_piece(fetched),
             };
             if let Err(unreadable) = checked {
                 replay = None;
@@ -82,8 +84,7 @@ impl Archive {
         Ok(problems)
     }
 
-    fn check_piece(&self, piece: ChangeFileRange) -> Result<(), Unreadable> {
-        let (piece, reader) = self.open_piece(piece)?;
-        reader.check().map_err(self.damaged(&piece.name()))
+    fn check_piece(&self, FetchedChangeFile { piece, reader }: FetchedChangeFile) -> Result<(), Unreadable> {
+        reader?.check().map(drop).map_err(self.damaged(&piece.name()))
     }
 }

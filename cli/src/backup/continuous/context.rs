@@ -65,6 +65,11 @@ impl BackupSettings {
         WriteOptions { part_size: self.part_size, key: self.key, waiting }
     }
 
+    /// Returns the interval between two base backups in milliseconds.
+    pub fn copy_every_ms(&self) -> u64 {
+        self.copy_every.as_millis().try_into().unwrap_or(u64::MAX)
+    }
+
     /// Returns the retention period in milliseconds.
     pub fn keep_ms(&self) -> u64 {
         self.keep.as_millis().try_into().unwrap_or(u64::MAX)

@@ -20,7 +20,8 @@
 //!
 //! After that, a new base backup is taken in three cases:
 //!
-//! * The interval `--copy-every` has passed. Transactions continue to be stored meanwhile.
+//! * The interval `--copy-every` has passed, and the database has had a transaction since the last base
+//!   backup. Transactions continue to be stored meanwhile.
 //! * The cluster no longer has the log entries that the backup needs next. The states between the last change
 //!   file and the new base backup then cannot be restored.
 //! * The newest state cannot be restored, because one of the backup's files is missing or corrupt. Further
@@ -39,10 +40,11 @@ use super::base_backup::{self, BaseBackupReport, StoredBaseBackup};
 use super::context::Context;
 use super::history::LeaderStatus;
 use super::mailboxes::VerifiedIdle;
+use super::maintenance::Maintenance;
 use super::pruning::{self, Pruner};
 use super::stream::{BackupFault, ChangeStream, ReceiveOutcome, classify_error, exists};
 use crate::backup::age_report::Notices;
-use crate::backup::archive::{Point, RestoreTarget, RunningDigest, Unreadable, is_full_disk};
+use crate::backup::archive::{Point, RestoreTarget, StoredState, Unreadable, is_full_disk};
 use crate::backup::signals;
 use crate::backup::time::milliseconds;
 use crate::error::render;
@@ -64,9 +66,13 @@ pub struct DatabaseFollower {
     newest: Option<Point>,
     /// While a thread reads an existing backup, the channel on which it will send the digest of the newest
     /// state.
-    reading: Option<Receiver<Result<RunningDigest, Unreadable>>>,
+    reading: Option<Receiver<Result<StoredState, Unreadable>>>,
     copy: Option<RunningBaseBackup>,
     next_copy_at: SystemTime,
+    /// An index at which the database has the state of the newest base backup. `None` if that base backup is
+    /// known to be outdated or damaged.
+    copied_index: Option<u64>,
+    maintenance: Maintenance,
     phase: FollowerPhase,
     /// Whether an earlier run found that the cluster's history contradicts the backup. The backup then
     /// continues only if a digest proves the history to be the same, and must not start over with a base
@@ -136,7 +142,7 @@ pub struct TurnInstructions {
     pub goal: u64,
     /// How far the database is known to be unchanged since its last turn.
     pub idle: Option<VerifiedIdle>,
-    /// Whether this turn may start a base backup.
+    /// Whether this turn may start a base backup or a pass of maintenance.
     pub may_copy: bool,
     /// If an earlier turn found the database deleted, the index of the database's last transaction that the
     /// feed knows.
@@ -165,6 +171,8 @@ impl DatabaseFollower {
             reading: None,
             copy: None,
             next_copy_at: SystemTime::UNIX_EPOCH,
+            copied_index: None,
+            maintenance: Maintenance::new(&context),
             phase: FollowerPhase::Following,
             has_diverged: context.archive.has_diverged(),
             cluster: context.archive.cluster()?,
@@ -185,12 +193,14 @@ impl DatabaseFollower {
                 let copied_at = SystemTime::UNIX_EPOCH + Duration::from_millis(plan.base_backup.time_ms);
                 follower.next_copy_at =
                     copied_at.min(SystemTime::now()) + follower.context.settings.copy_every;
+                follower.maintenance.schedule(follower.next_copy_at, true);
+                let progress = contents.progress;
                 let (sender, digest) = channel();
                 let archive = Arc::clone(&follower.context.archive);
-                let reader = std::thread::Builder::new().spawn(move || sender.send(archive.digest(&plan)));
-                reader.context("cannot start a thread")?;
+                let read = move || sender.send(archive.read_state(&contents, &plan));
+                std::thread::Builder::new().spawn(read).context("cannot start a thread")?;
                 let stream = follower.stream.insert(ChangeStream::new(newest));
-                if let Some(progress) = contents.progress {
+                if let Some(progress) = progress {
                     stream.skip(VerifiedIdle { progress, epoch: 0 })?;
                 }
                 follower.reading = Some(digest);
@@ -221,6 +231,7 @@ impl DatabaseFollower {
             if self.phase == FollowerPhase::Deleted {
                 return Ok(FollowerExit::Deletion);
             }
+            self.start_maintenance()?;
         }
     }
 
@@ -230,6 +241,8 @@ impl DatabaseFollower {
         self.may_copy = turn.may_copy;
         self.skip(turn.idle)?;
         let begun = Instant::now();
+        // A turn has at most one pass of maintenance, so that the turn ends even if there is a backlog.
+        let mut may_maintain = turn.may_copy;
         // The scheduler reports the ages of all backups to the leader together. Only a long turn needs to
         // report its own.
         let mut notices = Notices::deferred();
@@ -245,12 +258,15 @@ impl DatabaseFollower {
             let is_stored = |stream: &ChangeStream| {
                 stream.is_proven() && !stream.is_deleted() && (is_silent || stream.end.index() >= turn.goal)
             };
-            let has_thread = self.copy.is_some() || self.reading.is_some() || !self.pruner.is_idle();
-            if !has_thread && !self.wants_copy() && self.stream.as_ref().is_none_or(is_stored) {
+            if !self.has_thread() && !self.wants_copy() && self.stream.as_ref().is_none_or(is_stored) {
                 if let Some(stream) = &mut self.stream {
                     stream.rest(&self.context)?;
                 }
-                return Ok(FollowerExit::Turn);
+                self.note_stored_files();
+                if !std::mem::take(&mut may_maintain) || !self.start_maintenance()? {
+                    return Ok(FollowerExit::Turn);
+                }
+                continue;
             }
             if is_silent && self.context.is_ending() && !self.lacks_beginning() {
                 self.close(None, false)?;
@@ -285,7 +301,58 @@ impl DatabaseFollower {
 
     /// Returns whether a base backup is due at `now`.
     pub fn is_copy_due(&self, now: SystemTime) -> bool {
-        now >= self.next_copy_at
+        now >= self.next_copy_at && !self.is_unchanged()
+    }
+
+    /// Returns whether the newest base backup has the state after the last received transaction.
+    fn is_unchanged(&self) -> bool {
+        self.stream.as_ref().zip(self.copied_index).is_some_and(|(stream, index)| stream.last_change <= index)
+    }
+
+    fn has_thread(&self) -> bool {
+        self.copy.is_some()
+            || self.reading.is_some()
+            || !self.pruner.is_idle()
+            || self.maintenance.is_running()
+    }
+
+    /// Returns whether a pass of maintenance is due at `now`. As with pruning, the cluster must have proved
+    /// to have the backup's history.
+    pub fn is_maintenance_due(&self, now: SystemTime) -> bool {
+        self.maintenance.is_due(now)
+            && self.phase == FollowerPhase::Following
+            && self.stream.as_ref().is_some_and(|stream| stream.is_proven() && !stream.is_deleted())
+    }
+
+    /// Starts a pass of maintenance and returns true, if a pass is due and nothing else is.
+    fn start_maintenance(&mut self) -> Result<bool> {
+        let is_busy = self.has_thread() || self.wants_copy() || signals::is_stopping();
+        if is_busy || !self.is_maintenance_due(SystemTime::now()) {
+            return Ok(false);
+        }
+        self.maintenance.start(&self.context, self.stored_index(), self.is_unchanged())?;
+        Ok(true)
+    }
+
+    fn note_stored_files(&mut self) {
+        if let Some(stream) = &self.stream {
+            self.maintenance.note_stored_files(stream.stored_files);
+        }
+    }
+
+    /// Collects a finished pass of maintenance. Returns true if a pass is still running, and then asks it to
+    /// pause if a base backup or pruning is waiting.
+    fn attend_maintenance(&mut self) -> Result<bool> {
+        self.note_stored_files();
+        if self.maintenance.collect()? {
+            self.copied_index = None;
+            self.next_copy_at = SystemTime::UNIX_EPOCH;
+        }
+        let is_running = self.maintenance.is_running();
+        if is_running && (self.wants_copy() || self.pruner.is_wanted || self.pruner.has_missed_full_disk()) {
+            self.maintenance.pause();
+        }
+        Ok(is_running)
     }
 
     fn wants_copy(&self) -> bool {
@@ -388,6 +455,7 @@ impl DatabaseFollower {
             self.print_event(event, &format!("{reason}. The backup continues with a copy"));
         }
         self.newest = self.stored();
+        self.copied_index = None;
         self.stream = None;
         self.phase = FollowerPhase::Following;
         self.next_copy_at = SystemTime::UNIX_EPOCH;
@@ -401,7 +469,10 @@ impl DatabaseFollower {
         };
         self.reading = None;
         match (read, &mut self.stream) {
-            (Ok(digest), Some(stream)) => Ok(stream.history.begin_with(digest)?),
+            (Ok(state), Some(stream)) => {
+                self.copied_index = state.is_base_backup_current.then_some(stream.stored.index());
+                Ok(stream.history.begin_with(state.digest)?)
+            }
             (Ok(_), None) => Ok(()),
             (Err(Unreadable::Damaged(problem)), _) => self.begin_again("damaged", &render(&problem)),
             (Err(Unreadable::Failed(problem)), _) => Err(problem.into()),
@@ -550,9 +621,13 @@ impl DatabaseFollower {
                 self.begin_again("damaged", FILE_IS_MISSING)?;
             }
         }
+        let max_wait = if self.stream.is_none() { PAUSE } else { Duration::ZERO };
+        if self.attend_maintenance()? {
+            std::thread::sleep(max_wait);
+            return Ok(());
+        }
         let stored_index = self.stored_index();
         self.pruner.attend(&self.context, stored_index)?;
-        let max_wait = if self.stream.is_none() { PAUSE } else { Duration::ZERO };
         let needs_copy = self.stream.is_none() || self.lacks_beginning();
         let Some(copy) = &mut self.copy else {
             if self.wants_copy() {
@@ -643,7 +718,8 @@ impl DatabaseFollower {
         if self.stream.is_none() && self.newest.is_none_or(|newest| newest.index() <= point.index()) {
             self.begin_at(point);
         }
-        if self.newest.is_some() {
+        let has_older_files = self.newest.is_some();
+        if has_older_files {
             self.context.archive.renew()?;
         }
         self.record_cluster()?;
@@ -660,6 +736,8 @@ impl DatabaseFollower {
         // stays due, to get a newer point.
         let Some(stream) = &mut self.stream else { return Ok(()) };
         self.next_copy_at = SystemTime::now() + self.context.settings.copy_every;
+        self.copied_index = Some(point.index());
+        self.maintenance.schedule(self.next_copy_at, has_older_files);
         if stream.history.digest().is_none() {
             stream.history.begin_with(digest)?;
         }

@@ -26,7 +26,7 @@ use super::context::Context;
 use super::follower::{COPY_RETRY, DatabaseFollower, FollowerExit, TurnInstructions, stopped};
 use super::mailboxes::VerifiedIdle;
 use super::stream::{BackupFault, classify_error, exists};
-use super::{base_backup, pruning};
+use super::{base_backup, maintenance, pruning};
 use crate::backup::archive::{BackupContents, Point};
 use crate::backup::signals;
 use crate::backup::time::{milliseconds, utc};
@@ -184,6 +184,7 @@ impl Backup {
 /// and `is_repeated` is set, which means that the disk was also full a short time ago.
 fn make_room(context: &Context, problem: anyhow::Error, is_repeated: bool) -> Result<()> {
     base_backup::await_running(context);
+    context.archive.forget_listing();
     let index = context.archive.contents()?.newest().map_or(0, Point::index);
     if pruning::prune(context, index, true) == 0 && is_repeated {
         let advice =
@@ -280,7 +281,10 @@ fn prune_deleted(context: &Context, stored_index: u64) -> Result<Option<u64>> {
     let contents = archive.contents()?;
     let removed = match contents.deletion() {
         Some(deletion) if deletion.time_ms <= since_ms => archive.remove_states(&contents),
-        _ => archive.prune_checked(since_ms),
+        _ => {
+            let renewed = maintenance::renew_deleted(context, &contents, stored_index);
+            archive.prune_checked(since_ms).and_then(|count| renewed.map(|()| count))
+        }
     };
     let next_ms = match removed {
         Ok(_) => contents.next_outdating_ms(since_ms).map(|ms| ms.saturating_add(context.settings.keep_ms())),

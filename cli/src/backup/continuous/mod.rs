@@ -16,6 +16,7 @@
 //! | `follower` | the inner loop for one database: decides when a base backup is needed |
 //! | `stream` | receives transactions, and writes change files |
 //! | `history` | checks that the cluster's data is a continuation of the data in the backup |
+//! | `maintenance` | merges change files, and looks after unchanged databases, in a background thread |
 //! | `base_backup` | takes a base backup in a background thread |
 //! | `pruning` | removes old files in a background thread |
 //! | `retention_choice` | chooses the retention period from `--keep` and from what the backup has stored |
@@ -37,6 +38,7 @@ mod follower;
 mod history;
 mod lifecycle;
 mod mailboxes;
+mod maintenance;
 mod pruning;
 mod retention_choice;
 mod scheduler;

@@ -76,13 +76,14 @@ pub fn print_result(context: &Context, stored_index: u64, removed: Result<usize>
 ///
 /// If `is_disk_full` is set, also tries a *rebase* (`Archive::rebase`), which replaces the oldest base backup
 /// and the expired transactions after it with one later base backup. The rebase builds that base backup in
-/// `TMPDIR`, and then removes old files to make room for it.
+/// `TMPDIR`, and then removes old files to make room for it. Change files that have been merged go first.
 pub fn prune(context: &Context, stored_index: u64, is_disk_full: bool) -> usize {
     let since_ms = context.settings.kept_since_ms();
     let count = print_result(context, stored_index, context.archive.prune_checked(since_ms));
     if !is_disk_full {
         return count;
     }
+    let count = count + print_result(context, stored_index, context.archive.remove_merged_sources());
     let _turn = hold();
     count + print_result(context, stored_index, context.archive.rebase(since_ms))
 }

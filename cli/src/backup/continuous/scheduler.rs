@@ -103,6 +103,8 @@ struct BackupScheduler<'a> {
     /// stored.
     fault: Option<anyhow::Error>,
     is_waiting: bool,
+    /// Whether the command only brings the backup up to date, as in a cron job.
+    is_once: bool,
     is_ending: bool,
     /// Whether the command is ending and has made its last check for new databases.
     has_all_names: bool,
@@ -151,6 +153,7 @@ pub fn run(
         renewed_at: None,
         fault: None,
         is_waiting: false,
+        is_once: once.is_some(),
         is_ending: false,
         has_all_names: false,
     };
@@ -487,7 +490,7 @@ impl BackupScheduler<'_> {
         task.changed_at = None;
         task.is_urgent = false;
         task.is_finished = self.is_ending;
-        let may_copy = need.is_slow() || self.is_ending && !signals::is_stopping();
+        let may_copy = need.is_slow() || (self.is_once || self.is_ending) && !signals::is_stopping();
         let absent_since = matches!(state, BackupTaskState::Absent(_)).then_some(task.last_change);
         let turn =
             TurnInstructions { goal: self.feed.lock().index(), idle: task.idle, may_copy, absent_since };

@@ -102,6 +102,10 @@ pub struct ChangeStream {
     pub end: Point,
     /// The point up to which transactions have been stored.
     pub stored: Point,
+    /// The index of the last transaction received, or 0 if there was none.
+    pub last_change: u64,
+    /// Number of change files with transactions that this stream has stored.
+    pub stored_files: u64,
     /// The change file that is being written, and when it was started.
     piece: Option<(ChangeFileWriter, Instant)>,
     /// The newest stored change file, if it is empty. The next empty change file replaces it.
@@ -141,6 +145,8 @@ impl ChangeStream {
             history: HistoryVerifier::default(),
             end: point,
             stored: point,
+            last_change: 0,
+            stored_files: 0,
             piece: None,
             quiet: None,
             stored_at: Instant::now(),
@@ -293,6 +299,7 @@ impl ChangeStream {
         let end = later(self.end, Point { position, time_ms: milliseconds(time) });
         self.note_timing(change, end.time_ms);
         if let Some(change) = change {
+            self.last_change = change.position.index;
             let (piece, _) = match &mut self.piece {
                 Some(piece) => piece,
                 none => {
@@ -400,6 +407,7 @@ impl ChangeStream {
                     archive.add_untimed(span)?;
                 }
                 archive.add_change_file(piece, self.end, digest)?;
+                self.stored_files += 1;
                 self.quiet = None;
             }
             None if self.end == self.stored => {}

@@ -20,11 +20,14 @@ use super::lifecycle::Backup;
 use super::mailboxes::VerifiedIdle;
 use super::pruning;
 use super::stream::CHANGE_FILE_ENTRIES;
-use crate::backup::archive::{DatabaseSubdirectory, IdleProgress, Point};
+use crate::backup::archive::{DatabaseSubdirectory, IdleProgress, MergeTimes, Point};
 use crate::backup::time::milliseconds;
 
 /// Time after which the failed backup of a database is retried.
 const RETRY: Duration = Duration::from_secs(60);
+/// Number of change files to merge or remove for which the backup of an idle database is opened. Fewer files
+/// wait until its base backup is due.
+const MERGEABLE_FILES_MIN: usize = 16;
 
 /// The state of one database's backup, as the scheduler sees it.
 pub enum BackupTaskState {
@@ -60,8 +63,8 @@ pub enum TurnReason {
     Begin,
     /// A large base backup was postponed because another was running, and should be tried again.
     LargeCopy,
-    /// Routine work is due: a periodic base backup, pruning, a retry after a failure, or the first check
-    /// after the command started.
+    /// Routine work is due: a periodic base backup, merging, pruning, a retry after a failure, or the first
+    /// check after the command started.
     Upkeep,
     /// The command is ending, and the backup must be closed.
     Close,
@@ -101,18 +104,19 @@ pub struct BackupTask {
 
 impl BackupTaskState {
     /// Returns [`BackupTaskState::Dormant`] if the file names in the subdirectory of an idle database show
-    /// that neither a base backup nor pruning is due. The caller has checked that the digest in `progress`
+    /// that no base backup, merge or pruning is due. The caller has checked that the digest in `progress`
     /// equals the leader's digest, so no file needs to be read.
     pub fn dormant(
         folder: &DatabaseSubdirectory,
         progress: IdleProgress,
         settings: BackupSettings,
     ) -> Option<BackupTaskState> {
-        let (contents, copy) = folder.check_listing(progress)?;
+        let (contents, checked_ms) = folder.check_listing(progress)?;
         let now_ms = milliseconds(SystemTime::now());
         let since_ms = settings.kept_since_ms();
-        let copy_every_ms = settings.copy_every.as_millis().try_into().unwrap_or(u64::MAX);
-        let due_ms = copy.time_ms.min(now_ms).saturating_add(copy_every_ms);
+        let copy_due_ms = checked_ms.min(now_ms).saturating_add(settings.copy_every_ms());
+        let merge_due_ms = contents.merge_due_ms(MergeTimes::new(settings.copy_every), MERGEABLE_FILES_MIN);
+        let due_ms = copy_due_ms.min(merge_due_ms.unwrap_or(u64::MAX));
         let outdated = contents.oldest_needed(since_ms).map(|oldest| contents.outdated(oldest, since_ms));
         (now_ms < due_ms && outdated.is_none_or(|names| names.is_empty()))
             .then_some(BackupTaskState::Dormant(due_ms))
@@ -175,6 +179,7 @@ impl BackupTask {
             true if follower.is_postponed => Some(TurnReason::LargeCopy),
             true if self.idle.is_none() => Some(TurnReason::Begin),
             true => Some(TurnReason::Upkeep),
+            false if follower.is_maintenance_due(outlook.now) => Some(TurnReason::Upkeep),
             false => follower.pruner.has_missed_full_disk().then_some(TurnReason::Upkeep),
         }
     }

@@ -14,10 +14,11 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{FlockOperation, flock, statvfs};
 use rustix::io::Errno;
 
 use super::interface::{LOCK, Notes, SET_NOTE, SET_NOTE_FILE, Storage, StorageEntry, WriterLock};
+use crate::backup::time::milliseconds;
 use crate::files::create;
 
 /// The directory of a backup. It also serves as the work directory, so that storing a finished file is just a
@@ -67,13 +68,28 @@ impl Storage for DirectoryStorage {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             match entry.metadata() {
-                Ok(found) => entries.push(StorageEntry { name, size: found.len() }),
+                Ok(found) => {
+                    let modified_ms = found.modified().map_or(0, milliseconds);
+                    entries.push(StorageEntry { name, size: found.len(), modified_ms });
+                }
                 // A running backup has renamed or removed the file since the directory was read.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
             }
         }
         Ok(entries)
+    }
+
+    fn is_remote(&self) -> bool {
+        false
+    }
+
+    fn free_space(&self) -> u64 {
+        match statvfs(&self.0) {
+            // Some FUSE file systems report a size of zero.
+            Ok(found) if found.f_blocks > 0 => found.f_bavail.saturating_mul(found.f_frsize),
+            _ => u64::MAX,
+        }
     }
 
     fn folders(&self) -> io::Result<Vec<String>> {

@@ -38,6 +38,15 @@ pub struct StorageEntry {
     pub name: String,
     /// Size in bytes.
     pub size: u64,
+    /// When the file was last written, in milliseconds since 1970, or 0 if the storage does not say.
+    pub modified_ms: u64,
+}
+
+/// The result of [`Storage::list_range`].
+pub struct ListedRange {
+    pub entries: Vec<StorageEntry>,
+    /// Whether the listing has stopped before the last file.
+    pub has_more: bool,
 }
 
 /// A directory or S3 prefix that holds the files of a backup. Readers see each file completely or not at all.
@@ -67,6 +76,19 @@ pub trait Storage: Send + Sync {
 
     /// Lists the files. The listing of a directory also includes its subdirectories.
     fn list(&self) -> io::Result<Vec<StorageEntry>>;
+
+    /// Lists at least the files whose names sort after `after` and up to `until`. `None` means no limit.
+    fn list_range(&self, _after: Option<&str>, _until: Option<&str>) -> io::Result<ListedRange> {
+        Ok(ListedRange { entries: self.list()?, has_more: false })
+    }
+
+    /// Returns whether each operation is a request to a server, as in S3.
+    fn is_remote(&self) -> bool;
+
+    /// Returns the number of bytes that can still be stored, or `u64::MAX` if no limit is known.
+    fn free_space(&self) -> u64 {
+        u64::MAX
+    }
 
     /// Lists the names of the subdirectories.
     fn folders(&self) -> io::Result<Vec<String>>;

@@ -16,6 +16,8 @@ pub mod temporary;
 use std::io;
 
 pub use directory::DirectoryStorage;
+#[cfg(test)]
+pub use interface::ListedRange;
 pub use interface::{ARCHIVED, LOCK, Notes, SET_NOTE, SET_NOTE_FILE, Storage, StorageEntry, WriterLock};
 pub use s3::{PART_SIZE, PART_SIZE_MAX, PART_SIZE_MIN};
 

@@ -247,7 +247,7 @@ fn a_backup_that_finds_itself_damaged_says_so_and_begins_with_a_copy() {
     let mut backup =
         scene.follow(&node, "backup", &["--copy-every", "200ms"]).after("damaged").after("copied");
     exec(&node, "app", "INSERT INTO t VALUES ('b')");
-    backup.says("\"copied\"", 3);
+    backup.says("\"copied\"", 2);
     backup.stop();
     assert_eq!(scene.newest("backup"), "a,b");
     let (_, found) = scene.json(&["backup", "verify", "backup"]);

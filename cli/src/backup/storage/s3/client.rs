@@ -174,18 +174,30 @@ impl S3Client {
     /// Lists everything directly under the prefix, and returns what `pick` extracts from each page. Retries
     /// transient failures.
     pub fn list<T>(&self, pick: fn(&S3Listing) -> Vec<T>) -> io::Result<Vec<T>> {
+        Ok(self.list_from(None, pick, |_| false)?.0)
+    }
+
+    /// Works like [`S3Client::list`], but starts after the name `after`, and stops after a page whose last
+    /// item `is_enough` accepts. Also returns whether there are more pages.
+    pub fn list_from<T>(
+        &self,
+        after: Option<&str>,
+        pick: fn(&S3Listing) -> Vec<T>,
+        is_enough: impl Fn(&T) -> bool,
+    ) -> io::Result<(Vec<T>, bool)> {
         let mut entries = Vec::new();
-        let mut token = None;
+        let mut start = after.map(|name| ("start-after", format!("{}{name}", self.settings.prefix)));
         for _ in 0..LIST_PAGES_MAX {
             let mut request = S3Request::new(Method::GET, "");
             let prefix = self.settings.prefix.clone();
             request.query = vec![("list-type", "2".into()), ("delimiter", "/".into()), ("prefix", prefix)];
-            request.query.extend(token.map(|token| ("continuation-token", token)));
+            request.query.extend(start);
             let page = with_retries(|| S3Listing::parse(&text(self.send(&request)?)?))?;
             entries.extend(pick(&page));
             match page.next_token() {
-                Some(next) => token = Some(next),
-                None => return Ok(entries),
+                Some(_) if entries.last().is_some_and(&is_enough) => return Ok((entries, true)),
+                Some(token) => start = Some(("continuation-token", token)),
+                None => return Ok((entries, false)),
             }
         }
         Err(io::Error::other("it has too many files"))

@@ -37,7 +37,7 @@ use std::sync::Arc;
 
 use ureq::http::{Method, StatusCode};
 
-use super::interface::{Notes, Storage, StorageEntry, WriterLock};
+use super::interface::{ListedRange, Notes, Storage, StorageEntry, WriterLock};
 use super::temporary;
 use crate::error::into_io;
 use crate::files::remove;
@@ -134,6 +134,16 @@ impl Storage for Bucket {
 
     fn list(&self) -> io::Result<Vec<StorageEntry>> {
         self.client.list(S3Listing::entries)
+    }
+
+    fn list_range(&self, after: Option<&str>, until: Option<&str>) -> io::Result<ListedRange> {
+        let is_enough = |entry: &StorageEntry| until.is_some_and(|until| *entry.name > *until);
+        let (entries, has_more) = self.client.list_from(after, S3Listing::entries, is_enough)?;
+        Ok(ListedRange { entries, has_more })
+    }
+
+    fn is_remote(&self) -> bool {
+        true
     }
 
     fn folders(&self) -> io::Result<Vec<String>> {

@@ -68,6 +68,8 @@ struct ListedObject {
     key: String,
     #[serde(default)]
     size: u64,
+    #[serde(default)]
+    last_modified: String,
 }
 
 impl S3Listing {
@@ -84,8 +86,9 @@ impl S3Listing {
     /// Returns the objects on this page, named without the prefix. Leaves out the placeholder object that
     /// some tools create for the prefix itself.
     pub fn entries(&self) -> Vec<StorageEntry> {
-        let entry = |ListedObject { key, size }: &ListedObject| {
-            Some(StorageEntry { name: self.name(key)?, size: *size })
+        let entry = |ListedObject { key, size, last_modified }: &ListedObject| {
+            let modified_ms = last_modified.parse().map_or(0, jiff::Timestamp::as_millisecond).max(0) as u64;
+            Some(StorageEntry { name: self.name(key)?, size: *size, modified_ms })
         };
         self.contents.iter().filter_map(entry).collect()
     }
