@@ -9,7 +9,7 @@
 //! oldest state to keep is that of noon on the 3rd. That state needs the base backup from the start of the
 //! 3rd, so only the files before that base backup are removed.
 //!
-//! The backup process prunes when it starts, and after each attempt to take a base backup. Pruning never
+//! The backup process prunes when it starts, and whenever a base backup is due or needed. Pruning never
 //! removes a state within the retention period, nor the last base backup of a database that still exists.
 //!
 //! An old base backup may have become corrupt on disk, and pruning must not remove the last intact one. There

@@ -113,6 +113,7 @@ fn an_idle_database_costs_a_run_one_listing_unless_it_lacks_a_file_or_needs_a_co
     assert!(!run("--copy-every=1d").contains("copy of"));
     assert_eq!(["app", "calm"].map(|name| scene.newest(&format!("s3://b/all/{name}"))), ["a,b,c", "c,d"]);
     assert!(run("--copy-every=1ms").contains("calm: copy of"));
+    assert!(!run("--copy-every=1ms").contains("copy of"));
 }
 
 #[test]
