@@ -352,8 +352,10 @@ impl BackupDestination {
             entries => entries?,
         };
         let names = entries.iter().map(|entry| &entry.name);
-        let contents = BackupContents::of(entries.clone());
-        self.has_states = contents.newest().or(contents.deletion()).is_some();
+        self.has_states = entries.iter().any(|entry| {
+            let contents = BackupContents::of(vec![entry.clone()]);
+            contents.newest().or(contents.deletion()).is_some()
+        });
         *self.names.get_mut() = names.filter(|name| !name.ends_with(".lz4")).cloned().collect();
         Ok(entries)
     }

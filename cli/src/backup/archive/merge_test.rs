@@ -231,7 +231,7 @@ impl TestBackup {
 #[test]
 fn every_commit_stays_restorable_and_the_sources_stay_for_an_hour() {
     let identity = tempfile::NamedTempFile::new().unwrap();
-    fs::write(&identity, age::x25519::Identity::generate().to_string().expose_secret()).unwrap();
+    fs::write(&identity, age::pq::Identity::generate().to_string().expose_secret()).unwrap();
     for key in [None, Some(EncryptionKey::read(identity.path()).unwrap())] {
         // The first window ends between the indexes 133 and 134.
         let backup = TestBackup::new(key, 131, 135);

@@ -174,7 +174,7 @@ impl Drop for Maintenance {
 fn run_pass(
     context: &Context,
     instructions: PassInstructions,
-    must_pause: &AtomicBool,
+    is_pause_requested: &AtomicBool,
     memory: &mut MergeMemory,
     outcome: &mut MergeOutcome,
 ) -> Result<()> {
@@ -188,19 +188,24 @@ fn run_pass(
     let begun = Instant::now();
     let contents = &archive.contents()?;
     let time_max = PASS_TIME.max(begun.elapsed() * WORK_PER_LISTING);
-    let is_interrupted = || must_pause.load(Ordering::Relaxed) || signals::is_stopping();
+    let is_interrupted = || is_pause_requested.load(Ordering::Relaxed) || signals::is_stopping();
     if instructions.checks_newest_state {
         note_damage(check_newest_state(context, contents), true, outcome)?;
     }
     let written_by_ms = now_ms().saturating_sub(context.settings.keep_ms() / 2);
     let last_state_ms = if instructions.is_idle_check { u64::MAX } else { now_ms() };
+    // Renewing and merging each get `time_max`, so that a backlog of one does not hold up the other.
+    let begun = Instant::now();
+    let must_pause = || is_interrupted() || begun.elapsed() >= time_max;
     // A file that cannot be renewed, such as an archived one, is no reason to stop merging.
-    let renewed = renew_files(context, contents, written_by_ms, last_state_ms, &is_interrupted, outcome);
+    let renewed = renew_files(context, contents, written_by_ms, last_state_ms, &must_pause, outcome);
     if is_interrupted() {
         outcome.due_ms = Some(0);
         return renewed;
     }
-    if instructions.is_idle_check && renewed.is_ok() && !outcome.needs_base_backup {
+    if must_pause() {
+        outcome.due_ms = Some(0);
+    } else if instructions.is_idle_check && renewed.is_ok() && !outcome.needs_base_backup {
         // The modification time of these files also tells the next run that this check is complete.
         archive.renew()?;
     }
@@ -227,7 +232,7 @@ fn renew_files(
     contents: &BackupContents,
     written_by_ms: u64,
     last_state_ms: u64,
-    is_interrupted: &dyn Fn() -> bool,
+    must_pause: &dyn Fn() -> bool,
     outcome: &mut MergeOutcome,
 ) -> Result<()> {
     if !context.archive.is_in_bucket() {
@@ -239,7 +244,7 @@ fn renew_files(
     // The files of the newest state come first, because the first failure ends the loop.
     for file in contents.aging_files(times).iter().rev() {
         note_damage(context.archive.renew_file(file), file.is_current, outcome)?;
-        if is_interrupted() {
+        if must_pause() {
             break;
         }
     }
