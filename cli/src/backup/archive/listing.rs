@@ -14,7 +14,7 @@
 //! start before 300.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::ops::RangeInclusive;
 
 use parking_lot::Mutex;
@@ -32,7 +32,8 @@ const SORTED_INDEX_MAX: u64 = 100_000_000_000;
 pub enum ListingScope {
     Everything,
     WithoutChangeFiles,
-    /// The files that say whose backup this is, such as `format`, `database` and `cluster`.
+    /// The files that sort after the change files: the base backups, and the files that say whose backup this
+    /// is, such as `format`, `database` and `cluster`.
     Identity,
 }
 
@@ -80,7 +81,10 @@ impl ListingCache {
             ListingScope::Everything => CachedListing::whole(storage.list()?),
             ListingScope::WithoutChangeFiles => CachedListing::without_change_files(storage)?,
             ListingScope::Identity => match storage.list_range(Some(AFTER_CHANGES), None) {
-                Err(error) if error.kind() == io::ErrorKind::Unsupported => return storage.list(),
+                // The server cannot start a listing after a given name.
+                Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::InvalidInput) => {
+                    return storage.list();
+                }
                 listed => return Ok(listed?.entries),
             },
         };

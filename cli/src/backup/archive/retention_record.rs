@@ -21,6 +21,7 @@ use ring::digest::{SHA256, digest};
 use super::contents::BackupContents;
 use super::destination::{BackupDestination, at};
 use super::files::Archive;
+use super::listing::{ListingCache, ListingScope};
 use super::naming::{AGE, DATABASES, RETENTION};
 use super::set::DatabaseSet;
 use crate::backup::encryption::EncryptionKey;
@@ -173,7 +174,8 @@ impl RetentionRecord<'_> {
 /// Returns the time of the oldest base backup in `place`. Uses only the names of the files, so that a
 /// database whose backup cannot be opened at the moment counts too.
 fn oldest_base_backup_ms(place: &BackupDestination) -> Result<Option<u64>> {
-    let mut entries = place.storage.list().map_err(at(&place.location))?;
+    let listed = ListingCache::default().load(&*place.storage, ListingScope::Identity);
+    let mut entries = listed.map_err(at(&place.location))?;
     for entry in &mut entries {
         entry.name.truncate(entry.name.trim_end_matches(AGE).len());
     }

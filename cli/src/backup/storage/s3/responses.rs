@@ -26,7 +26,8 @@ pub enum S3Failure {
     Transient(String),
     /// A problem that a retry will not fix. The error kind is `NotFound` for a missing object,
     /// `AlreadyExists` for a failed precondition, `PermissionDenied` for a missing permission, [`ARCHIVED`]
-    /// for an archived object, and `Unsupported` for a request that the server does not implement.
+    /// for an archived object, `Unsupported` for a request that the server does not implement, and
+    /// `InvalidInput` for any other bad request.
     Permanent(io::Error),
 }
 
@@ -176,6 +177,7 @@ impl S3ErrorResponse {
             (_, "BadDigest" | "XAmzContentSHA256Mismatch" | "IncompleteBody" | "RequestTimeout")
             | (_, "ConditionalRequestConflict" | "OperationAborted" | "InternalError" | "SlowDown")
             | (300..400 | 408 | 429 | 500.., _) => return S3Failure::Transient(text),
+            (400, _) => ErrorKind::InvalidInput,
             _ => ErrorKind::Other,
         };
         S3Failure::Permanent(io::Error::new(kind, text))
