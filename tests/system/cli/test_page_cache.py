@@ -116,9 +116,12 @@ def test_damaged_pages_are_written_again_from_the_snapshot_and_the_log(serve):
 
     def has_dropped_the_first_rows():
         cluster.exec("INSERT INTO t VALUES (randomblob(4000))")
-        return all(file.stat().st_size < MB for file in node.directory.glob("0*")) and any(
-            node.directory.glob("snapshot-*")
-        )
+        try:
+            sizes = [file.stat().st_size for file in node.directory.glob("0*")]
+        except FileNotFoundError:
+            # The node is removing segments at this moment.
+            return False
+        return all(size < MB for size in sizes) and any(node.directory.glob("snapshot-*"))
 
     wait_for("a snapshot that replaces the log", has_dropped_the_first_rows)
     fill(cluster, 1)
