@@ -217,16 +217,18 @@ fn answer(
 ) -> io::Result<()> {
     loop {
         let (header, answer) = read_frame(node).inspect_err(|_| drop(client.shutdown(Shutdown::Read)))?;
-        match *cut.lock().unwrap() {
-            Some(size) => return client.write_all(&answer[..size]),
-            None => client.write_all(&answer)?,
+        if let Some(size) = *cut.lock().unwrap() {
+            return client.write_all(&answer[..size]);
         }
         let mut state = relay.state();
         let decode = || Response::decode(header, answer[HEADER_SIZE..].to_vec().into(), ClusterFormat::V1);
         if state.keeps_leases && matches!(decode(), Ok(Response::Version(current)) if current.lease_us > 0) {
+            // The flag is set first, so that a test which has received the lease also sees the flag.
             state.has_kept_lease = true;
-            return Ok(());
+            return client.write_all(&answer);
         }
+        drop(state);
+        client.write_all(&answer)?;
     }
 }
 

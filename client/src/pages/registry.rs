@@ -83,6 +83,12 @@ impl PageDatabase {
             return;
         }
         let keeps_lease = lingers && std::mem::replace(&mut entry.has_lingered, true);
+        if !keeps_lease {
+            // Send the request that returns the lease from this thread. On a busy machine, the lease thread
+            // may not run within `RETURN_TIMEOUT`, after which the channel can be closed.
+            entry.leases.give_up(self);
+            entry.proceed(now());
+        }
         caches_mut().close(self.id);
         registry.evict_closed();
         drop(registry);
