@@ -4,6 +4,7 @@ import random
 from typing import NamedTuple
 
 # Their steps register themselves.
+import backup_steps  # noqa: F401
 import damage_steps
 import deployment_steps  # noqa: F401
 import page_cache_steps  # noqa: F401
