@@ -192,7 +192,11 @@ fn run_pass(
     if instructions.checks_newest_state {
         note_damage(check_newest_state(context, contents), true, outcome)?;
     }
-    let written_by_ms = now_ms().saturating_sub(context.settings.keep_ms() / 2);
+    // With an unknown retention, the age at which a lifecycle rule takes files is unknown too.
+    let settings = &context.settings;
+    let age_ms =
+        if settings.keep == super::KEEP_ALL { settings.copy_every_ms() } else { settings.keep_ms() / 2 };
+    let written_by_ms = now_ms().saturating_sub(age_ms);
     let last_state_ms = if instructions.is_idle_check { u64::MAX } else { now_ms() };
     // Renewing and merging each get `time_max`, so that a backlog of one does not hold up the other.
     let begun = Instant::now();
