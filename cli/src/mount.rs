@@ -166,7 +166,7 @@ impl Catalog for SqlCatalog {
         fenced: Option<FencedDeletion<'_>>,
     ) -> Result<(), String> {
         let client = self.client(cluster).map_err(|error| explain_read(&error))?;
-        drop_database(&self.runtime, client, name, fenced).map_err(|error| render(&error))
+        drop_database(self.runtime, client, name, fenced).map_err(|error| render(&error))
     }
 }
 

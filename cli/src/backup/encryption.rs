@@ -261,8 +261,8 @@ impl EncryptionKey {
         Ok((start, bytes.last_chunk().copied().filter(|mark: &BackupId| mark[0] == b'@')))
     }
 
-    /// Returns whether a file that an [`EncryptingSink`] has written is encrypted to each identity of this key.
-    /// That is not so if an identity was added later. Leaves `file` at its start.
+    /// Returns whether a file that an [`EncryptingSink`] has written is encrypted to each identity of this
+    /// key. That is not so if an identity was added later. Leaves `file` at its start.
     pub fn is_for_all_identities(&self, mut file: &File) -> io::Result<bool> {
         for identity in &self.identities {
             let decryptor = Decryptor::new_buffered(BufReader::new(file));
