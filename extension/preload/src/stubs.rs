@@ -26,8 +26,8 @@ use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
 use std::os::unix::ffi::OsStrExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::ptr;
 use std::sync::{Mutex, PoisonError};
+use std::{fs, ptr};
 
 use crate::c_types::{
     CANTOPEN, LOCAL_VFS, NAMED_VFS, OK, OPEN_MAIN_DB, OPEN_PRIVATECACHE, OPEN_READWRITE, OTHER_LOCAL_VFSES,
@@ -182,7 +182,21 @@ fn table_of_routines(sqlite: &Library) -> Option<*const c_void> {
     Some(TABLE.get()).filter(|table| !table.is_null())
 }
 
-/// Stub for `xFullPathname`. Starts the extension if `name` is a URI that names a cluster.
+/// Returns whether `dqlite link` has left its hidden record beside `name`, or beside the file to which the
+/// symbolic link `name` leads. The marker of a mount has the same file name, but needs no extension.
+fn is_recorded_link(name: &Path) -> bool {
+    let has_record = |path: &Path| {
+        let record = link_file::record_path(path);
+        let may_be_record =
+            |found: fs::Metadata| found.is_file() && found.len() <= link_file::LINK_BYTES_MAX as u64;
+        record.metadata().is_ok_and(may_be_record)
+            && fs::read(record).is_ok_and(|content| link_file::Uri::from_link(&content).is_ok())
+    };
+    has_record(name) || name.is_symlink() && name.canonicalize().is_ok_and(|target| has_record(&target))
+}
+
+/// Stub for `xFullPathname`. Starts the extension if `name` is a URI that names a cluster, or a link file.
+/// The extension needs `name`, because `xOpen` gets a path in which symbolic links are already resolved.
 unsafe extern "C" fn full_path(
     vfs: *mut Sqlite3Vfs,
     name: *const c_char,
@@ -194,7 +208,9 @@ unsafe extern "C" fn full_path(
     // SAFETY: SQLite passes a C string.
     let text = unsafe { CStr::from_ptr(name) };
     // SAFETY: SQLite passes a C string.
-    if link_file::uri_in(text.to_bytes()).is_none() && unsafe { cluster_parameters(name) }.is_none() {
+    let is_uri =
+        link_file::uri_in(text.to_bytes()).is_some() || unsafe { cluster_parameters(name) }.is_some();
+    if !is_uri && !is_recorded_link(Path::new(OsStr::from_bytes(text.to_bytes()))) {
         // SAFETY: SQLite's arguments are forwarded to the original method.
         return unsafe { ((*sqlite.local).full_path)(sqlite.local, name, room, path) };
     }

@@ -24,14 +24,16 @@ use crate::link_file::record_path;
 /// error by deleting the file, which may be the only copy of its data.
 const KILL_WAIT: Duration = Duration::from_secs(10);
 
-/// Asks the `dqlite run` with `token` to watch the link file at `path`.
-pub fn report_link(token: &FencingToken, path: &Path) {
-    /// Hash of the path that was reported last. Many applications open the same link for each request.
+/// Asks the `dqlite run` with `token` to watch the link file at `path`. `alias` is the path that the
+/// application has used, if that leads to `path` through a symbolic link.
+pub fn report_link(token: &FencingToken, path: &Path, alias: Option<&Path>) {
+    /// Hash of the paths that were reported last. Many applications open the same link for each request.
     static REPORTED: AtomicU64 = AtomicU64::new(0);
 
     let mut hasher = DefaultHasher::new();
-    path.hash(&mut hasher);
-    if REPORTED.load(Ordering::Relaxed) != hasher.finish() && send(token, path, false) {
+    (path, alias).hash(&mut hasher);
+    let send_both = || send(token, path, false) && alias.is_none_or(|alias| send(token, alias, false));
+    if REPORTED.load(Ordering::Relaxed) != hasher.finish() && send_both() {
         REPORTED.store(hasher.finish(), Ordering::Relaxed);
     }
 }

@@ -125,14 +125,18 @@ impl Opening {
         if given.parameter("servers").or(given.parameter("server")).is_some() {
             return self.open_cluster(&Link::from(Uri { name: text(name)?, ..given }), self.flags, path);
         }
-        self.open_path(&given, path)
+        self.open_path(&given, name, path)
     }
 
     /// Opens a database that is named by a path: a local database, a link file, or a missing link file whose
-    /// record still exists. `given` holds the URI parameters that the application passed.
-    fn open_path(&self, given: &Uri, c_path: &CStr) -> Result<c_int, Error> {
+    /// record still exists. `given` holds the URI parameters that the application passed, and `name` is its
+    /// file name.
+    fn open_path(&self, given: &Uri, name: Option<&[u8]>, c_path: &CStr) -> Result<c_int, Error> {
         let refuse = |reason: String| error(CANTOPEN, reason);
         let path = Path::new(OsStr::from_bytes(c_path.to_bytes()));
+        // SQLite has resolved all symbolic links in `path`, but the application can replace those too.
+        let alias = name.and_then(|name| std::path::absolute(OsStr::from_bytes(name)).ok());
+        let alias = alias.as_deref().filter(|alias| *alias != path);
         let hidden = HiddenLinkFile::beside(path);
         let asks_for_cluster = given.parameter("vfs") == Some(VFS_NAME);
         let may_be_new = !asks_for_cluster && matches!(hidden, HiddenLinkFile::Missing);
@@ -143,6 +147,9 @@ impl Opening {
             _ => PathContent::Other,
         };
         if !matches!(content, PathContent::Link(_)) && may_be_new {
+            if let Some(alias) = alias {
+                self.report_if_former_link(alias);
+            }
             return Ok(code);
         }
         let is_local = match content {
@@ -180,11 +187,22 @@ impl Opening {
             }
         }
         if let Some(token) = self.token_of_writer().filter(|_| link.write_refusal.is_none()) {
-            lock_holder::report_link(&token, path);
+            lock_holder::report_link(&token, path, alias);
         }
         // The link file exists, so from the application's point of view the database exists. Allow creating
         // it in the cluster even if the application did not pass `SQLITE_OPEN_CREATE`.
         self.open_cluster(link, flags | OPEN_CREATE, c_path)
+    }
+
+    /// Tells `dqlite run --lock` if a symbolic link has taken the place of a link file at `alias`. The open
+    /// is not refused here, because the symbolic link may lead into a mount, which `dqlite run` finds out.
+    fn report_if_former_link(&self, alias: &Path) {
+        if !matches!(HiddenLinkFile::beside(alias), HiddenLinkFile::Record(_)) {
+            return;
+        }
+        if let Some(token) = self.token_of_writer() {
+            lock_holder::report_link(&token, alias, None);
+        }
     }
 
     /// Returns the fencing token, if a process under `dqlite run --lock` opens the file for writing.

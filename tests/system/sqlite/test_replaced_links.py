@@ -55,6 +55,27 @@ def test_a_link_without_a_record_is_watched_and_remembered(servers, locked, work
     locked("write()", code=0)
 
 
+@pytest.mark.parametrize(
+    ("path", "swap"),
+    [
+        pytest.param("alias.db", "mv new alias.db", id="symbolic-link-to-it"),
+        pytest.param("current/app.db", "mkdir next; mv new next/app.db; ln -sfn next current", id="release"),
+        pytest.param("data/app.db", "mv data old; mkdir data; mv new data/app.db", id="directory"),
+        pytest.param("data/app.db", "ln -sf ../new data/app.db", id="by-a-symbolic-link"),
+    ],
+)
+@pytest.mark.long
+def test_other_ways_to_replace_a_link_end_the_program_and_its_restart(dqlite, servers, locked, work, path, swap):
+    (work / "data").mkdir()
+    dqlite("link", "-s", servers, "app", "data/app.db")
+    (work / "alias.db").symlink_to("data/app.db")
+    (work / "current").symlink_to("data")
+    # `dqlite run` compares the directory when it gets the report of the first open.
+    source = f"write({path!r}).close(); write('new').close(); time.sleep(1); os.system({swap!r}); time.sleep(20)"
+    assert "was replaced" in locked(source)
+    assert "was replaced" in locked(f"write({path!r}); time.sleep(20)")
+
+
 @pytest.mark.long
 def test_a_link_that_still_leads_to_the_cluster_ends_nothing(dqlite, servers, locked):
     dqlite("link", "-s", servers, "app", "app.db")

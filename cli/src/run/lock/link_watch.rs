@@ -30,7 +30,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf, absolute};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use std::{env, fs, io, thread};
 
 use dqlite::tooling::link_files::{LinkMarker, LinkReport, Uri, directory_inode, is_link, record_path};
@@ -57,8 +57,16 @@ pub struct LinkWatch {
     database: String,
     reports: UnixDatagram,
     descendants: Descendants,
-    /// The polled paths. The value says whether the path had a hidden file when it was first seen.
-    links: Mutex<BTreeMap<PathBuf, bool>>,
+    /// The polled paths. If a path had a hidden file when it was first seen, the value is its directory then.
+    links: Mutex<BTreeMap<PathBuf, Option<DirectoryIdentity>>>,
+}
+
+/// Inode number and creation time of a directory. A new directory often gets the number of a removed one.
+type DirectoryIdentity = (u64, Option<SystemTime>);
+
+fn directory_of(link: &Path) -> Option<DirectoryIdentity> {
+    let found = link.parent()?.metadata().ok()?;
+    Some((found.ino(), found.created().ok()))
 }
 
 impl LinkWatch {
@@ -155,25 +163,26 @@ impl LinkWatch {
         }
     }
 
-    fn links(&self) -> MutexGuard<'_, BTreeMap<PathBuf, bool>> {
+    fn links(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Option<DirectoryIdentity>>> {
         self.links.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn add(&self, path: PathBuf) {
-        let has_hidden_file = record_path(&path).exists();
+        let directory = directory_of(&path).filter(|_| record_path(&path).exists());
         let mut links = self.links();
         if links.len() < LINKS_MAX {
-            links.entry(path).or_insert(has_hidden_file);
+            links.entry(path).or_insert(directory);
         }
     }
 
-    /// Returns a polled path that has become a local file. If that link never had a hidden file, leaves a
-    /// marker, so that the next `dqlite run` on this machine recognises the path too.
+    /// Returns a polled path that has become a local file. If the path has no hidden file, leaves a marker,
+    /// so that the next `dqlite run` on this machine recognises the path too. The exception is a hidden file
+    /// that was removed from its directory, because that is how `dqlite link --move-back` gives up a link.
     fn replaced_link(&self) -> Option<PathBuf> {
         let mounts = mount_points();
         let mut links = self.links().clone().into_iter();
-        let (path, had_hidden_file) = links.find(|(path, _)| is_local(&mounts, path))?;
-        if !had_hidden_file && !record_path(&path).exists() {
+        let (path, directory) = links.find(|(path, _)| is_local(&mounts, path))?;
+        if directory != directory_of(&path) && !record_path(&path).exists() {
             // The application must be ended even if the directory is read-only.
             let _ = LinkMarker::write(&path, &self.database, None);
         }
@@ -262,8 +271,8 @@ fn explain(path: &Path) -> String {
         ),
         None => format!(
             "the link {path} was replaced, so writes to it are not replicated. If the file has the data to \
-             keep, stop all instances and run `dqlite link --move --yes`. Otherwise move the file away and \
-             repeat `dqlite link`"
+             keep, stop all instances and repeat your `dqlite link` with --move --yes. Otherwise move the \
+             file away and repeat `dqlite link`"
         ),
     };
     format!("{problem}. If the file shall stay local, remove {}", hidden.display())
