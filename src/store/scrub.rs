@@ -40,6 +40,8 @@ use std::time::{Duration, Instant};
 
 /// The number of bytes of a snapshot's content that one step reads.
 const STEP_BYTES: u64 = SEGMENT_SIZE as u64;
+/// The first bytes of every snapshot's uncompressed content, which are the number of its format.
+const CONTENT_START: [u8; 8] = 1u64.to_le_bytes();
 /// The minimum rest between two regular passes.
 const REST_MIN: Duration = Duration::from_millis(100);
 /// The minimum time between two hurried passes.
@@ -263,6 +265,15 @@ impl SnapshotWriter {
                 "{name} has {} bytes instead of {size}",
                 content.stored_size
             )));
+        }
+        // Damage to the header of an LZ4 frame can make the file look like uncompressed content from C
+        // dqlite. Such content has no checksum, so reading it would report no error.
+        if !content.has_checksum() {
+            let mut start = Vec::new();
+            content.open()?.take(CONTENT_START.len() as u64).read_to_end(&mut start)?;
+            if start != CONTENT_START {
+                return Err(io::Error::other(format!("{name} has a damaged header")));
+            }
         }
         Ok((content.size(), content.open()?))
     }

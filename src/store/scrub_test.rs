@@ -106,6 +106,21 @@ fn each_damage_of_each_file_is_found_and_replaced() {
 }
 
 #[test]
+fn a_damaged_frame_header_is_not_taken_for_content_without_a_checksum() {
+    // The last start is what C dqlite writes without compression.
+    for (start, damages) in [(&[0; 16][..], 1), (&[0x05], 1), (&CONTENT_START, 0)] {
+        let dir = directory();
+        let running = filled(dir.path());
+        let path = dir.path().join(listing(dir.path()).snapshots[1].to_string());
+        let mut bytes = fs::read(&path).unwrap();
+        assert!(bytes.starts_with(&snapshot::LZ4_MAGIC));
+        bytes[..start.len()].copy_from_slice(start);
+        fs::write(path, bytes).unwrap();
+        assert_eq!(scrub(&running).len(), damages, "{start:?}");
+    }
+}
+
+#[test]
 fn damaged_metadata_is_written_again_at_once() {
     for (name, damage) in ["metadata1", "metadata2"].into_iter().flat_map(|name| DAMAGES.map(|it| (name, it)))
     {
