@@ -3,7 +3,7 @@
 //! The leader can refuse the writes of a former lock holder only if the writes carry that holder's
 //! [`FencingToken`]. `dqlite run` passes the token in the environment, but applications do not keep their
 //! environment. For example, each worker of php-fpm clears its environment and becomes the user `www-data`.
-//! That user may not read the environment of any ancestor in `/proc` either.
+//! The worker then lacks the permission to read the environment of its ancestors in `/proc`.
 //!
 //! So the token is also the first argument of `lock-guard`, the process of `dqlite run` that starts the
 //! application. `/proc` shows the arguments of a process to all users. `lock-guard` is a subreaper, so it
