@@ -50,7 +50,9 @@ def test_the_ratios_in_the_readme_are_those_of_the_table():
     many = figures("0.5 ms apart: insert one row | 64")
     one = figures("0.5 ms apart: insert one row | 1")
     ours_ms, c_ms, etcd_ms = figures("no writes after the leader vanishes")
-    measured = [row[0] / row[1] for row in (site, reads, mixed, many, one)]
+    on_link, on_file, _ = figures("link: insert one row | 1")
+    measured = [on_file / on_link]
+    measured += [row[0] / row[1] for row in (site, reads, mixed, many, one)]
     measured += [etcd_ms / ours_ms, c_ms / ours_ms]
     assert quoted == pytest.approx(measured, rel=0.1)
 
