@@ -27,7 +27,10 @@ const NOTICE_PERIOD: Duration = Duration::from_secs(30);
 pub fn warn_if_lost(told: Result<(), Error>) {
     if let Err(error @ (Error::NotCommitted(_) | Error::Unknown(_))) = told {
         let problem = explain_read(&error);
-        print_warning(&format!("the backup is stored, but the metric of its age is not updated: {problem}"));
+        print_warning(&format!(
+            "the backup is stored, but the cluster may not know that, so the metric of the backup's age \
+             may be out of date: {problem}"
+        ));
     }
 }
 

@@ -40,15 +40,25 @@ const USAGE: &str = "dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE> <FILE>
        dqlite backup list [--json] <PLACE>
        dqlite backup verify [--json] [--quick] <PLACE>";
 
-/// Copies a database into a plain SQLite file, or follows it with a continuous backup
+/// Backs up a database to a SQLite file, or runs a continuous backup
 ///
-/// A copy has the state after a committed transaction, and every transaction that was committed before the
-/// command began, unless --max-age allows less. Clients read and write meanwhile. The file is written under
-/// another name, checked, and then renamed: an existing FILE is replaced by a whole copy or not at all.
+/// With DATABASE and FILE, the command writes a consistent copy of the database into an ordinary SQLite file.
+/// The copy includes every transaction that was committed before the command started, unless --max-age allows
+/// older data. Clients can read and write while the command runs. The copy is written under a temporary name,
+/// checked, and then renamed, so an incomplete copy never replaces an existing FILE.
 ///
-/// `backup list PLACE` shows which states a continuous backup has, and its gaps. `backup verify PLACE` reads
-/// all its files back, and fails if it finds damage or a gap. PLACE is a directory or s3://BUCKET/PREFIX.
-/// With -s and a FILE, "list" and "verify" are names of databases.
+/// Example: dqlite backup -s 10.0.0.1:9001 shop shop-copy.db
+///
+/// With --continuous, the command keeps running, and stores base backups and every committed transaction in
+/// PLACE. PLACE is a directory, or an S3 location of the form s3://BUCKET/PREFIX.
+///
+/// Example: dqlite backup -s 10.0.0.1:9001 shop --continuous /var/backups/shop
+///
+/// `dqlite backup list PLACE` shows which times and log indexes a continuous backup can restore, and any
+/// gaps, which are periods that it cannot restore. `dqlite backup verify PLACE` reads all files of the
+/// backup, and fails if it finds damage or a gap. Neither command needs a cluster. If you give -s, and the
+/// last argument is neither a directory nor an S3 location, "list" or "verify" is instead the name of a
+/// database to back up.
 #[derive(clap::Args)]
 #[command(override_usage = USAGE)]
 pub struct BackupArguments {
@@ -56,50 +66,60 @@ pub struct BackupArguments {
     cluster: OptionalCluster,
     #[command(flatten)]
     age: AgeArgument,
-    /// Name of the database.
+    /// Name of the database to back up. With --all, name no database: give the backup's directory or S3
+    /// location here, or as the value of --continuous.
     #[arg(required_unless_present = "all")]
     database: Option<String>,
-    /// Name of the new file. FILE.partial is used meanwhile. A symbolic link is followed; pipes and devices
-    /// are refused.
+    /// Path of the SQLite file to write. The copy is named FILE.partial until it is complete and checked. If
+    /// FILE is a symbolic link, the command writes to its target. FILE cannot be a pipe or a device.
     #[arg(required_unless_present_any = ["continuous", "all"])]
     file: Option<PathBuf>,
-    /// Follow the database until the command is stopped, and store copies and all changes in this directory
-    /// or bucket. `restore` then brings back the database of any moment. SIGTERM stores what is
-    /// committed. The command may also be killed at any time, and continues where it has ended.
+    /// Run a continuous backup into this directory or S3 location until the command is stopped. The backup
+    /// stores base backups and every committed transaction, so that `dqlite restore` can restore the database
+    /// as it was at an earlier time.
+    ///
+    /// On SIGTERM, the command stores all committed transactions before it exits. Killing the command does
+    /// not damage the backup: the next run resumes from the last stored transaction.
     #[arg(long, value_name = "DIR|s3://BUCKET/PREFIX", conflicts_with_all = ["file", "quick", "max_age"])]
     continuous: Option<String>,
-    /// Back up all databases of the cluster, each in a folder of PLACE. With --continuous also those that are
-    /// created later. Without it, the command brings such a backup up to date once, and exits.
+    /// Back up all databases of the cluster, each into its own folder in the backup's directory or S3
+    /// location. With --continuous, the command keeps running, and also backs up databases that are created
+    /// later. Without --continuous, the command brings the backup up to date once and exits, which suits a
+    /// cron job.
     #[arg(long, conflicts_with_all = ["file", "quick", "max_age"])]
     all: bool,
-    /// Time for which a continuous backup keeps all states, as in 36h, 6mo or 1y. A number alone is days. The
-    /// backup stores this time, and later runs without --keep use it. A new backup has 7d.
+    /// Retention of a continuous backup: how far into the past you can restore, such as 36h, 6mo or 1y. Older
+    /// history is deleted from the backup. A number without a unit means days. The backup stores its
+    /// retention, so later runs without --keep use the same value. The default for a new backup is 7d.
     #[arg(long, value_name = "DURATION",
         value_parser = |text: &str| refuse_ambiguous_unit(text).and_then(|()| positive(text, 24 * 3600)))]
     keep: Option<Duration>,
-    /// Time between two copies in a continuous backup. More copies make it larger, and the restore faster. A
-    /// number alone is minutes.
+    /// Interval between the base backups (full copies of the database) of a continuous backup. A shorter
+    /// interval takes more storage, but makes restores faster. A number without a unit means minutes.
     #[arg(long, value_name = "DURATION", default_value = "1d",
         value_parser = |text: &str| positive(text, 60))]
     copy_every: Duration,
-    /// Time after which a continuous backup stores a committed transaction. A number alone is seconds.
+    /// Time within which a continuous backup stores each committed transaction. If the whole cluster is lost,
+    /// the backup may lack the transactions that were committed within this time before the loss. A number
+    /// without a unit means seconds.
     #[arg(long, value_name = "DURATION", default_value = "10s",
         value_parser = |text: &str| positive(text, 1))]
     store_every: Duration,
-    /// Size above which a file is sent to a bucket in parts of this size, from 5MiB to 5GiB. A number alone
-    /// is bytes.
+    /// Part size for multipart uploads to S3, from 5MiB to 5GiB. A backup file that is larger than this size
+    /// is uploaded in parts. A number without a unit means bytes.
     #[arg(long, value_name = "SIZE", default_value = "64MiB",
         value_parser = part_size)]
     part_size: u64,
-    /// Check the copy with PRAGMA quick_check instead of integrity_check. This is faster, and does not
-    /// compare indexes with their tables.
+    /// Check the backed-up database with SQLite's PRAGMA quick_check instead of PRAGMA integrity_check. The
+    /// quick check is faster, but does not verify that indexes match their tables.
     #[arg(long)]
     quick: bool,
     #[command(flatten)]
     encryption: KeyArgument,
     #[command(flatten)]
     extensions: ExtensionArguments,
-    /// Print the result as JSON. A continuous backup prints a line for each event.
+    /// Print the result as JSON. A continuous backup prints one line of JSON for each event, such as a
+    /// completed base backup or a failure.
     #[arg(long)]
     json: bool,
 }

@@ -93,8 +93,9 @@ pub fn run(
     if let Some(unchecked) = unchecked {
         let version = rusqlite::version();
         println!(
-            "The copy is complete, but SQLite cannot check it without your program or a newer release than \
-             {version}. Its pages have a sound structure. Not checked: {unchecked}"
+            "The copy is complete, but SQLite cannot check it fully without your application's \
+             extensions or a newer SQLite than {version}. The structure of all pages is valid. Not checked: \
+             {unchecked}"
         );
     }
     Ok(())
@@ -167,7 +168,7 @@ pub fn copy_on(
             Err(DownloadError::Interrupted(error) | DownloadError::Refused(error)) => {
                 return Err(explained_read(error));
             }
-            Err(DownloadError::Unwanted) => bail!("the copy was given up"),
+            Err(DownloadError::Unwanted) => bail!("the copy was cancelled"),
             Err(DownloadError::File(error)) => {
                 return Err(error).with_context(|| format!("cannot write {}", partial.shown()));
             }

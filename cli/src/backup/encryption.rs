@@ -74,8 +74,9 @@ const SEAL_FRAME_SIZE: u64 = 8;
 /// Option with the key of a backup.
 #[derive(clap::Args)]
 pub struct KeyArgument {
-    /// File with the identity of age with which the backup is encrypted, as `age-keygen -o FILE` writes it.
-    /// With several identities, any of them opens what is written.
+    /// File with the secret key that encrypts and decrypts the backup. Create the file with `age-keygen -o
+    /// FILE`, which is part of the encryption tool age. If the file contains several keys, new backup files
+    /// are encrypted so that any one of the keys can decrypt them.
     #[arg(long, value_name = "FILE")]
     encryption_key: Option<PathBuf>,
 }
@@ -108,8 +109,8 @@ pub type BackupId = [u8; TAG_SIZE];
 
 /// Generates the id for a new backup.
 pub fn new_backup_id() -> Result<BackupId> {
-    let random =
-        generate::<BackupId>(&SystemRandom::new()).map_err(|_| anyhow!("there are no random numbers"))?;
+    let random = generate::<BackupId>(&SystemRandom::new())
+        .map_err(|_| anyhow!("the operating system provides no random numbers"))?;
     let mut mark = random.expose().map(|byte| b"0123456789abcdef"[usize::from(byte % 16)]);
     mark[0] = b'@';
     Ok(mark)
@@ -143,13 +144,13 @@ fn mistake(line: &str) -> &'static str {
             "is encrypted, as with a passphrase. Decrypt it first: age --decrypt -o NEW FILE"
         }
         _ if line.starts_with("age1") || line.starts_with("Public key:") => {
-            "is a public key (a recipient). A backup reads its own files, so it needs the secret one"
+            "is a public key (a recipient). A backup also reads its own files, so it needs the secret key"
         }
         _ if line.starts_with("ssh-") || line.contains("OPENSSH") => "is an SSH key, which is not supported",
         _ if line.starts_with("-----BEGIN") => "is a key or certificate in PEM, as for --key and --cert",
         _ if line.starts_with("AGE-PLUGIN-") => "is the identity of a plugin, which is not supported",
         _ if line.starts_with(SECRET) => "is an identity with a wrong or missing character",
-        _ => "is no identity of age",
+        _ => "is not an age identity (a secret key)",
     }
 }
 

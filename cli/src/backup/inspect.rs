@@ -342,7 +342,7 @@ impl DatabaseReport {
         }
         match self.ranges.is_empty() {
             true if self.location.is_some() => {
-                println!("No state can be restored: there is no complete copy")
+                println!("No state can be restored: there is no complete base backup")
             }
             true => {}
             false => print!("{}", aligned(rows)),
@@ -360,7 +360,10 @@ impl DatabaseReport {
             println!("The database was deleted by {}", time(deleted));
         }
         if self.diverged {
-            println!("The last cluster that was to continue this backup had another history");
+            println!(
+                "The last attempt to continue this backup was refused, because the cluster had another \
+                 history: it was a different cluster, or was recovered from an older state"
+            );
         }
         if let Some(unchecked) = &self.unchecked {
             println!("{}", unchecked_note("The newest state", unchecked));

@@ -56,7 +56,7 @@ pub fn resolve(name: &Path) -> Result<PathBuf> {
     let shown = name.display();
     let text = name.to_string_lossy();
     let no_file = |what| {
-        Err(anyhow!("{shown} is {what}, and a copy is checked before it is handed over: name a regular file"))
+        Err(anyhow!("{shown} is {what}, so the copy could not be read back and checked: name a regular file"))
     };
     if text.starts_with("s3://") {
         bail!("{shown}: only a continuous backup is written to a bucket. Name a file");
@@ -74,8 +74,9 @@ pub fn resolve(name: &Path) -> Result<PathBuf> {
         Ok(found) if is_output(&found) => return no_file("the output of this command"),
         Ok(_) if is_link_file(name) => {
             bail!(
-                "{shown} is a link to a database of a cluster. With a copy in its place, its program would \
-                 leave the cluster: name another file. `restore --to-database` brings a copy into the cluster"
+                "{shown} is a link to a database of a cluster. If a copy replaced the link file, its \
+                 program would stop using the cluster, so name another file. To restore a copy into the \
+                 cluster, use `dqlite restore --to-database`"
             );
         }
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error).context(shown.to_string()),
@@ -96,8 +97,10 @@ pub fn in_tmpdir(problem: anyhow::Error) -> anyhow::Error {
         return problem;
     }
     let directory = std::env::temp_dir();
-    let advice =
-        format!("{} needs space for the whole database. TMPDIR names another place", directory.display());
+    let advice = format!(
+        "{} needs space for the whole database. Set TMPDIR to use another directory",
+        directory.display()
+    );
     followed_by(problem, &advice)
 }
 
@@ -185,8 +188,9 @@ impl PartialFile {
                 let other = other.display();
                 let target = target.display();
                 bail!(
-                    "{other} belongs to the old {target}, which a program may use. It may have transactions, \
-                     so keep it, and name another file"
+                    "{other} belongs to the old {target}, which a program may still be using. Do not \
+                     delete either file, because transactions could be lost. Instead, name another file for \
+                     the copy"
                 );
             }
         }
@@ -205,7 +209,11 @@ impl PartialFile {
         let file = options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed()).open(&path).map_err(failed)?;
         let found = file.metadata().map_err(failed)?;
         if !found.is_file() || found.nlink() > 1 {
-            bail!("{} is in the way: rename it", path.display());
+            bail!(
+                "{} is in the way: the command needs this name for a temporary file. Rename the existing \
+                 file",
+                path.display()
+            );
         }
         if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
             bail!("another backup is writing {}", path.display());

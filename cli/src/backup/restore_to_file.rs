@@ -25,11 +25,13 @@ use crate::sqlite_file::{CheckedFile, unchecked_note};
 /// Options that name a state of a continuous backup.
 #[derive(clap::Args)]
 pub struct Moment {
-    /// Take the state of the backup at this time: "now" for the newest state, "10 minutes ago", "2027-01-31
-    /// 14:05:00" in UTC, or ISO 8601 with an offset. `backup list` shows which times there are.
+    /// Restore the database from a continuous backup as it was at this time. TIME is "now" for the newest
+    /// data in the backup, a relative time such as "10 minutes ago", a time in UTC such as "2027-01-31
+    /// 14:05:00", or an ISO 8601 time with an offset. `dqlite backup list` shows which times can be restored.
     #[arg(long, value_name = "TIME", conflicts_with = "index", value_parser = wanted_time)]
     at: Option<WantedTime>,
-    /// Take the state after the transaction with this index, in place of --at.
+    /// Restore the database from a continuous backup as it was after the transaction with this log index. Use
+    /// either this option or --at. `dqlite backup list` shows which indexes can be restored.
     #[arg(long, value_name = "INDEX")]
     index: Option<u64>,
 }
@@ -99,11 +101,13 @@ pub fn unknown_time_note(target: RestoreTarget, known_ms: u64) -> Option<String>
             utc(wanted_ms)
         )
     } else {
-        "A backup that runs stores them within 10 s, or --store-every: wait, and run this again".into()
+        "A running backup stores each commit within 10 s, or the time set with --store-every: wait that \
+         long, and run this again"
+            .into()
     };
     Some(format!(
-        "The backup knows nothing of the time between {} UTC and the wanted one, so this state may lack \
-         commits. {advice}",
+        "The backup has no information about the time between {} UTC and the requested time, so the \
+         restored state may lack commits. {advice}",
         utc(known_ms)
     ))
 }

@@ -20,27 +20,33 @@ use crate::import::temporary_file::{RestoreSummary, TemporaryFileRestore};
 use crate::output::consent::Consent;
 use crate::output::print_json;
 
-/// Gives a database the content of another one
+/// Copies a database to another database in the same cluster
 ///
-/// The copy has the pages of SOURCE after one committed transaction, and all that was committed before the
-/// command began. Clients read and write SOURCE meanwhile. TARGET changes with one commit, as with `restore`.
-/// The data pass through a file in TMPDIR, which SQLite checks. An interrupted command may be run again.
+/// The copy is consistent, and includes every transaction that was committed before the command started.
+/// Clients can read and write SOURCE while the command runs. TARGET receives the new content in a single
+/// commit, as with `dqlite restore`.
+///
+/// The command downloads SOURCE into a temporary file in TMPDIR, checks that file with SQLite, and uploads it
+/// into TARGET. If the command is interrupted, run it again.
+///
+/// Example: dqlite database copy -s 10.0.0.1:9001 shop shop-test
 #[derive(clap::Args)]
 pub struct DatabaseCopyArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// Name of the database that is copied
+    /// Name of the database to copy
     source: String,
-    /// Name of the copy. It is created if it does not exist
+    /// Name of the database that receives the copy. This database is created if it does not exist
     target: String,
     #[command(flatten)]
     way: ImportOptions,
     #[command(flatten)]
     extensions: ExtensionArguments,
-    /// Replace the tables and views of TARGET without a question
+    /// If the database TARGET already has tables or views, replace its content without asking for
+    /// confirmation
     #[arg(long)]
     yes: bool,
-    /// Print one JSON object
+    /// Print the result as JSON
     #[arg(long)]
     pub(super) json: bool,
 }

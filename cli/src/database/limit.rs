@@ -31,22 +31,29 @@ const SCHEMA: &str =
 /// smaller number has probably forgotten the unit.
 const SIZE_MIN: u64 = 8192;
 
-/// Limits the size of a database
+/// Sets or removes the maximum size of a database
 ///
-/// A transaction that would make it larger fails with "database or disk is full", whoever sends it. A
-/// database that is larger already can be changed and can shrink. The limit belongs to the name: it may be
-/// set before the first write, and stays after a drop or a restore. `database list` shows it. Needs the right
-/// admin.
+/// A transaction that would grow the database beyond the limit fails with "database or disk is full",
+/// whichever client sends it. A database that already exceeds its limit can still be changed and can shrink,
+/// but cannot grow.
+///
+/// The limit is stored under the name of the database. You can therefore set it before the database exists,
+/// and it still applies after the database is dropped or restored. `dqlite database list` shows the limits.
+/// If the cluster restricts the rights of clients, setting a limit requires the right `admin`.
+///
+/// Example: dqlite database limit -s 10.0.0.1:9001 shop 500MB
 #[derive(clap::Args)]
 pub struct DatabaseLimitArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// Name of the database, or a pattern such as 'shop-*' for each that has no limit by name
+    /// Name of the database to limit, or a pattern such as `'shop-*'`. With a pattern, the limit applies
+    /// separately to each matching database, unless that database has a limit under its exact name
     database: String,
-    /// Largest size, as in 500MB or 2GiB, or none. A number alone is bytes
+    /// Maximum size of the database, such as 500MB or 2GiB, or `none` to remove the limit. A number without a
+    /// unit means bytes. The smallest possible limit is 8KiB
     #[arg(value_name = "SIZE", value_parser = size_limit)]
     size: SizeLimit,
-    /// Print one JSON object
+    /// Print the result as JSON
     #[arg(long)]
     pub(super) json: bool,
 }
@@ -75,12 +82,15 @@ fn size_limit(text: &str) -> Result<SizeLimit> {
 impl DatabaseLimitArguments {
     pub(super) fn run(&self) -> Result<()> {
         if self.database == LIMITS_DATABASE {
-            bail!("{LIMITS_DATABASE} holds the limits, and cannot have one itself");
+            bail!(
+                "{LIMITS_DATABASE} is the internal database that stores the size limits, and cannot have \
+                 a limit itself"
+            );
         }
         let pattern = self.database.contains('*').then(|| Pattern::parse(&self.database));
         if let Some(Err(problem)) = &pattern {
             print_warning(&format!(
-                "this is taken for the name of one database, and not for a pattern: {problem}"
+                "the argument is not a valid pattern, so it is treated as the name of one database: {problem}"
             ));
         }
         let pattern = pattern.and_then(Result::ok);

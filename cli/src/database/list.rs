@@ -38,15 +38,18 @@ const FAILOVER_RETRIES: usize = 3;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 const APPLY_CHECK_PERIOD: Duration = Duration::from_millis(20);
 
-/// Lists the databases with their sizes
+/// Lists the databases of a cluster with their sizes
 ///
-/// A database is listed from its first commit until it is dropped. Its size includes free pages. The list is
-/// that of the leader, which must not run C dqlite.
+/// A database is listed from its first commit until it is dropped. The size includes free pages, such as
+/// those that deleted rows leave behind. The list comes from the leader, and the command fails if the leader
+/// runs C dqlite.
+///
+/// Example: dqlite database list -s 10.0.0.1:9001
 #[derive(clap::Args)]
 pub struct DatabaseListArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// Print one JSON object
+    /// Print the result as JSON
     #[arg(long)]
     pub(super) json: bool,
 }
@@ -73,7 +76,10 @@ impl DatabaseListArguments {
         let client = self.cluster.client()?;
         let databases = runtime()?.block_on(databases(&client)).map_err(|error| match error {
             Error::Sql(refusal) => {
-                anyhow!("the leader gives no list of databases, as with C dqlite: {}", refusal.message)
+                anyhow!(
+                    "the leader does not list its databases, probably because it runs C dqlite: {}",
+                    refusal.message
+                )
             }
             error => explained_read(error),
         })?;

@@ -23,9 +23,12 @@ use crate::output::{CommandOutcome, failed, printable};
 
 pub use removal::{drop_database, drop_unused_lock};
 
-/// Lists, copies, limits, empties or deletes databases
+/// Lists, copies, empties or deletes databases, or limits their size
 ///
-/// Without one of these verbs after it, "database" is the name of a database for the SQL shell.
+/// No command is needed to create a database, because the first write creates it. If the word "database" is
+/// not followed by list, copy, limit, reset or drop, the SQL shell opens a database that is named "database".
+///
+/// Example: dqlite database list -s 10.0.0.1:9001
 #[derive(clap::Args)]
 pub struct DatabaseArguments {
     #[command(subcommand)]

@@ -40,34 +40,43 @@ use crate::quoting;
 pub struct RemovalArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// Name of the database
+    /// Name of the database whose data will be deleted
     database: String,
-    /// Answer the question with yes
+    /// Delete the data without asking for confirmation. This option is required with --json, or if standard
+    /// input is not a terminal
     #[arg(long)]
     yes: bool,
-    /// Print one JSON object
+    /// Print the result as JSON
     #[arg(long)]
     pub(super) json: bool,
 }
 
-/// Empties a database, which stays in the list
+/// Deletes all tables and views of a database, and keeps the empty database
 ///
-/// One commit removes all tables and views, and sets user_version and application_id to 0. The text encoding
-/// stays. Programs that have the database open find it empty in their next transaction.
+/// The command asks for confirmation. It then removes all tables and views in a single commit, and sets
+/// SQLite's user_version and application_id to 0. The text encoding does not change. Programs that have the
+/// database open see an empty database in their next transaction.
+///
+/// Example: dqlite database reset -s 10.0.0.1:9001 shop-test
 #[derive(clap::Args)]
 pub struct ResetArguments {
     #[command(flatten)]
     pub(super) common: RemovalArguments,
 }
 
-/// Deletes a database on all servers
+/// Deletes a database from all nodes of the cluster
 ///
-/// Stop its programs first: they find it empty in their next transaction, and a write creates it again.
+/// The command asks for confirmation. Stop the programs that use the database first. Otherwise they see an
+/// empty database in their next transaction, and their next write creates the database again.
+///
+/// Example: dqlite database drop -s 10.0.0.1:9001 shop-test
 #[derive(clap::Args)]
 pub struct DropArguments {
     #[command(flatten)]
     pub(super) common: RemovalArguments,
-    /// Go on although a server may run C dqlite. Releases before 1.18.5 fail after a deletion
+    /// Delete the database even if a node may be running C dqlite. By default, the command refuses in that
+    /// case, because releases of C dqlite before 1.18.5 fail after a database is deleted. Use this option
+    /// only if no node runs such a release
     #[arg(long)]
     force: bool,
 }
@@ -237,9 +246,10 @@ async fn check_servers(client: &Client, name: &str) -> Result<()> {
         return Ok(());
     }
     Err(anyhow!(
-        "{} was not deleted: a server runs C dqlite, or has not told the leader its library. C dqlite before \
-         1.18.5 fails after a deletion. If no server has such a release, add --force. `database reset` is \
-         safe with all",
+        "{} was not deleted: a node runs C dqlite, or has not told the leader which implementation it runs. \
+         C dqlite before 1.18.5 fails after a database is deleted. If no node runs such a release, add \
+         --force. Otherwise empty the database with `dqlite database reset`, which is safe with every \
+         release",
         shown(name)
     ))
 }
@@ -251,9 +261,8 @@ async fn delete(db: &Database) -> Result<()> {
             |mut transaction| async move { transaction.execute_batch("PRAGMA delete_database").await },
         );
     deleted.await.map_err(|error| match error {
-        Error::Unknown(cause) => {
-            anyhow!(cause).context(format!("{name} may have been deleted. `database list` tells"))
-        }
+        Error::Unknown(cause) => anyhow!(cause)
+            .context(format!("{name} may have been deleted (check with `dqlite database list`)")),
         error => explained(error).context(format!("{name} was not deleted")),
     })
 }

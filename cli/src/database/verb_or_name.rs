@@ -86,11 +86,14 @@ pub fn unknown_verb(shell: &Command, arguments: &[OsString]) -> Option<String> {
             format!("The first write creates a database: {program} -s ADDRESS NAME \"CREATE TABLE ...\"")
         }
         "rename" | "move" | "mv" => {
-            format!("Stop its programs, run `{program} database copy OLD NEW`, and then drop the old one")
+            format!(
+                "To rename a database, stop the programs that use it, run `{program} database copy OLD \
+                 NEW`, and then drop the old database"
+            )
         }
         "delete" | "remove" | "rm" | "destroy" => format!("To delete a database: {program} database drop"),
         "clear" | "empty" | "truncate" => format!("To empty a database: {program} database reset"),
-        "quota" | "size" | "max" => format!("To limit its size: {program} database limit"),
+        "quota" | "size" | "max" => format!("To limit the size of a database: {program} database limit"),
         "backup" | "dump" | "export" => format!("Try: {program} backup"),
         "restore" | "import" | "load" => format!("Try: {program} restore, or {program} load"),
         _ => "There are list, copy, limit, reset (empties a database) and drop (deletes it)".into(),

@@ -53,7 +53,8 @@ impl FileAccess {
         self.give_owner(file).reword(|error| {
             let shown = path.display();
             format!(
-                "{shown} would lose its owner or group ({error}): run the command as its owner, or as root"
+                "{shown} would lose its owner or group if this user replaced it ({error}). Run the \
+                 command as the owner of the file, or as root"
             )
         })
     }

@@ -37,9 +37,10 @@ pub fn add_when_settled(cluster: &ClusterArguments, uri: &mut Uri) -> Result<()>
     match runtime()?.block_on(await_id(&cluster.client()?, WAIT.min(cluster.timeout()))) {
         Ok(Some(id)) => uri.set(CLUSTER_PARAMETER, &id.to_string()),
         Ok(None) | Err(_) => print_warning(
-            "the cluster has no id yet, so this link would also accept another cluster at these addresses. \
-             Run the command again when `status` shows a settled id: after the first write, and when most \
-             voters run 0.1.1 or later",
+            "the cluster has no id yet, so the link file cannot record one, and would also accept a \
+             different cluster at the same addresses. A cluster gets its id after its first write, if most \
+             voters run release 0.1.1 or later. Run this command again when `dqlite status` shows a settled \
+             id",
         ),
     }
     Ok(())

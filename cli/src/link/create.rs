@@ -49,16 +49,23 @@ const SCHEMA_HEADER_OFFSET: usize = 100;
 /// Start of that header in a database without tables: a leaf page, with no free block and no cell.
 const EMPTY_SCHEMA_HEADER: [u8; 5] = [0x0d, 0, 0, 0, 0];
 
-/// Puts a link to a database where a SQLite program expects its file
+/// Creates a link file, through which a SQLite program uses the cluster
 ///
-/// The link file has one line, with the servers, the certificate and the time limit. A program that is
-/// started with `dqlite run`, or has loaded the extension vfs.so, then uses the database of the cluster. Any
-/// other gets "file is not a database". The first write creates the database. Only another link file or an
-/// empty file is replaced. A hidden file .NAME.dqlite beside it keeps the path in the cluster if a program
-/// removes or empties the link.
+/// A link file is a one-line text file that takes the place of a program's SQLite file. It names a database,
+/// the nodes of the cluster, and any TLS certificate and timeout. A program that is started with `dqlite
+/// run`, or that has loaded the SQLite extension vfs.so, opens the link file and then works on the database
+/// in the cluster. Any other program gets the error "file is not a database".
 ///
-/// --move and --move-back take the data along. Stop the program first. Both compare the copy with the
-/// original before one rename replaces FILE, keep its owner and mode, and may be interrupted and repeated.
+/// Without --move, FILE must be missing, empty or another link file, so no data is overwritten. The command
+/// also writes a hidden copy of the link file, named .NAME.dqlite, into the same directory. If the program
+/// removes or empties the link file, that copy keeps the path connected to the cluster.
+///
+/// --move moves an existing SQLite file into the cluster, and --move-back turns a link file into a SQLite
+/// file again. Stop the program before you use either option. Both options compare the copy with the
+/// original, and then replace FILE atomically, keeping its owner and permissions. If a move is interrupted,
+/// run the same command again.
+///
+/// Example: dqlite link -s 10.0.0.1:9001,10.0.0.2:9001,10.0.0.3:9001 --move shop db.sqlite3
 #[derive(clap::Args)]
 #[command(override_usage = USAGE)]
 pub struct LinkArguments {
@@ -66,28 +73,33 @@ pub struct LinkArguments {
     cluster: ClusterArguments,
     #[command(flatten)]
     parameters: Parameters,
-    /// Make it an error to open a copy of the link. Otherwise a copy in the link's directory can only read,
-    /// and a copy elsewhere warns that it changes the original
+    /// Make it an error to open a copy of the link file. A copy made with cp is not a backup, because it
+    /// points to the same database in the cluster. By default, a copy in the same directory as the link file
+    /// is read-only, and a copy elsewhere can write to the database but causes a warning
     #[arg(long)]
     refuse_copies: bool,
-    /// If FILE is a SQLite database, move it into the cluster. A copy stays in FILE.before-dqlite
+    /// If FILE is a SQLite database, copy its data into the cluster, and then replace FILE with the link
+    /// file. A copy of the original file is kept as FILE.before-dqlite. Stop the program that uses FILE first
     #[arg(long = "move")]
     moves: bool,
-    /// Replace this link by a SQLite file with the content of its database, which stays in the cluster
+    /// Replace the link file FILE with an ordinary SQLite file that contains the current data of the linked
+    /// database. The database also remains in the cluster. Stop the programs that use the database first
     #[arg(long, value_name = "FILE", conflicts_with_all =
         ["servers", "certificate", "key", "parameters", "refuse_copies", "moves", "database", "file"])]
     move_back: Option<PathBuf>,
-    /// With --move, replace other content of the database. With --move-back, go on although clients are
-    /// connected to it. Otherwise, replace a link to another database without a question
+    /// Confirm a risky step in advance. With --move, overwrite a database in the cluster whose content
+    /// differs from FILE. With --move-back, proceed although other clients are connected to the database.
+    /// With neither option, do not ask before replacing a link file that points to a different database
     #[arg(long)]
     yes: bool,
-    /// Print the result as one JSON object
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
-    /// Name of the database in the cluster
+    /// Name of the database in the cluster to which the link file points. If the database does not exist, the
+    /// first write creates it
     #[arg(required_unless_present = "move_back")]
     database: Option<String>,
-    /// Path at which the program expects its database
+    /// Path of the link file to create. Use the path at which the SQLite program expects its database file
     #[arg(required_unless_present = "move_back")]
     file: Option<PathBuf>,
 }
@@ -216,8 +228,8 @@ impl LinkArguments {
             return Ok(());
         };
         let change = format!(
-            "{} is a link to the database {old}. It will lead to {database} instead, while programs that run \
-             keep using {old} until they are restarted.",
+            "{} is a link to the database {old}. It will lead to {database} instead. Programs that are \
+             already running keep using {old} until they are restarted.",
             path.display()
         );
         if !self.yes && !self.json && std::io::stdin().is_terminal() {
@@ -235,7 +247,11 @@ impl LinkArguments {
         println!("{} is a link to the database {}{new}.", printable(linked.file), printable(database));
         match &linked.of_move {
             Some(MoveOutput { kept: Some(kept), notes, .. }) => {
-                println!("That has all of the file. A copy of the file stays in {}.", printable(kept));
+                println!(
+                    "The data of the SQLite file was copied into the cluster. A copy of the original file \
+                     is kept in {}.",
+                    printable(kept)
+                );
                 for note in notes {
                     eprintln!("{note}");
                 }
@@ -281,8 +297,8 @@ fn warn_of_dropped_parameters(path: &Path, new: &Uri) {
     let dropped: Vec<String> = dropped.map(|(name, value)| format!("{name}={value}")).collect();
     if !dropped.is_empty() {
         print_warning(&format!(
-            "the new link lacks these settings of the old one: {}. To keep them, run the command again with \
-             their options",
+            "the new link lacks these settings of the old one: {}. To keep these settings, run the command \
+             again with the corresponding options, such as -p NAME=VALUE",
             dropped.join(", ")
         ));
     }
@@ -298,8 +314,9 @@ fn has_data_to_move(path: &Path, uri: &Uri) -> Result<bool> {
     let is_same = |old: Uri| old.name == uri.name && old.parameter("servers") == uri.parameter("servers");
     if is_link(&start) && !Uri::from_link(&start).is_ok_and(is_same) {
         bail!(
-            "{shown} is a link to another database or to other servers. Nothing was changed: --move-back \
-             makes it a file, which can be moved"
+            "{shown} is a link to another database or to other servers. Nothing was changed. To move its \
+             data, first turn the link file into a SQLite file with --move-back, and then repeat this \
+             command"
         );
     }
     Ok(start.starts_with(DATABASE_START))
@@ -312,8 +329,9 @@ fn check_place(path: &Path) -> Result<Option<FileAccess>> {
     let start = read_start(path)?;
     if start.as_ref().is_some_and(|start| start.starts_with(DATABASE_START)) {
         bail!(
-            "{shown} is a SQLite database, and stays as it is. To move it into the cluster, stop its \
-             program, and add --move. `{} restore` only copies it",
+            "{shown} is a SQLite database, so it was not replaced with a link file. To move its data into \
+             the cluster, stop the program that uses the file, and repeat this command with --move. To copy \
+             the data and leave the file in place, use `{} restore`",
             program_name()
         );
     }
@@ -322,8 +340,9 @@ fn check_place(path: &Path) -> Result<Option<FileAccess>> {
     for side_file in ["-wal", "-journal"].map(|suffix| beside(path, suffix)) {
         if side_file.metadata().is_ok_and(|metadata| metadata.len() > 0) {
             bail!(
-                "{} may have transactions of a local database. Stop its program, and move it to another \
-                 directory together with that database",
+                "{} may contain transactions of a local database, so no link file was written. Stop the \
+                 program that uses the local database, and move this file to another directory together \
+                 with its database file",
                 side_file.display()
             );
         }
@@ -331,8 +350,9 @@ fn check_place(path: &Path) -> Result<Option<FileAccess>> {
     match start {
         None => Ok(None),
         Some(start) if start.is_empty() || is_link(&start) => FileAccess::of(path).map(Some),
-        Some(_) => {
-            Err(anyhow!("{shown} exists and is no link file. It stays as it is: give it another name"))
-        }
+        Some(_) => Err(anyhow!(
+            "{shown} exists and is no link file, so it was not replaced. Rename that file, or choose \
+             another path for the link file"
+        )),
     }
 }

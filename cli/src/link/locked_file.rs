@@ -45,7 +45,8 @@ impl LockedOriginal {
     pub fn lock(path: &Path) -> Result<LockedOriginal> {
         let shown = path.display();
         let file = OpenOptions::new().read(true).write(true).open(path);
-        let file = file.with_context(|| format!("{shown} cannot be locked without writing to it"))?;
+        let file =
+            file.with_context(|| format!("cannot open {shown} for writing, which is necessary to lock it"))?;
         check_alone(path, &file)?;
         let db = connect(path).map_err(|error| match error.sqlite_error_code() {
             Some(ErrorCode::DatabaseBusy) => anyhow!("another program uses {shown}. Stop it first"),
@@ -101,12 +102,15 @@ fn check_alone(path: &Path, file: &File) -> Result<()> {
     let shown = path.display();
     let open = file.metadata().with_context(|| shown.to_string())?;
     if !path.symlink_metadata().is_ok_and(|named| is_same(&named, &open)) {
-        bail!("another program has removed or replaced {shown} meanwhile. Stop it first");
+        bail!(
+            "another program has removed or replaced {shown} during the move. Stop that program, and run \
+             the command again"
+        );
     }
     if open.nlink() > 1 {
         bail!(
-            "{shown} has other hard links, which would not lead to the cluster. Remove them, or make them \
-             symbolic links"
+            "{shown} has other hard links, which would still refer to the local file after the move. \
+             Remove those hard links, or replace them with symbolic links"
         );
     }
     match holder(path, &open) {

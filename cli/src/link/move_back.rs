@@ -97,7 +97,10 @@ impl MoveBack<'_> {
             print_json(&result);
         } else if let Some((database, size)) = result.database.as_deref().map(printable).zip(result.size) {
             println!("{file} is a SQLite file with the content of {database}: {} MB", megabytes(size));
-            println!("The cluster keeps {database}. What is written there from now on is not in the file.");
+            println!(
+                "The database {database} also remains in the cluster. Later writes to the cluster do \
+                 not reach this file."
+            );
             if let Some(unchecked) = &result.unchecked {
                 println!("{}", unchecked_note("The file", unchecked));
             }
@@ -112,7 +115,13 @@ impl MoveBack<'_> {
         let shown = path.display();
         let stays = |problem: anyhow::Error| followed_by(problem, &format!("{shown} stays a link"));
         let unwritable = |error: io::Error| stays(anyhow!(error).context("cannot write the file"));
-        let changed = || stays(anyhow!("{} was written meanwhile. Stop its programs first", uri.name));
+        let changed = || {
+            stays(anyhow!(
+                "{} was written meanwhile, so the downloaded copy is out of date. Stop the programs that \
+                 use the database, and run the command again",
+                uri.name
+            ))
+        };
         let client = self.client(path, uri).map_err(stays)?;
         let db = client.database(&uri.name);
         let runtime = runtime()?;
@@ -131,8 +140,9 @@ impl MoveBack<'_> {
         // application's data.
         if !before.exists {
             return Err(stays(anyhow!(
-                "the cluster has no database {}, so there is nothing to move. `database list` shows the \
-                 names. To begin with an empty file instead, remove the link and {}",
+                "the cluster has no database {}, so there is nothing to move. `dqlite database list` shows \
+                 which databases exist. To let the program start with an empty local file instead, remove \
+                 the link file and {}",
                 uri.name,
                 record_path(path).display()
             )));
@@ -201,8 +211,9 @@ fn read_link(path: &Path) -> Result<Option<Uri>> {
             Uri::from_link(&start).map(Some).map_err(anyhow::Error::msg).with_context(|| shown.to_string())
         }
         _ if record.exists() => Err(anyhow!(
-            "{shown} is no link any more, but {} has the one that it was. Give a file in its place another \
-             name, write the link again with `{} link`, and repeat this command",
+            "{shown} is no link any more: the link file was removed or replaced. Its former content is in \
+             {}. If another file has taken the place of the link file, rename that file. Then write the \
+             link file again with `{} link`, and repeat this command",
             record.display(),
             program_name()
         )),
@@ -227,8 +238,9 @@ async fn check_unused(client: &Client, database: &str) -> Result<()> {
         }
         if Instant::now() >= deadline {
             bail!(
-                "{database} has {} of other clients, which `status --table connections` shows. Stop its \
-                 programs and its continuous backup first, or add --yes if they do not write",
+                "{database} has {} of other clients, whose later writes would be missing from the file. \
+                 `dqlite status --table connections` lists these clients. Stop the programs and the \
+                 continuous backup that use the database, or add --yes if none of the clients writes",
                 counted(count, "connection")
             );
         }
@@ -241,8 +253,9 @@ async fn check_unused(client: &Client, database: &str) -> Result<()> {
 async fn lock(holder: &mut PageCopy) -> Result<(VersionResponse, HeaderPage)> {
     let locked = holder.lock().await.map_err(explained_read)?;
     let (current, page) = locked.context(
-        "the database cannot be locked: the leader is C dqlite or an older release, or the certificate of \
-         the link lacks the right admin or write-pages. `backup` copies it without a lock",
+        "the database cannot be locked: either the leader is C dqlite or an older release, or the \
+            certificate in the link file lacks the right admin or write-pages. `dqlite backup` can copy the \
+            database to a file without a lock",
     )?;
     Ok((current, HeaderPage(page)))
 }

@@ -88,7 +88,8 @@ impl MoveIn<'_> {
         });
         replaced.reword(|error| {
             format!(
-                "{} has all of the file, and so has {}, but {shown} cannot be written: {error}. Run it again",
+                "the data was copied into the database {} and into the file {}, but the link file {shown} \
+                 cannot be written: {error}. Correct the cause, and run the command again",
                 uri.name,
                 moved.kept.display()
             )
@@ -118,7 +119,8 @@ impl MoveIn<'_> {
         self.check_writable(&uri.name)?;
         let notes = self.restore(&uri.name, &copy.path)?;
         *left = Some(Leftover::new(format!(
-            "The database {} keeps a copy of the file, which is no link yet. Run the command again to go on",
+            "The database {} keeps a copy of the file, but the file was not yet replaced with a link file. \
+             Run the command again to finish the move",
             uri.name
         )));
         remove_side_files(&copy.path);
@@ -170,8 +172,9 @@ impl MoveIn<'_> {
         let notes = destination.fill(&source, copy, &way, existing, self.shows_progress)?;
         notes.with_context(|| {
             format!(
-                "the database {database} exists, and differs from the file. Name another one, or save it \
-                 with `backup` and let --yes replace it"
+                "the database {database} exists, and differs from the file. Choose another database \
+                 name. Or, to overwrite the existing database, save it with `dqlite backup` and repeat this \
+                 command with --yes"
             )
         })
     }

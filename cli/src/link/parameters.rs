@@ -28,8 +28,15 @@ pub const DEFAULT_TIMEOUT: (&str, Duration) = ("20s", Duration::from_secs(20));
 #[derive(clap::Args)]
 #[group(skip)]
 pub struct Parameters {
-    /// Further parameter of the URI: cache_size=256MiB, lease=0, max_age=2s, or mode=ro. Only the
-    /// cluster that answers now is used later; cluster=ID names that, and cluster=any accepts each
+    /// Set a parameter for the connections of SQLite programs to the cluster. For example, `-p mode=ro` makes
+    /// the connections read-only, and `-p cache_size=256MiB` sets the size of the page cache. Repeat the
+    /// option to set several parameters.
+    ///
+    /// lease=0 turns read leases off, so that every read transaction contacts the leader. max_age=2s makes
+    /// the connections read-only, and allows stale reads of data that is up to 2 seconds old.
+    ///
+    /// By default, the command records the id of the cluster that it reaches, and later connections refuse
+    /// any other cluster. cluster=ID specifies the required id, and cluster=any records no id.
     #[arg(short = 'p', long = "parameter", value_name = "NAME=VALUE", value_parser = parameter)]
     parameters: Vec<(String, String)>,
 }
@@ -37,9 +44,10 @@ pub struct Parameters {
 /// Parses the argument of `-p`. Parameters that the command sets from its other options are refused.
 fn parameter(text: &str) -> Result<(String, String)> {
     match text.split_once('=') {
-        Some(("vfs" | "servers" | "cert" | "key" | "timeout", _)) => {
-            Err(anyhow!("other options set this one"))
-        }
+        Some(("vfs" | "servers" | "cert" | "key" | "timeout", _)) => Err(anyhow!(
+            "-p cannot set this parameter. Use --servers, --cert, --key or --timeout instead; vfs is set \
+             automatically"
+        )),
         Some((name, value)) => Ok((name.into(), value.into())),
         None => Err(anyhow!("expected NAME=VALUE, as in cache_size=256MiB")),
     }

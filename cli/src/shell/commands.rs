@@ -29,19 +29,19 @@ Statements end with a semicolon. Commands:
   .schema [TABLE]            print CREATE statements
   .databases                 list the databases of the cluster
   .open DATABASE             continue with another database, on a new connection
-  .mode [MODE]               format of rows: table, box, column, markdown, csv, tabs, quote, json, line,
-                             insert [TABLE], tabular
-  .headers on|off            names of columns in tabular, csv, tabs, quote and column
-  .separator COLUMN [ROW]    separators of tabular, csv, tabs and quote, and for .import
-  .nullvalue TEXT            text for NULL
+  .mode [MODE]               set the output format: table, box, column, markdown, csv, tabs, quote, json,
+                             line, insert [TABLE], tabular
+  .headers on|off            show or hide column names in the modes tabular, csv, tabs, quote and column
+  .separator COLUMN [ROW]    set the separators for the modes tabular, csv, tabs and quote, and for .import
+  .nullvalue TEXT            set the text that is printed for NULL
   .output [FILE]             write results to a file, or to standard output again
   .once FILE                 write the next result to a file
   .print TEXT                print a text
-  .timer on|off              time of each statement
+  .timer on|off              show or hide the run time of each statement
   .watch SQL                 print the result of a query whenever a commit changes it, until Ctrl-C
   .dump [TABLE...]           print the database as SQL
   .import FILE TABLE         add the rows of a CSV file; .import alone lists the options
-  .read FILE                 execute the statements of a file; --encoding NAME may precede it
+  .read FILE                 execute the statements of a file; --encoding NAME may precede FILE
   .help                      print this list
   .quit                      end the shell, like .exit and Ctrl-D
 
@@ -152,12 +152,15 @@ impl Shell {
             [".print", ref text @ ..] => writeln!(self.out, "{}", unescaped(&text.join(" ")))?,
             [".bail", setting] if on_or_off(setting)? => {}
             [".bail", _] => {
-                return Err(SqlWorkError::Other(anyhow!("a script always stops at its first error")));
+                return Err(SqlWorkError::Other(anyhow!(
+                    ".bail off is not supported: a script always stops at its first error"
+                )));
             }
             [".output"] | [".output", "stdout"] => self.out = ShellOutput::stdout(),
             [".output" | ".once", path] if path.starts_with('|') => {
                 return Err(SqlWorkError::Other(anyhow!(
-                    "the shell starts no programs: pipe its own output"
+                    "the shell cannot send results to a program. Write them to a file, or pipe the standard \
+                     output of the dqlite command"
                 )));
             }
             [name @ (".output" | ".once"), path] if !path.starts_with('-') => {

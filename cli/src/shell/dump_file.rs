@@ -29,7 +29,11 @@ impl Shell {
     /// file. An existing copy stays unchanged until the download is complete.
     pub async fn copy(&mut self, database: String) -> Result<(), SqlWorkError> {
         if database.contains('/') {
-            return Err(anyhow!("{database} is no name of a file: use the command backup").into());
+            return Err(anyhow!(
+                "{database} contains a slash, so it cannot be the name of the copy. Use `dqlite backup`, \
+                 which takes a file name"
+            )
+            .into());
         }
         self.check_replacement(&database)?;
         let mut dump = self.client.database(&database).with_read_mode(self.read_mode).dump().await?;
@@ -54,7 +58,7 @@ impl Shell {
             true => is_given(&Consent { yes: false, json: false }, &format!("Replace the file {name}?")),
             false => is_database(name),
         };
-        let remedy = "Rename it, or give the copy another name with the command backup";
+        let remedy = "Rename that file, or use `dqlite backup` to choose another name for the copy";
         if is_allowed {
             Ok(())
         } else {

@@ -78,17 +78,20 @@ pub struct ShellArguments {
     cluster: ClusterArguments,
     #[command(flatten)]
     age: AgeArgument,
-    /// Format of rows: table, box, column, markdown, csv, tabs, quote, json, line, insert or tabular. The
-    /// default is table in a terminal, and otherwise tabular, the format of go-dqlite.
+    /// Output format for query results: table, box, column, markdown, csv, tabs, quote, json, line, insert or
+    /// tabular. The default is table in an interactive session. Otherwise the default is tabular, which
+    /// separates values with vertical bars, as the shell of go-dqlite does.
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
-    /// Encoding of scripts and CSV files, such as windows-1252; bytes converts nothing. The default is UTF-8,
-    /// or UTF-16 for a file with a byte order mark.
+    /// Character encoding of the SQL scripts and CSV files that the shell reads, such as windows-1252. The
+    /// special value `bytes` turns conversion off. The default is UTF-8, or UTF-16 for a file that starts
+    /// with a UTF-16 byte order mark.
     #[arg(long, value_name = "NAME", value_parser = FileEncoding::parse)]
     encoding: Option<FileEncoding>,
-    /// Name of the database. It is created by the first write.
+    /// Name of the database to open. If the database does not exist, the first write creates it.
     database: String,
-    /// SQL statements, or one command of the shell. Without them, the shell reads its input.
+    /// SQL statements to execute, or one dot command such as `.tables`. Without this argument, the shell
+    /// reads statements from the terminal or from standard input.
     sql: Option<String>,
 }
 
@@ -171,7 +174,7 @@ fn print_subcommand_hint(arguments: &ShellArguments, takes_servers: fn(&str) -> 
 
 fn start(arguments: &ShellArguments, is_terminal: bool) -> Result<ShellSession<'_>> {
     if arguments.sql.is_none() && is_statement(&arguments.database) {
-        let text = "the name of the database is missing. It stands before the statement";
+        let text = "the name of the database is missing. Put it before the SQL statement";
         bail!("{text}: {} -s ADDRESS DATABASE SQL", crate::output::program_name());
     }
     let default = if is_terminal && io::stdout().is_terminal() { "table" } else { "tabular" };
@@ -234,8 +237,9 @@ impl ShellSession<'_> {
         match self.has_empty_schema() {
             Ok(true) if !is_listed() => {
                 warn(&format!(
-                    "Error: there is no database {}, and no SQL was given, so nothing was done. A command \
-                     stands before all options, and `{} --help` lists the commands",
+                    "Error: nothing was done, because no SQL was given and the database {} does not exist. \
+                     If you meant a command, its name must be the first argument; `{} --help` lists the \
+                     commands",
                     shown(name),
                     crate::output::program_name()
                 ));

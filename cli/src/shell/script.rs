@@ -82,7 +82,8 @@ impl ScriptInput {
         self.line_size = piece.bytes.len() + if piece.line == self.line { self.line_size } else { 0 };
         self.line = piece.line;
         let text = if piece.bytes.contains(&0) {
-            "the input has a NUL character, so it is no SQL text. If it is UTF-16, use --encoding utf-16le"
+            "the input has a NUL character, so it is not SQL text. If the input is UTF-16, use --encoding \
+             utf-16le"
                 .into()
         } else if self.line_size > STATEMENT_SIZE_MAX {
             format!("the line is too long: the limit is {} MiB", STATEMENT_SIZE_MAX >> 20)
@@ -212,7 +213,9 @@ impl ShellSession<'_> {
         if statement.has_raw_text && !std::mem::replace(&mut input.has_raw_text, true) {
             let place = input.line_prefix.as_deref().unwrap_or_default();
             let line = input.line;
-            warn(&format!("{place}{line}: a text is not UTF-8. Such texts are stored with their bytes"));
+            warn(&format!(
+                "{place}{line}: a text is not UTF-8. The bytes of such string literals are stored unchanged"
+            ));
         }
         // A dump from `sqlite3` adds virtual tables by writing to the schema table, and then turns
         // `writable_schema` off. `RESET` does the same and also reloads the schema, so that this connection
@@ -252,7 +255,11 @@ impl ShellSession<'_> {
 
     fn read_file(&mut self, path: &Path, encoding: FileEncoding) -> Result<(), SqlWorkError> {
         if self.depth == READ_DEPTH_MAX {
-            return Err(anyhow!("{}: too many files read one another", path.display()).into());
+            return Err(anyhow!(
+                "{}: too many files read one another with .read. Check whether a file reads itself",
+                path.display()
+            )
+            .into());
         }
         let file = File::open(path).with_context(|| path.display().to_string())?;
         self.depth += 1;

@@ -184,8 +184,8 @@ impl Splitter {
     fn unfinished(&self, cause: &str) -> LineProblem {
         let text = match self.token {
             SplitterState::Quoted(end) => format!(
-                "{cause}. A quote is never closed: the {} for the one in line {} is missing, or an earlier \
-                 one",
+                "{cause}. A quote is never closed: the closing {} is missing for the quote in line {}, or \
+                 for an earlier quote",
                 end as char, self.token_line
             ),
             _ => cause.to_owned(),

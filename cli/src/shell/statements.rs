@@ -90,7 +90,9 @@ impl Shell {
             false => !only_reads,
         };
         if self.may_commit {
-            self.left = Some(Leftover::new("The statement may still be committed: look at the data".into()));
+            self.left = Some(Leftover::new(
+                "The statement may still be committed: check the data before you repeat it".into(),
+            ));
         }
         let begun = Instant::now();
         let result = self.print_rows(sql, only_reads).await;

@@ -45,7 +45,8 @@ impl BackupDestination {
             let is_set = self.set_backup_id.is_some() || self.has(DATABASES);
             let other = self.stored(if is_set { DATABASES } else { DATABASE });
             return Err(io::Error::other(format!(
-                "it is of another backup than the file {other}: move the foreign one of them elsewhere"
+                "it is part of another backup than the file {other}. Find out which of the two files does \
+                 not belong here, and move that file elsewhere"
             )));
         }
         if [DATABASE, DATABASES].contains(&name) {

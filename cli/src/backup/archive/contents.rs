@@ -181,7 +181,8 @@ impl fmt::Display for BackupGap {
         match is_open {
             true => write!(
                 f,
-                "a gap behind {after}: a file is missing, and later changes up to {before} are of no use"
+                "a gap after {after}: a file is missing, so the later changes up to {before} cannot be \
+                 restored"
             ),
             false => write!(f, "a gap between {after} and {before}"),
         }
@@ -193,9 +194,9 @@ impl fmt::Display for Untimed {
         let Untimed { after, last } = self;
         write!(
             f,
-            "no times for the transactions between {} UTC and {} UTC, because the leader did not know \
-             them. Use --index {} for the state before them, --index {} for that behind them, or one in \
-             between",
+            "no times for the transactions between {} UTC and {} UTC, because the leader did not know when \
+             they were committed. Use --index {} for the state before these transactions, --index {} for \
+             the state after them, or an index in between",
             utc(after.time_ms),
             utc(last.time_ms),
             after.index(),
@@ -460,9 +461,12 @@ impl BackupContents {
         let Some(copy) = self.base_backups.iter().rev().find(is_early) else {
             return Err(match (self.base_backups.first(), self.change_files.is_empty()) {
                 (Some(oldest), _) => anyhow!("the backup begins later, with {oldest}"),
-                (None, true) => anyhow!("the backup has no complete copy yet"),
+                (None, true) => anyhow!("the backup has no complete base backup yet"),
                 (None, false) => {
-                    anyhow!("the backup has changes, but their copy is missing or not complete yet")
+                    anyhow!(
+                        "the backup has archived transactions, but the base backup that they build on is \
+                         missing or not complete yet"
+                    )
                 }
             });
         };

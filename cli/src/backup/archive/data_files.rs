@@ -175,7 +175,10 @@ impl ChangeFileReader {
         let time_ms = self.word()?;
         let count = self.word()?;
         if index <= self.last || index > self.end || count > PAGES_MAX {
-            return Err(io::Error::other(format!("it has change {index} behind {}", self.last)));
+            return Err(io::Error::other(format!(
+                "it has an invalid record for index {index} after index {}",
+                self.last
+            )));
         }
         self.last = index;
         let number = |_| {
@@ -207,7 +210,7 @@ impl ChangeFileReader {
         match rest.strip_prefix(&TRAILER).map(<[u8; 8]>::try_from) {
             None if is_whole && rest.is_empty() && may_lack_trailer => Ok(None),
             Some(Ok(digest)) if is_whole => Ok(Some(u64::from_le_bytes(digest))),
-            _ => Err(io::Error::other("its end is wrong")),
+            _ => Err(io::Error::other("it does not end with a valid trailer")),
         }
     }
 

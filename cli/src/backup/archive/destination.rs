@@ -342,8 +342,9 @@ impl BackupDestination {
         }
         if is_plain && self.key.is_some() {
             bail!(
-                "{location} is not encrypted. Leave out --encryption-key or DQLITE_ENCRYPTION_KEY to use it \
-                 as it is. An encrypted backup needs a new place"
+                "{location} is not encrypted. To use this backup without encryption, omit \
+                 --encryption-key and unset DQLITE_ENCRYPTION_KEY. To start an encrypted backup, use a new \
+                 directory or S3 prefix"
             );
         }
         let entries = match self.with_plain_names(stored) {
@@ -369,9 +370,9 @@ impl BackupDestination {
         match entries.iter().map(|entry| &entry.name).find(|name| !is_harmless(name) && !is_left(name)) {
             _ if self.has(kind) => Ok(()),
             _ if self.has_states && kind == DATABASE => Ok(()),
-            _ if self.has_states || self.has(DATABASE) => {
-                Err(anyhow!("{location} has a backup of one database: use another place"))
-            }
+            _ if self.has_states || self.has(DATABASE) => Err(anyhow!(
+                "{location} has a backup of one database: use another directory or S3 prefix for --all"
+            )),
             _ if self.has(DATABASES) => {
                 Err(anyhow!("{location} has a backup of all databases: continue it with --all"))
             }

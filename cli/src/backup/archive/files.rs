@@ -101,7 +101,7 @@ impl Archive {
                 bail!("{location} is no continuous backup: nothing is there. Check the name");
             }
             None if !place.has_states => {
-                bail!("{location} is no continuous backup: nothing of one is there");
+                bail!("{location} is no continuous backup: it contains no backup files");
             }
             None if place.is_in_set => {}
             None => print_warning(&format!(
@@ -146,9 +146,10 @@ impl Archive {
             match found.filter(|found| found != database) {
                 // A run with a mistyped database name leaves a destination without data. Such a destination
                 // may be reused under another name.
-                Some(found) if !BackupContents::of(place.list()?).files.is_empty() => {
-                    Err(anyhow!("{location} has a backup of {found:?}: use another place"))
-                }
+                Some(found) if !BackupContents::of(place.list()?).files.is_empty() => Err(anyhow!(
+                    "{location} has a backup of {found:?}: use another directory or S3 prefix for this \
+                     database"
+                )),
                 _ => Ok(()),
             }
         })?;

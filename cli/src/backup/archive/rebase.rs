@@ -67,7 +67,12 @@ impl Archive {
         if pieces_size < (former_size / 2).max(MARGIN) || contents.deletion().is_some() {
             return Ok(0);
         }
-        let in_tmpdir = |problem: &str| format!("{problem}. TMPDIR needs space for a copy, on another disk");
+        let in_tmpdir = |problem: &str| {
+            format!(
+                "{problem}. To prune a backup on a full disk, TMPDIR must be on another disk, with \
+                 space for a copy of the database"
+            )
+        };
 
         let state = tempfile::tempfile().reword(in_tmpdir)?;
         self.restore(&contents, RestoreTarget::Index(end.index()), &state).reword(in_tmpdir)?;
@@ -113,7 +118,11 @@ impl Archive {
             let mut pieces = contents.follow(former, RestoreTarget::Index(end.index())).change_files;
             pieces.retain(|piece| piece.end.order() <= end.order());
             let advise = |problem: &str| {
-                format!("{problem}. Make room, and keep {} for the next start", copy.display())
+                format!(
+                    "{problem}. Make room on the backup's disk. Do not delete {}, because the backup needs \
+                     that file at its next start",
+                    copy.display()
+                )
             };
             count = Some(self.store_in_place_of(&copy, file.size + MARGIN, end, &pieces).reword(advise)?);
         }

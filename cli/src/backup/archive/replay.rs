@@ -85,7 +85,10 @@ impl RestoredState {
         if self.is_deleted {
             let index = self.index;
             let last = index - 1;
-            eprintln!("This state is empty: index {index} has deleted the database. --index {last} has it");
+            eprintln!(
+                "This state is empty: the transaction at index {index} has deleted the database. \
+                 --index {last} restores the state before the deletion"
+            );
         }
     }
 }
@@ -186,7 +189,7 @@ impl Archive {
             if plan.end.index() < end.index() && target.is_after(plan.end) {
                 return Err(problem);
             }
-            let substitute = if piece.is_some() { "Other files take" } else { "An older copy takes" };
+            let substitute = if piece.is_some() { "Other files take" } else { "An older base backup takes" };
             eprintln!("{}. {substitute} its place", render(&problem));
         }
     }

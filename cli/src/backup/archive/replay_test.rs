@@ -191,8 +191,8 @@ fn a_gap_is_never_skipped() {
     let cases = [
         (RestoreTarget::Index(15), "a gap between index 10 "),
         (time_of(12), "a gap between index 10 "),
-        (RestoreTarget::Index(18), "a gap behind index 16 "),
-        (time_of(17), "a gap behind index 16 "),
+        (RestoreTarget::Index(18), "a gap after index 16 "),
+        (time_of(17), "a gap after index 16 "),
         (RestoreTarget::Time(u64::MAX), "use --index 16"),
     ];
     for (target, text) in cases {

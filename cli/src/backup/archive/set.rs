@@ -102,7 +102,10 @@ fn names(
     if names.is_empty() {
         return Ok(None);
     }
-    print_warning(&format!("{} is lost, so the folders take its place", place.shown(DATABASES)));
+    print_warning(&format!(
+        "{} is lost, so the names of the databases are taken from the backup's folders",
+        place.shown(DATABASES)
+    ));
     names.extend(noted);
     Ok(Some(names))
 }
@@ -139,8 +142,8 @@ pub fn open_one(location: &str, key: Option<&'static EncryptionKey>) -> Result<A
     if !place.has(DATABASE) && (place.has(DATABASES) || read_set(&place)?.is_some()) {
         let folder = place.below("DATABASE");
         bail!(
-            "{location} has a backup of all databases. Name the folder of one, as in {folder}, or use \
-             `restore --all`"
+            "{location} has a backup of all databases. Name the folder of one database, as in {folder}, \
+             or use `restore --all`"
         );
     }
     Archive::read(place, None)

@@ -143,13 +143,13 @@ fn receive(
             && latest.is_none_or(|point| reports.send(BaseBackupReport::Begun(point)).is_ok())
     };
     copy_on(&context.runtime, &context.db, &partial, false, begun)?;
-    let point = latest.context("this needs servers of this library, and the leader runs C dqlite")?;
+    let point = latest.context("a continuous backup is not possible while the leader runs C dqlite")?;
     let (verdict, prepared) = check_and_compress(&context.archive, &partial, point)?;
     drop(partial);
     if !is_approved(point) {
         let (approval, approved) = channel();
         let _ = reports.send(BaseBackupReport::Received(point, approval));
-        approved.recv().map_err(|_| anyhow!("it was given up"))?;
+        approved.recv().map_err(|_| anyhow!("the base backup was cancelled"))?;
     }
     Ok(ReceivedBaseBackup { prepared, point, unchecked: verdict.unchecked })
 }

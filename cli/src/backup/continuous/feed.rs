@@ -52,14 +52,15 @@ pub async fn run(client: Client, feed: Feed) -> anyhow::Error {
             Ok(()) => {}
             Err(Error::NotCommitted(Cause::OtherCluster(sign))) => {
                 return anyhow!(
-                    "the cluster has another history than this backup: {sign}. Check the addresses; or use a \
-                     new directory, and keep this one as long as you need it"
+                    "the cluster has another history than this backup: {sign}. Check that -s names the \
+                     right cluster. If it does, start a backup in a new directory or S3 prefix, and keep \
+                     the old backup as long as you need its data"
                 );
             }
             Err(error @ Error::NotCommitted(_)) => feed.lock().silence = Some(explain_read(&error)),
             Err(error) => {
                 return explained_read(error)
-                    .context("cannot list the databases, which needs servers of this library");
+                    .context("cannot list the databases (the leader must not run C dqlite)");
             }
         }
         sleep(if polled.is_some() { WAIT } else { RETRY_PAUSE }).await;

@@ -444,7 +444,9 @@ impl DatabaseFollower {
     fn begin_again(&mut self, event: &str, reason: &str) -> Result<(), BackupFault> {
         if self.has_diverged {
             return Err(BackupFault::OtherHistory(
-                "an earlier run has found that, and nothing proves otherwise".into(),
+                "an earlier run has found that the histories differ, and this run cannot prove that they \
+                 match"
+                    .into(),
             ));
         }
         if self.has_deletion() {
@@ -452,7 +454,7 @@ impl DatabaseFollower {
             // its own base backup.
             self.store_deletion()?;
         } else {
-            self.print_event(event, &format!("{reason}. The backup continues with a copy"));
+            self.print_event(event, &format!("{reason}. The backup continues with a new base backup"));
         }
         self.newest = self.stored();
         self.copied_index = None;
@@ -578,7 +580,7 @@ impl DatabaseFollower {
         };
         stream.store(&self.context)?;
         let Some(is_same) = stream.explain_loss(&self.context)? else { return Ok(()) };
-        let reason = format!("The log does not have index {} any more", stream.end.index());
+        let reason = format!("The cluster's log does not have index {} any more", stream.end.index());
         if is_same {
             self.note_proof();
         }
@@ -693,7 +695,8 @@ impl DatabaseFollower {
             }
         }
         if !self.has_deletion() {
-            let text = format!("A copy has failed and is tried again in a minute: {}", render(&problem));
+            let text =
+                format!("A base backup has failed and is tried again in a minute: {}", render(&problem));
             self.print_event("copy_failed", &text);
             pruning::note_if_disk_is_full(&problem);
             self.pruner.is_wanted = true;
@@ -747,12 +750,16 @@ impl DatabaseFollower {
 
 /// Returns the text of the event `continued`, which reports that an existing backup was resumed.
 pub fn continued(location: &str, index: u64) -> String {
-    format!("{location} continues behind index {index}")
+    format!("{location} continues after index {index}")
 }
 
 /// Returns the text of the event `stopped`.
 pub fn stopped(index: u64, is_complete: bool) -> String {
-    let rest = if is_complete { "" } else { ". The cluster does not answer, and may have more" };
+    let rest = if is_complete {
+        ""
+    } else {
+        ". The cluster does not answer, and may have later commits that the backup lacks"
+    };
     format!("Stopped. Everything up to index {index} is stored{rest}")
 }
 
@@ -766,7 +773,7 @@ fn check_order(earliest: Option<Point>, copy: Point) -> Result<(), BackupFault> 
         return Ok(());
     }
     Err(BackupFault::OtherHistory(format!(
-        "it is at index {index} in term {term}, and the backup at index {} in term {}",
+        "the cluster is at index {index} in term {term}, and the backup at index {} in term {}",
         earliest.index, earliest.term
     )))
 }

@@ -117,9 +117,9 @@ impl Backup {
         };
         let archive = &self.context.archive;
         let text = format!(
-            "the cluster has another history than {}: {sign}. It is another cluster, or was recovered from \
-             an older state. Check the addresses; or use a new directory, and keep this one as long as you \
-             need it",
+            "the cluster has another history than {}: {sign}. It is a different cluster, or was recovered \
+             from an older state. Check that -s names the right cluster. If it does, start a backup in a \
+             new directory or S3 prefix, and keep the old backup as long as you need its data",
             archive.location()
         );
         // Record the contradiction. By the next run, the cluster may have discarded the log entries that
@@ -187,15 +187,15 @@ fn make_room(context: &Context, problem: anyhow::Error, is_repeated: bool) -> Re
     context.archive.forget_listing();
     let index = context.archive.contents()?.newest().map_or(0, Point::index);
     if pruning::prune(context, index, true) == 0 && is_repeated {
-        let advice =
-            "The kept states need all files of the backup: make room, or start it with a shorter --keep";
+        let advice = "Nothing can be pruned, because the retention requires all files of the backup. Free \
+            some disk space, or restart the backup with a shorter --keep";
         return Err(reworded(problem, |problem| format!("{problem}. {advice}")));
     }
     let problem = render(&problem);
     context.print_event(
         index,
         "disk_full",
-        &format!("The backup continues with what is stored, after {problem}"),
+        &format!("The backup resumes from its last stored state after this error: {problem}"),
     );
     // Give the backups of other databases time to prune too.
     std::thread::sleep(LOOK_PERIOD);

@@ -156,7 +156,10 @@ pub fn for_subdirectory(settings: BackupSettings, archive: &Archive) -> BackupSe
     if settings.given_keep.is_none() {
         match record.read() {
             Ok(Some(own)) if own.period > settings.keep => {
-                let text = format!("Its folder has a retention of its own, {}", in_words(own.period));
+                let text = format!(
+                    "The folder of this database has a retention of its own, {}",
+                    in_words(own.period)
+                );
                 settings.print_event(database, 0, "warning", &text);
                 return BackupSettings { keep: own.period, ..settings };
             }

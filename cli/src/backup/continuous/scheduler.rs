@@ -630,7 +630,8 @@ impl BackupScheduler<'_> {
                 task.is_finished &= task.idle.is_some() || need != Some(TurnReason::Store);
             }
             BackupTaskState::Failed(problem, _) => {
-                let beginning = if self.set.has(name) { "The backup has failed" } else { "It has no backup" };
+                let beginning =
+                    if self.set.has(name) { "The backup has failed" } else { "The database has no backup" };
                 self.settings.print_event(Some(name), 0, "failed", &format!("{beginning}: {problem}"));
             }
             BackupTaskState::Absent(_) | BackupTaskState::Removed => {

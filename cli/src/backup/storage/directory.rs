@@ -38,7 +38,7 @@ impl WriterLock for File {
 impl Storage for DirectoryStorage {
     fn work_directory(&self) -> io::Result<PathBuf> {
         if fs::metadata(&self.0).is_ok_and(|found| !found.is_dir()) {
-            return Err(io::Error::other("it is no directory"));
+            return Err(io::Error::other("it is not a directory"));
         }
         fs::create_dir_all(&self.0)?;
         Ok(self.0.clone())

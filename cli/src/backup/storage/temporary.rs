@@ -46,6 +46,6 @@ pub fn is_own(path: &Path) -> bool {
 pub fn unwritable(error: io::Error) -> io::Error {
     let directory = std::env::temp_dir();
     into_io(reworded(error, |error| {
-        format!("cannot write to {}: {error}. TMPDIR names another place", directory.display())
+        format!("cannot write to {}: {error}. Set TMPDIR to use another directory", directory.display())
     }))
 }

@@ -228,8 +228,8 @@ impl LayoutSample {
         if self.records.get(self.skipped).is_some_and(|record| has_names(record, columns).is_some()) {
             self.skipped += 1;
         } else if options.skipped == 1 {
-            let text = "--skip 1 may mean the line sep= or the line below it. Use --skip 2 if line 2 has \
-                        names, and no --skip if it is a row";
+            let text = "--skip 1 may mean the line sep= or the line below it. Use --skip 2 if line 2 \
+                contains the column names, or omit --skip if line 2 contains data";
             return Err(LineProblem { line: 2, text: text.into() });
         }
         Ok(())
@@ -308,7 +308,7 @@ impl LayoutSample {
         let Some((position, first)) = self.rows().next() else { return remarks };
         if has_names(first, columns).is_some() {
             let text = "this line has the names of the columns, and is imported as a row";
-            remark(first, format!("{text}. Only --skip {} leaves it out", position + 1));
+            remark(first, format!("{text}. To leave the line out, use --skip {}", position + 1));
         }
         if first.fields.len() > 1 && first.fields[1..].iter().all(|field| field.starts_with(b" ")) {
             remark(first, "a space follows each separator. Such spaces are part of names and values".into());

@@ -211,7 +211,7 @@ impl<'a> CsvRows<'a> {
         let name =
             |bytes: &Vec<u8>| String::from_utf8(bytes.clone()).ok().filter(|name| !name.contains('\0'));
         let names: Option<Vec<String>> = self.header.fields.iter().take(self.columns).map(name).collect();
-        let text = "a name of a column is not UTF-8 text: name the encoding with --encoding".into();
+        let text = "a column name is not UTF-8 text: specify the encoding of the file with --encoding".into();
         let names = names.ok_or(LineProblem { line: self.header.line, text })?;
         let mut counts = HashMap::new();
         for name in &names {
@@ -237,7 +237,11 @@ impl<'a> CsvRows<'a> {
             let found = record.fields.len();
             let columns = self.columns;
             if found < columns || record.width() > columns {
-                let reaction = if found < columns { "the others are NULL" } else { "the last are ignored" };
+                let reaction = if found < columns {
+                    "the remaining columns are NULL"
+                } else {
+                    "the extra values are ignored"
+                };
                 warn(&format!(
                     "{}:{line}: {found} values for {columns} columns: {reaction}",
                     self.options.path
@@ -286,7 +290,7 @@ impl Shell {
                 source.columns = source.columns.min(width);
             }
         }
-        let mut remedy = "To go on, import only the missing rows".to_owned();
+        let mut remedy = "To continue, import only the missing rows".to_owned();
         if columns.is_empty() {
             remedy += &format!(". To begin again, drop the new table {table}");
             let names = source.names().map_err(untouched)?;
@@ -318,9 +322,9 @@ impl Shell {
             options.separator = Some(separator(text)?);
         }
         match self.format.row_separator.as_deref() {
-            Some(text) if !names_format && !["\n", "\r\n", "\r"].contains(&text) => {
-                Err(anyhow!(".import reads rows that end with their lines, and not with {text:?}"))
-            }
+            Some(text) if !names_format && !["\n", "\r\n", "\r"].contains(&text) => Err(anyhow!(
+                ".import needs line breaks between rows, but .separator has set the row separator to {text:?}"
+            )),
             _ => Ok(options),
         }
     }
@@ -361,8 +365,8 @@ impl Shell {
             let read = source.read(&mut rows);
             if let Some(&line) = rows.lines.first().filter(|_| !is_nested && !writer.is_deferred()) {
                 self.left = Some(Leftover::new(format!(
-                    "{path} is imported above line {line}, and some rows from there on may be: look at the \
-                     data. {remedy}"
+                    "{path} is imported above line {line}. Some later rows may have been imported too, so \
+                     check the table. {remedy}"
                 )));
             }
             if let Err(failure) = writer.write(&rows).await {
@@ -386,7 +390,7 @@ impl Shell {
             let state = match failure {
                 _ if is_nested => "The import is not complete".into(),
                 SqlWorkError::Client(Error::Unknown(_)) => {
-                    format!("Some rows from line {first} on may be imported: look at the data. {remedy}")
+                    format!("Some rows from line {first} on may be imported, so check the table. {remedy}")
                 }
                 _ => format!("The rows from line {first} on are missing. {remedy}"),
             };

@@ -234,9 +234,9 @@ impl<'a> CsvReader<'a> {
 }
 
 const SPACE_BEFORE_QUOTE: &str = "a space stands before a quote, so the separator within the quotes would \
-    split the value. Remove the spaces before such quotes, or use --quotes none if quotes are characters \
-    like others in this file";
-const AS_TEXT: &str = "Correct the file, or use --quotes none if quotes are characters like others in it";
+    split the value. Remove the spaces before such quotes, or use --quotes none if quotes are ordinary \
+    characters in this file";
+const AS_TEXT: &str = "Correct the file, or use --quotes none if quotes are ordinary characters in this file";
 
 fn too_long(record: &CsvRecord) -> LineProblem {
     let mut text = format!("the row is too long: the limit is {} MiB", RECORD_SIZE_MAX >> 20);
@@ -253,7 +253,7 @@ fn stray_quote(before: &[u8], opened_line: u64, line: u64) -> String {
     if before.ends_with(b"\\") {
         "a quote follows a backslash. If the file escapes quotes in this way, use --quotes backslash".into()
     } else if line == opened_line {
-        format!("a value begins with a quote, and goes on behind the closing quote. {AS_TEXT}")
+        format!("a value begins with a quote, and continues after the closing quote. {AS_TEXT}")
     } else {
         format!("the quote is not closed: the next one, in line {line}, does not end a value. {AS_TEXT}")
     }

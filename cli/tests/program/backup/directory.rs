@@ -72,7 +72,7 @@ fn list_verify_and_restore_tell_of_a_missing_piece_and_verify_of_a_damaged_one()
         [(&["backup", "list", "old"][..], 0), (&["backup", "verify", "old"], 1), (&restore, 1)]
     {
         let (code, text) = scene.run(arguments);
-        assert!(code == expected && text.contains("a gap behind index 6 "), "{arguments:?}: {text}");
+        assert!(code == expected && text.contains("a gap after index 6 "), "{arguments:?}: {text}");
     }
     assert!(!scene.path("state.db").exists());
 }

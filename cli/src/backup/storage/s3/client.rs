@@ -298,7 +298,7 @@ pub fn with_retries<T>(mut action: impl FnMut() -> Result<T, S3Failure>) -> io::
         pause *= 2;
     }
     action().map_err(|failure| match failure {
-        S3Failure::Transient(problem) => io::Error::other(format!("{problem}, {ATTEMPTS_MAX} times")),
+        S3Failure::Transient(problem) => io::Error::other(format!("{problem} (tried {ATTEMPTS_MAX} times)")),
         S3Failure::Permanent(error) => error,
     })
 }

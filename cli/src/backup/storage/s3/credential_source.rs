@@ -157,7 +157,9 @@ fn of_profile(config: &AwsConfig, profile: Profile, depth: usize) -> Result<Opti
 fn source_of_role(config: &AwsConfig, profile: Profile, depth: usize) -> Result<CredentialSource> {
     let wrong = |what: &str| anyhow!("the profile {:?} {what}", profile.name);
     if profile.get("mfa_serial").is_some() {
-        return Err(wrong("has mfa_serial, but nobody can type a code for a backup"));
+        return Err(wrong(
+            "has mfa_serial, which is not supported, because a backup cannot prompt for an MFA code",
+        ));
     }
     match (profile.get("source_profile"), profile.get("credential_source")) {
         (Some(_), None) if depth == ROLES_MAX => Err(wrong("is in a circle of source_profile")),

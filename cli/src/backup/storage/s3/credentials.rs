@@ -100,7 +100,7 @@ fn assume_role(role: IamRole, keys: &Credential, region: String, context: &Conte
 
 fn ask(provider: impl ProvideCredential<Credential = Credential>, context: &Context) -> FetchResult {
     let found = block_on(provider.provide_credential(context))?;
-    found.ok_or_else(|| Error::config_invalid("it has none, or only a part of them"))
+    found.ok_or_else(|| Error::config_invalid("the credentials are missing or incomplete"))
 }
 
 type FetchResult = reqsign_core::Result<Credential>;

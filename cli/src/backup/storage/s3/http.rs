@@ -82,7 +82,8 @@ impl Http {
         };
         agent.run(request).map_err(|error| match format!("{server}: {error}") {
             text if foreign_messages::is_untrusted_certificate(&text) => {
-                let advice = "AWS_CA_BUNDLE names a file with the certificate of its authority";
+                let advice =
+                    "To trust this server, set AWS_CA_BUNDLE to a file with the certificate of its CA";
                 std::io::Error::other(format!("{text}. {advice}")).into()
             }
             text => S3Failure::Transient(text),

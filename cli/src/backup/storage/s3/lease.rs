@@ -147,7 +147,9 @@ pub fn acquire(
     set_notes: Option<&Notes>,
 ) -> io::Result<WriterLease> {
     let random = generate::<[u8; 16]>(&SystemRandom::new());
-    let writer = hex::encode(random.map_err(|_| io::Error::other("there are no random numbers"))?.expose());
+    let writer = hex::encode(
+        random.map_err(|_| io::Error::other("the operating system provides no random numbers"))?.expose(),
+    );
     let read =
         |name| fs::read_to_string(format!("/proc/sys/kernel/{name}")).map(|text| text.trim().to_owned());
     let boot = read("random/boot_id").unwrap_or_else(|_| writer.clone());
@@ -238,7 +240,10 @@ impl WriterLeaseState {
                 (Some(other), None) => {
                     let other = describe(other);
                     let seconds = EXPIRY.as_secs();
-                    waiting(&format!("Waiting up to {seconds} s for a sign of the last writer, {other}"));
+                    waiting(&format!(
+                        "Waiting up to {seconds} s to see whether this backup is still in use by its last \
+                         writer, {other}"
+                    ));
                     false
                 }
                 (_, Some((earlier, since))) if *earlier == seen => begun >= *since + EXPIRY,
@@ -358,8 +363,8 @@ impl WriterLeaseState {
             return Ok(false);
         }
         eprintln!(
-            "The server has no conditional writes ({error}). Two backups that begin at the same moment \
-             notice each other only after some seconds"
+            "The S3 server supports no conditional writes ({error}). If two backups start in this \
+             destination at the same moment, they detect the conflict only after some seconds"
         );
         self.has_conditions = false;
         self.write(found)

@@ -41,7 +41,9 @@ impl From<io::Error> for S3Failure {
 /// gateway, is a transient failure.
 pub fn document<T: DeserializeOwned>(root: &str, text: &str) -> Result<T, S3Failure> {
     let parsed = text.contains(&format!("<{root}")).then(|| quick_xml::de::from_str(text).ok()).flatten();
-    parsed.ok_or_else(|| S3Failure::Transient(format!("the answer is no {root} of S3: {}", shown(text))))
+    parsed.ok_or_else(|| {
+        S3Failure::Transient(format!("the response is not an S3 {root} document: {}", shown(text)))
+    })
 }
 
 /// Prepares a server's text for a message: shortens it, joins it into one line, and removes control
@@ -152,7 +154,9 @@ impl S3ErrorResponse {
                 )
             }
             (_, "InvalidObjectState") => {
-                "The bucket has archived it: bring it back, as with `aws s3api restore-object`".into()
+                "The object is in an archive storage class. Restore it first, for example with `aws s3api \
+                 restore-object`"
+                    .into()
             }
             (_, "RequestTimeTooSkewed" | "RequestExpired") => "Set the clock of this machine".into(),
             (_, "NoSuchBucket") => "Create the bucket first, or check AWS_ENDPOINT_URL".into(),

@@ -88,7 +88,12 @@ impl BucketSettings {
             (false, false) => Some("s3"),
             (false, true) => Some("s3-fips"),
             (true, false) if is_virtual_hosted => None,
-            (true, _) => bail!("use_accelerate_endpoint excludes FIPS and a bucket in the path"),
+            (true, _) => {
+                bail!(
+                    "use_accelerate_endpoint cannot be combined with a FIPS endpoint or with path-style \
+                     addressing"
+                )
+            }
         };
         let bucket = bucket.into();
         Ok(BucketSettings { bucket, prefix, region, endpoint, aws_service, is_dual_stack, is_virtual_hosted })
