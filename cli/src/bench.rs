@@ -28,27 +28,30 @@ const TABLE: &str = "dqlite_bench";
 
 /// Measures how fast a running cluster writes and reads
 ///
-/// Clients insert rows for some seconds, each in a transaction of its own, and then read them by their keys.
-/// Each client waits for the answer before it sends the next request. The rows are in the table dqlite_bench,
-/// which is dropped at the end.
+/// The benchmark has two phases. First, several clients insert rows, one row per transaction. Then the
+/// clients read those rows by primary key. Each client waits for a response before it sends its next request.
+/// The rows are stored in a table named dqlite_bench, which the command drops at the end.
+///
+/// Example: dqlite bench -s 10.0.0.1:9001 --clients 1
 #[derive(clap::Args)]
 pub struct BenchArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// Name of the database
+    /// Name of the database in which the benchmark creates its table
     #[arg(default_value = "bench")]
     database: String,
-    /// Number of clients that work at the same time
+    /// Number of clients that send requests concurrently, from 1 to 1000
     #[arg(long, value_name = "NUMBER", default_value_t = 16)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=1000))]
     clients: u64,
-    /// Time for the writes, and again for the reads: seconds, or as in 2m
+    /// Duration of each of the benchmark's two phases, writing and reading, for example 2m. A number without
+    /// a unit means seconds
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration)]
     seconds: Duration,
-    /// Size of a row: bytes, or as in 4KiB
+    /// Size of each row that the benchmark inserts, for example 4KiB. A number without a unit means bytes
     #[arg(long, value_name = "SIZE", default_value_t = 100, value_parser = row_size)]
     size: u64,
-    /// Print the result as one JSON object
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
 }

@@ -34,13 +34,15 @@ Wrong usage, or a directory that cannot be read, for instance because a running 
 .BR dqlite\-data (5)
 ";
 
-/// Prints a script that completes commands and options in a shell
+/// Prints a tab-completion script for a shell such as bash
+///
+/// Example: dqlite completions bash > ~/.local/share/bash-completion/completions/dqlite
 #[derive(clap::Args)]
 pub struct CompletionsArguments {
-    /// Shell that reads the script
+    /// Shell for which to print the completion script
     #[arg(required_unless_present = "manual")]
     shell: Option<Shell>,
-    /// Print the manual page dqlite(1) instead
+    /// Print the man page dqlite(1) instead of a completion script
     #[arg(long, conflicts_with = "shell")]
     manual: bool,
 }

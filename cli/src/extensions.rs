@@ -17,8 +17,9 @@ use crate::output::printable;
 /// Extensions for all connections of this process.
 #[derive(clap::Args)]
 pub struct ExtensionArguments {
-    /// SQLite extension to load: a shared library, and its entry point if that has no usual name. May be
-    /// repeated. All servers of a cluster need the same ones
+    /// Load a SQLite extension from the shared library FILE. Add :ENTRY to name the extension's entry point
+    /// function if that function has a non-standard name. Repeat the option to load several extensions. All
+    /// nodes of a cluster must load the same extensions
     #[arg(long = "extension", value_name = "FILE[:ENTRY]")]
     extensions: Vec<String>,
 }

@@ -39,59 +39,80 @@ use crate::serve::raise_descriptor_limit;
 /// The parameters of `-p` that have an effect on a mount. All others are refused.
 const PARAMETERS: [&str; 5] = ["cache_size", "lease", "max_age", "mode", "cluster"];
 
-/// Shows the databases as files, for programs that have SQLite built in
+/// Mounts the cluster's databases as files, for programs with SQLite built in
 ///
-/// The databases of the cluster appear as DIR/db/NAME. A program opens such a path, or a symbolic link to it,
-/// with its own unchanged SQLite. Its transactions are strictly serializable, and its first commit creates
-/// the database. The files cannot be renamed or overwritten. They are symbolic links, so DIR/.snapshots has
-/// each database as a regular file for `cp -a`, tar and rsync.
+/// The command mounts a FUSE file system on the directory DIR, in which each database appears as DIR/db/NAME.
+/// An unmodified SQLite program can open that path, or a symbolic link to it. Transactions are strictly
+/// serializable. If the database does not exist yet, the program's first commit creates it.
 ///
-/// Open connections wait for a cluster that is away, and new ones fail after --timeout. If that option is
-/// given, so does the begin of a transaction, with "database is locked".
+/// The database files in the mount's db directory cannot be renamed or overwritten. They are symbolic links,
+/// so `cp -a`, tar and rsync would copy only the links and not the data. Point such tools at the mount's
+/// .snapshots directory, which presents each database as a regular file.
 ///
-/// The command needs FUSE. SIGHUP reloads it from the installed program. SIGTERM and SIGINT unmount, and
-/// SIGUSR2 stops it without unmounting. Open connections then wait for the next `dqlite mount DIR`, up to
-/// --timeout. Programs get only general errors; the reasons go to standard error. A small file DIR/db stays
-/// beneath the mount, so that no program makes a local database while nothing is mounted.
+/// While the cluster is unreachable, an attempt to open a new SQLite connection fails after the time set by
+/// --timeout. Connections that are already open wait indefinitely by default. If you pass --timeout
+/// explicitly, starting a transaction on an open connection also times out, with the error "database is
+/// locked".
+///
+/// Signals control a running mount. SIGHUP makes the mount switch to the currently installed dqlite
+/// executable, for example after an upgrade. SIGTERM and SIGINT unmount the directory and stop the command.
+/// SIGUSR2 stops the command without unmounting. After a stop, open SQLite connections wait up to --timeout
+/// for you to start `dqlite mount` on the same directory again.
+///
+/// When an operation on the mount fails, the application receives only a generic SQLite error, such as an I/O
+/// error. `dqlite mount` writes the actual reason to its own standard error.
+///
+/// While nothing is mounted, the mount point contains a small regular file named db, in place of the
+/// directory of databases. Leave that file there: it prevents applications from creating a local,
+/// unreplicated database by accident.
+///
+/// Example: dqlite mount -s 10.0.0.1:9001 /mnt/dqlite
 #[derive(clap::Args)]
 pub struct MountArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
     #[command(flatten)]
     parameters: Parameters,
-    /// Owner of the databases, by name or number. The default is the user who mounts; another one needs
-    /// --allow-other
+    /// User and group that own the database files in the mount, as names or numeric ids. The default is the
+    /// user who runs `dqlite mount`. If you name a different user, also pass --allow-other
     #[arg(long, value_name = "USER[:GROUP]", value_parser = owner)]
     owner: Option<(u32, u32)>,
-    /// Rights to the databases, as for chmod
+    /// Permissions of the database files in the mount, in octal as for chmod
     #[arg(long, value_name = "OCTAL", default_value = "600", value_parser = mode)]
     mode: u16,
-    /// Admit other users than the one who mounts, as far as owner and mode allow. Unless root mounts,
-    /// /etc/fuse.conf needs the line user_allow_other
+    /// Allow other users to access the mount, subject to the file permissions set by --owner and --mode. By
+    /// default, only the user who runs `dqlite mount` has access. If that user is not root, this option
+    /// requires the line user_allow_other in /etc/fuse.conf
     #[arg(long)]
     allow_other: bool,
-    /// Let programs delete the databases with these names from the cluster, by removing their files. * stands
-    /// for any text
+    /// Allow programs to delete the named databases from the cluster by removing the database files from the
+    /// mount. In a name, `*` matches any text. By default, removing a database file fails
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = pattern)]
     allow_remove: Vec<Pattern>,
-    /// Create a symbolic link at PATH to the database NAME, and watch it. If a program replaces it, the log
-    /// has an error and --check fails. Can be repeated
+    /// Create a symbolic link at PATH that points to the database NAME in the mount. Use this option for an
+    /// application whose database path cannot be configured. If a program later replaces the symbolic link,
+    /// the mount logs an error and `dqlite mount --check` fails. Repeat the option to create several links
     #[arg(long = "link", value_name = "PATH=NAME", value_parser = WatchedLink::parse)]
     links: Vec<WatchedLink>,
-    /// Fail a commit whose outcome is still unknown after this time. It may be stored all the same, so a
-    /// retry can store it twice. A number alone is seconds. Without this option, it waits
+    /// Return an error to the application if the cluster has neither confirmed nor rejected a commit within
+    /// this time. The transaction may have been committed despite the error, so an application that retries
+    /// it can store the data twice. A number without a unit means seconds. By default, a commit waits until
+    /// its outcome is known
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     commit_timeout: Option<Duration>,
-    /// Do not mount, but check the mount at DIR. Exits with status 0 if it serves, its links are in place and
-    /// the cluster answers. `cat DIR/.ready` does the same
+    /// Check the mount that is already running on DIR, instead of mounting. The exit status is 0 if the mount
+    /// responds, the symbolic links created by its --link options are intact, and the cluster is reachable.
+    /// `cat DIR/.ready` performs the same check
     #[arg(long)]
     check: bool,
-    /// With --check, ignore cluster and links: for liveness probes. `cat DIR/.health` does the same
+    /// With --check, test only that the mount itself is running, even if the cluster is unreachable or a
+    /// symbolic link created by --link was replaced. Use this option for liveness probes. `cat DIR/.health`
+    /// performs the same check
     #[arg(long, requires = "check")]
     alive: bool,
     #[arg(long = WORKER_OPTION, hide = true)]
     worker: bool,
-    /// Empty directory on which to mount
+    /// Empty directory to use as the mount point
     #[arg(value_name = "DIR")]
     directory: PathBuf,
 }

@@ -58,10 +58,12 @@ const BACKDATED_S: i64 = 3600;
 /// The maximum length of a common name (CN) that X.509 allows.
 const COMMON_NAME_LEN_MAX: usize = 64;
 
-/// Makes the certificate of a cluster, or one for a client
+/// Creates a TLS certificate for a cluster or for a client
 ///
-/// The command writes a certificate and its private key. Only its owner can read the key. No file is ever
-/// replaced.
+/// The command writes two files: a certificate and its private key. The key file is readable only by its
+/// owner. The command never overwrites an existing certificate or key.
+///
+/// Example: dqlite certificate cluster
 #[derive(clap::Args)]
 pub struct CertificateArguments {
     #[command(subcommand)]
@@ -74,20 +76,25 @@ enum CertificateKind {
     Client(ClientCertificateArguments),
 }
 
-/// Makes cluster.crt and cluster.key, which all nodes of a cluster share
+/// Creates the TLS certificate and private key that all nodes of a cluster share
 ///
-/// Whoever has both files may do everything. They also work with go-dqlite.
+/// The command writes the files cluster.crt and cluster.key. Copy both files to every node, and pass them to
+/// `dqlite serve` with --cert and --key. The files also work with go-dqlite. Keep the key secret, because
+/// anyone who has both files has full access to the cluster.
+///
+/// Example: dqlite certificate cluster
 #[derive(clap::Args)]
 struct ClusterCertificateArguments {
-    /// DNS name in the certificate. It need not exist. Further names and IP addresses serve clients that
-    /// compare them with the address of the server
+    /// DNS names and IP addresses to write into the certificate, separated by commas. One DNS name is
+    /// normally enough, and that name need not exist in DNS. Add the nodes' real names or IP addresses if a
+    /// client checks the certificate against the address that it connects to
     #[arg(long, value_name = "NAME,...", default_value = "dqlite", value_delimiter = ',')]
     #[arg(value_parser = name_or_address)]
     name: Vec<String>,
-    /// Time until it expires, as in 90d. A number alone is days
+    /// Time until the certificate expires, for example 90d. A number without a unit means days
     #[arg(long, value_name = "DURATION", default_value = "3650d", value_parser = days)]
     valid_for: Duration,
-    /// Path of the new files, without .crt and .key
+    /// Write the certificate to PATH.crt and the private key to PATH.key
     #[arg(long, value_name = "PATH", default_value = "cluster", value_parser = stem())]
     out: PathBuf,
     /// Print the result as JSON
@@ -95,34 +102,44 @@ struct ClusterCertificateArguments {
     json: bool,
 }
 
-/// Makes NAME.crt and NAME.key for a client, signed with the key of the cluster
+/// Creates a TLS certificate for one client, signed with the cluster's private key
 ///
-/// The certificate has the name, and the nodes have the rights of that name: `serve --allow NAME=RIGHTS`, or
-/// such a line in the file cluster.rights beside cluster.crt, which --database writes.
+/// The command writes the files NAME.crt and NAME.key, where NAME is the name that you give the client. The
+/// certificate contains that name, but no access rights. Each node looks up the client's rights by name,
+/// either in its --allow options or in the file cluster.rights, which is in the same directory as the
+/// cluster's certificate.
+///
+/// Example: dqlite certificate client shop --database shop
 #[derive(clap::Args)]
 struct ClientCertificateArguments {
-    /// Name of the client, in the form of a DNS name, as in reports
+    /// Name that identifies the client to the nodes, for example "reports". Like a DNS name, it may contain
+    /// letters, digits, hyphens and dots
     #[arg(value_parser = name)]
     name: String,
-    /// Databases of the client, which may use no others. In a name, * stands for any text. The command adds a
-    /// line to cluster.rights, which running nodes read
+    /// Give the client access to these databases only. In a database name, `*` matches any text. The command
+    /// records the permission in the file cluster.rights, next to the cluster's certificate. Copy that file
+    /// to every node; the nodes read it without a restart
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = pattern)]
     database: Vec<String>,
-    /// Right of the client: dump, read-only, read-write, write-pages or admin. It is not in the certificate.
-    /// The default is write-pages with --database, and else read-only
+    /// Access level of the client. Each level includes the previous ones: dump (take backups), read-only (run
+    /// queries), read-write (write as a SQL client), write-pages (write through a link file or a mount), and
+    /// admin (administer the cluster). The default is write-pages with --database, and read-only otherwise.
+    /// The level is not stored in the certificate: the command prints how to configure it on the nodes
     #[arg(long, value_name = "RIGHTS", value_parser = str::parse::<Right>)]
     rights: Option<Right>,
-    /// Certificate of the cluster. The client will trust all certificates in this file
+    /// File with the cluster's certificate, as created by `dqlite certificate cluster`. If the file contains
+    /// several certificates, the new client will trust all of them
     #[arg(short = 'c', long = "cert", value_name = "FILE", default_value = "cluster.crt")]
     certificate: PathBuf,
-    /// Private key of the cluster
+    /// File with the cluster's private key, which is used to sign the new certificate
     #[arg(short = 'k', long, value_name = "FILE", default_value = "cluster.key")]
     key: PathBuf,
-    /// Time until it expires, as in 90d, but no longer than the certificate of the cluster. A number alone is
-    /// days
+    /// Time until the client's certificate expires, for example 90d. A number without a unit means days. The
+    /// client's certificate never lasts longer than the cluster's certificate
     #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = days)]
     valid_for: Duration,
-    /// Path of the new files, without .crt and .key. The default is NAME
+    /// Write the certificate to PATH.crt and the private key to PATH.key. By default, PATH is the name of the
+    /// client
     #[arg(long, value_name = "PATH", value_parser = stem())]
     out: Option<PathBuf>,
     /// Print the result as JSON

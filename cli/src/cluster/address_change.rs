@@ -32,23 +32,29 @@ use crate::error::Reword;
 use crate::foreign_messages;
 use crate::output::CommandOutcome;
 
-/// Gives a server another address
+/// Changes the address that the cluster has recorded for a node
 ///
-/// A node of this library that returns with its directory at another address tells its cluster by itself.
-/// This command is for nodes of C dqlite or early 0.1.0, for spares that know no other server, for
-/// another name of a running node, and for cases in which the cluster cannot tell whether the server still
-/// runs at its old address. Start the node at the new address first.
+/// You rarely need this command, because a node that restarts with its data directory at a new address
+/// normally informs the cluster by itself. If you do need the command, start the node at its new address
+/// first.
+///
+/// Use this command if the node runs C dqlite or another version that does not announce a new address, or if
+/// the node is a spare that knows no other node. Also use it to record a different host name for a running
+/// node, or when the cluster cannot determine whether the node is still running at its old address.
+///
+/// Example: dqlite move -s 10.0.0.1:9001 10.0.0.3:9001 10.0.0.4:9001
 #[derive(clap::Args)]
 pub struct MoveArguments {
     #[command(flatten)]
     common: ChangeArguments,
-    /// Id or old address of the server
+    /// Id or old address of the node whose address has changed
     server: String,
-    /// New address of the server
+    /// New address of the node, as HOST:PORT
     #[arg(value_parser = address)]
     address: String,
-    /// Check neither address, and do not insist on a leader. Writes may be lost if the server still runs at
-    /// its old address, or if the new node has an old copy of its directory
+    /// Skip the checks that the node is running at its new address and has stopped at its old address, and
+    /// proceed even if the cluster has no leader. Writes may be lost if the node is still running at its old
+    /// address, or if it was started from an outdated copy of its data directory
     #[arg(long)]
     force: bool,
 }

@@ -32,8 +32,9 @@ pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Arguments that name a cluster.
 #[derive(clap::Args)]
 pub struct ClusterArguments {
-    /// Servers of the cluster, with commas between them, or file://PATH of a cluster.yaml. One that can be
-    /// reached is enough: it names the others
+    /// Addresses of the cluster's nodes, as HOST:PORT separated by commas. One reachable node is enough,
+    /// because that node reports the addresses of the other nodes. Alternatively, file://PATH reads the
+    /// addresses from a cluster.yaml file, which is go-dqlite's format for a list of nodes
     #[arg(
         short = 's',
         long = "servers",
@@ -43,7 +44,8 @@ pub struct ClusterArguments {
         value_parser = address_or_file
     )]
     servers: Vec<String>,
-    /// Time limit for each answer of the cluster, with the search for the leader: seconds, or as in 500ms
+    /// Maximum time to wait for each response from the cluster, including the time to find the leader, for
+    /// example 500ms. A number without a unit means seconds
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = positive_duration)]
     timeout: Duration,
     #[command(flatten)]
@@ -53,10 +55,11 @@ pub struct ClusterArguments {
 /// Files of a cluster that encrypts its connections.
 #[derive(clap::Args)]
 pub struct TlsArguments {
-    /// Certificate of a cluster that encrypts its connections, as a PEM file
+    /// PEM file with the TLS certificate to present when connecting. Give this option together with --key if
+    /// the cluster uses TLS
     #[arg(short = 'c', long = "cert", value_name = "FILE", requires = "key")]
     certificate: Option<PathBuf>,
-    /// Private key of the certificate, as a PEM file
+    /// PEM file with the private key that belongs to the TLS certificate in --cert
     #[arg(short = 'k', long, value_name = "FILE", requires = "certificate")]
     key: Option<PathBuf>,
 }
@@ -64,9 +67,11 @@ pub struct TlsArguments {
 /// Argument that lets any node read its own copy.
 #[derive(clap::Args)]
 pub struct AgeArgument {
-    /// Read the copy of the first server of -s instead of the leader's, if it is at most this old: seconds,
-    /// or as in 500ms. 0 is as new as the leader's. `any` also works without a leader. If that server cannot
-    /// answer, another one does. Nothing can be written
+    /// Read from the first node listed in -s instead of from the leader, and accept data that is out of date
+    /// by at most this time, for example 500ms. A number without a unit means seconds. The value 0 requires
+    /// data that is as current as the leader's. The value `any` accepts data of any age, and works even
+    /// without a leader. If the first node cannot answer, another node is used. Writes are refused with this
+    /// option
     #[arg(long, value_name = "DURATION|any", value_parser = read_mode)]
     max_age: Option<ReadMode>,
 }

@@ -19,15 +19,19 @@ use crate::cluster::arguments::{ClusterArguments, explained, explained_read, run
 use crate::error::render;
 use crate::output::{CommandOutcome, failed, print_json, printable};
 
-/// Rolls back a transaction that blocks other writers
+/// Rolls back an open transaction that is blocking other writers
 ///
-/// `status` names such transactions with their ids. Nothing of the transaction is committed, and its program
-/// gets an error. If it has ended meanwhile, nothing happens, and the exit code is 1. Needs the right admin.
+/// Run `dqlite status` to find the id of the blocking transaction. After the rollback, none of the
+/// transaction's changes are committed, and the application that opened the transaction gets an error. If the
+/// transaction has already ended, the command changes nothing and exits with status 1. With TLS, the command
+/// needs a certificate with admin rights.
+///
+/// Example: dqlite end-transaction -s 10.0.0.1:9001 5f3a9c1e00000007
 #[derive(clap::Args)]
 pub struct EndTransaction {
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// Id of the transaction, as `status` shows it
+    /// Id of the transaction to roll back: the 16 hexadecimal digits that `dqlite status` shows
     #[arg(value_parser = transaction_id)]
     id: u64,
     /// Print the result as JSON

@@ -53,7 +53,7 @@ const LATE_SHARE: u32 = 8;
 pub struct ChangeArguments {
     #[command(flatten)]
     pub cluster: ClusterArguments,
-    /// Print one JSON object
+    /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
 }

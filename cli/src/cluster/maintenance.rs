@@ -55,49 +55,65 @@ use crate::output::{CommandOutcome, failed, print_json, print_warning, printable
 /// checks the roles every second.
 pub const ROLE_PERIOD: Duration = Duration::from_millis(1500);
 
-/// Transfers the leadership
+/// Makes another voter the leader of the cluster
 ///
-/// Where roles are managed, the leader does not undo the transfer for 15 minutes, whatever the weights.
+/// Role management normally moves the leadership to the voter with the lowest weight. After a manual
+/// transfer, the new leader keeps the leadership for 15 minutes even if another voter has a lower weight.
+///
+/// Example: dqlite transfer -s 10.0.0.1:9001 10.0.0.2:9001
 #[derive(clap::Args)]
 pub struct TransferArguments {
     #[command(flatten)]
     common: ChangeArguments,
-    /// Id or address of the new leader, which must be a voter. By default the ready voter with the lowest
-    /// weight
+    /// Id or address of the node that should become the leader. The node must be a voter. By default, the
+    /// command chooses the voter with the lowest weight among those that are reachable and up to date
     server: Option<String>,
 }
 
-/// Takes leadership and vote from a server, so that it can be stopped for maintenance
+/// Prepares a node to be stopped for maintenance
 ///
-/// Where roles are managed, the server gets neither back for 15 minutes, unless a voter fails. Once it has
-/// been restarted, it also gets a vote that is needed to spread the voters over the failure domains.
+/// If the node is the leader, the command transfers the leadership to another voter. If the node is a voter
+/// and a stand-by or spare is available, the command promotes that other node to voter in its place. Finally,
+/// the command reports whether you can stop the node without losing the quorum.
+///
+/// For 15 minutes after a drain, role management does not make the drained node a voter or the leader again.
+/// There are two exceptions. The node may replace a voter that fails. And once the node has been restarted,
+/// it becomes a voter if that is needed to spread the voters over the failure domains.
+///
+/// Example: dqlite drain -s 10.0.0.1:9001 10.0.0.3:9001
 #[derive(clap::Args)]
 pub struct Drain {
     #[command(flatten)]
     common: ChangeArguments,
-    /// Id or address of the server
+    /// Id or address of the node that you want to stop
     server: String,
 }
 
-/// Changes the weight of a server until it stops
+/// Changes the weight of a running node until that node is restarted
 ///
-/// Where roles are managed, votes and the leadership move to servers with a lower weight.
+/// Role management prefers nodes with a lower weight as voters and as the leader. To set a weight
+/// permanently, start the node with `dqlite serve --weight`.
+///
+/// Example: dqlite weight -s 10.0.0.1:9001 10.0.0.3:9001 10
 #[derive(clap::Args)]
 pub struct Weight {
     #[command(flatten)]
     common: ChangeArguments,
-    /// Id or address of the server
+    /// Id or address of the node whose weight you want to change
     server: String,
-    /// New weight
+    /// New weight of the node, as a whole number. Nodes with a lower weight are preferred as voters and as
+    /// the leader
     weight: u64,
 }
 
-/// Shows one server: failure domain, weight, and what it knows about the cluster
+/// Shows one node's failure domain, weight and view of the cluster
+///
+/// Example: dqlite describe -s 10.0.0.1:9001 10.0.0.3:9001
 #[derive(clap::Args)]
 pub struct Describe {
     #[command(flatten)]
     common: ChangeArguments,
-    /// Id or address of the server
+    /// Id or address of the node to describe
     server: String,
 }
 

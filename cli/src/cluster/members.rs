@@ -34,65 +34,87 @@ use crate::interruption::Leftover;
 use crate::output::consent::{self, Consent};
 use crate::output::{CommandOutcome, printable};
 
-/// Adds a server, whose node must run
+/// Adds a running node to the cluster
 ///
-/// This is for nodes of programs that do not join by themselves. It checks the node first. If the server
-/// cannot get its role, it is removed again.
+/// Use this command for a node that does not join the cluster by itself, such as an embedded node that was
+/// created through the C API. The command first checks that the node is running and does not belong to
+/// another cluster. If the node is added but cannot be given the requested role, the command removes the node
+/// again.
+///
+/// Example: dqlite add -s 10.0.0.1:9001 4 10.0.0.4:9001 --role voter
 #[derive(clap::Args)]
 pub struct Add {
     #[command(flatten)]
     common: ChangeArguments,
-    /// Id with which the node was created
+    /// Numeric id of the node to add. This must be the id with which the node was created
     #[arg(value_parser = parse_id)]
     id: u64,
-    /// Address of the node
+    /// Address at which the other nodes can reach the new node, as HOST:PORT
     #[arg(value_parser = address)]
     address: String,
-    /// Role of the server: voter, stand-by or spare. A spare has no data
+    /// Role to give the new node: voter, stand-by or spare. A spare receives no copy of the databases
     #[arg(long, default_value = "spare", value_parser = parse_role)]
     role: Role,
 }
 
-/// Removes a server, also one that does not exist any more
+/// Removes a node from the cluster, whether or not the node is running
+///
+/// The command refuses to remove a node if too few of the remaining voters are reachable to form a quorum.
+///
+/// Example: dqlite remove -s 10.0.0.1:9001 10.0.0.3:9001
 #[derive(clap::Args)]
 pub struct Remove {
     #[command(flatten)]
     common: ChangeArguments,
-    /// Id or address of the server
+    /// Id or address of the node to remove
     server: String,
-    /// Do not check whether the other servers answer. For a machine that cannot reach them
+    /// Skip the check that enough of the remaining voters are reachable to form a quorum. Use this option if
+    /// those voters are running, but cannot be reached from the machine on which you run the command
     #[arg(long)]
     force: bool,
 }
 
-/// Makes a server a voter, stand-by or spare
+/// Changes the role of a node to voter, stand-by or spare
+///
+/// This command is meant for clusters in which role management is turned off. With role management, the
+/// leader may change the node's role back at once.
+///
+/// Example: dqlite assign -s 10.0.0.1:9001 10.0.0.4:9001 voter
 #[derive(clap::Args)]
 pub struct Assign {
     #[command(flatten)]
     common: ChangeArguments,
-    /// Id or address of the server
+    /// Id or address of the node whose role you want to change
     server: String,
-    /// A voter has the data and votes. A stand-by has the data. A spare has neither
+    /// New role of the node: voter (stores the databases and votes), stand-by (stores the databases but does
+    /// not vote) or spare (does neither)
     #[arg(value_parser = parse_role)]
     role: Role,
-    /// Do not check whether the servers answer. For a machine that cannot reach them
+    /// Skip the checks that the node and a quorum of voters are reachable. Use this option if the nodes are
+    /// running, but cannot be reached from the machine on which you run the command
     #[arg(long)]
     force: bool,
 }
 
-/// Gives all servers new roles, so that enough servers that answer have a vote
+/// Reassigns roles so that running nodes replace unreachable ones
 ///
-/// Servers that do not answer become spares. Others replace them: those in other failure domains and with
-/// lower weights first. Programs that manage roles by themselves do not need this. A cluster without a leader
-/// needs `recover` instead.
+/// The command demotes unreachable nodes to spares, and promotes running nodes in their place. It prefers
+/// nodes that spread the voters over more failure domains, and then nodes with a lower weight. It shows the
+/// planned changes and asks for confirmation first.
+///
+/// You do not need this command if role management is on, because the leader then replaces failed voters
+/// automatically. The command needs a leader. If the cluster has permanently lost its quorum, use `dqlite
+/// recover` instead.
+///
+/// Example: dqlite reconfigure -s 10.0.0.1:9001 --voters 3
 #[derive(clap::Args)]
 pub struct Reconfigure {
     #[command(flatten)]
     cluster: crate::cluster::arguments::ClusterArguments,
-    /// Number of voters. It should be odd
+    /// Number of voters that the cluster should have afterwards. Choose an odd number
     #[arg(long, value_name = "NUMBER", default_value_t = 3, value_parser = positive())]
     voters: u64,
-    /// Number of stand-bys
+    /// Number of stand-bys that the cluster should have afterwards, if there are enough nodes
     #[arg(long, value_name = "NUMBER", default_value_t = 3)]
     standbys: u64,
     #[command(flatten)]

@@ -41,22 +41,31 @@ use crate::error::render;
 use crate::output::table::aligned;
 use crate::output::{CommandOutcome, failed, print_json, printable};
 
-/// Shows all servers, whom each believes to be the leader, and what is wrong
+/// Shows the state of every node, and lists the cluster's problems
 ///
-/// Every server is asked itself, so this also works while there is no leader. The exit code is 1 if there is
-/// no leader, a server does not answer, a voter lacks data or gives no votes, commits were lost, servers
-/// disagree, a transaction blocks other writers, a server cannot use a changed file of TLS, the rights of
-/// clients differ or are missing, a revocation has no effect, or clients hold more memory than they may.
-/// If the servers belong to two clusters, the first line says so. Backups are shown with their age, and do
-/// not change the exit code.
+/// The command queries each node directly, so it also works while the cluster has no leader. If the nodes
+/// belong to two different clusters, the first line of the output says so. The output also shows the age of
+/// the backups, which does not affect the exit status.
+///
+/// The command exits with status 1 if replication has a problem: there is no leader, a node is unreachable, a
+/// voter is missing data or cannot vote, committed transactions were lost, or the nodes disagree about the
+/// state of the cluster.
+///
+/// The command also exits with status 1 if a transaction is blocking other writers, if clients use more
+/// memory than a node allows, or if TLS is misconfigured. TLS counts as misconfigured if a node cannot load a
+/// changed TLS file, if the clients' access rights are missing or differ between nodes, or if an attempt to
+/// revoke a client's rights has no effect.
+///
+/// Example: dqlite status -s 10.0.0.1:9001
 #[derive(clap::Args)]
 pub struct StatusArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// Print this table of every server instead. docs/status.md describes the columns
+    /// Instead of the summary, print one of the monitoring tables that every node keeps about itself. The
+    /// manual describes the tables and their columns in docs/status.md
     #[arg(long, value_name = "TABLE", value_parser = status_tables::TABLES)]
     table: Option<String>,
-    /// Print one JSON object
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
 }

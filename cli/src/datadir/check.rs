@@ -23,13 +23,19 @@ use super::repair::consequence;
 use super::report::{print_servers, reason, step_texts, unreadable, unusable};
 use crate::output::{CommandOutcome, print_json, printable, program_name};
 
-/// Says what is in a data directory, whether it is sound, and what a start would do. Changes nothing
+/// Checks the data directory of a stopped node for damage
+///
+/// The command lists the contents of the data directory, reports any damage, and explains what would happen
+/// if you started the node. It changes nothing. The exit status is 0 if the directory is intact, 1 if it is
+/// damaged, and 2 if it cannot be read, for example because the node is still running.
+///
+/// Example: dqlite check /var/lib/dqlite
 #[derive(clap::Args)]
 pub struct CheckArguments {
-    /// Data directory of a node
+    /// Data directory to check. Stop the node that uses the directory first
     #[arg(value_name = "DIR")]
     directory: PathBuf,
-    /// Print one JSON object
+    /// Print the result as JSON
     #[arg(long)]
     json: bool,
 }

@@ -51,24 +51,41 @@ use crate::error::{Reword, render};
 use crate::output::consent::{self, Consent};
 use crate::output::{CommandOutcome, FailureJson, print_json, printable, program_name};
 
-/// Recovers a cluster that has lost too many servers to elect a leader
+/// Recovers a cluster that has permanently lost its quorum
 ///
-/// Name all directories that are left. The command chooses the one with the newest log, and writes the new
-/// list of servers into it, also into info.yaml and cluster.yaml, or server-info and node-store. It then
-/// prints the commands that give each server its copy. The same command moves a cluster to new addresses.
+/// Before a recovery, stop all surviving nodes and copy their data directories to one machine. Name each of
+/// these directories with --from, and each node that the recovered cluster should have with --server.
+/// Transactions that were stored only on the lost nodes cannot be recovered.
+///
+/// The command selects the data directory with the newest log, and writes the new list of nodes into that
+/// log. It also updates the files in that directory that record node ids and addresses (info.yaml and
+/// cluster.yaml, or server-info and node-store). It then prints the shell commands that copy the selected
+/// directory for each of the other nodes.
+///
+/// You can also use this command to move all nodes of a stopped cluster to new addresses. Give each node's
+/// new address in --server.
+///
+/// Example: dqlite recover --from node2 --server 2@10.0.0.2:9001
 #[derive(clap::Args)]
 pub struct RecoverArguments {
-    /// Data directory that is left. Repeat the option for each
+    /// Data directory of a surviving node, which must be stopped. Repeat the option for every data directory
+    /// that you still have
     #[arg(long, value_name = "DIR", required = true)]
     from: Vec<PathBuf>,
-    /// Server of the new cluster. Repeat the option for each. ROLE is voter (the default), stand-by or spare
+    /// Id, address and role of a node that the recovered cluster should have, for example 2@10.0.0.2:9001.
+    /// Repeat the option for each node. ROLE is voter (the default), stand-by or spare. `dqlite check` prints
+    /// the ids that a data directory has recorded
     #[arg(long = "server", value_name = "ID@ADDRESS[:ROLE]", required = true)]
     #[arg(value_parser = server_list::parse)]
     servers: Vec<ConfiguredServer>,
-    /// Demand that this directory is kept. The command fails if another one has a newer log
+    /// Recover from this data directory, which must be one of those given with --from. The command fails if
+    /// another of those directories has a newer log. By default, the command selects the directory with the
+    /// newest log
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
-    /// Make a separate cluster, as for staging. Clients, links and backups of the original refuse it
+    /// Create an independent clone of the cluster, for example as a test environment, instead of a
+    /// replacement for the original cluster. Clients, link files and continuous backups that know the
+    /// original's cluster id refuse to connect to the clone
     #[arg(long)]
     copy: bool,
     #[command(flatten)]

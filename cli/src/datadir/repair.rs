@@ -26,10 +26,18 @@ const WARNING: &str = "\
 Repair this directory only if no other server has the data. Start the other servers first, and
 this one catches up by itself. After a repair it could help to elect a leader without all transactions.";
 
-/// Keeps everything in a damaged directory that is sound. Damaged files move into DIR/removed-N
+/// Repairs the damaged data directory of a stopped node
+///
+/// The command shows its plan and asks for confirmation. It then keeps the intact data, and moves the damaged
+/// files into a new subdirectory of the data directory, named removed-N with a number for N.
+///
+/// A repair can lose transactions. If the other nodes have a leader, start the damaged node instead of
+/// repairing it, because self-healing then fetches the missing data from the leader.
+///
+/// Example: dqlite repair /var/lib/dqlite
 #[derive(clap::Args)]
 pub struct RepairArguments {
-    /// Data directory of a node
+    /// Data directory to repair. Stop the node that uses the directory first
     #[arg(value_name = "DIR")]
     directory: PathBuf,
     #[command(flatten)]

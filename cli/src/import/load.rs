@@ -79,39 +79,53 @@ const SCAN_RATE_MIN: u64 = 1 << 20;
 /// Minimum and maximum size of a batch of rows, in bytes. The last row of a batch may exceed the size.
 const BATCH_SIZES: (usize, usize) = (32 << 10, 4 << 20);
 
-/// Adds the tables and rows of a plain SQLite file to a database, while others use it
+/// Adds the tables and rows of a SQLite file to a database in the cluster
 ///
-/// An empty database gets the pages of the file, as with `restore`: it stays empty until the end, and is then
-/// an exact copy. The rest of this text is about other databases, leaders of C dqlite, and clients without
-/// the right write-pages.
+/// The command creates the tables that the database lacks. Existing tables keep their rows, and receive the
+/// file's rows in addition. An existing table must have every column that the same table has in the file. To
+/// replace the whole content of a database instead, use `dqlite restore`.
 ///
-/// This is not atomic: the rows are committed in many short transactions. Other clients see them appear, and
-/// other writers never wait for long. Tables that do not exist are created. Existing tables keep their rows
-/// and get those of the file in addition; they must have all columns of the file. If loaded rows violate a
-/// foreign key, the command says so. The exit code is then 1, unless the database is only a copy of the file:
-/// it was empty, or has no other tables and has got no row.
+/// A load is not atomic in general. The command commits the rows in many short transactions, so that
+/// applications can keep writing to the database without long waits. Those applications see the new rows
+/// appear gradually.
 ///
-/// At the end, the schema and all rows are read back and compared with the file. The exit code is 1 if they
-/// differ, also if another client has changed a new table or a loaded row meanwhile.
+/// A load into an empty database is atomic: the command copies the file page by page, and the database
+/// appears empty until it is an exact copy of the file. However, the command inserts rows in many
+/// transactions even into an empty database if the leader runs C dqlite, or if your TLS certificate lacks the
+/// access right named write-pages.
 ///
-/// If the command is interrupted, run it again: it continues where it ended. To give up instead, drop the
-/// table dqlite_load, in which it notes the progress. A file whose rows are all there adds nothing. If only
-/// some are, the command asks for --conflicts or --duplicates before it changes anything.
+/// After inserting the rows, the command reads the schema and the rows back, and compares them with the file.
+/// It exits with status 1 if they differ. That also happens if another client has changed a newly created
+/// table or a loaded row during the load.
 ///
-/// To replace the whole content of a database in a single transaction, use `restore`.
+/// If loaded rows violate a foreign key, the command reports the violation and exits with status 1. The exit
+/// status is 0, however, if the database merely mirrors a file that has the same violation. This is the case
+/// if the database was empty before the load, or if it has only the file's tables and the load added no row.
+///
+/// If a load is interrupted, run the same command again, and the load resumes where it stopped. The command
+/// records its progress in a table named dqlite_load in the destination database. To abandon an interrupted
+/// load, drop that table.
+///
+/// If the database already contains all rows of the file, a load adds nothing. If the database contains only
+/// some of the rows, the command stops before changing anything, and asks you to choose how to treat those
+/// rows with --conflicts or --duplicates.
+///
+/// Example: dqlite load -s 10.0.0.1:9001 shop orders.db
 #[derive(clap::Args)]
 pub struct LoadArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// Name of the database. It is created if it does not exist.
+    /// Name of the database that receives the rows. The database is created if it does not exist
     database: String,
-    /// Plain SQLite file, for instance from `backup`.
+    /// SQLite database file to read the tables and rows from, for example a file written by `dqlite backup`
     file: PathBuf,
-    /// Reaction to a row that violates a constraint, for instance because its key exists, or that is equal to
-    /// an existing row.
+    /// Action to take when a row of the file equals an existing row or violates a constraint, for example
+    /// because its primary key is already in use. The command can stop the load, skip the file's row, or
+    /// replace the existing row
     #[arg(long, value_name = "REACTION", default_value = "stop")]
     conflicts: Conflicts,
-    /// Add rows although the table has equal ones. A repeated load then adds all rows again.
+    /// Insert a row of the file even if the table already has an identical row. With this option, loading the
+    /// same file twice inserts its rows twice
     #[arg(long)]
     duplicates: bool,
     #[command(flatten)]
@@ -126,11 +140,11 @@ pub struct LoadArguments {
 /// Reaction to a row that violates a constraint.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Conflicts {
-    /// Stop. The rows before it stay.
+    /// Stop the load. Rows that were already committed stay in the database
     Stop,
-    /// Keep the existing row.
+    /// Skip the file's row, and keep the existing row
     Skip,
-    /// Replace the existing row.
+    /// Replace the existing row with the file's row
     Replace,
 }
 

@@ -33,26 +33,30 @@ const EXPLICIT: [&str; 5] = ["from_file", "from_backup", "to_database", "to_file
 /// Arguments that name source and destination.
 #[derive(clap::Args)]
 pub struct Operands {
-    /// Source: a plain SQLite file, for instance from `backup`.
+    /// Restore from this SQLite database file, for example a file written by `dqlite backup`
     #[arg(long, value_name = "FILE", required_unless_present_any = ["from_backup", "second"],
         conflicts_with_all = ["from_backup", "at", "index", "to_file"])]
     from_file: Option<PathBuf>,
-    /// Source: a continuous backup, in a directory or in s3://BUCKET/PREFIX. Needs --at or --index. In a
-    /// backup of all databases, name the folder of one, or use --all.
+    /// Restore from the continuous backup at PLACE, which is a directory or s3://BUCKET/PREFIX. Choose the
+    /// point in time with --at or --index. A backup of all databases has one subdirectory per database: give
+    /// that subdirectory as PLACE to restore one database, or use --all to restore every database
     #[arg(long, value_name = "PLACE", requires = "Moment")]
     from_backup: Option<String>,
     #[command(flatten)]
     moment: Moment,
-    /// Destination: a database of the cluster. It is created if it does not exist. The state of a continuous
-    /// backup passes through a file in TMPDIR.
+    /// Restore into this database of the cluster. The database is created if it does not exist. With
+    /// --from-backup, the command first rebuilds the database as a temporary file, so the directory named by
+    /// the environment variable TMPDIR needs enough free space
     #[arg(long, value_name = "NAME", requires = "servers", conflicts_with = "to_file",
         required_unless_present_any = ["to_file", "all", "second"])]
     to_database: Option<String>,
-    /// Destination: a plain SQLite file. Needs no cluster.
+    /// Restore a continuous backup into this local SQLite file instead of into a cluster. No cluster needs to
+    /// be running
     #[arg(long, value_name = "FILE")]
     to_file: Option<PathBuf>,
-    /// Destination: every database that the backup has at that time, under its own name and with its size
-    /// limit. Other databases of the cluster stay. After an interruption, run the same command again.
+    /// Restore every database that the continuous backup contains for the chosen point in time. Each database
+    /// gets its original name and its size limit, if it had one. Other databases in the cluster are not
+    /// changed. If the restore is interrupted, run the same command again
     #[arg(long, requires_all = ["servers", "from_backup"],
         conflicts_with_all = ["from_file", "to_database", "to_file"])]
     all: bool,
@@ -60,7 +64,9 @@ pub struct Operands {
     first: Option<String>,
     #[arg(hide = true, value_name = "ARGUMENT")]
     second: Option<PathBuf>,
-    /// Only for scripts that give source and destination without options: replace a database that has tables.
+    /// Allow the older syntax `dqlite restore -s ADDRESS PLACE --at TIME DATABASE`, in which PLACE is the
+    /// location of a continuous backup, to overwrite a database that has tables. This option exists for old
+    /// scripts. In new scripts, use --from-backup, --to-database and --yes instead
     #[arg(long, requires = "servers", conflicts_with_all = EXPLICIT)]
     replace: bool,
 }

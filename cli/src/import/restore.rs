@@ -68,19 +68,28 @@ const USAGE: &str = "dqlite restore [OPTIONS] -s <ADDRESS,...> --from-file <FILE
        dqlite restore [OPTIONS] -s <ADDRESS,...> --from-backup <PLACE> --at <TIME> --all
        dqlite restore [OPTIONS] --from-backup <PLACE> --at <TIME> --to-file <FILE>";
 
-/// Gives a database the content of a SQLite file, or a state of a continuous backup
+/// Restores a database from a SQLite file or from a continuous backup
 ///
-/// Until the last commit all clients read the old content, and whatever interrupts the command, the database
-/// has either the old content or the new one. Other writers wait meanwhile, or fail with "database is
-/// locked". A damaged file is refused, and the database keeps its content.
+/// A restore replaces the whole content of the destination. If the destination is a database that has tables,
+/// or a file that exists, the command asks for confirmation unless you pass --yes. To add tables and rows to
+/// a database instead of replacing its content, use `dqlite load`.
 ///
-/// The pages of the file are copied as they are, whatever its schema uses. If the command is interrupted in a
-/// new or empty database, run it again, and it continues. With a leader of C dqlite or without the right
-/// write-pages, the content is copied through SQL and compared, up to 480 MB.
+/// The restore of a database is atomic. Clients read the old content until the restore commits, and after an
+/// interruption the database has either all of the old content or all of the new content. During the restore,
+/// other writers wait or fail with "database is locked". If the source file is damaged, the command fails and
+/// the database keeps its content.
 ///
-/// A database that has tables, or a file that exists, is replaced only after a question, or with --yes.
+/// The command normally copies the pages of the source file unchanged, so the schema may use functions or
+/// extensions that the nodes do not have. If such a restore into a new or empty database is interrupted, run
+/// the same command again, and the restore resumes where it stopped.
 ///
-/// To add tables and rows to a database while others write, use `load`.
+/// If the leader runs C dqlite, or if your TLS certificate lacks the access right named write-pages, the
+/// command cannot copy database pages directly. It then copies the content with SQL statements, and compares
+/// the result with the source. This method is limited to 480 MB.
+///
+/// Example: dqlite restore -s 10.0.0.1:9001 --from-file shop.db --to-database shop
+///
+/// Example: dqlite restore --from-backup shop-backup --at now --to-file newest.db
 #[derive(clap::Args)]
 #[command(override_usage = USAGE)]
 pub struct RestoreArguments {
@@ -94,7 +103,7 @@ pub struct RestoreArguments {
     encryption: KeyArgument,
     #[command(flatten)]
     extensions: ExtensionArguments,
-    /// Replace a database or a file without a question.
+    /// Overwrite an existing database or file without asking for confirmation
     #[arg(long)]
     yes: bool,
     /// Print the result as JSON.

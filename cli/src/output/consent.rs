@@ -15,10 +15,11 @@ use super::progress::without_line;
 /// Options of commands that ask before they change something.
 #[derive(clap::Args)]
 pub struct Consent {
-    /// Answer the question with yes
+    /// Make the change without asking for confirmation
     #[arg(long)]
     pub yes: bool,
-    /// Print one JSON object. Without --yes it has the plan only, and the exit code is 1
+    /// Print the result as JSON, and never prompt for confirmation. If the change needs confirmation and
+    /// --yes is not given, the command only prints what it would do, and exits with status 1
     #[arg(long)]
     pub json: bool,
 }

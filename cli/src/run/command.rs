@@ -27,30 +27,50 @@ use crate::output::{CommandOutcome, failed, print_warning};
 const LOCK_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const LOCK_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
-/// Runs a program so that its SQLite can open link files, or on one machine at a time
+/// Runs a program with support for link files, and optionally with failover
 ///
-/// The program takes the place of this process, with preload.so in LD_PRELOAD, which its children inherit.
-/// Signals, descriptors, limits and the rest of the environment stay as they are.
-/// Preloading reaches a SQLite in a shared library. A program with its own SQLite must load the extension
-/// vfs.so instead, or use a mount. The exit code is that of the program, or 127 if it is not found, or 126 if
-/// it cannot be started.
+/// The command adds dqlite's library preload.so to LD_PRELOAD, so that the program and its child processes
+/// can open link files. Without --lock, the command then replaces itself with the program, like the shell's
+/// exec. Signal settings, file descriptors, resource limits and the other environment variables are passed on
+/// unchanged.
 ///
-/// With --lock, this process first waits for the lock, and then stays to renew it and to pass on signals. If
-/// it loses the lock, or the program its mount or link, it kills the program and all its children, and the
-/// exit code is 75. It preloads nothing if the libraries are not installed.
+/// Link files work under `dqlite run` only if the program uses SQLite as a shared library. A program that has
+/// SQLite built in must use a mount instead, or load dqlite's SQLite extension, vfs.so, itself.
+///
+/// With --lock, the command waits for the application lock before it starts the program. While the program
+/// runs, the command renews the lock and forwards signals to the program. If the lock is lost, or if the
+/// program's mount fails or its link file is replaced, the command kills the program and all its child
+/// processes, and exits with status 75.
+///
+/// The --lock option also works if the libraries for link files (preload.so and vfs.so) are not installed.
+/// The program then runs without support for link files, but can still use a mount.
+///
+/// The exit status of `dqlite run` is normally that of the program. It is 127 if the program is not found,
+/// and 126 if the program cannot be started.
+///
+/// Example: dqlite run -- sqlite3 notes.db "SELECT * FROM notes"
+///
+/// Example: dqlite run -s 10.0.0.1:9001 --lock shop -- gunicorn shop.wsgi
 #[derive(clap::Args)]
 #[command(mut_arg("certificate", |certificate| certificate.requires("lock")))]
 pub struct RunArguments {
-    /// Directory with preload.so and vfs.so. By default lib/dqlite in the prefix of this program
+    /// Directory that contains preload.so and vfs.so, the two libraries that let a program open link files.
+    /// The default is lib/dqlite under the installation prefix, for example /usr/local/lib/dqlite for
+    /// /usr/local/bin/dqlite
     #[arg(long, value_name = "DIRECTORY")]
     libraries: Option<PathBuf>,
-    /// Run the program only while no other `run` holds the lock of this database
+    /// Wait for the application lock of this database, and run the program only while holding that lock. If
+    /// you start the same command on several machines, one machine runs the program and the other machines
+    /// wait to take over
     #[arg(long, value_name = "DATABASE", requires = "servers", value_parser = NonEmpty::new())]
     lock: Option<String>,
-    /// Time after which a lock that was not renewed passes to a waiter: seconds, or as in 1m
+    /// Time after which the application lock expires if its holder has not renewed it, so that a waiting
+    /// `dqlite run` can take over. The range is 1s to 1h. A number without a unit means seconds
     #[arg(long, value_name = "DURATION", default_value = "10s", requires = "lock", value_parser = timeout)]
     lock_timeout: Duration,
-    /// Servers of the cluster that has the lock, with commas between them, or file://PATH of a cluster.yaml
+    /// Addresses of the nodes of the cluster that stores the application lock, separated by commas. This
+    /// option is used only with --lock. Alternatively, file://PATH reads the addresses from a cluster.yaml
+    /// file, which is go-dqlite's format for a list of nodes
     #[arg(
         short = 's',
         long,
@@ -62,7 +82,7 @@ pub struct RunArguments {
     servers: Vec<String>,
     #[command(flatten)]
     tls: TlsArguments,
-    /// The program and its arguments
+    /// Program to run, followed by its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "PROGRAM")]
     command: Vec<OsString>,
 }

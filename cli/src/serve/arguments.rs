@@ -20,126 +20,156 @@ use super::own_address;
 use crate::cluster::arguments::{TlsArguments, address, positive};
 use crate::extensions::ExtensionArguments;
 
-/// Runs a node, which creates a cluster or joins one
+/// Runs a node, which creates a new cluster or joins an existing one
 ///
-/// It runs until SIGTERM or Ctrl-C, and then hands leadership and vote over to another server. It tells
-/// systemd when it is ready (Type=notify): when it has the data of its cluster and gives votes, or when too
-/// few other servers run to elect a leader.
+/// The node runs in the foreground until it receives SIGTERM or you press Ctrl-C. Before it exits, the node
+/// hands its roles as leader and voter over to other nodes, if any can take them.
+///
+/// In a systemd unit with Type=notify, the node reports that it is ready once it has received the cluster's
+/// data and is able to vote. The node also reports that it is ready if too few other nodes are running to
+/// elect a leader, so that you can start the nodes of a stopped cluster one after another.
+///
+/// Example: dqlite serve --dir /var/lib/dqlite --cluster 10.0.0.1:9001,10.0.0.2:9001,10.0.0.3:9001
 #[derive(clap::Args)]
 pub struct ServeArguments {
-    /// Directory of this node, which is created if it does not exist
+    /// Data directory of this node. The directory is created if it does not exist
     #[arg(long, value_name = "DIR")]
     pub(super) dir: PathBuf,
-    /// Address at which the other servers and the clients reach this node, as in 10.0.0.1:9001. If it
-    /// changes, the node tells its cluster. With the name of a host, the node listens on the address of that
-    /// name. The default is the entry of --cluster that has the host name or a numeric address of this
-    /// machine
+    /// Address at which clients and the other nodes reach this node, for example 10.0.0.1:9001. If you give a
+    /// host name, the node listens on the IP address that the name resolves to. If you restart the node with
+    /// a different address, the node informs its cluster. The default is the entry in --cluster that matches
+    /// this machine's host name or one of its IP addresses
     #[arg(long, value_name = "ADDRESS", value_parser = address, required_unless_present = "cluster")]
     address: Option<String>,
-    /// All servers of the cluster: the same list for every node and every start. They found the cluster when
-    /// all of them run. A node with a new directory joins it, and takes the place of its former self. A name
-    /// may stand for several servers
+    /// Addresses of all nodes of the cluster, separated by commas. Give every node the same list at every
+    /// start. A new cluster is bootstrapped once all listed nodes are running. If the cluster already exists,
+    /// a node with an empty data directory joins it, and replaces any earlier node that had the same address.
+    /// One DNS name in the list may resolve to several nodes
     #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = address)]
     pub(super) cluster: Vec<String>,
-    /// Servers of an existing cluster that this node joins. Without --cluster and --join, a node with a new
-    /// directory creates a cluster alone
+    /// Addresses of nodes of an existing cluster that this node should join, separated by commas. If you give
+    /// neither --join nor --cluster, a node with an empty data directory bootstraps a new single-node cluster
     #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = address)]
     #[arg(conflicts_with = "cluster")]
     pub(super) join: Vec<String>,
-    /// Time limit for founding or joining at the first start. A number alone is seconds. The default is 30s
-    /// with --join, and no limit with --cluster
+    /// Maximum time that the node may take to bootstrap or join a cluster at its first start. A number
+    /// without a unit means seconds. The default is 30s with --join, and no limit with --cluster
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     join_timeout: Option<Duration>,
-    /// Address on which the node listens, if it is another one. 0.0.0.0:PORT means all interfaces
+    /// Local address on which the node accepts connections, if that differs from --address, for example
+    /// behind NAT. Use 0.0.0.0:PORT to listen on all network interfaces
     #[arg(long, value_name = "ADDRESS", value_parser = address)]
     pub(super) listen: Option<String>,
     #[command(flatten)]
     pub(super) tls: TlsArguments,
-    /// Rights of a client whose certificate has this name and is signed with the key of the cluster: admin,
-    /// write-pages, read-write, read-only or dump. As in shop=write-pages:shop,shop-*, they can be limited to
-    /// databases. May be repeated. Such lines in cluster.rights, beside cluster.crt, need no restart
+    /// Grant access to the client whose TLS certificate has the name NAME and is signed with the cluster's
+    /// key. RIGHTS is dump (take backups), read-only, read-write (write as a SQL client), write-pages (also
+    /// write through a link file or a mount) or admin. To restrict the client to certain databases, list them
+    /// after a colon: `reports=read-only:shop,blog` lets the client "reports" read the databases shop and
+    /// blog. In a database name, `*` matches any text. Repeat the option for each client
+    ///
+    /// To change rights without restarting the node, put the same NAME=RIGHTS lines into the file
+    /// cluster.rights, next to the node's certificate cluster.crt.
     #[arg(long, value_name = "NAME=RIGHTS", requires = "certificate", value_parser = rights)]
     allow: Vec<Allowed>,
-    /// Number of voters that the cluster should have. The same for all servers. The default is 3, or 5 or 7
-    /// if --cluster has that many servers
+    /// Number of voters that role management maintains. Give all nodes the same value. The default is 3, but
+    /// 5 if --cluster lists five or six nodes, and 7 if it lists more
     #[arg(long, value_name = "NUMBER", value_parser = positive())]
     voters: Option<u64>,
-    /// Number of stand-bys that the cluster should have. The same for all servers
+    /// Number of stand-bys that role management maintains, if there are enough nodes. Give all nodes the same
+    /// value
     #[arg(long, value_name = "NUMBER", default_value_t = 3)]
     standbys: u64,
-    /// Leave the roles of the servers to `assign`. A server that joins then remains a spare
+    /// Turn off role management. A node that joins the cluster then remains a spare until you change its role
+    /// with `dqlite assign`
     #[arg(long)]
     no_role_management: bool,
-    /// Time that a message takes to another server, from 1ms to 1h. A number alone is milliseconds. An
-    /// election begins 15 to 30 times this long after the leader has fallen silent; by default after 0.3
-    /// seconds, or later where delays were seen. All servers should have the same, and it can be changed one
-    /// by one
+    /// Expected one-way network latency between nodes, from 1ms to 1h. A number without a unit means
+    /// milliseconds. The voters start an election when they have not heard from the leader for 15 to 30 times
+    /// this value. Without this option, they wait 0.3 seconds, or longer if they have recently observed
+    /// delays. Give all nodes the same value; you can change it by restarting one node at a time
     #[arg(long, value_name = "DURATION", value_parser = latency)]
     network_latency: Option<Duration>,
-    /// Number of the rack or zone. The leader keeps the voters spread over the zones
+    /// Number that identifies this node's failure domain, such as its rack or availability zone. Role
+    /// management spreads the voters over as many failure domains as possible
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     failure_domain: u64,
-    /// Weight. Votes and the leadership move to servers with a lower weight, but zones come first
+    /// Weight of this node. Role management prefers nodes with a lower weight as voters and as the leader,
+    /// but spreading the voters over failure domains takes priority over weights
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     weight: u64,
-    /// Memory that requests, statements, rows and transactions of all clients may take, as in 2GiB. A number
-    /// alone is MiB. 0: no limit
+    /// Maximum memory that this node uses for the requests, statements, result rows and open transactions of
+    /// all clients together, for example 2GiB. The databases themselves do not count towards this budget. A
+    /// number without a unit means MiB. The value 0 sets no budget
     #[arg(long, value_name = "SIZE", default_value = "0", value_parser = mebibytes)]
     memory_budget: u64,
-    /// Keep the databases in a file and not in memory
+    /// Turn on disk mode: keep the databases in a file in the data directory instead of in memory
     #[arg(long)]
     disk_mode: bool,
-    /// Least number of transactions between two snapshots. The default is 1024, or --snapshot-trailing if
-    /// that is less. If neither is given, the size of the data decides
+    /// Minimum number of transactions between two snapshots. If you set only --snapshot-trailing, the
+    /// threshold is 1024 or the value of that option, whichever is smaller. If you set neither option, the
+    /// node chooses when to take snapshots based on the size of the databases
     #[arg(long, value_name = "NUMBER")]
     snapshot_threshold: Option<u32>,
-    /// Number of transactions that the log keeps before a snapshot, for servers that are behind. The default
-    /// is 8192, or --snapshot-threshold if that is more. If neither is given, the size of the data decides
+    /// Number of transactions that stay in the log after a snapshot has covered them, so that a lagging
+    /// follower can still catch up from the log. If you set only --snapshot-threshold, this number is 8192 or
+    /// the value of that option, whichever is larger. If you set neither option, the node chooses how much
+    /// log to keep based on the size of the databases
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(4..))]
     snapshot_trailing: Option<u32>,
-    /// Write snapshots without compression
+    /// Write snapshots uncompressed. By default, the node compresses its snapshots
     #[arg(long)]
     no_snapshot_compression: bool,
-    /// Refuse to start with damaged files, instead of setting them aside
+    /// Refuse to start if the data directory contains damaged files. By default, the node tries self-healing:
+    /// it moves the damaged files out of the way and fetches the missing data from the leader
     #[arg(long)]
     no_auto_recovery: bool,
-    /// Number of threads that execute SQL. The default is the number of processors, but at most 4
+    /// Number of threads that execute the SQL statements of clients. The default is the number of CPUs, but
+    /// at most 4
     #[arg(long, value_name = "NUMBER")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(CLIENT_THREADS_MAX)))]
     client_threads: Option<u32>,
     #[command(flatten)]
     pub(super) extensions: ExtensionArguments,
-    /// Grant no read leases to programs with their own SQLite: their reads take a round trip, and no write
-    /// waits for them. The setting of the leader applies
+    /// Do not grant read leases to SQLite programs. Each read transaction through a link file or a mount then
+    /// needs a network round trip, but writes never have to wait for a lease to end. This option takes effect
+    /// only while this node is the leader, so set it on all nodes
     #[arg(long)]
     no_read_leases: bool,
-    /// Write a transaction above 8 MiB as one log entry, and remove staged ones from the log, so that C
-    /// dqlite can start the directory
+    /// Keep the log readable by C dqlite. By default, the node splits a transaction larger than 8 MiB into
+    /// several log entries ("staging"), which C dqlite cannot read. With this option, the node writes each
+    /// transaction as one entry, and replaces the split transactions already in its log with a snapshot. Use
+    /// this option before you switch a node to C dqlite
     #[arg(long)]
     no_staging: bool,
-    /// Time within which the node reads its log and snapshots again, and replaces damaged ones. A number
-    /// alone is seconds. 0 turns this off. The default is a day
+    /// Time within which the node completes one scrub, in which it rereads its log and snapshots and replaces
+    /// damaged files. A number without a unit means seconds. The value 0 turns scrubbing off. The default is
+    /// one day
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     scrub_period: Option<Duration>,
-    /// Address at which the node answers HTTP requests: /metrics for Prometheus, /healthz and /readyz
+    /// Serve HTTP on this address, given as HOST:PORT. The paths are /metrics for Prometheus, /healthz for
+    /// liveness probes and /readyz for readiness probes. By default, the node does not serve HTTP
     #[arg(long, value_name = "ADDRESS")]
     metrics: Option<String>,
-    /// Time that a write waits for the open transaction of another client, as in 500ms. A number alone is
-    /// seconds. The default is 5s. The setting of the leader applies
+    /// Maximum time that a write waits for another client to release the write lock before it fails with
+    /// "database is locked", for example 500ms. A number without a unit means seconds. The default is 5s.
+    /// Only the current leader's value applies, so give all nodes the same value
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     busy_timeout: Option<Duration>,
-    /// Time without a request after which an open transaction is rolled back, so that others can write. A
-    /// number alone is seconds. The default, 0, is no limit
+    /// Roll back an open transaction if its client sends no request for this long, so that an idle client
+    /// cannot block other writers. A number without a unit means seconds. The default is 0, which means no
+    /// limit
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     transaction_timeout: Option<Duration>,
-    /// Time after which a request is reported as slow in the log. A number alone is milliseconds. 0 turns
-    /// this off
+    /// Log a warning for requests that take longer than this time. A number without a unit means
+    /// milliseconds. The value 0 turns these warnings off
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = milliseconds)]
     slow_requests: Duration,
-    /// Keep the text of SQL out of the log and of the tables about this node
+    /// Omit the text of SQL statements from the node's log messages and from the monitoring tables that
+    /// `dqlite status --table` prints. Use this option if statements can contain confidential data
     #[arg(long)]
     hide_sql: bool,
-    /// Print each event and each line of the log as a JSON object
+    /// Print each status message and log message as a JSON object on its own line
     #[arg(long)]
     pub(super) json: bool,
 }

@@ -19,19 +19,24 @@ use crate::output::{CommandOutcome, failed, printable};
 /// Maximum number of bytes that are read from the response body. A node responds with one line.
 const ANSWER_SIZE_MAX: u64 = 4096;
 
-/// Asks one node whether it is ready, as a health check of a container
+/// Checks whether one node is ready, for use as a container's health check
 ///
-/// This requests /readyz at the address for metrics. The exit code is 0 if the node has a leader, its data
-/// and its vote, and 1 otherwise. To check a whole cluster, use `status`.
+/// The command sends an HTTP request for /readyz to a node that was started with `dqlite serve --metrics`.
+/// The exit status is 0 if the node knows a leader, has received the cluster's data and, if it is a voter, is
+/// able to vote. Otherwise the exit status is 1. To check a whole cluster, use `dqlite status`.
+///
+/// Example: dqlite probe --metrics 127.0.0.1:9100
 #[derive(clap::Args)]
 pub struct ProbeArguments {
-    /// Address that `serve` has in its option of this name. 0.0.0.0 means this machine
+    /// HTTP address of the node to check, as given to `dqlite serve --metrics`. The host 0.0.0.0 means the
+    /// local machine
     #[arg(long, value_name = "ADDRESS", value_parser = address)]
     metrics: String,
-    /// Only ask whether the node works, with or without a leader: /healthz
+    /// Check only that the node is running and has not failed, even if the cluster has no leader. Use this
+    /// option for liveness probes. The command then requests the HTTP path /healthz instead of /readyz
     #[arg(long)]
     alive: bool,
-    /// Time limit for the answer: seconds, or as in 500ms
+    /// Maximum time to wait for the node's response, for example 500ms. A number without a unit means seconds
     #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = positive_duration)]
     timeout: Duration,
 }

@@ -78,8 +78,9 @@ const ATTEMPTS_MAX: u32 = 5;
 /// Options of `restore`, `load` and `database copy` for the way of the copy.
 #[derive(clap::Args, Default)]
 pub struct ImportOptions {
-    /// Copy through SQL even if the pages can be copied. This leaves out free pages, and the database keeps
-    /// its text encoding and auto_vacuum.
+    /// Copy the data with SQL statements instead of copying the source's database pages unchanged. Unused
+    /// pages of the source are then not copied, and the destination database keeps its own text encoding and
+    /// auto_vacuum setting
     #[arg(long)]
     sql: bool,
     /// Number of pages in each commit into an empty database.
