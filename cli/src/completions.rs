@@ -17,18 +17,18 @@ use crate::output::{CommandOutcome, failed};
 const LAST_SECTIONS: &str = r".SH ENVIRONMENT
 Every option can also come from a variable: DQLITE_SERVERS for \-\-servers, DQLITE_JOIN_TIMEOUT for
 \-\-join\-timeout, and so on.
-The command line wins.
+An option on the command line overrides its variable.
 LIBDQLITE_TRACE sets the level of the log: 1 debug, 2 info, 3 warnings, 4 errors.
 .SH EXIT STATUS
 .TP
 0
-Sound, or done.
+The command succeeded, or a check found no problem.
 .TP
 1
-Damaged, refused or failed.
+The command failed or was refused, or a check found a problem.
 .TP
 2
-Wrong usage, or a directory that cannot be read, for instance because a running node uses it.
+The arguments are wrong, or a data directory cannot be read, for instance because a running node uses it.
 .SH SEE ALSO
 .BR libdqlite (3),
 .BR dqlite\-data (5)
@@ -36,7 +36,7 @@ Wrong usage, or a directory that cannot be read, for instance because a running 
 
 /// Prints a tab-completion script for a shell such as bash
 ///
-/// Example: dqlite completions bash > ~/.local/share/bash-completion/completions/dqlite
+/// Example: `dqlite completions bash > ~/.local/share/bash-completion/completions/dqlite`
 #[derive(clap::Args)]
 pub struct CompletionsArguments {
     /// Shell for which to print the completion script

@@ -11,9 +11,15 @@ const LINE_WIDTH_MAX: usize = 110;
 /// An option that so many commands share is described once.
 const COMMON_FROM: usize = 3;
 
-const INTRODUCTION: &str = "`dqlite COMMAND --help` and the manual page `dqlite(1)` say more about each \
-    command. Every option can also come from [the environment](settings.md#environment-variables). Exit \
-    status: 0 success or healthy; 1 failed, refused or damaged; 2 wrong usage or unreadable input.";
+const INTRODUCTION: &str = "This page describes every command and option of the `dqlite` program. You can \
+    also read these descriptions with `dqlite COMMAND --help` or in the man page `dqlite(1)`.\n\n\
+    You can set every option through an [environment variable](settings.md#environment-variables) instead \
+    of on the command line. For example, `DQLITE_SERVERS` sets the option `--servers`.\n\n\
+    Unless its description says otherwise, a command exits with status 0 on success. The status is 1 if the \
+    command failed or found a problem, and 2 if the arguments are wrong or the input cannot be read.";
+
+const COMMON_INTRODUCTION: &str = "The options in the following table have the same meaning in several \
+    commands. The section for each command lists which of these options the command accepts.";
 
 /// Returns a command and all below it, in the order of the help text.
 fn with_subcommands(command: &Command) -> Vec<&Command> {
@@ -65,6 +71,15 @@ fn paragraph(text: &str) -> String {
     lines.join("\n") + "\n\n"
 }
 
+/// Returns a paragraph of a help text as Markdown. An example becomes a block, so that it is not wrapped.
+fn help_paragraph(text: &str) -> String {
+    let example = text.strip_prefix("Example: `").and_then(|rest| rest.strip_suffix('`'));
+    match example {
+        Some(command) if !command.contains('`') => format!("Example:\n\n```text\n{command}\n```\n\n"),
+        _ => paragraph(text),
+    }
+}
+
 /// Returns the section of a command, which only names the options whose rows are among `common`.
 fn section(command: &Command, common: &[String]) -> String {
     let name = command.get_bin_name().unwrap_or(command.get_name());
@@ -73,6 +88,9 @@ fn section(command: &Command, common: &[String]) -> String {
     let usage = command.clone().render_usage().to_string();
     let forms: Vec<&str> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
     text += &format!("```text\n{}\n```\n\n", forms.join("\n"));
+    // The first paragraph of the long description repeats the summary.
+    let description = command.get_long_about().map(ToString::to_string).unwrap_or_default();
+    text.extend(description.split("\n\n").skip(1).map(help_paragraph));
     let (shared, own): (Vec<&Arg>, Vec<&Arg>) =
         arguments(command).partition(|argument| common.contains(&row(argument)));
     if !own.is_empty() {
@@ -81,7 +99,10 @@ fn section(command: &Command, common: &[String]) -> String {
     if !shared.is_empty() {
         let names = shared.iter().filter_map(|option| option.get_long());
         let names: Vec<String> = names.map(|name| format!("`--{name}`")).collect();
-        text += &paragraph(&format!("[Common options](#common-options): {}.", names.join(", ")));
+        text += &paragraph(&format!(
+            "This command accepts these [common options](#common-options): {}.",
+            names.join(", ")
+        ));
     }
     text
 }
@@ -101,8 +122,9 @@ fn page(mut definition: Command) -> String {
     definition.build();
     let commands = with_subcommands(&definition);
     let common = common_rows(&commands);
-    let mut text = format!("# Commands\n\n<!-- Written by: {UPDATE} -->\n\n{}", paragraph(INTRODUCTION));
-    text += &format!("## Common options\n\n{}", table(&common.concat()));
+    let mut text = format!("# Commands\n\n<!-- Written by: {UPDATE} -->\n\n");
+    text.extend(INTRODUCTION.split("\n\n").map(paragraph));
+    text += &format!("## Common options\n\n{}{}", paragraph(COMMON_INTRODUCTION), table(&common.concat()));
     for command in commands {
         text += &section(command, &common);
     }

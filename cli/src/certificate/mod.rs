@@ -63,7 +63,7 @@ const COMMON_NAME_LEN_MAX: usize = 64;
 /// The command writes two files: a certificate and its private key. The key file is readable only by its
 /// owner. The command never overwrites an existing certificate or key.
 ///
-/// Example: dqlite certificate cluster
+/// Example: `dqlite certificate cluster`
 #[derive(clap::Args)]
 pub struct CertificateArguments {
     #[command(subcommand)]
@@ -82,7 +82,7 @@ enum CertificateKind {
 /// `dqlite serve` with --cert and --key. The files also work with go-dqlite. Keep the key secret, because
 /// anyone who has both files has full access to the cluster.
 ///
-/// Example: dqlite certificate cluster
+/// Example: `dqlite certificate cluster`
 #[derive(clap::Args)]
 struct ClusterCertificateArguments {
     /// DNS names and IP addresses to write into the certificate, separated by commas. One DNS name is
@@ -97,7 +97,7 @@ struct ClusterCertificateArguments {
     /// Write the certificate to PATH.crt and the private key to PATH.key
     #[arg(long, value_name = "PATH", default_value = "cluster", value_parser = stem())]
     out: PathBuf,
-    /// Print the result as JSON
+    /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
 }
@@ -109,7 +109,7 @@ struct ClusterCertificateArguments {
 /// either in its --allow options or in the file cluster.rights, which is in the same directory as the
 /// cluster's certificate.
 ///
-/// Example: dqlite certificate client shop --database shop
+/// Example: `dqlite certificate client shop --database shop`
 #[derive(clap::Args)]
 struct ClientCertificateArguments {
     /// Name that identifies the client to the nodes, for example "reports". Like a DNS name, it may contain
@@ -124,7 +124,8 @@ struct ClientCertificateArguments {
     /// Access level of the client. Each level includes the previous ones: dump (take backups), read-only (run
     /// queries), read-write (write as a SQL client), write-pages (write through a link file or a mount), and
     /// admin (administer the cluster). The default is write-pages with --database, and read-only otherwise.
-    /// The level is not stored in the certificate: the command prints how to configure it on the nodes
+    /// The level is not stored in the certificate, so the command prints instructions for configuring it on
+    /// the nodes
     #[arg(long, value_name = "RIGHTS", value_parser = str::parse::<Right>)]
     rights: Option<Right>,
     /// File with the cluster's certificate, as created by `dqlite certificate cluster`. If the file contains
@@ -142,7 +143,7 @@ struct ClientCertificateArguments {
     /// client
     #[arg(long, value_name = "PATH", value_parser = stem())]
     out: Option<PathBuf>,
-    /// Print the result as JSON
+    /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
 }

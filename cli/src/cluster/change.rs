@@ -53,7 +53,7 @@ const LATE_SHARE: u32 = 8;
 pub struct ChangeArguments {
     #[command(flatten)]
     pub cluster: ClusterArguments,
-    /// Print the result as JSON
+    /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
 }

@@ -18,8 +18,8 @@ pub struct Consent {
     /// Make the change without asking for confirmation
     #[arg(long)]
     pub yes: bool,
-    /// Print the result as JSON, and never prompt for confirmation. If the change needs confirmation and
-    /// --yes is not given, the command only prints what it would do, and exits with status 1
+    /// Print the result as one JSON object, and never prompt for confirmation. If the change needs
+    /// confirmation and --yes is not given, the command only prints what it would do, and exits with status 1
     #[arg(long)]
     pub json: bool,
 }

@@ -29,7 +29,7 @@ use crate::extensions::ExtensionArguments;
 /// data and is able to vote. The node also reports that it is ready if too few other nodes are running to
 /// elect a leader, so that you can start the nodes of a stopped cluster one after another.
 ///
-/// Example: dqlite serve --dir /var/lib/dqlite --cluster 10.0.0.1:9001,10.0.0.2:9001,10.0.0.3:9001
+/// Example: `dqlite serve --dir data --cluster 10.0.0.1:9001,10.0.0.2:9001,10.0.0.3:9001`
 #[derive(clap::Args)]
 pub struct ServeArguments {
     /// Data directory of this node. The directory is created if it does not exist
@@ -106,9 +106,11 @@ pub struct ServeArguments {
     /// Turn on disk mode: keep the databases in a file in the data directory instead of in memory
     #[arg(long)]
     disk_mode: bool,
-    /// Minimum number of transactions between two snapshots. If you set only --snapshot-trailing, the
-    /// threshold is 1024 or the value of that option, whichever is smaller. If you set neither option, the
-    /// node chooses when to take snapshots based on the size of the databases
+    /// Minimum number of transactions between two snapshots. Even after that many, the node waits until the
+    /// log has grown by at least 8 MiB (more for large databases), or by four times as many transactions as
+    /// --snapshot-trailing. If you set only --snapshot-trailing, the threshold is 1024 or the value of that
+    /// option, whichever is smaller. If you set neither option, the node chooses when to take snapshots based
+    /// on the size of the databases
     #[arg(long, value_name = "NUMBER")]
     snapshot_threshold: Option<u32>,
     /// Number of transactions that stay in the log after a snapshot has covered them, so that a lagging
