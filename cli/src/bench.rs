@@ -144,8 +144,8 @@ async fn measure(arguments: &BenchArguments, database: &Database) -> Result<[Mea
     let sql = format!("CREATE TABLE {TABLE} (id INTEGER PRIMARY KEY, value BLOB)");
     match database.execute(&sql, params![]).await {
         Err(Error::Sql(refusal)) if foreign_messages::is_existing_table(&refusal.message) => {
-            let text = "another benchmark runs in this database, or was interrupted. In the second case, \
-                        enter in the shell";
+            let text = "another benchmark is running in this database, or an earlier one was interrupted. If \
+                        no benchmark is running, enter in the shell";
             bail!("{text}: DROP TABLE {TABLE}");
         }
         Err(error @ Error::Unknown(_)) => return Err(left.after(explained(error))),

@@ -145,7 +145,7 @@ fn variable_warning(name: &str, known: &[String], is_service: bool) -> Option<Va
     let advice = match meant {
         Some(meant) => format!("Did you mean {meant}?"),
         None if is_service && upper.starts_with("DQLITE_") => {
-            "--help lists the options, and each has one.".into()
+            "Variables are named after the options in --help, as in DQLITE_CERT for --cert.".into()
         }
         None => return None,
     };

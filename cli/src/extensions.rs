@@ -30,8 +30,8 @@ impl ExtensionArguments {
     pub fn load(&self) -> Result<()> {
         if cfg!(target_feature = "crt-static") && !self.extensions.is_empty() {
             bail!(
-                "this program is linked statically, and so cannot load extensions: use the one of a \
-                        package or of `make install`"
+                "this program is linked statically, and so cannot load extensions: use a dqlite executable \
+                 from a package or from `make install`"
             );
         }
         for argument in &self.extensions {

@@ -73,7 +73,10 @@ pub fn link_uri(path: &Path) -> Option<Uri> {
 /// different name. The user then probably means the linked database.
 pub fn refuse_link_as_database(name: &str) -> Result<()> {
     let Some(linked) = other_database_at(name) else { return Ok(()) };
-    Err(anyhow!("{name} is a link to the database {linked}: name that. Nothing was changed"))
+    Err(anyhow!(
+        "{name} is a link to the database {linked}: give the name of that database instead of the link \
+         file's path. Nothing was changed"
+    ))
 }
 
 /// Prints a warning in the case in which [`refuse_link_as_database`] fails. This is for subcommands that must

@@ -117,14 +117,17 @@ enum CliCommand {
     Completions(completions::CompletionsArguments),
 }
 
-const ABOUT: &str = "SQL shell for dqlite clusters, and commands for the people who run them";
+const ABOUT: &str = "SQL shell and administration tool for dqlite clusters";
 
 /// Introduction of the manual page and of the long help text.
-const DESCRIPTION: &str = "If the first argument is no command, the program is an SQL shell for a \
-    database of a running cluster. It reads statements, which end with a semicolon, and commands, which \
-    begin with a dot; .help lists them. In a script it stops at the first error.\n\n\
-    The program also works with the clusters and data directories of dqlite in C, and takes the options of \
-    go-dqlite's program of the same name. dqlite-dir is another name for it.";
+const DESCRIPTION: &str = "If the first argument is not the name of a command, dqlite opens a SQL shell on \
+                           one database of a running cluster. The shell reads SQL statements, which end with \
+                           a semicolon, and dot commands such as .help, which lists all dot commands. When \
+                           the shell runs a script, it stops at the first error.\n\n\
+                           The dqlite program also works with the clusters and data directories of C dqlite, \
+                           and accepts the options of go-dqlite's shell, which is also called dqlite. You \
+                           can also run this program under the name dqlite-dir.\n\n\
+                           Example: `dqlite -s 10.0.0.1:9001 shop \"SELECT * FROM orders\"`";
 
 /// The headings of the help text, each with its subcommands in the order in which they are listed.
 const GROUPS: &[(&str, &[&str])] = &[
@@ -147,7 +150,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
     ("Databases", &["database", "backup", "restore", "load", "bench"]),
     ("SQLite programs", &["link", "run", "mount"]),
-    ("Data directories of nodes that do not run", &["check", "repair", "recover"]),
+    ("Data directories of stopped nodes", &["check", "repair", "recover"]),
     ("This program", &["completions"]),
 ];
 
@@ -215,10 +218,14 @@ fn help(command: &clap::Command) -> String {
         text += "\n";
     }
     text + &format!(
-        "{program} COMMAND --help describes a command. Exit codes: 0 sound, or done; 1 damaged, refused or\n\
-         failed; 2 wrong usage, or not readable. Every option can also come from the environment:\n\
-         DQLITE_SERVERS stands for --servers, and so on.\n\n\
-         Arguments of the SQL shell:\n{{positionals}}\n\nOptions of the SQL shell:\n{{options}}\n"
+        "Run {program} COMMAND --help for a description of a command, with an example.\n\n\
+         The exit status is 0 on success, 1 if the command failed or found a problem, and 2 if the\n\
+         arguments are wrong or a data directory cannot be read.\n\n\
+         Every option can also come from the environment. For example, DQLITE_SERVERS sets --servers.\n\n\
+         Arguments of the SQL shell:\n\
+         {{positionals}}\n\n\
+         Options of the SQL shell:\n\
+         {{options}}\n"
     )
 }
 

@@ -221,7 +221,7 @@ impl MountArguments {
     /// Fails if an option could have no effect, or if a link or a parameter is given twice.
     fn validate(&self) -> Result<()> {
         if self.rights().user != geteuid().as_raw() && !self.allow_other {
-            bail!("--owner names another user, whom only --allow-other admits: add it");
+            bail!("--owner names another user, who can access the mount only if you add --allow-other");
         }
         for (position, link) in self.links.iter().enumerate() {
             if self.links[..position].iter().any(|other| other.path == link.path) {
@@ -251,22 +251,21 @@ fn owner(text: &str) -> Result<(u32, u32)> {
     };
     let account = account.ok().flatten();
     let user_id = user.parse().ok().or(account.as_ref().map(|account| account.uid.as_raw()));
-    let user_id = user_id.with_context(|| format!("there is no user {user:?}: give its number"))?;
+    let user_id = user_id
+        .with_context(|| format!("there is no user {user:?}: check the name, or give a numeric user id"))?;
     let group_id = match group {
         // The user of a container often has no account on this machine. Such a user usually has a group with
         // the same number.
         None => account.map_or(user_id, |account| account.gid.as_raw()),
         Some(group) => {
             let by_name = || Some(Group::from_name(group).ok()??.gid.as_raw());
-            group
-                .parse()
-                .ok()
-                .or_else(by_name)
-                .with_context(|| format!("there is no group {group:?}: give its number"))?
+            group.parse().ok().or_else(by_name).with_context(|| {
+                format!("there is no group {group:?}: check the name, or give a numeric group id")
+            })?
         }
     };
     if user_id == u32::MAX || group_id == u32::MAX {
-        bail!("{} is no valid number of a user or a group", u32::MAX);
+        bail!("{} is not a valid user id or group id", u32::MAX);
     }
     Ok((user_id, group_id))
 }

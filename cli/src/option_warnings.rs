@@ -48,13 +48,13 @@ const UNUSED_OPTION_RULES: &[UnusedOptionRule] = &[
         command: "serve",
         unused: &["standbys"],
         applies: |given| given.get_flag("no_role_management"),
-        reason: "--no-role-management leaves the roles to `assign`",
+        reason: "with --no-role-management, you set the roles yourself with `assign`",
     },
     UnusedOptionRule {
         command: "serve",
         unused: &["voters"],
         applies: |given| given.get_flag("no_role_management") && !given.contains_id("cluster"),
-        reason: "--no-role-management leaves the roles to `assign`",
+        reason: "with --no-role-management, you set the roles yourself with `assign`",
     },
     UnusedOptionRule {
         command: "backup",
@@ -66,13 +66,13 @@ const UNUSED_OPTION_RULES: &[UnusedOptionRule] = &[
         command: "backup",
         unused: &["part-size"],
         applies: |given| text(given, "continuous").is_some_and(|place| !place.starts_with("s3://")),
-        reason: "only a bucket gets files in parts",
+        reason: "it applies only to backups in S3, which are uploaded in parts",
     },
     UnusedOptionRule {
         command: "backup",
         unused: &["servers", "timeout", "cert", "key", "max-age"],
         applies: inspects_backup,
-        reason: "`backup list` and `backup verify` ask no cluster",
+        reason: "`backup list` and `backup verify` do not connect to a cluster",
     },
     UnusedOptionRule {
         command: "backup",
@@ -84,7 +84,8 @@ const UNUSED_OPTION_RULES: &[UnusedOptionRule] = &[
         command: "restore",
         unused: &["servers"],
         applies: restores_into_file,
-        reason: "a file is written. For a database, use --from-backup and --to-database",
+        reason: "the destination is a local file. To restore into a database, use --from-backup and \
+                 --to-database",
     },
     UnusedOptionRule {
         command: "restore",
@@ -96,7 +97,7 @@ const UNUSED_OPTION_RULES: &[UnusedOptionRule] = &[
         command: "restore",
         unused: &["replace"],
         applies: |given| !given.contains_id("at") && !given.contains_id("index"),
-        reason: "a file replaces a database after a question, or with --yes",
+        reason: "to replace a database with the content of a file, confirm at the prompt or with --yes",
     },
     UnusedOptionRule {
         command: "load",
@@ -108,7 +109,7 @@ const UNUSED_OPTION_RULES: &[UnusedOptionRule] = &[
         command: "link",
         unused: &["refuse-copies"],
         applies: |given| parameter_names(given).any(|name| name == COPIES),
-        reason: "-p copies takes its place",
+        reason: "-p copies overrides it",
     },
     UnusedOptionRule {
         command: "link",
@@ -116,7 +117,7 @@ const UNUSED_OPTION_RULES: &[UnusedOptionRule] = &[
         applies: |given| {
             parameter_names(given).collect::<HashSet<_>>().len() < parameter_names(given).count()
         },
-        reason: "a later one with the same name takes its place",
+        reason: "a parameter is given twice, and only its last value is used",
     },
     UnusedOptionRule {
         command: "mount",

@@ -79,7 +79,10 @@ impl Amount {
         let Amount { name, unit, usual } = self;
         let example = if matches!(*unit, "MiB" | "bytes") { "500MB or 2GiB" } else { "500ms, 30s or 12h" };
         (number != 0.0 && !usual.contains(&number)).then(|| {
-            format!("{name} {number} means {number} {unit}. To be sure, add a unit, as in {example}")
+            format!(
+                "{name} {number} means {number} {unit}. If you meant something else, add a unit, as in \
+                 {example}"
+            )
         })
     }
 }

@@ -300,8 +300,8 @@ impl Announcements {
         }
         drop(all);
         let reason = format!(
-            "a new connection may belong to a former holder of the lock, and the successor's `dqlite run` \
-             does not tell. {FENCED_SETUP}"
+            "a new connection may belong to a former holder of the lock, and the new holder's `dqlite run` \
+             has not said whether its own program opened the connection. {FENCED_SETUP}"
         );
         log::not_fenced(&String::from_utf8_lossy(&token.database), &reason);
         Ok(token)

@@ -174,7 +174,10 @@ impl MountConnection {
         self.take_snapshot()?;
         // The reader may have asked for the size already, and would consider a file of another size damaged.
         if self.state.pages != shown_pages {
-            self.break_down(error(IOERR_READ, "it has changed since it was opened without locks"));
+            self.break_down(error(
+                IOERR_READ,
+                "it has changed since it was opened without locks, as with immutable=1",
+            ));
         }
         Ok(())
     }
@@ -763,8 +766,8 @@ impl MountConnection {
             }
             _ if self.broken().is_some() => REOPEN,
             FileUsage::BeforeWal => {
-                "the program finds no WAL beside the file, as with a bind mount of this one file. Give it \
-                the directory of the mount"
+                "the program finds no WAL beside the file, as with a bind mount of this one file. Make the \
+                 whole directory of the mount available to the program"
             }
             _ => {
                 "the program uses the file without holding its locks. A transaction that began before fork() \

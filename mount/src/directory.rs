@@ -174,7 +174,7 @@ impl DatabaseDirectory {
         if std::mem::replace(&mut *self.last_stale.lock(), (inode, caller)) == (inode, caller) {
             log::say_once(
                 "refused: a program uses a file without its name, as through a bind mount of one database. \
-                Give it the directory above the mount",
+                 Bind-mount the parent directory of the mount point instead",
             );
         }
     }
@@ -497,10 +497,10 @@ impl DatabaseDirectory {
         let (database, status) = self.ask(&name.database, Duration::ZERO)?;
         if status.is_stored() {
             let checked = match database.seems_damaged.load(Ordering::SeqCst) {
-                true => {
-                    Err("a program may take it for damaged, but it is not. `dqlite database drop` removes it"
-                        .into())
-                }
+                true => Err("a program may be removing the database because it appeared corrupt after an \
+                             error, but the database is not damaged. If you do want to delete it, use \
+                             `dqlite database drop`"
+                    .into()),
                 false => self.copied_links.check_removal(&database.name, caller),
             };
             let token = self.token_for_removal(caller.process(), &database.name);

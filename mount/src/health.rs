@@ -72,7 +72,7 @@ impl Health {
             return Ok(());
         }
         self.check(cluster).map_err(|problem| {
-            log::say_once(&format!("a probe fails: {problem}"));
+            log::say_once(&format!("a health check has failed: {problem}"));
             Errno::NOLINK
         })
     }
@@ -98,7 +98,11 @@ impl Health {
 
     fn check(&self, cluster: Option<&MountedDatabases>) -> Result<(), String> {
         if self.is_stopped.load(Ordering::SeqCst) {
-            return Err("`dqlite mount` has ended, and programs wait for the next one: start it".into());
+            return Err(
+                "`dqlite mount` has ended, and programs wait for the mount to return: start `dqlite mount` \
+                 again"
+                    .into(),
+            );
         }
         // The liveness probe fails only for problems that a restart of the mount would fix.
         let Some(cluster) = cluster else { return Ok(()) };
@@ -118,7 +122,9 @@ pub fn probe(directory: &Path, only_alive: bool, timeout: Duration) -> Result<()
         Some(Ok(problem)) => problem.trim().into(),
         Some(Err(error)) => match error.kind() {
             ErrorKind::NotFound | ErrorKind::NotADirectory => "this is not the DIR of a running mount".into(),
-            ErrorKind::NotConnected => "its processes have ended: start it, and restart its programs".into(),
+            ErrorKind::NotConnected => "its processes have ended: start `dqlite mount` again, and restart \
+                the programs that use the mount"
+                .into(),
             _ => error.to_string(),
         },
         None => format!("no answer within {timeout:?}"),

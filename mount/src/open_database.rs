@@ -464,7 +464,11 @@ impl OpenDatabase {
         log::commit_failed(name, error);
         let is_awaited = || request.check_awaited().is_ok() && !request.device.has_ended();
         while error.code == UNKNOWN && self.database.limits.commit_timeout.is_none() && is_awaited() {
-            log::commit_waits(name, "its outcome cannot be found out: kill the program, and check its data");
+            log::commit_waits(
+                name,
+                "its outcome cannot be determined: kill the program, and check in the database whether the \
+                 transaction was committed",
+            );
             thread::sleep(WAIT_PERIOD);
         }
         match error.code {

@@ -78,7 +78,10 @@ pub fn answer(name: &str, asker: CallingThread, directory: &DatabaseDirectory, h
     let has_opened = database.was_opened_below(asker);
     let is_used = has_opened || !own.is_empty();
     if is_used && !asker.is_seen() && directory.announcements.newest(&database.name).is_none() {
-        let reason = format!("a hidden `dqlite run --lock` has not announced its token. {FENCED_SETUP}");
+        let reason = format!(
+            "the mount cannot see the process of a `dqlite run --lock`, and has not received a fencing token \
+             from that process. {FENCED_SETUP}"
+        );
         log::not_fenced(&database.name, &reason);
     }
     if health.is_link_replaced(&database.name) {

@@ -63,7 +63,10 @@ impl WatchedLink {
         let shown = self.path.display();
         let directory = self.path.ancestors().skip(1).find_map(|ancestor| ancestor.canonicalize().ok());
         if directory.is_some_and(|directory| directory.starts_with(mount_point)) {
-            return Err(format!("the link {shown} would be inside the mount: name the program's own path"));
+            return Err(format!(
+                "the link {shown} would be inside the mount: give the path at which the program expects its \
+                 database file"
+            ));
         }
         let created = self.create_symbolic_link(mount_point, owner);
         // A file in the link's place gets a marker too, because an application that has started before the
@@ -121,8 +124,9 @@ impl WatchedLink {
             Err(_) if self.path.is_dir() => format!("{shown} is a directory: name the file of the database"),
             Err(error) if error.kind() == ErrorKind::InvalidInput => format!(
                 "{shown} is not a link to the database {database:?}, so writes to it are not replicated. \
-                 Stop the program, bring the file in with `dqlite restore` if it has the data to keep, move \
-                 it away with its -wal and -shm, and start or reload the mount"
+                 Stop the program. If the file has data that you want to keep, import it with `dqlite \
+                 restore`. Then move the file away with its -wal and -shm files, and start or reload the \
+                 mount"
             ),
             Err(error) if error.kind() == ErrorKind::NotFound => format!(
                 "the link {shown} to the database {database:?} is gone, so the program may create a local \

@@ -578,7 +578,8 @@ impl PeerTask {
         loop {
             if let Some((difference, answerer)) = writing.take_difference() {
                 if let Err(error) = self.send_difference(stream, difference, answerer).await {
-                    tracing::warn!(to = %self.to, %error, "a difference cannot be sent");
+                    tracing::warn!(to = %self.to, %error, "a difference cannot be sent (the changed pages \
+                        that a follower needs to catch up)");
                     return if error.kind() == io::ErrorKind::UnexpectedEof {
                         PeerError::Closed
                     } else {

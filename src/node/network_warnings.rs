@@ -45,8 +45,8 @@ pub fn watch(
         if let Some(mark) = directory.encryption_mark() {
             let text = format!(
                 "this node had TLS at an earlier start and now runs without: its connections are not \
-                 encrypted, and whoever reaches it may do everything. Give it its certificate and key. If \
-                 this is intended, the warning ends when the marker file {} is gone",
+                 encrypted, and anyone who can reach it has full access. Start the node with its certificate \
+                 and key. If this is intended, the warning ends when the marker file {} is gone",
                 mark.display()
             );
             records.journal.alert(text);
@@ -54,7 +54,8 @@ pub fn watch(
         return;
     };
     if let Err(error) = directory.set_encryption_mark() {
-        tracing::warn!(%error, "cannot note that this node has TLS");
+        tracing::warn!(%error, "cannot record in the data directory that this node uses TLS, so a later \
+                                start without TLS will cause no warning");
     }
     records.tls.get_or_init(|| tls.clone());
     clients.spawn(follow_rights(tls.clone(), records.clone()));

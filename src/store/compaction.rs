@@ -56,7 +56,8 @@ impl SnapshotWriter {
         }
         if let Err(error) = self.try_compact(request) {
             if !self.cancelled.load(Ordering::Relaxed) {
-                tracing::warn!(%error, "the log of a bulk load stays until later snapshots replace it");
+                tracing::warn!(%error, "cannot replace the log of a bulk load with a snapshot, so that log \
+                    uses disk space until later snapshots replace it");
                 self.scrub.hurry();
             }
         }

@@ -905,7 +905,8 @@ fn write_again(file: &dyn WritableFile, content: &[u8], path: &Path) -> io::Resu
     match file.write_at(content, 0) {
         Err(e) if is_no_space(&e) => {
             let path = path.display();
-            tracing::warn!(%path, "no space to rewrite a file: it is durable unless a sync failed before");
+            tracing::warn!(%path, "no space to rewrite a file as a precaution, so it is only synced. This is \
+                safe unless an earlier sync of the file has failed");
             Ok(())
         }
         written => written,

@@ -459,7 +459,7 @@ impl SegmentWorker {
                 }
                 state.space_is_low |= matches!(error, Error::NoSpace(_));
                 if !had_failed {
-                    tracing::warn!(%error, "cannot prepare a spare segment");
+                    tracing::warn!(%error, "cannot prepare a spare segment file for future log entries");
                 }
                 state.no_spare = Some(error.clone());
                 (state.space_is_low && !was_low).then_some(StoreEvent::SpaceLow { error })

@@ -294,7 +294,7 @@ impl LogWriter {
     fn complete_metadata(&mut self) -> Result<(), Error> {
         match self.metadata.complete(&*self.fs, &self.dir) {
             Err(error) if error.is_shortage() => {
-                tracing::warn!(%error, "cannot reserve space for the next vote");
+                tracing::warn!(%error, "cannot reserve disk space for recording this node's next vote");
                 Ok(())
             }
             completed => completed,
@@ -386,7 +386,8 @@ impl LogWriter {
         self.queue.release(requests.iter().map(|(.., size)| size).sum());
         if let Some((_, seq, _)) = requests.first() {
             if self.shortages.count() {
-                tracing::warn!(%error, "cannot append to the log, dropping entries until there is space");
+                tracing::warn!(%error, "cannot append to the log, so this node neither stores nor \
+                    acknowledges new entries until there is space");
             }
             let stored = Index(self.next_index.0 - 1);
             (self.on_event)(StoreEvent::Full { seq: *seq, stored, error });

@@ -75,8 +75,8 @@ impl Authority {
     pub fn read(certificate: &Path, key: &Path, now_s: i64) -> Result<Authority> {
         if !certificate.exists() && !key.exists() {
             bail!(
-                "there is no {}. Name the files of the cluster with --cert and --key. For a new cluster, \
-                 `certificate cluster` makes them",
+                "there is no {}. Give the cluster's certificate and key with --cert and --key. For a new \
+                 cluster, create these files with `certificate cluster`",
                 certificate.display()
             );
         }
@@ -88,13 +88,17 @@ impl Authority {
         let path = certificate.display();
         let end = parse_certificate(own)?.not_after;
         if end.unix_s <= now_s {
-            bail!("{path} has expired on {}: replace it first", end.text);
+            bail!(
+                "{path} has expired on {}: renew the cluster's certificate before you sign client \
+                 certificates with it",
+                end.text
+            );
         }
         let constraints = extension(own, BASIC_CONSTRAINTS).map(|value| value.parts()).unwrap_or_default();
         if !constraints.first().is_some_and(|is_ca| is_ca.tag == BOOLEAN && is_ca.content != [0]) {
             bail!(
-                "{path} may not sign others, because it lacks CA:TRUE. Name the certificate of the cluster \
-                 or of its authority"
+                "{path} may not sign other certificates, because it lacks CA:TRUE. Use --cert to give the \
+                 certificate of the cluster or of its certificate authority"
             );
         }
         let names = extension(own, ALTERNATIVE_NAMES).map(|value| value.parts()).unwrap_or_default();

@@ -219,10 +219,13 @@ pub fn run(arguments: &CertificateArguments) -> CommandOutcome {
                 }
                 (Some(allow), Some(file)) => {
                     println!("Give both to the client. Its rights are in {file}: {}", printable(&allow));
-                    println!("They apply to every certificate with this name, in place of an --allow.");
                     println!(
-                        "Every node needs that file beside its certificate and named like it, and reads it \
-                         without a restart."
+                        "These rights apply to every certificate with this name, and override any --allow \
+                         for it."
+                    );
+                    println!(
+                        "Copy the rights file to every node, next to the node's certificate (cluster.rights \
+                         for cluster.crt). The nodes read the file without a restart."
                     );
                 }
             }

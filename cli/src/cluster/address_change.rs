@@ -96,8 +96,8 @@ impl MoveArguments {
         if let Some(SurveyedMember { server: other, .. }) = survey.members.iter().find(has_address) {
             let command = change.command("move", &format!("--force {} ADDRESS", other.id));
             bail!(
-                "server {} has the address {address}. First remove it, or give it its new address or an \
-                 unused one: {command}",
+                "server {} has the address {address}. First remove that server, or move that server to its \
+                 own new address or to an unused address: {command}",
                 other.id
             );
         }
@@ -122,8 +122,8 @@ impl MoveArguments {
         }
         if !belongs(&view, server, survey) {
             bail!(
-                "the node at {address} has other servers than this cluster. If it has only missed changes, \
-                 use --force"
+                "the node at {address} has a different member list than this cluster, so it may belong to \
+                 another cluster. If the node has only missed membership changes, use --force"
             );
         }
         let old = member(survey, &server.address)?;
@@ -134,7 +134,8 @@ impl MoveArguments {
             Some(old) if old.0 != id || Some(&old) == new.as_ref() => Ok(()),
             _ => Err(anyhow!(
                 "a node of this cluster still answers at {}, so the one at {address} may be a copy of it. \
-                 Stop one of the two. If they are the same node or different servers, use --force",
+                 Stop one of the two nodes. If both addresses lead to the same process, or if the two nodes \
+                 have different ids, use --force",
                 server.address
             )),
         }

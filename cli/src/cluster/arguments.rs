@@ -326,7 +326,8 @@ pub fn find<'a>(servers: &'a [Server], wanted: &str) -> Result<&'a Server> {
         // example that of a server that has left the cluster.
         (None, Some(found)) if wanted.contains(char::is_alphabetic) => Ok(found),
         (_, Some(other)) => Err(anyhow!(
-            "{wanted} may also mean {}, whose id the shell prints as a hexadecimal number. Use the address",
+            "{wanted} may also mean {}, because the SQL shell prints node ids in hexadecimal. Use the \
+             address of the node instead of its id",
             other.address
         )),
         (None, None) => {

@@ -208,7 +208,7 @@ impl ClusterChange<'_> {
         };
         anyhow!(
             "{subject} may have been {participle}, or may be when the cluster has a leader again: {cause}. \
-             Look before you go on: {}",
+             Check the state of the cluster before you continue: {}",
             self.command("status", "")
         )
     }
@@ -219,7 +219,8 @@ impl ClusterChange<'_> {
     pub async fn assign(&self, server: &Server, role: Role, is_reachable: bool) -> Result<()> {
         let command = |role| self.command("assign", &format!("{} {}", server.id, role_name(role)));
         let _left = Leftover::new(format!(
-            "{} may have another role than before. To go on: {}. To give it its old role back: {}",
+            "{} may have another role than before. To complete the change: {}. To give it its old role back: \
+             {}",
             server.address,
             command(role),
             command(server.role)
@@ -298,8 +299,8 @@ impl ClusterChange<'_> {
         }
         Err(anyhow!(
             "it has not received the data of the cluster, and has shown no progress for {} s. A higher \
-             --timeout gives it more time. But if its node was created with another id than {}, it \
-             never will",
+             --timeout gives it more time. But if its node was created with another id than {}, the node \
+             will never receive the data",
             limit.as_secs_f64(),
             server.id
         ))
@@ -392,7 +393,7 @@ impl ClusterChange<'_> {
 pub fn reason(error: &Error) -> String {
     match error.sql() {
         Some(refusal) if foreign_messages::is_change_in_progress(&refusal.message) => {
-            "another change of the servers is in progress. Try again when it has ended".into()
+            "another membership change is in progress. Try again when it has ended".into()
         }
         _ => explain(error).trim_end_matches('.').to_owned(),
     }

@@ -63,8 +63,9 @@ fn describe(members: &[SurveyedMember], domains: &HashMap<u64, u64>) -> Option<S
         );
     } else {
         text += &format!(
-            "Each domain must have fewer than half of the voters. Role management sees to that if the other \
-             domains have enough servers. Without role management: {} assign --help",
+            "Each domain must have fewer than half of the voters. Role management moves the votes \
+             automatically if the other domains have enough servers. If role management is off, see: {} \
+             assign --help",
             program_name()
         );
     }

@@ -165,7 +165,8 @@ impl Drain {
         let address = &server.address;
         let command = change.command("weight", &format!("{} {weight}", server.id));
         let left = Leftover::new(format!(
-            "{address} may have the highest weight until it stops. To give it its old one back: {command}"
+            "{address} may still have the maximum weight, which drain sets temporarily. To restore the \
+             previous weight, restart the node or run: {command}"
         ));
         let drain = async {
             // While the roles change, a leader with automatic role management briefly sees one voter too many
@@ -369,7 +370,7 @@ impl Describe {
             match &member.answer {
                 Ok((view, _)) => Ok((member.server.clone(), view.clone())),
                 Err(reason) => Err(anyhow!(
-                    "{} does not answer: {reason}. What the others know: {}",
+                    "{} does not answer: {reason}. To see what the other nodes know about it: {}",
                     member.server.address,
                     cluster.command("status", "")
                 )),

@@ -149,7 +149,7 @@ impl Add {
             }
             if server.id == *id || server.address == *address {
                 let command = change.command("remove", &server.id.to_string());
-                bail!("{known}. If that one is gone: {command}");
+                bail!("{known}. If that server is gone permanently, remove it first: {command}");
             }
         }
         let (view, _) = ask(&change.client, address).await.reword(|reason| {
@@ -160,7 +160,8 @@ impl Add {
         if !view.servers.is_empty() && !view.servers.iter().any(is_member) {
             bail!(
                 "{address} belongs to another cluster. {} To add it here, stop it, rename its directory, \
-                 which may be the only copy of that data, and start it with a new one and an id other than 1",
+                 which may be the only copy of that data, and start it with an empty data directory and an \
+                 id other than 1",
                 belongs_to(&view)
             );
         }
@@ -262,8 +263,9 @@ impl Assign {
         let servers = change.client.servers().await.map_err(|error| left.after(anyhow!(reason(&error))))?;
         if let Some(now) = servers.iter().find(|other| other.id == server.id && other.role != role) {
             bail!(
-                "{} was a {} for a moment, and is a {} now: the leader manages the roles. Change the numbers \
-                 --voters and --standbys of `dqlite serve`, or which servers get a vote first: {}",
+                "{} was a {} for a moment, and is a {} now: the leader manages the roles. To get more or \
+                 fewer voters or stand-bys, change --voters or --standbys of `dqlite serve`. To influence \
+                 which servers become voters, change their weights: {}",
                 server.address,
                 role_name(role),
                 role_name(now.role),

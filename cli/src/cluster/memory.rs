@@ -63,8 +63,9 @@ pub async fn findings(client: &Client, reports: &[FetchedTable]) -> MemoryFindin
             let connections = client.status_of(address, "dqlite_connections").await.unwrap_or_default();
             let list = if size > limit { &mut found.problems } else { &mut found.warnings };
             list.push(format!(
-                "The clients of {address} hold {} of {} MiB of memory for {content}. {}The largest holder is \
-                 refused more, and is evicted if others need the memory.",
+                "The clients of {address} hold {} of {} MiB of memory for {content}. {}When the limit is \
+                 reached, the client that holds the most is refused more memory, and is evicted \
+                 (disconnected) if other clients need the memory.",
                 size >> 20,
                 limit >> 20,
                 largest_holder(&connections, &column).unwrap_or_default()

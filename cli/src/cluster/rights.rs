@@ -26,15 +26,15 @@ use crate::cluster::status_tables::{FetchedTable, text_of};
 pub fn problems(reports: &[FetchedTable]) -> Vec<String> {
     let files = differences(reports, "rights_digest").map(|places| {
         format!(
-            "The servers have different files of rights, so clients gain or lose rights with another leader. \
-             Copy the right file to all of them. One is at {places}."
+            "The servers have different files of rights, so a client's rights can change when another leader \
+             is elected. Copy the correct rights file to all servers. One is at {places}."
         )
     });
     let options = differences(reports, "allow_digest").map(|places| {
         format!(
-            "The servers give different rights with --allow, so clients gain or lose rights with another \
-             leader. Start all with the same options, or put those names into the file of rights, which \
-             needs no restart. One set is at {places}."
+            "The servers give different rights with --allow, so a client's rights can change when another \
+             leader is elected. Start all servers with the same options, or list those clients in the rights \
+             file, which needs no restart. One set is at {places}."
         )
     });
     // The checksum of the options leaves out rights that the file overrides. So different files can make
@@ -56,8 +56,8 @@ fn uncopied_file(reports: &[FetchedTable], path: &Path) -> Option<String> {
     let is_in_use = servers_by(reports, "rights_digest").contains_key(&rights_digest(listed.iter()));
     (!is_in_use && !reports.is_empty()).then(|| {
         format!(
-            "No server has the rights that {} has on this machine. If they shall apply, copy the file beside \
-             the certificate of every node.",
+            "No server has the rights that {} has on this machine. To apply these rights, copy the file to \
+             every node, next to the node's certificate.",
             path.display()
         )
     })

@@ -324,17 +324,22 @@ fn problems(survey: &ClusterSurvey, details: &StatusDetails, lost_majority: Opti
         let own = view.servers.iter().find(|server| server.address == *address);
         let moved = own.and_then(|own| list.iter().find(|listed| listed.id == own.id));
         let is_related = view.servers.iter().any(is_member);
-        problems.push(if let Some(Server { id, address: old, .. }) = moved && is_related {
-            format!(
-                "{address} runs as server {id}, which the cluster has at {old}. It is moving or is a copy, \
-                 and its log says which. See also: {} move --help",
-                crate::output::program_name()
-            )
-        } else if is_related {
-            format!("{address} was removed from this cluster. {REMOVED}")
-        } else {
-            format!("{address} is not in this cluster. {}", belongs_to(view))
-        });
+        problems.push(
+            if let Some(Server { id, address: old, .. }) = moved
+                && is_related
+            {
+                format!(
+                    "{address} runs as server {id}, but the cluster has recorded that server at {old}. \
+                     Either the node is changing its address, or its data directory is a copy. The node's \
+                     log messages say which. See also: {} move --help",
+                    crate::output::program_name()
+                )
+            } else if is_related {
+                format!("{address} was removed from this cluster. {REMOVED}")
+            } else {
+                format!("{address} is not in this cluster. {}", belongs_to(view))
+            },
+        );
     }
     problems
 }
@@ -342,16 +347,18 @@ fn problems(survey: &ClusterSurvey, details: &StatusDetails, lost_majority: Opti
 /// Returns the consequences and the advice for a survey that has found several clusters.
 fn split_advice(survey: &ClusterSurvey) -> String {
     if survey.clusters[1..].iter().all(|cluster| cluster.is_left_out) {
-        return "Clients follow the first one if they reach it, and it lacks what was written to the \
-                servers that it has left out. Add those to the first one, and they rejoin it. \"Lost \
-                commits\" in recovery.md shows how to read the writes that they then set aside."
+        return "Clients use the first cluster if they can reach it. That cluster lacks any writes made on \
+                the servers that its recovery left out. Add those servers to the first cluster with `dqlite \
+                add`. They then rejoin it and set aside their own writes. \"Lost commits\" in recovery.md \
+                shows how to read those writes."
             .into();
     }
     let followed = if survey.is_tie() { "neither" } else { "the first one" };
     format!(
-        "What is written to one is not in the other. Clients that name these servers follow {followed}. If \
-         both are wanted, name the servers of only one. Otherwise save the databases of the unwanted one \
-         with `{} backup`, stop its nodes, rename their directories, and let them join with new ones.",
+        "What is written to one cluster is not in the other. Clients that name these servers follow \
+         {followed}. If you want both clusters, give each client the addresses of only one. Otherwise save \
+         the databases of the unwanted cluster with `{} backup`, stop its nodes, rename their data \
+         directories, and let the nodes join with empty directories.",
         crate::output::program_name()
     )
 }
@@ -407,15 +414,17 @@ fn foreign_problem(Foreign { address, cluster, is_left_out }: &Foreign) -> Strin
     let id = cluster.map(|id| format!(", {id}")).unwrap_or_default();
     if *is_left_out {
         return format!(
-            "{address} was left out when this cluster was recovered, and runs the former one{id}. It \
-             rejoins once you add it with `dqlite add`; see \"Members that were left out\" in recovery.md. \
-             If it does not, stop it, rename its directory, and let it join with a new one."
+            "{address} was left out when this cluster was recovered, and still runs the cluster from before \
+             the recovery{id}. It rejoins once you add it with `dqlite add`; see \"Members that were left \
+             out\" in recovery.md. If it does not, stop it, rename its directory, and let it join with a new \
+             one."
         );
     }
     format!(
-        "{address} has the directory of another cluster{id}, and does not count for this one. Start it with \
-         its own directory, or rename this one and let it join with a new one. But if that cluster has taken \
-         over the address, leave its node alone, and start the server of this one at another address."
+        "{address} has the directory of another cluster{id}, and does not count for this one. Start the node \
+         with the correct data directory, or rename the wrong directory and let the node join with an empty \
+         one. If the address now belongs to the other cluster, leave that node alone, and start this \
+         cluster's server at another address."
     )
 }
 
@@ -440,8 +449,9 @@ fn differences(found: &[Server], expected: &[Server]) -> String {
 }
 
 /// Advice for a node that still runs although its server was removed from the cluster.
-pub const REMOVED: &str = "Stop its node. To let it join again, rename its directory, and start it with \
-    a new one and the other servers in --cluster or --join. Without them it may found a second cluster.";
+pub const REMOVED: &str = "Stop its node. To let it join again, rename its directory, and start it with a \
+                           new one and the other servers in --cluster or --join. Without either option, the \
+                           node may bootstrap a second cluster.";
 
 /// Returns a sentence that lists the servers which a node knows, to show which cluster the node belongs to.
 pub fn belongs_to(view: &ServerView) -> String {

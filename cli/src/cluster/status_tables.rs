@@ -135,8 +135,8 @@ pub fn lost_commits(reports: &[FetchedTable]) -> Vec<String> {
         let directories = text_of(report, "lost_commits")?;
         Some(format!(
             "Acknowledged writes may be lost: {} had committed entries that a leader lacked, and keeps them \
-             in {directories}. To read them and end this alarm, move that out of its data directory, and see \
-             \"Lost commits\" in recovery.md.",
+             in {directories}. To read them and end this alarm, move the named directories out of the node's \
+             data directory, and see \"Lost commits\" in recovery.md.",
             report.address
         ))
     };
@@ -164,8 +164,8 @@ pub fn unusable_files(reports: &[FetchedTable]) -> Vec<String> {
     let problem = |report: &FetchedTable| {
         let reason = text_of(report, "unusable_file")?;
         Some(format!(
-            "{} keeps the old content of a changed file, and would not start again until that is corrected: \
-             {reason}",
+            "{} cannot load a changed certificate, key or rights file, and keeps using the old content of \
+             that file. Correct the file, or the node's next start will fail: {reason}",
             report.address
         ))
     };

@@ -204,8 +204,8 @@ fn print_loss(directory: &Path, contents: &DirectoryContents, identity: &Directo
         }
         println!(
             "A start keeps the whole log, up to index {}. If there are other voters, the server gives no\n\
-             vote until its leader has brought it up to date: then just start the node, unless most of the\n\
-             voters have lost the same.",
+             vote until its leader has brought it up to date. So you can just start the node, unless\n\
+             most of the voters have the same damage.",
             contents.last_index
         );
         return;

@@ -218,8 +218,9 @@ fn choose<'a>(
         && let Some(second) = candidates.iter().find(|candidate| candidate.identity.split_brain.is_some())
     {
         bail!(
-            "{} has a second cluster, whose log cannot be compared with the others. Leave it out, and keep \
-             it: what it has acknowledged is nowhere else",
+            "{} has a second cluster, whose log cannot be compared with the others. Omit that directory from \
+             --from, but do not delete it: it has the only copy of the writes that the second cluster \
+             acknowledged",
             second.directory.display()
         );
     }
@@ -245,7 +246,8 @@ fn choose<'a>(
     match candidates.iter().find(|candidate| canonical_path(&candidate.directory) == canonical_path(wanted)) {
         None => Err(anyhow!("the directory of --keep is not one of those after --from")),
         Some(found) if found.rank() < best.rank() => Err(anyhow!(
-            "{} is behind {}: what only the latter has would be lost. Leave --keep out",
+            "{} is behind {}: the transactions that are only in the second directory would be lost. Omit \
+             --keep to recover from the newest log",
             found.shown(),
             best.shown()
         )),
@@ -315,7 +317,12 @@ fn write(kept: &CandidateDirectory, configuration: &Configuration, purpose: Purp
             .and_then(|()| {
                 kept.identity.forms.iter().try_for_each(|form| form.write(directory, own, &listed))
             })
-            .reword(|error| format!("{error}. The log has the new list already: run the command again"))?;
+            .reword(|error| {
+                format!(
+                    "{error}. The new list of servers is already in the log. Correct the problem, and run \
+                     the command again to finish the recovery"
+                )
+            })?;
         Ok(recovered)
     });
     return_to_owner(directory);

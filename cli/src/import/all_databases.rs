@@ -261,7 +261,7 @@ impl AllDatabases<'_> {
                 }))
             }
             None if pass == Pass::Compare => Ok(RestoreStatus::Differs),
-            None => Err(anyhow!("another client has created tables in it meanwhile. Stop that")),
+            None => Err(anyhow!("another client has created tables in it meanwhile. Stop that client")),
         }
     }
 
@@ -300,7 +300,7 @@ impl AllDatabases<'_> {
                 let cause = outage.map_or("", |outage| outage.trim_end_matches('.'));
                 let cause = if cause.is_empty() { String::new() } else { format!(": {cause}") };
                 Some(format!(
-                    "could not restore {missing}{cause}. Mend the cause, and run the same command again"
+                    "could not restore {missing}{cause}. Correct the problem, and run the same command again"
                 ))
             }
             None if done.clone().next().is_none() => Some(format!(

@@ -219,7 +219,8 @@ pub async fn properties(reader: &mut Transaction, source: &SourceFile) -> Result
     }
     for SourceTable { name, .. } in source.tables.iter().filter(|table| table.columns.len() >= COLUMNS_MAX) {
         notes.push(format!(
-            "Only the columns of {name} are carried over: it has too many for a row id beside them"
+            "Only the columns of {name} are carried over: the table has too many columns to copy its row ids \
+             as well"
         ));
     }
     Ok(notes)

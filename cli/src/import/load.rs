@@ -254,7 +254,8 @@ impl Load {
         let file = path.display().to_string();
         if plan::names(&source.objects).contains(plan::TABLE) {
             return Err(anyhow!(
-                "{file} was copied during a load, and has its table dqlite_load: use restore"
+                "{file} was copied from a database during an unfinished load, and contains the progress \
+                 table dqlite_load. To import this file, use restore"
             )
             .into());
         }
@@ -556,7 +557,7 @@ impl Load {
                 return Ok(None);
             }
             return Err(SqlWorkError::Other(anyhow!(
-                "the same file is loaded by another command at this time"
+                "another command is loading the same file into this database at the moment"
             )));
         }
         if let Err(error) = route.insert(&mut transaction, batch).await {

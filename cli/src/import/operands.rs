@@ -112,7 +112,10 @@ impl Operands {
             }
             (_, Some((location, target)), _, Some(file)) => Ok(Job::BackupToFile { location, target, file }),
             (_, Some((location, target)), ..) if self.all => Ok(Job::BackupToCluster { location, target }),
-            _ => Err(anyhow!("name a source and a destination, as --help shows")),
+            _ => Err(anyhow!(
+                "give a source (--from-file or --from-backup) and a destination (--to-database, --to-file or \
+                 --all)"
+            )),
         }
     }
 

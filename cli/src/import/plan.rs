@@ -44,8 +44,9 @@ pub const TABLE: &str = "dqlite_load";
 /// which adds rows even if the table has equal rows, and is 0 otherwise.
 const DATABASE: &str = "sqlite_master";
 const OTHER_FILE: &str = "the load of another file has not ended, or this file has changed since its load \
-    began. Continue with the file as it was, or load into a new database. To give up, enter DROP TABLE \
-    dqlite_load: the rows so far stay, without the triggers, views and virtual tables of their file";
+                          began. Repeat the unfinished load with its original file, or load into a new \
+                          database. To give up, enter DROP TABLE dqlite_load: the rows so far stay, without \
+                          the triggers, views and virtual tables of their file";
 
 /// The content of `dqlite_load` when this run started: which tables get rows, and how far earlier runs have
 /// come.

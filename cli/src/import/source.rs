@@ -114,11 +114,13 @@ impl SourceFile {
         shows_progress: bool,
     ) -> Result<SourceFile> {
         if is_link_file(path) {
-            let problem = "is a link to a database of a cluster, and has no data: `backup` copies that";
+            let problem = "is a link to a database of a cluster, and has no data: use `backup` to copy the \
+                           linked database into a SQLite file";
             bail!("{name} {problem}");
         }
         if path.is_file() && File::open(path).is_ok_and(|file| is_encrypted(&file)) {
-            let remedy = "`restore` takes its key with --encryption-key, and `age --decrypt` opens it";
+            let remedy = "give its key to `restore` with --encryption-key, or decrypt the file with `age \
+                          --decrypt`";
             bail!("{name} is encrypted: {remedy}");
         }
         let _progress = ProgressLine::new(&format!("checking {name}"), shows_progress);

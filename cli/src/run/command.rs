@@ -137,8 +137,9 @@ impl RunArguments {
         };
         if let Some(asker) = launch::daemon_client(&self.command) {
             print_warning(&format!(
-                "{asker} may only ask a daemon to run the program, which would survive the loss of the lock. \
-                 Put `dqlite run --lock` inside the container or unit, directly before the program"
+                "{asker} may start the program through a daemon. `dqlite run` cannot kill such a program, so \
+                 it would keep running after the loss of the lock. Put `dqlite run --lock` inside the \
+                 container or unit, directly before the program"
             ));
         }
         if launch::hides_token(&self.command) {

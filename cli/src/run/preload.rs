@@ -30,8 +30,8 @@ pub fn libraries(given: Option<&Path>) -> Result<PathBuf> {
         |directory: &&PathBuf| [PRELOADED, EXTENSION].iter().all(|name| directory.join(name).is_file());
     candidates.iter().find(is_complete).cloned().with_context(|| {
         format!(
-            "{} lacks {PRELOADED} or {EXTENSION}. `make install` and the package dqlite-vfs install \
-             them; --libraries names another directory",
+            "{} lacks {PRELOADED} or {EXTENSION}. `make install` and the package dqlite-vfs install these \
+             libraries. If they are in another directory, give it with --libraries",
             printable(&candidates[0].to_string_lossy())
         )
     })
@@ -58,7 +58,10 @@ pub fn preloading(directory: &Path) -> Result<Vec<(&'static str, OsString)>> {
     let has =
         |characters: &[u8]| directory.as_os_str().as_bytes().iter().any(|byte| characters.contains(byte));
     if has(b":;") {
-        bail!("the dynamic linker takes no path with : or ; such as {}", directory.display());
+        bail!(
+            "the dynamic linker cannot load libraries from a path that contains : or ; such as {}",
+            directory.display()
+        );
     }
     // A space separates the entries of `LD_PRELOAD`, but not those of `LD_LIBRARY_PATH`.
     Ok(if has(b" ") {

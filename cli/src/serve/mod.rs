@@ -89,8 +89,8 @@ impl ServeArguments {
                 "{listen} is in use. Either this node runs already, or another program uses the address"
             ),
             (_, Some(StartObstacle::Bind(ErrorKind::AddrNotAvailable))) => format!(
-                "this machine does not have the address {listen}. If a router leads from there to this one, \
-                 name its own address with --listen"
+                "this machine does not have the address {listen}. If that address is forwarded to this \
+                 machine, as with NAT, give a local address with --listen"
             ),
             (_, Some(StartObstacle::Locked)) => {
                 format!("a running node uses {dir}. Each node needs a directory of its own")
@@ -151,7 +151,9 @@ fn stop_signals() -> Result<watch::Receiver<()>> {
     std::thread::spawn(move || {
         for (number, _) in signals.forever().filter(|signal| *signal != SIGHUP).enumerate() {
             if number > 0 {
-                eprintln!("dqlite: ended by a second signal, without handing anything over");
+                eprintln!(
+                    "dqlite: ended by a second signal, before the handover to other nodes had finished"
+                );
                 exit(CommandOutcome::Bad as i32);
             }
             sender.send_replace(());
@@ -195,7 +197,7 @@ async fn serve(arguments: &ServeArguments, stops: &mut watch::Receiver<()>) -> R
         // The node has stopped because another cluster counts it as a member. A restart would not help, and
         // the message already says what to do.
         Some(fault) if arguments.dir.join(starting::OTHER_CLUSTER_MARK).exists() => Err(anyhow!(fault)),
-        Some(fault) => Err(anyhow!("{fault}. Start the node again when this is mended")),
+        Some(fault) => Err(anyhow!("{fault}. Start the node again after you have corrected the problem")),
         None => stopped,
     }
 }

@@ -51,10 +51,12 @@ pub fn run(arguments: &ProbeArguments) -> CommandOutcome {
             return CommandOutcome::Good;
         }
         Ok((503, reason)) => format!("the node is not {state}: {}", reason.trim()),
-        Ok((status, _)) => format!("{metrics} is no node: it answers with the HTTP status {status}"),
+        Ok((status, _)) => format!(
+            "{metrics} is not the metrics address of a dqlite node: it answers with the HTTP status {status}"
+        ),
         Err(error) => format!(
-            "no answer from {metrics}: {error}. A node answers at the address of its --metrics, from when it \
-             has found its cluster"
+            "no answer from {metrics}: {error}. Check that the node was started with this address in \
+             --metrics. A new node answers there only after it has found its cluster"
         ),
     };
     failed(false, &printable(&problem))

@@ -102,11 +102,13 @@ async fn until_pointless(node: &Node, arguments: &ServeArguments) -> Option<&'st
             // Loading ends by itself, and may be the reason why no leader has replied in time.
             (None, _) if is_loading => undecided_since = Instant::now(),
             (None, _) if is_late || !can_elect && node.leader().is_none() => return Some(NO_LEADER),
-            (Some(_), None) => return Some("Its cluster does not list it."),
+            (Some(_), None) => return Some("The node is not in its cluster's member list."),
             // A spare neither replicates the log nor votes, so there is nothing to wait for.
             (Some(_), Some(own)) if own.role == Role::Spare => return None,
             (Some(_), Some(own)) if own.address == node.address() => undecided_since = Instant::now(),
-            (Some(_), Some(_)) if is_late => return Some("Its cluster has it at another address."),
+            (Some(_), Some(_)) if is_late => {
+                return Some("The cluster has recorded a different address for this node.");
+            }
             _ => {}
         }
     }

@@ -42,7 +42,8 @@ pub struct PragmaFindings {
 impl PragmaFindings {
     /// Describes each index that could not be compared with its table, together with the reason.
     pub fn unchecked_indexes(&self) -> impl Iterator<Item = String> {
-        let reason = "this SQLite computes other keys; if your program's does too, run REINDEX there";
+        let reason = "this SQLite computes other keys; if PRAGMA integrity_check also fails in your \
+                      application, run REINDEX there";
         let differing = self.differing.iter().map(move |name| format!("index {name} ({reason})"));
         let without_texts = self.without_texts.iter();
         differing.chain(

@@ -185,7 +185,7 @@ fn check_tables(
         }
         // The pragma would take a name that starts like a number for the maximum number of errors to report.
         if table.name.trim_start_matches(['+', '-']).starts_with(|first: char| first.is_ascii_digit()) {
-            unchecked.push(table.with_reason("SQLite cannot check it without the others"));
+            unchecked.push(table.with_reason("SQLite cannot check it separately from the other tables"));
             continue;
         }
         let findings = integrity_reports::run(db, pragma, Some(&text(&table.name)))?;

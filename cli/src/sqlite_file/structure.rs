@@ -47,7 +47,10 @@ pub fn check(db: &Connection) -> Result<(), FileCheckError> {
     // An empty name gives a temporary database, whose file disappears however the process ends.
     let mut copy = Connection::open("")?;
     back_up(db, &mut copy).map_err(|error| {
-        FileCheckError::Failed(format!("it needs a temporary copy, whose place TMPDIR can change: {error}"))
+        FileCheckError::Failed(format!(
+            "it needs a temporary copy, which could not be written (set TMPDIR to use another directory): \
+             {error}"
+        ))
     })?;
     check_in_place(&copy)
 }

@@ -64,7 +64,8 @@ fn load_extension() -> Result<&'static Library, String> {
         return Ok(extension);
     }
     let path = beside_this_library("vfs.so").ok_or("the preloaded library cannot find its directory")?;
-    let loaded = Library::load(&path).map_err(|reason| format!("{reason}. It belongs beside preload.so"))?;
+    let loaded = Library::load(&path)
+        .map_err(|reason| format!("{reason}. Install vfs.so in the same directory as preload.so"))?;
     Ok(EXTENSION.get_or_init(|| loaded))
 }
 

@@ -62,8 +62,8 @@ impl MissingToken {
             TokenSearchError::UnreadableGuard => Some(format!("this process is not fenced, because {cause}")),
             TokenSearchError::Hidden if self.discovers_lock() => Some(format!(
                 "database {name:?} has a lock of `dqlite run --lock`, but this process is not fenced: it has \
-                 no DQLITE_LOCK_TOKEN, and {cause}. If the process runs below that lock, pass the variable \
-                 on to it, or use a mount"
+                 no DQLITE_LOCK_TOKEN, and {cause}. If the process was started under that lock, pass the \
+                 variable on to it, or use a mount"
             )),
             TokenSearchError::Hidden => None,
         }

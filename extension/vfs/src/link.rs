@@ -86,8 +86,8 @@ impl Link {
         let write_warning = original.map(|original| {
             format!(
                 "{} is a copy of the link {original}, and no copy of the data: it leads to the same database \
-                 {:?} of the cluster, so a write changes the original. `dqlite backup` copies the data; \
-                 `dqlite link` makes this path a link of its own",
+                 {:?} of the cluster, so a write changes the original. `dqlite backup` makes a real copy of \
+                 the data. If you want a second link file at this path, create it with `dqlite link`",
                 path.display(),
                 uri.name
             )
@@ -262,7 +262,8 @@ impl LinkRecord {
 pub fn replaced(link: &Path) -> String {
     format!(
         "{} has been a link to a cluster, and is a local file now: what is written to it is NOT replicated. \
-         `dqlite link --move` moves it in. If it shall stay local, remove {}",
+         `dqlite link --move` moves the file's data into the cluster. To keep using the file without \
+         replication, remove {}",
         link.display(),
         record_path(link).display()
     )

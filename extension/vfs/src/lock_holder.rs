@@ -46,7 +46,7 @@ pub fn refuse_local_file(token: &FencingToken, path: &Path) -> String {
     }
     format!(
         "its link to a cluster was replaced or removed, and a program under `dqlite run --lock` must not \
-         write to a local file in its place. If the file shall be local, remove {}",
+         write to a local file in its place. To use the file without replication, remove {}",
         record_path(path).display()
     )
 }

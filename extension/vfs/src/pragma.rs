@@ -36,9 +36,9 @@ pub enum Treatment {
 }
 
 /// Warning for an application that asks for `locking_mode=EXCLUSIVE`.
-pub const EXCLUSIVE_WARNING: &str = "locking_mode stays normal for a database of a cluster. This connection \
-    keeps other writers out from its first write on, but not readers, and not across a change of the leader. \
-    For an attached file, name it in the pragma";
+pub const EXCLUSIVE_WARNING: &str = "locking_mode stays normal for a database of a cluster. After its first \
+    write, this connection still blocks other writers until the leader changes, but it never blocks readers. \
+    To set the mode of an attached local file, use PRAGMA SCHEMA.locking_mode";
 
 /// Returns how to handle `PRAGMA name = value`. `has_attached` says whether the connection has attached
 /// databases, for which the pragma may also be meant.

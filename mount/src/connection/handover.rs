@@ -54,7 +54,10 @@ impl MountConnection {
         if !self.has_ticket() {
             return cause;
         }
-        error(UNKNOWN, format!("an earlier worker may have committed the transaction: {cause}"))
+        error(
+            UNKNOWN,
+            format!("the mount's previous worker process may have committed the transaction: {cause}"),
+        )
     }
 
     /// Rebuilds a connection from the record of an earlier worker, which may have died at any moment. Sends

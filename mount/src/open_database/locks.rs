@@ -141,7 +141,10 @@ impl OpenDatabase {
         let _state = self.state.lock();
         let lock @ MainLock { turn: NameTurn::Needed, .. } = self.main_lock() else { return Ok(()) };
         if !self.name.take_turn(self.identity.serial, TURN_TIMEOUT) {
-            log::refused(&self.database.name, "another program has stopped while it opened this very path");
+            log::refused(
+                &self.database.name,
+                "timed out waiting for another program, which has stalled while opening the same path",
+            );
             return Err(Errno::TIMEDOUT);
         }
         self.set_main_lock(MainLock { turn: NameTurn::Held, ..lock });

@@ -135,8 +135,11 @@ impl ControlChannel {
         let channel = self.clone();
         spawn("dqlite/channel", move || {
             while let Some((bytes, descriptors)) = channel.receive_bytes() {
-                let unknown =
-                    |error| ControlMessage::Failed(format!("it is of an incompatible release ({error})"));
+                let unknown = |error| {
+                    ControlMessage::Failed(format!(
+                        "the mount's other process runs an incompatible release of dqlite ({error})"
+                    ))
+                };
                 deliver(Some((serde_json::from_slice(&bytes).unwrap_or_else(unknown), descriptors)));
             }
             deliver(None);

@@ -143,7 +143,8 @@ impl MountDescriptors {
         let excess = self.devices.len().saturating_sub(DEVICES_MAX);
         if excess > 0 {
             log::say(&format!(
-                "closing connections that are {DEVICES_MAX} stops old: restart their programs"
+                "closing connections that have stayed open through {DEVICES_MAX} stops of the mount: restart \
+                 their programs"
             ));
             refuse_requests(&self.devices[..excess]);
             self.dismiss(&self.devices[..excess]);

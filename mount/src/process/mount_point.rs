@@ -77,7 +77,10 @@ fn clear(path: &Path) -> Result<(), String> {
 
 /// Returns the error message for a directory that another `dqlite mount` is serving.
 pub fn in_use(path: &Path) -> String {
-    format!("{} is in use by another `dqlite mount`: end that, or choose another directory", path.display())
+    format!(
+        "{} is in use by another `dqlite mount`: stop that process, or choose another directory",
+        path.display()
+    )
 }
 
 /// Returns whether the processes of a FUSE mount have exited. A process that is only suspended never replies,

@@ -300,7 +300,10 @@ impl MountSupervisor<'_> {
         let problem = match self.receive(&worker, timeout, is_needed_elsewhere) {
             Some(Some((ControlMessage::Prepared(cluster), _))) => return Ok((worker, cluster)),
             Some(Some((ControlMessage::Failed(problem), _))) => problem,
-            _ => format!("{} has not answered as a worker", program.display()),
+            _ => format!(
+                "{} was started as the mount's worker process, but has not answered",
+                program.display()
+            ),
         };
         worker.kill();
         Err(problem)
@@ -454,9 +457,11 @@ impl MountSupervisor<'_> {
             if let Some(since) = self.failing_since {
                 self.deferred.extend(self.events.try_iter());
                 if since.elapsed() >= self.settings.timeout || self.is_told_to_stop() {
-                    return Err("no worker has returned, so the mount ends. Start it again, and then \
-                        restart its programs"
-                        .into());
+                    return Err(
+                        "the worker process could not be restarted, so the mount ends. Start `dqlite mount` \
+                         again, and then restart the programs that use the mount"
+                            .into(),
+                    );
                 }
                 thread::sleep(RETRY_BACKOFF);
             }
@@ -522,8 +527,8 @@ impl MountSupervisor<'_> {
                     worker.kill();
                     descriptors.end_unserved()?;
                     return Err(
-                        "killed a worker that did not stop: restart the programs. Commits that were \
-                        under way may or may not be stored"
+                        "killed a worker process that did not stop: restart the programs that use the mount. \
+                         Commits that were under way may or may not be stored"
                             .into(),
                     );
                 }

@@ -407,7 +407,7 @@ impl PageConnection {
         let mut room = [0; PAGE_SIZE];
         for page in &pages {
             let image = page.read(&mut room).map_err(|error| {
-                tracing::error!(%error, "a page for a client cannot be read");
+                tracing::error!(%error, "cannot read a database page that a client has requested");
                 out.truncate(start);
                 failure::PAGE_UNREADABLE
             })?;

@@ -229,8 +229,8 @@ impl BootstrapInputs<'_> {
     /// Decides for the case that no polled server has reported a cluster.
     fn bootstrap(&self) -> BootstrapStep {
         if self.has_log {
-            let text = "its directory has entries of a cluster that it has begun to join, so it founds none. \
-                        Start the servers of that cluster";
+            let text = "its directory has entries of a cluster that it has begun to join, so it will not \
+                        bootstrap a new cluster. Start the servers of that cluster";
             return BootstrapStep::Wait(text.into());
         }
         let mut others = Vec::new();
@@ -242,8 +242,8 @@ impl BootstrapInputs<'_> {
                 // A running node without a configuration may be a spare of an existing cluster, because a
                 // leader sends nothing to spares. So it does not count as waiting.
                 Some(SurveyReply::Runs { .. }) => missing.push(format!(
-                    "{address} runs and waits to be added to a cluster (to found one, start it with a new \
-                     directory and the same list)"
+                    "{address} runs and waits to be added to a cluster (to bootstrap a new cluster, start \
+                     that node with an empty data directory and the same list of servers)"
                 )),
                 Some(SurveyReply::None(why)) => missing.push(format!("{address} does not answer ({why})")),
                 None => missing.push(format!("{address} does not answer")),

@@ -253,7 +253,11 @@ impl ManagedServer {
         let must_find_place = identity.is_new && !settings.member.cluster.is_empty();
         self.id.store(if must_find_place { 0 } else { identity.own.id }, Ordering::Relaxed);
         if settings.address.as_ref().is_some_and(|address| *address != identity.own.address) {
-            tracing::warn!(address = identity.own.address, "a server keeps its address while it can use it");
+            tracing::warn!(
+                address = identity.own.address,
+                "the configured address is ignored, because the address recorded in the data directory is \
+                 still usable"
+            );
         }
         let home = ServerHome { server: self, settings: &settings };
         let started = settings.member.start(&home, identity, &AtomicBool::new(false));

@@ -422,7 +422,8 @@ impl Membership {
             Some(own) => {
                 let text = format!(
                     "this server was started with the address {address:?}, but its cluster has it at {:?}: \
-                     it tells the other servers, unless it is a copy of one that still runs there",
+                     it announces the new address to the other servers, unless it is a copy of a server that \
+                     still runs at the old address",
                     own.address
                 );
                 Some(Warning { text, is_urgent: false })

@@ -567,7 +567,10 @@ impl Driver {
                 self.ports.peers.record_contact(from.id);
                 self.ports.watcher.received(from.id, &message, self.now());
                 if !self.replica.core().accepts_term(message.term()) {
-                    self.sources.receivers.warn_unusable(&from, "its term leaves no room for elections");
+                    self.sources.receivers.warn_unusable(
+                        &from,
+                        "its Raft term is so large that later elections could overflow the term counter",
+                    );
                     return Ok(());
                 }
                 self.handle(ReplicaEvent::Received { from, message })

@@ -24,13 +24,14 @@ pub fn note_output(journal: &Journal, output: &Output) {
             (ServerState::Follower, None) => format!("no leader is known in term {term}"),
         }),
         Output::HistoriesDiffer { leader, index } => journal.error(format!(
-            "server {leader} leads a cluster with this one in it, but this one has founded its own and \
-             written to it up to entry {index}: if its directory was lost, stop it, save what was written \
-             since, rename the directory and start it with a new one"
+            "server {leader} leads a cluster that lists this server as a member, but this server has founded \
+             its own cluster and written to it up to entry {index}. If this server had lost its data \
+             directory, stop the server, save what was written since, rename the directory and start it with \
+             a new one"
         )),
         Output::LogLost { id, acknowledged, stored } => journal.warn(format!(
             "server {id} has lost entries that it had acknowledged: it had {acknowledged} and has {stored}. \
-             Was its directory replaced? It gets all again"
+             Its data directory may have been replaced. The leader sends the missing data again"
         )),
         Output::ConfigurationChanged { configuration } => journal.info(members(configuration)),
         Output::SendSnapshot { to, index, is_difference, .. } => {

@@ -16,9 +16,9 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-const ADVICE: &str = "Acknowledged writes may be missing in the cluster, as after a voter was put back to an \
-    old copy of its disk. To read them and end this alarm, move that directory out of the data directory, \
-    and see \"Lost commits\" in recovery.md";
+const ADVICE: &str = "Acknowledged writes may be missing in the cluster, for example because a voter was \
+                      restored from an old copy of its disk. To read those writes and end this alarm, move \
+                      that directory out of the data directory, and see \"Lost commits\" in recovery.md";
 
 /// State of the alarm about lost commits on one node.
 #[derive(Default)]

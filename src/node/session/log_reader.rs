@@ -294,7 +294,7 @@ impl LogSource {
                 let found =
                     read.map(|entries| EntriesReply::Entries(CommittedEntries { first, entries, times }));
                 let _ = answer.send(found.unwrap_or_else(|error| {
-                    tracing::warn!(%first, %error, "old entries cannot be read for a client");
+                    tracing::warn!(%first, %error, "cannot read old log entries that a client has requested");
                     // When the disk is full, the store keeps no entries before the snapshot, although the
                     // Raft core still knows their terms.
                     match error {

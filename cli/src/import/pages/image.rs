@@ -95,8 +95,9 @@ impl FilePages {
         }
         convert(&copy, &converted).map_err(|error| match error.sqlite_error_code() {
             Some(rusqlite::ErrorCode::Unknown) => anyhow!(
-                "they have {page_size} bytes, and only your program can convert them ({error}), with: \
-                 PRAGMA page_size = {PAGE_SIZE}; VACUUM INTO 'NEW FILE'"
+                "they have {page_size} bytes each, and converting them needs your application's own SQLite \
+                 ({error}). Run this in the application, and import the new file: PRAGMA page_size = \
+                 {PAGE_SIZE}; VACUUM INTO 'NEW FILE'"
             ),
             _ => no_copy(&error),
         })?;

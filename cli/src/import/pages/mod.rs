@@ -272,8 +272,8 @@ impl PageUpload<'_> {
         // Computing the digest reads the whole file, so it is done before the write lock is taken.
         let body = self.digest(self.image.size, |number, page| self.image.page(number, page))?;
         let left = Leftover::new(format!(
-            "{name} has either its old content or all of the new one. If it was empty, it keeps what has \
-             arrived as free pages. Run the same command again to go on"
+            "{name} has either its old content or all of the new one. If the database was empty, it keeps \
+             the data uploaded so far as free pages. Run the same command again to continue"
         ));
         while attempts < ATTEMPTS_MAX {
             let has_sent = doubt.is_some() || self.appended > 0;
@@ -324,7 +324,9 @@ impl PageUpload<'_> {
         }
         Err(match doubt {
             Some(cause) => anyhow!("{name} has either no tables or all of the file. Run it again: {cause}"),
-            None => self.kept(anyhow!("other clients write to it all the time. Stop them, and run it again")),
+            None => self.kept(anyhow!(
+                "other clients keep writing to the database. Stop those clients, and run the command again"
+            )),
         })
     }
 
@@ -344,7 +346,10 @@ impl PageUpload<'_> {
             return Ok(NextCommit::Sql(NOT_EMPTY.into()));
         }
         if !header.allows_encoding_of(&image.header) {
-            return Ok(NextCommit::Sql("the database has another text encoding, unlike a new one".into()));
+            return Ok(NextCommit::Sql(
+                "the database has another text encoding than the file (a new database accepts any encoding)"
+                    .into(),
+            ));
         }
         let found = self.pieces.count_in(current.size).filter(|count| *count > 0 && header.is_empty());
         let is_intact =

@@ -147,7 +147,7 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
     inherited::set_variables(&variables);
     let report = guard(&mut socket, Command::new(program).args(arguments), &descendants);
     if let Err(survivor) = descendants.end() {
-        print_warning(&format!("{survivor}. Waiting for its end"));
+        print_warning(&format!("{survivor}. Waiting for that process to exit"));
         while descendants.end().is_err() {}
     }
     match report.and_then(|report| send(&socket, &GuardEvent::Finished(report))) {

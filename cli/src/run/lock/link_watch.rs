@@ -88,7 +88,7 @@ impl LinkWatch {
             let sender = sender.clone();
             let work = move || sender.send(explain(&await_replacement(&watch)));
             if let Err(error) = thread::Builder::new().name("dqlite/links".into()).spawn(work) {
-                return format!("its links cannot be watched: {error}");
+                return format!("the program's link files cannot be monitored: {error}");
             }
         }
         failures.recv().await.expect("this function keeps a sender")
@@ -266,8 +266,8 @@ fn explain(path: &Path) -> String {
     let problem = match marker.as_ref().and_then(LinkMarker::mount_point) {
         Some(mount) => format!(
             "a --link of the mount {mount} was replaced or removed, so writes to {path} are not replicated. \
-             Bring a file at that path in with `dqlite restore` if it has the data to keep, move it away, \
-             and start or reload the mount"
+             If a file at that path has data that you want to keep, import the file with `dqlite restore`. \
+             Then move the file away, and start or reload the mount"
         ),
         None => format!(
             "the link {path} was replaced, so writes to it are not replicated. If the file has the data to \
@@ -275,5 +275,5 @@ fn explain(path: &Path) -> String {
              file away and repeat `dqlite link`"
         ),
     };
-    format!("{problem}. If the file shall stay local, remove {}", hidden.display())
+    format!("{problem}. To keep using the file without replication, remove {}", hidden.display())
 }

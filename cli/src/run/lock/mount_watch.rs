@@ -89,9 +89,11 @@ pub async fn failure(database: &str, descendants: Descendants) -> String {
 fn explain(usage: Usage, path: &Path) -> String {
     let path = path.display();
     match usage {
-        Usage::Broken => format!("its connection on the mount {path} fails for good: see the mount's log"),
+        Usage::Broken => {
+            format!("its connection on the mount {path} has failed permanently: see the mount's log")
+        }
         Usage::Unlinked => format!("a --link of the mount {path} was replaced: see the mount's log"),
-        _ => format!("its mount {path} has ended: start that again"),
+        _ => format!("its mount {path} has ended: start `dqlite mount` again"),
     }
 }
 

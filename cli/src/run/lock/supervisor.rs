@@ -137,7 +137,10 @@ pub fn run(wanted: &LockSettings, libraries: &Path, command: &[OsString]) -> io:
     }
     let left = runtime.block_on(timeout(RELEASE_TIMEOUT, contest.leave()));
     if matches!(end, StopReason::Guard(Some(GuardReport::Ended { .. }))) && !matches!(left, Ok(Ok(()))) {
-        print_warning(&format!("the lock of {} may not be free until it expires", contest.name));
+        print_warning(&format!(
+            "the lock of {} may not have been released, so other instances may have to wait until it expires",
+            contest.name
+        ));
     }
     if !matches!(end, StopReason::DatabaseLost(_))
         && let Some(warning) = links.final_warning()

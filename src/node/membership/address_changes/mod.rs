@@ -170,7 +170,8 @@ fn occupied_at_start(directory: &Path, own: &PeerIdentity, former: &str) -> Stri
     let former = former.escape_debug();
     format!(
         "server {id} cannot move: a process at {former} may be this server with another directory. If it is, \
-         stop one of the two; if not, stop it or run 'dqlite recover --from {directory} --server {id}@{}'",
+         stop one of the two processes. Otherwise stop that process, or run 'dqlite recover --from \
+         {directory} --server {id}@{}'",
         own.address
     )
 }
@@ -180,7 +181,7 @@ fn occupied_at_start(directory: &Path, own: &PeerIdentity, former: &str) -> Stri
 fn occupied(id: ServerId, address: &str) -> String {
     format!(
         "server {id} cannot move: a process at {} may be this server with another directory. If it is, stop \
-         one of the two; if not, stop it or see 'dqlite move --help'",
+         one of the two processes. Otherwise stop that process, or see 'dqlite move --help'",
         address.escape_debug()
     )
 }
@@ -488,9 +489,9 @@ impl AddressChangeTask {
             ),
             AddressVerdict::Occupied => occupied(id, old.unwrap_or_default()),
             AddressVerdict::MajorityMissing => format!(
-                "server {id} cannot move to {address}: most voters cannot be reached, and may work on with \
-                 another directory of this server. Start the missing voters, or if they are down, run \
-                 'dqlite move --force'"
+                "server {id} cannot move to {address}: most voters cannot be reached, and they may still be \
+                 working with another copy of this server. Start the missing voters, or if they are down, \
+                 run 'dqlite move --force'"
             ),
         };
         admissions.decide(|decisions| decisions.revoke_unverified(server));

@@ -864,7 +864,8 @@ impl GatewaySession {
             self.send_promptly().await?;
             if database.vfs.written_pages() > written_max {
                 let database = String::from_utf8_lossy(name);
-                tracing::warn!(%database, "ended a DUMP that kept too much memory");
+                tracing::warn!(%database, "ended a DUMP request (a download of the database), because writes \
+                    during the download made it keep too much memory");
                 return Err(Unanswered::Closed);
             }
         }

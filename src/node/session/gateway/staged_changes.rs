@@ -116,7 +116,11 @@ impl GatewaySession {
             next = pieces.next().await.map_err(|_| Unanswered::Closed)?;
         }
         if count != commit.pages {
-            tracing::error!(index = position.index, "the log has other pieces than a staged commit names");
+            tracing::error!(
+                index = position.index,
+                "a large transaction that is split over several log entries has a different number of pages \
+                 than its commit entry records"
+            );
             return Err(Unanswered::Closed);
         }
         let mut pieces = StagedPieceReader::new(&log, change);

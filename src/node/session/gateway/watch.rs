@@ -87,7 +87,8 @@ impl LeasePermit {
         match self.mark.set() {
             Ok(()) => self.is_marked.store(true, Ordering::Release),
             Err(error) => {
-                tracing::warn!(%error, "page clients get no read leases, so their reads are slower")
+                tracing::warn!(%error, "cannot record the use of read leases in the data directory, so \
+                    SQLite programs get no read leases and their reads are slower")
             }
         }
     }
