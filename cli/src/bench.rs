@@ -32,7 +32,7 @@ const TABLE: &str = "dqlite_bench";
 /// clients read those rows by primary key. Each client waits for a response before it sends its next request.
 /// The rows are stored in a table named dqlite_bench, which the command drops at the end.
 ///
-/// Example: `dqlite bench -s 10.0.0.1:9001 --clients 1`
+/// Example: dqlite bench -s 10.0.0.1:9001 --clients 1
 #[derive(clap::Args)]
 pub struct BenchArguments {
     #[command(flatten)]

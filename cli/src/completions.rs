@@ -36,7 +36,7 @@ The arguments are wrong, or a data directory cannot be read, for instance becaus
 
 /// Prints a tab-completion script for a shell such as bash
 ///
-/// Example: `dqlite completions bash > ~/.local/share/bash-completion/completions/dqlite`
+/// Example: dqlite completions bash > ~/.local/share/bash-completion/completions/dqlite
 #[derive(clap::Args)]
 pub struct CompletionsArguments {
     /// Shell for which to print the completion script

@@ -73,10 +73,9 @@ fn paragraph(text: &str) -> String {
 
 /// Returns a paragraph of a help text as Markdown. An example becomes a block, so that it is not wrapped.
 fn help_paragraph(text: &str) -> String {
-    let example = text.strip_prefix("Example: `").and_then(|rest| rest.strip_suffix('`'));
-    match example {
-        Some(command) if !command.contains('`') => format!("Example:\n\n```text\n{command}\n```\n\n"),
-        _ => paragraph(text),
+    match text.strip_prefix("Example: ") {
+        Some(command) => format!("Example:\n\n```text\n{command}\n```\n\n"),
+        None => paragraph(text),
     }
 }
 

@@ -66,7 +66,7 @@ const PARAMETERS: [&str; 5] = ["cache_size", "lease", "max_age", "mode", "cluste
 /// directory of databases. Leave that file there: it prevents applications from creating a local,
 /// unreplicated database by accident.
 ///
-/// Example: `dqlite mount -s 10.0.0.1:9001 /mnt/dqlite`
+/// Example: dqlite mount -s 10.0.0.1:9001 /mnt/dqlite
 #[derive(clap::Args)]
 pub struct MountArguments {
     #[command(flatten)]

@@ -63,7 +63,7 @@ const COMMON_NAME_LEN_MAX: usize = 64;
 /// The command writes two files: a certificate and its private key. The key file is readable only by its
 /// owner. The command never overwrites an existing certificate or key.
 ///
-/// Example: `dqlite certificate cluster`
+/// Example: dqlite certificate cluster
 #[derive(clap::Args)]
 pub struct CertificateArguments {
     #[command(subcommand)]
@@ -82,7 +82,7 @@ enum CertificateKind {
 /// `dqlite serve` with --cert and --key. The files also work with go-dqlite. Keep the key secret, because
 /// anyone who has both files has full access to the cluster.
 ///
-/// Example: `dqlite certificate cluster`
+/// Example: dqlite certificate cluster
 #[derive(clap::Args)]
 struct ClusterCertificateArguments {
     /// DNS names and IP addresses to write into the certificate, separated by commas. One DNS name is
@@ -109,7 +109,7 @@ struct ClusterCertificateArguments {
 /// either in its --allow options or in the file cluster.rights, which is in the same directory as the
 /// cluster's certificate.
 ///
-/// Example: `dqlite certificate client shop --database shop`
+/// Example: dqlite certificate client shop --database shop
 #[derive(clap::Args)]
 struct ClientCertificateArguments {
     /// Name that identifies the client to the nodes, for example "reports". Like a DNS name, it may contain

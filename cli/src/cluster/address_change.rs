@@ -42,7 +42,7 @@ use crate::output::CommandOutcome;
 /// the node is a spare that knows no other node. Also use it to record a different host name for a running
 /// node, or when the cluster cannot determine whether the node is still running at its old address.
 ///
-/// Example: `dqlite move -s 10.0.0.1:9001 10.0.0.3:9001 10.0.0.4:9001`
+/// Example: dqlite move -s 10.0.0.1:9001 10.0.0.3:9001 10.0.0.4:9001
 #[derive(clap::Args)]
 pub struct MoveArguments {
     #[command(flatten)]

@@ -26,7 +26,7 @@ use crate::output::{CommandOutcome, failed, print_json, printable};
 /// transaction has already ended, the command changes nothing and exits with status 1. With TLS, the command
 /// needs a certificate with admin rights.
 ///
-/// Example: `dqlite end-transaction -s 10.0.0.1:9001 5f3a9c1e00000007`
+/// Example: dqlite end-transaction -s 10.0.0.1:9001 5f3a9c1e00000007
 #[derive(clap::Args)]
 pub struct EndTransaction {
     #[command(flatten)]

@@ -60,7 +60,7 @@ pub const ROLE_PERIOD: Duration = Duration::from_millis(1500);
 /// Role management normally moves the leadership to the voter with the lowest weight. After a manual
 /// transfer, the new leader keeps the leadership for 15 minutes even if another voter has a lower weight.
 ///
-/// Example: `dqlite transfer -s 10.0.0.1:9001 10.0.0.2:9001`
+/// Example: dqlite transfer -s 10.0.0.1:9001 10.0.0.2:9001
 #[derive(clap::Args)]
 pub struct TransferArguments {
     #[command(flatten)]
@@ -80,7 +80,7 @@ pub struct TransferArguments {
 /// There are two exceptions. The node may replace a voter that fails. And once the node has been restarted,
 /// it becomes a voter if that is needed to spread the voters over the failure domains.
 ///
-/// Example: `dqlite drain -s 10.0.0.1:9001 10.0.0.3:9001`
+/// Example: dqlite drain -s 10.0.0.1:9001 10.0.0.3:9001
 #[derive(clap::Args)]
 pub struct Drain {
     #[command(flatten)]
@@ -94,7 +94,7 @@ pub struct Drain {
 /// Role management prefers nodes with a lower weight as voters and as the leader. To set a weight
 /// permanently, start the node with `dqlite serve --weight`.
 ///
-/// Example: `dqlite weight -s 10.0.0.1:9001 10.0.0.3:9001 10`
+/// Example: dqlite weight -s 10.0.0.1:9001 10.0.0.3:9001 10
 #[derive(clap::Args)]
 pub struct Weight {
     #[command(flatten)]
@@ -108,7 +108,7 @@ pub struct Weight {
 
 /// Shows one node's failure domain, weight and view of the cluster
 ///
-/// Example: `dqlite describe -s 10.0.0.1:9001 10.0.0.3:9001`
+/// Example: dqlite describe -s 10.0.0.1:9001 10.0.0.3:9001
 #[derive(clap::Args)]
 pub struct Describe {
     #[command(flatten)]

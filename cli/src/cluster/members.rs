@@ -41,7 +41,7 @@ use crate::output::{CommandOutcome, printable};
 /// another cluster. If the node is added but cannot be given the requested role, the command removes the node
 /// again.
 ///
-/// Example: `dqlite add -s 10.0.0.1:9001 4 10.0.0.4:9001 --role voter`
+/// Example: dqlite add -s 10.0.0.1:9001 4 10.0.0.4:9001 --role voter
 #[derive(clap::Args)]
 pub struct Add {
     #[command(flatten)]
@@ -61,7 +61,7 @@ pub struct Add {
 ///
 /// The command refuses to remove a node if too few of the remaining voters are reachable to form a quorum.
 ///
-/// Example: `dqlite remove -s 10.0.0.1:9001 10.0.0.3:9001`
+/// Example: dqlite remove -s 10.0.0.1:9001 10.0.0.3:9001
 #[derive(clap::Args)]
 pub struct Remove {
     #[command(flatten)]
@@ -79,7 +79,7 @@ pub struct Remove {
 /// This command is meant for clusters in which role management is turned off. With role management, the
 /// leader may change the node's role back at once.
 ///
-/// Example: `dqlite assign -s 10.0.0.1:9001 10.0.0.4:9001 voter`
+/// Example: dqlite assign -s 10.0.0.1:9001 10.0.0.4:9001 voter
 #[derive(clap::Args)]
 pub struct Assign {
     #[command(flatten)]
@@ -106,7 +106,7 @@ pub struct Assign {
 /// automatically. The command needs a leader. If the cluster has permanently lost its quorum, use `dqlite
 /// recover` instead.
 ///
-/// Example: `dqlite reconfigure -s 10.0.0.1:9001 --voters 3`
+/// Example: dqlite reconfigure -s 10.0.0.1:9001 --voters 3
 #[derive(clap::Args)]
 pub struct Reconfigure {
     #[command(flatten)]

@@ -56,7 +56,7 @@ use crate::output::{CommandOutcome, failed, print_json, printable};
 /// changed TLS file, if the clients' access rights are missing or differ between nodes, or if an attempt to
 /// revoke a client's rights has no effect.
 ///
-/// Example: `dqlite status -s 10.0.0.1:9001`
+/// Example: dqlite status -s 10.0.0.1:9001
 #[derive(clap::Args)]
 pub struct StatusArguments {
     #[command(flatten)]

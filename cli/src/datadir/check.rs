@@ -29,7 +29,7 @@ use crate::output::{CommandOutcome, print_json, printable, program_name};
 /// if you started the node. It changes nothing. The exit status is 0 if the directory is intact, 1 if it is
 /// damaged, and 2 if it cannot be read, for example because the node is still running.
 ///
-/// Example: `dqlite check /var/lib/dqlite`
+/// Example: dqlite check /var/lib/dqlite
 #[derive(clap::Args)]
 pub struct CheckArguments {
     /// Data directory to check. Stop the node that uses the directory first

@@ -65,7 +65,7 @@ use crate::output::{CommandOutcome, FailureJson, print_json, printable, program_
 /// You can also use this command to move all nodes of a stopped cluster to new addresses. Give each node's
 /// new address in --server.
 ///
-/// Example: `dqlite recover --from node2 --server 2@10.0.0.2:9001`
+/// Example: dqlite recover --from node2 --server 2@10.0.0.2:9001
 #[derive(clap::Args)]
 pub struct RecoverArguments {
     /// Data directory of a surviving node, which must be stopped. Repeat the option for every data directory

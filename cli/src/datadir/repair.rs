@@ -34,7 +34,7 @@ this one catches up by itself. After a repair it could help to elect a leader wi
 /// A repair can lose transactions. If the other nodes have a leader, start the damaged node instead of
 /// repairing it, because self-healing then fetches the missing data from the leader.
 ///
-/// Example: `dqlite repair /var/lib/dqlite`
+/// Example: dqlite repair /var/lib/dqlite
 #[derive(clap::Args)]
 pub struct RepairArguments {
     /// Data directory to repair. Stop the node that uses the directory first

@@ -110,7 +110,7 @@ const BATCH_SIZES: (usize, usize) = (32 << 10, 4 << 20);
 /// some of the rows, the command stops before changing anything, and asks you to choose how to treat those
 /// rows with --conflicts or --duplicates.
 ///
-/// Example: `dqlite load -s 10.0.0.1:9001 shop orders.db`
+/// Example: dqlite load -s 10.0.0.1:9001 shop orders.db
 #[derive(clap::Args)]
 pub struct LoadArguments {
     #[command(flatten)]

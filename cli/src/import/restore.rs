@@ -87,9 +87,9 @@ const USAGE: &str = "dqlite restore [OPTIONS] -s <ADDRESS,...> --from-file <FILE
 /// command cannot copy database pages directly. It then copies the content with SQL statements, and compares
 /// the result with the source. This method is limited to 480 MB.
 ///
-/// Example: `dqlite restore -s 10.0.0.1:9001 --from-file shop.db --to-database shop`
+/// Example: dqlite restore -s 10.0.0.1:9001 --from-file shop.db --to-database shop
 ///
-/// Example: `dqlite restore --from-backup shop-backup --at now --to-file newest.db`
+/// Example: dqlite restore --from-backup shop-backup --at now --to-file newest.db
 #[derive(clap::Args)]
 #[command(override_usage = USAGE)]
 pub struct RestoreArguments {

@@ -48,9 +48,9 @@ const LOCK_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// The exit status of `dqlite run` is normally that of the program. It is 127 if the program is not found,
 /// and 126 if the program cannot be started.
 ///
-/// Example: `dqlite run -- sqlite3 notes.db "SELECT * FROM notes"`
+/// Example: dqlite run -- sqlite3 notes.db "SELECT * FROM notes"
 ///
-/// Example: `dqlite run -s 10.0.0.1:9001 --lock shop -- gunicorn shop.wsgi`
+/// Example: dqlite run -s 10.0.0.1:9001 --lock shop -- gunicorn shop.wsgi
 #[derive(clap::Args)]
 #[command(mut_arg("certificate", |certificate| certificate.requires("lock")))]
 pub struct RunArguments {

@@ -29,7 +29,7 @@ use crate::extensions::ExtensionArguments;
 /// data and is able to vote. The node also reports that it is ready if too few other nodes are running to
 /// elect a leader, so that you can start the nodes of a stopped cluster one after another.
 ///
-/// Example: `dqlite serve --dir data --cluster 10.0.0.1:9001,10.0.0.2:9001,10.0.0.3:9001`
+/// Example: dqlite serve --dir data --cluster 10.0.0.1:9001,10.0.0.2:9001,10.0.0.3:9001
 #[derive(clap::Args)]
 pub struct ServeArguments {
     /// Data directory of this node. The directory is created if it does not exist

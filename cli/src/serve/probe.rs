@@ -25,7 +25,7 @@ const ANSWER_SIZE_MAX: u64 = 4096;
 /// The exit status is 0 if the node knows a leader, has received the cluster's data and, if it is a voter, is
 /// able to vote. Otherwise the exit status is 1. To check a whole cluster, use `dqlite status`.
 ///
-/// Example: `dqlite probe --metrics 127.0.0.1:9100`
+/// Example: dqlite probe --metrics 127.0.0.1:9100
 #[derive(clap::Args)]
 pub struct ProbeArguments {
     /// HTTP address of the node to check, as given to `dqlite serve --metrics`. The host 0.0.0.0 means the
