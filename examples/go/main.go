@@ -29,10 +29,10 @@ func main() {
 	check(err)
 	var count int
 	check(db.QueryRow("SELECT count(*) FROM visits").Scan(&count))
-	fmt.Println("visits:", count)
 
 	stop := make(chan os.Signal, 1)
 	signal.Notify(stop, os.Interrupt, syscall.SIGTERM)
+	fmt.Println("visits:", count)
 	<-stop
 	node.Handover(ctx) // gives leadership and vote to another node, if there is one
 }

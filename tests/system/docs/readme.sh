@@ -44,6 +44,17 @@ start_here() {
     STARTED="$STARTED $PID"
 }
 
+# wait_for_voters ADDRESS...: waits until exactly these nodes are the voters of their cluster.
+wait_for_voters() {
+    wanted=$(printf '%s\n' "$@" | sort)
+    for _ in $(seq $((70 * ${CHECK_PATIENCE:-1}))); do
+        voters=$(dqlite -s "$1" mydb .cluster | awk -F '|' '$3 == "voter" { print $2 }' | sort)
+        [ "$voters" != "$wanted" ] || return 0
+        sleep 1
+    done
+    fail "the voters are $voters instead of $wanted"
+}
+
 say "the installation"
 # What needs another user works in a directory here. `make stage` has built everything.
 mkdir "$WORK/bin"
@@ -138,6 +149,10 @@ wait_for_line "$WORK/mixed-2.log" "visits: 4"
 start_here mixed-4 "$RUST" "$RUST_4" "$GO_2" "$GO_3"
 fourth=$PID
 wait_for_line "$WORK/mixed-4.log" "visits: 5"
+# The first node is down but may still be a voter, so stopping the third could cost the quorum. The handover of
+# go-dqlite does not prevent that: it skips a successor that takes 2 s to answer. So wait until role management
+# has given the first node's vote to the fourth. A leader in Go adjusts the roles only every 30 s.
+wait_for_voters "$GO_2" "$GO_3" "$RUST_4"
 # Without any node in Go, then with a directory of Rust opened by Go.
 stop "$third" TERM 0
 stop "$second" TERM 0
