@@ -66,6 +66,15 @@ MOUNT = "mount"
 # Our ways, with the share that each should have in the setting JUDGED.
 GOALS = {STATEMENTS: ">= 0.3", BATCH: ">= 3", LINK: ">= 0.6", MOUNT: ">= 0.45"}
 WAYS = [*GOALS, *SCRIPTS]
+# Row titles for docs/performance.md, where each row must be understandable by itself.
+PAGE_TITLES = {
+    STATEMENTS: "dqlite SQL client, a request for each statement",
+    BATCH: "dqlite SQL client, one request for the whole transaction",
+    LINK: "SQLite program on a dqlite link file",
+    MOUNT: "SQLite program on a dqlite mount",
+    "PostgreSQL, the same but serializable": "PostgreSQL (serializable), a request for each statement",
+    "PostgreSQL, one request": "PostgreSQL, one request for the whole transaction",
+}
 
 
 class Setting(NamedTuple):
@@ -248,12 +257,16 @@ def main() -> None:
                 round_trips.append(f"{setting}: {network.measured_round_trip_ms():.2f} ms")
                 results[setting] = measure(banks, setting, chosen[setting], table)
         print(f"\nRound trips without load. {'; '.join(round_trips)}.")
-    page_rows = [["transactions", *map(str, results)]]
+    headings = [f"{setting} round trip" if setting.round_trip_ms else str(setting) for setting in results]
+    page_rows = [["transactions per second with", *headings]]
     for way in ways:
-        page_rows.append(
-            [way, *(median_rate(turns[way]) if way in turns else "" for turns in results.values())]
-        )
-    table.save(page_rows, f"PostgreSQL {banks.primary.version}. Medians of {ROUNDS} rounds of {SECONDS:g} s.")
+        rates = [median_rate(turns[way]) if way in turns else "" for turns in results.values()]
+        page_rows.append([PAGE_TITLES.get(way, way), *rates])
+    method = (
+        f"The version of PostgreSQL was {banks.primary.version}. "
+        f"Each figure is the median of {ROUNDS} rounds of {SECONDS:g} s."
+    )
+    table.save(page_rows, method)
 
 
 if __name__ == "__main__":

@@ -326,7 +326,7 @@ class ClusterTurn(Turn):
         if verdict != "ok":
             raise JobFailed(verdict[:500])
         self.report.add_costs(PLAIN, names.CHECK, meter)
-        self.report.note(self.side, names.CHECK, "ok")
+        self.report.note(self.side, names.CHECK, "ok", "the restored file passed `integrity_check`")
 
     def join(self) -> None:
         meter = self.meter()
@@ -348,7 +348,8 @@ class ClusterTurn(Turn):
         digests = self.digests(meter)
         if len(set(digests)) != 1:
             raise JobFailed(f"the replicas differ: {digests}")
-        self.report.note(self.side, names.DIGESTS, f"equal on {len(digests)} nodes")
+        sentence = f"the database had the same checksum on all {len(digests)} nodes"
+        self.report.note(self.side, names.DIGESTS, f"equal on {len(digests)} nodes", sentence)
 
     def vacuum(self) -> None:
         self.settle()
@@ -387,13 +388,7 @@ def main() -> None:
         base_name = output_of(prefixes[BASE] / "bin/dqlite", "--version").split()[1]
     report = Report(prepare_source())
     sides = [OURS, PLAIN, BASE] if base else [OURS, PLAIN]
-    method = (
-        f"The database has {SIZE_MB:,} MB in {newest_row_of(SOURCE):,} rows with three indexes. "
-        "One node in disk mode holds it until the others join. "
-        "A restart lasts until the first answer. Bytes are those of all "
-        "processes; reads include the kernel's cache, but not mapped files. For plain SQLite, import, backup "
-        "and restore are one `.backup` without a check."
-    )
+    method = f"The database has {SIZE_MB:,} MB in {newest_row_of(SOURCE):,} rows with three indexes."
     try:
         for _ in range(int(os.environ.get("BENCH_ROUNDS") or 1)):
             for side in sides:

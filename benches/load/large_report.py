@@ -10,27 +10,27 @@ from meter import Meter
 from table import markdown_table, number
 
 OURS = "this release"
-BASE = "base release"
+BASE = "the earlier release"
 PLAIN = "plain SQLite"
 
-IMPORT = "import"
-SETTLING = "disk after an import"
-STOP = "clean stop"
+IMPORT = "import of a SQLite file"
+SETTLING = "disk space after an import"
+STOP = "clean stop of a node"
 RESTART = "restart after a clean stop"
 CRASH = "restart after `kill -9`"
 BACKUP = "base backup"
 RESTORE = "restore to a file"
 CHECK = "`integrity_check` of the restored file"
-JOIN = "a new node, until it votes"
-VACUUM = "VACUUM on a link"
+JOIN = "adding a new node, until it is a voter"
+VACUUM = "VACUUM through a link file"
 DIGESTS = "comparison of the digests"
 
 SECONDS = "seconds"
-READ = "read / data"
-WRITTEN = "written / data"
-READ_OF_STORED = "read / snapshots and log"
-DISK = "size / data"
-MEMORY = "MB of memory in the program"
+READ = "bytes read / database size"
+WRITTEN = "bytes written / database size"
+READ_OF_STORED = "bytes read / size of snapshots and log"
+DISK = "bytes used / database size"
+MEMORY = "MB of memory that the SQLite program uses"
 
 
 class Row(NamedTuple):
@@ -80,10 +80,11 @@ class Report:
     def say(self, side: str, job: str, text: str) -> None:
         print(f"{time.monotonic() - self.begin:5.0f} s  {side}, {job}: {text}", flush=True)
 
-    def note(self, side: str, job: str, text: str) -> None:
-        """Prints a remark, and repeats it below the table."""
+    def note(self, side: str, job: str, text: str, sentence: str = "") -> None:
+        """Prints a remark, and repeats it below the table, in the words of `sentence` if that is given."""
         self.say(side, job, text)
-        self.notes.append(f"With {side}, {job}: {text.rstrip('.')}.")
+        remark = sentence or f"{job}: {text.rstrip('.')}"
+        self.notes.append(f"With {side}, {remark}.")
 
     def add_gap(self, side: str, job: str, word: str, reason: object) -> None:
         self.gaps[side, job] = word
@@ -125,7 +126,7 @@ class Report:
 
     def finish(self, base_name: str, method: str) -> None:
         print(f"\n{markdown_table(self.processes)}\n")
-        table = Table("large", "job", OURS, base_name, PLAIN, f"ratio to {base_name}", "goal")
+        table = Table("large", "job", OURS, base_name, PLAIN, f"ratio to {base_name}", "target")
         for row in rows_for(self.size):
             cells = self.cells(row)
             if any(cells):

@@ -26,7 +26,11 @@ ROUNDS = 5
 # Numbers of the machines in the network. The first node leads.
 LEADER_MACHINE = 1
 FOLLOWER_MACHINE = 2
-HEAD = ["one writer on a link, 2 ms", "leader on its machine", "leader on another machine"]
+HEAD = [
+    "one writer on a link file, 2 ms round trip",
+    "leader on the same machine",
+    "leader on another machine",
+]
 
 
 class Writer:
@@ -72,14 +76,17 @@ def main() -> None:
     rows = [
         ("commits", rates, "/s"),
         ("median latency", Turns(near.latencies_ms("p50"), far.latencies_ms("p50")), " ms"),
-        ("p99", Turns(near.latencies_ms("p99"), far.latencies_ms("p99")), " ms"),
+        ("99th percentile latency", Turns(near.latencies_ms("p99"), far.latencies_ms("p99")), " ms"),
     ]
     table = Table("leader", *HEAD, "result", "in the rounds", "goal")
     page_rows = [HEAD]
     for title, turns, unit in rows:
         table.compare(title, turns, unit, "")
         page_rows.append([title, *(number(statistics.median(side)) + unit for side in turns)])
-    method = f"Medians of {len(rates.own)} rounds of {SECONDS:g} s. A round trip took {measured_ms:.2f} ms."
+    method = (
+        f"Each figure is the median of {len(rates.own)} rounds of {SECONDS:g} s. "
+        f"A network round trip took {measured_ms:.2f} ms."
+    )
     print(f"\n{method}")
     table.save(page_rows, method)
 

@@ -132,7 +132,10 @@ class Table:
         is_whole = not os.environ.get("BENCH_ONLY")
         version = output_of(DQLITE, "--version").splitlines()[0]
         today = datetime.datetime.now(datetime.UTC).date()
-        origin = f"`make bench NAME={self.name}`: {version}, {today}, on {os.cpu_count()} processors."
+        origin = (
+            f"This table was measured with `make bench NAME={self.name}` on {today}, on a machine with "
+            f"{os.cpu_count()} processors. The measured program reported its version as {version}."
+        )
 
         def write(suffix: str, rows: Sequence[Sequence[str]]) -> Path:
             path = publish.ROOT / f"build/bench/{self.name}{suffix}"

@@ -36,16 +36,23 @@ PAGE_ROWS = [
     Row("scan", 1, "read 1,000 rows"),
     Row("mix", 64, "90 % reads, 10 % inserts"),
     Row("kine", 64, "like k8s-dqlite"),
-    Row("program-insert", 1, "link: insert one row"),
+    Row("program-insert", 1, "through a link file: insert one row"),
     Row("processes-writes-0", 4, "link: reads, no inserts"),
     Row("processes-writes-1", 4, "link: reads, 1 % inserts"),
-    Row("mount-insert", 1, "mount: insert one row"),
-    Row("mount-read", 1, "mount: read one row by key"),
-    Row("failover", 0, "no writes after the leader is killed", " ms"),
-    Row("vanished", 0, "no writes after the leader vanishes", " ms"),
-    Row("start", 0, f"start with {LOG_INSERTS:,} inserts in the log, one node", " ms"),
-    Row("memory", 0, f"memory for each byte of {DATA_MB} MB of data", " bytes"),
+    Row("mount-insert", 1, "through a mount: insert one row"),
+    Row("mount-read", 1, "through a mount: read one row by key"),
+    Row("failover", 0, "time without writes after the leader's process is killed", " ms"),
+    Row("vanished", 0, "time without writes after the leader vanishes (stops responding)", " ms"),
+    Row("start", 0, f"startup time of one node with {LOG_INSERTS:,} inserts in its log", " ms"),
+    Row("memory", 0, f"leader's memory per byte of data, with {DATA_MB} MB of data", " bytes"),
 ]
+# The chart has room only for short titles. The table spells these workloads out.
+LONG_TITLES = {
+    "insert~0.5": "insert one row, with a network round trip of 0.5 ms",
+    "kine": "key-value reads and updates that imitate a Kubernetes datastore (k8s-dqlite)",
+    "processes-writes-0": "through a link file: only reads",
+    "processes-writes-1": "through a link file: 99 % reads, 1 % inserts",
+}
 # BENCH_ONLY chooses among these, and BASE_PREFIX measures them all. An open loop follows its closed ones.
 ROWS = [
     *PAGE_ROWS,
@@ -78,7 +85,7 @@ class Results:
 
     def __init__(self, saved: dict[str, Any]) -> None:
         self.saved = saved
-        self.c_name = f"C {saved['machine']['c_version']}"
+        self.c_name = f"C dqlite {saved['machine']['c_version']}"
 
     def cells(self, workload: str, clients: int, library: str) -> list[dict[str, Any]]:
         cells = self.saved["cells"] if clients else self.saved["figures"]
@@ -126,9 +133,10 @@ def origin(results: Results) -> str:
     """Says what was measured, where and how."""
     saved, machine = results.saved, results.saved["machine"]
     return (
-        f"Commit {saved['commit']}, {saved['date']}, on {machine['processors']} with {machine['memory_gb']} "
-        f"GB of memory, {machine['file_system']}, Linux {machine['kernel']} and SQLite {machine['sqlite']}. "
-        f"Medians of {saved['rounds']} rounds of {saved['seconds']:g} s."
+        f"These tables were measured on {saved['date']}, at Git commit {saved['commit']}. The machine had "
+        f"{machine['processors']} processors, {machine['memory_gb']} GB of memory, the file system "
+        f"{machine['file_system']}, Linux {machine['kernel']} and SQLite {machine['sqlite']}. "
+        f"Each figure is the median of {saved['rounds']} rounds of {saved['seconds']:g} s."
     )
 
 
@@ -140,12 +148,14 @@ def markdown_table(rows: Sequence[Sequence[str]]) -> str:
 
 def markdown(results: Results) -> str:
     etcd_name = f"etcd {results.saved['machine']['etcd_version']}".strip()
-    rates = [["work", "clients", "this library", results.c_name, "plain SQLite", "p99 of this library"]]
-    costs = [["less is better", "this library", results.c_name, etcd_name]]
+    libraries = ["this library", results.c_name]
+    rates = [["workload", "clients", *libraries, "plain SQLite", "p99 latency of this library"]]
+    costs = [["measurement (lower is better)", *libraries, etcd_name]]
     for row in PAGE_ROWS:
         if row.clients:
             cells = [cell_text(results, row, library, "rate") for library in (OURS, C, SQLITE)]
-            rates.append([row.title, str(row.clients), *cells, cell_text(results, row, OURS, "p99_us")])
+            title = LONG_TITLES.get(row.workload, row.title)
+            rates.append([title, str(row.clients), *cells, cell_text(results, row, OURS, "p99_us")])
         else:
             cells = [cell_text(results, row, library, "value") for library in (OURS, C, ETCD)]
             costs.append([row.title, *cells])

@@ -30,7 +30,7 @@ FIRST_POSTS = 20
 TURN_S = 0.5
 RATE_TURNS = 13
 LATENCY_S = 12
-PAGES = {"admin": "/admin/flatpages/flatpage/{}/change/", "public pages": "/posts/{}/"}
+PAGES = {"admin pages": "/admin/flatpages/flatpage/{}/change/", "public pages": "/posts/{}/"}
 PUBLIC_FILES = {
     "mysite/settings.py": 'TEMPLATES[0]["DIRS"] = [BASE_DIR]',
     "mysite/urls.py": "from django.contrib.flatpages.views import flatpage\n"
@@ -103,7 +103,7 @@ def measure(table: Table, title: str, own: Site, file: Site) -> None:
     file.rate(page, 2)
     posts = max(round(file.rate(page, 2) * TURN_S / REQUESTS_PER_POST), 1)
     rates = in_turns(lambda: own.rate(page, posts), lambda: file.rate(page, posts), RATE_TURNS, enough_s=15)
-    table.compare(f"{title}: requests of {VISITORS} visitors", rates, "/s", ">= 0.8")
+    table.compare(f"{title}: requests served to {VISITORS} concurrent visitors", rates, "/s", ">= 0.8")
 
     # The sites get single requests by turns, after random pauses, and each at a tenth of the file's rate.
     light_rate = statistics.median(rates.other) / 10
@@ -115,7 +115,7 @@ def measure(table: Table, title: str, own: Site, file: Site) -> None:
 
     times = in_turns(lambda: latency_ms(own), lambda: latency_ms(file), round(LATENCY_S * light_rate))
     table.compare(
-        f"{title}: latency at a tenth of that load", times, " ms", "<= 1.5", times.differences(), "ms more"
+        f"{title}: request latency under light load", times, " ms", "<= 1.5", times.differences(), "ms more"
     )
 
 
@@ -128,7 +128,7 @@ def main() -> None:
     with distant_cluster() as (cluster, _):
         link(cluster, "app", linked / "db.sqlite3")
         with serving(linked, RUN) as own, serving(plain, []) as file:
-            head = ["Django, 95 % reads", "link", "WAL file", "result", "half of the turns", "goal"]
+            head = ["Django, 95 % reads", "link file", "local file", "result", "half of the turns", "goal"]
             table = Table("website", *head)
             for title in filter(is_chosen, PAGES):
                 measure(table, title, own, file)

@@ -44,13 +44,13 @@ def test_the_ratios_in_the_readme_are_those_of_the_table():
     """`make bench` rewrites the table, but not the sentences."""
     results = (ROOT / "README.md").read_text().split("\n## Performance\n")[1].split("<!--")[0]
     quoted = [float(ratio) for ratio in re.findall(r"([\d.]+)\s+times", results)]
-    site = figures("public pages: requests of 8 visitors")
-    reads = figures("link: reads, no inserts | 4")
-    mixed = figures("link: reads, 1 % inserts | 4")
-    many = figures("0.5 ms apart: insert one row | 64")
-    one = figures("0.5 ms apart: insert one row | 1")
-    ours_ms, c_ms, etcd_ms = figures("no writes after the leader vanishes")
-    on_link, on_file, _ = figures("link: insert one row | 1")
+    site = figures("public pages: requests served to 8 concurrent visitors")
+    reads = figures("through a link file: only reads | 4")
+    mixed = figures("through a link file: 99 % reads, 1 % inserts | 4")
+    many = figures("insert one row, with a network round trip of 0.5 ms | 64")
+    one = figures("insert one row, with a network round trip of 0.5 ms | 1")
+    ours_ms, c_ms, etcd_ms = figures("time without writes after the leader vanishes (stops responding)")
+    on_link, on_file, _ = figures("through a link file: insert one row | 1")
     measured = [on_file / on_link]
     measured += [row[0] / row[1] for row in (site, reads, mixed, many, one)]
     measured += [etcd_ms / ours_ms, c_ms / ours_ms]
