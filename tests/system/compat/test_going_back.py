@@ -19,8 +19,9 @@ def previous(last_release):
     return last_release().program
 
 
-def test_nodes_go_back_one_at_a_time(serve, dqlite, stage, previous):
-    cluster = serve(3, quick_elections=True)
+@pytest.mark.parametrize("mode", [[], ["--disk-mode"]], ids=["memory", "disk"])
+def test_nodes_go_back_one_at_a_time(serve, dqlite, stage, previous, mode):
+    cluster = serve(3, *mode, quick_elections=True)
     servers = "-s", cluster.servers
     dqlite(*servers, "app", "CREATE TABLE t AS SELECT 0 AS a, randomblob(20000000) AS staged")
     commits = 0
@@ -28,6 +29,11 @@ def test_nodes_go_back_one_at_a_time(serve, dqlite, stage, previous):
         for member in cluster.members:
             member.stop()
             dqlite("check", member.directory, program=program)
+            # One node deletes its page cache, as the manual advises. The other nodes keep their caches, which
+            # are outdated by the time of the upgrade and must not be used then.
+            if mode and program == previous and member is cluster.members[0]:
+                for name in "page-cache", "page-index":
+                    (member.directory / name).unlink()
             member.program = program
             member.start()
             cluster.wait_for_voters(3)
@@ -46,7 +52,7 @@ def test_both_releases_continue_and_restore_one_backup(launch, dqlite, run, work
     dqlite(*servers, "app", "CREATE TABLE t AS SELECT 0 AS a")
     for value, writer in enumerate([stage.program, stage.program, previous, stage.program], start=1):
         dqlite(*servers, "app", INCREMENT)
-        dqlite("backup", *servers, "--all", "all", *key, program=writer)
+        dqlite("backup", *servers, "--all", "all", "--keep=6mo", *key, program=writer)
         for number, reader in enumerate([previous, stage.program]):
             file = f"restored-{value}-{number}.db"
             dqlite("backup", "verify", "all", *key, program=reader)
