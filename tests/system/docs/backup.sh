@@ -46,11 +46,11 @@ rows=$(shell "$ROWS")
 run_page "Back up to a file"
 expect "the rows of the dump" "$(sqlite3 "$WORK/shop-copy.db" "$ROWS")" "$rows"
 
-service=$(snippets docs/backup.md text "Continuous backup" | sed -e "s/ shop / demo /" -e "s|shop-backup|$WORK/&|")
+service=$(snippets docs/backup.md sh "Continuous backup" | sed -e "s/ shop / demo /" -e "s|shop-backup|$WORK/&|")
 start continuous sh -c "exec $service"
 continuous=$PID
 eventually "the first copy" 1 eval 'ls "$WORK/shop-backup" | grep -c "^copy-.*lz4$"'
-run_page "Continuous backup"
+run_page "List, verify and restore"
 stop "$continuous" TERM 143
 expect "the rows of that moment" "$(sqlite3 "$WORK/newest.db" "$ROWS")" "$rows"
 

@@ -103,4 +103,5 @@ def test_a_search_that_cannot_succeed_names_no_state_and_changes_nothing(shop, d
         code, output = shop.follow(FIND, *REPAIRS, **variables)
         assert code != 0 and reason in output and "is good" not in output, output
         assert shop.sql("SELECT count(*) FROM orders") == ["0"]
-        assert not (work / "probe.db").exists()
+        assert "To repeat" not in output and '"error"' not in output, output
+        assert not list(work.glob("probe.*"))
