@@ -64,7 +64,7 @@ pub fn print_result(context: &Context, stored_index: u64, removed: Result<usize>
         Ok(count) => {
             tell(
                 "pruned",
-                format!("{} removed that are not needed any more", counted(*count as u64, "file")),
+                format!("{} removed that the retention does not require", counted(*count as u64, "file")),
             );
         }
         Err(problem) => tell("prune_failed", format!("Old files cannot be removed: {}", render(problem))),
