@@ -641,7 +641,7 @@ int dqlite_node_set_pool_thread_count(struct dqlite_node *n,
  *
  * - If the end of the log is damaged, the node renames the affected files to "corrupt-..." and continues
  *   with the entries before them.
- * - If the damage is anywhere else, the node looks for a leader among the other servers for up to 15
+ * - If the damage is anywhere else, the node looks for a leader among the other servers for up to 30
  *   seconds. If it finds one, it moves the damaged files into a subdirectory "removed-N" and catches up from
  *   the leader. Otherwise the start fails with DQLITE_ERROR.
  *
@@ -712,9 +712,9 @@ int dqlite_node_set_transaction_timeout(struct dqlite_node *n,
  * count toward the budget.
  *
  * Half of the budget is for large requests, rows and transactions. The other half is for SQLite's
- * statements, sorting and temporary tables. dqlite_node_start passes this second half to
- * sqlite3_hard_heap_limit64. That limit applies to the whole process, and stays in force after the node has
- * stopped.
+ * statements, sorting and temporary tables. SQLite may overdraw its half, so dqlite_node_start passes three
+ * quarters of the budget to sqlite3_hard_heap_limit64. That limit applies to the whole process, and stays in
+ * force after the node has stopped.
  *
  * Returns DQLITE_OK, or DQLITE_MISUSE if `bytes` is neither 0 nor at least 32 MiB, or if the node is
  * running.

@@ -317,9 +317,9 @@ impl NodeBuilder {
     /// Limits the total memory that the node uses to serve clients, in bytes. The value must be at least 32
     /// MiB, or 0 for no limit, which is the default.
     ///
-    /// A request that would exceed the budget fails with `SQLITE_NOMEM`. Half of the budget becomes SQLite's
-    /// heap limit, which applies to the whole process. `docs/operating.md` lists what counts toward the
-    /// budget.
+    /// A request that would exceed the budget fails with `SQLITE_NOMEM`. Three quarters of the budget become
+    /// SQLite's hard heap limit, which applies to the whole process. `docs/operating.md` lists what counts
+    /// toward the budget.
     pub fn memory_budget(mut self, bytes: u64) -> NodeBuilder {
         self.member.settings.memory_budget = (bytes > 0).then_some(bytes);
         self
