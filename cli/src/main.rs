@@ -126,7 +126,8 @@ const DESCRIPTION: &str = "If the first argument is not the name of a command, d
                            the shell runs a script, it stops at the first error.\n\n\
                            The dqlite program also works with the clusters and data directories of C dqlite, \
                            and accepts the options of go-dqlite's shell, which is also called dqlite. You \
-                           can also run this program under the name dqlite-dir.\n\n\
+                           can also run this program under its second name, dqlite-dir, which is useful \
+                           if both are installed.\n\n\
                            Example: dqlite -s 10.0.0.1:9001 shop \"SELECT * FROM orders\"";
 
 /// The headings of the help text, each with its subcommands in the order in which they are listed.

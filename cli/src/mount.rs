@@ -49,22 +49,24 @@ const PARAMETERS: [&str; 5] = ["cache_size", "lease", "max_age", "mode", "cluste
 /// so `cp -a`, tar and rsync would copy only the links and not the data. Point such tools at the mount's
 /// .snapshots directory, which presents each database as a regular file.
 ///
-/// While the cluster is unreachable, an attempt to open a new SQLite connection fails after the time set by
-/// --timeout. Connections that are already open wait indefinitely by default. If you pass --timeout
-/// explicitly, starting a transaction on an open connection also times out, with the error "database is
+/// While the cluster is unreachable, opening a new SQLite connection fails after 20 seconds by default, and
+/// connections that are already open wait indefinitely. If you pass --timeout, that time limits both opening
+/// a connection and starting a transaction. A transaction that cannot start in time fails with "database is
 /// locked".
 ///
-/// Signals control a running mount. SIGHUP makes the mount switch to the currently installed dqlite
-/// executable, for example after an upgrade. SIGTERM and SIGINT unmount the directory and stop the command.
-/// SIGUSR2 stops the command without unmounting. After a stop, open SQLite connections wait up to --timeout
-/// for you to start `dqlite mount` on the same directory again.
+/// To stop `dqlite mount` and unmount the directory, send SIGTERM or SIGINT. To stop it without unmounting,
+/// for example to restart it with other options, send SIGUSR2. In both cases, open SQLite connections wait up
+/// to --timeout for you to start `dqlite mount` on the same directory again.
+///
+/// After you upgrade dqlite, send SIGHUP to a running `dqlite mount`. The mount then switches to the newly
+/// installed executable.
 ///
 /// When an operation on the mount fails, the application receives only a generic SQLite error, such as an I/O
 /// error. `dqlite mount` writes the actual reason to its own standard error.
 ///
-/// While nothing is mounted, the mount point contains a small regular file named db, in place of the
-/// directory of databases. Leave that file there: it prevents applications from creating a local,
-/// unreplicated database by accident.
+/// A running mount presents the databases in the directory DIR/db. While nothing is mounted, DIR/db is a
+/// small regular file instead. Leave that file there: it prevents applications from creating a local,
+/// unreplicated database under DIR/db by accident.
 ///
 /// Example: dqlite mount -s 10.0.0.1:9001 /mnt/dqlite
 #[derive(clap::Args)]
@@ -105,9 +107,9 @@ pub struct MountArguments {
     /// `cat DIR/.ready` performs the same check
     #[arg(long)]
     check: bool,
-    /// With --check, test only that the mount itself is running, even if the cluster is unreachable or a
-    /// symbolic link created by --link was replaced. Use this option for liveness probes. `cat DIR/.health`
-    /// performs the same check
+    /// Make --check test only that the mount is running. Normally, --check also fails if the cluster is
+    /// unreachable, or if a symbolic link created by --link was replaced. Use this option for liveness
+    /// probes. `cat DIR/.health` performs the same check
     #[arg(long, requires = "check")]
     alive: bool,
     #[arg(long = WORKER_OPTION, hide = true)]

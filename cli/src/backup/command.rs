@@ -56,9 +56,11 @@ const USAGE: &str = "dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE> <FILE>
 ///
 /// `dqlite backup list PLACE` shows which times and log indexes a continuous backup can restore, and any
 /// gaps, which are periods that it cannot restore. `dqlite backup verify PLACE` reads all files of the
-/// backup, and fails if it finds damage or a gap. Neither command needs a cluster. If you give -s, and the
-/// last argument is neither a directory nor an S3 location, "list" or "verify" is instead the name of a
-/// database to back up.
+/// backup, and fails if it finds damage or a gap. Neither command needs a cluster.
+///
+/// Although `dqlite backup list` and `dqlite backup verify` are commands, you can still back up a database
+/// that is named "list" or "verify". Give -s, and a destination that is a file rather than a directory or an
+/// S3 location.
 #[derive(clap::Args)]
 #[command(override_usage = USAGE)]
 pub struct BackupArguments {
@@ -66,8 +68,8 @@ pub struct BackupArguments {
     cluster: OptionalCluster,
     #[command(flatten)]
     age: AgeArgument,
-    /// Name of the database to back up. With --all, name no database: give the backup's directory or S3
-    /// location here, or as the value of --continuous.
+    /// Name of the database to back up. Omit the name with --all, which needs only a destination (a directory
+    /// or S3 location), as in `--all /var/backups` or `--all --continuous /var/backups`.
     #[arg(required_unless_present = "all")]
     database: Option<String>,
     /// Path of the SQLite file to write. The copy is named FILE.partial until it is complete and checked. If

@@ -124,8 +124,8 @@ struct ClientCertificateArguments {
     /// Access level of the client. Each level includes the previous ones: dump (take backups), read-only (run
     /// queries), read-write (write as a SQL client), write-pages (write through a link file or a mount), and
     /// admin (administer the cluster). The default is write-pages with --database, and read-only otherwise.
-    /// The level is not stored in the certificate, so the command prints instructions for configuring it on
-    /// the nodes
+    /// The nodes look up the level in their own settings, not in the certificate, so the command prints how
+    /// to configure the nodes
     #[arg(long, value_name = "RIGHTS", value_parser = str::parse::<Right>)]
     rights: Option<Right>,
     /// File with the cluster's certificate, as created by `dqlite certificate cluster`. If the file contains

@@ -34,13 +34,12 @@ use crate::output::CommandOutcome;
 
 /// Changes the address that the cluster has recorded for a node
 ///
-/// You rarely need this command, because a node that restarts with its data directory at a new address
-/// normally informs the cluster by itself. If you do need the command, start the node at its new address
-/// first.
+/// Start the node with its data directory at the new address before you run this command.
 ///
-/// Use this command if the node runs C dqlite or another version that does not announce a new address, or if
-/// the node is a spare that knows no other node. Also use it to record a different host name for a running
-/// node, or when the cluster cannot determine whether the node is still running at its old address.
+/// A node normally announces its new address to the cluster. Use this command if the node cannot do so, for
+/// example because it runs C dqlite, or because it is a spare that knows no other node's address. You also
+/// need the command if the cluster cannot verify that the node has stopped at its old address, or to record a
+/// different host name for a running node.
 ///
 /// Example: dqlite move -s 10.0.0.1:9001 10.0.0.3:9001 10.0.0.4:9001
 #[derive(clap::Args)]

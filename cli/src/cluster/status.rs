@@ -51,10 +51,10 @@ use crate::output::{CommandOutcome, failed, print_json, printable};
 /// voter is missing data or cannot vote, committed transactions were lost, or the nodes disagree about the
 /// state of the cluster.
 ///
-/// The command also exits with status 1 if a transaction is blocking other writers, if clients use more
-/// memory than a node allows, or if TLS is misconfigured. TLS counts as misconfigured if a node cannot load a
-/// changed TLS file, if the clients' access rights are missing or differ between nodes, or if an attempt to
-/// revoke a client's rights has no effect.
+/// Problems outside replication also cause exit status 1: a transaction is blocking other writers, clients
+/// use more memory than a node allows, or a node cannot reload a TLS file that has changed. The same goes for
+/// problems with the clients' access rights: the file that lists the rights is missing, the rights differ
+/// between nodes, or a client whose rights the file revokes still has access.
 ///
 /// Example: dqlite status -s 10.0.0.1:9001
 #[derive(clap::Args)]

@@ -25,8 +25,10 @@ pub use removal::{drop_database, drop_unused_lock};
 
 /// Lists, copies, empties or deletes databases, or limits their size
 ///
-/// No command is needed to create a database, because the first write creates it. If the word "database" is
-/// not followed by list, copy, limit, reset or drop, the SQL shell opens a database that is named "database".
+/// No command is needed to create a database, because the first write creates it.
+///
+/// Always follow `dqlite database` with list, copy, limit, reset or drop. Otherwise dqlite takes the word
+/// "database" for the name of a database, and opens the SQL shell on it.
 ///
 /// Example: dqlite database list -s 10.0.0.1:9001
 #[derive(clap::Args)]

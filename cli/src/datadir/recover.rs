@@ -57,10 +57,10 @@ use crate::output::{CommandOutcome, FailureJson, print_json, printable, program_
 /// these directories with --from, and each node that the recovered cluster should have with --server.
 /// Transactions that were stored only on the lost nodes cannot be recovered.
 ///
-/// The command selects the data directory with the newest log, and writes the new list of nodes into that
-/// log. It also updates the files in that directory that record node ids and addresses (info.yaml and
-/// cluster.yaml, or server-info and node-store). It then prints the shell commands that copy the selected
-/// directory for each of the other nodes.
+/// Of the data directories given with --from, the command selects the one with the newest log. It writes the
+/// nodes given with --server into that log, and into the directory's files of node ids and addresses
+/// (info.yaml and cluster.yaml, or server-info and node-store). Every node must then start from the recovered
+/// data, so the command prints shell commands that copy the directory for each of the other nodes.
 ///
 /// You can also use this command to move all nodes of a stopped cluster to new addresses. Give each node's
 /// new address in --server.
@@ -78,9 +78,9 @@ pub struct RecoverArguments {
     #[arg(long = "server", value_name = "ID@ADDRESS[:ROLE]", required = true)]
     #[arg(value_parser = server_list::parse)]
     servers: Vec<ConfiguredServer>,
-    /// Recover from this data directory, which must be one of those given with --from. The command fails if
-    /// another of those directories has a newer log. By default, the command selects the directory with the
-    /// newest log
+    /// Choose which of the --from directories to recover from, for example if their logs are equally new. By
+    /// default, the command selects the directory with the newest log. The command refuses a directory with
+    /// an older log, because transactions would be lost
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
     /// Create an independent clone of the cluster, for example as a test environment, instead of a

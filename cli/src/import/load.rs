@@ -90,17 +90,17 @@ const BATCH_SIZES: (usize, usize) = (32 << 10, 4 << 20);
 /// appear gradually.
 ///
 /// A load into an empty database is atomic: the command copies the file page by page, and the database
-/// appears empty until it is an exact copy of the file. However, the command inserts rows in many
-/// transactions even into an empty database if the leader runs C dqlite, or if your TLS certificate lacks the
-/// access right named write-pages.
+/// appears empty until it is an exact copy of the file. Copying pages is not possible if the leader runs C
+/// dqlite, or if your TLS certificate lacks the access right named write-pages. The command then inserts the
+/// rows in many transactions, so the load is not atomic.
 ///
 /// After inserting the rows, the command reads the schema and the rows back, and compares them with the file.
-/// It exits with status 1 if they differ. That also happens if another client has changed a newly created
-/// table or a loaded row during the load.
+/// It exits with status 1 if they differ. A difference can also mean that, during the load, another client
+/// changed a loaded row or a table that the load created.
 ///
-/// If loaded rows violate a foreign key, the command reports the violation and exits with status 1. The exit
-/// status is 0, however, if the database merely mirrors a file that has the same violation. This is the case
-/// if the database was empty before the load, or if it has only the file's tables and the load added no row.
+/// If loaded rows violate a foreign key, the command reports the violation and exits with status 1. In two
+/// cases the violation was already in the source file, so the exit status is 0: if you loaded the file into
+/// an empty database, or if the database already had all of the file's rows and no other tables.
 ///
 /// If a load is interrupted, run the same command again, and the load resumes where it stopped. The command
 /// records its progress in a table named dqlite_load in the destination database. To abandon an interrupted

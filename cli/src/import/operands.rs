@@ -64,9 +64,9 @@ pub struct Operands {
     first: Option<String>,
     #[arg(hide = true, value_name = "ARGUMENT")]
     second: Option<PathBuf>,
-    /// Allow the older syntax `dqlite restore -s ADDRESS PLACE --at TIME DATABASE`, in which PLACE is the
-    /// location of a continuous backup, to overwrite a database that has tables. This option exists for old
-    /// scripts. In new scripts, use --from-backup, --to-database and --yes instead
+    /// Overwrite a database that has tables. This option is only for scripts that restore a continuous backup
+    /// with the older syntax `dqlite restore -s ADDRESS PLACE --at TIME DATABASE`. In new scripts, use
+    /// --from-backup, --to-database and --yes instead
     #[arg(long, requires = "servers", conflicts_with_all = EXPLICIT)]
     replace: bool,
 }

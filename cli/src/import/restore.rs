@@ -79,13 +79,13 @@ const USAGE: &str = "dqlite restore [OPTIONS] -s <ADDRESS,...> --from-file <FILE
 /// other writers wait or fail with "database is locked". If the source file is damaged, the command fails and
 /// the database keeps its content.
 ///
-/// The command normally copies the pages of the source file unchanged, so the schema may use functions or
-/// extensions that the nodes do not have. If such a restore into a new or empty database is interrupted, run
-/// the same command again, and the restore resumes where it stopped.
+/// The command normally copies the pages of the source file unchanged. The nodes execute no SQL for this, so
+/// the restore works even if the schema uses functions or extensions that the nodes lack. If a page-by-page
+/// restore into a new or empty database is interrupted, run the same command again to resume it.
 ///
-/// If the leader runs C dqlite, or if your TLS certificate lacks the access right named write-pages, the
-/// command cannot copy database pages directly. It then copies the content with SQL statements, and compares
-/// the result with the source. This method is limited to 480 MB.
+/// A restore normally copies database pages directly. That is not possible if the leader runs C dqlite, or if
+/// your TLS certificate lacks the access right named write-pages. The command then copies the content with
+/// SQL statements, and compares the result with the source. This method is limited to 480 MB.
 ///
 /// Example: dqlite restore -s 10.0.0.1:9001 --from-file shop.db --to-database shop
 ///

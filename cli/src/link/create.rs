@@ -56,14 +56,16 @@ const EMPTY_SCHEMA_HEADER: [u8; 5] = [0x0d, 0, 0, 0, 0];
 /// run`, or that has loaded the SQLite extension vfs.so, opens the link file and then works on the database
 /// in the cluster. Any other program gets the error "file is not a database".
 ///
-/// Without --move, FILE must be missing, empty or another link file, so no data is overwritten. The command
-/// also writes a hidden copy of the link file, named .NAME.dqlite, into the same directory. If the program
-/// removes or empties the link file, that copy keeps the path connected to the cluster.
+/// The command writes the link file at the path FILE. To protect your data, FILE must be missing, empty or
+/// another link file, unless you use --move to move its data into the cluster.
+///
+/// Next to a link file such as app.db, the command writes a hidden copy, .app.db.dqlite. If a program deletes
+/// or empties app.db, the hidden copy ensures that opening app.db still opens the database in the cluster.
 ///
 /// --move moves an existing SQLite file into the cluster, and --move-back turns a link file into a SQLite
-/// file again. Stop the program before you use either option. Both options compare the copy with the
-/// original, and then replace FILE atomically, keeping its owner and permissions. If a move is interrupted,
-/// run the same command again.
+/// file again. Stop the program before you use either option. With either option, the command copies the
+/// data, checks that the copy matches the original, and then replaces FILE atomically, keeping its owner and
+/// permissions. If a move is interrupted, run the same command again.
 ///
 /// Example: dqlite link -s 10.0.0.1:9001,10.0.0.2:9001,10.0.0.3:9001 --move shop db.sqlite3
 #[derive(clap::Args)]

@@ -38,9 +38,9 @@ const LOCK_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// SQLite built in must use a mount instead, or load dqlite's SQLite extension, vfs.so, itself.
 ///
 /// With --lock, the command waits for the application lock before it starts the program. While the program
-/// runs, the command renews the lock and forwards signals to the program. If the lock is lost, or if the
-/// program's mount fails or its link file is replaced, the command kills the program and all its child
-/// processes, and exits with status 75.
+/// runs, the command renews the lock and forwards signals to the program. If the lock is lost, the command
+/// kills the program and all its child processes, and exits with status 75. The command does the same if a
+/// mount that the program uses fails, or if another file replaces the program's link file.
 ///
 /// The --lock option also works if the libraries for link files (preload.so and vfs.so) are not installed.
 /// The program then runs without support for link files, but can still use a mount.

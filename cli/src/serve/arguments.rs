@@ -86,8 +86,9 @@ pub struct ServeArguments {
     no_role_management: bool,
     /// Expected one-way network latency between nodes, from 1ms to 1h. A number without a unit means
     /// milliseconds. The voters start an election when they have not heard from the leader for 15 to 30 times
-    /// this value. Without this option, they wait 0.3 seconds, or longer if they have recently observed
-    /// delays. Give all nodes the same value; you can change it by restarting one node at a time
+    /// this value. Without this option, they start an election after 0.3 seconds of silence, or later if they
+    /// have recently observed delays. Give all nodes the same value; you can change it by restarting one node
+    /// at a time
     #[arg(long, value_name = "DURATION", value_parser = latency)]
     network_latency: Option<Duration>,
     /// Number that identifies this node's failure domain, such as its rack or availability zone. Role
@@ -106,17 +107,17 @@ pub struct ServeArguments {
     /// Turn on disk mode: keep the databases in a file in the data directory instead of in memory
     #[arg(long)]
     disk_mode: bool,
-    /// Minimum number of transactions between two snapshots. Even after that many, the node waits until the
-    /// log has grown by at least 8 MiB (more for large databases), or by four times as many transactions as
-    /// --snapshot-trailing. If you set only --snapshot-trailing, the threshold is 1024 or the value of that
-    /// option, whichever is smaller. If you set neither option, the node chooses when to take snapshots based
-    /// on the size of the databases
+    /// Minimum number of transactions between two snapshots. By default, the node times its snapshots by the
+    /// size of the databases. With this option, a snapshot is due once this many transactions have been
+    /// committed and the log has grown enough. Enough growth is either 8 MiB (more for large databases), or a
+    /// number of transactions that is four times --snapshot-trailing. Setting only --snapshot-trailing N
+    /// implies a threshold of 1024 or N, whichever is smaller
     #[arg(long, value_name = "NUMBER")]
     snapshot_threshold: Option<u32>,
     /// Number of transactions that stay in the log after a snapshot has covered them, so that a lagging
-    /// follower can still catch up from the log. If you set only --snapshot-threshold, this number is 8192 or
-    /// the value of that option, whichever is larger. If you set neither option, the node chooses how much
-    /// log to keep based on the size of the databases
+    /// follower can still catch up from the log. By default, the node chooses how much log to keep based on
+    /// the size of the databases. If you set only --snapshot-threshold N, the node keeps 8192 or N
+    /// transactions, whichever is more
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(4..))]
     snapshot_trailing: Option<u32>,
     /// Write snapshots uncompressed. By default, the node compresses its snapshots

@@ -78,9 +78,9 @@ const ATTEMPTS_MAX: u32 = 5;
 /// Options of `restore`, `load` and `database copy` for the way of the copy.
 #[derive(clap::Args, Default)]
 pub struct ImportOptions {
-    /// Copy the data with SQL statements instead of copying the source's database pages unchanged. Unused
-    /// pages of the source are then not copied, and the destination database keeps its own text encoding and
-    /// auto_vacuum setting
+    /// Make a restore, load or database copy transfer the data with SQL statements. By default, these
+    /// commands copy the source's database pages unchanged where possible. With this option, unused pages are
+    /// left out, and the destination database keeps its own text encoding and auto_vacuum setting
     #[arg(long)]
     sql: bool,
     /// Number of pages in each commit into an empty database.
