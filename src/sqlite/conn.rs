@@ -16,7 +16,7 @@ use std::any::Any;
 use std::ffi::{CStr, CString, c_int, c_void};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::ptr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::{Mutex, ReentrantMutex};
@@ -143,6 +143,8 @@ pub(super) struct Inner {
     noticed: AuthorizerState,
     load_guard: LoadGuard,
     progress: Mutex<Option<ProgressHook>>,
+    /// The statement that [`Inner::step`] is executing, or null.
+    stepping: AtomicPtr<ffi::sqlite3_stmt>,
     panic: Mutex<Option<Box<dyn Any + Send>>>,
     schema_epoch: OnceLock<Arc<SchemaEpoch>>,
     /// An object that the VFS needs until the handle is closed.
@@ -295,6 +297,31 @@ impl Inner {
         unsafe { ffi::sqlite3_limit(self.handle, limit, value) }
     }
 
+    /// Calls `sqlite3_step`, and returns its result code.
+    ///
+    /// # Safety
+    /// `statement` must be a valid statement of this connection, and the caller must hold the lock.
+    pub(super) unsafe fn step(&self, statement: *mut ffi::sqlite3_stmt) -> c_int {
+        let outer = self.stepping.load(Ordering::Relaxed);
+        self.stepping.store(statement, Ordering::Relaxed);
+        // SAFETY: guaranteed by the caller.
+        let code = unsafe { ffi::sqlite3_step(statement) };
+        self.stepping.store(outer, Ordering::Relaxed);
+        code
+    }
+
+    /// Whether the progress handler may interrupt SQLite now. The caller must hold the lock.
+    ///
+    /// SQLite can call the progress handler once more after a statement has completed, and even after its
+    /// commit. An interruption then makes the statement fail but undoes nothing, so a client that retried an
+    /// INSERT would insert its row twice. Only a statement that is still running may therefore be
+    /// interrupted. While a step recompiles its statement, the authorizer interrupts SQLite instead.
+    fn may_interrupt(&self) -> bool {
+        let statement = self.stepping.load(Ordering::Relaxed);
+        // SAFETY: the pointer is set only during `Inner::step`, whose caller keeps the statement valid.
+        statement.is_null() || unsafe { ffi::sqlite3_stmt_busy(statement) } != 0
+    }
+
     /// Calls the progress hook. Returns whether the statement must be interrupted.
     pub(super) fn run_progress_hook(&self, activity: HookActivity) -> bool {
         // Take the hook out of its mutex for the call, so that the hook can install another hook.
@@ -352,6 +379,7 @@ impl SqliteConnection {
                 noticed: AuthorizerState::default(),
                 load_guard: LoadGuard::default(),
                 progress: Mutex::new(None),
+                stepping: AtomicPtr::default(),
                 panic: Mutex::new(None),
                 schema_epoch: OnceLock::new(),
                 _keep_alive: keep_alive,
@@ -546,8 +574,9 @@ impl SqliteConnection {
     }
 
     /// Installs `hook`, which is called about every `opcodes` bytecode instructions, and periodically while a
-    /// statement is compiled. If the hook returns true, the statement fails with `SQLITE_INTERRUPT`. If the
-    /// hook panics, the statement is interrupted too, and the panic resumes when SQLite has returned.
+    /// statement is compiled. If the hook returns true, the statement fails with `SQLITE_INTERRUPT`, unless
+    /// the statement has already completed. If the hook panics, the statement is interrupted too, and the
+    /// panic resumes when SQLite has returned.
     pub fn set_progress_hook(&self, opcodes: c_int, hook: impl FnMut(HookActivity) -> bool + Send + 'static) {
         let _guard = self.inner.enter();
         *self.inner.progress.lock() = Some(Box::new(hook));
@@ -611,5 +640,5 @@ impl SqliteConnection {
 unsafe extern "C" fn progress(inner: *mut c_void) -> c_int {
     // SAFETY: the connection that is executing the statement owns the `Inner`.
     let inner = unsafe { &*inner.cast::<Inner>() };
-    c_int::from(inner.run_progress_hook(HookActivity::Executing))
+    c_int::from(inner.run_progress_hook(HookActivity::Executing) && inner.may_interrupt())
 }

@@ -206,6 +206,36 @@ fn the_progress_hook_interrupts_and_its_panic_reaches_the_caller() {
     assert_eq!(first(&connection, "SELECT 7"), 7);
 }
 
+/// Moves the first call of the hook through each statement, up to the call after the statement's end.
+#[test]
+fn an_interrupted_statement_has_never_taken_effect() {
+    let (_directory, connection) = connection();
+    connection.execute(b"CREATE TABLE t (a UNIQUE)").unwrap();
+    for (before, sql, after) in [
+        ("", "INSERT INTO t VALUES (1)", "COMMIT"),
+        ("", "INSERT OR FAIL INTO t VALUES (1), (1)", "COMMIT"),
+        ("BEGIN", "INSERT INTO t VALUES (1)", "COMMIT"),
+        ("BEGIN; INSERT INTO t VALUES (1)", "COMMIT", "ROLLBACK"),
+        ("SAVEPOINT s; INSERT INTO t VALUES (1)", "RELEASE s", "ROLLBACK"),
+    ] {
+        let mut interruptions = 0;
+        for opcodes in 1..60 {
+            connection.execute(format!("DELETE FROM t; {before}").as_bytes()).unwrap();
+            let mut statement = prepare(&connection, sql);
+            connection.set_progress_hook(opcodes, |_| true);
+            let was_interrupted = statement.step().is_err_and(|error| error.code == ffi::SQLITE_INTERRUPT);
+            connection.clear_progress_hook();
+            if !connection.autocommit() {
+                connection.execute(after.as_bytes()).unwrap();
+            }
+            let has_row = first(&connection, "SELECT count(*) FROM t") == 1;
+            assert_ne!(was_interrupted, has_row, "{before}; {sql}: hook after {opcodes} opcodes");
+            interruptions += usize::from(was_interrupted);
+        }
+        assert!((1..59).contains(&interruptions), "{sql}: {interruptions} interruptions");
+    }
+}
+
 #[test]
 fn the_progress_hook_also_interrupts_the_compilation_of_a_statement() {
     let (_directory, connection) = connection();

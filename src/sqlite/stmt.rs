@@ -327,7 +327,7 @@ impl SqliteStatement {
             self.inner.check_stored_schema()?;
         }
         // SAFETY: the statement exists as long as `self`, and the caller holds the lock.
-        let code = unsafe { ffi::sqlite3_step(self.raw) };
+        let code = unsafe { self.inner.step(self.raw) };
         self.inner.resume_hook_panic();
         match code {
             ffi::SQLITE_ROW => Ok(SqliteStep::Row),

@@ -100,6 +100,10 @@ failures! {
     /// The maximum number of long-running statements is already running. The client may try again.
     TOO_MANY_STATEMENTS = BUSY, "database is locked: too many statements run for long at the same time: \
         try again later";
+    /// Like `TOO_MANY_STATEMENTS`, but the statement's transaction was rolled back. The client must retry the
+    /// whole transaction.
+    TOO_MANY_STATEMENTS_ROLLED_BACK = BUSY_SNAPSHOT, "database is locked: too many statements run for long \
+        at the same time: the transaction was rolled back; retry the whole transaction later";
     /// A writer without a busy timeout has found another client's transaction open.
     DATABASE_LOCKED = BUSY, "database is locked";
     /// A writer has timed out waiting for another client's open transaction.

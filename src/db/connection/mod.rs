@@ -141,9 +141,8 @@ struct CurrentRequest {
     has_committed: bool,
     /// Whether the request has held the write lane and has released it between two statements.
     has_released_lane: bool,
-    /// Whether an operator asked to end the transaction, but so late that the transaction was proposed
-    /// anyway.
-    committed_despite_end_request: bool,
+    /// Whether an explicit transaction was open before the request's latest statement, and has not committed.
+    was_in_transaction: bool,
 }
 
 /// Conditions that must hold before the response to the current request is sent.
@@ -633,11 +632,16 @@ impl DatabaseConnection {
     pub fn explain(&self, failure: RequestFailure) -> RequestFailure {
         let lost_view = self.sqlite.as_ref().is_some_and(|sqlite| sqlite.take_lost_view());
         match failure.code {
-            // SQLite also calls the progress hook after a commit, so an interrupted statement may have
-            // committed. The client must not retry the statement.
-            INTERRUPT if self.request.committed_despite_end_request => RequestRefusal::LeadershipLost.into(),
             INTERRUPT if self.budget.leadership_ended() => RequestRefusal::NotLeader.into(),
-            INTERRUPT if self.budget.was_refused() => failure::TOO_MANY_STATEMENTS.into(),
+            INTERRUPT if self.budget.was_refused() => {
+                // When SQLite interrupts a write, it rolls back the whole transaction. A client that retried
+                // only the last statement would commit that statement without the earlier ones.
+                if self.request.was_in_transaction && !self.is_in_transaction() {
+                    failure::TOO_MANY_STATEMENTS_ROLLED_BACK.into()
+                } else {
+                    failure::TOO_MANY_STATEMENTS.into()
+                }
+            }
             code if lost_view && code == failure::VIEW_LOST.code => failure::VIEW_LOST.into(),
             _ => self.name_limit(failure),
         }
@@ -710,6 +714,7 @@ impl DatabaseConnection {
         if self.transaction.is_end_requested() {
             return Err(failure::ENDED_BY_OPERATOR.into());
         }
+        self.request.was_in_transaction = self.is_in_transaction();
         if let Some(lane) = &self.lane {
             lane.resume();
             self.transaction.begin();
@@ -882,8 +887,9 @@ impl DatabaseConnection {
     /// not committed, the end request stays in force. The client may still send statements that were meant
     /// for the transaction, and these must fail.
     fn finish_transaction(&mut self, has_committed: bool) {
+        self.request.was_in_transaction &= !has_committed;
         if has_committed || !self.transaction.is_end_requested() {
-            self.request.committed_despite_end_request |= self.transaction.finish().is_some();
+            self.transaction.finish();
         }
     }
 

@@ -582,3 +582,26 @@ async fn a_client_that_waits_for_its_reply_does_not_count_as_idle() {
     assert!(queued.await.unwrap_err().text.starts_with("database is locked"));
     assert!(replied_at.elapsed() < Duration::from_millis(10));
 }
+
+#[tokio::test]
+async fn a_refused_long_statement_says_whether_its_transaction_was_rolled_back() {
+    let endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
+    let insert = format!("INSERT INTO t {endless}");
+    let mut world = World::new();
+    let mut session = world.open();
+    world.exec(&mut session, "CREATE TABLE t (n INTEGER)").await;
+    let empty = rows(&mut session, COUNT).await;
+    let _all_permits: Vec<_> = std::iter::from_fn(|| world.resources.turns.thread_permit()).collect();
+
+    assert_eq!(exec(&mut session, &insert).await.unwrap_err(), failure::TOO_MANY_STATEMENTS.into());
+
+    exec(&mut session, "BEGIN; INSERT INTO t VALUES (1)").await.unwrap();
+    assert_eq!(exec(&mut session, endless).await.unwrap_err(), failure::TOO_MANY_STATEMENTS.into());
+    assert!(session.is_in_transaction());
+    assert_ne!(rows(&mut session, COUNT).await, empty);
+
+    let refusal = exec(&mut session, &insert).await.unwrap_err();
+    assert_eq!(refusal, failure::TOO_MANY_STATEMENTS_ROLLED_BACK.into());
+    assert!(!session.is_in_transaction());
+    assert_eq!(rows(&mut session, COUNT).await, empty);
+}
