@@ -56,7 +56,9 @@
  *   this library.
  * - The call was interrupted.
  *
- * After DQLITE_CLIENT_UNKNOWN, check the data before you retry the call.
+ * After DQLITE_CLIENT_UNKNOWN, the write may still be committed later, so a query that does not find the
+ * write proves nothing. Retry only in a way that cannot apply the write twice, for example with an INSERT
+ * that has the same primary key as the first attempt.
  *
  * Transactions
  *

@@ -38,8 +38,9 @@
 //! The mount cannot tell hidden processes apart. If an unrelated application B opens `shop` while the
 //! announcement exists, B's connection gets the token too, and B's writes would be refused forever once the
 //! lock has moved. So when the announcement has ended, the mount removes the token from the connection before
-//! its next transaction. Removing the token is safe: the announcement lasts until `dqlite run` exits, and A
-//! never outlives `dqlite run`. A connection that starts a transaction afterwards therefore cannot be A's.
+//! its next transaction. The announcement lasts until `dqlite run` exits, and A is killed together with
+//! `dqlite run`, so a connection that starts a transaction afterwards is normally not A's. A process of A
+//! that escapes the kill, for example through `sudo`, is not fenced.
 //!
 //! [mount]: ../../docs/glossary.md#mount
 

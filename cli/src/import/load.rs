@@ -92,7 +92,8 @@ const BATCH_SIZES: (usize, usize) = (32 << 10, 4 << 20);
 /// A load into an empty database is atomic: the command copies the file page by page, and the database
 /// appears empty until it is an exact copy of the file. Copying pages is not possible if the leader runs C
 /// dqlite, or if your TLS certificate lacks the access right named write-pages. The command then inserts the
-/// rows in many transactions, so the load is not atomic.
+/// rows in many transactions, so the load is not atomic. The same happens with `--sql`, and in a few rare
+/// cases, such as a file whose text encoding differs from the database's.
 ///
 /// After inserting the rows, the command reads the schema and the rows back, and compares them with the file.
 /// It exits with status 1 if they differ. A difference can also mean that, during the load, another client

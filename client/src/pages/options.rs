@@ -25,10 +25,11 @@
 //!   Without this parameter, the client expects the id that it learns when it first connects. `_cluster`
 //!   means the same, but also works with release 0.1.0, which rejects `cluster` as unknown and ignores
 //!   `_cluster`.
-//! * `copies` (`warn` or `refuse`, default `warn`) applies if the URI comes from a *[link file]*, a small
+//! * `copies` (`warn` or `refuse`) applies if the URI comes from a *[link file]*, a small
 //!   text file that stands in place of an SQLite file. A copy of a link file still leads to the same
 //!   database, so an application that copies the file has not copied its data. The parameter says whether
-//!   opening such a copy causes a warning or fails.
+//!   opening such a copy causes a warning or fails. Without the parameter, a copy in the directory of its
+//!   original is read-only, and any other copy causes a warning.
 //!
 //! [link file]: ../../../docs/glossary.md#link-file
 //! [read leases]: ../../../docs/glossary.md#read-lease

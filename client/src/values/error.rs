@@ -36,7 +36,7 @@ pub struct SqlError {
 /// |---|---|---|
 /// | [`Error::Sql`], [`Error::Misuse`] | none were made | only after correcting the cause |
 /// | [`Error::NotCommitted`] | none were made | safe, but the client has already retried until its timeout |
-/// | [`Error::Unknown`] | may have been made, or may yet be made | check the data first |
+/// | [`Error::Unknown`] | may have been made, or may yet be made | only if it cannot take effect twice |
 /// | [`Error::Decode`], [`Error::NoRows`] | were made, if there are any | only after correcting the cause |
 ///
 /// If the connection fails or the leader changes during a commit, the client asks the new leader whether the
