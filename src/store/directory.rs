@@ -54,7 +54,7 @@ pub fn write_mark(directory: &Path, name: &str, text: &str) {
     }
 }
 
-/// Returns the text of a marker file that [`write_mark`] has written, or `None` if there is no such file.
+/// Returns the text of a marker file that `write_mark` has written, or `None` if there is no such file.
 ///
 /// The existence of the file is what keeps a node from starting. So a file that cannot be read must not
 /// count as absent, and this function then fails with a message for the operator.
