@@ -13,7 +13,7 @@ from contextlib import closing
 from pathlib import Path
 
 import lxd
-from cluster import SPARE, STANDBY, VOTER
+from cluster import OURS, SPARE, STANDBY, VOTER
 from members import PATIENCE_S, Deployment, Member, eventually, in_parallel, profiles_in
 
 Procedure = Callable[[Deployment], None]
@@ -464,11 +464,19 @@ def restore_members(site: Deployment) -> None:
     in_parallel(Member.boot, site.members)
     site.check()
 
-    member = site.leader()
-    member.stop()
-    unpack(archives[member], member.path)
-    member.boot()
-    site.check()
+    def restore(member: Member, stop: Callable[[Member], None]) -> None:
+        stop(member)
+        unpack(archives[member], member.path)
+        member.boot()
+        site.check()
+
+    restore(site.leader(), Member.kill)
+    # A leader with cowsql assumes that a follower still has the entries that it has acknowledged to this
+    # leader, so a restored follower does not catch up. A leader that stops cleanly hands over first, and can
+    # be such a follower for a moment. Only a killed leader has acknowledged nothing to its successor.
+    if site.library == OURS:
+        restore(site.leader(), Member.stop)
+        restore(site.followers()[0], Member.stop)
 
     in_parallel(Member.kill, site.members)
     for member, archive in archives.items():
