@@ -60,9 +60,12 @@ c.JupyterHub.bind_url = "http://{}"
 c.JupyterHub.hub_bind_url = "http://{}"
 c.ConfigurableHTTPProxy.api_url = "http://{}"
 """
+# JupyterHub needs 4 to 9 s of processor time to import its modules. Beside the compilers of the other long
+# tests, the imports take up the whole time limit for a start.
+JUPYTERHUB_MARKS = [pytest.mark.long, pytest.mark.compiles, pytest.mark.alone]
 
 
-@pytest.fixture(params=["stand-in", pytest.param("jupyterhub", marks=[pytest.mark.long, pytest.mark.compiles])])
+@pytest.fixture(params=["stand-in", pytest.param("jupyterhub", marks=JUPYTERHUB_MARKS)])
 def installed(request, python_with, run, work):
     """The directories with the command jupyterhub and its proxy."""
     if request.param == "jupyterhub":
