@@ -57,6 +57,9 @@ make_system() {
     trap 'exit 143' TERM
     tar -x --numeric-owner -C "$ROOT" -f "$archive"
     mkdir "$ROOT/ours" "$ROOT/data"
+    # LXD and Incus look up their image server when they start. The archive names this machine's resolver.
+    rm -f "$ROOT/etc/resolv.conf"
+    echo "nameserver 127.0.0.1" > "$ROOT/etc/resolv.conf"
 }
 
 # run_scenario PROGRAM: runs a Python program, which gets the name of the system's directory.
