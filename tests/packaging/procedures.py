@@ -338,12 +338,21 @@ def upgrade(site: Deployment) -> None:
             eventually(f"{member.name} to wait for the other members", member.waits_for_upgrades)
             site.create(site.members[-1], f"after-{member.name}")
 
+    def was_ended_by_host_bug(member: Member) -> bool:
+        """Incus 6.0.4 and LXD 5.0.2 can panic with any library if a waiting member leads."""
+        panic = "cluster/heartbeat.go:"
+        last_lines = Path(member.log).read_text()[-2000:]
+        if panic in last_lines:
+            return True
+        # A daemon that is still starting exits when its leader panics. Only the control may do so.
+        has_any_panicked = any(panic in Path(each.log).read_text() for each in site.members)
+        has_failed_to_start = "Error: Failed to initialize global database" in last_lines
+        return site.library != OURS and has_any_panicked and has_failed_to_start
+
     def all_are_ready() -> bool:
         for member in site.members:
-            # Incus 6.0.4 panics in heartbeat.go, also with cowsql, if a waiting member leads and sends a
-            # heartbeat. systemd then restarts the daemon.
-            has_ended = member.process.poll() is not None
-            if has_ended and "cluster/heartbeat.go:" in Path(member.log).read_text()[-2000:]:
+            # systemd would restart the daemon.
+            if member.process.poll() is not None and was_ended_by_host_bug(member):
                 member.launch(member.library)
         return all(member.profiles() for member in site.members)
 
