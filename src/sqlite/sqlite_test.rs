@@ -218,11 +218,12 @@ fn an_interrupted_statement_has_never_taken_effect() {
         ("BEGIN; INSERT INTO t VALUES (1)", "COMMIT", "ROLLBACK"),
         ("SAVEPOINT s; INSERT INTO t VALUES (1)", "RELEASE s", "ROLLBACK"),
     ] {
-        let mut interruptions = 0;
+        let (mut runs_with_call, mut interruptions) = (0, 0);
         for opcodes in 1..60 {
             connection.execute(format!("DELETE FROM t; {before}").as_bytes()).unwrap();
             let mut statement = prepare(&connection, sql);
-            connection.set_progress_hook(opcodes, |_| true);
+            let (report_call, calls) = std::sync::mpsc::channel();
+            connection.set_progress_hook(opcodes, move |_| report_call.send(()).is_ok());
             let was_interrupted = statement.step().is_err_and(|error| error.code == ffi::SQLITE_INTERRUPT);
             connection.clear_progress_hook();
             if !connection.autocommit() {
@@ -231,8 +232,11 @@ fn an_interrupted_statement_has_never_taken_effect() {
             let has_row = first(&connection, "SELECT count(*) FROM t") == 1;
             assert_ne!(was_interrupted, has_row, "{before}; {sql}: hook after {opcodes} opcodes");
             interruptions += usize::from(was_interrupted);
+            runs_with_call += usize::from(calls.try_recv().is_ok());
         }
-        assert!((1..59).contains(&interruptions), "{sql}: {interruptions} interruptions");
+        assert!((1..59).contains(&runs_with_call), "{sql}: the hook was called in {runs_with_call} runs");
+        // SQLite 3.36 and earlier call the hook only after the end of a COMMIT or RELEASE.
+        assert!(interruptions > 0 || !sql.starts_with("INSERT"), "{sql} was never interrupted");
     }
 }
 
