@@ -243,15 +243,16 @@ def edit_and_copy(site: Deployment) -> None:
 
 @procedure
 def remove_raft_node(site: Deployment) -> None:
-    """A voter is gone from the host's list of members, but is still in the Raft configuration."""
+    """A former voter is gone from the host's list of members, but is still in the Raft configuration."""
     site.start_cluster(4)
     leader, gone = site.leader(), site.followers()[0]
     gone.kill()
     site.members.remove(gone)
+    # Incus 7 changes the role of a node only while the node is in its list of members.
+    eventually("the host to demote the dead voter", lambda: site.roles()[gone.address] == SPARE)
     leader.sql("global", f"DELETE FROM nodes WHERE name = '{gone.name}'")
     # The host rewrites this table from two sources, of which only one lists the leftover.
     eventually("the leftover", lambda: gone.address in leader.sql("local", "SELECT * FROM raft_nodes"))
-    eventually("the host to demote the dead voter", lambda: site.roles()[gone.address] == SPARE)
     leader.cluster_command("remove-raft-node", gone.address, input="yes\n")
     assert gone.address not in site.roles()
     site.check()
