@@ -27,6 +27,8 @@ from lxd import ROOT
 PATIENCE_S = 2 * lxd.PATIENCE_S
 # The smallest value that the hosts accept. Heartbeats come at half this interval.
 OFFLINE_THRESHOLD_S = 11
+# With this threshold, the removal of a leader fits between two heartbeats.
+RARE_HEARTBEATS_THRESHOLD_S = 600
 # The systemd units of both hosts kill a daemon that needs longer to stop.
 STOP_TIMEOUT_S = 30
 FAILED_REQUEST = (OSError, HTTPException, lxd.Refused, cluster.Refused)
@@ -110,7 +112,25 @@ class Member(lxd.Daemon):
         return self.run(self.DAEMON, "cluster", *arguments, input=input, timeout=PATIENCE_S)
 
     def sql(self, database: str, query: str) -> str:
-        return self.run(*self.CLIENT, "sql", database, query, timeout=PATIENCE_S)
+        """Runs the host's command `sql`, and repeats the command while the database is locked.
+
+        The hosts retry their own transactions, but not this command. So the command fails with any library
+        if it meets a write of the host, such as that of a heartbeat. Nothing has been written in that case.
+        """
+        output = ""
+
+        def has_run() -> bool:
+            nonlocal output
+            command = *self.CLIENT, "sql", database, query
+            try:
+                output = self.run(*command, stderr=subprocess.PIPE, timeout=PATIENCE_S)
+            except subprocess.CalledProcessError as error:
+                assert "database is locked" in error.stderr, f"{query} has failed: {error.stderr}"
+                return False
+            return True
+
+        eventually(f"the database to be unlocked for {query}", has_run)
+        return output
 
     def known_roles(self) -> dict[str, int]:
         """The role of each address, as the leader's last heartbeat has told this daemon."""
@@ -204,6 +224,19 @@ class Deployment:
     def remove(self, member: Member, force: bool = False) -> None:
         self.members.remove(member)
         self.running()[0].request("DELETE", f"/1.0/cluster/members/{member.name}?force={int(force)}")
+
+    def remove_leader(self) -> None:
+        """Removes the leader from the cluster while heartbeats are rare, and switches its machine off.
+
+        A leader that removes itself leaves the Raft configuration first, and the host's list of members a
+        few seconds later. If its successor sends a heartbeat in between, the host finds a member without a
+        Raft node, and adds the node again. That leftover stays for good, whichever library the host uses.
+        """
+        leader = self.leader()
+        leader.configure({"cluster.offline_threshold": RARE_HEARTBEATS_THRESHOLD_S})
+        self.remove(leader)
+        leader.kill()
+        self.leader().configure({"cluster.offline_threshold": OFFLINE_THRESHOLD_S})
 
     def leader(self) -> Member:
         def find() -> Member | None:

@@ -262,8 +262,7 @@ def remove_raft_node(site: Deployment) -> None:
 def remove_members(site: Deployment) -> None:
     """The leader is removed. A dead voter is removed by force, and joins again after a new installation."""
     site.start_cluster(4)
-    site.remove(leader := site.leader())
-    leader.kill()
+    site.remove_leader()
     site.check()
     dead = site.followers()[0]
     dead.kill()
