@@ -235,8 +235,11 @@ fn an_interrupted_statement_has_never_taken_effect() {
             runs_with_call += usize::from(calls.try_recv().is_ok());
         }
         assert!((1..59).contains(&runs_with_call), "{sql}: the hook was called in {runs_with_call} runs");
-        // SQLite 3.36 and earlier call the hook only after the end of a COMMIT or RELEASE.
-        assert!(interruptions > 0 || !sql.starts_with("INSERT"), "{sql} was never interrupted");
+        // Old releases of SQLite, such as 3.34 and 3.36, call the hook only after the end of a COMMIT or
+        // RELEASE, so these statements cannot be interrupted there.
+        if sql.starts_with("INSERT") || version_number() >= 3_040_000 {
+            assert!(interruptions > 0, "{sql} was never interrupted");
+        }
     }
 }
 
