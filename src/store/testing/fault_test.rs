@@ -5,7 +5,9 @@
 //! reported as durable may be missing after a restart of the process or the machine with an intact disk.
 //! State that a restarted process has loaded counts as reported, too.
 //!
-//! `FAULT_LIVES=` sets the number of lives. In each of them every operation fails in at least one way.
+//! `FAULT_LIVES=` sets the number of lives. In each of them every operation fails in at least one way. A life
+//! does not always contain every kind of operation: for example, its random requests may never remove a file.
+//! The test then adds lives with the next seeds, until every kind of operation has failed.
 
 use super::*;
 use rustix::io::Errno;
@@ -13,6 +15,10 @@ use std::collections::BTreeSet;
 
 /// Default of `FAULT_LIVES=`.
 const LIVES_DEFAULT: u64 = 1;
+/// Largest number of lives that are added because a kind of operation has not occurred yet.
+const ADDED_LIVES_MAX: u64 = 10;
+/// Kinds of operations that must fail in each run of the test, in alphabetical order.
+const KINDS: &str = "allocate create list open read remove rename set_len size sync sync_data sync_dir write";
 /// Number of requests in a life.
 const STEPS: usize = 12;
 
@@ -97,6 +103,10 @@ struct Tried {
 }
 
 impl Tried {
+    fn has_every_kind(&self) -> bool {
+        self.kinds.iter().map(String::as_str).eq(KINDS.split(' '))
+    }
+
     /// Tests one life. Returns false if it ended before the fault.
     fn run(&mut self, seed: u64, dir: &Path, before: &Files, fault: Fault) -> bool {
         let mut context = format!("seed {seed}, {} files, {fault:?}", before.len());
@@ -123,7 +133,11 @@ fn whatever_operation_fails_is_told_and_nothing_reported_is_lost() {
     let errors = [(Errno::IO, false), (Errno::IO, true), (Errno::ROFS, true)];
     let effects = [Effect::None, Effect::Half, Effect::All];
     let first_seed = setting("CRASH_SEED", 1);
-    for seed in first_seed..first_seed + setting("FAULT_LIVES", LIVES_DEFAULT) {
+    let end_seed = first_seed + setting("FAULT_LIVES", LIVES_DEFAULT);
+    for seed in first_seed..end_seed + ADDED_LIVES_MAX {
+        if seed >= end_seed && tried.has_every_kind() {
+            break;
+        }
         for before in [Files::new(), grown(seed + 1000, dir.path())] {
             for (errno, lasts) in errors {
                 for (first, effect) in effects.into_iter().enumerate() {
@@ -135,13 +149,12 @@ fn whatever_operation_fails_is_told_and_nothing_reported_is_lost() {
             }
         }
     }
-    let Tried { lives, tolerated, directories, kinds } = tried;
+    let Tried { lives, tolerated, directories, kinds } = &tried;
     let text = format!(
         "crash simulation: {lives} lives on a failing disk, {tolerated} not hindered by it; \
          {directories} directories\n"
     );
     // The test runner does not hide this output.
     std::io::stderr().write_all(text.as_bytes()).unwrap();
-    let expected = "allocate create list open read remove rename set_len size sync sync_data sync_dir write";
-    assert!(kinds.iter().map(String::as_str).eq(expected.split(' ')), "{kinds:?}");
+    assert!(tried.has_every_kind(), "{kinds:?}");
 }
