@@ -100,6 +100,16 @@ class Side:
         for sql in "PRAGMA journal_mode=WAL", *(f"CREATE TABLE {t}(k INTEGER PRIMARY KEY, v)" for t in "ab"):
             self.execute(0, sql)
 
+    def disable_checkpoints(self):
+        """Makes a local file return SQLITE_BUSY_SNAPSHOT only if another connection has committed.
+
+        After a checkpoint, the next writer restarts the WAL, even if that writer then rolls back. SQLite
+        takes the restart for a commit, and refuses the writes of all transactions that were already reading.
+        When this happens depends on the length of the file's WAL, so a cluster cannot give the same result.
+        """
+        for number in range(CONNECTIONS):
+            assert self.execute(number, "PRAGMA wal_autocheckpoint = 0") == [(0,)]
+
     def execute(self, number, sql):
         return outcome(lambda: list(self.connections[number].execute(sql)))
 
@@ -122,6 +132,7 @@ class Side:
 def main(seed, steps, name, may_shrink):
     choose = random.Random(seed)
     sides, number, failures = [Side(f"{name}.local"), Side(link(name=name, more="&cache_size=400kB"))], 0, 0
+    sides[0].disable_checkpoints()
     for step in range(steps):
         if choose.random() < 0.1:
             # Most transactions end before another connection goes on, so that most writes are not refused.
