@@ -105,7 +105,7 @@ class Side:
 
         After a checkpoint, the next writer restarts the WAL, even if that writer then rolls back. SQLite
         takes the restart for a commit, and refuses the writes of all transactions that were already reading.
-        When this happens depends on the length of the file's WAL, so a cluster cannot give the same result.
+        The moment of a checkpoint depends on the length of the file's WAL, which a cluster does not imitate.
         """
         for number in range(CONNECTIONS):
             assert self.execute(number, "PRAGMA wal_autocheckpoint = 0") == [(0,)]
