@@ -8,7 +8,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use super::*;
 use crate::config::{PEER_QUEUE_BYTES_MAX, PEER_RECONNECT_MAX_MS};
 use crate::net::connect::Connector;
-use crate::net::framed::ReadBuffer;
+use crate::net::framed::{ReadBuffer, ReadOutcome};
 use crate::net::listen::{BoundSocket, ListeningSocket};
 use crate::net::receive::{ReceiveEnd, SnapshotSpool, SpoolSource, receive};
 use crate::raft::message::{AppendEntries, SnapshotData, TimeoutNow};
@@ -116,7 +116,11 @@ impl Other {
                 return Accepted { stream, from, received: buffer.take_rest() };
             }
             soon(stream.readable()).await.unwrap();
-            let _ = buffer.try_fill(&stream);
+            match buffer.try_fill(&stream) {
+                Ok(ReadOutcome::Bytes | ReadOutcome::Full) => {}
+                Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {}
+                end => panic!("the connection has ended before its CONNECT request: {end:?}"),
+            }
         }
     }
 }

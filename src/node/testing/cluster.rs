@@ -8,7 +8,7 @@
 //! stubs that answer a few protocol requests. A test can make a stub appear offline, or refuse to be promoted
 //! or demoted.
 
-use super::{NodeWithoutRaft, max_wait, next_frame, pass, peer, set_leader};
+use super::{NodeWithoutRaft, max_wait, next_frame, pass, peer, read_more, set_leader};
 use crate::config::ROLE_MANAGEMENT_PERIOD_MS;
 use crate::net::connect::{Connect, Connector};
 use crate::net::framed::ReadBuffer;
@@ -201,9 +201,10 @@ async fn serve(cluster: Arc<FakeCluster>, address: String, socket: UnixStream) {
     let stream = Detached::Unix(socket).attach().unwrap();
     let mut received = ReadBuffer::new();
     while received.next_version().is_none() {
-        stream.readable().await.unwrap();
-        // A failed read is retried, or fails again when the first frame is read.
-        let _ = received.try_fill(&stream);
+        // A health check that is cancelled while it connects closes the connection without sending a byte.
+        if read_more(&stream, &mut received).await.is_none() {
+            return;
+        }
     }
     while let Some((header, body)) = next_frame(&stream, &mut received).await {
         let mut out = BytesMut::new();
@@ -212,4 +213,13 @@ async fn serve(cluster: Arc<FakeCluster>, address: String, socket: UnixStream) {
             return;
         }
     }
+}
+
+#[tokio::test]
+async fn a_stub_ends_if_its_connection_is_closed_before_the_handshake() {
+    let cluster = FakeCluster::new(&[RaftRole::Voter, RaftRole::Voter], 1, 0, 0);
+    let (ours, theirs) = UnixStream::pair().unwrap();
+    ours.set_nonblocking(true).unwrap();
+    drop(theirs);
+    timeout(max_wait(), serve(cluster, peer(2).address, ours)).await.expect("the end of the stub");
 }

@@ -205,13 +205,19 @@ async fn next_frame(stream: &Stream, received: &mut ReadBuffer) -> Option<(Frame
         if let Some(frame) = received.next_frame().unwrap() {
             return Some((frame.header, frame.body));
         }
-        stream.readable().await.ok()?;
-        match received.try_fill(stream) {
-            Ok(ReadOutcome::Eof | ReadOutcome::EofInFrame) => return None,
-            Ok(ReadOutcome::Bytes | ReadOutcome::Full) => {}
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            Err(_) => return None,
-        }
+        read_more(stream, received).await?;
+    }
+}
+
+/// Waits until `stream` is readable, and appends its bytes to `received`. Returns `None` at the end of the
+/// stream. The caller must then stop reading, because a closed stream is always readable: a loop over it
+/// would never let another task or a timeout run.
+async fn read_more(stream: &Stream, received: &mut ReadBuffer) -> Option<()> {
+    stream.readable().await.ok()?;
+    match received.try_fill(stream) {
+        Ok(ReadOutcome::Bytes | ReadOutcome::Full) => Some(()),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Some(()),
+        Ok(ReadOutcome::Eof | ReadOutcome::EofInFrame) | Err(_) => None,
     }
 }
 
