@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from cluster import PATIENCE_S, wait_for
+from cluster import PATIENCE_S, suspend, wait_for
 
 LONG_LOG = ["--snapshot-threshold", 100000, "--snapshot-trailing", 100000]
 # A node passes over at most 200 MB in the second for which a backup lets it wait.
@@ -26,7 +26,7 @@ def test_a_stop_stores_that_change_with_its_own_time(serve, dqlite, stage, work)
         [stage.program, "backup", "-s", cluster.servers, "app", "--continuous", work / "backup"]
     )
     wait_for("the copy", lambda: list(work.glob("backup/copy-*")))
-    backup.send_signal(signal.SIGSTOP)
+    suspend(backup)
     for _ in range(BACKLOG_MB):
         cluster.exec("UPDATE t SET n = randomblob(1000000)", "other")
     cluster.exec("UPDATE t SET n = 1", "app")

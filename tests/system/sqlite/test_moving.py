@@ -3,7 +3,6 @@
 import json
 import os
 import shutil
-import signal
 import sqlite3
 import subprocess
 import sys
@@ -11,7 +10,7 @@ from contextlib import closing
 
 import pytest
 
-from cluster import wait_for
+from cluster import suspend, wait_for
 
 ROWS = """CREATE TABLE t (a, b); CREATE INDEX i ON t (a); PRAGMA user_version = 7;
     WITH n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 100)
@@ -224,7 +223,7 @@ def test_nobody_writes_the_file_during_a_move_and_a_killed_one_is_repeated(site)
         site.program, "link", "-s", site.cluster.servers, "--move", "db", site.folder / "db"
     )
     wait_for("the copy", (site.folder / "db.before-dqlite.partial").exists)
-    mover.send_signal(signal.SIGSTOP)
+    suspend(mover)
     writer = site.start("db")
     assert writer.ask("PRAGMA busy_timeout = 0; DELETE FROM t") == "database is locked"
     for process in mover, holder, writer:

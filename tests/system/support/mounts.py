@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from cluster import PATIENCE_S, wait_for
+from cluster import PATIENCE_S, await_suspended, wait_for
 
 AS_ROOT = [] if os.geteuid() == 0 else ["--user", "--map-root-user"]
 UNSHARE = ["unshare", *AS_ROOT, "--mount", "--propagation", "private"]
@@ -136,6 +136,8 @@ class Mount:
 
     def pause(self) -> None:
         self.signal_workers(signal.SIGSTOP)
+        for pid in self.workers():
+            await_suspended(pid)
 
     def resume(self) -> None:
         self.signal_workers(signal.SIGCONT)

@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from cluster import PATIENCE_S, VOTER, Client, Cluster, Refused, tls_context, wait_for, word
+from cluster import PATIENCE_S, VOTER, Client, Cluster, Refused, suspend, tls_context, wait_for, word
 from network import Loopback, Switch
 
 
@@ -84,7 +84,7 @@ class Server:
 
     def pause(self) -> None:
         self.was_paused = True
-        self.process.send_signal(signal.SIGSTOP)
+        suspend(self.process)
 
     def resume(self) -> None:
         self.process.send_signal(signal.SIGCONT)
