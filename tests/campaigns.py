@@ -103,7 +103,7 @@ SIMULATED_FAULTS = (
     r'"(?:crash|pause[^"]*|\w+ cut off|pair cut [^"]*|network cut|servers split in two|cannot (?:send|receive)'
     r'|disk (?:emptied|failed|stuck|full|put back[^"]*)|full disk of [^"]*)": (\d+)'
 )
-SQLITE_SUITES = "suites", "sqllogictest", "extension", "opening", "habits", "transactions"
+SQLITE_SUITES = "suites", "sqllogictest", "extension", "opening", "preload", "transactions"
 SQLLOGICTEST = "every_statement_has_the_result_of_plain_sqlite"
 SQLLOGICTEST_DIR = 'SQLLOGICTEST_DIR="${DIR:+$(realpath "$DIR")}"'
 
@@ -281,7 +281,7 @@ CAMPAIGNS = [
     Campaign(
         "killed-copies",
         "Kill leaders and restores while databases are copied (COPIES_KILLS=)",
-        system("cli/test_copies.py::test_copies[ours,ours,ours]"),
+        system("cli/test_backup_and_restore.py::test_backup_restore_and_load_survive_kills[ours,ours,ours]"),
         [Round({"COPIES_KILLS": 1}, faults=r"(\d+) (?:leaders|restores) killed")],
     ),
     Campaign(
@@ -295,7 +295,7 @@ CAMPAIGNS = [
     Campaign(
         "continuous-backup",
         "Restore a continuous backup that was taken through faults (CONTINUOUS_SECONDS=, CONTINUOUS_RESTORES=)",
-        system("cli/test_copies.py::test_continuous_backup"),
+        system("cli/test_backup_and_restore.py::test_continuous_backup"),
         [Round({"CONTINUOUS_SECONDS": 20, "CONTINUOUS_RESTORES": 2}, faults=r"(\d+) x ")],
     ),
     # Comparisons with plain SQLite.
@@ -324,13 +324,13 @@ CAMPAIGNS = [
     Campaign(
         "failing-requests",
         "Fail each request of a SQLite program in turn (FAILING_SEED=, FAILING_ONLY=)",
-        system("sqlite/test_failing.py"),
+        system("sqlite/test_failed_requests.py"),
         [
             Round(
                 settings={"FAILING_SIZE": "short"},
                 runs=r"^(\d+) runs,",
                 faults=r"^(\d+) runs,",
-                command=system("sqlite/test_failing.py::test_each_request_meets_each_fault[link]"),
+                command=system("sqlite/test_failed_requests.py::test_each_request_meets_each_fault[link]"),
             )
         ],
     ),
@@ -527,17 +527,17 @@ MEASUREMENTS = [
     Campaign(
         "read-times",
         "Reads on a follower, with 20 ms between the nodes and on one machine: a minute (READS_SECONDS=)",
-        system("faults/test_read_times.py"),
+        system("faults/test_follower_reads.py"),
     ),
     Campaign(
         "waiters",
         "What 1000 waiters for commits cost, and how soon they wake: two minutes (WAITERS=, WAIT_NODES=)",
-        system("clients/test_waiting.py", only="go_dqlite or no_thread"),
+        system("clients/test_waiting_for_commits.py", only="go_dqlite or no_thread"),
     ),
     Campaign(
         "copies",
         "How long writers wait while a file of 1 GB is loaded or copied (COPIES_MB=)",
-        system("cli/test_copies.py::test_large_copies"),
+        system("cli/test_backup_and_restore.py::test_large_copies"),
     ),
     Campaign("compare", "Size, memory and latency beside Debian's C library", "sh benches/load/compare.sh"),
     Campaign(

@@ -146,11 +146,11 @@ class Machine:
         log = self.site.directory / f"{self.mount}.log"
         line = "dqlite: a new worker serves" if kills else "dqlite: reloaded"
         count = log.read_text().count(line)
-        keeper = self.site.processes[self.mount]
+        supervisor = self.site.processes[self.mount]
         if kills:
-            self.site.run("pkill", "-KILL", "--parent", str(keeper.pid))
+            self.site.run("pkill", "-KILL", "--parent", str(supervisor.pid))
         else:
-            keeper.send_signal(signal.SIGHUP)
+            supervisor.send_signal(signal.SIGHUP)
         wait_until(line, lambda: log.read_text().count(line) > count)
 
 

@@ -158,7 +158,7 @@ def test_a_cron_job_copies_only_changed_data(scene, dqlite):
 
 
 @pytest.mark.parametrize("scene", ["all", pytest.param("one", marks=LONG)], indirect=True)
-def test_the_only_base_backup_of_an_unchanged_database_is_replaced_if_it_rots(scene):
+def test_the_only_base_backup_of_an_unchanged_database_is_replaced_if_it_is_corrupt(scene):
     process = scene.follow("--copy-every=300ms")
     wait_for("the base backup", lambda: "copied" in scene.events())
     *_, digest = scene.restore("--at=now")
@@ -171,7 +171,7 @@ def test_the_only_base_backup_of_an_unchanged_database_is_replaced_if_it_rots(sc
 
 @LONG
 @pytest.mark.parametrize("scene", ["one-bucket", "all-bucket-encrypted"], indirect=True)
-def test_the_base_backup_of_an_unchanged_database_stays_young_in_a_bucket(scene, dqlite):
+def test_the_base_backup_of_an_unchanged_database_is_renewed_in_s3(scene, dqlite):
     process = scene.follow("--copy-every=500ms", "--keep=2s")
     wait_for("the base backup", lambda: "copied" in scene.events())
     (copy,) = scene.paths("copy")

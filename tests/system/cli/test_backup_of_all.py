@@ -7,7 +7,7 @@ from cluster import PATIENCE_S, wait_for
 CLUSTER = ["-c", "cluster.crt", "-k", "cluster.key"]
 
 
-def test_a_limited_certificate_hears_only_of_its_own_databases(dqlite, launch, stage, work):
+def test_a_limited_certificate_is_told_only_of_its_own_databases(dqlite, launch, stage, work):
     dqlite("certificate", "cluster")
     dqlite("certificate", "client", "shop", "--database", "shop*", "--rights", "dump")
     servers = ["-s", launch(*CLUSTER).address]

@@ -53,7 +53,7 @@ def test_the_newest_report_to_any_leader_counts(serve, dqlite):
 
 @pytest.mark.long
 @pytest.mark.parametrize("older", ["server", "backup"])
-def test_with_the_last_release(serve, dqlite, run, stage, work, last_release, older):
+def test_backups_and_status_work_with_the_last_release(serve, dqlite, run, stage, work, last_release, older):
     programs = {"server": stage.program, "backup": stage.program, older: last_release().program}
     servers = serve(1, program=programs["server"]).servers
     dqlite("-s", servers, "shop", "CREATE TABLE t (v)")

@@ -33,19 +33,19 @@ def crash(server):
 
 
 @pytest.mark.parametrize("certificate", [CLUSTER, SHOP], ids=["all rights", "limited"])
-def test_the_command(dqlite, server, certificate):
+def test_database_list_is_complete_after_a_crash(dqlite, server, certificate):
     crash(server)
     listed = json.loads(dqlite("database", "list", *reaching(server, certificate), "--json"))
     assert [database["name"] for database in listed["databases"]] == NAMES
 
 
-def test_a_mount(mount_host, server, work):
+def test_a_mount_lists_all_its_databases_after_a_crash(mount_host, server, work):
     mount = mount_host.mount(*reaching(server, ["-c", work / "shop.crt", "-k", work / "shop.key"])[1:])
     crash(server)
     assert mount_host.output("ls", mount.directory / ".snapshots").split() == NAMES
 
 
-def test_a_backup_of_all(dqlite, server, work):
+def test_a_backup_of_all_finds_all_its_databases_after_a_crash(dqlite, server, work):
     crash(server)
     dqlite("backup", *reaching(server, SHOP), "--all", "all")
     assert json.loads((work / "all/databases").read_text()) == NAMES

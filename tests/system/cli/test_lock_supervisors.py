@@ -88,7 +88,7 @@ signal.pause()
 """
 
 
-def test_systemd_hears_the_program_and_a_waiter_from_its_main_process(locked, start, work):
+def test_systemd_is_notified_for_the_program_and_a_waiter_by_its_main_process(locked, start, work):
     unit = ["sh", "-c", 'export LISTEN_PID=$$ WATCHDOG_PID=$$; exec "$@" 3< /dev/zero', "sh", *locked]
 
     def start_unit(name, address, **env):
@@ -142,7 +142,7 @@ signal.pause()
 """
 
 
-def test_systemd_hears_children_from_another_process_than_the_main_one(locked, start, work):
+def test_systemd_is_notified_for_children_by_another_process_than_the_main_one(locked, start, work):
     senders = {}
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(f"\0{work}")

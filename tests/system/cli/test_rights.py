@@ -117,7 +117,7 @@ def test_allow_takes_spaces_and_databases(dqlite, start, free_address):
     assert "needs the right read-only" in dqlite(*servers, *SHOP, "other", "SELECT 1", code=1)
 
 
-def test_a_node_says_whose_certificate_it_refuses_and_the_file_mends_that(dqlite, start, work, free_address):
+def test_a_node_says_whose_certificate_it_refuses_until_the_rights_file_allows_it(dqlite, start, work, free_address):
     from cluster import wait_for
 
     dqlite("certificate", "client", "shop")

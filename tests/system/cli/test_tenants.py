@@ -82,7 +82,7 @@ def hold_dirty_pages(cluster):
 @pytest.mark.parametrize(
     "hold", [hold_temporary_table, hold_many_connections, hold_statements, hold_sorter, hold_dirty_pages]
 )
-def test_the_largest_holder_of_the_heap_gives_way(hold, serve):
+def test_the_largest_holder_of_the_heap_is_evicted(hold, serve):
     from cluster import wait_for
 
     cluster = serve(1, *BUDGET)

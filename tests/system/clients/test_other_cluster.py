@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from hosted import CClient, Library, PageClient
+from in_process_clients import CClient, Library, PageClient
 
 from cluster import wait_for
 

@@ -36,7 +36,7 @@ CORRUPT, CANTOPEN, NOTADB, IOERR_CORRUPTFS = 11, 14, 26, 8458
 HANDOVERS = {
     "reloaded": [Mount.reload],
     "worker killed": [Mount.kill_worker],
-    "keeper killed": [Mount.kill_keeper, Mount.start],
+    "supervisor killed": [Mount.kill_supervisor, Mount.start],
     "stopped and started": [Mount.stop, Mount.start],
     "restarted": [lambda mount: mount.stop(signal.SIGUSR2), Mount.start],
 }

@@ -62,7 +62,7 @@ def test_a_server_heals_beside_a_c_leader_although_no_file_names_it(members, c_l
 
 
 @pytest.mark.parametrize("victims", [2, 3])
-def test_voters_that_were_put_back_serve_the_most_complete_log(members, victims):
+def test_voters_with_amnesia_serve_the_most_complete_log(members, victims):
     with members(OURS, OURS, OURS, latency_ms=QUICK_MS) as cluster:
         cluster.exec_repeatable("CREATE TABLE IF NOT EXISTS t (n UNIQUE); INSERT OR IGNORE INTO t VALUES (1)")
         cluster.converge()
@@ -99,7 +99,7 @@ def close_segments(cluster):
 
 
 @pytest.mark.parametrize("behind_id", [1, 3])
-def test_voters_that_were_put_back_to_both_sides_of_a_promotion_serve(members, behind_id):
+def test_voters_with_amnesia_from_both_sides_of_a_promotion_serve(members, behind_id):
     with members(OURS, OURS, latency_ms=QUICK_MS) as cluster:
         third = cluster.join(OURS, STANDBY)
         cluster.exec_repeatable("CREATE TABLE IF NOT EXISTS t (n UNIQUE)")

@@ -195,7 +195,7 @@ def test_resources_level_off(serve, mount_host, stage, work, run, dqlite, settin
         often = ["--keep=5s", "--copy-every=5s", "--store-every=2s"]
         backup = run.start(stage.program, *command, *often, stdout=log, stderr=log)
     places = {member.directory.name: [member.process.pid, member.directory] for member in cluster.members}
-    places |= {"keeper": [mount.process.pid], "worker": mount.workers(), "program": [pool.process.pid]}
+    places |= {"supervisor": [mount.process.pid], "worker": mount.workers(), "program": [pool.process.pid]}
     places["backup"] = [backup.pid, work / "backup"]
     samples = defaultdict(list)
     for number in range(steps):

@@ -40,7 +40,7 @@ def program(stage, run, work, vfs):
 
 @pytest.fixture
 def node(serve, stage, vfs, work, monkeypatch):
-    """One node for the functions of linked.py. The test runs in an empty directory."""
+    """One node for the functions of link_files.py. The test runs in an empty directory."""
     cluster = serve(1)
     for name, value in {"SERVERS": cluster.servers, "DQLITE": stage.program, "VFS": vfs}.items():
         monkeypatch.setenv(name, str(value))

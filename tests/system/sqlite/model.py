@@ -12,13 +12,13 @@ import random
 import subprocess
 import sys
 
-from linked import link, mounted, on_the_wire
+from link_files import link, mounted, on_the_wire
 
 MOUNTED = mounted()
 
 if "DRIVER" in os.environ:
-    from driven import Connection as connect
-    from driven import Error
+    from driver_connection import Connection as connect
+    from driver_connection import Error
 elif importlib.util.find_spec("apsw") is None:
     import sqlite3
 

@@ -10,7 +10,7 @@ import sqlite3
 import sys
 import time
 
-from linked import uri
+from link_files import uri
 
 name, accounts, writer = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 choose = random.Random(writer)

@@ -4,7 +4,7 @@ import contextlib
 import sqlite3
 
 import pytest
-from linked import link
+from link_files import link
 
 
 @pytest.mark.timeout(900)

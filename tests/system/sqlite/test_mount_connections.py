@@ -5,7 +5,7 @@ import itertools
 import sys
 
 import pytest
-from failing_proxy import DATABASE, Fault, Proxy
+from failed_requests_proxy import DATABASE, Fault, Proxy
 
 from cluster import Refused, Work
 

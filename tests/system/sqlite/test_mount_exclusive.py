@@ -140,7 +140,7 @@ def test_the_exclusive_mode_does_not_begin_on_an_old_state(mount_host, cluster_o
     assert db.query(VALUE) == [(3,)]
 
 
-def test_a_sole_user_that_was_cut_off_fails_after_another_has_written(mount_host, cluster_of):
+def test_an_exclusive_connection_that_was_cut_off_fails_after_another_has_written(mount_host, cluster_of):
     cluster = cluster_of(1)
     mount = mount_host.mount(cluster.servers)
     db = mount_host.connect(mount.db / "app")
@@ -158,7 +158,7 @@ def test_a_sole_user_that_was_cut_off_fails_after_another_has_written(mount_host
 
 
 @pytest.mark.long
-def test_a_sole_user_keeps_its_lock_while_a_second_instance_waits(mount_host, cluster_of):
+def test_an_exclusive_connection_keeps_its_lock_while_a_second_instance_waits(mount_host, cluster_of):
     """The grace of a leader is 3 s of real time, so this needs a machine that is not overloaded."""
     cluster = cluster_of(3)
     mount, elsewhere = (mount_host.mount(cluster.servers) for _ in range(2))

@@ -20,7 +20,7 @@ PAUSES = {
     "reload": lambda mount: mount.reload(),
     "stop": lambda mount: mount.stop() or mount.start(),
     "restart": lambda mount: mount.stop(signal.SIGUSR2) or mount.start(),
-    "kill-keeper": lambda mount: mount.kill_keeper() or mount.start(),
+    "kill-supervisor": lambda mount: mount.kill_supervisor() or mount.start(),
 }
 
 
@@ -210,7 +210,7 @@ def test_a_commit_under_way_is_stored_once(mount_host, cluster, mount, locking):
         assert db.query(VALUE) == cluster.query(VALUE) == [(value,)]
 
 
-@pytest.mark.parametrize("end", ["stop", pytest.param("kill_keeper", marks=pytest.mark.long)])
+@pytest.mark.parametrize("end", ["stop", pytest.param("kill_supervisor", marks=pytest.mark.long)])
 def test_without_a_successor_connections_fail_for_good(mount_host, cluster, end):
     mount = mount_host.mount(cluster.servers, "--timeout=3s")
     idle, reading = (connection.open(mount.db / "app") for connection in mount_host.pool(2).connections)

@@ -65,7 +65,7 @@ def test_connections_outlive_the_upgrade(released, mount_host, serve, stage, wor
     cluster.exec(INCREMENT, "reading")
     with pytest.raises(Refused):
         reading.exec(INCREMENT)
-    # The keeper may still be the old one.
+    # The supervisor may still be the old one.
     for value, change in enumerate([mount.kill_worker, lambda: mount.stop() or mount.start()], start=3):
         for db in idle, exclusive, committing:
             db.exec("BEGIN")

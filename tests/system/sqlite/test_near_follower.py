@@ -5,7 +5,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from hosted import load_extension
+from in_process_clients import load_extension
 
 from cluster import wait_for
 from harness.served import served_cluster

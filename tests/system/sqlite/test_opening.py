@@ -9,7 +9,7 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from linked import link, on_the_wire, servers, uri
+from link_files import link, on_the_wire, servers, uri
 
 NAME = "app"
 PRELOADED = pytest.mark.inside("preloaded")

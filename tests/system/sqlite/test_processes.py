@@ -11,8 +11,8 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from hosted import load_extension
-from linked import uri
+from in_process_clients import load_extension
+from link_files import uri
 
 from cluster import wait_for
 

@@ -47,7 +47,7 @@ def test_a_program_is_ended_before_it_writes_to_the_file(dqlite, servers, locked
     locked("write()", code=0)
 
 
-def test_a_link_without_a_record_is_watched_and_remembered(servers, locked, work):
+def test_a_link_without_a_link_marker_is_watched_and_remembered(servers, locked, work):
     (work / "app.db").write_text(f"file:app?vfs=dqlite&servers={servers}")
     assert "was replaced" in locked(f"{SWAP}; signal.pause()")
     assert "wrote" not in locked("write()")

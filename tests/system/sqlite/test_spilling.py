@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from failing_proxy import Proxy, frame
+from failed_requests_proxy import Proxy, frame
 from test_mount_restarts import unread_bytes
 
 from cluster import Refused, Work, wait_for

@@ -5,7 +5,7 @@ import re
 import sqlite3
 
 import pytest
-from linked import link, new_name
+from link_files import link, new_name
 
 from harness import ROOT
 

@@ -8,7 +8,7 @@ import subprocess
 import threading
 
 import pytest
-from linked import link, mounted, on_the_wire, servers
+from link_files import link, mounted, on_the_wire, servers
 
 NAME = "app"
 PATIENCE_S = 120

@@ -54,7 +54,7 @@ class Namespace:
 
 
 class Mount:
-    """A `dqlite mount`, whose keeper is `process`. Its databases are in `db`, and its output is in `log`.
+    """A `dqlite mount`, whose supervisor is `process`. Its databases are in `db`, and its output is in `log`.
 
     `enter` leads into a namespace. It is empty only if the caller itself runs in one.
     """
@@ -106,13 +106,13 @@ class Mount:
                 os.kill(pid, number)
 
     def kill(self) -> None:
-        """Kills keeper and worker before either notices, and leaves a dead mount behind."""
+        """Kills supervisor and worker before either notices, and leaves a dead mount behind."""
         self.process.send_signal(signal.SIGSTOP)
         self.signal_workers(signal.SIGKILL)
-        self.kill_keeper()
+        self.kill_supervisor()
         wait_for("the end of the worker", lambda: self.signal_workers(signal.SIGKILL) or not self.workers())
 
-    def kill_keeper(self) -> None:
+    def kill_supervisor(self) -> None:
         self.process.kill()
         self.process.wait(PATIENCE_S)
 
@@ -123,7 +123,7 @@ class Mount:
         self.await_line("a new worker serves", log_size)
 
     def reload(self) -> bool:
-        """Returns whether the keeper has accepted the new worker."""
+        """Returns whether the supervisor has accepted the new worker."""
         log_size = self.log_size()
         self.process.send_signal(signal.SIGHUP)
         self.await_line("reloaded", log_size)

@@ -88,18 +88,18 @@ def test_three_nodes_and_a_program_with_its_sidecar(boot, python_with):
     ledger = Ledger(guest, "/srv/gitea/ledger", f"dqlite {ADMIN} gitea")
     ledger.expect_pause("start of the pod")
 
-    keeper = "$(pgrep --oldest -f '^/usr/bin/dqlite mount --allow-other')"
-    guest(f"kill -KILL $(pgrep -P {keeper})")
+    supervisor = "$(pgrep --oldest -f '^/usr/bin/dqlite mount --allow-other')"
+    guest(f"kill -KILL $(pgrep -P {supervisor})")
     ledger.expect_pause("kill of the worker")
     assert not any(restarts(guest).values())
     ledger.verify()
 
-    guest(f"kill -KILL {keeper}")
+    guest(f"kill -KILL {supervisor}")
     guest.wait_for("a restart of the program", lambda: restarts(guest)["gitea"])
     ledger.errors_after("kill of the sidecar")
 
     # A new sandbox runs the init container again, which then meets the dead mount.
-    guest(f"kill -KILL $(pgrep --newest -f '^/bin/busybox sleep') {keeper}")
+    guest(f"kill -KILL $(pgrep --newest -f '^/bin/busybox sleep') {supervisor}")
     guest.wait_for("the init container", lambda: restarts(guest)["mount-point"])
     ledger.errors_after("kill of the sidecar and of the sandbox")
     ledger.verify(has_lost_mount=True)

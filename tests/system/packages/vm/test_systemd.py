@@ -113,7 +113,7 @@ def test_restarts_kills_and_reboots(boot):
         guest(f"kill -KILL {worker(guest)}")
         ledger.expect_pause("kill of the worker")
         kill_main_process(guest, "dqlite-mount")
-        ledger.expect_pause("kill of the keeper")
+        ledger.expect_pause("kill of the supervisor")
     guest("systemctl stop dqlite-mount; test -f /mnt/dqlite/db; systemctl start dqlite-mount")
     assert set(ledger.errors_after("stop and start")) <= {OPENER}
     for unit in [*NODES, "dqlite-backup@gitea"]:
@@ -135,7 +135,7 @@ def test_restarts_kills_and_reboots(boot):
     guest("systemctl kill --signal=KILL dqlite-mount")
     guest.wait_until("dqlite mount --check /mnt/dqlite")
     guest("systemctl restart writer")
-    ledger.errors_after("kill of keeper and worker, and a restart of the program")
+    ledger.errors_after("kill of supervisor and worker, and a restart of the program")
     ledger.verify(has_lost_mount=True)
 
     guest("systemctl stop writer; systemctl stop dqlite-backup@gitea")

@@ -1,4 +1,4 @@
-// Executes the orders of driven.py with better-sqlite3.
+// Executes the orders of driver_connection.py with better-sqlite3.
 const readline = require("readline");
 const Database = require("better-sqlite3");
 

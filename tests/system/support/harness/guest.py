@@ -157,7 +157,7 @@ class Ledger:
         assert max(errors.values(), default=0) <= 1, f"{event}: {errors}"
 
     def verify(self, has_lost_mount: bool = False) -> None:
-        """Only if keeper and worker were lost together may a commit have failed and be stored."""
+        """Only if supervisor and worker were lost together may a commit have failed and be stored."""
         entries = self.entries()
         stored = Counter(self.guest(f"{self.shell} 'SELECT token FROM halves'").split())
         assert set(stored.values()) == {2}, "a transaction is torn or doubled"

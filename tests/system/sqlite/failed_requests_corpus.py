@@ -1,10 +1,10 @@
-"""The database of failing.py, its statements, and the transactions around them."""
+"""The database of failed_requests.py, its statements, and the transactions around them."""
 
 import itertools
 from dataclasses import dataclass
 
-from failing_oracle import OTHERS_WRITES
-from failing_program import STAYS_OPEN
+from failed_requests_oracle import OTHERS_WRITES
+from failed_requests_program import STAYS_OPEN
 
 # Only other clients write to the first table. Its page stays the same in a VACUUM.
 SCHEMA = """

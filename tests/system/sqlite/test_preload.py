@@ -11,7 +11,7 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from linked import new_name, on_the_wire, servers, uri
+from link_files import new_name, on_the_wire, servers, uri
 
 NAME = "app"
 PRELOADED = pytest.mark.inside("preloaded")
@@ -105,7 +105,7 @@ def test_lack_of_descriptors_is_no_outage(files):
 
 
 @PRELOADED
-def test_a_record_that_cannot_be_read_makes_no_local_database(files):
+def test_a_link_marker_that_cannot_be_read_makes_no_local_database(files):
     os.remove("link")
     Path(".link.dqlite").write_text("damaged")
     with pytest.raises(sqlite3.OperationalError, match="unable to open"):
@@ -229,7 +229,7 @@ def test_the_first_link_splits_no_shared_database_in_memory(files):
         assert python(code, is_preloaded=is_preloaded) == ("[(42,)] a\n[(1,)] a", "")
 
 
-def test_a_module_that_binds_deeply_finds_links_and_may_configure_sqlite(files, preloaded):
+def test_a_module_with_rtld_deepbind_finds_links_and_may_configure_sqlite(files, preloaded):
     code = """
         import ctypes, os
         library, db = ctypes.CDLL("libsqlite3.so.0", os.RTLD_GLOBAL | os.RTLD_DEEPBIND), ctypes.c_void_p()

@@ -1,4 +1,4 @@
-"""Judges what a program of failing.py was told, by doing the same on a plain file in WAL mode.
+"""Judges what a program of failed_requests.py was told, by doing the same on a plain file in WAL mode.
 
 The file executes the statements that have succeeded, and must give the same rows. It rolls back only where
 the program has got an error and was in no transaction afterwards. So a rollback that SQLite hides shows in
@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from failing_program import BUSY, ERROR, OK, UNKNOWN, VERSION, Answer, Connection, Rows, library
+from failed_requests_program import BUSY, ERROR, OK, UNKNOWN, VERSION, Answer, Connection, Rows, library
 
 ABORT, CORRUPT, CONSTRAINT, NOTADB, IOERR_READ, CORRUPT_VTAB, IOERR_WRITE = 4, 11, 19, 26, 266, 267, 778
 CONSTRAINT_FOREIGNKEY, IOERR_CORRUPTFS = 787, 8458

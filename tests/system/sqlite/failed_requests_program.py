@@ -1,4 +1,4 @@
-"""The SQLite program of failing.py. ctypes is its driver, because it can repeat a step.
+"""The SQLite program of failed_requests.py. ctypes is its driver, because it can repeat a step.
 
 SQLITE_LIBRARY is the path of another SQLite than that of the system.
 """

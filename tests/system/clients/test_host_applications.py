@@ -9,7 +9,7 @@ import threading
 from pathlib import Path
 
 import pytest
-from hosted import Library
+from in_process_clients import Library
 
 PATIENCE_MS = 60_000
 WRITE = "CREATE TABLE IF NOT EXISTS t (n)"

@@ -1,7 +1,7 @@
-"""The sweep of test_failing.py, which fails each begin, fetch, lock and commit of transactions in turn.
+"""The sweep of test_failed_requests.py, which fails each begin, fetch, lock and commit of transactions in turn.
 
 The program reacts to an error in each ordinary way. Its answers and the database must agree with a plain file
-(failing_oracle.py), and its connection must work afterwards. One example of each kind of violation is printed.
+(failed_requests_oracle.py), and its connection must work afterwards. One example of each kind of violation is printed.
 """
 
 import contextlib
@@ -13,11 +13,20 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
-import failing_oracle as oracle
-from failing_corpus import AFTERWARDS, AUTOCOMMIT, BALANCES, FORMS, MOST_FRAGILE, SCHEMAS, SUBJECTS, Form
-from failing_oracle import Untrue
-from failing_program import OK, UNKNOWN, Answer, Connection, Program, Reaction
-from failing_proxy import CLUSTER_REQUEST, DATABASE, Fault, Proxy
+import failed_requests_oracle as oracle
+from failed_requests_corpus import (
+    AFTERWARDS,
+    AUTOCOMMIT,
+    BALANCES,
+    FORMS,
+    MOST_FRAGILE,
+    SCHEMAS,
+    SUBJECTS,
+    Form,
+)
+from failed_requests_oracle import Untrue
+from failed_requests_program import OK, UNKNOWN, Answer, Connection, Program, Reaction
+from failed_requests_proxy import CLUSTER_REQUEST, DATABASE, Fault, Proxy
 
 from cluster import PATIENCE_S, Client, text, wait_for, word
 from harness.mounting import MountHost

@@ -117,7 +117,7 @@ def test_a_restore_that_is_interrupted_or_loses_its_cluster_says_what_the_databa
     assert re.search("two (has either its old content|is still empty)", restore.stdout.read())
 
 
-def test_a_move_that_fails_at_its_end_tells_of_the_database(serve, start, dqlite, work):
+def test_a_move_that_fails_at_its_end_reports_the_state_of_the_database(serve, start, dqlite, work):
     servers = ["-s", serve(1).servers]
     write_file(work / "app.db", 1)
     blocker = start(*servers, "app")
@@ -131,7 +131,7 @@ def test_a_move_that_fails_at_its_end_tells_of_the_database(serve, start, dqlite
     dqlite("link", *servers, "--move", "app", "app.db")
 
 
-def test_a_link_without_its_record_says_what_is_written(serve, dqlite, work):
+def test_a_link_without_its_link_marker_says_what_is_written(serve, dqlite, work):
     link = ["link", "-s", serve(1).servers, "--move", "app", "app.db"]
     write_file(work / "app.db", 1)
     (work / ".app.db.dqlite").mkdir()

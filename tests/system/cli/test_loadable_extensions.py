@@ -16,7 +16,7 @@ def twice(cc):
     return cc("libtwice0.so", "-shared", "-fPIC", "tests/system/cli/twice.c")
 
 
-def test_all_connections_have_it_and_clients_load_none(serve, dqlite, twice):
+def test_all_connections_have_the_extension_and_clients_load_none(serve, dqlite, twice):
     cluster = serve(1, "--extension", twice.with_suffix(""), "--extension", f"{twice}:permanent")
     shell = ["-s", cluster.servers, "app"]
     dqlite(*shell, SCHEMA)
@@ -27,7 +27,7 @@ def test_all_connections_have_it_and_clients_load_none(serve, dqlite, twice):
     assert dqlite(*shell, "SELECT extensions FROM dqlite_status") == "libtwice0,libtwice0:permanent\n"
 
 
-def test_a_wrong_one_ends_the_start_before_anything_is_written(dqlite, twice, work, free_address):
+def test_a_wrong_extension_ends_the_start_before_anything_is_written(dqlite, twice, work, free_address):
     (work / "text.so").write_text("no library")
     for extension, cause in [
         ("./none.so", "./none.so: cannot open shared object file"),
@@ -40,7 +40,7 @@ def test_a_wrong_one_ends_the_start_before_anything_is_written(dqlite, twice, wo
     assert not (work / "node").exists()
 
 
-def test_a_server_without_it_keeps_the_data_and_status_names_it(serve, dqlite, stage, twice):
+def test_a_server_without_the_extension_keeps_the_data_and_status_names_it(serve, dqlite, stage, twice):
     from cluster import wait_for
 
     cluster = serve(2, "--extension", twice)
@@ -67,7 +67,7 @@ def test_a_server_without_it_keeps_the_data_and_status_names_it(serve, dqlite, s
     assert dqlite(*shell, "SELECT * FROM v; PRAGMA integrity_check") == f"{ROWS}ok\n"
 
 
-def test_copies_need_it_only_for_the_full_check_and_for_sql(serve, dqlite, twice):
+def test_copies_need_the_extension_only_for_the_full_check_and_for_sql(serve, dqlite, twice):
     cluster = serve(1, "--extension", twice)
     servers, extension = ["-s", cluster.servers], ["--extension", twice]
     dqlite(*servers, "app", SCHEMA)

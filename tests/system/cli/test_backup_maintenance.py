@@ -65,7 +65,7 @@ def small_files(place):
     return {file for file in place.rglob("*") if file.is_file() and file.name.removesuffix(".age") in names}
 
 
-def test_no_slip_of_a_letter_prunes_in_silence(servers, dqlite, work):
+def test_a_mistyped_unit_of_keep_is_refused_or_gets_a_warning(servers, dqlite, work):
     backup = "backup", *servers, "--all", "all", "--keep"
     for keep in "6M", "1d 6 M":
         assert "M is ambiguous" in dqlite(*backup, keep, code=2)
@@ -137,7 +137,7 @@ def test_the_copy_off_site_is_restored(maybe_key, servers, dqlite, restored, run
     assert restored("far") == sorted([*NAMES, "early", "late"])
 
 
-def test_places_and_times_are_explained(servers, dqlite, work):
+def test_a_missing_destination_and_a_relative_time_are_explained(servers, dqlite, work):
     dqlite("backup", *servers, "--all", "all")
     (work / "empty").mkdir()
     for place in "empty", "typo", "all/typo":
@@ -153,7 +153,7 @@ def test_places_and_times_are_explained(servers, dqlite, work):
     assert "use --at" not in dqlite(*restore, time)
 
 
-def test_a_leader_that_stalls_still_hears_of_a_copy(launch, dqlite, run, stage, work):
+def test_a_backup_is_reported_to_a_leader_that_stalls(launch, dqlite, run, stage, work):
     node = launch()
     servers = ["-s", node.address]
     dqlite(*servers, "shop", "CREATE TABLE t (v)")

@@ -8,7 +8,7 @@ import subprocess
 import threading
 
 import pytest
-from hosted import Library, PageClient
+from in_process_clients import Library, PageClient
 
 from cluster import wait_for
 from harness.processes import succeeds

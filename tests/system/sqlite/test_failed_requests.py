@@ -6,9 +6,9 @@ import re
 import shutil
 
 import pytest
-from failing import Sweep, cases_of_faults, cases_of_statements
-from failing_corpus import MOST_FRAGILE
-from failing_program import OTHER_LIBRARY, VERSION, Connection
+from failed_requests import Sweep, cases_of_faults, cases_of_statements
+from failed_requests_corpus import MOST_FRAGILE
+from failed_requests_program import OTHER_LIBRARY, VERSION, Connection
 
 from harness import downloaded
 

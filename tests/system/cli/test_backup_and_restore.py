@@ -13,7 +13,7 @@ from harness import BUILD
 @pytest.mark.parametrize(
     "nodes", ["ours,ours,ours", "ours,C,ours", pytest.param("C,C,C", marks=pytest.mark.long)]
 )
-def test_copies(scenario, stage, setting, seed, nodes, c_library):
+def test_backup_restore_and_load_survive_kills(scenario, stage, setting, seed, nodes, c_library):
     """Each command is interrupted COPIES_KILLS times."""
     kills = setting("COPIES_KILLS", 1, long=6)
     scenario("copies.py", stage.program, nodes, kills, seed("COPIES_SEED"), seconds=kills * 60 + 300)
