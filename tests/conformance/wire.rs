@@ -9,10 +9,10 @@
 //! variable names a program, which is called with node id, address, busy timeout in milliseconds and an empty
 //! directory; it starts a node, writes a line when it is up, and stops when its standard input ends.
 
+use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 
 use crate::replay::{Difference, Fixture, Instead, NodeSetup, Nodes, Op, replay};
 use crate::wire_differences::{
@@ -21,17 +21,24 @@ use crate::wire_differences::{
 use bytes::Bytes;
 use dqlite::internals::node::RawNode;
 use dqlite::internals::wire::response::ClusterFormat;
+use rustix::fs::{FlockOperation, flock};
 use tempfile::TempDir;
 
 const REFERENCE: &str = "1.18.6";
 
-/// Held by whoever listens on the recorded address.
-static ADDRESS: Mutex<()> = Mutex::new(());
+const TRANSCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/conformance/wire");
+
+/// Waits until no other test listens on the recorded address, and keeps the others out until the result is
+/// dropped. This is a file lock, because the other tests may run in other processes.
+fn lock_recorded_address() -> File {
+    let directory = File::open(TRANSCRIPTS).unwrap();
+    flock(&directory, FlockOperation::LockExclusive).unwrap();
+    directory
+}
 
 fn fixtures() -> Vec<Fixture> {
-    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/conformance/wire");
-    let fixtures = Fixture::load_all(directory.as_ref());
-    assert!(fixtures.len() > 150, "only {} transcripts in {directory}", fixtures.len());
+    let fixtures = Fixture::load_all(TRANSCRIPTS.as_ref());
+    assert!(fixtures.len() > 150, "only {} transcripts in {TRANSCRIPTS}", fixtures.len());
     fixtures
 }
 
@@ -54,7 +61,7 @@ fn replay_all<N>(
     differences: &[Difference],
     start: impl Fn(&NodeSetup) -> Result<N, String>,
 ) {
-    let _address = ADDRESS.lock().unwrap_or_else(PoisonError::into_inner);
+    let _address = lock_recorded_address();
     let failures: Vec<String> = fixtures
         .iter()
         .filter_map(|fixture| {
@@ -156,7 +163,7 @@ fn connections_recorded_in_a_cluster_are_answered_byte_for_byte() {
     if std::env::var_os("WIRE_CONFORMANCE_HOST").is_some() {
         return;
     }
-    let _address = ADDRESS.lock().unwrap_or_else(PoisonError::into_inner);
+    let _address = lock_recorded_address();
     let fixtures = fixtures();
     for version in ["1.11.1", REFERENCE] {
         let recorded = |case| fixtures.iter().find(|f| f.case == case && f.version == version).unwrap();

@@ -85,7 +85,8 @@ fn clients_that_hold_all_descriptors_cost_nobody_else_anything() {
         let mut child = std::process::Command::new(std::env::current_exe().unwrap());
         let test = "edges::clients_that_hold_all_descriptors_cost_nobody_else_anything";
         let output = child.args(["--exact", test]).env(CHILD, "1").output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && report.contains(" 1 passed"), "{report}");
         return;
     }
     let limit = rustix::process::Rlimit { current: Some(256), maximum: Some(256) };

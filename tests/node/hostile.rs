@@ -2,10 +2,16 @@
 
 use crate::support::*;
 use dqlite::internals::wire::tuple::WireValue;
-use parking_lot::Mutex;
+use rustix::fs::{FlockOperation, flock};
+use std::fs::File;
 
-/// Held by each test. They compute for long or fill the memory, and must not slow each other down.
-static TURN: Mutex<()> = Mutex::new(());
+/// Keeps the other tests of this file waiting until the result is dropped. They compute for long or fill the
+/// memory, and must not slow each other down. This is a file lock, because they may run in other processes.
+fn wait_for_turn() -> File {
+    let program = File::open(std::env::current_exe().unwrap()).unwrap();
+    flock(&program, FlockOperation::LockExclusive).unwrap();
+    program
+}
 
 /// Returns a client that waits for statements which take a minute on a slow machine.
 fn open_for_long(node: &TestNode, database: &str) -> RawClient {
@@ -26,7 +32,7 @@ fn text(value: String) -> WireValue<bytes::Bytes> {
 
 #[test]
 fn statements_that_recurse_end_with_an_error_or_a_result() {
-    let _turn = TURN.lock();
+    let _turn = wait_for_turn();
     let node = lone_node();
     let steps = |step: &str| format!("replace(hex(zeroblob(400000)), '00', '{step}')");
     for (what, sql) in [
@@ -65,7 +71,7 @@ fn chain(count: usize) -> String {
 
 #[test]
 fn definitions_that_refer_to_each_other_end_with_an_error_or_a_result() {
-    let _turn = TURN.lock();
+    let _turn = wait_for_turn();
     let node = lone_node();
     survives(&node, "views", |client| {
         let views = (1..1000).map(|i| format!("CREATE VIEW v{i} AS SELECT (SELECT x FROM v{}) AS x;", i - 1));
@@ -98,13 +104,14 @@ fn has_little_memory(test: &str) -> bool {
     if std::env::var_os(LIMITED).is_some() {
         return true;
     }
-    let _turn = TURN.lock();
+    let _turn = wait_for_turn();
     let this = std::env::current_exe().unwrap();
     let limited = "ulimit -v 2200000 && exec \"$0\" --exact \"$1\" --nocapture";
     let mut process = std::process::Command::new("sh");
     let name = format!("hostile::{test}");
     let output = process.args(["-c", limited]).arg(this).arg(name).env(LIMITED, "1").output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "no test has the name {test}");
     false
 }
 

@@ -366,7 +366,9 @@ fn a_server_that_is_dropped_while_it_runs_stops() {
 
 #[test]
 fn addresses_may_be_of_version_6() {
-    let address: SocketAddr = bound_socket("::1".parse().unwrap()).local_addr().unwrap();
+    // All tests share the address ::1, so the socket keeps the port reserved.
+    let reserved = bound_socket("::1".parse().unwrap());
+    let address: SocketAddr = reserved.local_addr().unwrap();
     let home = TestNode::new(1).at(address);
     let server = home.c_server();
     server.set_auto_bootstrap(true);

@@ -8,15 +8,21 @@ use dqlite::{Client, ClientBuilder, Database, Node, NodeBuilder, blocking};
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use tokio::net::TcpSocket;
 
 /// Returns an address that nobody uses. Each call has an IP address of its own on the loopback device, so
 /// that no other test or process takes the port while a node is stopped.
+///
+/// Tests may run in many processes at once, so each process counts from a block of 256 IP addresses that its
+/// process id selects. A process that needs more continues in the following blocks. Even if two tests then
+/// get the same IP address, the kernel chooses their ports at random.
 pub fn free_address() -> SocketAddr {
-    static CALLS: AtomicU16 = AtomicU16::new(1);
-    let [high, low] = CALLS.fetch_add(1, Ordering::Relaxed).to_be_bytes();
-    let ip = Ipv4Addr::new(127, 1 + (std::process::id() % 250) as u8, high, low);
+    const FIRST: Ipv4Addr = Ipv4Addr::new(127, 1, 0, 0);
+    const COUNT: u32 = 250 << 16;
+    static CALLS: AtomicU32 = AtomicU32::new(1);
+    let number = std::process::id() * 256 + CALLS.fetch_add(1, Ordering::Relaxed);
+    let ip = Ipv4Addr::from_bits(FIRST.to_bits() + number % COUNT);
     bound_socket(ip.into()).local_addr().unwrap()
 }
 
