@@ -14,6 +14,7 @@ mod copy_reads;
 mod csv_import;
 mod environment;
 mod lost_disks;
+mod process;
 mod random_database;
 mod readiness;
 mod recovery;

@@ -91,7 +91,7 @@ fn commits_that_a_leader_lacks_are_kept_with_an_alarm_until_they_are_moved_away(
 
     let term = |servers: &str| sql(servers, "SELECT term FROM dqlite_status").parse::<u64>().unwrap();
     let lost_term = term(&list);
-    witness.signal(Signal::STOP);
+    witness.suspend();
     rolled_back.kill();
     fs::remove_dir_all(&rolled_back.directory).unwrap();
     fs::rename(&copy, &rolled_back.directory).unwrap();

@@ -1,5 +1,6 @@
 //! A directory in which the program runs, in the foreground or as a continuous backup.
 
+use crate::process::{read_whole_lines, suspend};
 use crate::served::Served;
 use crate::support::*;
 use std::fs::{self, File};
@@ -124,7 +125,7 @@ pub struct Backup {
 
 impl Backup {
     pub fn output(&self) -> String {
-        fs::read_to_string(&self.log).unwrap()
+        read_whole_lines(&self.log)
     }
 
     /// Waits until the output has a text this many times.
@@ -145,6 +146,11 @@ impl Backup {
 
     pub fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
+    }
+
+    /// Stops the process with SIGSTOP, and waits until it has stopped.
+    pub fn suspend(&self) {
+        suspend(&self.child);
     }
 
     fn wait(&mut self) -> ExitStatus {

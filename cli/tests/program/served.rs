@@ -1,5 +1,6 @@
 //! Processes of `dqlite serve`, which are killed when they are dropped.
 
+use crate::process::{read_whole_lines, suspend};
 use crate::support::*;
 use crate::{assert_ends, run, shown};
 use std::fs::{self, File};
@@ -59,7 +60,7 @@ impl Served {
     }
 
     fn output(&self) -> String {
-        fs::read_to_string(&self.log).unwrap()
+        read_whole_lines(&self.log)
     }
 
     pub fn open(&self, database: &str) -> RawClient {
@@ -70,6 +71,11 @@ impl Served {
     pub fn signal(&self, signal: rustix::process::Signal) {
         let process = rustix::process::Pid::from_child(self.process.as_ref().unwrap());
         rustix::process::kill_process(process, signal).unwrap();
+    }
+
+    /// Stops the process with SIGSTOP, and waits until it has stopped.
+    pub fn suspend(&self) {
+        suspend(self.process.as_ref().unwrap());
     }
 
     /// Kills the process if it runs.
@@ -86,7 +92,7 @@ impl Drop for Served {
     fn drop(&mut self) {
         self.kill();
         if std::thread::panicking() {
-            eprintln!("log of {}:\n{}", self.address, self.output());
+            eprintln!("log of {}:\n{}", self.address, fs::read_to_string(&self.log).unwrap_or_default());
         }
     }
 }

@@ -110,7 +110,7 @@ fn writers_on_two_machines_exclude_each_other_and_one_that_was_replaced_stores_n
     let backup = first.follow(&node, PLACE, &[]).after("continued");
     assert!(!backup.output().contains("last writer"), "its own machine knows that the last one is dead");
     second.follow(&node, PLACE, &[]).fails("another backup is writing to it, process");
-    backup.signal(Signal::STOP);
+    backup.suspend();
     let successor = second.follow(&node, PLACE, &[]).after("continued");
     exec(&node, "app", "INSERT INTO t VALUES ('b')");
     successor.stop();

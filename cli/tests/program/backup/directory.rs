@@ -156,7 +156,7 @@ fn another_history_with_the_same_index_and_term_is_refused_also_if_it_has_rewrit
     let backup = scene.follow(&node, "backup", &["--store-every", "100ms"]).after("copied");
     exec(&node, "app", "UPDATE t SET v = 'RIGHT'");
     wait_until("the change", || scene.newest("backup") == "RIGHT");
-    backup.signal(Signal::STOP);
+    backup.suspend();
     node.stop();
     other.start();
     for value in ["OTHER", "later", "LATER"] {

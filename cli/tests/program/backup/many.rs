@@ -124,7 +124,7 @@ fn a_stop_stores_the_commits_that_were_acknowledged_just_before_it() {
     let backups = backups.map(|backup| backup.after("copied"));
     let mut client = node.open("app");
     for (backup, place) in backups.into_iter().zip(["one", "all/app"]) {
-        backup.signal(Signal::STOP);
+        backup.suspend();
         client.exec(&"INSERT INTO t VALUES ('b');".repeat(10)).unwrap();
         backup.signal(Signal::TERM);
         backup.signal(Signal::CONT);

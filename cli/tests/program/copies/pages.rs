@@ -5,6 +5,7 @@ use std::process::Child;
 use dqlite::internals::wire::pages::{Operation, Version};
 
 use super::*;
+use crate::process::suspend;
 
 const PAGE_SIZE: usize = 4096;
 /// Table of about 100 pages whose row ids have gaps, and free pages.
@@ -166,7 +167,7 @@ fn a_table_that_another_client_creates_between_two_pieces_stays() {
         scene.file("file", ROWS);
         let (child, holder) = scene.stop_halfway(&[verb], &["app", "file"]);
         let mut writer = scene.server.open("app");
-        kill_process(Pid::from_child(&child), Signal::STOP).unwrap();
+        suspend(&child);
         drop(holder);
         let written = writer.exec("CREATE TABLE mine AS SELECT zeroblob(9000) AS a");
         kill_process(Pid::from_child(&child), Signal::CONT).unwrap();
