@@ -164,7 +164,7 @@ pub use dqlite_protocol::units;
 pub mod starting {
     use crate::member::app::{Node, NodeBuilder, NodeError};
     pub use crate::node::StartObstacle;
-    pub use crate::store::{OTHER_CLUSTER_MARK, read_mark};
+    pub use crate::store::{CLONE_MARK, OTHER_CLUSTER_MARK, read_mark};
 
     /// Starts a node. If the start fails for a common reason, the error comes with a [`StartObstacle`] that
     /// identifies the reason. `progress` receives a line every few seconds while a server is loading data.

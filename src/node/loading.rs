@@ -3,9 +3,10 @@
 //! [`Loading::open`] takes these steps:
 //!
 //! 1. It locks the directory.
-//! 2. It refuses the directory if it contains the marker file `copied`. A node writes that file when it
-//!    discovers that it was started from a copy of another running server's directory. The two nodes would
-//!    have the same server id, and could vote twice in one term.
+//! 2. It refuses the directory if an earlier run has left one of two marker files there. A node writes
+//!    `copied` when it discovers that it was started from a copy of another running server's directory
+//!    ([`clone_marker`]). It writes `other-cluster` when it has bootstrapped a cluster although another
+//!    cluster counts it as a member ([`split_brain`]).
 //! 3. If this node bootstraps a new cluster, it writes the first Raft configuration.
 //! 4. It reads the newest snapshot and the log, as far as [`preloading`](super::preloading) needs them.
 //!
@@ -17,7 +18,8 @@
 //! entries, so the caller then gets a warning for the operator.
 
 use super::healing::Healing;
-use super::membership::address_changes;
+use super::membership::address_changes::clone_marker;
+use super::membership::split_brain;
 use super::preloading::{Preloading, StartingDatabases};
 use super::report::progress::LoadPhase;
 use super::report::{NodeRecords, RepairState};
@@ -28,6 +30,7 @@ use crate::net::connect::Connect;
 use crate::net::listen::{BoundSocket, ListeningSocket};
 use crate::store::{self, LoadedState, LockedDirectory};
 use std::io::Read;
+use std::path::Path;
 use std::time::Instant;
 use tokio::runtime::Runtime;
 
@@ -110,8 +113,7 @@ impl Loading<'_> {
         let Loading { node, settings, .. } = *self;
         let mut directory = node.directory.lock()?;
         directory.check_system_calls()?;
-        address_changes::clone_marker::check(directory.path(), &node.address)
-            .map_err(|e| LoadFailure::Other(Error::failed(e)))?;
+        check_markers(directory.path(), &node.address).map_err(|e| LoadFailure::Other(Error::failed(e)))?;
         if let Some(first) = settings.bootstrap.configuration(node.id, &node.address) {
             directory.bootstrap(&first)?;
         }
@@ -152,6 +154,12 @@ impl Loading<'_> {
         }
         Ok((loaded, databases))
     }
+}
+
+/// Fails with the explanation in a marker file, if `directory` has one that forbids a start at `address`.
+fn check_markers(directory: &Path, address: &str) -> Result<(), String> {
+    clone_marker::check(directory, address)?;
+    split_brain::check_marker(directory)
 }
 
 /// Checks that a starting node could restore its databases from this snapshot content. The error describes

@@ -21,19 +21,11 @@ use std::path::Path;
 use dqlite::Server;
 use dqlite::tooling::data_directory::identity::{IdentityFormat, RECOVERED, has_log};
 use dqlite::tooling::data_directory::{Configuration, FileError, IdFile, IdRecord, ServerId};
-use dqlite::tooling::starting::read_mark;
+use dqlite::tooling::starting::{CLONE_MARK, OTHER_CLUSTER_MARK, read_mark};
 
 use super::advice::{canonical_path, print_command, write_command};
 use super::server_list::listed;
 use crate::output::printable;
-
-/// The name of the marker file that records a split brain. A node writes the file if it has bootstrapped a
-/// cluster and accepted writes, and then finds that another cluster counts it as a member. The node refuses
-/// to start while the file exists.
-pub const OTHER_CLUSTER_MARK: &str = "other-cluster";
-/// The name of the marker file that identifies a directory as a clone: a copy whose original server is still
-/// running. The file explains why a node must not start with this directory.
-pub const CLONE_MARK: &str = "copied";
 
 /// The content of the identity files, server lists and marker files of one data directory.
 #[derive(Default)]

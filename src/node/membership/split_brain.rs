@@ -113,6 +113,15 @@ pub struct SplitBrainFinding {
     pub held: Option<Inbound>,
 }
 
+/// Fails with the text of the marker file if `directory` has that file, that is, if another cluster has
+/// claimed this server during an earlier run. A forced recovery removes the file.
+pub fn check_marker(directory: &Path) -> Result<(), String> {
+    match read_mark(directory, OTHER_CLUSTER_MARK)? {
+        Some(text) => Err(text.trim_end().into()),
+        None => Ok(()),
+    }
+}
+
 /// Runs the grace period of a bootstrap node, and asks connecting servers for their configurations. The Raft
 /// thread owns this value.
 ///
@@ -162,15 +171,6 @@ impl SplitBrainCheck {
         let directory = directory.to_owned();
         let questions = JoinSet::new();
         SplitBrainCheck { own, directory, connect, runtime, membership, grace_period_end: None, questions }
-    }
-
-    /// Fails with the text of the marker file if that file exists, that is, if another cluster has claimed
-    /// this server. A forced recovery removes the file.
-    pub fn check_mark(&self) -> Result<(), String> {
-        match read_mark(&self.directory, OTHER_CLUSTER_MARK)? {
-            Some(text) => Err(text.trim_end().into()),
-            None => Ok(()),
-        }
     }
 
     /// Starts the grace period. `has_written` says whether the log has any entry after the bootstrap

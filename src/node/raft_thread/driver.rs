@@ -200,10 +200,9 @@ impl Driver {
     ///
     /// Puts the node on hold if it has a new address. Starts the grace period if the node is a bootstrap node
     /// that is still alone. Triggers an early election if there is no reason to wait for the election
-    /// timeout. Fails if another cluster has claimed this server during an earlier run.
+    /// timeout.
     pub fn begin(&mut self, runtime: &Handle, settings: &NodeSettings) -> Result<(), ReplicaFault> {
         let is_founded = matches!(settings.bootstrap, Bootstrap::With(_));
-        self.sources.split_brain.check_mark().map_err(ReplicaFault)?;
         self.ports.membership.hold_if_address_changed();
         self.is_on_hold = self.ports.membership.admissions.decisions().standing == Participation::OnHold;
         if is_founded {
