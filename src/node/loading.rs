@@ -22,7 +22,7 @@ use super::membership::address_changes::clone_marker;
 use super::membership::split_brain;
 use super::preloading::{Preloading, StartingDatabases};
 use super::report::progress::LoadPhase;
-use super::report::{NodeRecords, RepairState};
+use super::report::{NodeRecords, RepairState, dropped_entries_warning};
 use super::settings::NodeSettings;
 use super::{AutoRecovery, Error, RawNode, StartObstacle, Warning};
 use crate::db::{Fsm, Snapshot};
@@ -124,7 +124,10 @@ impl Loading<'_> {
         let total = directory.bytes_to_load();
         let _meter = self.records.begin_loading(LoadPhase::ReadingDirectory, directory.bytes_read(), total);
         let (loaded, databases) = self.load(&mut directory)?;
-        let warning = damage_warning(&directory, &loaded);
+        let warning = loaded.is_lossy.then(|| Warning {
+            text: dropped_entries_warning(directory.path(), &loaded.notes),
+            is_urgent: true,
+        });
         Ok(LoadedDirectory { directory, loaded, databases, listener, warning })
     }
 
@@ -195,16 +198,4 @@ fn content(loaded: &LoadedState<Snapshot>, databases: &StartingDatabases) -> Str
         None => String::new(),
     };
     format!("{snapshot}, {entries}, term {}{preloaded}", loaded.term)
-}
-
-/// Returns a warning if the load has dropped the end of the log. If this server is the only voter, the
-/// dropped entries are lost for good.
-fn damage_warning(directory: &LockedDirectory, loaded: &LoadedState<Snapshot>) -> Option<Warning> {
-    let path = directory.path().display();
-    let notes = loaded.notes.join("; ");
-    let text = format!(
-        "acknowledged writes may be lost, unless other servers have them: {notes}; any damaged files are \
-         kept as corrupt-* in {path}: see 'dqlite check {path}'"
-    );
-    loaded.is_lossy.then_some(Warning { text, is_urgent: true })
 }

@@ -6,6 +6,7 @@
 //! it. But a disk that has damaged one file is likely to damage more. So [`DamageHistory`] keeps reporting
 //! each file for a day after it was replaced. It also records when the scrub last finished a pass.
 
+use super::loss_alarm::describe_lost_file;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -102,9 +103,7 @@ impl DamageHistory {
         let describe = |DamagedFileRecord { text, fate, .. }: &DamagedFileRecord| match fate {
             RepairState::Waiting | RepairState::Unwritten => format!("not replaced yet: {text}"),
             RepairState::Replaced => format!("replaced: {text}"),
-            RepairState::Missing | RepairState::Lost => {
-                format!("lost, and acknowledged writes may be lost with it: {text}")
-            }
+            RepairState::Missing | RepairState::Lost => describe_lost_file(text),
         };
         (findings.len(), last.map(describe))
     }

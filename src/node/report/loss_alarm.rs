@@ -1,5 +1,15 @@
-//! Alerts the operator when the cluster has lost committed log entries, and keeps that alarm raised across
-//! restarts.
+//! Warns the operator that acknowledged writes may be lost.
+//!
+//! Operators search their logs for these warnings, so this module has the texts of all of them:
+//!
+//! | occasion | warning |
+//! |---|---|
+//! | a start has dropped a damaged end of the log | [`dropped_entries_warning`] |
+//! | a [roll call] could not show that all commits have survived | [`warn_after_roll_call`] |
+//! | the status tables show a damaged file whose entries are not replaced | [`describe_lost_file`] |
+//! | a leader lacks entries that this server knows to be committed | [`LossAlarm`] |
+//!
+//! # The alarm about lost commits
 //!
 //! Raft never loses a committed entry as long as disks keep their data. But if voters are restored from old
 //! backups, for example, they can elect a leader that lacks entries which this server knows to be committed.
@@ -8,6 +18,8 @@
 //!
 //! The alarm is raised for as long as such a subdirectory exists, and needs no other persistent state. The
 //! operator ends the alarm by moving the subdirectory out of the data directory.
+//!
+//! [roll call]: ../../../docs/glossary.md#roll-call
 
 use super::Journal;
 use crate::raft::{Index, ServerId, Term};
@@ -16,9 +28,36 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+/// Words that all warnings contain, except those of [`LossAlarm`].
+const WRITES_MAY_BE_LOST: &str = "acknowledged writes may be lost";
+/// Reason why a roll call may have lost writes. The status tables list it among the damaged files.
+pub const ROLL_CALL_LOSS: &str = "too many voters were put back or damaged, so the cluster goes on with the \
+                                  most complete log that any of them has";
+/// End of each message of [`LossAlarm`].
 const ADVICE: &str = "Acknowledged writes may be missing in the cluster, for example because a voter was \
                       restored from an old copy of its disk. To read those writes and end this alarm, move \
                       that directory out of the data directory, and see \"Lost commits\" in recovery.md";
+
+/// Returns the warning for a start that has dropped the end of the log in `directory`. `repairs` describes
+/// what the start has done. If this server is the only voter, the dropped entries are lost for good.
+pub fn dropped_entries_warning(directory: &Path, repairs: &[String]) -> String {
+    let path = directory.display();
+    let repairs = repairs.join("; ");
+    format!(
+        "{WRITES_MAY_BE_LOST}, unless other servers have them: {repairs}; any damaged files are kept as \
+         corrupt-* in {path}: see 'dqlite check {path}'"
+    )
+}
+
+/// Warns that the cluster continues after a roll call with a log that may lack commits.
+pub fn warn_after_roll_call(journal: &Journal) {
+    journal.alert(format!("{WRITES_MAY_BE_LOST}: {ROLL_CALL_LOSS}"));
+}
+
+/// Returns the text of the status tables for `damage` that may have destroyed the only copy of some entries.
+pub fn describe_lost_file(damage: &str) -> String {
+    format!("lost, and {WRITES_MAY_BE_LOST} with it: {damage}")
+}
 
 /// State of the alarm about lost commits on one node.
 #[derive(Default)]

@@ -22,7 +22,7 @@
 //! | `sessions`, `slow` | list the client connections; report slow requests |
 //! | `comparison`, `divergence` | compare the database checksums of the servers; repeat that periodically |
 //! | `failure_domains` | detects that one failure domain holds the quorum |
-//! | `damage`, `loss_alarm` | remember damaged files; warn of committed entries that the cluster has lost |
+//! | `damage`, `loss_alarm` | remember damaged files; warn that acknowledged writes may be lost |
 //! | `backups` | remembers the age of each database's newest backup |
 //! | `names` | converts database names to valid UTF-8 |
 
@@ -53,6 +53,7 @@ pub use damage::RepairState;
 pub use divergence::compare_replicas;
 pub use endpoint::HttpEndpoint;
 pub use journal::Journal;
+pub use loss_alarm::dropped_entries_warning;
 pub use metrics::Monitor;
 pub use sessions::{SessionEntry, Sessions};
 pub use slow::SlowRequests;

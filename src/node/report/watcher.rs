@@ -21,7 +21,7 @@
 use super::backlog::Backlogs;
 use super::explanation::Facts;
 use super::progress::{ByteMeter, LoadPhase};
-use super::{NodeRecords, RaftView, events};
+use super::{NodeRecords, RaftView, RepairState, events, loss_alarm};
 use crate::config::{PEERS_MAX, PROBLEM_SIZE_MAX};
 use crate::net::peer::Peers;
 use crate::node::session::log_reader::LogSource;
@@ -182,10 +182,8 @@ impl Watcher {
         self.view.elections.sent(core, output, self.now);
         match output {
             Output::CommitsMayBeLost => {
-                let text = "too many voters were put back or damaged, so the cluster goes on with the most \
-                            complete log that any of them has";
-                self.alert(format!("acknowledged writes may be lost: {text}"));
-                self.records.damage.note(text.into(), super::RepairState::Lost);
+                loss_alarm::warn_after_roll_call(&self.records.journal);
+                self.records.damage.note(loss_alarm::ROLL_CALL_LOSS.into(), RepairState::Lost);
             }
             Output::PersistAmnesia { has_amnesia: false, .. } => self.records.damage.note_caught_up(),
             Output::RoleChanged { leader, .. } => {
