@@ -8,7 +8,7 @@
 //! new header into that WAL-index, which makes SQLite drop its outdated page cache.
 //!
 //! Three components use this module: the SQLite VFS inside a node, the VFS that an application can load into
-//! its own SQLite as an extension, and the FUSE file system of `dqlite mount`.
+//! its own SQLite as an extension, and the [mount].
 //!
 //! This module writes only the first 34 words of the WAL-index. Each word has 32 bits and is in native byte
 //! order. The layout is SQLite's (see <https://sqlite.org/walformat.html>):
@@ -31,6 +31,8 @@
 //! 32         number of frames that checkpoints have attempted to copy
 //! 33         unused
 //! ```
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::ffi::c_void;
 use std::sync::atomic::AtomicU32;

@@ -1,10 +1,10 @@
 //! Makes a replicated database look like an ordinary database file to an application's SQLite.
 //!
 //! An application can keep its own SQLite and still use a cluster, through our SQLite extension or through
-//! the FUSE file system of `dqlite mount`. Either way, SQLite believes that it works on a local database in
-//! WAL mode: it reads pages from the main database file, and commits by appending pages to a write-ahead log
-//! (WAL). This module emulates those two files for one SQLite connection. The extension and the FUSE file
-//! system both use this module, and each adds its own WAL-index and file locks.
+//! the [mount]. Either way, SQLite believes that it works on a local database in WAL mode: it reads pages
+//! from the main database file, and commits by appending pages to a write-ahead log (WAL). This module
+//! emulates those two files for one SQLite connection. The extension and the mount both use this module, and
+//! each adds its own WAL-index and file locks.
 //!
 //! [`MainFile`] gives SQLite two guarantees:
 //!
@@ -21,6 +21,8 @@
 //! * [`spill`] keeps most of a large transaction in a temporary file.
 //! * [`first_page`] adjusts the database header, so that SQLite never keeps a stale schema.
 //! * [`codes`] lists the SQLite result codes that failures map to.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 pub mod codes;
 pub mod first_page;

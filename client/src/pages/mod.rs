@@ -2,8 +2,8 @@
 //! exchanging database pages, not SQL, with the cluster.
 //!
 //! Many applications have SQLite built in and cannot be changed to use a network client. Our SQLite extension
-//! and the FUSE file system of `dqlite mount` intercept the file operations of such an application, and turn
-//! them into calls of this module. All calls block.
+//! and the [mount] intercept the file operations of such an application, and turn them into calls of this
+//! module. All calls block.
 //!
 //! # A transaction
 //!
@@ -44,6 +44,7 @@
 //! options, error     URI parameters; errors with SQLite's result codes
 //! ```
 //!
+//! [mount]: ../../../docs/glossary.md#mount
 //! [page client]: ../../../docs/glossary.md#page-client
 //! [read lease]: ../../../docs/glossary.md#read-lease
 //! [version]: ../../../docs/glossary.md#version

@@ -42,8 +42,8 @@ const LOST_LOCK_GRACE: Duration = Duration::from_secs(3);
 /// Thanks to this registration, a failover fails no commit of a process that is the only writer, if the
 /// transaction ends within [`LOST_LOCK_GRACE`].
 ///
-/// A session of `dqlite mount`, our FUSE file system, actively takes a lost lock again. Its transaction keeps
-/// the other sessions out beyond that time, until the leader refuses such a renewal.
+/// A session of `dqlite mount` actively takes a lost lock again. Its transaction keeps the other sessions out
+/// beyond that time, until the leader refuses such a renewal.
 pub(super) struct OpenWriter {
     /// Value of [`process::forks`] when the transaction began.
     forks: u64,

@@ -1,10 +1,10 @@
 //! Serves *[page clients]*: clients that run their own SQLite and exchange database pages, not SQL, with the
 //! cluster.
 //!
-//! This lets an unmodified SQLite application use a replicated database, through our SQLite extension or our
-//! FUSE file system. The client caches pages, executes transactions locally, and sends the changed pages to
-//! the leader. The leader must ensure that these pages were computed from the current content of the
-//! database, and that a commit which the client retries is applied only once.
+//! This lets an unmodified SQLite application use a replicated database, through our SQLite extension or the
+//! [mount]. The client caches pages, executes transactions locally, and sends the changed pages to the
+//! leader. The leader must ensure that these pages were computed from the current content of the database,
+//! and that a commit which the client retries is applied only once.
 //!
 //! A *[version]* names one state of a database. It consists of a Raft log index and the database's *[digest]*
 //! (a checksum of its content) at that index. [`PageConnection`] executes these requests:
@@ -77,6 +77,7 @@
 //! | `schema_prefetch` | sends the schema's pages to a client whose cache is empty |
 //!
 //! [digest]: ../../../docs/glossary.md#digest
+//! [mount]: ../../../docs/glossary.md#mount
 //! [page clients]: ../../../docs/glossary.md#page-client
 //! [version]: ../../../docs/glossary.md#version
 
@@ -181,12 +182,12 @@ pub struct PageCommits {
 ///    still commit if nobody else writes first. So a client that gets the lock releases it again if such a
 ///    transaction is still open. For a transaction of the same process, the client yields for up to 3 s. With
 ///    the SQLite extension, it also yields for up to 60 s to a transaction on the same machine that lost the
-///    lock with the previous leader. On the FUSE file system, the transaction instead *renews* its lock with
-///    another LOCK, which succeeds unless rule 7 has ended the transaction.
+///    lock with the previous leader. On the mount, the transaction instead *renews* its lock with another
+///    LOCK, which succeeds unless rule 7 has ended the transaction.
 /// 6. **Exclusive locking mode** (`reservation`, and the client's `PageSession::keep_lock`). The lock stays
 ///    held at the end of a transaction, unless the COMMIT fails or the leader is about to change. A client on
-///    the FUSE file system also reserves the lock on all servers. If it loses the lock, other writers are
-///    kept out for up to 3 s, so that it can renew the lock.
+///    the mount also reserves the lock on all servers. If it loses the lock, other writers are kept out for
+///    up to 3 s, so that it can renew the lock.
 /// 7. **Blocking transactions** (`forced_end`). The leader frees a held lock if the client is silent for the
 ///    configured transaction timeout, or if an operator asks for it. In the operator's case, the leader also
 ///    makes the transaction's base version obsolete.

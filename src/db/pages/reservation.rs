@@ -2,10 +2,10 @@
 //! the lock after a failover.
 //!
 //! An application in SQLite's exclusive locking mode assumes that nobody else writes. Such an application may
-//! open a replicated database through our FUSE file system. The process that serves the file system is a
-//! client of the cluster, and holds the database's write lock on the leader for the application. But that
-//! lock ends when the connection breaks or the leader changes. Another writer that is already waiting would
-//! then get the lock first, and the application's next commit would fail with a conflict.
+//! open a replicated database through the [mount]. The process that serves the mount is a client of the
+//! cluster, and holds the database's write lock on the leader for the application. But that lock ends when
+//! the connection breaks or the leader changes. Another writer that is already waiting would then get the
+//! lock first, and the application's next commit would fail with a conflict.
 //!
 //! So this client also registers a *reservation* ([`LockReservation`]) on every server, because any of them
 //! may be the next leader. It does so by periodically sending each server the request KEEP, with a flag set.
@@ -19,6 +19,8 @@
 //! proceeded.
 //!
 //! A reservation only avoids failed commits; every commit is still checked for conflicts.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

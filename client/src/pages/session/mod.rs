@@ -1,8 +1,8 @@
 //! Lets the SQLite library inside an application run transactions on a replicated database.
 //!
 //! SQLite executes the SQL itself, and needs only pages and locks from the cluster. Each SQLite connection
-//! has one [`PageSession`] that provides them. Our SQLite extension, or the FUSE file system of `dqlite
-//! mount` (the *[mount]*), translates SQLite's file operations into calls of that session, in this order:
+//! has one [`PageSession`] that provides them. Our SQLite extension or the [mount] translates SQLite's file
+//! operations into calls of that session, in this order:
 //!
 //! ```text
 //! [wait_for_lock]  begin_read  read...  [lock  read...  commit or unlock]...  end

@@ -1,11 +1,11 @@
 //! Lets a transaction survive an outage of the cluster, the loss of its write lock, and the replacement of
 //! the process that serves it.
 //!
-//! `dqlite mount` is a FUSE file system that shows replicated databases as SQLite files. The application's
-//! SQLite runs in another process and believes that it has a local file. It does not expect a file lock to
-//! vanish at a failover, or a read to fail because the [mount]'s worker process is restarted. The mount
-//! serves each SQLite connection through a [`PageSession`], which runs that connection's transactions against
-//! the cluster. [`PageSession::make_resumable`] makes such a session *resumable*, which adds three things:
+//! With the [mount], the application's SQLite runs in another process, and believes that it has a local file.
+//! It does not expect a file lock to vanish at a failover, or a read to fail because the mount's worker
+//! process is restarted. The mount serves each SQLite connection through a [`PageSession`], which runs that
+//! connection's transactions against the cluster. [`PageSession::make_resumable`] makes such a session
+//! *resumable*, which adds three things:
 //!
 //! * **Outages.** If a read times out, or a commit times out before it could be sent, the transaction stays
 //!   open and the mount can retry the call.

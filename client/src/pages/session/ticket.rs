@@ -1,11 +1,12 @@
 //! Defines [`CommitTicket`], a small token that identifies one commit of database pages, so that another
 //! process can find out whether the commit has succeeded.
 //!
-//! `dqlite mount`, our FUSE file system, commits on behalf of applications, and its worker process can crash
-//! while a commit is in flight. So the worker saves a ticket before it sends each commit. The ticket has the
-//! commit's random id and the version of the database that the transaction has read. With the ticket, the
-//! next worker can resend the same commit or ask the leader for its outcome, without the risk of committing
-//! twice.
+//! The [mount] commits on behalf of applications, and its worker process can crash while a commit is in
+//! flight. So the worker saves a ticket before it sends each commit. The ticket has the commit's random id
+//! and the version of the database that the transaction has read. With the ticket, the next worker can resend
+//! the same commit or ask the leader for its outcome, without the risk of committing twice.
+//!
+//! [mount]: ../../../../docs/glossary.md#mount
 
 use crate::wire::pages::{PageCommit, Version};
 
