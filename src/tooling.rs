@@ -13,12 +13,12 @@ pub mod data_directory {
     pub use crate::client::server_list::files::FileError;
     pub use crate::client::server_list::yaml::read_configuration;
     pub use crate::cluster_id::record::IdRecord;
-    pub use crate::config::{BOOTSTRAP_IDS, COMPATIBLE_VERSION};
+    pub use crate::config::COMPATIBLE_VERSION;
     pub use crate::net::advertised::{canonical, is_wildcard};
     pub use crate::raft::{Configuration, ConfiguredServer, Index, RaftRole, ServerId, Term};
     pub use crate::store::{
         AutoRecovery, DataDirectory, DirectoryContents, DirectoryInspection, Error, FileKind, ForcedEntry,
-        FoundFile, ID_FILE, IdFile, RepairPlan, RepairStep, give_to_owner,
+        FoundFile, IdFile, RepairPlan, RepairStep, give_to_owner,
     };
 
     /// Reads a data directory in the same way as a starting node would, and reports what it finds.

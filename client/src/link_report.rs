@@ -5,8 +5,9 @@
 //! But only the SQLite extension, inside the application, sees which paths the application opens.
 //!
 //! So `dqlite run` listens on a Unix datagram socket, and the extension sends it a [`LinkReport`] for each
-//! link. The socket has an abstract address that is derived from the fencing token of the lock's holder. Any
-//! process that knows its token can therefore report, even after a `chroot` or a change of user.
+//! link. The socket has an abstract address that is derived from the fencing token of the lock's holder. A
+//! process that knows the token can therefore reach the socket, even after a `chroot` or a change of user.
+//! But `dqlite run` accepts a report only from a process of its own user, or from one of its descendants.
 
 use std::ffi::OsStr;
 use std::io;

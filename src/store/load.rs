@@ -3,9 +3,9 @@
 //!
 //! A crash leaves half-finished writes, which are harmless because they were never acknowledged. A failing
 //! disk or a deleted file can destroy entries that were acknowledged, and a server that ignored such a loss
-//! could help to elect a leader that lacks committed entries. The loader must tell these cases apart. It runs
-//! on the caller's thread, under the lock of the directory. The commands `dqlite check`, `dqlite repair` and
-//! `dqlite recover` read a directory with the same code.
+//! could help to elect a leader that lacks committed entries. The loader must tell these cases apart. It
+//! blocks the caller's thread, and runs under the lock of the directory. The commands `dqlite check`,
+//! `dqlite repair` and `dqlite recover` read a directory with the same code.
 //!
 //! The log is split into files called *segments*. The name of a *closed* segment gives its first and last
 //! index. An *open* segment, named `open-N`, was still being appended to, and its indexes follow from the
