@@ -12,6 +12,7 @@
 //! [C dqlite]: ../../docs/glossary.md#c-dqlite
 
 use std::ffi::c_int;
+use std::io::{self, Write};
 use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -61,7 +62,10 @@ pub unsafe extern "C" fn dqlite_print_crash_trace(fd: c_int) {
 #[unsafe(no_mangle)]
 pub extern "C" fn dqlite_print_trace(_skip: c_int) {
     guarded(|| {
-        eprintln!("{}", std::backtrace::Backtrace::force_capture());
+        // Standard error has no buffer, so formatting into it would write each line in several pieces.
+        let text = format!("{}\n", std::backtrace::Backtrace::force_capture());
+        // The function has no way to report a failed write.
+        let _ = io::stderr().write_all(text.as_bytes());
         Ok(())
     })
 }
