@@ -76,7 +76,7 @@ pub struct LocalCopy {
     /// Wakes waiting readers when `state` has changed.
     progress: Notify,
     /// Wakes [`LocalCopy::due`] when the next request may be due earlier than planned.
-    urged: Notify,
+    due_earlier: Notify,
     /// When this node, as the leader, last renewed its lease because of a follower's request.
     renewed_ms: AtomicU64,
     /// The clock that replaces [`clock_ms`] in the simulator.
@@ -213,7 +213,7 @@ impl LocalCopy {
             leadership,
             state,
             progress: Notify::new(),
-            urged: Notify::new(),
+            due_earlier: Notify::new(),
             renewed_ms: AtomicU64::new(0),
             clock: OnceLock::new(),
         }
@@ -246,7 +246,7 @@ impl LocalCopy {
         let mut state = self.state.lock();
         let at_ms = self.now_ms();
         if state.unusable.is_none() && state.note_reader(freshness.max_age_ms, at_ms) {
-            self.urged.notify_one();
+            self.due_earlier.notify_one();
         }
         let arrival = Arrival { at_ms, asked: state.asked.number, obstacles: state.obstacle.0 };
         has_lease || state.refusal().is_none() && state.is_acceptable(freshness, arrival)
@@ -263,7 +263,7 @@ impl LocalCopy {
             state.is_awaited = state.unusable.is_none();
             Arrival { at_ms: self.now_ms(), asked: state.asked.number, obstacles: state.obstacle.0 }
         };
-        self.urged.notify_one();
+        self.due_earlier.notify_one();
         let reached = self.wait_for(|state| {
             if let Some(refusal) = state.refusal() {
                 return Some(Err(refusal));
@@ -344,9 +344,9 @@ impl LocalCopy {
             match due_in_ms {
                 Some(0) => return,
                 Some(ms) => {
-                    let _ = timeout(Duration::from_millis(ms), self.urged.notified()).await;
+                    let _ = timeout(Duration::from_millis(ms), self.due_earlier.notified()).await;
                 }
-                None => self.urged.notified().await,
+                None => self.due_earlier.notified().await,
             }
         }
     }

@@ -339,7 +339,7 @@ impl PendingGuarantee {
 /// closes, it stays in force until it expires, because the client may still be reading.
 pub(super) struct ReadLease {
     /// Always `Some`, except while the lease is being returned or dropped.
-    tenure: Option<LeaseRegistration>,
+    registration: Option<LeaseRegistration>,
     resources: Arc<Resources>,
     promised: LeaseGuarantee,
     renew_at: Instant,
@@ -435,7 +435,7 @@ impl ReadLease {
         figures.granted.fetch_add(1, Ordering::Relaxed);
         let database = resources.registry.open(&database.name).expect("the session has this database open");
         let lease = ReadLease {
-            tenure: Some(LeaseRegistration {
+            registration: Some(LeaseRegistration {
                 database,
                 resources: resources.clone(),
                 number,
@@ -477,8 +477,8 @@ impl ReadLease {
 
     /// Ends the lease early, because the client no longer uses it.
     pub(super) fn give_back(mut self) {
-        if let Some(mut tenure) = self.tenure.take() {
-            tenure.is_returned = true;
+        if let Some(mut registration) = self.registration.take() {
+            registration.is_returned = true;
         }
     }
 }
@@ -486,19 +486,19 @@ impl ReadLease {
 impl Drop for ReadLease {
     fn drop(&mut self) {
         let end = self.end();
-        let Some(mut tenure) = self.tenure.take() else { return };
-        tenure.is_returned = tenure.database.vfs.has(DatabaseDefect::LeaseOutlivesSocket);
-        if tenure.is_returned || end <= Instant::now() {
+        let Some(mut registration) = self.registration.take() else { return };
+        registration.is_returned = registration.database.vfs.has(DatabaseDefect::LeaseOutlivesSocket);
+        if registration.is_returned || end <= Instant::now() {
             return;
         }
-        tenure.database.leases.update(|holders, _| {
-            if let Some(own) = holders.all.iter_mut().find(|holder| holder.number == tenure.number) {
+        registration.database.leases.update(|holders, _| {
+            if let Some(own) = holders.all.iter_mut().find(|holder| holder.number == registration.number) {
                 own.is_lost = true;
             }
         });
         self.runtime.spawn(async move {
             sleep_until(end).await;
-            drop(tenure);
+            drop(registration);
         });
     }
 }

@@ -233,7 +233,7 @@ impl Setup {
         }
         check_address_change(&node, directory, &identity, &self.cluster)?;
         if !self.cluster.is_empty() && (identity.is_new || identity.must_join) {
-            let founding = BootstrapOrJoin {
+            let bootstrap_or_join = BootstrapOrJoin {
                 directory,
                 listed: &self.cluster,
                 voters: self.voters,
@@ -241,7 +241,7 @@ impl Setup {
                 timeout: self.bootstrap_timeout,
                 is_cancelled,
             };
-            let place = founding.find_place(&mut node)?;
+            let place = bootstrap_or_join.find_place(&mut node)?;
             identity.own.id = place.id;
             identity.must_join = !place.is_member();
             identity.known = place.servers;

@@ -33,7 +33,7 @@ const PEER_QUEUE_MESSAGES_MAX: usize = 8192;
 /// Maximum number of buffers in one vectored write. The kernel accepts at most 1024.
 const PEER_WRITE_PIECES: usize = 256;
 
-/// Tracks the fate of a queued snapshot for its sender. The value is dropped when the snapshot has been
+/// Tracks the outcome of a queued snapshot for its sender. The value is dropped when the snapshot has been
 /// written or cannot be sent.
 pub trait SnapshotCompletion: Send {
     /// Called when the snapshot has been written to the socket completely.
@@ -66,7 +66,7 @@ struct QueuedMessage {
 
 #[derive(Default)]
 struct OutboxState {
-    parcels: VecDeque<QueuedMessage>,
+    messages: VecDeque<QueuedMessage>,
     /// Total size of the messages that are queued or being written. `count` is their number.
     bytes: usize,
     count: usize,
@@ -96,7 +96,7 @@ impl OutboxState {
 
     /// Whether messages are queued and no direct write is in progress, so that the task may take them.
     fn is_ready(&self) -> bool {
-        !self.parcels.is_empty() && !self.is_written_to
+        !self.messages.is_empty() && !self.is_written_to
     }
 }
 
@@ -171,9 +171,9 @@ impl Outbox {
             let charge = encoded.size() as usize;
             state.bytes += charge;
             state.count += 1;
-            state.parcels.push_front(QueuedMessage { encoded, charge, ticket: None });
+            state.messages.push_front(QueuedMessage { encoded, charge, ticket: None });
         }
-        if !state.parcels.is_empty() {
+        if !state.messages.is_empty() {
             self.pushed.notify_one();
         }
         Ok(Pushed::Queued)
@@ -225,10 +225,10 @@ impl Outbox {
         self.put(&mut state, QueuedMessage { encoded, charge, ticket: Some(ticket) });
     }
 
-    fn put(&self, state: &mut OutboxState, parcel: QueuedMessage) {
-        state.bytes += parcel.charge;
+    fn put(&self, state: &mut OutboxState, queued: QueuedMessage) {
+        state.bytes += queued.charge;
         state.count += 1;
-        state.parcels.push_back(parcel);
+        state.messages.push_back(queued);
         self.pushed.notify_one();
     }
 
@@ -253,8 +253,8 @@ impl Outbox {
     pub fn take(&self, writing: &mut WriteBatch) {
         let mut state = self.state.lock();
         while writing.payload.is_none() && writing.difference.is_none() && state.is_ready() {
-            let Some(parcel) = state.parcels.pop_front() else { break };
-            writing.add(parcel);
+            let Some(queued) = state.messages.pop_front() else { break };
+            writing.add(queued);
         }
     }
 
@@ -272,7 +272,7 @@ impl Outbox {
     /// task must already have dropped the messages in its [`WriteBatch`].
     pub fn clear(&self) -> bool {
         let mut state = self.state.lock();
-        let dropped = std::mem::take(&mut state.parcels);
+        let dropped = std::mem::take(&mut state.messages);
         state.bytes = 0;
         state.count = 0;
         state.snapshot = false;
@@ -301,7 +301,7 @@ struct WrittenTotals {
 #[derive(Default)]
 pub struct WriteBatch {
     pieces: VecDeque<Bytes>,
-    parcels: VecDeque<Remaining>,
+    messages: VecDeque<Remaining>,
     /// The content of a snapshot that has yet to be read. It belongs to the last message, and follows
     /// `pieces`.
     payload: Option<Payload>,
@@ -344,18 +344,18 @@ impl WriteBatch {
         let greeting = Remaining { size: bytes.len() as u64, charge: 0, count: 0, ticket: None };
         WriteBatch {
             pieces: VecDeque::from([bytes]),
-            parcels: VecDeque::from([greeting]),
+            messages: VecDeque::from([greeting]),
             ..WriteBatch::default()
         }
     }
 
-    fn add(&mut self, parcel: QueuedMessage) {
-        let QueuedMessage { encoded, charge, mut ticket } = parcel;
+    fn add(&mut self, queued: QueuedMessage) {
+        let QueuedMessage { encoded, charge, mut ticket } = queued;
         if let Some(answerer) = ticket.as_mut().and_then(|ticket| ticket.take_answerer()) {
             self.difference = Some((Difference { head: encoded.head, ticket }, answerer));
             return;
         }
-        self.parcels.push_back(Remaining { size: encoded.size(), charge, count: 1, ticket });
+        self.messages.push_back(Remaining { size: encoded.size(), charge, count: 1, ticket });
         self.pieces.push_back(encoded.head);
         self.pieces.extend(encoded.payloads);
         self.payload = encoded.snapshot.map(Payload::new);
@@ -363,12 +363,12 @@ impl WriteBatch {
 
     /// Takes the pending difference, but only after all messages before it have been written.
     pub fn take_difference(&mut self) -> Option<(Difference, Box<dyn DifferenceResponder>)> {
-        self.difference.take_if(|_| self.parcels.is_empty())
+        self.difference.take_if(|_| self.messages.is_empty())
     }
 
     /// Whether all ordinary messages have been written. A difference may still be pending.
     pub fn is_empty(&self) -> bool {
-        self.parcels.is_empty()
+        self.messages.is_empty()
     }
 
     /// If a snapshot is being sent and its previous piece has been written, reads the next piece on a
@@ -410,18 +410,18 @@ impl WriteBatch {
     /// Records that `size` more bytes of the first message have been written. If that completes the message,
     /// adds it to `written`.
     fn count(&mut self, size: usize, written: &mut WrittenTotals) {
-        let parcel = self.parcels.front_mut().expect("pieces are parts of messages");
-        parcel.size -= size as u64;
-        if parcel.size > 0 {
+        let queued = self.messages.front_mut().expect("pieces are parts of messages");
+        queued.size -= size as u64;
+        if queued.size > 0 {
             return;
         }
-        written.bytes += parcel.charge;
-        written.count += parcel.count;
-        if let Some(ticket) = &mut parcel.ticket {
+        written.bytes += queued.charge;
+        written.count += queued.count;
+        if let Some(ticket) = &mut queued.ticket {
             written.snapshot = true;
             ticket.sent();
         }
-        self.parcels.pop_front();
+        self.messages.pop_front();
     }
 }
 

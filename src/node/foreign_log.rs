@@ -17,24 +17,24 @@ use super::shared::NodeHandles;
 use crate::store::ForeignLog;
 use tokio::sync::mpsc::{Receiver, Sender};
 
-/// Drops incoming server connections (`visitors`) until one comes from a cluster that has added this server.
+/// Drops incoming server connections (`incoming`) until one comes from a cluster that has added this server.
 /// Then sets `log` aside, calls `on_empty`, and forwards that connection and all later ones to `raft`.
 ///
 /// If the log cannot be set aside, the node halts.
 pub async fn await_cluster(
     shared: NodeHandles,
     log: ForeignLog,
-    mut visitors: Receiver<Inbound>,
+    mut incoming: Receiver<Inbound>,
     raft: Sender<Inbound>,
     on_empty: impl FnOnce(),
 ) {
     let NodeHandles { membership, connect, records, fence, .. } = shared;
     let own = membership.own();
     let first = loop {
-        let Some(visitor) = visitors.recv().await else { return };
-        let servers = async { Probe::open(&connect, &visitor.peer.address).await?.servers().await };
+        let Some(connection) = incoming.recv().await else { return };
+        let servers = async { Probe::open(&connect, &connection.peer.address).await?.servers().await };
         if servers.await.is_ok_and(|list| list.get(own.id).is_some_and(|it| it.address == own.address)) {
-            break visitor;
+            break connection;
         }
     };
     match tokio::task::spawn_blocking(move || log.set_aside()).await.unwrap_or_else(|e| Err(e.into())) {
@@ -47,9 +47,9 @@ pub async fn await_cluster(
     }
     on_empty();
     let mut next = Some(first);
-    while let Some(visitor) = next {
+    while let Some(connection) = next {
         // Sending fails only while the node stops.
-        let _ = raft.send(visitor).await;
-        next = visitors.recv().await;
+        let _ = raft.send(connection).await;
+        next = incoming.recv().await;
     }
 }

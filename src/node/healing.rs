@@ -234,7 +234,7 @@ impl Healing<'_> {
             dialer.add(address);
         }
         let mut questions = JoinSet::new();
-        let mut visitors = JoinSet::new();
+        let mut incoming = JoinSet::new();
         let mut handshakes = Handshakes::default();
         let mut rounds = interval(ASK_INTERVAL);
         while answers.leader().is_none() || takes_vote && !answers.can_spare() {
@@ -270,18 +270,18 @@ impl Healing<'_> {
                     answers.by_address.insert(address.clone(), answer);
                     questions.spawn(ask(address, Some(probe), ASK_INTERVAL));
                 }
-                stream = listener.accept(), if visitors.len() < SERVERS_MAX => match &settings.tls {
+                stream = listener.accept(), if incoming.len() < SERVERS_MAX => match &settings.tls {
                     None => {
-                        visitors.spawn(timeout(SILENT_WAIT, address_of_server(stream)));
+                        incoming.spawn(timeout(SILENT_WAIT, address_of_server(stream)));
                     }
                     Some(tls) => {
                         let handshake = handshakes.add(stream, tls.clone());
                         let encrypted = async { address_of_server(handshake.complete().await?.0).await };
-                        visitors.spawn(timeout(SILENT_WAIT, encrypted));
+                        incoming.spawn(timeout(SILENT_WAIT, encrypted));
                     }
                 },
-                Some(visitor) = visitors.join_next() => {
-                    if let Ok(Ok(Some(address))) = visitor {
+                Some(caller) = incoming.join_next() => {
+                    if let Ok(Ok(Some(address))) = caller {
                         dialer.prefer(&address);
                     }
                 }
@@ -301,8 +301,9 @@ impl HealingReplies {
             let leader =
                 leader.as_ref().filter(|leader| leader.address == *address && leader.id != own.id)?;
             let is_listed = servers.get(own.id).is_some_and(|server| server.address == own.address);
-            let is_other =
-                |node: &NodeIdentity| !node.leads || node.kinship(&self.asker) == ClusterMatch::Different;
+            let is_other = |node: &NodeIdentity| {
+                !node.leads || node.compare_clusters(&self.asker) == ClusterMatch::Different
+            };
             (is_listed && !identity.as_ref().is_some_and(is_other)).then_some((leader, servers))
         })
     }

@@ -150,10 +150,10 @@ impl Loading<'_> {
         }
         // If entries were lost but the server did not get amnesia, the server knows no other voter that could
         // send these entries again.
-        let fate =
+        let repair_state =
             if loaded.is_lossy && !loaded.has_amnesia { RepairState::Missing } else { RepairState::Replaced };
         for damage in &loaded.damage {
-            records.damage.note(damage.clone(), fate);
+            records.damage.note(damage.clone(), repair_state);
         }
         Ok((loaded, databases))
     }

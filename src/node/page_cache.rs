@@ -30,7 +30,7 @@ use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Instant;
 
 /// Saves the databases when the Raft thread ends. Dropping the value removes the page file instead.
-pub struct PageKeeper {
+pub struct PageCacheSaver {
     /// The file with the pages.
     pub file: PageCacheFile,
     /// The time by which the pages and their index must be durable. It is set when the node is told to stop.
@@ -39,7 +39,7 @@ pub struct PageKeeper {
     pub records: Arc<NodeRecords>,
 }
 
-impl PageKeeper {
+impl PageCacheSaver {
     /// Makes the pages durable and writes their index. The log must have been closed without an error.
     pub fn keep(self, replica: &Replica<Applier>, outline: LogOutline) {
         let records = self.records.clone();

@@ -25,7 +25,7 @@ use super::membership::space::quorum_has_room;
 use super::membership::split_brain::SplitBrainCheck;
 use super::memory;
 use super::network_warnings;
-use super::page_cache::{self, PageKeeper};
+use super::page_cache::{self, PageCacheSaver};
 use super::preloading::StartingDatabases;
 use super::raft_thread::admin_requests::{AdminRequest, AdminRequests};
 use super::raft_thread::applier::Applier;
@@ -146,14 +146,14 @@ impl NodeThreads {
         let membership = membership(node, foreign.is_none().then_some(&id_file))?;
         let (orders, orders_in) = AdminRequests::new();
         let (log, log_in) = LogReader::new();
-        let (inbound, visitors) = mpsc::channel(config::INBOUND_MESSAGES_MAX);
+        let (inbound, incoming) = mpsc::channel(config::INBOUND_MESSAGES_MAX);
         let (stop_raft, stop) = oneshot::channel();
         let shared = NodeHandles { resources, membership, records, fence, orders, log, connect };
         endpoint.set_monitor(add_tables(node, &shared));
         let lease_permit = settings.read_leases.then(|| gateway::LeasePermit::new(directory.lease_mark()));
         let stored = foreign.as_ref().map(|log| log.configuration.clone());
         let queues =
-            Queues { requests: requests_in, orders: orders_in, log: log_in, visitors, foreign, stop };
+            Queues { requests: requests_in, orders: orders_in, log: log_in, incoming, foreign, stop };
         let (mut driver, spools) =
             start_store(node, settings, &shared, &clients, directory, &loaded, queues)?;
         let keep_until = adopt_databases(node, &shared, &clients, &mut driver, applier, databases);
@@ -254,7 +254,7 @@ fn log_warnings(
 }
 
 /// Gives the loaded databases to `driver`, and sets up the care of their page file. Returns the cell for the
-/// deadline of the [`PageKeeper`].
+/// deadline of the [`PageCacheSaver`].
 fn adopt_databases(
     node: &RawNode,
     shared: &NodeHandles,
@@ -275,7 +275,7 @@ fn adopt_databases(
     driver.adopt(
         applier,
         preloaded,
-        page_file.map(|file| PageKeeper { file, deadline: deadline.clone(), records }),
+        page_file.map(|file| PageCacheSaver { file, deadline: deadline.clone(), records }),
     );
     deadline
 }
@@ -435,8 +435,8 @@ struct Queues {
     requests: mpsc::UnboundedReceiver<db::SessionRequest>,
     orders: mpsc::Receiver<AdminRequest>,
     log: LogSource,
-    visitors: mpsc::Receiver<Inbound>,
-    /// Log of another cluster, which must be set aside before the first connection in `visitors` reaches the
+    incoming: mpsc::Receiver<Inbound>,
+    /// Log of another cluster, which must be set aside before the first connection in `incoming` reaches the
     /// Raft thread.
     foreign: Option<store::ForeignLog>,
     stop: oneshot::Receiver<()>,
@@ -454,7 +454,7 @@ fn start_store(
     queues: Queues,
 ) -> Result<(Driver, store::Spools), Error> {
     let NodeHandles { resources, membership, connect, .. } = shared;
-    let Queues { requests, orders, log, visitors, foreign, stop } = queues;
+    let Queues { requests, orders, log, incoming, foreign, stop } = queues;
     let own = membership.own();
     let runtime = clients.handle();
     let (peer_reports, peers) = mpsc::unbounded_channel();
@@ -477,12 +477,12 @@ fn start_store(
     let inbound = match foreign {
         None => {
             store.scrub_every(settings.scrub_period);
-            visitors
+            incoming
         }
         Some(log) => {
             let (raft, inbound) = mpsc::channel(1);
             let scrub = store.scrub_later(settings.scrub_period);
-            runtime.spawn(super::foreign_log::await_cluster(shared.for_task(), log, visitors, raft, scrub));
+            runtime.spawn(super::foreign_log::await_cluster(shared.for_task(), log, incoming, raft, scrub));
             inbound
         }
     };

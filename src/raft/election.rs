@@ -264,9 +264,9 @@ impl Raft {
             }
             return;
         }
-        let was_elected_in_vain =
+        let has_vote_timed_out =
             matches!(&self.state, StateData::Candidate(candidate) if candidate.phase == CampaignPhase::Vote);
-        if was_elected_in_vain && self.wrongly_disrupts_forever() {
+        if has_vote_timed_out && self.wrongly_disrupts_forever() {
             self.campaign(CampaignPhase::Vote, true, 0, out);
             return;
         }

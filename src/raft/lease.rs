@@ -431,10 +431,10 @@ impl Raft {
         let StateData::Leader(leader) = &mut self.state else { return };
         let confirmed = |read: &PendingRead| leased || read.stamp <= stamp || read.last_index < committed;
         let reads = &mut leader.leases.reads;
-        let mut lessees = Vec::new();
+        let mut lease_requests = Vec::new();
         while reads.front().is_some_and(|read| confirmed(read) && read.index <= applied) {
             match reads.pop_front().expect("front() has just returned it") {
-                PendingRead { token, wants_lease: true, .. } => lessees.push(token),
+                PendingRead { token, wants_lease: true, .. } => lease_requests.push(token),
                 PendingRead { token, .. } => out.push(Output::Complete { token, result: Ok(applied) }),
             }
         }
@@ -443,7 +443,7 @@ impl Raft {
         if reads.back().is_some_and(|read| !confirmed(read) && read.stamp > asked) {
             self.ask_for_reads(out);
         }
-        for token in lessees {
+        for token in lease_requests {
             out.push(Output::ReadLease { token, duration_ms: self.grant_read_lease() });
         }
     }
@@ -458,7 +458,7 @@ mod tests {
     };
 
     /// Starts the only server of a cluster. It leads, and has not applied its first entry.
-    fn founder() -> Raft {
+    fn single_server() -> Raft {
         let server = ConfiguredServer { id: ServerId(1), address: "one".into(), role: RaftRole::Voter };
         let options = RaftOptions {
             id: server.id,
@@ -491,7 +491,7 @@ mod tests {
 
     #[test]
     fn a_leader_awaits_its_disk_while_a_read_waits() {
-        let mut raft = founder();
+        let mut raft = single_server();
         let mut out = Outputs::new();
         raft.step(Time(1), Input::Read { token: Token(7) }, &mut out).unwrap();
         assert!(raft.awaits_disk());

@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_founder_that_no_majority_could_ever_leave_behind_knows_outsiders() {
+    fn only_a_bootstrap_node_that_no_majority_could_ever_leave_behind_knows_outsiders() {
         assert_eq!(outsiders(&[&[1], &[1, 2]]), [3, 4]);
         assert_eq!(outsiders(&[&[1], &[1, 2], &[1], &[1, 3]]), [4], "a removed server may still connect");
         assert_eq!(outsiders(&[&[1], &[1, 2], &[1, 2, 3], &[1, 2]]), [0; 0]);

@@ -23,13 +23,13 @@ fn verdict(dir: &Built) -> (&'static str, bool) {
 
 /// Returns a directory whose entries up to 9 are committed, and damaged from 4 on.
 fn damaged() -> Built {
-    let dir = Built::founded().closed(4, 6).closed(7, 9).damage(SECOND, 30);
+    let dir = Built::bootstrapped().closed(4, 6).closed(7, 9).damage(SECOND, 30);
     CommitPosition { index: Index(9), term: Term(1), is_sole_voter: false }.write(&Disk, dir.path());
     dir
 }
 
 fn servers() -> Configuration {
-    DirectoryInspection::of(Built::founded().path()).unwrap().configuration().unwrap().clone()
+    DirectoryInspection::of(Built::bootstrapped().path()).unwrap().configuration().unwrap().clone()
 }
 
 fn healed() -> Built {
@@ -75,7 +75,7 @@ fn entries_that_a_repair_gave_up_are_never_safe_to_delete() {
 
 #[test]
 fn files_that_a_snapshot_contains_are_safe_to_delete_only_with_their_recorded_reason() {
-    let dir = Built::founded().closed(7, 9).snapshot(1, 8, 1);
+    let dir = Built::bootstrapped().closed(7, 9).snapshot(1, 8, 1);
     dir.load().unwrap();
     assert_eq!(verdict(&dir), ("unneeded", true));
     let record = dir.path().join("removed-1").join(REASON_FILE);
@@ -90,7 +90,7 @@ fn files_that_a_snapshot_contains_are_safe_to_delete_only_with_their_recorded_re
 
 #[test]
 fn the_log_of_another_cluster_and_lost_commits_must_be_kept() {
-    let dir = Built::founded();
+    let dir = Built::bootstrapped();
     keep_aside(&Disk, dir.path(), &dropped_path(dir.path(), Index(3), Term(1)), Term(1)).unwrap();
     let mut directory = DataDirectory::open(dir.path()).unwrap().lock().unwrap();
     let mut loaded = directory.load(AutoRecovery::Off).unwrap();

@@ -36,7 +36,7 @@ pub const SERVER_INFO: &str = "server-info";
 pub const NODE_STORE: &str = "node-store";
 /// Name of the file that holds the plan of a bootstrap, from the time the server is prepared until its node
 /// has started.
-pub const FOUNDING_PLAN: &str = "founding.yaml";
+pub const BOOTSTRAP_PLAN: &str = "founding.yaml";
 /// Name of the file with the address at which a node that may be a clone has seen its cluster running.
 pub const WAITING_CLONE_MARK: &str = "cluster-seen-at";
 
@@ -160,7 +160,7 @@ static FILES: &[FileTableRow] = {
         row(&[JOIN], "join_mark", Auxiliary, "the server has yet to join its cluster"),
         row(&[RECOVERED], "recovery_list", Identity, "servers of a recovery, for the next start"),
         row(&[RECOVERY_STARTED], "recovery_mark", Auxiliary, "the server has started since a recovery"),
-        row(&[FOUNDING_PLAN], "founding_list", Identity, "servers of a cluster that is being founded"),
+        row(&[BOOTSTRAP_PLAN], "founding_list", Identity, "servers of a cluster that is being founded"),
         row(
             &[OTHER_CLUSTER_MARK],
             "other_cluster_mark",

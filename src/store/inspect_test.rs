@@ -62,7 +62,7 @@ fn a_lock_file_that_cannot_be_opened_is_not_taken_for_a_missing_one() {
 #[test]
 fn a_directory_with_a_term_or_a_log_is_not_new() {
     let only_term = Built::new();
-    let only_log = Built::founded();
+    let only_log = Built::bootstrapped();
     fs::remove_file(only_log.path().join("metadata1")).unwrap();
     for dir in [only_term, only_log] {
         assert!(!DirectoryInspection::of(dir.path()).unwrap().is_new());
@@ -91,7 +91,7 @@ fn the_kind_of_each_file_is_told() {
 #[test]
 fn files_that_a_start_would_set_aside_are_told_with_their_entries() {
     let name = "0000000000000004-0000000000000006";
-    let dir = Built::founded().closed(4, 6).damage(name, 30).open(1, 7..=8, TORN);
+    let dir = Built::bootstrapped().closed(4, 6).damage(name, 30).open(1, 7..=8, TORN);
     let contents = DirectoryInspection::of(dir.path()).unwrap().contents.unwrap();
     assert_eq!(contents.set_aside, [(name.to_owned(), Some(3)), ("open-1".to_owned(), Some(2))]);
     assert!(contents.is_lossy() && contents.torn.is_empty());
@@ -100,10 +100,10 @@ fn files_that_a_start_would_set_aside_are_told_with_their_entries() {
 #[test]
 fn a_torn_write_is_a_loss_unless_a_snapshot_has_replaced_the_log() {
     for (dir, torn) in [
-        (Built::founded().open(1, 4..=5, ZEROS), &[][..]),
-        (Built::founded().open(1, 4..=5, TORN), &["open-1"]),
-        (Built::founded().torn(1), &["open-1"]),
-        (Built::founded().closed(4, 9).open(1, 10..=11, TORN).snapshot(2, 6, 1), &[]),
+        (Built::bootstrapped().open(1, 4..=5, ZEROS), &[][..]),
+        (Built::bootstrapped().open(1, 4..=5, TORN), &["open-1"]),
+        (Built::bootstrapped().torn(1), &["open-1"]),
+        (Built::bootstrapped().closed(4, 9).open(1, 10..=11, TORN).snapshot(2, 6, 1), &[]),
     ] {
         let contents = DirectoryInspection::of(dir.path()).unwrap().contents.unwrap();
         assert_eq!(contents.torn, torn);

@@ -92,7 +92,7 @@ impl Built {
     }
 
     /// Creates a closed segment 1-3 that begins with a valid configuration of two voters.
-    pub(in crate::store) fn founded() -> Built {
+    pub(in crate::store) fn bootstrapped() -> Built {
         let dir = Built::new();
         write_closed(&Disk, dir.path(), Index(1), &[change(2), entry(2), entry(3)]).unwrap();
         dir
@@ -150,9 +150,9 @@ impl Built {
         let mut random = Random(1);
         crash_fs.before_each(move |operation, model| {
             let crashes = model.crashes(&mut random, false);
-            taken
-                .lock()
-                .extend(crashes.into_iter().map(|fates| (operation.to_owned(), model.after_crash(&fates))));
+            taken.lock().extend(
+                crashes.into_iter().map(|outcomes| (operation.to_owned(), model.after_crash(&outcomes))),
+            );
         });
         let directory = DataDirectory::open_on(Arc::new(crash_fs.clone()), self.path()).unwrap();
         let loaded = directory.lock().unwrap().load(recovery).unwrap();
@@ -446,7 +446,7 @@ fn a_closed_segment_set_aside_takes_the_open_ones_with_it() {
 
 /// Creates a log that begins with server 1 as the only voter, and continues with a closed segment with these
 /// entries: changes to as many voters, or commands.
-fn founder(entries: &[Option<u64>]) -> Built {
+fn of_bootstrap_node(entries: &[Option<u64>]) -> Built {
     let batch = |voters: &Option<u64>| voters.map_or_else(|| entry(2), change);
     let dir = Built::new();
     write_closed(&Disk, dir.path(), Index(1), &[batch(&Some(1))]).unwrap();
@@ -458,41 +458,41 @@ fn founder(entries: &[Option<u64>]) -> Built {
 }
 
 #[test]
-fn a_founder_that_has_lost_the_other_voters_does_not_lead_alone() {
+fn a_bootstrap_node_that_has_lost_the_other_voters_does_not_lead_alone() {
     let name = "0000000000000002-0000000000000004";
     // The first batch begins with its header. Its payload begins 32 bytes later and has 16 bytes.
     for (entries, has_amnesia) in
         [([None, None, None], false), ([None, Some(3), None], true), ([None, Some(2), Some(1)], false)]
     {
-        let dir = founder(&entries).damage(name, 8 + 32);
+        let dir = of_bootstrap_node(&entries).damage(name, 8 + 32);
         let loaded = dir.load().unwrap();
         assert_eq!((loaded.next_index(), loaded.has_amnesia), (Index(2), has_amnesia), "{entries:?}");
         assert_eq!(dir.load().unwrap().has_amnesia, has_amnesia, "after the repair");
     }
     for (entries, damaged) in [([None, None, None], 8), ([Some(3), None, None], 8 + 32)] {
-        let refusal = founder(&entries).damage(name, damaged).refusal();
+        let refusal = of_bootstrap_node(&entries).damage(name, damaged).refusal();
         assert!(refusal.contains("must not lead alone") && refusal.contains("dqlite repair"), "{refusal}");
     }
-    let dir = founder(&[None, None, None]).damage(name, 8);
+    let dir = of_bootstrap_node(&[None, None, None]).damage(name, 8);
     crate::store::RepairPlan::plan(dir.path()).unwrap().run().unwrap();
     assert!(!dir.load().unwrap().has_amnesia, "the operator has decided");
 }
 
 #[test]
-fn a_founder_finds_the_other_voters_in_an_open_segment_that_is_set_aside() {
+fn a_bootstrap_node_finds_the_other_voters_in_an_open_segment_that_is_set_aside() {
     for (voters, has_amnesia) in [(1, false), (3, true)] {
         let mut bytes = FORMAT.to_le_bytes().to_vec();
         encode_batch(&mut bytes, &[change(voters)]);
         bytes.extend(ZEROS);
-        let loaded = founder(&[None]).file("open-1", &bytes).damage("open-1", 0).load().unwrap();
+        let loaded = of_bootstrap_node(&[None]).file("open-1", &bytes).damage("open-1", 0).load().unwrap();
         assert_eq!((loaded.is_lossy, loaded.has_amnesia), (true, has_amnesia), "{voters} voters");
     }
 }
 
 #[test]
-fn a_founder_does_not_lead_alone_if_the_end_of_a_closed_segment_is_missing() {
+fn a_bootstrap_node_does_not_lead_alone_if_the_end_of_a_closed_segment_is_missing() {
     let name = "0000000000000002-0000000000000003";
-    let dir = founder(&[None, Some(3)]);
+    let dir = of_bootstrap_node(&[None, Some(3)]);
     let bytes = fs::read(dir.path().join(name)).unwrap();
     // The first batch has 48 bytes.
     let refusal = dir.file(name, &bytes[..8 + 48]).refusal();
@@ -501,7 +501,7 @@ fn a_founder_does_not_lead_alone_if_the_end_of_a_closed_segment_is_missing() {
 
 #[test]
 fn an_open_segment_of_zeros_is_removed_and_is_no_loss() {
-    let dir = Built::founded().file("open-1", ZEROS);
+    let dir = Built::bootstrapped().file("open-1", ZEROS);
     let loaded = dir.load().unwrap();
     assert!(!loaded.is_lossy && !loaded.has_amnesia && loaded.notes.is_empty(), "{loaded:?}");
     assert_eq!(dir.files(), ["0000000000000001-0000000000000003"]);
@@ -510,7 +510,7 @@ fn an_open_segment_of_zeros_is_removed_and_is_no_loss() {
 #[test]
 fn a_closed_segment_that_ends_inside_a_batch_is_refused() {
     let name = "0000000000000004-0000000000000006";
-    let dir = Built::founded().closed(4, 6);
+    let dir = Built::bootstrapped().closed(4, 6);
     let bytes = fs::read(dir.path().join(name)).unwrap();
     let refusal = dir.file(name, &bytes[..bytes.len() - 8]).refusal();
     assert!(refusal.ends_with("short read: 104 bytes instead of 112"), "{refusal}");
@@ -522,14 +522,14 @@ fn an_entry_of_an_unknown_type_is_not_taken_for_a_torn_write() {
     bytes[32] = 9;
     let head_crc = crate::store::crc::crc(&bytes[16..40]);
     bytes[8..12].copy_from_slice(&head_crc.to_le_bytes());
-    let refusal = Built::founded().file("open-1", &bytes).refusal();
+    let refusal = Built::bootstrapped().file("open-1", &bytes).refusal();
     assert!(refusal.ends_with("entry 1 has the unknown type 9"), "{refusal}");
 }
 
 #[test]
 fn a_start_fails_if_it_cannot_make_durable_what_it_has_read() {
     for operation in ["open", "write metadata1", "write open-1"] {
-        let dir = Built::founded();
+        let dir = Built::bootstrapped();
         let fs = TestFs::new();
         let dir = if operation == "open" { dir } else { dir.open(1, 4..=5, ZEROS) };
         fs.short(rustix::io::Errno::IO, &[operation]);
@@ -616,7 +616,7 @@ fn of_a_long_log_only_the_newest_entries_stay_in_memory() {
 
 /// Returns a log of ten segments of 4 MiB after a short one. The entries 5 and 17 are configurations.
 fn log_for_two_threads() -> Built {
-    let dir = Built::founded();
+    let dir = Built::bootstrapped();
     for first in (4..24).step_by(2) {
         let large = Entry { payload: Bytes::from(vec![first as u8; 4 << 20]), ..entry(first) };
         let small = if [4, 16].contains(&first) { change(first) } else { entry(first + 1) };

@@ -16,7 +16,7 @@ fn with_attribute(dir: Built, index: u64) -> Built {
 
 #[test]
 fn an_open_segment_of_an_older_copy_is_refused_and_a_repair_keeps_the_rest() {
-    let newer = || Built::founded().closed(4, 6);
+    let newer = || Built::bootstrapped().closed(4, 6);
     for (case, dir, last) in [
         ("one batch", newer().placed(1, 4..=4), 6),
         ("several batches", newer().placed(1, 4..=6), 6),
@@ -24,8 +24,12 @@ fn an_open_segment_of_an_older_copy_is_refused_and_a_repair_keeps_the_rest() {
         ("only the attribute", with_attribute(newer().open(1, 4..=4, ZEROS), 4), 6),
         ("before the current open segment", newer().placed(1, 4..=4).placed(2, 7..=8), 8),
         ("after the current open segment", newer().placed(1, 7..=8).placed(2, 4..=4), 8),
-        ("its successors are gone", Built::founded().placed(1, 4..=4).snapshot(1, 20, 1).closed(20, 22), 22),
-        ("of C dqlite, in an older term", Built::founded().closed_of(2, 4, 6).open(1, 4..=5, ZEROS), 6),
+        (
+            "its successors are gone",
+            Built::bootstrapped().placed(1, 4..=4).snapshot(1, 20, 1).closed(20, 22),
+            22,
+        ),
+        ("of C dqlite, in an older term", Built::bootstrapped().closed_of(2, 4, 6).open(1, 4..=5, ZEROS), 6),
     ] {
         let refusal = dir.load().unwrap_err().to_string();
         assert!(refusal.contains("left over from an older copy"), "{case}: {refusal}");
@@ -36,28 +40,29 @@ fn an_open_segment_of_an_older_copy_is_refused_and_a_repair_keeps_the_rest() {
 
 #[test]
 fn the_content_of_an_open_segment_counts_more_than_the_attribute_of_an_overwritten_file() {
-    let dir = with_attribute(Built::founded().closed(4, 6).placed(1, 7..=7), 4);
+    let dir = with_attribute(Built::bootstrapped().closed(4, 6).placed(1, 7..=7), 4);
     assert_eq!(dir.load().unwrap().next_index(), Index(8));
 }
 
 #[test]
 fn a_single_batch_after_a_missing_segment_is_refused_whatever_the_recorded_commit() {
-    for dir in
-        [Built::founded().placed(1, 7..=7), with_commit(Built::founded().placed(1, 9000..=9000), 5, 1, true)]
-    {
+    for dir in [
+        Built::bootstrapped().placed(1, 7..=7),
+        with_commit(Built::bootstrapped().placed(1, 9000..=9000), 5, 1, true),
+    ] {
         assert!(dir.load().unwrap_err().to_string().contains("a file is missing"));
     }
 }
 
 #[test]
 fn a_place_with_an_implausible_index_counts_as_garbage() {
-    let dir = Built::founded().placed(1, 5_000_000..=5_000_000);
+    let dir = Built::bootstrapped().placed(1, 5_000_000..=5_000_000);
     assert_eq!(dir.load().unwrap().next_index(), Index(5));
 }
 
 #[test]
 fn a_closed_segment_of_an_older_copy_does_not_replace_the_one_with_the_last_commit() {
-    let both = |term| with_commit(Built::founded().closed(4, 5).closed_of(2, 4, 9), 8, term, false);
+    let both = |term| with_commit(Built::bootstrapped().closed(4, 5).closed_of(2, 4, 9), 8, term, false);
     let dir = both(2);
     let loaded = dir.load().unwrap();
     assert_eq!((loaded.next_index(), loaded.is_lossy), (Index(10), false));
@@ -71,7 +76,8 @@ fn a_closed_segment_of_an_older_copy_does_not_replace_the_one_with_the_last_comm
 fn a_snapshot_of_an_older_copy_does_not_replace_a_recovered_log() {
     // The snapshot ends after the recorded commit, or before it.
     for snapshot_index in [20, 5] {
-        let dir = with_commit(Built::founded().closed_of(5, 4, 6).snapshot(2, snapshot_index, 1), 6, 5, true);
+        let dir =
+            with_commit(Built::bootstrapped().closed_of(5, 4, 6).snapshot(2, snapshot_index, 1), 6, 5, true);
         // An earlier loss of commits has not saved this log.
         std::fs::create_dir(dir.path().join("dropped-30-2")).unwrap();
         let refusal = dir.load().unwrap_err().to_string();
@@ -100,6 +106,6 @@ fn a_sole_voter_forgets_a_commit_from_before_its_time_on_c_dqlite() {
 
 #[test]
 fn a_voter_whose_log_went_back_to_an_older_term_on_c_dqlite_starts_without_a_vote() {
-    let loaded = with_commit(Built::founded().open(1, 4..=5, ZEROS), 40, 3, false).load().unwrap();
+    let loaded = with_commit(Built::bootstrapped().open(1, 4..=5, ZEROS), 40, 3, false).load().unwrap();
     assert_eq!((loaded.next_index(), loaded.has_amnesia), (Index(6), true));
 }

@@ -230,7 +230,7 @@ impl Store {
 
     /// Reads the hints that the Raft core needs at startup from the files `committed`, `past-unknown`,
     /// `term-starts` and `newest-configuration`.
-    pub fn recollection(&self) -> RecordedCommits {
+    pub fn recorded_commits(&self) -> RecordedCommits {
         let term_starts = read_term_starts(&*self.directory.fs, &self.directory.path);
         let lost_commit = lost_commit(&*self.directory.fs, &self.directory.path);
         let configuration =

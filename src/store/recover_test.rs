@@ -231,14 +231,14 @@ fn a_crash_at_any_point_leaves_the_old_log_or_the_forced_configuration() {
     let mut random = Random(1);
     let mut found = Vec::new();
     for model in models.lock().iter() {
-        for fates in model.crashes(&mut random, false) {
-            let after = CrashFs::new(Model::new(&model.after_crash(&fates)));
+        for outcomes in model.crashes(&mut random, false) {
+            let after = CrashFs::new(Model::new(&model.after_crash(&outcomes)));
             let mut directory = DataDirectory::open_on(Arc::new(after), dir.path()).unwrap().lock().unwrap();
             let loaded = directory.load(AutoRecovery::Off).unwrap();
             assert!(
                 loaded.headers().all(|(_, entry)| entry.term <= loaded.term),
                 "{}",
-                model.describe(&fates)
+                model.describe(&outcomes)
             );
             found.push(loaded.entries.len());
         }

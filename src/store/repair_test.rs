@@ -11,7 +11,7 @@ const SECOND: &str = "0000000000000004-0000000000000006";
 
 /// Creates a log whose second closed segment has a batch for each entry up to `last`, followed by `tail`.
 fn with_second(last: u64, tail: &[u8]) -> Built {
-    let dir = Built::founded().open(1, 4..=last, tail);
+    let dir = Built::bootstrapped().open(1, 4..=last, tail);
     fs::rename(dir.path().join("open-1"), dir.path().join(SECOND)).unwrap();
     dir
 }
@@ -58,14 +58,14 @@ fn a_damaged_closed_segment_keeps_its_intact_batches_and_ends_the_log() {
 
 #[test]
 fn segments_after_a_gap_are_moved_away_unless_they_were_never_written() {
-    let dir = Built::founded().closed(4, 6).closed(8, 9).closed(10, 11).open(1, 12..=13, ZEROS);
+    let dir = Built::bootstrapped().closed(4, 6).closed(8, 9).closed(10, 11).open(1, 12..=13, ZEROS);
     let dir = dir.file("open-2", ZEROS).file("open-3", TORN);
     assert_repair(dir, "move open-3, move open-1, move 10-11, move 8-9, keep 6");
 }
 
 #[test]
 fn open_segments_are_kept_up_to_the_first_damage() {
-    let dir = Built::founded().file("open-1", ZEROS).open(2, 4..=5, ZEROS).open(3, 6..=7, TORN);
+    let dir = Built::bootstrapped().file("open-1", ZEROS).open(2, 4..=5, ZEROS).open(3, 6..=7, TORN);
     assert_repair(dir.open(4, 8..=9, ZEROS), "move open-4, cut open-3 to open-3, keep 7");
     let only_open = Built::new().open(1, 1..=3, TORN);
     assert_eq!(summary(&RepairPlan::plan(only_open.path()).unwrap()), "cut open-1 to open-1, keep 3");
@@ -74,7 +74,7 @@ fn open_segments_are_kept_up_to_the_first_damage() {
 #[test]
 fn an_open_segment_after_a_deleted_file_is_moved_away() {
     let beginning_at = |first, tail| {
-        let dir = Built::founded().open(1, first..=8, tail);
+        let dir = Built::bootstrapped().open(1, first..=8, tail);
         Disk.open(&dir.path().join("open-1")).unwrap().note_first_index(Index(first));
         dir
     };
@@ -85,8 +85,11 @@ fn an_open_segment_after_a_deleted_file_is_moved_away() {
 
 #[test]
 fn the_original_of_a_truncated_segment_is_moved_away_once() {
-    assert_repair(Built::founded().closed(4, 9).closed(4, 6).closed(10, 12), "move 10-12, move 4-9, keep 6");
-    assert_repair(Built::founded().closed(5, 9).closed(5, 6), "move 5-6, move 5-9, keep 3");
+    assert_repair(
+        Built::bootstrapped().closed(4, 9).closed(4, 6).closed(10, 12),
+        "move 10-12, move 4-9, keep 6",
+    );
+    assert_repair(Built::bootstrapped().closed(5, 9).closed(5, 6), "move 5-6, move 5-9, keep 3");
 }
 
 #[test]
@@ -101,11 +104,11 @@ fn closed_segments_that_continue_the_snapshot_are_kept() {
         Built::new().closed(7, 9),
         Built::new().closed(4, 9),
         // Intact segments before a gap do no harm.
-        Built::founded().closed(5, 9),
+        Built::bootstrapped().closed(5, 9),
     ] {
         assert_repair(dir.snapshot(1, 6, 1).open(1, 10..=11, TORN), "cut open-1 to open-1, keep 11");
     }
-    let dir = Built::founded().damage(FIRST, 60).closed(5, 9).snapshot(1, 6, 1).open(1, 10..=11, TORN);
+    let dir = Built::bootstrapped().damage(FIRST, 60).closed(5, 9).snapshot(1, 6, 1).open(1, 10..=11, TORN);
     assert_repair(dir, "move 1-3, cut open-1 to open-1, keep 11");
 }
 
@@ -132,7 +135,7 @@ fn nothing_can_be_kept_without_a_snapshot_or_the_first_configuration() {
 #[test]
 fn open_segments_count_from_the_end_of_closed_ones_that_are_older_than_the_snapshot() {
     let ending_at = |last, tail| {
-        let dir = Built::founded().open(1, 4..=last, tail).snapshot(1, 6, 1);
+        let dir = Built::bootstrapped().open(1, 4..=last, tail).snapshot(1, 6, 1);
         Disk.open(&dir.path().join("open-1")).unwrap().note_first_index(Index(4));
         dir
     };
@@ -144,31 +147,31 @@ fn open_segments_count_from_the_end_of_closed_ones_that_are_older_than_the_snaps
 
 #[test]
 fn the_segment_that_tells_where_the_open_ones_begin_is_moved_last() {
-    let dir = Built::founded().file(SECOND, b"cut").snapshot(1, 6, 1).open(1, 7..=12, ZEROS);
+    let dir = Built::bootstrapped().file(SECOND, b"cut").snapshot(1, 6, 1).open(1, 7..=12, ZEROS);
     assert_repair(dir, "move 1-3, move 4-6, keep 12");
 }
 
 #[test]
 fn an_open_segment_that_follows_the_snapshot_needs_no_closed_one_before_it() {
     for last in [7, 12] {
-        let dir = Built::founded().snapshot(1, 6, 1).file("open-1", ZEROS).placed(2, 7..=last).torn(3);
+        let dir = Built::bootstrapped().snapshot(1, 6, 1).file("open-1", ZEROS).placed(2, 7..=last).torn(3);
         assert_repair(dir, &format!("move 1-3, move open-3, keep {last}"));
     }
 }
 
 #[test]
 fn a_directory_that_cannot_start_is_never_called_sound() {
-    let dir = Built::founded().open(1, 4..=7, ZEROS).snapshot(2, 6, 1);
+    let dir = Built::bootstrapped().open(1, 4..=7, ZEROS).snapshot(2, 6, 1);
     assert_eq!(refusal(&dir), dir.load().unwrap_err().to_string());
 }
 
 #[test]
 fn metadata_that_is_missing_or_older_than_the_log_is_replaced() {
-    let dir = Built::founded().closed_of(12, 4, 5);
+    let dir = Built::bootstrapped().closed_of(12, 4, 5);
     let term = 12 + FORCED_TERM_STEP;
     let reason = "the log is at term 12, the metadata at 9";
     assert_repair(dir, &format!("move metadata1, term {term} as {reason}, keep 5"));
-    let dir = Built::founded();
+    let dir = Built::bootstrapped();
     let term = 1 + FORCED_TERM_STEP;
     fs::remove_file(dir.path().join("metadata1")).unwrap();
     assert_repair(dir, &format!("term {term} as metadata1 and metadata2 are missing, keep 3"));
@@ -177,7 +180,7 @@ fn metadata_that_is_missing_or_older_than_the_log_is_replaced() {
 #[test]
 fn metadata_is_replaced_if_one_of_its_files_was_lost() {
     for (lost, left, term) in [("metadata1", "metadata2", 10), ("metadata2", "metadata1", 11)] {
-        let dir = Built::founded();
+        let dir = Built::bootstrapped();
         let mut metadata = RaftMetadata::read(&Disk, dir.path()).unwrap();
         (10..=11).for_each(|term| metadata.write(&Disk, dir.path(), Term(term), None).unwrap());
         fs::remove_file(dir.path().join(lost)).unwrap();
@@ -188,7 +191,7 @@ fn metadata_is_replaced_if_one_of_its_files_was_lost() {
 
 #[test]
 fn each_repair_moves_files_into_a_new_folder_or_says_why_it_cannot() {
-    let dir = Built::founded().torn(1);
+    let dir = Built::bootstrapped().torn(1);
     let test_fs = TestFs::new();
     let run =
         || RepairPlan::plan_on(Arc::new(test_fs.clone()), dir.path(), snapshot::any_content).unwrap().run();
@@ -203,23 +206,23 @@ fn each_repair_moves_files_into_a_new_folder_or_says_why_it_cannot() {
 fn a_file_that_cannot_be_read_is_neither_healed_nor_repaired() {
     let segment: &[&str] = &["read 0000000000000004"];
     let snapshot: &[&str] = &["read_at snapshot-1-6-1"];
-    for (operations, is_lasting) in [
+    for (operations, is_permanent) in [
         (segment, true),
         (snapshot, true),
         (&["read metadata1", "read_at metadata1"], true),
         (snapshot, false),
     ] {
-        let dir = Built::founded().closed(4, 6).closed(7, 9).snapshot(1, 6, 1).damage(FIRST, 30);
+        let dir = Built::bootstrapped().closed(4, 6).closed(7, 9).snapshot(1, 6, 1).damage(FIRST, 30);
         let fs = TestFs::new();
         let directory = DataDirectory::open_on(Arc::new(fs.clone()), dir.path()).unwrap();
         assert!(directory.plan_healing(snapshot::any_content).is_some());
-        match is_lasting {
+        match is_permanent {
             true => fs.short(rustix::io::Errno::IO, operations),
             false => fs.no_space(operations, 1),
         }
         assert!(directory.plan_healing(snapshot::any_content).is_none(), "{operations:?}");
         let repair = RepairPlan::plan_on(Arc::new(fs), dir.path(), snapshot::any_content);
-        assert_eq!(matches!(repair, Err(Error::Disk(_))), is_lasting, "{operations:?}");
+        assert_eq!(matches!(repair, Err(Error::Disk(_))), is_permanent, "{operations:?}");
     }
 }
 
@@ -236,7 +239,7 @@ fn heal(dir: &Built, voters: u64, free: u64) {
 #[test]
 fn a_healed_directory_has_a_term_and_no_outdated_voters() {
     for (voters, next) in [(2, 4), (3, 1)] {
-        let dir = Built::founded().closed(4, 6).closed(7, 9).damage(SECOND, 30).damage("metadata1", 0);
+        let dir = Built::bootstrapped().closed(4, 6).closed(7, 9).damage(SECOND, 30).damage("metadata1", 0);
         heal(&dir, voters, u64::MAX);
         assert_eq!(RaftMetadata::read(&Disk, dir.path()).unwrap().term, Term(1));
         assert!(DirectoryInspection::of(dir.path()).unwrap().contents.unwrap().has_amnesia);
@@ -246,7 +249,7 @@ fn a_healed_directory_has_a_term_and_no_outdated_voters() {
 
 #[test]
 fn a_healed_directory_remembers_the_commit_that_it_has_lost() {
-    let dir = Built::founded().closed(4, 6).closed(7, 9).damage(SECOND, 30);
+    let dir = Built::bootstrapped().closed(4, 6).closed(7, 9).damage(SECOND, 30);
     CommitPosition { index: Index(9), term: Term(1), is_sole_voter: false }.write(&Disk, dir.path());
     heal(&dir, 3, u64::MAX);
     assert_eq!(fs::read(dir.path().join(directory::AMNESIA_MARK)).unwrap()[..8], 9u64.to_le_bytes());
@@ -255,7 +258,7 @@ fn a_healed_directory_remembers_the_commit_that_it_has_lost() {
 #[test]
 fn healing_deletes_files_only_if_they_would_take_the_room_for_catching_up() {
     for (free, kept) in [(1 << 30, 2), (1 << 20, 0)] {
-        let dir = Built::founded().closed(4, 6).closed(7, 9).damage(SECOND, 30);
+        let dir = Built::bootstrapped().closed(4, 6).closed(7, 9).damage(SECOND, 30);
         heal(&dir, 2, free);
         // The file `reason` is there in both cases.
         assert_eq!(fs::read_dir(dir.path().join("removed-1")).unwrap().count(), kept + 1);

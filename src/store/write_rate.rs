@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_lasting_load_of_small_writes_with_short_pauses_gains_from_zeros() {
+    fn only_a_sustained_load_of_small_writes_with_short_pauses_gains_from_zeros() {
         let mut pace = WriteRate::default();
         let mut now = Instant::now();
         for (load, writes, size_bytes, write_us, pause_us, gains) in [

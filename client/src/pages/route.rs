@@ -182,8 +182,8 @@ impl ClusterRoute {
         deadline: Duration,
     ) -> Option<(PageChannel, MemberListing)> {
         let (channel, listing) = self.dial(address, deadline).ok()?;
-        let kinship = compare(known.cluster, listing.lineage.as_ref());
-        if !kinship.is_same_or(|| may_serve_reads(entries(&known.servers), entries(&listing.servers))) {
+        let cluster_match = compare(known.cluster, listing.lineage.as_ref());
+        if !cluster_match.is_same_or(|| may_serve_reads(entries(&known.servers), entries(&listing.servers))) {
             return None;
         }
         if listing.needs_cluster_check(known.cluster, &known.servers) {

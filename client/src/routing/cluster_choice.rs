@@ -155,18 +155,19 @@ impl ServerClaim {
     ///
     /// The check is made in both directions. A recovered cluster continues the former one, but a server that
     /// the recovery left out does not belong to the recovered cluster.
-    pub fn kinship(&self, other: &ServerClaim) -> ClusterMatch {
+    pub fn compare_clusters(&self, other: &ServerClaim) -> ClusterMatch {
         let accepts = |one: &ServerClaim, other: &ServerClaim| {
             compare(one.lineage.as_ref().map(|lineage| lineage.id), other.lineage.as_ref())
         };
         match accepts(self, other) {
             ClusterMatch::Same => accepts(other, self),
-            kinship => kinship,
+            cluster_match => cluster_match,
         }
     }
 
     fn is_related_to(&self, other: &ServerClaim) -> bool {
-        self.kinship(other).is_same_or(|| lists_agree(entries(&self.servers), entries(&other.servers)))
+        self.compare_clusters(other)
+            .is_same_or(|| lists_agree(entries(&self.servers), entries(&other.servers)))
     }
 
     /// Whether more than half of the voters in this server's list have made a claim that satisfies `agrees`.
@@ -247,7 +248,7 @@ impl<'a> ClusterGroup<'a> {
 
     /// Returns whether the cluster ids prove that a server does not belong to this cluster.
     pub fn excludes(&self, claim: &ServerClaim) -> bool {
-        self.claims.iter().any(|member| member.kinship(claim) == ClusterMatch::Different)
+        self.claims.iter().any(|member| member.compare_clusters(claim) == ClusterMatch::Different)
     }
 
     /// Returns whether the server at this address has responded as a member of this cluster.
@@ -495,7 +496,7 @@ mod tests {
         text.split(' ').map(claim).collect()
     }
 
-    /// The founders a and x have the same id.
+    /// The bootstrap nodes a and x have the same id.
     fn voters(list: &str) -> Vec<Server> {
         let id = |name| if name == 'x' { 'a' } else { name } as u64;
         list.chars().map(|name| Server { id: id(name), address: name.into(), role: Role::Voter }).collect()

@@ -158,7 +158,7 @@ impl FollowerSearch<'_> {
         };
         while Instant::now() < self.deadline {
             let known = locator.servers().await;
-            let is_hasty = returning.is_some();
+            let is_returning = returning.is_some();
             let is_untried = |address: &str| failures.iter().all(|(tried, _)| tried != address);
             let next = || self.followers.best_address(locator, &known, is_untried);
             let Some(address) = returning.take().or_else(next) else {
@@ -173,7 +173,7 @@ impl FollowerSearch<'_> {
             };
             let is_other = |other: &str| is_untried(other) && other != address;
             let other = self.followers.best_address(locator, &known, is_other);
-            match self.attempt(&address, other.as_deref(), &known, is_hasty).await {
+            match self.attempt(&address, other.as_deref(), &known, is_returning).await {
                 Ok(connection) => {
                     let mut choice = self.followers.choice.lock();
                     let now = Instant::now();
@@ -192,20 +192,20 @@ impl FollowerSearch<'_> {
         Err(none_can_read(failures))
     }
 
-    /// Tries to use the node at `address`. `other` is the node that would be tried next. `is_hasty` selects
-    /// the short [`RETURN_TIMEOUT`].
+    /// Tries to use the node at `address`. `other` is the node that would be tried next. `is_returning`
+    /// selects the short [`RETURN_TIMEOUT`].
     async fn attempt(
         &self,
         address: &str,
         other: Option<&str>,
         known: &[Server],
-        is_hasty: bool,
+        is_returning: bool,
     ) -> Result<ServerConnection, RoundTripError> {
         let limit = |usual: Duration| {
             // Use at most half of the remaining time, so that an unresponsive node leaves time for the next
             // node.
             let share = self.deadline.saturating_duration_since(Instant::now()) / 2;
-            if is_hasty { RETURN_TIMEOUT } else { usual }.min(share)
+            if is_returning { RETURN_TIMEOUT } else { usual }.min(share)
         };
         let greeting = async {
             let mut connection = self.locator.dial(address).await?;

@@ -273,8 +273,8 @@ impl Drop for PooledConnection {
             if idle.len() >= self.pool.size {
                 idle.remove(0);
             }
-            let is_unrivalled = places.writers.load(Ordering::Relaxed) == self.writers;
-            let has_latest_change = self.changes_rows || self.has_latest_change && is_unrivalled;
+            let is_last_writer = places.writers.load(Ordering::Relaxed) == self.writers;
+            let has_latest_change = self.changes_rows || self.has_latest_change && is_last_writer;
             idle.push(IdleConnection { database: self.database.clone(), connection, has_latest_change });
         }
     }

@@ -108,7 +108,7 @@ async fn found(client: &Client) -> (String, u128) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lone_founder_that_answers_first_is_not_followed() {
+async fn a_lone_bootstrap_node_that_answers_first_is_not_followed() {
     let network = Network::of(&[("a", ("a", "a", 0)), ("b", ("b", "abc", 100)), ("c", ("b", "abc", 100))]);
     assert_eq!(found(&network.client("abc")).await.0, "b");
 }

@@ -143,37 +143,37 @@ mod tests {
     use super::*;
     use crate::wire::reads::ANY_AGE;
 
-    fn seen(sight: &mut FreshnessTracker) -> Option<u64> {
-        sight.take_changed_freshness().map(|freshness| freshness.seen)
+    fn seen(tracker: &mut FreshnessTracker) -> Option<u64> {
+        tracker.take_changed_freshness().map(|freshness| freshness.seen)
     }
 
     #[test]
     fn a_result_without_an_index_is_cleared_only_by_a_later_read_of_the_newest_state() {
         let highest_seen = Arc::<HighestSeen>::default();
-        let mut sight = FreshnessTracker::new(highest_seen.clone(), Some(ANY_AGE));
+        let mut tracker = FreshnessTracker::new(highest_seen.clone(), Some(ANY_AGE));
         highest_seen.note(5);
-        assert_eq!([seen(&mut sight), seen(&mut sight)], [Some(5), None]);
+        assert_eq!([seen(&mut tracker), seen(&mut tracker)], [Some(5), None]);
         highest_seen.note_unknown();
-        assert_eq!(seen(&mut sight), Some(u64::MAX));
+        assert_eq!(seen(&mut tracker), Some(u64::MAX));
         highest_seen.note_unknown();
-        sight.note(SeenResponse { index: 6, is_lowered: true });
-        assert_eq!(seen(&mut sight), Some(u64::MAX));
-        sight.note(SeenResponse { index: 7, is_lowered: true });
-        assert_eq!(seen(&mut sight), Some(7));
+        tracker.note(SeenResponse { index: 6, is_lowered: true });
+        assert_eq!(seen(&mut tracker), Some(u64::MAX));
+        tracker.note(SeenResponse { index: 7, is_lowered: true });
+        assert_eq!(seen(&mut tracker), Some(7));
     }
 
     #[test]
     fn only_the_word_of_a_leader_lowers_the_index() {
         let highest_seen = Arc::<HighestSeen>::default();
-        let mut sight = FreshnessTracker::new(highest_seen.clone(), Some(ANY_AGE));
+        let mut tracker = FreshnessTracker::new(highest_seen.clone(), Some(ANY_AGE));
         highest_seen.note(90);
-        sight.note(SeenResponse { index: 3, is_lowered: false });
-        assert_eq!(seen(&mut sight), Some(90));
+        tracker.note(SeenResponse { index: 3, is_lowered: false });
+        assert_eq!(seen(&mut tracker), Some(90));
         // A write of the recovered cluster, which the read has missed.
         highest_seen.note(4);
-        sight.note(SeenResponse { index: 3, is_lowered: true });
-        assert_eq!(seen(&mut sight), Some(u64::MAX));
-        sight.note(SeenResponse { index: 4, is_lowered: true });
-        assert_eq!(seen(&mut sight), Some(4));
+        tracker.note(SeenResponse { index: 3, is_lowered: true });
+        assert_eq!(seen(&mut tracker), Some(u64::MAX));
+        tracker.note(SeenResponse { index: 4, is_lowered: true });
+        assert_eq!(seen(&mut tracker), Some(4));
     }
 }

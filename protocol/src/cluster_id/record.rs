@@ -105,7 +105,7 @@ pub fn between_servers(
         if ours.is_newer_than(theirs) { ours.excuses(other, theirs) } else { theirs.excuses(one, ours) };
     match compare(Some(ours.lineage.id), Some(&theirs.lineage.id.into())) {
         ClusterMatch::Different if is_excused => ClusterMatch::Unknown,
-        kinship => kinship,
+        cluster_match => cluster_match,
     }
 }
 

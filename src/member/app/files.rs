@@ -237,7 +237,7 @@ mod tests {
     use super::*;
     use tempfile::TempDir;
 
-    const FOUNDER: u64 = 3_297_041_220_608_546_238;
+    const BOOTSTRAP_ID: u64 = 3_297_041_220_608_546_238;
 
     fn files() -> (TempDir, AppFiles) {
         let directory = TempDir::new().unwrap();
@@ -250,16 +250,19 @@ mod tests {
     }
 
     #[test]
-    fn a_founder_writes_the_files_of_a_founder_in_go() {
+    fn a_bootstrap_node_writes_the_same_files_as_in_go_dqlite() {
         let (_directory, files) = files();
-        let founder = files.identity("127.0.0.1:9001", &[]).unwrap();
-        assert_eq!((founder.own.id, founder.is_new, founder.must_join), (FOUNDER, true, false));
-        files.write_identity(&founder, &[]).unwrap();
-        assert_eq!(text(&files, INFO), format!("ID: {FOUNDER}\nAddress: 127.0.0.1:9001\nRole: 0\n"));
+        let bootstrap_node = files.identity("127.0.0.1:9001", &[]).unwrap();
+        assert_eq!(
+            (bootstrap_node.own.id, bootstrap_node.is_new, bootstrap_node.must_join),
+            (BOOTSTRAP_ID, true, false)
+        );
+        files.write_identity(&bootstrap_node, &[]).unwrap();
+        assert_eq!(text(&files, INFO), format!("ID: {BOOTSTRAP_ID}\nAddress: 127.0.0.1:9001\nRole: 0\n"));
         assert_eq!(text(&files, CLUSTER), "- ID: 0\n  Address: 127.0.0.1:9001\n  Role: 0\n");
         assert!(!files.path(JOIN).exists());
         let again = files.identity("127.0.0.1:9001", &[]).unwrap();
-        assert_eq!((again.own, again.is_new), (founder.own, false));
+        assert_eq!((again.own, again.is_new), (bootstrap_node.own, false));
         assert_eq!(again.known[0].address, "127.0.0.1:9001");
     }
 
@@ -268,7 +271,7 @@ mod tests {
         let (_directory, files) = files();
         let join = ["127.0.0.1:9001".to_owned()];
         let joiner = files.identity("127.0.0.1:9002", &join).unwrap();
-        assert!(joiner.own.id != FOUNDER && joiner.must_join);
+        assert!(joiner.own.id != BOOTSTRAP_ID && joiner.must_join);
         files.write_identity(&joiner, &join).unwrap();
         assert_eq!(text(&files, JOIN), "");
         // The next start need not name the others again.
@@ -283,10 +286,10 @@ mod tests {
     #[test]
     fn a_directory_keeps_its_id_at_another_address_and_is_refused_without_it() {
         let (_directory, files) = files();
-        let founder = files.identity("127.0.0.1:9001", &[]).unwrap();
-        files.write_identity(&founder, &[]).unwrap();
+        let bootstrap_node = files.identity("127.0.0.1:9001", &[]).unwrap();
+        files.write_identity(&bootstrap_node, &[]).unwrap();
         let moved = files.identity("127.0.0.1:9002", &[]).unwrap();
-        assert_eq!((moved.own.id, moved.former_address), (FOUNDER, Some(founder.own.address)));
+        assert_eq!((moved.own.id, moved.former_address), (BOOTSTRAP_ID, Some(bootstrap_node.own.address)));
         assert!(matches!(files.identity("0.0.0.0:9001", &[]), Err(NodeError::Setting(_))));
         fs::remove_file(files.path(INFO)).unwrap();
         let lost = files.identity("127.0.0.1:9001", &[]).unwrap_err();

@@ -260,7 +260,7 @@ impl RunningAppNode {
         let mut contact = self.contact.lock();
         let Some(contact) = contact.take() else { return Ok(()) };
         let status = self.observer.clone().status();
-        if self.has_duties(&status) {
+        if self.needs_handover(&status) {
             if let Err(error) = self.node.handover() {
                 tracing::info!(%error, "not everything could be handed over before the stop");
             }
@@ -284,7 +284,7 @@ impl RunningAppNode {
     /// * some server has a lower role than this server, and so can take over its role.
     ///
     /// In all other cases a handover would only wait for servers that may be stopping too.
-    fn has_duties(&self, status: &ObservedStatus) -> bool {
+    fn needs_handover(&self, status: &ObservedStatus) -> bool {
         let own = status.servers.iter().find(|server| server.id.0 == self.id);
         let leads = status.leader.as_ref().is_some_and(|leader| leader.id.0 == self.id);
         let is_below = |other: &raft::ConfiguredServer| {

@@ -146,8 +146,8 @@ impl BootstrapInputs<'_> {
             (server.id, &server.address)
         }
         let both = self.identity(one.0).zip(self.identity(other.0));
-        let kinship = both.map_or(ClusterMatch::Unknown, |(one, other)| one.kinship(other));
-        kinship.is_same_or(|| lists_agree(one.1.iter().map(pair), other.1.iter().map(pair)))
+        let cluster_match = both.map_or(ClusterMatch::Unknown, |(one, other)| one.compare_clusters(other));
+        cluster_match.is_same_or(|| lists_agree(one.1.iter().map(pair), other.1.iter().map(pair)))
     }
 
     fn join_as(&self, id: u64, leader: &str, servers: &[Server]) -> BootstrapStep {

@@ -1,4 +1,4 @@
-//! Tests of the rules for founding and joining.
+//! Tests of the rules for bootstrapping and joining.
 
 use super::*;
 
@@ -88,7 +88,7 @@ fn the_plan_depends_on_neither_order_nor_spelling_nor_on_who_makes_it() {
 }
 
 #[test]
-fn a_server_that_does_not_say_that_it_waits_prevents_the_founding() {
+fn a_server_that_does_not_say_that_it_waits_prevents_the_bootstrap() {
     let plan = plan_of("a", &["b", "c"]);
     for own in [waiting("a", &[]), waiting("a", &plan)] {
         let with = |third| step(&own, &[("b", waits("b", &plan)), ("c", third)]);
@@ -112,7 +112,7 @@ fn no_node_starts_before_all_have_stored_the_same_plan() {
 }
 
 #[test]
-fn only_a_server_that_has_kept_its_plan_is_a_founding_member_of_a_running_cluster() {
+fn only_a_server_that_has_kept_its_plan_is_an_initial_member_of_a_running_cluster() {
     let plan = plan_of("a", &["b", "c"]);
     let running = |leader: Option<&str>| SurveyReply::Runs {
         servers: plan.clone(),
@@ -137,10 +137,10 @@ fn the_leader_says_which_id_the_address_has() {
 }
 
 #[test]
-fn a_server_does_not_join_a_founder_that_has_lost_its_cluster() {
-    let [_, founder] = BOOTSTRAP_IDS;
-    let alone = runs(&[(founder, "b")], Some("b"));
-    let real = [(founder, "b"), (7, "a"), (9, "c")];
+fn a_server_does_not_join_a_bootstrap_node_that_has_lost_its_cluster() {
+    let [_, bootstrap_id] = BOOTSTRAP_IDS;
+    let alone = runs(&[(bootstrap_id, "b")], Some("b"));
+    let real = [(bootstrap_id, "b"), (7, "a"), (9, "c")];
     let with = |leader| step(&waiting("a", &[]), &[("b", alone.clone()), ("c", runs(&real, leader))]);
     assert_waits(with(None), "b and c belong to two clusters");
     assert_eq!(joined_id(with(Some("c"))), (7, true));

@@ -79,7 +79,7 @@ use responder::WaitingServer;
 use survey::{SurveyReply, expand, survey};
 
 /// Name of the file that holds the plan, from the time the server is prepared until its node has started.
-const PLAN: &str = node::file_table::FOUNDING_PLAN;
+const PLAN: &str = node::file_table::BOOTSTRAP_PLAN;
 
 /// Maximum number of its own earlier plans that a waiting server remembers.
 const PLANS_MAX: usize = 16;

@@ -78,7 +78,7 @@ pub struct AddressAdmission {
     /// The admission ends when this changes.
     pub listed: Option<String>,
     /// Reason for the admission.
-    pub ground: AdmissionReason,
+    pub reason: AdmissionReason,
 }
 
 /// Everything that determines whose messages a node reads.
@@ -88,7 +88,7 @@ pub struct AddressAdmission {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Decisions {
     /// Whether this node may take part itself.
-    pub standing: Participation,
+    pub participation: Participation,
     /// Whether this node is on hold and may be a clone that was made for a separate cluster. The node then
     /// names no servers to its clients, which would otherwise go on to the cluster from which it was cloned.
     pub may_be_outside: bool,
@@ -160,7 +160,7 @@ pub fn is_placeholder(address: &str) -> bool {
 impl Decisions {
     /// Returns the admissions of the servers that have changed their address.
     pub fn moved(&self) -> impl Iterator<Item = &AddressAdmission> {
-        self.admitted.iter().filter(|admission| admission.ground == AdmissionReason::AddressChanged)
+        self.admitted.iter().filter(|admission| admission.reason == AdmissionReason::AddressChanged)
     }
 
     /// Returns the address to which messages for the server `id` are sent: its admitted new address, or else
@@ -171,7 +171,7 @@ impl Decisions {
         Some(self.moved().find(is_current).map_or(listed, |moved| &moved.server.address))
     }
 
-    /// Decides about a new connection from `visitor` to this node, `own`.
+    /// Decides about a new connection from `connecting` to this node, `own`.
     ///
     /// A server outside the configuration may be the leader of a newer configuration, or may belong to
     /// another cluster. Such a server is checked if this node has a leader, or if at least one side has a
@@ -185,21 +185,21 @@ impl Decisions {
     pub fn gate(
         &self,
         own: &PeerIdentity,
-        visitor: ConnectingServer,
+        connecting: ConnectingServer,
         configuration: &Configuration,
         has_leader: bool,
     ) -> ConnectionVerdict {
         let ours = IdRecord::settled(self.record.as_ref());
         let doubts_strangers =
-            match between_servers(holder(own, ours), holder(visitor.server, visitor.record)) {
+            match between_servers(holder(own, ours), holder(connecting.server, connecting.record)) {
                 _ if !has_leader && self.has(IdentityDefect::NoCheckWithoutLeader) => false,
                 ClusterMatch::Different => return ConnectionVerdict::Refuse,
                 ClusterMatch::Same => has_leader,
-                ClusterMatch::Unknown => has_leader || ours.is_some() || visitor.record.is_some(),
+                ClusterMatch::Unknown => has_leader || ours.is_some() || connecting.record.is_some(),
             };
         let is_last_voter = self.has_started_as_last_voter && configuration.is_sole_voter(own.id);
         let doubts_strangers = is_last_voter || doubts_strangers && configuration.servers.len() > 1;
-        if self.admit(visitor.server, configuration, doubts_strangers) {
+        if self.admit(connecting.server, configuration, doubts_strangers) {
             ConnectionVerdict::Read
         } else {
             ConnectionVerdict::Check
@@ -209,7 +209,7 @@ impl Decisions {
     /// Whether messages from the server `from` may be read. With `doubts_strangers`, a server outside
     /// `configuration` needs an admission; otherwise it needs none.
     pub fn admit(&self, from: &PeerIdentity, configuration: &Configuration, doubts_strangers: bool) -> bool {
-        if self.standing != Participation::Cleared || self.barred.contains(from) {
+        if self.participation != Participation::Cleared || self.barred.contains(from) {
             return false;
         }
         let is_admitted = || self.admitted.iter().any(|admission| admission.server == *from);
@@ -223,24 +223,24 @@ impl Decisions {
     /// Adds an admission. An address change ([`AdmissionReason::AddressChanged`]) replaces all other
     /// admissions of that server. If the list is full, the oldest admission is dropped, preferably one that
     /// is not an address change.
-    pub fn accept(&mut self, server: PeerIdentity, ground: AdmissionReason, configuration: &Configuration) {
+    pub fn accept(&mut self, server: PeerIdentity, reason: AdmissionReason, configuration: &Configuration) {
         let listed = configuration.get(server.id).map(|listed| listed.address.clone());
         let is_replaced = |old: &PeerIdentity| {
-            *old == server || ground == AdmissionReason::AddressChanged && old.id == server.id
+            *old == server || reason == AdmissionReason::AddressChanged && old.id == server.id
         };
         self.admitted.retain(|old| !is_replaced(&old.server));
         if self.admitted.len() >= INBOUND_CONNECTIONS_MAX {
-            let oldest = self.admitted.iter().position(|old| old.ground != AdmissionReason::AddressChanged);
+            let oldest = self.admitted.iter().position(|old| old.reason != AdmissionReason::AddressChanged);
             self.admitted.remove(oldest.unwrap_or(0));
         }
         if listed.as_ref() != Some(&server.address) {
-            self.admitted.push(AddressAdmission { server, listed, ground });
+            self.admitted.push(AddressAdmission { server, listed, reason });
         }
     }
 
-    /// Removes the admission of `server` if its ground is [`AdmissionReason::Unverified`].
+    /// Removes the admission of `server` if its reason is [`AdmissionReason::Unverified`].
     pub fn revoke_unverified(&mut self, server: &PeerIdentity) {
-        self.admitted.retain(|old| old.server != *server || old.ground != AdmissionReason::Unverified);
+        self.admitted.retain(|old| old.server != *server || old.reason != AdmissionReason::Unverified);
     }
 
     /// Removes the admissions of the servers whose listed address has changed in the new `configuration`.
@@ -274,8 +274,8 @@ impl Admissions {
     /// known to be a clone.
     pub fn clear(&self) {
         self.decide(|decisions| {
-            if decisions.standing == Participation::OnHold {
-                decisions.standing = Participation::Cleared;
+            if decisions.participation == Participation::OnHold {
+                decisions.participation = Participation::Cleared;
                 decisions.may_be_outside = false;
             }
         });

@@ -231,7 +231,7 @@ impl Agreement<'_> {
     /// configuration. For any other node, only its leader counts.
     fn sources<'a>(&'a self, answers: &'a ProbeResults) -> impl Iterator<Item = &'a NodeIdentity> {
         nodes(answers).filter(move |node| match self.leader {
-            _ if self.node.kinship(node) == ClusterMatch::Different => false,
+            _ if self.node.compare_clusters(node) == ClusterMatch::Different => false,
             _ if self.node.leads && self.is_left_out_by(node) => false,
             _ if self.node.leads => self.others().any(|server| self.member(server, answers) == Some(node)),
             Some(leader) => node.leads && node.own == *leader && node.term == self.node.term,

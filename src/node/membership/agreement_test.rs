@@ -67,13 +67,13 @@ fn an_id_is_settled_when_a_majority_has_the_proposal_of_this_term() {
 }
 
 #[test]
-fn a_founder_that_has_written_nothing_settles_nothing() {
-    let mut founder = node(1, None);
-    founder.cluster.servers.truncate(1);
-    assert_eq!(decide_in(ClusterOrigin::Blank, &founder, &[]), IdStep::Store(proposed(FRESH, 0)));
-    founder.record = Some(proposed(7, 0));
-    assert_eq!(decide_in(ClusterOrigin::Blank, &founder, &[]), IdStep::Keep);
-    assert_eq!(decide(&founder, &[]), IdStep::Store(proposed(7, 5)));
+fn a_bootstrap_node_that_has_written_nothing_settles_nothing() {
+    let mut bootstrap_node = node(1, None);
+    bootstrap_node.cluster.servers.truncate(1);
+    assert_eq!(decide_in(ClusterOrigin::Blank, &bootstrap_node, &[]), IdStep::Store(proposed(FRESH, 0)));
+    bootstrap_node.record = Some(proposed(7, 0));
+    assert_eq!(decide_in(ClusterOrigin::Blank, &bootstrap_node, &[]), IdStep::Keep);
+    assert_eq!(decide(&bootstrap_node, &[]), IdStep::Store(proposed(7, 5)));
 }
 
 #[test]

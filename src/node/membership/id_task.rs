@@ -90,8 +90,8 @@ impl IdTask {
             let _turn = writing.lock().await;
             let Some(record) = self.shared.membership.record() else { continue };
             let file = self.file.clone();
-            let mend = move || file.differs_from(&record) && file.write(&record).is_ok();
-            if tokio::task::spawn_blocking(mend).await.unwrap_or(false) {
+            let repair = move || file.differs_from(&record) && file.write(&record).is_ok();
+            if tokio::task::spawn_blocking(repair).await.unwrap_or(false) {
                 self.shared.records.note_damage(format!("{ID_FILE} is missing or has changed"), true);
             }
         }

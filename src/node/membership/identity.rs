@@ -93,15 +93,15 @@ impl NodeIdentity {
     /// Returns the current identity of this running node.
     pub fn of(membership: &Membership, records: &NodeRecords) -> NodeIdentity {
         let view = records.view();
-        let standing = membership.admissions.decisions().standing.clone();
+        let participation = membership.admissions.decisions().participation.clone();
         let mut own = membership.own().clone();
-        if matches!(standing, Participation::Cloned(_)) {
+        if matches!(participation, Participation::Cloned(_)) {
             own.id = ServerId(0);
         }
         NodeIdentity {
             own,
             term: view.term,
-            is_cleared: standing == Participation::Cleared,
+            is_cleared: participation == Participation::Cleared,
             leads: view.state == ServerState::Leader,
             hears_leader: view.hears_leader(Time(clock_ms()), view.election_timeout_ms.max(SILENCE_MIN_MS)),
             cluster: membership.last_known(),
@@ -193,20 +193,20 @@ impl NodeIdentity {
     }
 
     /// Compares the cluster ids of this node and `other`.
-    pub fn kinship(&self, other: &NodeIdentity) -> ClusterMatch {
+    pub fn compare_clusters(&self, other: &NodeIdentity) -> ClusterMatch {
         between_servers(self.holder(), other.holder())
     }
 
     /// Whether `other` belongs to this node's cluster. The cluster ids decide if they can, and otherwise the
     /// server lists do.
     pub fn is_related(&self, other: &NodeIdentity) -> bool {
-        self.kinship(other).is_same_or(|| self.agrees_with(&other.cluster))
+        self.compare_clusters(other).is_same_or(|| self.agrees_with(&other.cluster))
     }
 
     /// Whether `other` has an outdated id of this node's cluster, and should adopt this node's id.
     pub fn supersedes(&self, other: &NodeIdentity) -> bool {
         let both = IdRecord::settled(self.record.as_ref()).zip(IdRecord::settled(other.record.as_ref()));
-        self.kinship(other) == ClusterMatch::Unknown
+        self.compare_clusters(other) == ClusterMatch::Unknown
             && both.is_some_and(|(ours, theirs)| ours.is_newer_than(theirs))
     }
 
@@ -219,7 +219,7 @@ impl NodeIdentity {
     /// cluster at all, a matching server id is enough.
     pub fn is_server(&self, id: ServerId, asker: &NodeIdentity) -> bool {
         let guess = || self.cluster.servers.is_empty() || asker.agrees_with(&self.cluster);
-        self.own.id == id && self.kinship(asker).is_same_or(guess)
+        self.own.id == id && self.compare_clusters(asker).is_same_or(guess)
     }
 }
 

@@ -116,8 +116,8 @@ impl LeaderPolling {
         let _ = hints.wait_for(|hints| has_monitor || !hints.is_empty()).await;
         loop {
             let may_be_outside = self.shared.membership.admissions.decisions().may_be_outside;
-            let sighting = if may_be_outside || self.hears_leader() { None } else { self.look().await };
-            self.shared.records.set_sighting(sighting);
+            let polled_cluster = if may_be_outside || self.hears_leader() { None } else { self.look().await };
+            self.shared.records.set_polled_cluster(polled_cluster);
             let _ = timeout(PERIOD, hints.changed()).await;
         }
     }
@@ -134,7 +134,7 @@ impl LeaderPolling {
     /// previous result without its leader.
     async fn look(&self) -> Option<PolledCluster> {
         let own = self.shared.membership.own_id();
-        let last = self.shared.records.sighting();
+        let last = self.shared.records.polled_cluster();
         let node = self.shared.identity();
         let mut found = match last.as_ref().and_then(|last| last.leader.as_ref()) {
             Some(leader) => {
@@ -195,7 +195,8 @@ async fn find_leader(
         }
         let list = probe.servers().await.ok()?;
         let identity = probe.identity(None).await.ok()?;
-        let is_foreign = identity.is_some_and(|leader| own.kinship(&leader) == ClusterMatch::Different);
+        let is_foreign =
+            identity.is_some_and(|leader| own.compare_clusters(&leader) == ClusterMatch::Different);
         return (list.contains(own.own.id) && !is_foreign).then_some((leader, list.servers));
     }
     None

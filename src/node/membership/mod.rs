@@ -49,7 +49,7 @@ use admissions::{
 };
 use agreement::ClusterOrigin;
 use leader_polling::Hints;
-use rejoin::RecoveredVisitors;
+use rejoin::RecoveredServers;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
@@ -72,7 +72,7 @@ pub struct Membership {
     /// Wakes the [`id_task`], so that it polls the other servers.
     id_news: Notify,
     /// Servers of a recovered cluster that have connected, and that the [`id_task`] has yet to ask.
-    recovered_visitors: RecoveredVisitors,
+    recovered_servers: RecoveredServers,
     /// Latest term in which this node became the leader.
     leading_term: AtomicU64,
 }
@@ -137,7 +137,7 @@ impl Membership {
             hints: Hints::default(),
             admissions: Admissions::default(),
             id_news: Notify::new(),
-            recovered_visitors: RecoveredVisitors::default(),
+            recovered_servers: RecoveredServers::default(),
             leading_term: AtomicU64::new(0),
         }
     }
@@ -243,7 +243,7 @@ impl Membership {
         if !is_listed && !self.former_addresses().is_empty() {
             let has_list = !self.hints.named().cluster.is_empty();
             self.admissions.decide(|decisions| {
-                decisions.standing = Participation::OnHold;
+                decisions.participation = Participation::OnHold;
                 decisions.may_be_outside = has_list;
             });
         }
@@ -258,7 +258,7 @@ impl Membership {
     /// leader has had no time to reach it. Such a server should not serve reads, because its data may be
     /// seconds older than that of the other servers.
     pub fn is_arriving(&self) -> bool {
-        let is_held = self.admissions.decisions().standing == Participation::OnHold;
+        let is_held = self.admissions.decisions().participation == Participation::OnHold;
         let view = self.view.borrow();
         is_held || view.leader.is_none() && view.arrived_at.is_some_and(|at| at.elapsed() < ARRIVAL)
     }
@@ -269,18 +269,18 @@ impl Membership {
     }
 
     /// Applies [`Decisions::gate`] to a new connection, with the current configuration and leader.
-    fn gate(&self, visitor: ConnectingServer) -> ConnectionVerdict {
+    fn gate(&self, connecting: ConnectingServer) -> ConnectionVerdict {
         let decisions = self.admissions.decisions();
         let view = self.view.borrow();
-        decisions.gate(&self.own, visitor, &view.configuration, view.leader.is_some())
+        decisions.gate(&self.own, connecting, &view.configuration, view.leader.is_some())
     }
 
     /// Returns the reason to refuse a connection if the connecting server has a different cluster id. If the
     /// ids differ but the server may just have an outdated id, wakes the [`id_task`] instead.
-    pub fn refusal(&self, visitor: ConnectingServer) -> Option<String> {
-        let theirs = visitor.record?.lineage.id;
+    pub fn refusal(&self, connecting: ConnectingServer) -> Option<String> {
+        let theirs = connecting.record?.lineage.id;
         let ours = self.lineage()?.id;
-        if self.gate(visitor) == ConnectionVerdict::Refuse {
+        if self.gate(connecting) == ConnectionVerdict::Refuse {
             return Some(format!(
                 "it belongs to the cluster {theirs}, and this server to the cluster {ours}"
             ));
@@ -291,12 +291,12 @@ impl Membership {
         None
     }
 
-    /// Returns whether `visitor` belongs to a cluster that a recovery has made from this node's cluster, and
-    /// that this node is not part of. If so, has the [`id_task`] check whether this node must [`rejoin`].
-    pub fn note_if_recovered(&self, visitor: ConnectingServer) -> bool {
-        let is_recovered = rejoin::is_left_out(&self.own, self.record().as_ref(), visitor);
+    /// Returns whether `connecting` belongs to a cluster that a recovery has made from this node's cluster,
+    /// and that this node is not part of. If so, has the [`id_task`] check whether this node must [`rejoin`].
+    pub fn note_if_recovered(&self, connecting: ConnectingServer) -> bool {
+        let is_recovered = rejoin::is_left_out(&self.own, self.record().as_ref(), connecting);
         if is_recovered {
-            self.recovered_visitors.add(&visitor.server.address);
+            self.recovered_servers.add(&connecting.server.address);
             self.note_id_news();
         }
         is_recovered
@@ -305,10 +305,10 @@ impl Membership {
     /// Waits until the server behind an open connection turns out to belong to another cluster, and returns
     /// the reason. That can happen later than at connection time, because this node may learn its own cluster
     /// id only afterwards.
-    pub async fn await_refusal(&self, visitor: ConnectingServer<'_>) -> String {
+    pub async fn await_refusal(&self, connecting: ConnectingServer<'_>) -> String {
         let mut decisions = self.admissions.subscribe();
         loop {
-            if let Some(reason) = self.refusal(visitor) {
+            if let Some(reason) = self.refusal(connecting) {
                 return reason;
             }
             // `self` owns the sender, so waiting cannot fail.
@@ -318,10 +318,10 @@ impl Membership {
 
     /// Waits until the messages of a new connection may be read. Returns false if that is not decided within
     /// [`CLAIM_LIFETIME`].
-    pub async fn await_admission(&self, visitor: ConnectingServer<'_>) -> bool {
+    pub async fn await_admission(&self, connecting: ConnectingServer<'_>) -> bool {
         let mut changes = self.changes();
         let admitted = async {
-            while !self.admits_or_claims(visitor) {
+            while !self.admits_or_claims(connecting) {
                 changes.next().await;
             }
         };
@@ -330,9 +330,9 @@ impl Membership {
 
     /// Whether the connection may be read now. If its server must be checked first, queues an address claim
     /// for [`address_changes`].
-    fn admits_or_claims(&self, visitor: ConnectingServer) -> bool {
-        let from = visitor.server;
-        match self.gate(visitor) {
+    fn admits_or_claims(&self, connecting: ConnectingServer) -> bool {
+        let from = connecting.server;
+        match self.gate(connecting) {
             ConnectionVerdict::Refuse => false,
             // The connection has this server's own id. Let it pass, so that its first message is refused with
             // an explanation.
@@ -347,12 +347,12 @@ impl Membership {
 
     /// Records that a server is said to run at a certain address. If that address is news, queues an address
     /// claim, so that [`address_changes`] checks it.
-    pub fn note_sighting(&self, server: PeerIdentity) {
+    pub fn note_reported_address(&self, server: PeerIdentity) {
         let decisions = self.admissions.decisions();
         let view = self.view.borrow();
         let Some(current) = decisions.address_of(server.id, &view.configuration) else { return };
         let is_alias =
-            decisions.admitted.iter().any(|one| one.server == server && one.ground == AdmissionReason::Alias);
+            decisions.admitted.iter().any(|one| one.server == server && one.reason == AdmissionReason::Alias);
         let is_news = if server.id == self.own.id { server != self.own } else { current != server.address };
         if is_news && !is_alias && !is_placeholder(current) && !is_placeholder(&server.address) {
             self.admissions.claim(server, false, true);

@@ -77,7 +77,7 @@ pub type ProbeResults = BTreeMap<String, ProbeResult>;
 pub async fn probe_all(
     connect: &Connect,
     addresses: BTreeSet<String>,
-    sighted: Option<&PeerIdentity>,
+    reported: Option<&PeerIdentity>,
 ) -> ProbeResults {
     let mut waiting = addresses.into_iter();
     let mut probes = JoinSet::new();
@@ -85,17 +85,17 @@ pub async fn probe_all(
     loop {
         for address in waiting.by_ref().take(PROBES_MAX - probes.len()) {
             let connect = connect.clone();
-            let sighted = sighted.cloned();
-            probes.spawn(async move { (probe(&connect, &address, sighted.as_ref()).await, address) });
+            let reported = reported.cloned();
+            probes.spawn(async move { (probe(&connect, &address, reported.as_ref()).await, address) });
         }
         let Some(ended) = probes.join_next().await else { return answers };
         answers.extend(ended.ok().map(|(answer, address)| (address, answer)));
     }
 }
 
-/// Asks who runs at `address`. If `sighted` is given, the request also tells the node there at which address
+/// Asks who runs at `address`. If `reported` is given, the request also tells the node there at which address
 /// that server runs.
-pub async fn probe(connect: &Connect, address: &str, sighted: Option<&PeerIdentity>) -> ProbeResult {
+pub async fn probe(connect: &Connect, address: &str, reported: Option<&PeerIdentity>) -> ProbeResult {
     // A paused node accepts the TCP connection, but does not complete the TLS handshake. The two steps are
     // separate here, so that such a node counts as stalled and not as unreachable.
     let (plain, tls) = match connect {
@@ -115,7 +115,7 @@ pub async fn probe(connect: &Connect, address: &str, sighted: Option<&PeerIdenti
             (_, Some(_)) => return Err(ServerCallError::Unexpected),
             (stream, None) => stream,
         };
-        Probe(ServerCaller::over(stream, deadline).await?).answer(sighted).await
+        Probe(ServerCaller::over(stream, deadline).await?).answer(reported).await
     };
     match timeout_at(deadline, asking).await {
         Ok(Ok(answer)) => answer,
@@ -196,15 +196,15 @@ impl Probe {
     }
 
     /// Sends IDENTIFY and returns the node's identity. Returns `None` for C dqlite and early 0.1.0, which do
-    /// not have that request. If `sighted` is given, the request also tells the node at which address that
+    /// not have that request. If `reported` is given, the request also tells the node at which address that
     /// server runs.
     pub async fn identity(
         &mut self,
-        sighted: Option<&PeerIdentity>,
+        reported: Option<&PeerIdentity>,
     ) -> Result<Option<NodeIdentity>, ServerCallError> {
-        let (id, address) = sighted.map_or((0, ""), |server| (server.id.0, &server.address));
-        let sighted = ServerIdAndAddress { id, address: Bytes::copy_from_slice(address.as_bytes()) };
-        match self.0.call(&Request::Moves(MoveAction::Identify, sighted)).await {
+        let (id, address) = reported.map_or((0, ""), |server| (server.id.0, &server.address));
+        let reported = ServerIdAndAddress { id, address: Bytes::copy_from_slice(address.as_bytes()) };
+        match self.0.call(&Request::Moves(MoveAction::Identify, reported)).await {
             Ok(Response::Files(files)) => {
                 NodeIdentity::decode(&files).map(Some).ok_or(ServerCallError::Unexpected)
             }
@@ -253,8 +253,8 @@ impl Probe {
         }
     }
 
-    async fn answer(mut self, sighted: Option<&PeerIdentity>) -> Result<ProbeResult, ServerCallError> {
-        match self.identity(sighted).await {
+    async fn answer(mut self, reported: Option<&PeerIdentity>) -> Result<ProbeResult, ServerCallError> {
+        match self.identity(reported).await {
             Ok(Some(node)) if node.own.id == ServerId(0) => Ok(ProbeResult::Vacant),
             Ok(Some(node)) => Ok(ProbeResult::Node(node)),
             Ok(None) => self.servers().await.map(ProbeResult::Anonymous),

@@ -84,9 +84,9 @@ pub struct RecoveredLeader {
 
 /// Addresses of the servers of a recovered cluster that have connected to this node.
 #[derive(Default)]
-pub(super) struct RecoveredVisitors(Mutex<BTreeSet<String>>);
+pub(super) struct RecoveredServers(Mutex<BTreeSet<String>>);
 
-impl RecoveredVisitors {
+impl RecoveredServers {
     pub(super) fn add(&self, address: &str) {
         let mut addresses = self.0.lock();
         if addresses.len() < VISITORS_MAX {
@@ -111,10 +111,10 @@ impl RecoveredLeader {
         other: &NodeIdentity,
         leads_to_node: impl FnOnce(&str) -> bool,
     ) -> Option<RecoveredLeader> {
-        let visitor = ConnectingServer { server: &other.own, record: other.record.as_ref() };
+        let connecting = ConnectingServer { server: &other.own, record: other.record.as_ref() };
         if !other.leads
             || other.own.id == node.own.id
-            || !is_left_out(&node.own, node.record.as_ref(), visitor)
+            || !is_left_out(&node.own, node.record.as_ref(), connecting)
         {
             return None;
         }
@@ -148,7 +148,7 @@ impl RecoveredLeader {
 /// has added this server, has the Raft thread rejoin that cluster, and waits until that is done. The caller
 /// must keep all other writers of the file `cluster-id` waiting.
 pub(super) async fn rejoin_if_added(shared: &NodeHandles) {
-    let addresses = std::mem::take(&mut *shared.membership.recovered_visitors.0.lock());
+    let addresses = std::mem::take(&mut *shared.membership.recovered_servers.0.lock());
     if addresses.is_empty() {
         return;
     }

@@ -244,10 +244,10 @@ impl SplitBrainCheck {
     /// Every claim counts unless the two clusters have different cluster ids. If they do, the claim counts
     /// only if it names this server's id, and this server still runs at the address at which it bootstrapped.
     pub fn concerns_this_server(&self, claim: &ClusterClaim) -> bool {
-        let visitor = ConnectingServer { server: &claim.claimant, record: claim.record.as_ref() };
+        let connecting = ConnectingServer { server: &claim.claimant, record: claim.record.as_ref() };
         let configuration = self.membership.configuration();
         let has_stayed = configuration.get(self.own.id).is_some_and(|own| own.address == self.own.address);
-        self.membership.refusal(visitor).is_none() || claim.id == self.own.id && has_stayed
+        self.membership.refusal(connecting).is_none() || claim.id == self.own.id && has_stayed
     }
 
     /// Returns the text that explains why this server halts because of `claim`, and usually writes the marker
@@ -342,7 +342,7 @@ mod tests {
     use crate::raft::RaftRole::{Spare, Standby, Voter};
 
     #[test]
-    fn only_other_voters_keep_a_connection_to_the_founder_whatever_its_role() {
+    fn only_other_voters_keep_a_connection_to_the_bootstrap_node_whatever_its_role() {
         let kept = |roles, own| bootstrap_node_to_watch(&configuration(roles), ServerId(own));
         assert_eq!(kept(&[Spare, Voter, Standby], 2), Some(peer(1)));
         assert_eq!(kept(&[Spare, Voter, Standby], 3), None);

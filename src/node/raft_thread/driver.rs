@@ -29,7 +29,7 @@ use crate::node::follower_reads::Publisher;
 use crate::node::membership::admissions::{AddressAdmission, Participation};
 use crate::node::membership::agreement::ClusterOrigin;
 use crate::node::membership::split_brain::{SplitBrainCheck, SplitBrainFinding};
-use crate::node::page_cache::{PageKeeper, saved_position};
+use crate::node::page_cache::{PageCacheSaver, saved_position};
 use crate::node::replica::{AcceptedEvents, Ports, Preloaded, Replica, ReplicaEvent, ReplicaFault};
 use crate::node::report::metered::MeteredSpools;
 use crate::node::session::log_reader::{LogRequest, LogSource};
@@ -72,7 +72,7 @@ pub struct Driver {
     /// The state that the databases have before the start, unless they are empty.
     preloaded: Option<Preloaded>,
     /// Saves the databases after a clean stop in disk mode.
-    keeper: Option<PageKeeper>,
+    cache_saver: Option<PageCacheSaver>,
     pub(super) bulk_load: BulkLoadWatch,
 }
 
@@ -136,16 +136,21 @@ impl Driver {
             refusals: BTreeSet::new(),
             downgrade: DowngradeWatch::default(),
             preloaded: None,
-            keeper: None,
+            cache_saver: None,
             bulk_load: BulkLoadWatch::default(),
         }
     }
 
     /// Hands over the databases that were set up while the directory was loaded. Must precede the start.
-    pub fn adopt(&mut self, applier: Applier, preloaded: Option<Preloaded>, keeper: Option<PageKeeper>) {
+    pub fn adopt(
+        &mut self,
+        applier: Applier,
+        preloaded: Option<Preloaded>,
+        cache_saver: Option<PageCacheSaver>,
+    ) {
         self.replica = Replica::new(self.unstarted_core.clone(), applier);
         self.preloaded = preloaded;
-        self.keeper = keeper;
+        self.cache_saver = cache_saver;
     }
 
     /// Makes the store soon check the files that the start has not read.
@@ -162,7 +167,7 @@ impl Driver {
         loaded: store::LoadedState<Snapshot>,
     ) -> Result<(), ReplicaFault> {
         self.ports.peers.run_on(runtime);
-        if self.keeper.is_some() {
+        if self.cache_saver.is_some() {
             self.ports.store.begin_outline(&loaded.log);
         }
         let snapshot_bytes = loaded.snapshot.as_ref().map_or(0, |snapshot| snapshot.stored_bytes);
@@ -177,7 +182,7 @@ impl Driver {
             has_amnesia: loaded.has_amnesia,
             has_losses: loaded.has_losses,
             has_lease_mark: self.lease_mark.may_exist(),
-            recorded_commits: self.ports.store.recollection(),
+            recorded_commits: self.ports.store.recorded_commits(),
         };
         // Read leases from the previous run may still be valid, and nothing may be committed until they
         // expire. The Raft core would wait for that in the background. But host applications expect a single
@@ -202,10 +207,10 @@ impl Driver {
     /// that is still alone. Triggers an early election if there is no reason to wait for the election
     /// timeout.
     pub fn begin(&mut self, runtime: &Handle, settings: &NodeSettings) -> Result<(), ReplicaFault> {
-        let is_founded = matches!(settings.bootstrap, Bootstrap::With(_));
+        let is_bootstrapped = matches!(settings.bootstrap, Bootstrap::With(_));
         self.ports.membership.hold_if_address_changed();
-        self.is_on_hold = self.ports.membership.admissions.decisions().standing == Participation::OnHold;
-        if is_founded {
+        self.is_on_hold = self.ports.membership.admissions.decisions().participation == Participation::OnHold;
+        if is_bootstrapped {
             self.ports.membership.set_origin(ClusterOrigin::Bootstrapped);
         }
         let membership = &self.ports.membership;
@@ -229,7 +234,7 @@ impl Driver {
                 let _ = events.send(ReplicaEvent::CampaignEarly);
             });
         }
-        if is_founded { self.handle(ReplicaEvent::CampaignEarly) } else { Ok(()) }
+        if is_bootstrapped { self.handle(ReplicaEvent::CampaignEarly) } else { Ok(()) }
     }
 
     /// Whether this server is a bootstrap node whose cluster has never had another server, and has not begun
@@ -355,8 +360,8 @@ impl Driver {
             self.fence.raise(error.to_string());
         }
         let is_sound = self.fence.reason().is_none() && self.registry.vfs().fault().is_none();
-        if let Some(keeper) = self.keeper.filter(|_| is_sound) {
-            keeper.keep(&self.replica, outline);
+        if let Some(cache_saver) = self.cache_saver.filter(|_| is_sound) {
+            cache_saver.keep(&self.replica, outline);
         }
     }
 
@@ -452,7 +457,7 @@ impl Driver {
     /// Neither case applies to a server of a cluster that a recovery has made from this node's cluster. Such
     /// a server is refused until this node has [rejoined](crate::node::membership::rejoin).
     fn on_inbound(&mut self, inbound: Inbound) {
-        if self.ports.membership.note_if_recovered(inbound.visitor()) {
+        if self.ports.membership.note_if_recovered(inbound.connecting_server()) {
             return self.add_inbound(inbound);
         }
         let free = match self.is_lone_bootstrap_node() {
@@ -467,7 +472,7 @@ impl Driver {
     /// Starts to read a connection from another server, unless that server has a different cluster id. The
     /// Raft thread reads the socket itself, so that no other thread has to wake it.
     fn add_inbound(&mut self, inbound: Inbound) {
-        if let Some(reason) = self.ports.membership.refusal(inbound.visitor()) {
+        if let Some(reason) = self.ports.membership.refusal(inbound.connecting_server()) {
             return self.report_refusal(&inbound.peer, reason);
         }
         self.ports.peers.record_contact(inbound.peer.id);
@@ -519,12 +524,13 @@ impl Driver {
     /// If that makes servers reachable again, an election may start without waiting for the election timeout.
     fn on_admissions(&mut self) -> Result<(), ReplicaFault> {
         let decisions = self.ports.membership.admissions.decisions().clone();
-        if let Participation::Cloned(reason) = decisions.standing {
+        if let Participation::Cloned(reason) = decisions.participation {
             self.ports.membership.set_leader(None);
             return Err(ReplicaFault(reason));
         }
         self.ports.peers.introduce(self.ports.membership.own(), decisions.record.as_ref());
-        let was_held = std::mem::replace(&mut self.is_on_hold, decisions.standing == Participation::OnHold);
+        let was_held =
+            std::mem::replace(&mut self.is_on_hold, decisions.participation == Participation::OnHold);
         if was_held && !self.is_on_hold {
             self.ports.membership.set_arrived();
         }

@@ -4,7 +4,7 @@
 //! connection is handed to [`Receivers`], which reads it in a task on the Raft thread, so that no other
 //! thread has to wake the Raft thread for each message.
 //!
-//! A single bad message can do lasting damage. For example, an invalid log entry would be stored, and would
+//! A single bad message can do permanent damage. For example, an invalid log entry would be stored, and would
 //! then make every later start of this node fail. So this module checks each sender and each message first.
 //! The checks protect against mistakes, such as a misconfigured server of another cluster. Only TLS or a
 //! firewall protects against attackers, because without TLS servers do not authenticate each other.
@@ -71,7 +71,7 @@ pub struct Inbound {
 
 impl Inbound {
     /// Returns the id, address and cluster id that the server has sent.
-    pub fn visitor(&self) -> ConnectingServer<'_> {
+    pub fn connecting_server(&self) -> ConnectingServer<'_> {
         ConnectingServer { server: &self.peer, record: self.record.as_ref() }
     }
 }
@@ -303,13 +303,13 @@ struct InboundTask {
 /// [`Receivers::next`], until the connection closes.
 async fn receive_all(inbound: Inbound, connection: InboundTask) {
     let Inbound { peer, record, stream, received, spools } = inbound;
-    let visitor = ConnectingServer { server: &peer, record: record.as_ref() };
+    let connecting = ConnectingServer { server: &peer, record: record.as_ref() };
     let InboundTask { number, membership, large, snapshots, received_by, closing } = connection;
     let spools: Arc<dyn SpoolSource> =
         Arc::new(ConnectionSpools { spools, from: peer.id, received_by: received_by.clone() });
     let ending = Arc::new(Notify::new());
     let receiving = async {
-        if !membership.await_admission(visitor).await {
+        if !membership.await_admission(connecting).await {
             return Ok(ReceiveEnd::Closed);
         }
         let stream = stream.attach()?;
@@ -338,7 +338,7 @@ async fn receive_all(inbound: Inbound, connection: InboundTask) {
         Ok::<_, std::io::Error>(receive(&stream, received, &spools, check, hold, arriving, deliver).await)
     };
     let ended = tokio::select! {
-        why = membership.await_refusal(visitor) => ReceiveEnd::Refused(why),
+        why = membership.await_refusal(connecting) => ReceiveEnd::Refused(why),
         ended = receiving => ended.unwrap_or_else(ReceiveEnd::from),
         _ = closing => ReceiveEnd::Closed,
         () = ending.notified() => ReceiveEnd::Refused("a more important message needs its place".into()),

@@ -41,20 +41,20 @@ pub enum RepairState {
 
 struct DamagedFileRecord {
     text: String,
-    fate: RepairState,
-    /// Time at which `fate` was last set.
+    repair_state: RepairState,
+    /// Time at which `repair_state` was last set.
     since: Instant,
 }
 
 impl DamageHistory {
     /// Records a damaged file, which `text` describes.
-    pub fn note(&self, text: String, fate: RepairState) {
+    pub fn note(&self, text: String, repair_state: RepairState) {
         let mut findings = self.findings.lock();
-        findings.retain(|finding| finding.fate != RepairState::Unwritten || finding.text != text);
+        findings.retain(|finding| finding.repair_state != RepairState::Unwritten || finding.text != text);
         if findings.len() == FINDINGS_MAX {
             findings.pop_front();
         }
-        findings.push_back(DamagedFileRecord { text, fate, since: Instant::now() });
+        findings.push_back(DamagedFileRecord { text, repair_state, since: Instant::now() });
     }
 
     /// Marks all findings in the state [`RepairState::Waiting`] as replaced. Returns whether there were any.
@@ -68,10 +68,11 @@ impl DamageHistory {
         self.replace(RepairState::Missing);
     }
 
-    fn replace(&self, fate: RepairState) -> bool {
+    fn replace(&self, repair_state: RepairState) -> bool {
         let mut has_any = false;
-        for finding in self.findings.lock().iter_mut().filter(|finding| finding.fate == fate) {
-            finding.fate = RepairState::Replaced;
+        for finding in self.findings.lock().iter_mut().filter(|finding| finding.repair_state == repair_state)
+        {
+            finding.repair_state = RepairState::Replaced;
             finding.since = Instant::now();
             has_any = true;
         }
@@ -90,17 +91,21 @@ impl DamageHistory {
 
     /// Returns how many of the files in the latest [summary](DamageHistory::summary) are not replaced.
     pub fn unreplaced(&self) -> usize {
-        self.findings.lock().iter().filter(|finding| finding.fate != RepairState::Replaced).count()
+        self.findings.lock().iter().filter(|finding| finding.repair_state != RepairState::Replaced).count()
     }
 
     /// Drops the expired findings, and returns the number of remaining files with a description of one of
     /// them. The description is of the latest file that is not replaced, or else of the latest file.
     pub fn summary(&self) -> (usize, Option<String>) {
         let mut findings = self.findings.lock();
-        findings
-            .retain(|finding| finding.fate == RepairState::Waiting || finding.since.elapsed() < REPORTED_FOR);
-        let last = findings.iter().rfind(|finding| finding.fate != RepairState::Replaced).or(findings.back());
-        let describe = |DamagedFileRecord { text, fate, .. }: &DamagedFileRecord| match fate {
+        findings.retain(|finding| {
+            finding.repair_state == RepairState::Waiting || finding.since.elapsed() < REPORTED_FOR
+        });
+        let last = findings
+            .iter()
+            .rfind(|finding| finding.repair_state != RepairState::Replaced)
+            .or(findings.back());
+        let describe = |DamagedFileRecord { text, repair_state, .. }: &DamagedFileRecord| match repair_state {
             RepairState::Waiting | RepairState::Unwritten => format!("not replaced yet: {text}"),
             RepairState::Replaced => format!("replaced: {text}"),
             RepairState::Missing | RepairState::Lost => describe_lost_file(text),

@@ -58,8 +58,9 @@ pub async fn watch_domains(shared: NodeHandles, checker: HealthChecker, is_wante
     loop {
         let role = shared.membership.role_of(shared.membership.own_id());
         // A voter that was demoted while it was down still has its old role in its log. Such a node polls for
-        // the leader as spares do, and so has a sighting of the cluster.
-        let is_spare = role.is_none_or(|role| role == RaftRole::Spare) || shared.records.sighting().is_some();
+        // the leader as spares do, and so has the result of a poll.
+        let is_spare =
+            role.is_none_or(|role| role == RaftRole::Spare) || shared.records.polled_cluster().is_some();
         if is_spare || !is_wanted() {
             shared.records.failure_domains.lock().clear();
         } else if let Ok(checked) = checker.poll(&shared.membership.servers()).await {

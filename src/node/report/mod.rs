@@ -96,7 +96,7 @@ pub struct NodeRecords {
     /// Meter of the phase of loading that runs outside the Raft thread, if there is one.
     meter: Mutex<Weak<progress::ByteMeter>>,
     view: Mutex<Arc<RaftView>>,
-    sighting: Mutex<Option<Arc<PolledCluster>>>,
+    polled_cluster: Mutex<Option<Arc<PolledCluster>>>,
     leaving_since: Mutex<Option<Instant>>,
 }
 
@@ -147,13 +147,13 @@ impl NodeRecords {
 
     /// Returns the leader and the servers that this server has found by polling. Returns `None` unless this
     /// server is a spare.
-    pub fn sighting(&self) -> Option<Arc<PolledCluster>> {
-        self.sighting.lock().clone()
+    pub fn polled_cluster(&self) -> Option<Arc<PolledCluster>> {
+        self.polled_cluster.lock().clone()
     }
 
     /// Stores the result of a spare's latest poll.
-    pub fn set_sighting(&self, sighting: Option<PolledCluster>) {
-        *self.sighting.lock() = sighting.map(Arc::new);
+    pub fn set_polled_cluster(&self, polled_cluster: Option<PolledCluster>) {
+        *self.polled_cluster.lock() = polled_cluster.map(Arc::new);
     }
 
     /// Records that this server is about to stop. The server then refuses health checks, so that it is not

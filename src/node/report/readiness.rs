@@ -20,17 +20,17 @@ impl NodeRecords {
     /// Returns why this server is not ready, or `None` if it is ready. The caller must check separately
     /// whether the node has halted.
     pub fn why_not_ready(&self) -> Option<String> {
-        let sighting = self.sighting();
+        let polled_cluster = self.polled_cluster();
         match self.loading() {
-            Some(progress) if sighting.is_none() => Some(format!("{LOADING_PREFIX}{progress}")),
-            _ => obstacle(&self.view(), sighting.as_deref(), Time(clock_ms())),
+            Some(progress) if polled_cluster.is_none() => Some(format!("{LOADING_PREFIX}{progress}")),
+            _ => obstacle(&self.view(), polled_cluster.as_deref(), Time(clock_ms())),
         }
     }
 }
 
-fn obstacle(view: &RaftView, sighting: Option<&PolledCluster>, now: Time) -> Option<String> {
+fn obstacle(view: &RaftView, polled_cluster: Option<&PolledCluster>, now: Time) -> Option<String> {
     // A spare has no data that could be stale. It only needs to know a leader to which it can send clients.
-    if let Some(PolledCluster { leader, at, .. }) = sighting {
+    if let Some(PolledCluster { leader, at, .. }) = polled_cluster {
         let is_led = leader.is_some() && now.0.saturating_sub(at.0) <= READY_SILENCE_MS;
         return (!is_led).then(|| "this server is a spare and finds no leader".into());
     }
@@ -112,11 +112,11 @@ mod tests {
         let view = RaftView::default();
         let at = Time(100_000);
         let leader = Some(crate::raft::PeerIdentity { id: ServerId(2), address: "b".into() });
-        let mut sighting = PolledCluster { leader, servers: Vec::new(), at };
-        assert_eq!(obstacle(&view, Some(&sighting), at), None);
-        assert!(obstacle(&view, Some(&sighting), Time(at.0 + READY_SILENCE_MS + 1)).is_some());
-        sighting.leader = None;
-        assert!(obstacle(&view, Some(&sighting), at).is_some());
+        let mut polled_cluster = PolledCluster { leader, servers: Vec::new(), at };
+        assert_eq!(obstacle(&view, Some(&polled_cluster), at), None);
+        assert!(obstacle(&view, Some(&polled_cluster), Time(at.0 + READY_SILENCE_MS + 1)).is_some());
+        polled_cluster.leader = None;
+        assert!(obstacle(&view, Some(&polled_cluster), at).is_some());
     }
 
     #[test]

@@ -308,8 +308,8 @@ fn id_cell(id: ServerId) -> TableCell {
 /// Returns the servers of the cluster and their leader. A spare receives no log, so it uses the result of
 /// polling the other servers.
 fn cluster(sources: &ReportSources) -> (Vec<ConfiguredServer>, Option<PeerIdentity>) {
-    match sources.records.sighting() {
-        Some(sighting) => (sighting.servers.clone(), sighting.leader.clone()),
+    match sources.records.polled_cluster() {
+        Some(polled_cluster) => (polled_cluster.servers.clone(), polled_cluster.leader.clone()),
         None => (sources.membership.servers(), sources.membership.known_leader()),
     }
 }
@@ -351,10 +351,11 @@ fn status(sources: &ReportSources) -> Vec<TableCell> {
     let leader_id = leader.as_ref().map(|leader| leader.id);
     let fault = sources.fence.reason();
     let facts = Facts { view: &view, fault: fault.clone(), now: Time(clock_ms()) };
-    let LeaderExplanation { belief, asked, answers, heard, waits_for } = match sources.records.sighting() {
-        Some(_) if fault.is_none() => LeaderExplanation::of_spare(),
-        _ => facts.explain(),
-    };
+    let LeaderExplanation { belief, asked, answers, heard, waits_for } =
+        match sources.records.polled_cluster() {
+            Some(_) if fault.is_none() => LeaderExplanation::of_spare(),
+            _ => facts.explain(),
+        };
     let (ids, ids_after) = sources.registry.ids().extent();
     let commits = &sources.page_commits;
     let record = sources.membership.record();

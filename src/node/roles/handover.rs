@@ -102,7 +102,7 @@ impl Handover {
         let Ok(_guard) = self.running.try_lock() else {
             return Err("a handover is already running".into());
         };
-        if self.shared.membership.admissions.decisions().standing != Participation::Cleared {
+        if self.shared.membership.admissions.decisions().participation != Participation::Cleared {
             // This node may be a clone. The leadership and the role would then belong to its original, and
             // must not be given away.
             return Ok(());

@@ -70,9 +70,9 @@ impl Random {
         first + self.below(last + 1 - first)
     }
 
-    fn torn(&mut self, len: usize) -> Fate {
+    fn torn(&mut self, len: usize) -> ChangeOutcome {
         let at = self.below(len as u64 + 1) as usize;
-        Fate::Torn { at, is_head: self.below(2) == 0, zeros: self.below(2) == 0 }
+        ChangeOutcome::Torn { at, is_head: self.below(2) == 0, zeros: self.below(2) == 0 }
     }
 }
 
@@ -151,7 +151,7 @@ impl SimulatedInode {
         let synced = |durable: &Arc<Vec<u8>>| {
             let mut content = durable.to_vec();
             for change in &self.pending {
-                apply(&mut content, change, Fate::Kept);
+                apply(&mut content, change, ChangeOutcome::Kept);
             }
             content
         };
@@ -159,7 +159,7 @@ impl SimulatedInode {
     }
 
     fn change(&mut self, change: PendingFileChange) {
-        apply(Arc::make_mut(&mut self.now), &change, Fate::Kept);
+        apply(Arc::make_mut(&mut self.now), &change, ChangeOutcome::Kept);
         self.pending.push(change);
     }
 
@@ -219,14 +219,14 @@ impl SimulatedInode {
         let others: Vec<PendingFileChange> = others;
         let durable = Arc::make_mut(&mut self.durable);
         for change in &others {
-            apply(durable, change, Fate::Kept);
+            apply(durable, change, ChangeOutcome::Kept);
         }
     }
 }
 
 /// The outcome of one pending change in a power failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum Fate {
+pub(in crate::store) enum ChangeOutcome {
     Lost,
     Kept,
     /// Only the new bytes before the position `at` survive if `is_head` is set, and otherwise only those from
@@ -239,19 +239,19 @@ pub(in crate::store) enum Fate {
     },
 }
 
-fn apply(content: &mut Vec<u8>, change: &PendingFileChange, fate: Fate) {
-    match (change, fate) {
-        (_, Fate::Lost) => {}
+fn apply(content: &mut Vec<u8>, change: &PendingFileChange, outcome: ChangeOutcome) {
+    match (change, outcome) {
+        (_, ChangeOutcome::Lost) => {}
         // In a debug build, this is faster than `resize`.
         (PendingFileChange::Grow(size), _) => {
             content.extend_from_slice(&vec![0; size.saturating_sub(content.len())])
         }
         (PendingFileChange::Cut(size), _) => content.truncate(*size),
-        (PendingFileChange::Bytes { offset, bytes }, fate) => {
+        (PendingFileChange::Bytes { offset, bytes }, outcome) => {
             for (position, byte) in bytes.iter().enumerate() {
                 let Some(place) = content.get_mut(offset + position) else { break };
-                match fate {
-                    Fate::Torn { at, is_head, zeros } if (position < at) != is_head => {
+                match outcome {
+                    ChangeOutcome::Torn { at, is_head, zeros } if (position < at) != is_head => {
                         if zeros {
                             *place = 0;
                         }
@@ -319,26 +319,26 @@ impl Model {
         self.units().into_iter().map(len).collect()
     }
 
-    /// Returns the crashes that a test should try, each as the fates of all pending changes.
+    /// Returns the crashes that a test should try, each as the outcomes of all pending changes.
     ///
     /// The list has the crashes in which nothing survives and in which everything survives. For each change,
     /// it has a crash in which only that change survives, one in which only that change is lost, and one in
     /// which that change is torn. A few random subsets follow. If `is_brief` is set, the crashes for single
     /// changes are left out.
-    pub(in crate::store) fn crashes(&self, random: &mut Random, is_brief: bool) -> Vec<Vec<Fate>> {
+    pub(in crate::store) fn crashes(&self, random: &mut Random, is_brief: bool) -> Vec<Vec<ChangeOutcome>> {
         let writes = self.writes();
         let count = writes.len();
-        let lost = vec![Fate::Lost; count];
-        let kept = vec![Fate::Kept; count];
+        let lost = vec![ChangeOutcome::Lost; count];
+        let kept = vec![ChangeOutcome::Kept; count];
         let mut all = vec![lost.clone(), kept.clone()];
         for at in if is_brief { 0..0 } else { 0..count } {
-            let mut one = |all_others: &[Fate], fate| {
-                let mut fates = all_others.to_vec();
-                fates[at] = fate;
-                all.push(fates);
+            let mut one = |all_others: &[ChangeOutcome], outcome| {
+                let mut outcomes = all_others.to_vec();
+                outcomes[at] = outcome;
+                all.push(outcomes);
             };
-            one(&lost, Fate::Kept);
-            one(&kept, Fate::Lost);
+            one(&lost, ChangeOutcome::Kept);
+            one(&kept, ChangeOutcome::Lost);
             if let Some(len) = writes[at] {
                 one(&kept, random.torn(len));
             }
@@ -348,26 +348,29 @@ impl Model {
         all
     }
 
-    /// Returns a crash in which each pending change gets a random fate.
-    pub(in crate::store) fn any_crash(&self, random: &mut Random) -> Vec<Fate> {
-        let fate = |write: Option<usize>| match random.below(5) {
-            0 | 1 => Fate::Lost,
-            2 | 3 => Fate::Kept,
+    /// Returns a crash in which each pending change gets a random outcome.
+    pub(in crate::store) fn any_crash(&self, random: &mut Random) -> Vec<ChangeOutcome> {
+        let outcome = |write: Option<usize>| match random.below(5) {
+            0 | 1 => ChangeOutcome::Lost,
+            2 | 3 => ChangeOutcome::Kept,
             _ => random.torn(write.unwrap_or(0)),
         };
-        self.writes().into_iter().map(fate).collect()
+        self.writes().into_iter().map(outcome).collect()
     }
 
-    /// Returns the files that a restart finds after a crash in which the pending changes have these `fates`.
-    pub(in crate::store) fn after_crash(&self, fates: &[Fate]) -> Files {
+    /// Returns the files that a restart finds after a crash in which the pending changes have these
+    /// `outcomes`.
+    pub(in crate::store) fn after_crash(&self, outcomes: &[ChangeOutcome]) -> Files {
         let mut names = self.durable.clone();
         let mut contents: BTreeMap<usize, Vec<u8>> = BTreeMap::new();
         let mut lost: BTreeSet<&String> = BTreeSet::new();
-        for (unit, fate) in self.units().into_iter().zip(fates) {
+        for (unit, outcome) in self.units().into_iter().zip(outcomes) {
             match unit {
                 Unit::Name(at) => {
                     let change = &self.pending[at];
-                    if *fate == Fate::Lost || change.names().iter().any(|name| lost.contains(name)) {
+                    if *outcome == ChangeOutcome::Lost
+                        || change.names().iter().any(|name| lost.contains(name))
+                    {
                         lost.extend(change.names());
                     } else {
                         change.apply(&mut names);
@@ -376,7 +379,7 @@ impl Model {
                 Unit::File(file, at) => {
                     let inode = &self.inodes[file];
                     let content = contents.entry(file).or_insert_with(|| inode.durable.to_vec());
-                    apply(content, &inode.pending[at], *fate);
+                    apply(content, &inode.pending[at], *outcome);
                 }
             }
         }
@@ -390,11 +393,11 @@ impl Model {
 
     /// Returns the files that a restart finds after a crash in which no pending change survives.
     pub(in crate::store) fn at_worst(&self) -> Files {
-        self.after_crash(&vec![Fate::Lost; self.units().len()])
+        self.after_crash(&vec![ChangeOutcome::Lost; self.units().len()])
     }
 
-    /// Lists the pending changes with their `fates`, for the message of a failed test.
-    pub(in crate::store) fn describe(&self, fates: &[Fate]) -> String {
+    /// Lists the pending changes with their `outcomes`, for the message of a failed test.
+    pub(in crate::store) fn describe(&self, outcomes: &[ChangeOutcome]) -> String {
         let name_of = |file| self.now.iter().find(|(_, now)| **now == file).map_or("?", |(name, _)| name);
         let what = |unit| match unit {
             Unit::Name(at) => self.pending[at].describe(),
@@ -406,8 +409,8 @@ impl Model {
                 PendingFileChange::Cut(size) => format!("cut {} to {size}", name_of(file)),
             },
         };
-        let line = |(unit, fate): (Unit, &Fate)| format!("  {}: {fate:?}\n", what(unit));
-        self.units().into_iter().zip(fates).map(line).collect()
+        let line = |(unit, outcome): (Unit, &ChangeOutcome)| format!("  {}: {outcome:?}\n", what(unit));
+        self.units().into_iter().zip(outcomes).map(line).collect()
     }
 
     fn inode(&mut self, name: &str) -> io::Result<usize> {

@@ -545,8 +545,8 @@ impl Search {
             let model = if self.random.below(3) == 0 {
                 point.model.clone()
             } else {
-                let fates = point.model.any_crash(&mut self.random);
-                Model::new(&point.model.after_crash(&fates))
+                let outcomes = point.model.any_crash(&mut self.random);
+                Model::new(&point.model.after_crash(&outcomes))
             };
             let before = point.operation.clone();
             let second = self.live(model, point.expected, 1).map_err(|e| format!("{e}\n{before}"))?;
@@ -573,8 +573,8 @@ impl Search {
 
     fn explore(&mut self, point: &Point, is_brief: bool) -> Result<(), String> {
         self.points += 1;
-        for fates in point.model.crashes(&mut self.random, is_brief) {
-            let files = point.model.after_crash(&fates);
+        for outcomes in point.model.crashes(&mut self.random, is_brief) {
+            let files = point.model.after_crash(&outcomes);
             if !self.seen.insert(digest(&files, &point.expected)) {
                 continue;
             }
@@ -588,7 +588,7 @@ impl Search {
                 format!(
                     "before {}:\n{}{}\nfound: {reason}",
                     point.operation,
-                    point.model.describe(&fates),
+                    point.model.describe(&outcomes),
                     names.join(", ")
                 )
             })?;

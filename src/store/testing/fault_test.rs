@@ -70,9 +70,9 @@ fn check_crashes(
     random: &mut Random,
 ) -> Result<usize, String> {
     let crashes = model.crashes(random, true);
-    for fates in &crashes {
-        let found = load(&model.after_crash(fates), dir).and_then(|loaded| expected.check(&loaded));
-        found.map_err(|reason| format!("after a crash with\n{}{reason}", model.describe(fates)))?;
+    for outcomes in &crashes {
+        let found = load(&model.after_crash(outcomes), dir).and_then(|loaded| expected.check(&loaded));
+        found.map_err(|reason| format!("after a crash with\n{}{reason}", model.describe(outcomes)))?;
     }
     Ok(crashes.len())
 }
@@ -82,7 +82,7 @@ pub(super) fn grown(seed: u64, dir: &Path) -> Files {
     let outcome = life(seed, dir, &Files::new(), None);
     assert_eq!(outcome.error, None);
     let model = outcome.fs.model();
-    model.after_crash(&vec![Fate::Kept; model.writes().len()])
+    model.after_crash(&vec![ChangeOutcome::Kept; model.writes().len()])
 }
 
 /// Whether an error text contains the file, or at least the directory, and the reason.

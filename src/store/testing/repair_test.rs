@@ -62,17 +62,17 @@ fn explore(before: &Files, dir: &Path, damage: &str) -> (usize, usize) {
     let mut count = 0;
     let points = points.lock();
     for (operation, model) in &*points {
-        for fates in model.crashes(&mut random, false) {
+        for outcomes in model.crashes(&mut random, false) {
             count += 1;
-            let context = format!("{damage}, before {operation}:\n{}", model.describe(&fates));
-            let found = model.after_crash(&fates);
+            let context = format!("{damage}, before {operation}:\n{}", model.describe(&outcomes));
+            let found = model.after_crash(&outcomes);
             assert_kept(before, &found, &context);
             let fs = CrashFs::new(Model::new(&found));
             let again = plan_repair(&fs, dir).unwrap_or_else(|e| panic!("{context}: {e}"));
             assert_eq!(again.last_index, last, "{context}");
             again.run().unwrap();
             let model = fs.model();
-            let repaired = model.after_crash(&vec![Fate::Lost; model.writes().len()]);
+            let repaired = model.after_crash(&vec![ChangeOutcome::Lost; model.writes().len()]);
             assert_kept(before, &repaired, &context);
             let after = CrashFs::new(Model::new(&repaired));
             let left = plan_repair(&after, dir).unwrap();

@@ -125,7 +125,7 @@ impl Node {
         };
         node.step(now, Input::Start(start));
         if node.former_address().is_some() {
-            node.decisions.standing = Participation::OnHold;
+            node.decisions.participation = Participation::OnHold;
         }
         node
     }
@@ -150,7 +150,7 @@ impl Node {
         NodeIdentity {
             own: self.own.clone(),
             term: self.core.status().term,
-            is_cleared: self.decisions.standing == Participation::Cleared,
+            is_cleared: self.decisions.participation == Participation::Cleared,
             leads: self.leads(),
             hears_leader: self.leads() || is_heard,
             cluster: self.configuration().clone(),

@@ -126,14 +126,16 @@ impl World {
             of.decisions.seen_outside_at = None;
         }
         match former.map(|former| round.check_self(&former, &list)) {
-            Some(SelfCheck::Original(address)) => of.decisions.standing = Participation::Cloned(address),
+            Some(SelfCheck::Original(address)) => of.decisions.participation = Participation::Cloned(address),
             Some(SelfCheck::Doubt(_)) => of.doubted_at = self.now,
             Some(SelfCheck::Outside(address)) => {
                 of.doubted_at = self.now;
                 of.decisions.seen_outside_at = Some(address);
             }
             Some(SelfCheck::Alone) if self.now < of.doubted_at + GRACE_MS => {}
-            Some(SelfCheck::Alone | SelfCheck::Reached) => of.decisions.standing = Participation::Cleared,
+            Some(SelfCheck::Alone | SelfCheck::Reached) => {
+                of.decisions.participation = Participation::Cleared
+            }
             None => {}
         }
         for (server, has_connection) in std::mem::take(&mut of.claims) {
@@ -164,7 +166,7 @@ impl World {
         addresses.extend(of.claims.iter().map(|(server, _)| server.address.clone()));
         addresses.extend(of.decisions.moved().map(|moved| moved.server.address.clone()));
         addresses.extend(list.iter().cloned());
-        if of.former_address().is_some() && of.decisions.standing == Participation::Cleared {
+        if of.former_address().is_some() && of.decisions.participation == Participation::Cleared {
             for (_, other) in self.nodes.iter_mut().filter(|(address, _)| addresses.contains(*address)) {
                 note_sighting(other, &of.own);
             }

@@ -185,7 +185,7 @@ impl World {
     fn run_node(&mut self, address: &str) -> Checked {
         let mut node = self.nodes.remove(address).unwrap();
         let is_due = node.core.deadline().is_some_and(|deadline| deadline <= Time(self.now));
-        if is_due && node.decisions.standing == Participation::Cleared {
+        if is_due && node.decisions.participation == Participation::Cleared {
             node.step(self.now, Input::Tick);
         }
         let has_settled = self.random.permille(500) && self.advance_id_round(&mut node);
@@ -194,7 +194,7 @@ impl World {
         }
         self.send(&mut node);
         self.check(&node)?;
-        let has_stopped = matches!(node.decisions.standing, Participation::Cloned(_));
+        let has_stopped = matches!(node.decisions.participation, Participation::Cloned(_));
         self.nodes.insert(address.into(), node);
         if has_stopped || has_settled && self.random.permille(self.ambush_permille) {
             self.crash(address, 4000);
@@ -210,7 +210,7 @@ impl World {
                 return Err(format!("cluster {cluster} has two ids: {first} and {}", record.lineage.id));
             }
         }
-        match (node.kind, &node.decisions.standing) {
+        match (node.kind, &node.decisions.participation) {
             (Kind::Copy, Participation::Cleared) => Err(format!("a copy has moved into cluster {cluster}")),
             (Kind::Member, Participation::Cloned(at)) if cluster != FORMER => {
                 Err(format!("{:?} of cluster {cluster} takes the node at {at} for its original", node.own))

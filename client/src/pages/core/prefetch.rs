@@ -143,9 +143,9 @@ mod tests {
 
     #[test]
     fn many_lookups_and_a_scan_in_either_direction_fetch_each_page_about_once_in_few_requests() {
-        let habits: [(Vec<u32>, _); 3] =
+        let access_patterns: [(Vec<u32>, _); 3] =
             [(scattered(5000).collect(), 350), ((1..=SIZE).collect(), 50), ((1..=SIZE).rev().collect(), 210)];
-        for (reads, requests_max) in habits {
+        for (reads, requests_max) in access_patterns {
             let (requests, pages) = cost(reads, usize::MAX, Duration::ZERO);
             assert!(requests <= requests_max && pages <= SIZE as usize * 11 / 10, "{requests} {pages}");
         }

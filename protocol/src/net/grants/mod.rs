@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_lasting_change_of_its_own_rights_ends_a_connection() {
+    fn only_a_permanent_change_of_its_own_rights_ends_a_connection() {
         let (_directory, path, grants) = with_file("a=dump\nb=dump");
         let grants = grants.unwrap();
         grants.give("c", Access::Dump.into());

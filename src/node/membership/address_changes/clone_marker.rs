@@ -67,7 +67,7 @@ pub fn check(directory: &Path, address: &str) -> Result<(), String> {
 
 /// Durably records the `address` at which a waiting node has seen its cluster, or removes the record if
 /// `address` is `None`. Blocks on the disk.
-pub fn store_sighting(directory: &Path, address: Option<&str>) {
+pub fn store_seen_outside_at(directory: &Path, address: Option<&str>) {
     match address {
         Some(address) => write_mark(directory, WAITING_CLONE_MARK, address),
         // A failed removal is harmless: a later start then waits until the recorded address can be reached.
@@ -75,9 +75,9 @@ pub fn store_sighting(directory: &Path, address: Option<&str>) {
     }
 }
 
-/// Returns the address that [`store_sighting`] has recorded, or `None` if there is no record. Fails if the
-/// record cannot be read. Blocks on the disk.
-pub fn read_sighting(directory: &Path) -> Result<Option<String>, String> {
+/// Returns the address that [`store_seen_outside_at`] has recorded, or `None` if there is no record. Fails if
+/// the record cannot be read. Blocks on the disk.
+pub fn read_seen_outside_at(directory: &Path) -> Result<Option<String>, String> {
     Ok(read_mark(directory, WAITING_CLONE_MARK)?.map(|text| text.trim_end().into()))
 }
 

@@ -117,7 +117,7 @@ pub async fn check_before_start(
     let is_original = |other: &NodeIdentity| {
         let are_alone = other.own.address == former
             && are_same_sole_server(node.cluster.ids_and_addresses(), other.cluster.ids_and_addresses());
-        let is_alone_there = other.own.id == own.id && node.kinship(other).is_same_or(|| are_alone);
+        let is_alone_there = other.own.id == own.id && node.compare_clusters(other).is_same_or(|| are_alone);
         other.is_cleared && (other.is_server(own.id, node) || is_alone_there)
     };
     let list = look_up(connect, list).await;
@@ -144,7 +144,7 @@ pub async fn check_before_start(
         _ if list.iter().any(is_unclear) => Ok(()),
         _ => match round.runs_outside(&list) {
             Some(address) => {
-                clone_marker::store_sighting(directory, Some(address));
+                clone_marker::store_seen_outside_at(directory, Some(address));
                 Err(outside(directory, address))
             }
             None => Ok(()),
@@ -241,8 +241,8 @@ impl AddressChangeTask {
             learned: BTreeSet::new(),
             warned: BTreeSet::new(),
         };
-        self.recall_sighting(&mut progress).await;
-        while !matches!(admissions.decisions().standing, Participation::Cloned(_)) {
+        self.restore_seen_outside_at(&mut progress).await;
+        while !matches!(admissions.decisions().participation, Participation::Cloned(_)) {
             let former = self.shared.membership.former_addresses();
             let has_moved = !former.is_empty() && former != progress.settled;
             let leads =
@@ -251,7 +251,7 @@ impl AddressChangeTask {
             let claims = admissions.claims();
             if !has_moved && !has_unrecorded && claims.is_empty() {
                 admissions.clear();
-                self.set_sighting(None).await;
+                self.set_seen_outside_at(None).await;
                 tokio::select! {
                     () = admissions.claimed() => {}
                     () = changes.next() => {}
@@ -270,9 +270,10 @@ impl AddressChangeTask {
     }
 
     /// Restores the address at which an earlier process saw this node's cluster running outside its list.
-    async fn recall_sighting(&self, progress: &mut AddressChangeState) {
+    async fn restore_seen_outside_at(&self, progress: &mut AddressChangeState) {
         let directory = self.directory.clone();
-        let stored = tokio::task::spawn_blocking(move || clone_marker::read_sighting(&directory)).await;
+        let stored =
+            tokio::task::spawn_blocking(move || clone_marker::read_seen_outside_at(&directory)).await;
         let address = match stored.unwrap_or_else(|error| Err(error.to_string())) {
             Ok(None) => return,
             Ok(Some(address)) => {
@@ -289,14 +290,14 @@ impl AddressChangeTask {
     }
 
     /// Changes [`Decisions::seen_outside_at`], first on disk and then in memory.
-    async fn set_sighting(&self, address: Option<String>) {
+    async fn set_seen_outside_at(&self, address: Option<String>) {
         let admissions = &self.shared.membership.admissions;
         if admissions.decisions().seen_outside_at == address {
             return;
         }
         let directory = self.directory.clone();
         let stored = address.clone();
-        let store = move || clone_marker::store_sighting(&directory, stored.as_deref());
+        let store = move || clone_marker::store_seen_outside_at(&directory, stored.as_deref());
         // The call fails only while the node stops.
         let _ = tokio::task::spawn_blocking(store).await;
         admissions.decide(|decisions| decisions.seen_outside_at = address);
@@ -314,7 +315,7 @@ impl AddressChangeTask {
         let mut addresses = Vec::new();
         for admission in &self.shared.membership.admissions.decisions().admitted {
             let new = &admission.server.address;
-            match (admission.ground, &admission.listed) {
+            match (admission.reason, &admission.listed) {
                 (AdmissionReason::AddressChanged, _) => addresses.push(new.clone()),
                 (AdmissionReason::Alias, Some(old)) if may_replace(old, new) => addresses.push(new.clone()),
                 _ => {}
@@ -343,7 +344,7 @@ impl AddressChangeTask {
             addresses
                 .extend(look_up(&self.shared.connect, &named.others).await.into_iter().chain(listed.clone()));
         }
-        let announces = !former.is_empty() && admissions.decisions().standing == Participation::Cleared;
+        let announces = !former.is_empty() && admissions.decisions().participation == Participation::Cleared;
         let answers = probe_all(&self.shared.connect, addresses, announces.then(|| self.own())).await;
         let node = self.shared.identity();
         let configuration = self.shared.membership.configuration();
@@ -353,10 +354,10 @@ impl AddressChangeTask {
         for other in round.nodes().filter(|other| round.is_related(other) && other.own.id != node.own.id) {
             let named = other.cluster.servers.iter().map(|server| server.address.clone());
             progress.learned.extend(named.take(REMEMBERED_MAX.saturating_sub(progress.learned.len())));
-            self.shared.membership.note_sighting(other.own.clone());
+            self.shared.membership.note_reported_address(other.own.clone());
         }
-        let has_twin = claims.iter().any(|claim| claim.server.id == node.own.id);
-        if has_twin || !former.is_empty() {
+        let has_duplicate = claims.iter().any(|claim| claim.server.id == node.own.id);
+        if has_duplicate || !former.is_empty() {
             self.check_self(&round, former, &listed, progress).await;
         }
         let mut moved = Vec::new();
@@ -405,7 +406,7 @@ impl AddressChangeTask {
         let admissions = &self.shared.membership.admissions;
         let own = self.own();
         if round.runs_outside(list).is_none() {
-            self.set_sighting(None).await;
+            self.set_seen_outside_at(None).await;
             admissions.decide(|decisions| decisions.may_be_outside = false);
         }
         match round.check_self(former.first().unwrap_or(&own.address), list) {
@@ -424,7 +425,7 @@ impl AddressChangeTask {
                 if !tracing::enabled!(tracing::Level::ERROR) {
                     trace::tell(&text);
                 }
-                admissions.decide(|decisions| decisions.standing = Participation::Cloned(text));
+                admissions.decide(|decisions| decisions.participation = Participation::Cloned(text));
             }
             _ if round.node.is_cleared => {}
             SelfCheck::Doubt(address) => {
@@ -434,7 +435,7 @@ impl AddressChangeTask {
             SelfCheck::Outside(address) => {
                 progress.doubted_at = Instant::now();
                 admissions.decide(|decisions| decisions.may_be_outside = true);
-                self.set_sighting(Some(address.clone())).await;
+                self.set_seen_outside_at(Some(address.clone())).await;
                 self.warn(outside(&self.directory, &address), progress);
             }
             SelfCheck::Alone => {
@@ -467,9 +468,9 @@ impl AddressChangeTask {
         }
         let problem = match round.judge(claim) {
             AddressVerdict::Accept(AdmissionReason::AddressChanged) => return Some(server.clone()),
-            AddressVerdict::Accept(ground) => {
+            AddressVerdict::Accept(reason) => {
                 admissions.remove_claim(server);
-                admissions.decide(|decisions| decisions.accept(server.clone(), ground, round.configuration));
+                admissions.decide(|decisions| decisions.accept(server.clone(), reason, round.configuration));
                 return None;
             }
             AddressVerdict::Pending => return None,

@@ -136,16 +136,18 @@ impl Round<'_> {
         {
             return SelfCheck::Reached;
         }
-        let twins = self.answers.keys().filter_map(|at| Some((at, self.server_at(own.id, at)?)));
+        let duplicates = self.answers.keys().filter_map(|at| Some((at, self.server_at(own.id, at)?)));
         // Another node with this server's id that knows no cluster counts as the original only if it runs at
         // the listed address.
-        let twins = twins.filter(|(at, twin)| twin.own != *own && (*at == listed || self.is_related(twin)));
+        let duplicates = duplicates
+            .filter(|(at, duplicate)| duplicate.own != *own && (*at == listed || self.is_related(duplicate)));
         let mut doubt = self.is_occupied(listed).then(|| listed.to_owned());
-        for (address, twin) in twins {
+        for (address, duplicate) in duplicates {
             // If this node already takes part, it may have acknowledged entries. It then yields only if the
             // other node hears a leader and this node does not.
-            let is_outdone = twin.hears_leader && !self.node.hears_leader && twin.term >= self.node.term;
-            if twin.is_cleared && (!self.node.is_cleared || is_outdone) {
+            let must_yield =
+                duplicate.hears_leader && !self.node.hears_leader && duplicate.term >= self.node.term;
+            if duplicate.is_cleared && (!self.node.is_cleared || must_yield) {
                 return SelfCheck::Original(address.clone());
             }
             doubt = Some(address.clone());
@@ -212,7 +214,7 @@ impl Round<'_> {
         // node hears no other leader.
         let is_recalled = new.leads && new.lists(&self.node.own) && !self.node.hears_leader;
         match old {
-            _ if self.node.kinship(new) == ClusterMatch::Different => AddressVerdict::Foreign,
+            _ if self.node.compare_clusters(new) == ClusterMatch::Different => AddressVerdict::Foreign,
             None if new.cluster.servers.is_empty() => AddressVerdict::Accept(AdmissionReason::Unverified),
             _ if !self.is_related(new) && !is_recalled => AddressVerdict::Foreign,
             // Two clusters that have grown from clones of one directory have the same cluster id, so compare
@@ -233,8 +235,9 @@ impl Round<'_> {
     fn is_left_out(&self, stranger: &NodeIdentity) -> bool {
         let settled = IdRecord::settled(self.node.record.as_ref());
         let is_before_id = settled.is_some_and(|record| stranger.term.0 < record.term);
-        let lacks_id =
-            settled.is_some() && stranger.knows_ids && self.node.kinship(stranger) != ClusterMatch::Same;
+        let lacks_id = settled.is_some()
+            && stranger.knows_ids
+            && self.node.compare_clusters(stranger) != ClusterMatch::Same;
         // A recovery by version 0.1.0 keeps the cluster id, and can be recognised only by the jump of the
         // term.
         let is_before_recovery = self.node.term.0.saturating_sub(stranger.term.0) > FORCED_TERM_STEP / 2;
@@ -245,7 +248,7 @@ impl Round<'_> {
     /// Decides about a member of this cluster that has identified itself as `new` at a new address, and not
     /// at its `old` address.
     fn judge_member(&self, new: &NodeIdentity, old: &str) -> AddressVerdict {
-        let is_twin = |other: &NodeIdentity| other.own.id == new.own.id && other.own != new.own;
+        let is_duplicate = |other: &NodeIdentity| other.own.id == new.own.id && other.own != new.own;
         if new.leads && new.term >= self.node.term {
             // The server was elected at its new address, so a majority has already accepted that address.
             AddressVerdict::Accept(AdmissionReason::AddressChanged)
@@ -253,7 +256,7 @@ impl Round<'_> {
             AddressVerdict::Occupied
         } else if !new.is_cleared
             || self.node.hears_leader && !self.node.leads
-            || self.nodes().any(|other| is_twin(other) && other.is_cleared && self.is_related(other))
+            || self.nodes().any(|other| is_duplicate(other) && other.is_cleared && self.is_related(other))
         {
             AddressVerdict::Pending
         } else if self.may_hide_majority() {
@@ -304,7 +307,7 @@ impl Round<'_> {
             old.is_some_and(|old| may_replace(&old.address, &server.address))
                 && self.answers_at(server, &server.address)
         };
-        let earlier = self.decisions.admitted.iter().filter(|admission| match admission.ground {
+        let earlier = self.decisions.admitted.iter().filter(|admission| match admission.reason {
             AdmissionReason::AddressChanged => true,
             AdmissionReason::Alias => is_new_name(&admission.server),
             AdmissionReason::Unverified => false,

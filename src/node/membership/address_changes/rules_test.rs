@@ -138,8 +138,8 @@ fn a_node_at_a_new_address_yields_to_its_original_and_to_no_other_node() {
     assert_eq!(check(held(1, "new:1"), ProbeResult::Node(held(1, "a:1"))), doubt);
     assert_eq!(check(held(1, "new:1"), ProbeResult::Node(held(1, "new:1"))), SelfCheck::Reached);
     assert_eq!(check(held(1, "new:1"), ProbeResult::Node(node(2, "a:1"))), SelfCheck::Alone);
-    let founder = NodeIdentity { cluster: voters(&["a:1"]), ..leader(1, "a:1") };
-    assert_eq!(check(held(1, "new:1"), ProbeResult::Node(founder)), SelfCheck::Alone);
+    let bootstrap_node = NodeIdentity { cluster: voters(&["a:1"]), ..leader(1, "a:1") };
+    assert_eq!(check(held(1, "new:1"), ProbeResult::Node(bootstrap_node)), SelfCheck::Alone);
     // It may have acknowledged entries that the other one lacks.
     assert_eq!(check(node(1, "new:1"), ProbeResult::Node(node(1, "a:1"))), doubt);
     assert_eq!(check(node(1, "new:1"), ProbeResult::Node(leader(1, "a:1"))), original);

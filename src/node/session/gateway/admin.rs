@@ -83,7 +83,7 @@ impl GatewaySession {
                 if server.id != ServerId(0) {
                     membership.note_id_news();
                 }
-                membership.note_sighting(server);
+                membership.note_reported_address(server);
                 let vfs = self.gateway.resources.registry.vfs();
                 let room_pages = vfs.transaction_limits().room_pages(vfs.page_store().is_on_disk());
                 NodeIdentity::of(membership, &self.gateway.records).encode(&mut self.out, room_pages);
