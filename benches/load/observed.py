@@ -18,6 +18,7 @@ import time
 
 from cluster import PATIENCE_S, Client, Work
 from network import Loopback
+from suspension import suspend
 
 PROGRAM, DIRECTORY, ROUNDS, SECONDS = sys.argv[1:]
 TURN_S = 0.05
@@ -66,7 +67,7 @@ def measure():
             for waiting, working in itertools.cycle([(first, second), (second, first)]):
                 if first.poll() is not None and second.poll() is not None:
                     break
-                waiting.send_signal(signal.SIGSTOP)
+                suspend(waiting)
                 working.send_signal(signal.SIGCONT)
                 time.sleep(TURN_S)
             watcher.finish()

@@ -29,6 +29,7 @@ from measurement import (
     rows_script,
 )
 from network import Loopback
+from suspension import suspend
 
 # As in workloads.c. The small database fits into SQLite's own cache. The large one has 22 MB, and needs that
 # of the process.
@@ -44,7 +45,7 @@ def measure(job: Job, beside: Sequence[Job] = (), stops_one: bool = False) -> di
         load = stack.enter_context(job.started(SECONDS))
         if stops_one:
             time.sleep(SECONDS / 3)
-            others[0].send_signal(signal.SIGSTOP)
+            suspend(others[0])
         result = result_of(load)
         for other in others:
             other.send_signal(signal.SIGCONT)

@@ -9,7 +9,6 @@ import contextlib
 import functools
 import json
 import os
-import signal
 import subprocess
 import tempfile
 import time
@@ -21,6 +20,7 @@ from typing import Any
 from cluster import LIBRARIES, Client, Cluster, Refused, wait_for  # type: ignore[import-not-found, import-untyped, unused-ignore]
 from harness.served import ServedCluster  # type: ignore[import-not-found, import-untyped, unused-ignore]
 from network import Loopback  # type: ignore[import-not-found, import-untyped, unused-ignore]
+from suspension import suspend  # type: ignore[import-not-found, import-untyped, unused-ignore]
 from table import ETCD, C
 
 # A follower of etcd passes a request on to the stopped leader, so the client must give it up.
@@ -108,6 +108,6 @@ def vanished(library: str, directory: str) -> float:
             time.sleep(1)
             wait_for("a write", lambda: has_written(leader))
             begin = time.monotonic()
-            leader[0].send_signal(signal.SIGSTOP)
+            suspend(leader[0])
             wait_for("a write with another leader", lambda: any(map(has_written, others)))
             return (time.monotonic() - begin) * 1000

@@ -9,7 +9,8 @@ import time
 
 import pytest
 
-from cluster import PATIENCE_S, suspend, wait_for
+from cluster import PATIENCE_S, wait_for
+from suspension import suspend
 
 LONG_LOG = ["--snapshot-threshold", 100000, "--snapshot-trailing", 100000]
 # A node passes over at most 200 MB in the second for which a backup lets it wait.

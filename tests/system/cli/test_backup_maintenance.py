@@ -11,17 +11,21 @@ import pytest
 from cluster import PATIENCE_S, wait_for
 from harness.backups import DUMP, with_certificates
 from harness.manual import blocks
+from suspension import suspend
 
 NAMES = ["a b", "format", "shop"]
-# The node is stopped at the moment at which a copy gets its name, just before the notice of it.
-STOP_NODE_AT_RENAME = r"""
+# Holds a backup at the moment at which a copy gets its name, just before the backup reports the copy, until the
+# test has stopped the node.
+WAIT_AT_RENAME = r"""
 #include <fcntl.h>
-#include <signal.h>
 #include <stdio.h>
-#include <stdlib.h>
+#include <unistd.h>
 
 int rename(const char *from, const char *to) {
-    kill(atoi(getenv("NODE_PID")), SIGSTOP);
+    close(creat("renaming", 0644));
+    while (access("node-stopped", F_OK) != 0) {
+        usleep(1000);
+    }
     return renameat(AT_FDCWD, from, AT_FDCWD, to);
 }
 """
@@ -157,10 +161,13 @@ def test_a_backup_is_reported_to_a_leader_that_stalls(launch, dqlite, run, stage
     node = launch()
     servers = ["-s", node.address]
     dqlite(*servers, "shop", "CREATE TABLE t (v)")
-    (work / "stop.c").write_text(STOP_NODE_AT_RENAME)
-    run("cc", "-shared", "-fPIC", "-o", work / "stop.so", work / "stop.c")
-    settings = {"LD_PRELOAD": work / "stop.so", "NODE_PID": node.process.pid}
+    (work / "wait.c").write_text(WAIT_AT_RENAME)
+    run("cc", "-shared", "-fPIC", "-o", work / "wait.so", work / "wait.c")
+    settings = {"LD_PRELOAD": work / "wait.so"}
     backup = run.start(stage.program, "backup", *servers, *DUMP, "shop", "copy.db", cwd=work, env=settings)
+    wait_for("the renaming of the copy", (work / "renaming").exists)
+    suspend(node.process)
+    (work / "node-stopped").touch()
     wait_for("the copy", (work / "copy.db").exists)
     with pytest.raises(subprocess.TimeoutExpired):
         backup.wait(4)

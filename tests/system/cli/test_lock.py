@@ -17,6 +17,7 @@ from cluster import PATIENCE_S, wait_for
 from harness import PATIENCE
 from harness.manual import blocks
 from instances import Instance, frozen, send
+from suspension import suspend_all
 
 LOCK_DATABASE = "app.lock_7f3a9c1e"
 LOST = 75
@@ -74,7 +75,10 @@ def test_the_program_ends_before_its_successor_starts(serve, contend, accident):
     # The timeout of the holder counts.
     waiter = contend(cluster.servers).await_output("waiting")
     whom = {"group": -holder.process.pid, "guard": holder.guard()}.get(accident[:5], holder.process.pid)
-    os.kill(whom, signal.SIGKILL if accident.endswith("killed") else signal.SIGSTOP)
+    if accident.endswith("killed"):
+        os.kill(whom, signal.SIGKILL)
+    else:
+        suspend_all([whom])
     if accident == "guard-stopped":
         with frozen([cluster.members[0].process.pid]):
             assert holder.process.wait(PATIENCE_S) == LOST

@@ -19,6 +19,7 @@ from harness import PATIENCE
 from harness.manual import blocks
 from harness.processes import descendants
 from instances import command_line, send
+from suspension import suspend_all
 
 PAGE = "docs/one-instance.md"
 JUPYTERHUB, PROXY = "jupyterhub==6.1.1", "configurable-http-proxy@5.3.0"
@@ -165,7 +166,7 @@ def test_a_user_stays_logged_in_through_the_drill(installed, serve, mount_host, 
 
     def cut_power(machine):
         processes = machine.processes()
-        send(processes, signal.SIGSTOP)
+        suspend_all(processes)
         machine.mount.kill()
         send(processes, signal.SIGKILL)
 

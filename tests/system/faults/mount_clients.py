@@ -24,6 +24,7 @@ from workloads import LEADERSHIP_LOST, LOOK
 from cluster import BUSY, LIBRARIES, OURS, Refused, Work, wait_for
 from mounts import Mount
 from pools import Pool
+from suspension import suspend_all
 
 MOUNTS = int(os.environ.get("CHAOS_MOUNTS", "0"))
 # The second one has room for two pages.
@@ -228,7 +229,7 @@ class MountClients:
                 pid = random.choice([*program.mount.workers(), program.pool.process.pid])
                 # A worker that has just been replaced ends by itself.
                 with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGSTOP)
+                    suspend_all([pid])
                     time.sleep(random.uniform(0, 0.5))
                     os.kill(pid, signal.SIGCONT)
                 self.reached("mounts: paused")

@@ -17,6 +17,7 @@ import time
 from workloads import BUSY_SNAPSHOT, FULL, LEADERSHIP_LOST, LOOK, NO_MEMORY, WHOLE_S
 
 from cluster import BUSY, BUSY_RECOVERY, LIBRARIES, OURS, Refused, Work
+from suspension import suspend_group
 
 # Debian's Python can load extensions.
 PYTHON = "/usr/bin/python3"
@@ -55,6 +56,12 @@ class PageClient:
             if self.process is not None:
                 self.is_killed |= number == signal.SIGKILL
                 os.killpg(self.process.pid, number)
+
+    def suspend(self):
+        """Stops the process and its children."""
+        with self.lock:
+            if self.process is not None:
+                suspend_group(self.process.pid)
 
     def end(self):
         self.signal(signal.SIGKILL)
@@ -160,7 +167,7 @@ class PageClients:
                 self.reached("pages: killed")
                 continue
             # Mostly for longer than a lease.
-            client.signal(signal.SIGSTOP)
+            client.suspend()
             time.sleep(random.uniform(0, 0.5))
             client.signal(signal.SIGCONT)
             self.reached("pages: stopped")

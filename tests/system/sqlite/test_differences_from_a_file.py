@@ -1,6 +1,5 @@
 """Answers in which a link, a mount or a SQL client could differ from a file, beside new databases and leaders."""
 
-import signal
 import sys
 import textwrap
 import time
@@ -8,6 +7,7 @@ import time
 import pytest
 
 from cluster import BUSY, PATIENCE_S, Work, wait_for
+from harness import SUPPORT
 from harness.mounting import SIDECAR
 
 PRELUDE = """
@@ -137,9 +137,11 @@ def test_a_handled_signal_ends_no_pause_in_a_sidecar(mount_host, cluster_of, wor
     cluster = cluster_of(1)
     mount = mount_host.mount(cluster.servers, f"--timeout={PATIENCE_S}s", "-p", "lease=0", user=SIDECAR)
     code = f"""
+        sys.path.append("{SUPPORT}")
+        from suspension import suspend_all
         db = connect("{mount.db}/app", 0)
         db.executescript("BEGIN; {VALUE}")
-        os.kill({cluster.members[0].process.pid}, {int(signal.SIGSTOP)})
+        suspend_all([{cluster.members[0].process.pid}])
         signal.signal(signal.SIGALRM, lambda *_: None)
         signal.setitimer(signal.ITIMER_REAL, 0.1, 0.1)
         open("{work}/begun", "w").close()

@@ -10,7 +10,8 @@ from contextlib import closing
 
 import pytest
 
-from cluster import suspend, wait_for
+from cluster import wait_for
+from suspension import suspend
 
 ROWS = """CREATE TABLE t (a, b); CREATE INDEX i ON t (a); PRAGMA user_version = 7;
     WITH n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 100)

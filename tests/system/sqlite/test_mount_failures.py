@@ -8,6 +8,7 @@ import pytest
 from cluster import BUSY, PATIENCE, PATIENCE_S, Refused, Work, wait_for
 from harness.mounting import SIDECAR
 from mounts import REFUSED_COMMIT, UNKNOWN_COMMIT, WAITING_COMMIT
+from suspension import suspend
 
 IOERR, PROTOCOL, IOERR_WRITE = 10, 15, 778
 VALUE = "SELECT a FROM t"
@@ -190,7 +191,7 @@ def test_a_commit_waits_for_its_outcome_and_only_a_fatal_signal_ends_the_wait(mo
         mount.await_line(f'{WAITING_COMMIT}database "{name}"')
     # These use up the one interrupt that the kernel sends for a request.
     for pool in mount_host.pools:
-        pool.process.send_signal(signal.SIGSTOP)
+        suspend(pool.process)
         time.sleep(0.7)
         pool.process.send_signal(signal.SIGCONT)
     mount_host.pools[1].kill()

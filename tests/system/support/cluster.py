@@ -1,8 +1,6 @@
 """Clusters of processes for the scenarios of this directory: a small client of the protocol, nodes that run
 c-tests/member.c with our library or Debian's, and bounded waits."""
 
-import contextlib
-import glob
 import hashlib
 import os
 import pathlib
@@ -17,6 +15,7 @@ import threading
 import time
 
 from network import Loopback
+from suspension import suspend
 
 PATIENCE = int(os.environ.get("CHECK_PATIENCE") or 1)
 PATIENCE_S = 30 * PATIENCE
@@ -510,30 +509,6 @@ def wait_for(what, condition, seconds=PATIENCE_S, pause_s=0.01):
         if time.monotonic() > end:
             raise AssertionError(f"waited {seconds} s for " + (what() if callable(what) else what))
         time.sleep(pause_s)
-
-
-def await_suspended(pid):
-    """Waits until a process that was sent SIGSTOP can do no more work, or has ended.
-
-    The kernel gives the signal to one thread, and stops the other threads only when that thread is scheduled. On a
-    busy machine, the other threads of a node can commit a transaction in between. As soon as one thread is stopped,
-    the kernel has interrupted all of them. A process with a single thread needs no wait.
-    """
-
-    def is_suspended():
-        states = []
-        for path in glob.glob(f"/proc/{pid}/task/*/stat"):
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-                states.append(pathlib.Path(path).read_bytes().rpartition(b") ")[2][:1])
-        return len(states) <= 1 or b"T" in states
-
-    wait_for(f"process {pid} to stop", is_suspended, pause_s=0.001)
-
-
-def suspend(process):
-    """Stops a `subprocess.Popen` with SIGSTOP, and returns when the signal has taken effect."""
-    process.send_signal(signal.SIGSTOP)
-    await_suspended(process.pid)
 
 
 class Session:

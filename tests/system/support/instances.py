@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 from cluster import wait_for
+from suspension import suspend_all
 
 # It leaves a daemon behind. Both append their name and the time to a file until they are killed.
 BEATING = """
@@ -82,8 +83,9 @@ def send(pids, number):
 
 @contextlib.contextmanager
 def frozen(pids):
-    send(pids, signal.SIGSTOP)
+    """The processes are stopped while the block runs."""
     try:
+        suspend_all(pids)
         yield
     finally:
         send(reversed(pids), signal.SIGCONT)

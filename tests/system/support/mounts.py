@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from cluster import PATIENCE_S, await_suspended, wait_for
+from cluster import PATIENCE_S, wait_for
+from suspension import suspend, suspend_all
 
 AS_ROOT = [] if os.geteuid() == 0 else ["--user", "--map-root-user"]
 UNSHARE = ["unshare", *AS_ROOT, "--mount", "--propagation", "private"]
@@ -107,7 +108,7 @@ class Mount:
 
     def kill(self) -> None:
         """Kills supervisor and worker before either notices, and leaves a dead mount behind."""
-        self.process.send_signal(signal.SIGSTOP)
+        suspend(self.process)
         self.signal_workers(signal.SIGKILL)
         self.kill_supervisor()
         wait_for("the end of the worker", lambda: self.signal_workers(signal.SIGKILL) or not self.workers())
@@ -135,9 +136,7 @@ class Mount:
         assert status == 0, f"the mount has ended with {status}, see {self.log}"
 
     def pause(self) -> None:
-        self.signal_workers(signal.SIGSTOP)
-        for pid in self.workers():
-            await_suspended(pid)
+        suspend_all(self.workers())
 
     def resume(self) -> None:
         self.signal_workers(signal.SIGCONT)

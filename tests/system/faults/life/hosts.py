@@ -12,6 +12,7 @@ from machine import must, program_of
 from cluster import OURS, wait_for
 from instances import send
 from mounts import Mount
+from suspension import suspend_all
 
 APPLICATION = Path(__file__).with_name("application.py")
 # Starts its arguments again whenever they end, as `Restart=always` does.
@@ -90,7 +91,7 @@ class Host:
 
     def kill(self):
         """Ends all its processes before any of them notices."""
-        send(self.processes(), signal.SIGSTOP)
+        suspend_all(self.processes())
         wait_for(
             f"the end of {self.name}", lambda: send(self.processes(), signal.SIGKILL) or not self.processes()
         )

@@ -13,6 +13,7 @@ from machine import Machine, dqlite, program_of
 
 from cluster import BUSY, NOT_LEADER, OURS, PATIENCE_S, VOTER, C, Client, Refused, wait_for, word
 from network import CLIENTS, LOST, Switch, both_ways
+from suspension import suspend_all
 
 DISK_MB = 400
 # Followers have the small disk, and the first node the larger one.
@@ -101,8 +102,7 @@ class World:
         self.write("one", [(1, 10)])
         victims = self.dispensable_zone(source)
         # The nodes stop at the same moment, so that none can replace another.
-        for victim in victims:
-            victim.process.send_signal(signal.SIGSTOP)
+        suspend_all(victim.process.pid for victim in victims)
         for victim in victims:
             victim.kill()
         self.verify()

@@ -18,14 +18,13 @@ import pytest
 
 from harness.processes import descendants
 from harness.rules import log_of
+from suspension import GONE, STOPPED, await_stop, is_suspended, thread_states
 
 # Longer than the election timeout of a failover test, and well below that of all others.
 PAUSE_MAX_S = 1.0
 GAP_MAX_S = 3.0
 # Names of a thread that each node of our library has, and of c-tests/member.c, which may have the C library.
 NODE_THREADS = {"dqlite/raft", "member"}
-# A process may end at any moment.
-GONE = (FileNotFoundError, ProcessLookupError)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -57,16 +56,29 @@ def is_running_node(pid: int) -> bool:
     return False
 
 
+def is_stop_pending(pid: int) -> bool:
+    return bool(int(status(pid, "ShdPnd"), 16) >> (signal.SIGSTOP - 1) & 1)
+
+
+def has_stopped_or_continued(pid: int) -> bool:
+    """Whether our SIGSTOP has taken effect, or a SIGCONT of the test has cancelled it."""
+    is_pending = is_stop_pending(pid)
+    states = thread_states(pid)
+    return is_suspended(states) or not (is_pending or STOPPED in states.values())
+
+
 def pause(pid: int, seconds: float, ended: threading.Event) -> None:
     with contextlib.suppress(*GONE):
+        # `suspend_all` can leave a signal pending, which would look like a pause by the test.
         os.kill(pid, signal.SIGSTOP)
-        ended.wait(seconds)
-        # If the test has paused the node too, that signal is still pending, and the node must stay stopped.
-        # The state comes first: until the node stops, the pending signal may be ours.
-        is_stopped = status(pid, "State") == "T"
-        is_pending = int(status(pid, "ShdPnd"), 16) >> (signal.SIGSTOP - 1) & 1
-        if not (is_stopped and is_pending):
-            os.kill(pid, signal.SIGCONT)
+        try:
+            await_stop(pid, lambda: ended.is_set() or has_stopped_or_continued(pid))
+            ended.wait(seconds)
+        finally:
+            # If the test has paused the node too, that signal is still pending, and the node must stay stopped.
+            # The state comes first: until the node stops, the pending signal may be ours.
+            if not (status(pid, "State") == STOPPED and is_stop_pending(pid)):
+                os.kill(pid, signal.SIGCONT)
 
 
 def pause_nodes(numbers: random.Random, spared: Collection[int], ended: threading.Event, log: Path) -> None:

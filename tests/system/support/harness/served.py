@@ -8,8 +8,9 @@ import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from cluster import PATIENCE_S, VOTER, Client, Cluster, Refused, suspend, tls_context, wait_for, word
+from cluster import PATIENCE_S, VOTER, Client, Cluster, Refused, tls_context, wait_for, word
 from network import Loopback, Switch
+from suspension import suspend
 
 
 def without_our_preloading() -> dict[str, str]:
