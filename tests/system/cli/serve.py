@@ -12,6 +12,7 @@ import threading
 
 from cluster import PATIENCE_S, STEADY_MS, wait_for
 from network import Loopback
+from logs import whole_lines
 
 PROGRAM, DIRECTORY, CERTIFICATE = sys.argv[1:]
 TLS = ["-c", f"{CERTIFICATE}.crt", "-k", f"{CERTIFICATE}.key"] if CERTIFICATE else []
@@ -160,13 +161,13 @@ def strangers_are_refused_and_the_log_says_why(services):
         return
     directory, address = os.path.dirname(CERTIFICATE), services[0].address
     with open(f"{services[0].directory}.log", "rb") as log:
-        log.seek(0, os.SEEK_END)
         for name, reason in [
             (None, "it does not encrypt"),
             ("next", "its certificate does not belong to this cluster"),
             ("expired", "its certificate has expired"),
             ("client", "no name in its certificate has rights here"),
         ]:
+            since = log.seek(0, os.SEEK_END)
             options = []
             if name:
                 # These clients trust the node.
@@ -180,7 +181,7 @@ def strangers_are_refused_and_the_log_says_why(services):
             done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S)
             assert done.returncode != 0, done
             # The node writes its line after it has refused the client.
-            is_logged = lambda: any("refused a connection" in line and reason in line for line in map(bytes.decode, log))
+            is_logged = lambda: any("refused a connection" in line and reason in line for line in whole_lines(log.name, since).splitlines())
             wait_for(f"{reason!r} in the log after {done}", is_logged)
 
 

@@ -10,6 +10,7 @@ import time
 import pytest
 
 from cluster import PATIENCE_S, wait_for
+from logs import whole_lines
 from suspension import suspend
 
 LONG_LOG = ["--snapshot-threshold", 100000, "--snapshot-trailing", 100000]
@@ -50,7 +51,7 @@ def test_a_deletion_ends_the_backup_although_terms_are_short(serve, run, stage, 
     with open(log, "w") as file:
         command = ["backup", "-s", cluster.servers, "app", "--continuous", work / "backup"]
         run.start(stage.program, *command, stdout=file, stderr=file)
-    wait_for("the copy", lambda: "copy of index" in log.read_text())
+    wait_for("the copy", lambda: "copy of index" in whole_lines(log))
     first = cluster.leader()
     leaders = itertools.cycle(sorted(cluster.members, key=lambda member: member is first))
 
@@ -60,7 +61,7 @@ def test_a_deletion_ends_the_backup_although_terms_are_short(serve, run, stage, 
         for _ in range(15):
             cluster.exec("CREATE TABLE t (v); DROP TABLE t", "other")
             time.sleep(0.1)
-        return "The database is deleted" in log.read_text()
+        return "The database is deleted" in whole_lines(log)
 
     cluster.exec("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT", "app")
     # The first leader sends the deletion.

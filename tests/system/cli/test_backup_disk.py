@@ -11,6 +11,7 @@ import pytest
 
 from cluster import PATIENCE_S, wait_for
 from harness.backups import DUMP, with_certificates
+from logs import whole_lines
 
 # Kills the backup before a copy that has taken the space of changes gets its name.
 CRASH_AT_NEW_BASE = """
@@ -67,7 +68,7 @@ class Commands:
             process.wait(PATIENCE_S)
 
     def events(self):
-        return [json.loads(line).get("event") for line in self.log.read_text().split("\n")[:-1]]
+        return [json.loads(line).get("event") for line in whole_lines(self.log).splitlines()]
 
     def copies(self):
         return sorted(self.place.glob("copy-*.lz4"))
@@ -99,7 +100,7 @@ def test_continuous_backup_on_a_full_disk(work, stage, node):
     # All states are to be kept, so the command can only say what would help.
     with commands.backup() as process:
         assert process.wait(PATIENCE_S) == 1
-    assert "shorter --keep" in commands.log.read_text() and commands.copies() == copies
+    assert "shorter --keep" in whole_lines(commands.log) and commands.copies() == copies
 
     # The newest copy is damaged, so the one before it must stay.
     os.truncate(copies[-1], copies[-1].stat().st_size - 1)
@@ -139,7 +140,7 @@ def test_a_shorter_keep_frees_the_changes_after_the_only_copy(work, stage, node,
         fill(disk)
         commands.sql(change)
         assert process.wait(PATIENCE_S) == 1
-    assert "shorter --keep" in commands.log.read_text()
+    assert "shorter --keep" in whole_lines(commands.log)
     with commands.backup("--keep", "1s"):
         wait_for("the pruning", lambda: "pruned" in commands.events())
         wait_for("the last change", lambda: commands.newest() == 6)
@@ -161,7 +162,7 @@ def test_a_full_disk_is_recognised_while_a_large_transaction_is_received(work, s
         # The backup receives a transaction of this size into a temporary file beside its other files.
         commands.sql("CREATE TABLE b AS SELECT zeroblob(8000000)")
         assert process.wait(PATIENCE_S) == 1
-    log = commands.log.read_text()
+    log = whole_lines(commands.log)
     assert "cannot spool" in log and "shorter --keep" in log, log
 
 

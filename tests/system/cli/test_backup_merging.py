@@ -10,6 +10,7 @@ import pytest
 
 from cluster import PATIENCE_S, wait_for
 from harness import BUILD
+from logs import whole_lines
 
 # The interval between base backups also limits the window of a merge and its grace period.
 QUICK = "--copy-every=2s"
@@ -42,7 +43,7 @@ class Scene:
         assert process.wait(PATIENCE_S) == -signal.SIGTERM
 
     def events(self):
-        return [json.loads(line)["event"] for line in self.log.read_text().split("\n")[:-1]]
+        return [json.loads(line)["event"] for line in whole_lines(self.log).splitlines()]
 
     def folder(self):
         return "/app" if self.what == "--all" else ""

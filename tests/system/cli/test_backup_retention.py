@@ -6,6 +6,7 @@ import pytest
 
 from cluster import PATIENCE_S, wait_for
 from harness.backups import start_bucket
+from logs import whole_lines
 
 DAY_MS = 86_400_000
 SHIFTED_CLOCK = r"""
@@ -49,10 +50,10 @@ def backup(request, launch, dqlite, run, stage, work, monkeypatch):
             with log.open("w") as file:
                 arguments = *command, "--continuous", self.place + folder
                 process = run.start(*arguments, cwd=work, env=env, stdout=file, stderr=file)
-            wait_for("a base backup", lambda: "copy of index" in log.read_text())
+            wait_for("a base backup", lambda: "copy of index" in whole_lines(log))
             process.terminate()
             process.wait(PATIENCE_S)
-            return log.read_text()
+            return whole_lines(log)
 
         def listed(self):
             return json.loads(dqlite("backup", "list", self.place, "--json"))["databases"][0]

@@ -16,6 +16,7 @@ import pytest
 from cluster import PATIENCE_S, wait_for
 from harness.mounting import SIDECAR
 from instances import frozen
+from logs import whole_lines
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 LONG = pytest.mark.long
@@ -105,7 +106,7 @@ class Site:
         assert self.authors() == ["early", "new"]
 
     def explanations(self, program):
-        return self.mount.logged() if self.mount else program.log.read_text()
+        return self.mount.logged() if self.mount else whole_lines(program.log)
 
 
 @pytest.fixture
@@ -133,7 +134,7 @@ def test_a_process_that_cannot_find_a_token_is_warned_only_if_there_is_a_lock(si
         program = Program(site, *start, *WITHOUT_TOKEN, *HIDEPID)
         assert program.do(BECOME_WORKER) is None
         assert program.insert(path, "first") is None and program.insert(path, "second") is None
-        assert ["is not fenced" in line for line in program.log.read_text().splitlines()] == [True] * warnings
+        assert ["is not fenced" in line for line in whole_lines(program.log).splitlines()] == [True] * warnings
 
 
 @LONG
@@ -186,7 +187,7 @@ def test_only_the_holder_removes_the_database(site, way):
 def test_a_sidecar_tells_the_new_connections_of_two_holders_apart(site):
     path = site.path("sidecar")
     old = Program(site, *site.lock())
-    assert "shareProcessNamespace" in old.log.read_text()
+    assert "shareProcessNamespace" in whole_lines(old.log)
     site.check_fenced(old, path)
     assert REASON in site.mount.logged() and "not fenced" not in site.mount.logged()
 
@@ -195,7 +196,7 @@ def test_a_sidecar_tells_the_new_connections_of_two_holders_apart(site):
 def test_a_sidecar_that_starts_after_the_program_fences(site):
     old = Program(site, *site.lock())
     path = site.path("sidecar")
-    wait_for("the announcement", lambda: "opened from here on" in old.log.read_text())
+    wait_for("the announcement", lambda: "opened from here on" in whole_lines(old.log))
     site.check_fenced(old, path)
 
 
@@ -284,7 +285,7 @@ def test_php_fpm_with_the_defaults_of_debian_is_fenced(builds, site, run, work, 
     shutil.chown(work / "page.php", "www-data")
     holder = run.start(*site.host.enter, *site.lock(), f"/usr/sbin/php-fpm{version}", "--nodaemonize")
     log = work / f"php/php{version}-fpm.log"
-    wait_for("php-fpm", lambda: log.exists() and "ready to handle connections" in log.read_text())
+    wait_for("php-fpm", lambda: log.exists() and "ready to handle connections" in whole_lines(log))
 
     def request(author):
         page = {"REQUEST_METHOD": "GET", "SCRIPT_FILENAME": "/run/page.php"}

@@ -17,6 +17,7 @@ from cluster import PATIENCE_S, wait_for
 from harness import PATIENCE
 from harness.manual import blocks
 from instances import Instance, frozen, send
+from logs import whole_lines
 from suspension import suspend_all
 
 LOCK_DATABASE = "app.lock_7f3a9c1e"
@@ -50,7 +51,7 @@ def test_the_holder_keeps_the_lock_through_restarts_and_hands_it_over_at_its_end
     cluster.exec("CREATE TABLE t (a)", "app")
     holder = contend(cluster.servers, timeout_s=20 * PATIENCE).await_running()
     waiter = contend(cluster.servers).await_output("waiting for the lock of app, held by")
-    assert f"(process {holder.process.pid})" in waiter.log.read_text()
+    assert f"(process {holder.process.pid})" in whole_lines(waiter.log)
     (lock,) = wait_for("a waiter", lambda: [lock for lock in locks(dqlite, cluster) if lock["waiters"]])
     assert (lock["database"], lock["holder"]["pid"]) == ("app", holder.process.pid)
     assert [each["pid"] for each in lock["waiters"]] == [waiter.process.pid]
@@ -82,7 +83,7 @@ def test_the_program_ends_before_its_successor_starts(serve, contend, accident):
     if accident == "guard-stopped":
         with frozen([cluster.members[0].process.pid]):
             assert holder.process.wait(PATIENCE_S) == LOST
-        assert "was not renewed in" in holder.log.read_text()
+        assert "was not renewed in" in whole_lines(holder.log)
     assert_in_turn(holder, waiter.await_running())
     holder.process.send_signal(signal.SIGCONT)
     assert holder.process.wait(PATIENCE_S) == (-signal.SIGKILL if accident in ("killed", "group-killed") else LOST)
@@ -201,7 +202,7 @@ def test_the_certificate_of_the_application_takes_its_own_lock_only(launch, cont
             instance.await_running()
         else:
             assert instance.process.wait(PATIENCE_S) == 1
-            assert "needs the right read-write" in instance.log.read_text()
+            assert "needs the right read-write" in whole_lines(instance.log)
 
 
 def test_a_lock_is_no_database_of_the_user(serve, contend, dqlite, run, stage, work):

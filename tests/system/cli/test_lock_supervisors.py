@@ -12,6 +12,7 @@ import pytest
 from cluster import PATIENCE_S, wait_for
 from harness.processes import descendants
 from instances import command_line, send
+from logs import whole_lines
 
 LOST = 75
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can play two users")
@@ -39,8 +40,8 @@ def start(run, work):
             process = run.start(*command, stdout=file, stderr=file, **options)
 
         def output(text):
-            wait_for(f"{text!r} in {log}", lambda: text in log.read_text())
-            return log.read_text()
+            wait_for(f"{text!r} in {log}", lambda: text in whole_lines(log))
+            return whole_lines(log)
 
         return process, output
 

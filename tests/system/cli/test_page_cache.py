@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from cluster import wait_for
+from logs import whole_lines
 
 MB = 1 << 20
 ROWS = "SELECT count(*), sum(unicode(hex(substr(v, -1)))) FROM t"
@@ -37,7 +38,7 @@ def state(cluster):
 
 
 def last_load(server):
-    return re.findall(r"loaded in \d+ ms: .*", server.log.read_text())[-1]
+    return re.findall(r"loaded in \d+ ms: .*", whole_lines(server.log))[-1]
 
 
 def has_used_cache(server):
@@ -130,7 +131,7 @@ def test_damaged_pages_are_written_again_from_the_snapshot_and_the_log(serve):
     node.start()
     overwrite(node.directory / "page-cache", 0, 4 * MB)
     assert state(cluster) == expected
-    assert "page-cache has lost" in node.log.read_text()
+    assert "page-cache has lost" in whole_lines(node.log)
 
 
 @pytest.mark.parametrize("snapshots", [[], ["--snapshot-threshold=4", "--snapshot-trailing=8"]], ids=len)
@@ -179,7 +180,7 @@ def test_a_slow_disk_costs_the_cache_but_does_not_fail_the_stop(serve, cc, work)
     (work / "slow").touch()
     node.stop()
     (work / "slow").unlink()
-    assert "the disk did not store the pages in time" in node.log.read_text()
+    assert "the disk did not store the pages in time" in whole_lines(node.log)
     node.start()
     assert not has_used_cache(node)
     assert state(cluster) == expected
@@ -198,7 +199,7 @@ def test_the_files_are_checked_soon_after_a_quick_start(serve):
     node.stop()
     node.start()
     overwrite(node.directory / "page-cache", MB)
-    wait_for("the repair of the page", lambda: "page-cache has lost 1 " in node.log.read_text(), 90)
+    wait_for("the repair of the page", lambda: "page-cache has lost 1 " in whole_lines(node.log), 90)
     node.restart()
     assert cluster.query(ROWS) == expected
 
@@ -223,4 +224,4 @@ def test_a_first_node_reports_its_start_without_a_quorum(serve, options):
         first.log.write_text("")
         first.start()
         wait_for("the report of the start", first.was_ready)
-        assert "stop no other node" in first.log.read_text()
+        assert "stop no other node" in whole_lines(first.log)

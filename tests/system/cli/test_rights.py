@@ -9,6 +9,8 @@ from contextlib import closing
 
 import pytest
 
+from logs import whole_lines
+
 CLUSTER = ["-c", "cluster.crt", "-k", "cluster.key"]
 SHOP = ["-c", "shop.crt", "-k", "shop.key"]
 
@@ -125,8 +127,8 @@ def test_a_node_says_whose_certificate_it_refuses_until_the_rights_file_allows_i
     log = start(servers[1], *CLUSTER)
     dqlite(*servers, *CLUSTER, "shop", "CREATE TABLE t(a)")
     assert "gives no rights" in dqlite(*servers, *SHOP, "--timeout=1", "shop", "SELECT 1", code=1)
-    wait_for("the warning", lambda: "(DNS names: dqlite, shop)" in log.read_text())
-    assert log.read_text().count("DNS names") == 1
+    wait_for("the warning", lambda: "(DNS names: dqlite, shop)" in whole_lines(log))
+    assert whole_lines(log).count("DNS names") == 1
     (work / "cluster.rights").write_text("shop = read-only\n")
     assert dqlite(*servers, *SHOP, "shop", "SELECT 1") == "1\n"
 
@@ -168,8 +170,8 @@ def test_status_fails_while_the_rights_of_the_nodes_differ(dqlite, start, work, 
     logs = [start(address, "-c", "cluster.crt", *options) for address in addresses[:2]]
     logs.append(start(addresses[2], "-c", own_copy(work, "own.crt"), *options, "--allow", "reports=dump"))
     # The shell waits only 10 s for its first contact with a leader.
-    wait_for("all nodes", lambda: all("is ready at" in log.read_text() for log in logs))
-    wait_for("a leader", lambda: all("leader 127." in log.read_text() for log in logs))
+    wait_for("all nodes", lambda: all("is ready at" in whole_lines(log) for log in logs))
+    wait_for("a leader", lambda: all("leader 127." in whole_lines(log) for log in logs))
     dqlite(*admin, "shop", "CREATE TABLE t(a)")
 
     def problems(code):
@@ -201,7 +203,7 @@ def test_status_names_a_file_that_no_node_has_and_a_revocation_without_effect(
     assert "rights" not in dqlite(*status)
     (work / "own.rights").write_text("shop = read-only\nsh* = none\n")
     assert "own.rights: line 2 has no effect" in dqlite(*status, code=1)
-    wait_for("the warning", lambda: "line 2 has no effect" in log.read_text())
+    wait_for("the warning", lambda: "line 2 has no effect" in whole_lines(log))
 
 
 def test_the_variable_of_allow_takes_several_names_with_several_databases(

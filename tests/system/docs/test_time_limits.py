@@ -6,6 +6,7 @@ import time
 import pytest
 
 from cluster import Client, Refused, tls_context, wait_for
+from logs import whole_lines
 
 pytestmark = [pytest.mark.long, pytest.mark.alone]
 
@@ -33,9 +34,9 @@ def test_a_backup_finds_a_database_within_two_seconds_and_archives_within_ten(
     with open(log, "w") as file:
         command = ["backup", "-s", cluster.servers, "--all", "--continuous", work / "all", "--json"]
         run.start(stage.program, *command, stdout=file)
-    wait_for("the first base backup", lambda: '"copied"' in log.read_text())
+    wait_for("the first base backup", lambda: '"copied"' in whole_lines(log))
     cluster.exec("CREATE TABLE t (a)", "new")
-    wait_for("the new database", lambda: '"database":"new"' in log.read_text(), 2)
+    wait_for("the new database", lambda: '"database":"new"' in whole_lines(log), 2)
 
     def last_index():
         listed = json.loads(dqlite("backup", "list", "all/old", "--json"))

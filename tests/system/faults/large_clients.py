@@ -24,6 +24,7 @@ from transactions import ABORTED, APPEND, DONE, READ, UNKNOWN
 from workloads import KEYS, WHOLE_S, Transactions
 
 from cluster import LIBRARIES, OURS, Client, Refused, Session, Work, wait_for
+from logs import whole_lines
 from mounts import Mount
 
 # Number of pages that have each list. The first is more than UNSTAGED_PAGES_MAX in src/config.rs. Nobody
@@ -166,7 +167,7 @@ class LargeClients:
             if steps and steps[0][:2] == (APPEND, LARGE_KEY):
                 counts[f"large transactions: {OUTCOMES[outcome]}"] += 1
                 counts[f"large transactions: committed by {name}"] += outcome == DONE
-        logs = "".join(Path(member.log).read_text(errors="replace") for member in self.cluster.members)
+        logs = "".join(whole_lines(member.log) for member in self.cluster.members)
         before = self.logged
         self.logged = Counter({name: len(re.findall(line, logs)) for name, line in EVENTS.items()})
         return counts + (self.logged - before)

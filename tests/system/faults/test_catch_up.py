@@ -7,6 +7,7 @@ import pytest
 
 from cluster import PATIENCE_S, Client, text, wait_for, word
 from harness.served import served_cluster
+from logs import whole_lines
 from network import Loopback
 
 CONNECT = 11
@@ -39,7 +40,7 @@ def content(cluster, databases):
 def difference(server):
     """Waits for a catch-up by difference. Returns the received pages, all pages, and the received bytes."""
     pattern = r"caught up by difference: received (\d+) of (\d+) pages in (\d+) bytes"
-    return map(int, wait_for("a difference", lambda: re.findall(pattern, server.log.read_text()))[-1])
+    return map(int, wait_for("a difference", lambda: re.findall(pattern, whole_lines(server.log)))[-1])
 
 
 def follower_with_all(cluster):

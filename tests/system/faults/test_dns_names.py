@@ -6,6 +6,7 @@ import pytest
 
 from cluster import wait_for
 from harness.served import ServedCluster
+from logs import whole_lines
 
 pytestmark = [pytest.mark.long, pytest.mark.inside("own_loopback"), pytest.mark.takes(15)]
 
@@ -35,7 +36,7 @@ def test_one_name_stands_for_all_servers(set_hosts, launch, work):
                 launch("--cluster", "all.test:9001", "--voters", "3", address=f"127.0.0.{host}:9001")
             )
         first = cluster.members[0]
-        wait_for("the unknown name", lambda: "all.test:9001 does not answer" in first.log.read_text())
+        wait_for("the unknown name", lambda: "all.test:9001 does not answer" in whole_lines(first.log))
         for count in 1, 2:
             set_hosts([(11 + number, "all.test") for number in range(count)])
             time.sleep(1)

@@ -10,6 +10,7 @@ import pytest
 
 from cluster import OURS, PATIENCE_S, C, Client, Refused, wait_for
 from harness.served import Server
+from logs import whole_lines
 
 LONG = pytest.mark.long
 
@@ -126,7 +127,7 @@ def test_a_copy_waits_while_its_original_is_paused_and_stays_out_when_that_resta
     copy = copy_of(original, free_address())
     copy.start()
     try:
-        wait_for("the warning", lambda: "cannot move" in copy.log.read_text())
+        wait_for("the warning", lambda: "cannot move" in whole_lines(copy.log))
         # Longer than the time after which a server moves.
         time.sleep(8)
         assert cluster.roles() == before

@@ -20,6 +20,7 @@ from pathlib import Path
 import pytest
 
 from cluster import PATIENCE_S, wait_for
+from logs import whole_lines
 from network import Switch, host
 
 FILES = Path(__file__).resolve().parents[3] / "packaging/containers"
@@ -131,7 +132,7 @@ class Container:
         os.kill(self.first_process(), number)
 
     def has_stopped_in_order(self):
-        return self.process.wait(self.grace_s) == 0 and "Stopp" in self.log.read_text()
+        return self.process.wait(self.grace_s) == 0 and "Stopp" in whole_lines(self.log)
 
 
 def compose(engine, yaml):
@@ -298,7 +299,7 @@ def test_their_commands_run_a_cluster(engine, yaml, read):
     # A node that waits for the others is not ready, and stops at once.
     engine.start(first)
     assert not wait_for("the program", lambda: first.first_process() and [first.is_ready()])[0]
-    wait_for("a line of the log", lambda: "wait" in first.log.read_text())
+    wait_for("a line of the log", lambda: "wait" in whole_lines(first.log))
     first.signal(signal.SIGTERM)
     assert first.has_stopped_in_order()
 

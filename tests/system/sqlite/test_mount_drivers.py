@@ -19,6 +19,7 @@ import pytest
 
 from cluster import PATIENCE_S, wait_for
 from harness import BUILD, CARGO, building, downloaded
+from logs import whole_lines
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(3600)]
 
@@ -86,10 +87,7 @@ class Program:
         return (self.folder / "errors").read_text()
 
     def read(self):
-        with open(self.folder / "output") as output:
-            output.seek(self.bytes_read)
-            lines = [line for line in output if line.endswith("\n")]
-        for line in lines:
+        for line in whole_lines(self.folder / "output", self.bytes_read).splitlines(keepends=True):
             self.bytes_read += len(line)
             event, client, *details = line.split()
             self.counts[event, client] += 1

@@ -8,6 +8,7 @@ import pytest
 
 from cluster import PATIENCE_S, wait_for
 from harness.mounting import SIDECAR
+from logs import whole_lines
 
 DATABASE = "app"
 LOST = 75
@@ -41,13 +42,13 @@ class Locked:
             self.process = run.start(*host.enter, *lock, *command, stdout=log, stderr=log)
 
     def await_output(self, text, count=1):
-        known = self.log.read_text().count(text)
-        wait_for(f"{text!r} in {self.log}", lambda: self.log.read_text().count(text) >= known + count)
+        known = whole_lines(self.log).count(text)
+        wait_for(f"{text!r} in {self.log}", lambda: whole_lines(self.log).count(text) >= known + count)
         return self
 
     def assert_ends(self, reason):
         assert self.process.wait(PATIENCE_S) == LOST
-        assert f"killed the program: {reason}" in self.log.read_text()
+        assert f"killed the program: {reason}" in whole_lines(self.log)
 
 
 @pytest.mark.parametrize(("style", "place"), [("keeps", []), ("reopens", []), ("keeps", SIDECAR)])

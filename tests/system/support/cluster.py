@@ -14,6 +14,7 @@ import tempfile
 import threading
 import time
 
+from logs import whole_lines
 from network import Loopback
 from suspension import suspend
 
@@ -307,9 +308,7 @@ class Member:
 
     def trace(self):
         """What was logged since the node started."""
-        with open(self.log, "rb") as log:
-            log.seek(self.log_start)
-            return log.read().decode(errors="replace").splitlines()
+        return whole_lines(self.log, self.log_start).splitlines()
 
     def pause(self):
         self.was_paused = True

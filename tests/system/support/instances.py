@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 from cluster import wait_for
+from logs import whole_lines
 from suspension import suspend_all
 
 # It leaves a daemon behind. Both append their name and the time to a file until they are killed.
@@ -37,7 +38,7 @@ class Instance:
 
     def beats(self):
         """Process id and time of each."""
-        lines = self.beats_file.read_text().split("\n")[:-1]
+        lines = whole_lines(self.beats_file).splitlines()
         return [(int(pid), float(moment)) for _, pid, moment in map(str.split, lines)]
 
     def times(self):
@@ -61,7 +62,7 @@ class Instance:
         return self
 
     def await_output(self, text):
-        wait_for(f"{text!r} in {self.log}", lambda: text in self.log.read_text())
+        wait_for(f"{text!r} in {self.log}", lambda: text in whole_lines(self.log))
         return self
 
     def machine(self):

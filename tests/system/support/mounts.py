@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from cluster import PATIENCE_S, wait_for
+from logs import whole_lines
 from suspension import suspend, suspend_all
 
 AS_ROOT = [] if os.geteuid() == 0 else ["--user", "--map-root-user"]
@@ -148,10 +149,8 @@ class Mount:
         return self.log.stat().st_size
 
     def logged(self, since: int = 0) -> str:
-        """The log after an earlier `log_size`."""
-        with open(self.log, "rb") as log:
-            log.seek(since)
-            return log.read().decode(errors="replace")
+        """The whole lines of the log after an earlier `log_size`."""
+        return whole_lines(self.log, since)
 
     def resident_mb(self) -> float:
         [worker] = self.workers()

@@ -8,6 +8,7 @@ import subprocess
 from machine import dqlite, must, program_of
 
 from cluster import OURS, PATIENCE_S, wait_for
+from logs import whole_lines
 
 # Events that need a person. Gaps and waiting follow from the troubles of the cluster.
 ALARMS = {"damaged", "prune_failed", "disk_full", "failed"}
@@ -38,7 +39,7 @@ class Backup:
             self.process = subprocess.Popen(command, env=environment, stdout=log, stderr=log)
 
     def events(self):
-        lines = self.log.read_bytes()[self.log_start :].decode().split("\n")[:-1]
+        lines = whole_lines(self.log, self.log_start).splitlines()
         return [json.loads(line) for line in lines if line.startswith("{")]
 
     def judge_events(self):

@@ -12,6 +12,7 @@ from pathlib import Path
 from disk_faults import LoopDisk
 
 from cluster import LIBRARIES, OURS, PATIENCE_S, C, wait_for, with_library
+from logs import whole_lines
 from network import host
 
 # The last release, as a third library beside ours and C.
@@ -135,10 +136,8 @@ class Machine:
         assert self.has_started(), f"a node does not start with {library}: {self.said()}"
 
     def said(self):
-        """Returns what the node has printed since its start."""
-        with open(self.log, "rb") as log:
-            log.seek(self.log_start)
-            return log.read().decode(errors="replace")
+        """Returns the whole lines that the node has printed since its start."""
+        return whole_lines(self.log, self.log_start)
 
     def running(self):
         return self.process is not None

@@ -12,6 +12,7 @@ from commits import DATABASES, History, content_of, read, read_marker
 from machine import Machine, dqlite, program_of
 
 from cluster import BUSY, NOT_LEADER, OURS, PATIENCE_S, VOTER, C, Client, Refused, wait_for, word
+from logs import whole_lines
 from network import CLIENTS, LOST, Switch, both_ways
 from suspension import suspend_all
 
@@ -313,7 +314,7 @@ class World:
                 self.backup = subprocess.Popen(
                     [*command, "--json", "--continuous", place], stdout=file, stderr=file
                 )
-            wait_for("the first base backup", lambda: '"copied"' in log.read_text())
+            wait_for("the first base backup", lambda: '"copied"' in whole_lines(log))
 
     def end_backup(self):
         """Stops the backup, which must then have the present state."""

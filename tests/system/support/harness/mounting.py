@@ -87,7 +87,7 @@ class MountHost:
         for pool in self.pools:
             pool.kill()
             pool.close()
-        assert not [mount.log for mount in self.mounts if " panicked at " in mount.logged()]
+        assert not [mount.log for mount in self.mounts if b" panicked at " in mount.log.read_bytes()]
 
 
 @pytest.fixture

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from cluster import PATIENCE_S, VOTER, Client, Cluster, Refused, tls_context, wait_for, word
+from logs import whole_lines
 from network import Loopback, Switch
 from suspension import suspend
 
@@ -62,7 +63,7 @@ class Server:
 
     def was_ready(self) -> bool:
         """Whether it has finished a start. A node answers before its identity is on disk."""
-        return " is ready at " in self.log.read_text()
+        return " is ready at " in whole_lines(self.log)
 
     def running(self) -> bool:
         return self.process is not None
