@@ -579,7 +579,7 @@ static void a_reader_sees_the_writes_of_its_client_and_writes_nothing(void)
         CHECK(dqlite_client_exec(reader, "BEGIN"), DQLITE_OK);
         CHECK(number(reader, "SELECT count(*) FROM t"), i + 1);
         FAILS(reader, dqlite_client_exec(reader, "DELETE FROM t"), DQLITE_ERROR);
-        CHECK(dqlite_client_errcode(reader), 8);
+        CHECK(dqlite_client_errcode(reader), SQLITE_READONLY);
         CHECK(dqlite_client_exec(reader, "COMMIT"), DQLITE_OK);
     }
     dqlite_client_close(db);
@@ -613,7 +613,7 @@ static void a_transaction_in_one_request_has_the_results_of_its_statements(void)
     dqlite_client_reset(items[0].stmt);
     dqlite_client_reset(select);
     FAILS(db, dqlite_client_commit(db, items, 2, &failed), DQLITE_ERROR);
-    CHECK(failed == 0 && dqlite_client_errcode(db) == 19, 1);
+    CHECK(failed == 0 && dqlite_client_errcode(db) == SQLITE_CONSTRAINT, 1);
 
     CHECK(dqlite_client_bind_int64(items[0].stmt, 1, 8), DQLITE_OK);
     CHECK(dqlite_client_exec(db, "BEGIN"), DQLITE_OK);

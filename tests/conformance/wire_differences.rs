@@ -5,6 +5,7 @@
 //! answers that no client can rely on are made right.
 
 use super::replay::{Difference, Instead};
+use rusqlite::ffi::SQLITE_CONSTRAINT_PRIMARYKEY;
 
 /// A transcript that is not replayed.
 pub struct NotReplayed {
@@ -83,13 +84,17 @@ pub const DIFFERENCES: &[Difference] = &[
     Difference {
         case: "rows-error-zero-columns",
         step: 8,
-        instead: Instead::Frame(|_| failure(1555, "UNIQUE constraint failed: t.a")),
+        instead: Instead::Frame(|_| {
+            failure(SQLITE_CONSTRAINT_PRIMARYKEY as u64, "UNIQUE constraint failed: t.a")
+        }),
         why: "R 6: a failure is not preceded by the rows that were begun",
     },
     Difference {
         case: "rows-error-returning-constraint",
         step: 8,
-        instead: Instead::Frame(|_| failure(1555, "UNIQUE constraint failed: t.a")),
+        instead: Instead::Frame(|_| {
+            failure(SQLITE_CONSTRAINT_PRIMARYKEY as u64, "UNIQUE constraint failed: t.a")
+        }),
         why: "R 6: a failure is not preceded by the rows that were begun",
     },
     Difference {

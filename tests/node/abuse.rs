@@ -7,7 +7,9 @@ use crate::uninterruptible::Uninterruptible;
 fn writes(client: &mut RawClient) -> bool {
     match client.exec("INSERT INTO other VALUES (1)") {
         Ok(_) => true,
-        Err(Failure { code: 5, message }) if message.starts_with("database is locked") => false,
+        Err(Failure { code: result_code::BUSY, message }) if message.starts_with("database is locked") => {
+            false
+        }
         Err(failure) => panic!("{failure:?}"),
     }
 }
@@ -102,7 +104,7 @@ fn an_interrupt_ends_a_request_of_very_many_statements() {
     busy.send(exec_sql(&"INSERT INTO t VALUES (1);".repeat(400_000))).unwrap();
     other.wait_for("SELECT count(*) > 0 FROM t", 1);
     busy.send(Request::Interrupt { db: 0 }).unwrap();
-    assert_eq!(busy.receive().unwrap_err().code, 9);
+    assert_eq!(busy.receive().unwrap_err().code, result_code::INTERRUPT);
     assert!(matches!(busy.receive(), Ok(Response::Empty)));
     assert!(other.integer("SELECT count(*) FROM t") < 400_000);
 }

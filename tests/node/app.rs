@@ -6,6 +6,7 @@ use dqlite::internals::store::DirectoryInspection;
 use dqlite::{
     Access, Client, Dialer, Event, Events, Node, NodeBuilder, NodeError, Role, Server, blocking, params,
 };
+use rusqlite::ffi::{SQLITE_AUTH, SQLITE_READONLY};
 use std::convert::identity;
 use std::fs;
 use std::future::Future;
@@ -219,8 +220,7 @@ async fn a_client_with_a_certificate_of_its_own_has_the_rights_of_its_name() {
     database_of(&node, "app").execute_batch("CREATE TABLE t (n); INSERT INTO t VALUES (1)").await.unwrap();
     let db = client.database("app");
     assert_eq!(db.query_as::<i64>("SELECT n FROM t", params![]).await.unwrap(), [1]);
-    let refused =
-        |error: dqlite::Error| matches!(error, dqlite::Error::Sql(error) if [8, 23].contains(&error.code));
+    let refused = |error: dqlite::Error| matches!(error, dqlite::Error::Sql(error) if [SQLITE_READONLY, SQLITE_AUTH].contains(&error.code));
     assert!(refused(db.execute("DELETE FROM t", params![]).await.unwrap_err()));
     assert!(refused(db.query("DELETE FROM t RETURNING n", params![]).await.unwrap_err()));
     assert!(refused(client.remove(node.id()).await.unwrap_err()));
@@ -244,7 +244,7 @@ async fn the_right_dump_copies_and_follows_and_only_admin_writes_the_schema_tabl
             assert!(changes.next().await.unwrap().is_some());
         }
         let missing = client.database("missing").dump().await;
-        assert!(matches!(missing, Err(dqlite::Error::Sql(error)) if error.code == 1002));
+        assert!(matches!(missing, Err(dqlite::Error::Sql(error)) if error.code == CODE_NOT_FOUND as i32));
         node.stop().await.unwrap();
     }
 }

@@ -6,6 +6,9 @@ use crate::support::*;
 use dqlite::internals::wire::batch::{BatchRequest as WireBatch, BatchStatement};
 use dqlite::internals::wire::tuple::WireParams;
 use dqlite::{Batch, BatchError, Error, ReadMode, Value, blocking, named_params, params};
+use rusqlite::ffi::{
+    SQLITE_CONSTRAINT_FOREIGNKEY, SQLITE_CONSTRAINT_PRIMARYKEY, SQLITE_ERROR, SQLITE_READONLY, SQLITE_TOOBIG,
+};
 use rusqlite::types::Value as Plain;
 
 const DEBIT: &str = "UPDATE accounts SET balance = balance - ?1 WHERE id = ?2 AND balance >= ?1";
@@ -94,12 +97,15 @@ fn a_failure_names_its_statement_and_leaves_neither_changes_nor_a_lock() {
         assert_eq!(error.to_string(), text);
         assert_eq!(Error::from(error).to_string(), text);
         for (sql, expected) in [
-            ("SELEC", (Some(2), 1)),
-            ("INSERT INTO accounts VALUES (1, 0)", (Some(2), 1555)),
-            ("INSERT OR FAIL INTO accounts VALUES (3, 0), (1, 0) RETURNING id", (Some(2), 1555)),
-            ("INSERT OR ROLLBACK INTO accounts VALUES (1, 0)", (Some(2), 1555)),
-            ("SELECT abs(-9223372036854775807 - id) FROM accounts", (Some(2), 1)),
-            ("INSERT INTO history VALUES (99)", (None, 787)),
+            ("SELEC", (Some(2), SQLITE_ERROR)),
+            ("INSERT INTO accounts VALUES (1, 0)", (Some(2), SQLITE_CONSTRAINT_PRIMARYKEY)),
+            (
+                "INSERT OR FAIL INTO accounts VALUES (3, 0), (1, 0) RETURNING id",
+                (Some(2), SQLITE_CONSTRAINT_PRIMARYKEY),
+            ),
+            ("INSERT OR ROLLBACK INTO accounts VALUES (1, 0)", (Some(2), SQLITE_CONSTRAINT_PRIMARYKEY)),
+            ("SELECT abs(-9223372036854775807 - id) FROM accounts", (Some(2), SQLITE_ERROR)),
+            ("INSERT INTO history VALUES (99)", (None, SQLITE_CONSTRAINT_FOREIGNKEY)),
         ] {
             let mut batch = transfer(1);
             batch.statement(sql, params![]).statement(CREDIT, params![1, 1]);
@@ -140,7 +146,7 @@ fn results_that_are_too_large_roll_the_transaction_back() {
     assert_eq!(results[2].rows.len(), 4);
     let error =
         scene.db.commit(transfer(1).statement(rows, params![]).statement(rows, params![])).unwrap_err();
-    assert_eq!((refusal(error), scene.balances()), ((Some(3), 18), vec![9, 1]));
+    assert_eq!((refusal(error), scene.balances()), ((Some(3), SQLITE_TOOBIG), vec![9, 1]));
 }
 
 #[test]
@@ -183,7 +189,7 @@ fn a_follower_takes_a_batch_that_only_reads() {
     let reader = scene.db.with_read_mode(ReadMode::Linearizable);
     let read = reader.commit(Batch::new().statement("SELECT * FROM accounts", params![])).unwrap();
     assert_eq!(read.unwrap()[0].rows.len(), 2);
-    assert_eq!(refusal(reader.commit(&transfer(1)).unwrap_err()).1, 8);
+    assert_eq!(refusal(reader.commit(&transfer(1)).unwrap_err()).1, SQLITE_READONLY);
 }
 
 #[test]
@@ -208,7 +214,8 @@ fn play_on_sqlite(plain: &mut rusqlite::Connection, statements: &[&str]) -> Play
             let count = statement.column_count();
             statement.query_map([], |row| (0..count).map(|column| row.get(column)).collect())?.collect()
         });
-        let code = |error: rusqlite::Error| error.sqlite_error().map_or(1, |error| error.extended_code);
+        let code =
+            |error: rusqlite::Error| error.sqlite_error().map_or(SQLITE_ERROR, |error| error.extended_code);
         let changes_rows = ["INSERT", "UPDATE", "DELETE"].iter().any(|word| sql.starts_with(word));
         let rows = rows.map_err(|error| (Some(position), code(error)))?;
         results.push((rows, if changes_rows { transaction.changes() } else { 0 }));

@@ -3,6 +3,7 @@
 use crate::support::*;
 use dqlite::internals::wire::failure::{self, ENDED_BY_OPERATOR, NO_SUCH_BLOCKER};
 use dqlite::{Error, params};
+use rusqlite::ffi::SQLITE_ABORT_ROLLBACK;
 
 const ENDLESS: &str = "WITH RECURSIVE c(n) AS (VALUES (1) UNION ALL SELECT n + 1 FROM c)";
 
@@ -87,7 +88,7 @@ fn a_running_statement_is_ended_and_our_client_does_not_retry_it() {
         assert_eq!(row[9], std::process::id().to_string());
         end_transaction(&node, id).unwrap();
         let ended = running.join().unwrap();
-        assert!(matches!(&ended, Err(Error::Sql(error)) if error.code == 516), "{ended:?}");
+        assert!(matches!(&ended, Err(Error::Sql(error)) if error.code == SQLITE_ABORT_ROLLBACK), "{ended:?}");
     });
     assert_nothing_is_left(&node);
     db.execute("INSERT INTO t VALUES (1)", params![]).unwrap();

@@ -99,7 +99,7 @@ fn crowd_out(node: &TestNode, writer: &mut RawClient) {
 
 fn lost_view() -> Failure {
     let cause = "too much was written since this read began: end the transaction, repeat it";
-    Failure { code: 517, message: format!("database is locked: {cause}") }
+    Failure { code: result_code::BUSY_SNAPSHOT, message: format!("database is locked: {cause}") }
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn a_transaction_whose_client_is_silent_for_too_long_is_rolled_back_and_its_clie
     silent.send(exec_sql("INSERT INTO t VALUES (3)")).unwrap();
     silent.send(exec_sql("COMMIT")).unwrap();
     let message = "the transaction was rolled back: its client was silent for too long".into();
-    let rolled_back = Failure { code: 516, message };
+    let rolled_back = Failure { code: result_code::ABORT_ROLLBACK, message };
     assert_eq!(silent.receive().unwrap_err(), rolled_back);
     assert!(silent.receive().is_err(), "the connection goes on");
     assert_eq!(idle.integer("SELECT sum(n) FROM t"), 2);

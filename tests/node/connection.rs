@@ -6,6 +6,7 @@ use dqlite::blocking::{Connection, Database};
 use dqlite::internals::wire::options::{ConnectionState, ProtocolOptions};
 use dqlite::internals::wire::response::ExecResult;
 use dqlite::{Error, Value, params};
+use rusqlite::ffi::SQLITE_READONLY;
 
 const REBUILD: &str =
     "CREATE TABLE new (id INTEGER PRIMARY KEY, name); INSERT INTO new SELECT id, '' FROM author;
@@ -137,7 +138,7 @@ fn settings_and_the_row_id_outlive_a_leader_and_other_losses_are_reported() {
     connection.execute_batch("CREATE TEMP TABLE book (a); DELETE FROM book; DROP TABLE book").unwrap();
     connection.execute("PRAGMA query_only = 1", []).unwrap();
     change_leader(&cluster);
-    assert_eq!(connection.execute("DELETE FROM book", []).unwrap_err().sql().unwrap().code, 8);
+    assert_eq!(connection.execute("DELETE FROM book", []).unwrap_err().sql().unwrap().code, SQLITE_READONLY);
     assert_eq!(count(&db, "book"), 3);
 }
 
@@ -232,7 +233,7 @@ fn the_state_is_reported_before_the_response_and_only_when_it_has_changed() {
     let state = client.call(exec_sql(sql)).unwrap();
     let expected = ConnectionState { counters, is_in_transaction: true };
     assert!(matches!(state, Response::State(state) if state == expected));
-    assert_eq!(client.receive().unwrap_err().code, 1);
+    assert_eq!(client.receive().unwrap_err().code, result_code::ERROR);
 
     // The state precedes more rows than fit into one write.
     client.stream.shutdown(std::net::Shutdown::Both).unwrap();

@@ -12,7 +12,7 @@ fn an_empty_frame_is_answered_and_the_connection_goes_on() {
     let mut client = node.open("test.db");
     for kind in [0, 8, 99] {
         client.stream.write_all(&[0, 0, 0, 0, kind, 0, 0, 0]).unwrap();
-        assert_eq!(client.receive().unwrap_err(), Failure::new(1005, "request body is empty"));
+        assert_eq!(client.receive().unwrap_err(), Failure::new(CODE_PARSE, "request body is empty"));
     }
     assert_eq!(client.integer("SELECT 1"), 1);
 }
@@ -23,7 +23,7 @@ fn a_bad_format_of_describe_is_answered_once() {
     let mut client = node.connect();
     for format in [1, u64::MAX] {
         let refused = client.call(Request::Describe { format }).unwrap_err();
-        assert_eq!(refused, Failure::new(15, "bad format version"));
+        assert_eq!(refused, Failure::new(result_code::PROTOCOL, "bad format version"));
         assert!(matches!(client.call(Request::Client { id: 1 }), Ok(Response::Welcome { .. })));
     }
 }
@@ -35,7 +35,7 @@ fn an_unknown_role_is_refused() {
     client.add(2, "127.0.0.1:1").unwrap();
     for role in [3, 9, u64::MAX] {
         let refused = client.assign(2, role).unwrap_err();
-        assert_eq!(refused, Failure::new(1, "server role is not valid"));
+        assert_eq!(refused, Failure::new(result_code::ERROR, "server role is not valid"));
     }
     assert_eq!(client.roles().unwrap(), [VOTER, SPARE]);
 }
@@ -46,7 +46,7 @@ fn an_address_that_is_no_text_is_refused() {
     let mut client = node.connect();
     let address = Bytes::from_static(b"127.0.0.1:\xff");
     let refused = client.call(Request::Add(ServerIdAndAddress { id: 2, address })).unwrap_err();
-    assert_eq!(refused, Failure::new(1, "Invalid parameter"));
+    assert_eq!(refused, Failure::new(result_code::ERROR, "Invalid parameter"));
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn virtual_tables_work_and_extensions_cannot_be_loaded() {
     client.exec("CREATE VIRTUAL TABLE texts USING fts5(body)").unwrap();
     client.exec("INSERT INTO texts VALUES ('one two'), ('two three')").unwrap();
     let refused = client.query("SELECT load_extension('nosuch')").unwrap_err();
-    assert_eq!(refused, Failure::new(1, "not authorized"));
+    assert_eq!(refused, Failure::new(result_code::ERROR, "not authorized"));
     node.restart();
     assert_eq!(node.open("test.db").integer("SELECT count(*) FROM texts WHERE texts MATCH 'two'"), 2);
 }
@@ -110,7 +110,10 @@ fn clients_that_hold_all_descriptors_cost_nobody_else_anything() {
             assert!(crowd.len() <= 120, "visitors take the descriptors of the node");
             continue;
         };
-        let told = Failure::new(14, "too many connections: the node needs its last descriptors for itself");
+        let told = Failure::new(
+            result_code::CANTOPEN,
+            "too many connections: the node needs its last descriptors for itself",
+        );
         assert!(refused == told || refused == disconnected(), "{refused:?}");
         break;
     }

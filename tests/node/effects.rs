@@ -117,16 +117,20 @@ fn an_exec_whose_commit_fails_leaves_no_transaction_open() {
     let tables = "CREATE TABLE parent(id INTEGER PRIMARY KEY); CREATE TABLE t(a); CREATE TABLE o(a)";
     client.exec(&format!("{tables}; {child}; {trigger}")).unwrap();
     for sql in ["INSERT INTO t VALUES(7)", "INSERT INTO t VALUES(7) RETURNING a"] {
-        assert_eq!(client.exec(sql).unwrap_err().code, 787, "{sql}");
+        assert_eq!(client.exec(sql).unwrap_err().code, result_code::CONSTRAINT_FOREIGNKEY, "{sql}");
         let statement = client.prepare(sql);
-        assert_eq!(exec_prepared(&mut client, statement).unwrap_err().code, 787, "{sql}");
-        assert_eq!(client.query(sql).unwrap_err().code, 787, "{sql}");
+        assert_eq!(
+            exec_prepared(&mut client, statement).unwrap_err().code,
+            result_code::CONSTRAINT_FOREIGNKEY,
+            "{sql}"
+        );
+        assert_eq!(client.query(sql).unwrap_err().code, result_code::CONSTRAINT_FOREIGNKEY, "{sql}");
         other.exec("INSERT INTO o VALUES(1)").unwrap();
         client.exec("BEGIN; COMMIT").unwrap();
     }
     // In a transaction of the client's the statement stands, and the client decides.
     client.exec("BEGIN; INSERT INTO t VALUES(8) RETURNING a").unwrap();
-    assert_eq!(client.exec("COMMIT").unwrap_err().code, 787);
+    assert_eq!(client.exec("COMMIT").unwrap_err().code, result_code::CONSTRAINT_FOREIGNKEY);
     client.exec("INSERT INTO parent VALUES(8); COMMIT").unwrap();
     assert_eq!(integers(&mut other, "SELECT a FROM child"), [8]);
     assert_eq!(other.integer("SELECT count(*) FROM o"), 2);

@@ -6,6 +6,7 @@ use dqlite::internals::wire::pages::{Operation, Version};
 use dqlite::internals::wire::reads::{ANY_AGE, Freshness, ReadRequest};
 use dqlite::internals::wire::tuple::WireValue;
 use dqlite::{Access, Dialer, Error, ReadMode, Watch, blocking, params};
+use rusqlite::ffi::{SQLITE_AUTH, SQLITE_READONLY};
 
 const NAME: &str = "test.db";
 const HOUR: ReadMode = ReadMode::MaxAge(Duration::from_secs(3600));
@@ -136,7 +137,10 @@ async fn an_embedded_node_reads_its_own_copy_and_certificates_keep_their_rights(
     }
     let dialer = Dialer::tls_files(tls_file("client-chain.crt"), tls_file("client.key")).unwrap();
     let db = all[1].client().dialer(dialer).build().database(NAME).with_read_mode(HOUR);
-    assert_eq!(db.query("SELECT 1", params![]).await.unwrap_err().sql().map(|error| error.code), Some(23));
+    assert_eq!(
+        db.query("SELECT 1", params![]).await.unwrap_err().sql().map(|error| error.code),
+        Some(SQLITE_AUTH)
+    );
     assert!(db.dump().await.unwrap().next().await.unwrap().is_some());
     for node in nodes {
         node.stop().await.unwrap();
@@ -157,11 +161,11 @@ fn a_handle_with_a_read_mode_writes_nothing_and_creates_no_database_even_on_the_
             db.connection().execute("PRAGMA user_version = 3", params![]).map(drop),
         ] {
             let Err(Error::Sql(error)) = refused else { panic!("{refused:?}") };
-            assert_eq!((error.code, &*error.message), (8, failure::COPY_IS_READ_ONLY.text));
+            assert_eq!((error.code, &*error.message), (SQLITE_READONLY, failure::COPY_IS_READ_ONLY.text));
         }
         let missing = cluster[member].blocking("missing").with_read_mode(mode);
         let error = missing.query("SELECT 1", params![]).unwrap_err();
-        assert_eq!(error.sql().map(|error| error.code), Some(1002), "{error}");
+        assert_eq!(error.sql().map(|error| error.code), Some(CODE_NOT_FOUND as i32), "{error}");
         assert_eq!(integer(&db, "SELECT count(*) FROM dqlite_databases"), 1);
     }
     assert_eq!(cluster.integer("SELECT count(*) FROM t"), 1);
@@ -206,7 +210,7 @@ fn a_page_client_with_a_maximum_staleness_gets_the_current_pages_of_a_node_witho
     let read = |version| Operation::Read { version, first: 1, count: 9 };
     assert!(matches!(call(NAME, read(new)), Ok(Response::Pages(pages)) if pages.len() == 3 * 4096));
     assert!(call(NAME, read(old)).is_ok());
-    assert_eq!(call(NAME, read(Version { digest: 1, ..old })).unwrap_err().code, 517);
+    assert_eq!(call(NAME, read(Version { digest: 1, ..old })).unwrap_err().code, result_code::BUSY_SNAPSHOT);
     let later = Version { index: new.index + 100, digest: 1 };
     for (name, operation) in [
         (NAME, read(later)),
@@ -278,7 +282,7 @@ fn a_reader_follows_changes_of_the_schema_and_a_database_that_is_deleted_and_cre
     assert_eq!(integer(&db, "SELECT sum(c) FROM t"), 18);
     cluster.exec("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
     let error = db.query("SELECT count(*) FROM sqlite_master", params![]).unwrap_err();
-    assert_eq!(error.sql().map(|error| error.code), Some(1002), "{error}");
+    assert_eq!(error.sql().map(|error| error.code), Some(CODE_NOT_FOUND as i32), "{error}");
 }
 
 #[test]

@@ -124,7 +124,7 @@ fn without_memory_for_a_row_the_statement_fails_and_others_are_served() {
     for sql in ["SELECT zeroblob(900000000)", "SELECT zeroblob(900000000), zeroblob(900000000)"] {
         survives(&node, sql, |client| {
             let code = client.query(sql).unwrap_err().code;
-            assert!(matches!(code, 7 | 18), "{sql}: {code}");
+            assert!(matches!(code, result_code::NOMEM | result_code::TOOBIG), "{sql}: {code}");
         });
     }
 }
@@ -151,7 +151,7 @@ fn without_memory_for_a_transaction_it_fails_and_all_others_stand() {
             break failure;
         }
     };
-    assert!(matches!(failure.code, 7 | 13), "{failure:?}");
+    assert!(matches!(failure.code, result_code::NOMEM | result_code::FULL), "{failure:?}");
     for (client, rows) in &mut tables {
         assert_eq!(client.integer("SELECT count(*) FROM t"), *rows);
     }

@@ -4,6 +4,7 @@
 
 use crate::support::*;
 use dqlite::Position;
+use dqlite::internals::wire::failure::EMPTY_STATEMENT;
 use dqlite::internals::wire::request::ServerIdAndAddress;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -327,7 +328,9 @@ struct Following {
 }
 
 const ATTEMPTS: usize = 3;
-const GIVEN_UP_ON: [u64; 5] = [10250, 10506, 12, 0, u64::MAX];
+/// Codes after which [`Following`] gives up its connection.
+const GIVEN_UP_ON: [u64; 5] =
+    [CODE_NOT_LEADER, CODE_LEADERSHIP_LOST, result_code::NOTFOUND, EMPTY_STATEMENT.code, DISCONNECTED];
 
 impl Following {
     /// Asks one node, which must name itself.
@@ -410,7 +413,7 @@ fn write_until(stop: &AtomicBool, mut client: Following, last: &LastLeader, writ
             c.exec("INSERT INTO t VALUES (1)").map(|_| sent)
         });
         for failure in &failures {
-            assert_eq!(failure.code, 10250, "in doubt for no reason: {failure:?}");
+            assert_eq!(failure.code, CODE_NOT_LEADER, "in doubt for no reason: {failure:?}");
         }
         let sent = outcome.unwrap_or_else(|failure| panic!("a write failed: {failure:?} after {failures:?}"));
         let write = Write { sent, acknowledged: Instant::now(), leader: client.leader.unwrap() };

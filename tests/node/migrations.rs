@@ -3,6 +3,7 @@
 use crate::support::*;
 use dqlite::blocking::Database;
 use dqlite::{Error, MigrationError, params};
+use rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY;
 
 pub const LIBRARY: &str = "CREATE TABLE author (id INTEGER PRIMARY KEY);
     CREATE TABLE book (author REFERENCES author ON DELETE CASCADE);
@@ -90,7 +91,11 @@ fn a_table_is_rebuilt_without_losing_the_rows_that_refer_to_it() {
     assert_eq!((db.migrate(&all).unwrap(), count(&db, "book")), (3, 3));
     all.push((4, "PRAGMA foreign_keys = 0; DELETE FROM author WHERE id = 2"));
     let error = db.migrate(&all).unwrap_err();
-    assert!(error.sql().unwrap().code == 787 && error.to_string().contains("rows of book"), "{error}");
+    assert!(
+        error.sql().unwrap().code == SQLITE_CONSTRAINT_FOREIGNKEY
+            && error.to_string().contains("rows of book"),
+        "{error}"
+    );
     assert_eq!(count(&db, "author"), 2);
 }
 

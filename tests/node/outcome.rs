@@ -7,6 +7,7 @@ use dqlite::internals::wire::options::ProtocolOptions;
 use dqlite::internals::wire::outcome::{OutcomeRequest, OutcomeResponse, Receipt, Tracking};
 use dqlite::internals::wire::response::ExecResult;
 use dqlite::{Cause, Database, Error, blocking, params};
+use rusqlite::ffi::SQLITE_CONSTRAINT_CHECK;
 use std::sync::{Arc, Mutex};
 
 /// Time limit of calls whose clock the test controls.
@@ -273,7 +274,7 @@ fn a_statement_that_has_failed_and_kept_some_rows_is_neither_a_success_nor_retri
     let mut connection = proxied.blocking().connection();
     proxied.relay.trap(executes, Cut::BeforeAnswer, || {});
     let error = connection.execute("INSERT OR FAIL INTO t VALUES (1), (-1), (1)", params![]).unwrap_err();
-    assert!(matches!(&error, Error::Sql(error) if error.code == 275), "{error}");
+    assert!(matches!(&error, Error::Sql(error) if error.code == SQLITE_CONSTRAINT_CHECK), "{error}");
     assert_eq!((connection.last_insert_id(), connection.changes()), (1, 1));
     assert_eq!(proxied.integer("SELECT count(*) FROM t"), 1);
 }

@@ -125,7 +125,7 @@ fn sessions_of_a_leader_that_steps_down_are_told_and_can_go_on() {
     session.exec("BEGIN IMMEDIATE").unwrap();
     session.exec("INSERT INTO t VALUES (1)").unwrap();
     session.call(Request::Transfer { id: cluster[(old + 1) % 3].id }).unwrap();
-    assert_eq!(session.exec("COMMIT").unwrap_err().code, 10250);
+    assert_eq!(session.exec("COMMIT").unwrap_err().code, CODE_NOT_LEADER);
     assert_eq!(cluster.integer("SELECT count(*) FROM t"), 0);
     cluster.exec("INSERT INTO t VALUES (2)");
     cluster.converge();

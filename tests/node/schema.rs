@@ -1,6 +1,7 @@
 //! Large schemas, and schemas that clients write themselves with `writable_schema`.
 
 use crate::support::*;
+use rusqlite::ffi::SQLITE_CONSTRAINT_NOTNULL;
 
 fn joined(count: usize, separator: &str, item: impl Fn(usize) -> String) -> String {
     (1..=count).map(item).collect::<Vec<_>>().join(separator)
@@ -8,7 +9,10 @@ fn joined(count: usize, separator: &str, item: impl Fn(usize) -> String) -> Stri
 
 fn assert_too_deep(client: &mut RawClient, sql: &str) {
     let failure = client.exec(sql).unwrap_err();
-    assert!(failure.code == 1 && failure.message.contains("nested too deeply"), "{failure:?}");
+    assert!(
+        failure.code == result_code::ERROR && failure.message.contains("nested too deeply"),
+        "{failure:?}"
+    );
 }
 
 /// Operators that make a link of a chain as deep as SQLite allows.
@@ -66,7 +70,7 @@ fn a_column_is_changed_as_the_manual_of_alter_table_describes_it() {
     let mut client = node.open("test.db");
     let mut other = node.open("test.db");
     client.exec("CREATE TABLE t(a NOT NULL)").unwrap();
-    assert_eq!(other.exec("INSERT INTO t VALUES (NULL)").unwrap_err().code, 1299);
+    assert_eq!(other.exec("INSERT INTO t VALUES (NULL)").unwrap_err().code, SQLITE_CONSTRAINT_NOTNULL as u64);
     let script = "BEGIN; PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = 'CREATE TABLE t(a)';
                   PRAGMA schema_version = 77; PRAGMA writable_schema = OFF; COMMIT";
     client.exec(script).unwrap();
@@ -142,7 +146,10 @@ fn deep_definitions_cannot_be_written_into_the_schema_table() {
         client.exec(end).unwrap();
     }
     let trigger = format!("CREATE TRIGGER g AFTER INSERT ON v0 BEGIN INSERT INTO sqlite_master {views}; END");
-    assert_eq!(client.exec(&format!("{trigger}; INSERT INTO v0 VALUES (1)")).unwrap_err().code, 23);
+    assert_eq!(
+        client.exec(&format!("{trigger}; INSERT INTO v0 VALUES (1)")).unwrap_err().code,
+        result_code::AUTH
+    );
     let mut other = node.open("test.db");
     assert_eq!(other.integer("SELECT count(*) FROM sqlite_master WHERE length(sql) < 100"), 2);
     assert_eq!(other.integer("SELECT count(*) FROM sqlite_master"), 3);
@@ -171,7 +178,10 @@ fn a_malformed_schema_can_be_repaired_on_a_new_connection() {
     node.open("test.db").exec(&script).unwrap();
     let mut client = node.open("test.db");
     let failure = client.query("SELECT a FROM t").unwrap_err();
-    assert!(failure.code == 11 && failure.message.starts_with("malformed database schema"), "{failure:?}");
+    assert!(
+        failure.code == result_code::CORRUPT && failure.message.starts_with("malformed database schema"),
+        "{failure:?}"
+    );
     client.exec(&write("CREATE TABLE t(a)")).unwrap();
     assert_eq!(node.open("test.db").integer("SELECT a FROM t"), 7);
 }
@@ -188,5 +198,5 @@ fn asking_for_the_journal_mode_wal_succeeds_and_waits_for_no_writer() {
         assert_eq!(client.text(sql), "wal");
         assert_eq!(writer.text(sql), "wal");
     }
-    assert_eq!(client.exec("PRAGMA journal_mode=DELETE").unwrap_err().code, 23);
+    assert_eq!(client.exec("PRAGMA journal_mode=DELETE").unwrap_err().code, result_code::AUTH);
 }

@@ -8,7 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Retries a statement for as long as the database is locked.
 fn exec_when_unlocked(client: &mut RawClient, sql: &str) {
-    wait_until(sql, || client.exec(sql).inspect_err(|refused| assert_eq!(refused.code, 5, "{refused:?}")));
+    wait_until(sql, || {
+        client.exec(sql).inspect_err(|refused| assert_eq!(refused.code, result_code::BUSY, "{refused:?}"))
+    });
 }
 
 #[test]
@@ -118,7 +120,10 @@ fn transactions_span_requests_and_roll_back_when_the_client_leaves() {
     a.exec("INSERT INTO t VALUES (1)").unwrap();
     assert_eq!(a.integer("SELECT count(*) FROM t"), 1);
     assert_eq!(b.integer("SELECT count(*) FROM t"), 0);
-    assert_eq!(b.exec("INSERT INTO t VALUES (2)"), Err(Failure::new(5, "database is locked")));
+    assert_eq!(
+        b.exec("INSERT INTO t VALUES (2)"),
+        Err(Failure::new(result_code::BUSY, "database is locked"))
+    );
     a.exec("ROLLBACK").unwrap();
     b.exec("INSERT INTO t VALUES (2)").unwrap();
     a.exec("BEGIN IMMEDIATE").unwrap();
@@ -138,7 +143,7 @@ fn a_writer_waits_for_an_open_transaction_up_to_the_busy_timeout() {
     a.exec("BEGIN IMMEDIATE").unwrap();
     let begin = Instant::now();
     let Failure { code, message } = b.exec("INSERT INTO t VALUES (2)").unwrap_err();
-    assert!(code == 5 && message.starts_with("database is locked: "), "{message}");
+    assert!(code == result_code::BUSY && message.starts_with("database is locked: "), "{message}");
     assert!(message.contains("open transaction of another client"), "{message}");
     assert!(begin.elapsed() >= Duration::from_millis(300));
     node.raw().set_busy_timeout(30_000).unwrap();
@@ -157,7 +162,10 @@ fn a_read_transaction_behind_the_last_commit_cannot_write() {
     a.exec("BEGIN").unwrap();
     assert_eq!(a.integer("SELECT count(*) FROM t"), 0);
     b.exec("INSERT INTO t VALUES (1)").unwrap();
-    assert_eq!(a.exec("INSERT INTO t VALUES (2)"), Err(Failure::new(517, "database is locked")));
+    assert_eq!(
+        a.exec("INSERT INTO t VALUES (2)"),
+        Err(Failure::new(result_code::BUSY_SNAPSHOT, "database is locked"))
+    );
     a.exec("ROLLBACK").unwrap();
     a.exec("BEGIN").unwrap();
     assert_eq!(a.integer("SELECT count(*) FROM t"), 1);
@@ -172,7 +180,7 @@ fn exec_of_a_statement_that_returns_rows_leaves_nothing_behind() {
     let mut a = node.open("test.db");
     let mut b = node.open("test.db");
     a.exec("CREATE TABLE t (n INTEGER)").unwrap();
-    let refused = Failure::new(1, "rows yielded when none expected for EXEC request");
+    let refused = Failure::new(result_code::ERROR, "rows yielded when none expected for EXEC request");
     assert_eq!(a.exec("INSERT INTO t VALUES (1) RETURNING n"), Err(refused.clone()));
     assert_eq!(b.integer("SELECT count(*) FROM t"), 0);
     b.exec("INSERT INTO t VALUES (2)").unwrap();
@@ -217,7 +225,7 @@ fn statement_ids_are_reused_and_unknown_ones_refused() {
 
     assert_eq!([client.prepare("SELECT 1"), client.prepare("SELECT 2")], [0, 1]);
     client.call(Request::Finalize { db: 0, statement: 0 }).unwrap();
-    let unknown = Failure::new(12, "no statement with the given id");
+    let unknown = Failure::new(result_code::NOTFOUND, "no statement with the given id");
     for statement in [0, 2, u32::MAX] {
         assert_eq!(client.call(Request::Query(prepared(statement))).unwrap_err(), unknown);
     }
@@ -306,7 +314,7 @@ fn reserved_database_names_are_refused_with_a_reason() {
         let mut client = node.connect();
         let refused = client.open(name).unwrap_err();
         assert_ne!(refused, disconnected(), "{name}");
-        assert_eq!(refused.code, 14, "{refused:?}");
+        assert_eq!(refused.code, result_code::CANTOPEN, "{refused:?}");
         client.open("fine.db").unwrap();
     }
     for name in ["dir/x.db", "file:x?mode=ro", "ünïcode"] {

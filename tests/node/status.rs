@@ -187,7 +187,7 @@ fn tables_about_a_node_are_no_part_of_a_database_and_give_way_to_its_own() {
     for sql in
         ["DELETE FROM dqlite_status", "DROP TABLE dqlite_status", "INSERT INTO dqlite_events VALUES (1)"]
     {
-        assert_eq!(client.exec(sql).unwrap_err().code, 1, "{sql}");
+        assert_eq!(client.exec(sql).unwrap_err().code, result_code::ERROR, "{sql}");
     }
     client.exec("CREATE TABLE dqlite_status (own); INSERT INTO dqlite_status VALUES ('mine')").unwrap();
     assert_eq!(client.text("SELECT own FROM dqlite_status"), "mine");

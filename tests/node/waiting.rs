@@ -107,7 +107,7 @@ fn a_wait_ends_when_its_client_interrupts_it_or_goes() {
     let seen = begin_wait(&mut waiter);
     assert!(matches!(waiter.call(Request::Interrupt { db: 0 }), Ok(Response::Empty)));
     waiter.send(exec_sql(&format!("{NOW}={seen}"))).unwrap();
-    assert_eq!(waiter.call(Request::Interrupt { db: 0 }).unwrap_err().code, 9);
+    assert_eq!(waiter.call(Request::Interrupt { db: 0 }).unwrap_err().code, result_code::INTERRUPT);
     assert!(matches!(waiter.receive(), Ok(Response::Empty)));
     begin_wait(&mut waiter);
     assert_eq!(other.integer("SELECT count(*) FROM dqlite_statements"), 1, "a waiter executes nothing");
@@ -131,7 +131,7 @@ fn the_index_means_the_same_on_the_next_leader_and_after_a_snapshot() {
         RawClient::connect(waiter.stream.peer_addr()?)?.call(Request::Transfer { id: 0 })?;
         Ok((seen, waiter.receive_rows()))
     });
-    assert_eq!(refusal.unwrap_err().code, 10250);
+    assert_eq!(refusal.unwrap_err().code, CODE_NOT_LEADER);
     assert_eq!(cluster.integer(NOW), seen);
     cluster.exec("INSERT INTO t VALUES (1)");
     let last = cluster.integer(NOW);

@@ -3,14 +3,11 @@
 use dqlite::internals::config::PAGE_SIZE;
 use dqlite::internals::sqlite::SqliteStep;
 use dqlite::internals::vfs::{self, PageRef, Vfs, VfsPage, View};
+use rusqlite::ffi::{
+    SQLITE_BUSY, SQLITE_BUSY_SNAPSHOT, SQLITE_CANTOPEN, SQLITE_CONSTRAINT_UNIQUE, SQLITE_CORRUPT,
+};
 
 use crate::support::{Bench, DELETE, assert_intact, assert_same_content, create_big, int, text, try_int};
-
-const SQLITE_BUSY: i32 = 5;
-const SQLITE_CORRUPT: i32 = 11;
-const SQLITE_CANTOPEN: i32 = 14;
-const SQLITE_BUSY_SNAPSHOT: i32 = 517;
-const SQLITE_CONSTRAINT_UNIQUE: i32 = 2067;
 
 // ---- visibility ----
 

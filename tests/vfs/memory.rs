@@ -2,10 +2,9 @@
 
 use dqlite::internals::config::{PAGE_SIZE, RETURNED_BYTES_MIN};
 use dqlite::internals::vfs;
+use rusqlite::ffi::SQLITE_NOMEM;
 
 use crate::support::{Bench, int};
-
-const SQLITE_NOMEM: i32 = 7;
 
 #[test]
 fn a_transaction_beyond_the_memory_budget_fails_and_a_small_one_does_not() {

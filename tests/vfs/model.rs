@@ -7,11 +7,10 @@ use std::sync::{Arc, Mutex, mpsc};
 
 use dqlite::internals::sqlite::{SqliteStep, SqliteValue};
 use dqlite::internals::vfs::{TransactionId, Vfs, VfsConnection, VfsDatabase, View};
+use rusqlite::ffi::SQLITE_IOERR_SHMLOCK;
 
 use crate::support::sql::{Sql, dump, run_on_plain, run_on_vfs};
 use crate::support::{Bench, Random, assert_intact, assert_same_content, int};
-
-const SQLITE_IOERR_SHMLOCK: i32 = 10 | 20 << 8;
 
 fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|value| value.parse().ok()).unwrap_or(default)

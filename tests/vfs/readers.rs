@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use dqlite::internals::sqlite::{Error, SqliteStep, SqliteValue};
 use dqlite::internals::vfs::{Vfs, VfsConnection, VfsDatabase, View};
+use rusqlite::ffi::SQLITE_BUSY_SNAPSHOT;
 
 use crate::support::{Bench, Random, assert_intact, int, try_int};
 
-const SQLITE_BUSY_SNAPSHOT: i32 = 517;
 /// Old pages that readers may keep in these tests: enough for two states.
 const LIMIT: u32 = 150;
 /// Frames at which a checkpoint passes the readers.

@@ -55,7 +55,10 @@ fn the_timeouts_of_writes_and_transactions_are_options() {
     };
     node.start().unwrap();
     let (result, waited) = blocked_write(&node);
-    assert!(result == Err(5) && waited > Duration::from_secs(6), "{result:?} after {waited:?}");
+    assert!(
+        result == Err(result_code::BUSY) && waited > Duration::from_secs(6),
+        "{result:?} after {waited:?}"
+    );
     node.options = ["--busy-timeout", "1m", "--transaction-timeout", "0.3s"].map(String::from).to_vec();
     node.start().unwrap();
     assert_eq!(blocked_write(&node).0, Ok(()));

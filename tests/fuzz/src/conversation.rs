@@ -7,6 +7,7 @@ use dqlite::internals::wire::frame::FrameHeader;
 use dqlite::internals::wire::pages::{Operation, PageCommit, PageRequest, Version};
 use dqlite::internals::wire::request::{Request, RequestType};
 use dqlite::internals::wire::response::{ClusterFormat, Response};
+use dqlite::internals::wire::result_code::CORRUPT;
 use dqlite::{Client, Dialer, blocking, params};
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -104,7 +105,7 @@ pub fn pages(bytes: &[u8]) {
     let commit = PageCommit { base: before.version, id: 1, size, numbers, images: images.into() };
     let after = match call(Operation::Commit(commit.clone())) {
         Response::Committed(committed) => committed.version().expect("the digest is known"),
-        Response::Failure { code: 11, .. } => return,
+        Response::Failure { code: CORRUPT, .. } => return,
         other => panic!("{other:?}"),
     };
     for (number, image) in commit.pages() {

@@ -3,6 +3,7 @@
 use std::io::Write;
 
 use dqlite::internals::wire::pages::Operation;
+use rusqlite::ffi::{SQLITE_BUSY, SQLITE_BUSY_SNAPSHOT, SQLITE_FULL, SQLITE_IOERR_WRITE};
 
 use super::proxy::Cut;
 use super::*;
@@ -51,7 +52,7 @@ fn a_retried_commit_tells_the_truth_if_another_writer_came_between() {
     let served = Proxied::start();
     let mut writer = served.session("");
     let node = served.node.address;
-    for (cut, code, count) in [(Cut::InRequest, Some(778), 0), (Cut::BeforeAnswer, None, 1)] {
+    for (cut, code, count) in [(Cut::InRequest, Some(SQLITE_IOERR_WRITE), 0), (Cut::BeforeAnswer, None, 1)] {
         served.proxy.state().cuts.push_back(cut);
         served.proxy.state().meanwhile = Some(Box::new(move || write(node)));
         assert_eq!(increment(&mut writer).err().map(|error| error.code), code);
@@ -80,7 +81,7 @@ fn a_transaction_that_has_lost_its_lock_keeps_other_sessions_of_the_process_out_
         wait_until("the lock", || patient.wait_for_lock(Duration::from_millis(50)).unwrap());
         increment(&mut patient).unwrap();
     }));
-    assert_fails(increment(&mut writer), 778, "nothing was committed");
+    assert_fails(increment(&mut writer), SQLITE_IOERR_WRITE, "nothing was committed");
     assert_eq!(counter(&mut writer), 2);
 }
 
@@ -105,7 +106,7 @@ fn a_commit_is_unknown_only_if_a_copy_has_no_answer_at_the_time_limit() {
     let mut writer = served.session("timeout=2");
     let written = begin_write(&mut writer);
     served.proxy.state().cuts = [Cut::BeforeAnswer; 1000].into();
-    assert_fails(commit(&mut writer, written), 10506, "may or may not be committed");
+    assert_fails(commit(&mut writer, written), LEADERSHIP_LOST, "may or may not be committed");
     served.proxy.state().cuts.clear();
     assert_eq!(counter(&mut served.session("")), 1);
 }
@@ -117,10 +118,10 @@ fn the_write_lock_is_refused_as_for_a_file_and_can_be_waited_for() {
     let mut second = served.session("");
     let written = begin_write(&mut first);
     second.begin_read().unwrap();
-    assert_fails(second.lock(), 5, "locked");
+    assert_fails(second.lock(), SQLITE_BUSY, "locked");
     assert!(!served.session("").wait_for_lock(Duration::from_millis(5)).unwrap());
     commit(&mut first, written).unwrap();
-    assert_fails(second.lock(), 517, "");
+    assert_fails(second.lock(), SQLITE_BUSY_SNAPSHOT, "");
     assert_eq!(page(&mut second, written.0).unwrap()[COUNTER], 0);
     second.end();
     begin_write(&mut second);
@@ -152,12 +153,12 @@ fn an_invalid_or_too_large_transaction_is_refused_and_frees_the_lock() {
     let mut writer = served.session("");
     let junk = [7; PAGE_SIZE];
     let (size, _) = begin_write(&mut writer);
-    assert_fails(writer.commit(size, &[(1, &junk)]), 778, "nothing was committed");
+    assert_fails(writer.commit(size, &[(1, &junk)]), SQLITE_IOERR_WRITE, "nothing was committed");
     writer.end();
     begin_write(&mut writer);
     let pages: Vec<_> = (1..=127_001).map(|number| (number, &junk)).collect();
     served.proxy.state().old = Some(proxy::Old::Servers);
-    assert_fails(writer.commit(127_001, &pages), 13, "upgrade all servers");
+    assert_fails(writer.commit(127_001, &pages), SQLITE_FULL, "upgrade all servers");
     served.write();
 }
 

@@ -2,6 +2,9 @@
 
 use dqlite::Access;
 use dqlite::internals::pages::Denial;
+use rusqlite::ffi::{
+    SQLITE_BUSY_RECOVERY, SQLITE_CANTOPEN, SQLITE_IOERR_READ, SQLITE_IOERR_WRITE, SQLITE_READONLY,
+};
 
 use super::proxy::Old;
 use super::*;
@@ -13,8 +16,8 @@ fn a_leader_without_pages_is_named_at_once_and_later_waited_for() {
         let mut earlier = served.session("lease=0&timeout=2");
         counter(&mut earlier);
         served.proxy.state().old = Some(old);
-        assert_fails(served.session("").begin_read(), 14, "C dqlite or an older release");
-        assert_fails(earlier.begin_read(), 261, "C dqlite or an older release");
+        assert_fails(served.session("").begin_read(), SQLITE_CANTOPEN, "C dqlite or an older release");
+        assert_fails(earlier.begin_read(), SQLITE_BUSY_RECOVERY, "C dqlite or an older release");
         served.proxy.state().old = None;
         wait_until("the upgrade to be noticed", || earlier.begin_read().is_ok());
     }
@@ -28,12 +31,12 @@ fn without_a_leader_each_step_has_its_code_and_a_busy_handler_does_not_multiply_
     reader.begin_read().unwrap();
     let written = begin_write(&mut writer);
     served.node.raw().stop().unwrap();
-    assert_fails(page(&mut reader, 100), 266, &served.proxy.address.to_string());
+    assert_fails(page(&mut reader, 100), SQLITE_IOERR_READ, &served.proxy.address.to_string());
     reader.end();
-    assert_fails(commit(&mut writer, written), 778, "nothing was committed");
+    assert_fails(commit(&mut writer, written), SQLITE_IOERR_WRITE, "nothing was committed");
     let begin = Instant::now();
     for _ in 0..100 {
-        assert_fails(reader.begin_read(), 261, "no leader has answered within 2s");
+        assert_fails(reader.begin_read(), SQLITE_BUSY_RECOVERY, "no leader has answered within 2s");
         assert!(begin.elapsed() < max_wait());
     }
 }
@@ -49,9 +52,13 @@ fn a_silent_connection_to_a_leader_that_works_is_replaced() {
 fn servers_of_two_clusters_and_reserved_names_are_refused_at_once() {
     let one = Proxied::start();
     let other = Proxied::start();
-    assert_fails(session(&[one.proxy.address, other.proxy.address], "").begin_read(), 14, "two clusters");
+    assert_fails(
+        session(&[one.proxy.address, other.proxy.address], "").begin_read(),
+        SQLITE_CANTOPEN,
+        "two clusters",
+    );
     let options = UriOptions::parse("app-wal", [("servers", &*one.proxy.address.to_string())]).unwrap();
-    assert_fails(PageSession::open(&options).unwrap().begin_read(), 14, "reserved");
+    assert_fails(PageSession::open(&options).unwrap().begin_read(), SQLITE_CANTOPEN, "reserved");
 }
 
 #[test]
@@ -74,15 +81,15 @@ fn a_certificate_decides_what_a_client_may_do() {
     let mut client = with("client-chain.crt", "client.key");
     assert_eq!(counter(&mut client), 1);
     client.begin_read().unwrap();
-    assert_fails(client.lock(), 8, "right admin");
+    assert_fails(client.lock(), SQLITE_READONLY, "right admin");
     assert_eq!(client.lock().unwrap_err().denial(), Some(Denial::Write));
     assert_eq!([admin.may_write(), client.may_write()], [Ok(true), Ok(false)]);
     assert_eq!(with("next.crt", "next.key").may_write().unwrap_err().denial(), Some(Denial::Certificate));
-    assert_fails(session(&[node.address], "").begin_read(), 14, "cert= and key=");
-    assert_fails(with("next.crt", "next.key").begin_read(), 14, "certificate");
+    assert_fails(session(&[node.address], "").begin_read(), SQLITE_CANTOPEN, "cert= and key=");
+    assert_fails(with("next.crt", "next.key").begin_read(), SQLITE_CANTOPEN, "certificate");
     let options =
         UriOptions::parse(NAME, [("servers", "@none"), ("cert", "/none.crt"), ("key", "/none.key")]);
-    assert_fails(PageSession::open(&options.unwrap()).map(drop), 14, "/none.crt");
+    assert_fails(PageSession::open(&options.unwrap()).map(drop), SQLITE_CANTOPEN, "/none.crt");
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::sync::mpsc;
 use super::outcomes::forget_ids;
 use super::proxy::Cut;
 use super::*;
+use rusqlite::ffi::SQLITE_BUSY_RECOVERY;
 
 fn lasting_session(served: &Proxied) -> PageSession {
     let mut session = served.session("timeout=2&lease=0");
@@ -24,7 +25,7 @@ fn commit_waiting(session: &mut PageSession, written: (u32, PageImage)) -> Resul
 }
 
 fn is_away<T>(answer: &Result<T, Error>) -> bool {
-    answer.as_ref().is_err_and(|error| error.code == 261)
+    answer.as_ref().is_err_and(|error| error.code == SQLITE_BUSY_RECOVERY)
 }
 
 #[test]
@@ -41,7 +42,7 @@ fn a_commit_is_stored_once_after_a_restart_whether_or_not_a_copy_has_arrived() {
             served.proxy.state().cuts = [cut; 1000].into();
             served.proxy.state().meanwhile = Some(Box::new(move || sender.send(()).unwrap()));
             writer.set_commit_timeout(Some(Duration::ZERO));
-            assert_fails(commit(&mut writer, written), 10506, "may or may not be committed");
+            assert_fails(commit(&mut writer, written), LEADERSHIP_LOST, "may or may not be committed");
             was_cut.recv_timeout(max_wait()).unwrap();
             served.proxy.state().cuts.clear();
         }

@@ -2,6 +2,7 @@
 //! out, so each test waits for one transaction that needs no more than it should, and checks the data in all.
 
 use dqlite::internals::wire::pages::Operation;
+use rusqlite::ffi::SQLITE_BUSY;
 
 use super::*;
 
@@ -121,7 +122,7 @@ fn a_late_lock_is_refused_at_the_begin_or_its_transaction_commits() {
             });
             match writer.lock() {
                 Ok(()) => _ = commit(&mut writer, written).unwrap(),
-                Err(refusal) => assert_eq!(refusal.code & 0xff, 5),
+                Err(refusal) => assert_eq!(refusal.code & 0xff, SQLITE_BUSY),
             }
         });
     }

@@ -19,6 +19,8 @@ const SCHEMA: &str = "BEGIN; CREATE TABLE IF NOT EXISTS other (n); CREATE TABLE 
     INSERT OR IGNORE INTO big (rowid, b) VALUES (1, zeroblob(1000000)); COMMIT";
 /// Place of the counter in its page, after the number of the next page.
 const COUNTER: usize = 4;
+/// Code of a commit whose outcome is unknown, with the type that the errors of a page client have.
+const LEADERSHIP_LOST: i32 = CODE_LEADERSHIP_LOST as i32;
 
 /// Node that clients know by the address of its proxy.
 struct Proxied {

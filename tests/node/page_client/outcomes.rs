@@ -4,6 +4,7 @@ use std::io::Write;
 use std::sync::mpsc;
 
 use dqlite::internals::pages::CommitTicket;
+use rusqlite::ffi::SQLITE_IOERR_WRITE;
 
 use super::proxy::Cut;
 use super::*;
@@ -18,7 +19,7 @@ fn lose_commit(served: &Proxied, cut: Cut) -> CommitTicket {
     let (sender, was_cut) = mpsc::channel();
     served.proxy.state().cuts = [cut; 1000].into();
     served.proxy.state().meanwhile = Some(Box::new(move || sender.send(()).unwrap()));
-    assert_fails(commit(&mut writer, written), 10506, "may or may not be committed");
+    assert_fails(commit(&mut writer, written), LEADERSHIP_LOST, "may or may not be committed");
     was_cut.recv_timeout(max_wait()).unwrap();
     let mut state = served.proxy.state();
     // The proxy may not have read the last copy yet.
@@ -79,7 +80,7 @@ fn a_commit_without_a_time_limit_is_refused_if_it_was_never_sent() {
     writer.set_commit_timeout(None);
     let written = begin_write(&mut writer);
     node.stop();
-    assert_fails(commit(&mut writer, written), 778, "nothing was committed");
+    assert_fails(commit(&mut writer, written), SQLITE_IOERR_WRITE, "nothing was committed");
 }
 
 #[test]
@@ -102,7 +103,7 @@ fn a_copy_that_arrives_after_the_answer_no_is_refused() {
     assert_eq!(successor.outcome(&ticket), Ok(false));
     let mut late = served.node.connect();
     late.stream.write_all(&served.proxy.state().delayed).unwrap();
-    assert_eq!(late.receive().unwrap_err().code, 517);
+    assert_eq!(late.receive().unwrap_err().code, result_code::BUSY_SNAPSHOT);
     assert_eq!(successor.outcome(&ticket), Ok(false));
     // Another commit of the same pages is not taken for this one.
     increment(&mut successor).unwrap();
@@ -117,6 +118,6 @@ fn a_ticket_of_the_first_commit_of_a_database_has_an_outcome() {
     let (sender, tickets) = mpsc::channel();
     writer.before_commit(Box::new(move |ticket| sender.send(ticket).unwrap()));
     // The counter damages page 1.
-    assert_fails(increment(&mut writer), 778, "nothing was committed");
+    assert_fails(increment(&mut writer), SQLITE_IOERR_WRITE, "nothing was committed");
     assert_eq!(writer.outcome(&tickets.recv().unwrap()), Ok(false));
 }

@@ -1,6 +1,7 @@
 //! Cache, read-ahead, leases and maximum staleness.
 
 use dqlite::internals::wire::pages::Operation;
+use rusqlite::ffi::{SQLITE_BUSY_RECOVERY, SQLITE_READONLY};
 
 use super::*;
 
@@ -131,14 +132,14 @@ fn a_cache_answers_until_its_maximum_staleness_also_without_a_server() {
     let sessions = ["max_age=1h", "max_age=any", "max_age=20&timeout=3"].map(|query| served.session(query));
     let [mut stale, mut any, mut fresh] = sessions;
     assert_eq!([&mut stale, &mut any, &mut fresh].map(counter), [0; 3]);
-    assert_fails(stale.wait_for_lock(max_wait()), 8, "max_age");
+    assert_fails(stale.wait_for_lock(max_wait()), SQLITE_READONLY, "max_age");
     increment(&mut served.session("")).unwrap();
     std::thread::sleep(Duration::from_millis(20));
     assert_eq!([counter(&mut stale), counter(&mut fresh)], [0, 1]);
     wait_until("a refresh", || counter(&mut any) == 1);
     served.proxy.state().is_down = true;
     std::thread::sleep(Duration::from_millis(20));
-    assert_fails(fresh.begin_read(), 261, "no leader");
+    assert_fails(fresh.begin_read(), SQLITE_BUSY_RECOVERY, "no leader");
     assert_eq!([counter(&mut stale), counter(&mut any)], [0, 1]);
 }
 
@@ -154,6 +155,6 @@ fn without_a_majority_a_node_serves_those_who_accept_its_age() {
     assert_eq!(counter(&mut session(&servers, "max_age=any")), 0);
     wait_until("the age to pass", || {
         let refusal = session(&servers, "max_age=1&timeout=1").begin_read().err();
-        refusal.is_some_and(|error| error.code == 261)
+        refusal.is_some_and(|error| error.code == SQLITE_BUSY_RECOVERY)
     });
 }

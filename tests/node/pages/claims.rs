@@ -35,7 +35,7 @@ fn a_new_leader_keeps_a_claimed_lock_for_its_renewal_until_it_is_given_back() {
     let held = wait_until("the new leader", || {
         other.current(Operation::Version { held: Version::NONE, max_age_ms: 0 })
     });
-    assert_eq!(other.lock(held.version, 0).unwrap_err().code, 5);
+    assert_eq!(other.lock(held.version, 0).unwrap_err().code, result_code::BUSY);
 
     let mut holder = cluster[1].connect();
     renew(&mut holder, true).unwrap();

@@ -10,7 +10,9 @@ const INCREMENT: &str = "UPDATE t SET x = x + 1";
 /// Sends a commit to leaders until one of them gives a final answer.
 fn outcome(cluster: &Cluster, commit: &PageCommit) -> Result<CommittedResponse, Failure> {
     cluster.on_leader(|leader| match leader.commit(commit) {
-        Err(final_one) if [517, failure::CODE_FORGOTTEN].contains(&final_one.code) => Ok(Err(final_one)),
+        Err(final_one) if [result_code::BUSY_SNAPSHOT, failure::CODE_FORGOTTEN].contains(&final_one.code) => {
+            Ok(Err(final_one))
+        }
         other => other.map(Ok),
     })
 }
@@ -124,7 +126,7 @@ fn page_writers_and_sql_writers_lose_no_increment() {
             let one = client.commit(&commit);
             let two = other.receive();
             assert_eq!(one.is_ok(), two.is_ok(), "{one:?} {two:?}");
-            one.map(drop).inspect_err(|refused| assert_eq!(refused.code, 517))
+            one.map(drop).inspect_err(|refused| assert_eq!(refused.code, result_code::BUSY_SNAPSHOT))
         })
     };
     let locking = |client: &mut RawClient| drop(client.write(INCREMENT).unwrap());
@@ -153,7 +155,7 @@ fn parts_commit_only_together_in_their_order_and_under_one_lock() {
         Operation::Part(CommitPart { offset: first as u32, total: total as u32, commit })
     };
     client.pages(part(0, 2)).unwrap();
-    assert_eq!(client.pages(part(3, total)).unwrap_err().code, 11, "a gap");
+    assert_eq!(client.pages(part(3, total)).unwrap_err().code, result_code::CORRUPT, "a gap");
     client.pages(part(0, 2)).unwrap();
     client.pages(Operation::Unlock).unwrap();
     assert_eq!(client.pages(part(2, total)).map(drop), refusal(failure::DATABASE_LOCKED));

@@ -39,7 +39,7 @@ fn a_former_holder_loses_its_write_lock_and_learns_which_commit_was_in_time() {
     let early = old.transaction("INSERT INTO t VALUES (1)");
     send(&mut old, 1, Operation::Commit(early.clone())).unwrap();
     let late = old.transaction("INSERT INTO t VALUES (2)");
-    assert_eq!(lock_at_once(&node, 7).err().unwrap().code, 5);
+    assert_eq!(lock_at_once(&node, 7).err().unwrap().code, result_code::BUSY);
 
     take(&node, 2);
     lock_at_once(&node, 2).unwrap().pages(Operation::Unlock).unwrap();

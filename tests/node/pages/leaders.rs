@@ -50,7 +50,7 @@ fn a_handover_and_a_stop_let_the_holder_of_the_lock_commit() {
     assert_eq!(refused.code, failure::CODE_NOT_LEADER);
 
     let lone = lone_node();
-    assert_ne!(end_under_a_lock(&lone, || lone.raw().stop().unwrap()).code, 5);
+    assert_ne!(end_under_a_lock(&lone, || lone.raw().stop().unwrap()).code, result_code::BUSY);
 }
 
 #[test]

@@ -16,7 +16,7 @@ fn a_lock_that_may_not_wait_is_refused_by_a_writer_and_for_an_old_version() {
     other.lock(held, 0).unwrap();
     sql.wait_for(&format!("{HOLDERS} AND database = '{NAME}'"), 1);
     assert_eq!(client.lock(held, 0), refusal(failure::DATABASE_LOCKED));
-    assert_eq!(client.lock(held, 1000).unwrap_err().code, 5);
+    assert_eq!(client.lock(held, 1000).unwrap_err().code, result_code::BUSY);
     other.pages(Operation::Unlock).unwrap();
     sql.exec("BEGIN; INSERT INTO t VALUES (1)").unwrap();
     assert_eq!(client.lock(held, 0), refusal(failure::DATABASE_LOCKED));

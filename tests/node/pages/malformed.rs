@@ -54,12 +54,18 @@ fn each_malformed_commit_is_refused_with_its_reason_and_changes_nothing() {
     for (commit, reason) in &cases {
         client.lock(good.base, 0).unwrap();
         let refused = client.commit(commit).unwrap_err();
-        assert!(refused.code == 11 && refused.message.contains(reason), "{reason}: {refused:?}");
+        assert!(
+            refused.code == result_code::CORRUPT && refused.message.contains(reason),
+            "{reason}: {refused:?}"
+        );
         node.connect().lock(good.base, LONG_WAIT_US).unwrap();
         sql.wait_for("SELECT count(*) FROM dqlite_connections WHERE page_client", 1);
     }
     assert_eq!(sql.integer("SELECT page_commits_malformed FROM dqlite_status"), cases.len() as i64);
-    assert_eq!(client.pages(Operation::Read { version: good.base, first: 0, count: 1 }).unwrap_err().code, 1);
+    assert_eq!(
+        client.pages(Operation::Read { version: good.base, first: 0, count: 1 }).unwrap_err().code,
+        result_code::ERROR
+    );
     client.commit(&good).unwrap();
     assert_eq!(sql.text("PRAGMA integrity_check"), "ok");
 }
@@ -79,7 +85,10 @@ fn a_schema_that_would_exhaust_the_stack_of_the_node_is_refused() {
         )
     };
     let refused = client.write(&chain(20_000)).unwrap_err();
-    assert!(refused.code == 11 && refused.message.contains("nested too deeply"), "{refused:?}");
+    assert!(
+        refused.code == result_code::CORRUPT && refused.message.contains("nested too deeply"),
+        "{refused:?}"
+    );
     client.write(&chain(50)).unwrap();
     assert_eq!(sql.integer("SELECT x FROM v50"), 1);
 }

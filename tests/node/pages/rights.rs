@@ -34,7 +34,7 @@ fn reading_pages_needs_the_right_read_only_and_writing_them_admin() {
             };
             match writer.commit(base, 1, vec![1], read).await {
                 Err(CommitError::Client(Error::Sql(refusal))) if access < Access::Admin => {
-                    assert_eq!(refusal.code, 23)
+                    assert_eq!(refusal.code, result_code::AUTH)
                 }
                 committed => {
                     assert!(committed.is_ok() && access == Access::Admin, "{access:?} {committed:?}")

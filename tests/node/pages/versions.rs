@@ -132,7 +132,7 @@ fn followers_and_reserved_names_are_refused() {
         Err(refused) if refused.code != failure::CODE_NOT_LEADER => Ok(refused.code),
         other => other.map(|()| 0),
     });
-    assert_eq!(code, 14);
+    assert_eq!(code, result_code::CANTOPEN);
     let answers = cluster.iter().map(|member| ask(&mut member.connect(), NAME));
     assert!(answers.into_iter().any(|answer| answer == refusal(failure::NOT_LEADER)));
 }

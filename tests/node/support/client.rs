@@ -33,9 +33,12 @@ impl Failure {
     }
 }
 
+/// Code of [`disconnected`].
+pub const DISCONNECTED: u64 = u64::MAX;
+
 /// Returns a failure that the node never sends: the connection is closed.
 pub fn disconnected() -> Failure {
-    Failure::new(u64::MAX, "disconnected")
+    Failure::new(DISCONNECTED, "disconnected")
 }
 
 impl From<io::Error> for Failure {

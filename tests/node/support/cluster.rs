@@ -2,7 +2,6 @@
 
 use super::*;
 use dqlite::internals::node::Error;
-use dqlite::internals::wire::failure::CODE_NOT_LEADER;
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -10,9 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub const VOTER: u64 = 0;
 pub const STANDBY: u64 = 1;
 pub const SPARE: u64 = 2;
-
-/// Code of SQLite for a database that another connection writes to.
-const BUSY: u64 = 5;
 
 /// Returns a network latency with which a slow machine causes no election: that takes 3 s of silence, times
 /// the patience. The successor of a leader that stops is elected at once all the same.
@@ -210,7 +206,7 @@ impl Cluster {
     #[track_caller]
     pub fn exec(&self, sql: &str) {
         let outcome = self.on_leader(|leader| match leader.exec(sql) {
-            Err(refusal) if [CODE_NOT_LEADER, BUSY].contains(&refusal.code) => Err(refusal),
+            Err(refusal) if [CODE_NOT_LEADER, result_code::BUSY].contains(&refusal.code) => Err(refusal),
             outcome => Ok(outcome),
         });
         assert!(outcome.is_ok(), "{sql}: {outcome:?}");

@@ -11,8 +11,12 @@ mod wait;
 pub use client::*;
 pub use cluster::*;
 pub use dqlite::internals::node::RawNode;
+pub use dqlite::internals::wire::failure::{
+    CODE_LEADERSHIP_LOST, CODE_NOT_FOUND, CODE_NOT_LEADER, CODE_PARSE,
+};
 pub use dqlite::internals::wire::request::Request;
 pub use dqlite::internals::wire::response::Response;
+pub use dqlite::internals::wire::result_code;
 pub use node::*;
 pub use random::Random;
 pub use std::time::{Duration, Instant};

@@ -10,6 +10,7 @@ use dqlite::internals::db::{BatchReply, ClientState, DatabaseConnection, Request
 use dqlite::internals::raft::{Index, Term};
 use dqlite::internals::wire::batch::{BatchRequest, BatchStatement};
 use dqlite::internals::wire::failure;
+use dqlite::internals::wire::result_code::{BUSY, BUSY_SNAPSHOT, CONSTRAINT, ERROR, FULL, INTERRUPT, TOOBIG};
 use dqlite::internals::wire::tuple::{WireParams, WireValue};
 use std::future::Future;
 use std::pin::Pin;
@@ -17,11 +18,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 
-const BUSY: u64 = 5;
-const BUSY_SNAPSHOT: u64 = 517;
-const CONSTRAINT: u64 = 19;
-const ERROR: u64 = 1;
-const TOO_BIG: u64 = 18;
 /// Number of keys that clients try to insert, each of which only one client may have.
 const KEYS: u64 = 200;
 const PREPARED: &[u8] = b"INSERT INTO log VALUES (?1, ?2, ?3, zeroblob(50))";
@@ -163,7 +159,7 @@ async fn query(connection: &mut DatabaseConnection, sql: &[u8], look: bool) -> R
         (Ok(reply), _) => Ok(reply),
         (Err(_), text) => {
             let text = text.unwrap_or_default();
-            let code = if text.contains("interrupted") { 9 } else { u64::MAX };
+            let code = if text.contains("interrupted") { INTERRUPT } else { u64::MAX };
             Err(connection.explain(RequestFailure { code, text: text.into() }))
         }
     }
@@ -531,7 +527,7 @@ impl World {
         let fate = match *code {
             failure::CODE_NOT_LEADER => Fate::Refused,
             failure::CODE_LEADERSHIP_LOST => Fate::Unknown,
-            BUSY | BUSY_SNAPSHOT | 13 | TOO_BIG => Fate::Refused,
+            BUSY | BUSY_SNAPSHOT | FULL | TOOBIG => Fate::Refused,
             code if code & 0xff == CONSTRAINT => Fate::Refused,
             ERROR if matches!(running.work, Work::Schema) => Fate::Refused,
             _ => return self.fail(format!("{:?} was answered with {code}: {text}", running.work)),
@@ -541,7 +537,7 @@ impl World {
             failure::CODE_LEADERSHIP_LOST => "leadership lost",
             BUSY | BUSY_SNAPSHOT => "refused: busy",
             13 => "refused: disk full",
-            TOO_BIG => "undone",
+            TOOBIG => "undone",
             _ => "refused: the statement failed",
         });
         match &running.work {

@@ -15,6 +15,7 @@ use dqlite::internals::wire::failure::{CODE_FORGOTTEN, CODE_LEADERSHIP_LOST, COD
 use dqlite::internals::wire::pages::{
     CommittedResponse, Operation, PageCommit, Version, VersionResponse, Wants,
 };
+use dqlite::internals::wire::result_code::{BUSY, BUSY_SNAPSHOT, FULL};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use std::time::Duration;
 /// Number of times that a client sends a commit before it gives up.
 const COPIES_MAX: usize = 12;
 /// Failures that a correct client may get: busy, disk full, an old version, and those of a change of leaders.
-const EXPECTED: [u64; 6] = [5, 13, 517, CODE_FORGOTTEN, CODE_NOT_LEADER, CODE_LEADERSHIP_LOST];
+const EXPECTED: [u64; 6] = [BUSY, FULL, BUSY_SNAPSHOT, CODE_FORGOTTEN, CODE_NOT_LEADER, CODE_LEADERSHIP_LOST];
 
 /// State that the connections of a process share.
 pub struct Process {
@@ -384,7 +385,7 @@ impl Connection {
             let images = match self.fetch(Operation::Read { version, first: next, count }).await {
                 Ok(Answer::Pages(images)) if images.len() == count as usize * PAGE_SIZE => images,
                 Ok(other) => panic!("{other:?} in the place of {count} pages"),
-                Err(CommitAttempt::Failed(517)) => {
+                Err(CommitAttempt::Failed(BUSY_SNAPSHOT)) => {
                     process.count("version of a page client lost");
                     return None;
                 }
