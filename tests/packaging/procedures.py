@@ -446,7 +446,7 @@ def global_bak(site: Deployment) -> None:
 
 @procedure
 def restore_server(site: Deployment) -> None:
-    """The whole directory of a single server is restored from a tarball. The server then founds a cluster."""
+    """The whole directory of a single server is restored from a tarball, and then bootstraps a cluster."""
     server = site.start_server()
     server.stop()
     archive, rows = pack(server.path), set(site.rows)

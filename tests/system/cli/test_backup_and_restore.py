@@ -58,6 +58,7 @@ def test_large_copies(scenario, stage, setting):
 @pytest.mark.takes(20)
 @pytest.mark.timeout(600)
 def test_continuous_backup(scenario, stage, setting, seed):
+    """A continuous backup of a busy cluster can be restored, although leaders and the backup are killed."""
     seconds = setting("CONTINUOUS_SECONDS", 20, long=120, campaign=600)
     restores = setting("CONTINUOUS_RESTORES", 4, long=12, campaign=20)
     arguments = [stage.program, seconds, restores, seed("CONTINUOUS_SEED")]

@@ -1,4 +1,4 @@
-"""Backups in ordinary use, with the certificate of the manual: slips, dropped databases and lost files."""
+"""Backups in ordinary use, with the certificate of the manual: typos, dropped databases and lost files."""
 
 import json
 import os
@@ -14,8 +14,8 @@ from harness.manual import blocks
 from suspension import suspend
 
 NAMES = ["a b", "format", "shop"]
-# Holds a backup at the moment at which a copy gets its name, just before the backup reports the copy, until the
-# test has stopped the node.
+# Holds a backup at the moment at which a copy gets its name, just before the backup reports the copy, until
+# the test has stopped the node.
 WAIT_AT_RENAME = r"""
 #include <fcntl.h>
 #include <stdio.h>

@@ -15,7 +15,7 @@ import pytest
 
 from cluster import PATIENCE_S, wait_for
 from harness.mounting import SIDECAR
-from instances import frozen
+from instances import LOCK_LOST, frozen
 from logs import whole_lines
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
@@ -178,7 +178,7 @@ def test_only_the_holder_removes_the_database(site, way):
         assert "not permitted" in old.do(f"os.remove('{path}')")
         assert site.authors() == ["new"]
     assert REASON in site.mount.logged()
-    assert old.process.wait(PATIENCE_S) == 75
+    assert old.process.wait(PATIENCE_S) == LOCK_LOST
     # The kernel tells a sidecar of the former holder's end a moment later.
     wait_for("the removal", lambda: new.do(f"os.remove('{path}')") is None)
     assert site.cluster.query("SELECT name FROM sqlite_master", "app") == []
@@ -298,4 +298,4 @@ def test_php_fpm_with_the_defaults_of_debian_is_fenced(builds, site, run, work, 
         for _ in range(2):
             assert "database is locked" in request("late")
     assert site.authors() == ["early", "new"]
-    assert holder.wait(PATIENCE_S) == 75
+    assert holder.wait(PATIENCE_S) == LOCK_LOST

@@ -8,7 +8,7 @@ import pytest
 
 from cluster import PATIENCE_S, Refused, wait_for
 from harness import PATIENCE
-from instances import frozen
+from instances import LOCK_LOST, frozen
 
 LOCK_DATABASE = "app.lock_7f3a9c1e"
 # The mount cannot see its callers from there.
@@ -53,7 +53,7 @@ def test_a_former_holder_neither_writes_nor_blocks(serve, mount_host, stage, dql
         new.exec("INSERT INTO t VALUES ('new')")
         bystander.exec("INSERT INTO t VALUES ('other')")
     assert cluster.query("SELECT author FROM t", "app") == [("early",), ("new",), ("other",)]
-    assert old.process.wait(PATIENCE_S) == 75
+    assert old.process.wait(PATIENCE_S) == LOCK_LOST
 
 
 def test_a_hidden_program_without_a_lock_outlasts_the_holder(serve, mount_host, stage):

@@ -1,4 +1,4 @@
-"""A command that stops halfway removes what is incomplete, or says what stays and how to go on."""
+"""An interrupted or failed command removes what is incomplete, or says what stays and how to go on."""
 
 import contextlib
 import json
@@ -145,17 +145,17 @@ def test_a_link_without_its_link_marker_says_what_is_written(serve, dqlite, work
 
 def test_an_interrupted_addition_says_how_to_undo_it(serve, launch, start, dqlite):
     cluster = serve(1, "--voters=1")
-    stranger = launch("--join", cluster.servers)
-    stranger.id = wait_for("the node to join", lambda: cluster.roles().get(stranger.address))[0]
-    wait_for("its start", stranger.was_ready)
-    dqlite("remove", "-s", cluster.servers, stranger.address)
+    new_node = launch("--join", cluster.servers)
+    new_node.id = wait_for("the node to join", lambda: cluster.roles().get(new_node.address))[0]
+    wait_for("its start", new_node.was_ready)
+    dqlite("remove", "-s", cluster.servers, new_node.address)
     # With another id than its own, the node never gets the data.
-    add = start("add", "-s", cluster.servers, "--role=voter", "--timeout=10m", 7, stranger.address)
-    wait_for("a role", lambda: cluster.roles().get(stranger.address, (0, SPARE))[1] != SPARE)
+    add = start("add", "-s", cluster.servers, "--role=voter", "--timeout=10m", 7, new_node.address)
+    wait_for("a role", lambda: cluster.roles().get(new_node.address, (0, SPARE))[1] != SPARE)
     output = interrupt(add)
     assert "may have another role" in output
     follow(dqlite, output, "To remove it")
-    assert stranger.address not in cluster.roles()
+    assert new_node.address not in cluster.roles()
 
 
 def test_an_interrupted_drain_gives_the_weight_back(serve, start, dqlite):

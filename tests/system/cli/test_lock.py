@@ -16,12 +16,11 @@ import pytest
 from cluster import PATIENCE_S, wait_for
 from harness import PATIENCE
 from harness.manual import blocks
-from instances import Instance, frozen, send
+from instances import LOCK_LOST, Instance, frozen, send
 from logs import whole_lines
 from suspension import suspend_all
 
 LOCK_DATABASE = "app.lock_7f3a9c1e"
-LOST = 75
 # For tests in which a lock expires. The others take one that outlasts them.
 SHORT_S = 4 * PATIENCE
 
@@ -82,11 +81,12 @@ def test_the_program_ends_before_its_successor_starts(serve, contend, accident):
         suspend_all([whom])
     if accident == "guard-stopped":
         with frozen([cluster.members[0].process.pid]):
-            assert holder.process.wait(PATIENCE_S) == LOST
+            assert holder.process.wait(PATIENCE_S) == LOCK_LOST
         assert "was not renewed in" in whole_lines(holder.log)
     assert_in_turn(holder, waiter.await_running())
     holder.process.send_signal(signal.SIGCONT)
-    assert holder.process.wait(PATIENCE_S) == (-signal.SIGKILL if accident in ("killed", "group-killed") else LOST)
+    expected = -signal.SIGKILL if accident in ("killed", "group-killed") else LOCK_LOST
+    assert holder.process.wait(PATIENCE_S) == expected
 
 
 def test_a_machine_that_wakes_up_late_kills_its_program_without_the_cluster(serve, contend, dqlite):
@@ -95,7 +95,7 @@ def test_a_machine_that_wakes_up_late_kills_its_program_without_the_cluster(serv
     with frozen(holder.machine()):
         wait_for("an expired lock", lambda: locks(dqlite, cluster)[0]["expired"])
         cluster.members[0].kill()
-    assert holder.process.wait(PATIENCE_S) == LOST
+    assert holder.process.wait(PATIENCE_S) == LOCK_LOST
     assert holder.programs() == []
 
 
@@ -108,7 +108,7 @@ def test_a_waiter_ends_on_request_and_a_holder_when_its_row_is_deleted(serve, co
     assert waiter.process.wait(PATIENCE_S) == -signal.SIGTERM
     assert locks(dqlite, cluster)[0]["waiters"] == []
     dqlite("-s", cluster.servers, LOCK_DATABASE, "DELETE FROM holder")
-    assert holder.process.wait(PATIENCE_S) == LOST
+    assert holder.process.wait(PATIENCE_S) == LOCK_LOST
     assert holder.programs() == []
     assert locks(dqlite, cluster) == []
 

@@ -11,10 +11,9 @@ import pytest
 
 from cluster import PATIENCE_S, wait_for
 from harness.processes import descendants
-from instances import command_line, send
+from instances import LOCK_LOST, command_line, send
 from logs import whole_lines
 
-LOST = 75
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can play two users")
 
 
@@ -100,27 +99,28 @@ def test_systemd_is_notified_for_the_program_and_a_waiter_by_its_main_process(lo
         env |= {"NOTIFY_SOCKET": address, "SYSTEMD_EXEC_PID": 1}
         process, _ = start(name, *unit, sys.executable, "-c", SERVICE, env=env)
 
-        def hear(last):
+        def notifications_until(last):
             """Returns the messages up to this one, each with its number of descriptors."""
-            heard = []
-            while not heard or heard[-1][0] != last:
+            received = []
+            while not received or received[-1][0] != last:
                 text, control, _, _ = manager.recvmsg(4096, 4096)
                 control = {kind: data for _, kind, data in control}
                 assert struct.unpack("3i", control[socket.SCM_CREDENTIALS])[0] == process.pid
-                heard.append((text.decode(), len(control.get(socket.SCM_RIGHTS, b"")) // 4))
-            return heard
+                received.append((text.decode(), len(control.get(socket.SCM_RIGHTS, b"")) // 4))
+            return received
 
-        return process, hear
+        return process, notifications_until
 
     serving = [("FDSTORE=1", 1), ("READY=1\nSTATUS=Serving", 0)]
-    holder, hear = start_unit("holder", str(work / "notify"))
-    assert hear(serving[1][0]) == serving
-    _, hear = start_unit("waiter", f"@{work}", WATCHDOG_USEC=400_000)
-    hear("READY=1\nSTATUS=Waiting for the lock")
+    holder, notifications_until = start_unit("holder", str(work / "notify"))
+    assert notifications_until(serving[1][0]) == serving
+    _, notifications_until = start_unit("waiter", f"@{work}", WATCHDOG_USEC=400_000)
+    notifications_until("READY=1\nSTATUS=Waiting for the lock")
     for _ in range(3):
-        hear("WATCHDOG=1")
+        notifications_until("WATCHDOG=1")
     holder.terminate()
-    assert [each for each in hear(serving[1][0]) if each[0] != "WATCHDOG=1"] == [("STATUS=", 0), *serving]
+    notifications = notifications_until(serving[1][0])
+    assert [each for each in notifications if each[0] != "WATCHDOG=1"] == [("STATUS=", 0), *serving]
 
 
 FAMILY = """
@@ -186,7 +186,7 @@ def test_a_program_that_proc_hides_is_killed(cluster, locked, start, accident):
         wait_for("the end of the program", lambda: not any(map(command_line, pids)))
     else:
         cluster.exec("DELETE FROM holder", "app.lock_7f3a9c1e")
-        assert process.wait(PATIENCE_S) == LOST
+        assert process.wait(PATIENCE_S) == LOCK_LOST
         assert not any(map(command_line, pids))
 
 
@@ -196,7 +196,7 @@ def test_a_kill_that_fails_is_not_claimed(cluster, locked, start):
     process, output = start("program", "setpriv", "--bounding-set=-kill", *locked, sys.executable, "-c", program)
     pid = output("runs").split()[0]
     cluster.exec("DELETE FROM holder", "app.lock_7f3a9c1e")
-    assert process.wait(PATIENCE_S) == LOST
+    assert process.wait(PATIENCE_S) == LOCK_LOST
     assert "killed the program" not in output(f"the program still runs, end it now: the process {pid} ")
     assert Path(f"/proc/{pid}").exists()
 

@@ -16,12 +16,14 @@ from harness import SUPPORT
 @pytest.mark.takes(25)
 @pytest.mark.parametrize("nodes", ["ours,ours,ours", "C,C,C", "C,ours,C", "ours,C,ours"])
 def test_operate(scenario, stage, nodes, c_library):
+    """The commands that administer a cluster work on our nodes, on C dqlite, and on a mix of both."""
     scenario("operate.py", *nodes.split(","), env={"PROGRAM": stage.program}, seconds=100)
 
 
 @pytest.mark.takes(20)
 @pytest.mark.parametrize("certificate", ["", "tests/node/tls/cluster"], ids=["plain", "encrypted"])
 def test_serve(run, stage, work, certificate):
+    """Nodes of `dqlite serve` form a cluster, report their state, and explain wrong options."""
     run(sys.executable, "tests/system/cli/serve.py", stage.program, work, certificate, seconds=120)
 
 

@@ -51,9 +51,9 @@ def test_databases_come_back_as_they_were_at_a_time(dqlite, launch, work):
 
     # That the backup has no state of a database does not mean that there was none.
     assert restore(before_backup, code=1)["big"] == "failed"
-    fates = restore(wanted, code=1)
-    assert [fates[name] for name in ("big", "late", long)] == ["done"] * 3
-    assert [fates[name] for name in ("early", "young", "unsaved")] == ["absent", "absent", "failed"]
+    outcomes = restore(wanted, code=1)
+    assert [outcomes[name] for name in ("big", "late", long)] == ["done"] * 3
+    assert [outcomes[name] for name in ("early", "young", "unsaved")] == ["absent", "absent", "failed"]
     assert listed().items() >= {"big": 20_000, "late": None, long: None}.items() and len(listed()) == 4
 
     assert "other content of 1 database (big)" in restore("now", code=1)

@@ -43,7 +43,8 @@ def test_one_command_lets_an_application_use_its_database_and_no_other(dqlite, s
         ("dump", "backup", *servers, *SHOP, "other", "other.db"),
     ):
         assert f"needs the right {right} for the database other" in dqlite(*command, code=1)
-    assert "without a limit to databases (code 23) (at" in dqlite("status", *servers, *SHOP, code=1)
+    refusal = f"without a limit to databases (code {sqlite3.SQLITE_AUTH}) (at"
+    assert refusal in dqlite("status", *servers, *SHOP, code=1)
     dqlite("link", "--move-back", "app.db")
     with closing(sqlite3.connect(work / "app.db")) as file:
         assert file.execute("SELECT a FROM t").fetchall() == [(42,)]
@@ -119,7 +120,9 @@ def test_allow_takes_spaces_and_databases(dqlite, start, free_address):
     assert "needs the right read-only" in dqlite(*servers, *SHOP, "other", "SELECT 1", code=1)
 
 
-def test_a_node_says_whose_certificate_it_refuses_until_the_rights_file_allows_it(dqlite, start, work, free_address):
+def test_a_node_says_whose_certificate_it_refuses_until_the_rights_file_allows_it(
+    dqlite, start, work, free_address
+):
     from cluster import wait_for
 
     dqlite("certificate", "client", "shop")

@@ -79,6 +79,7 @@ def test_wrong_values_are_refused(dqlite, work):
 
 
 def test_probe(serve, dqlite, stage, free_address):
+    """`dqlite probe` succeeds only while its node is ready, and with --alive also without a quorum."""
     from cluster import wait_for
     from harness.processes import succeeds
 

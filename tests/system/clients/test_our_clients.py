@@ -36,6 +36,7 @@ def disturb(scenario, setting, seed):
 @pytest.mark.takes(4)
 @pytest.mark.parametrize("nodes", ["ours,ours,ours", "ours,C,ours"])
 def test_rust_client(disturb, rust_client, setting, nodes, c_library):
+    """The Rust client works on while leaders are killed, replaced and paused, and calls are cancelled."""
     disturb(rust_client, nodes, setting("CLIENT_CANCELLED", 200, long=2000, campaign=10000))
 
 
@@ -47,6 +48,7 @@ def test_rust_client_streams_a_large_result(scenario, rust_client, setting):
 
 
 def test_c_client(disturb, c_client, setting):
+    """The C client works on while leaders are killed, replaced and paused."""
     disturb(c_client, setting("CLIENT_LIBRARIES", "ours,ours,ours"), 0)
 
 

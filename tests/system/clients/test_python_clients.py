@@ -4,6 +4,7 @@ import pytest
 
 
 def test_dbapi(run, members, clients_python):
+    """The DB-API client handles tables, all types of values, transactions and errors."""
     with members("ours") as cluster:
         run(clients_python, "tests/system/clients/python_session.py", cluster.leader().address, seconds=60)
 
@@ -18,4 +19,5 @@ def test_client_and_sqlalchemy(scenario, clients_python, setting):
 @pytest.mark.takes(200)
 @pytest.mark.timeout(600)
 def test_suites_of_the_packages(script):
+    """The integration tests of the packages pass against three nodes of `dqlite serve`."""
     script("tests/system/clients/python_suites.sh")

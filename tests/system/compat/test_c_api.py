@@ -12,11 +12,13 @@ from harness.fixtures import each_release
 @pytest.mark.timeout(1200)
 @pytest.mark.compiles
 def test_c_programs(script, setting):
+    """The programs of c-tests pass with the shared and with the static library."""
     script("c-tests/run.sh", C_TESTS_LONG=setting("C_TESTS_LONG", 0, long=1))
 
 
 @pytest.mark.busy
 def test_torture(script, setting, seed):
+    """The library withstands the random calls of c-tests/torture.c."""
     seconds = setting("TORTURE_SECONDS", 5, long=20)
     script(
         "c-tests/torture.sh", TORTURE_TOOL="none", TORTURE_SECONDS=seconds, TORTURE_SEED=seed("TORTURE_SEED")
@@ -35,6 +37,7 @@ def test_torture_under_valgrind(script, seed):
 
 @each_release
 def test_abidiff(script, release):
+    """Our ABI differs from that of C dqlite only as tests/packaging/abidiff.txt allows."""
     output = script("tests/packaging/abidiff.sh")
     if added := re.findall(r"a later C release adds (\w+)", output):
         warnings.warn(f"a later C release adds {', '.join(added)}", stacklevel=1)

@@ -62,10 +62,10 @@ def test_id_outlasts_a_time_under_the_other_library(members, size):
 @each_release
 def test_no_server_is_refused_if_most_have_joined_under_the_other_library(members):
     with members(OURS, latency_ms=QUICK_MS, **SNAPSHOTS) as cluster:
-        [founder] = cluster.members
+        [bootstrap_node] = cluster.members
         write(cluster, 0)
-        first = common_id([founder])
-        restart(cluster, C, [founder])
+        first = common_id([bootstrap_node])
+        restart(cluster, C, [bootstrap_node])
         joined = [cluster.join(C), cluster.join(C)]
         write(cluster, 20)
         restart(cluster, OURS, joined)
@@ -73,7 +73,7 @@ def test_no_server_is_refused_if_most_have_joined_under_the_other_library(member
         write(cluster, 40)
         cluster.lead(joined[0])
         second = common_id(joined)
-        restart(cluster, OURS, [founder])
+        restart(cluster, OURS, [bootstrap_node])
         write(cluster, 60)
         assert common_id(cluster.members) == second
-        assert first.replace("id", "former") in (Path(founder.directory) / "cluster-id").read_text()
+        assert first.replace("id", "former") in (Path(bootstrap_node.directory) / "cluster-id").read_text()

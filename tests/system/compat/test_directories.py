@@ -29,6 +29,7 @@ def test_exchange(request, scenario, cc, stage, c_library, stop):
 
 @pytest.mark.timeout(400)
 def test_recover(script, setting):
+    """The survivor of a cluster is recovered to a single server, which starts with either library."""
     script(
         "tests/system/compat/recover.sh",
         RECOVER_TOOLS=setting("RECOVER_TOOLS", "program", long="program C Rust"),

@@ -38,10 +38,12 @@ def test_demo_with_three_nodes(script, release):
 
 
 def test_benchmark(script, setting):
+    """Debian's dqlite-benchmark reads and writes on our library without an error."""
     script("tests/system/compat/benchmark.sh", BENCHMARK_SECONDS=setting("BENCHMARK_SECONDS", 5, long=30))
 
 
 def test_reconfigure(script):
+    """The command `.reconfigure` of Debian's shell recovers a stopped cluster on our library."""
     script("tests/system/compat/go_reconfigure.sh")
 
 
@@ -54,6 +56,7 @@ def test_encrypted_cluster_of_go_and_rust(script, encrypted_node):
 @pytest.mark.takes(60)
 @pytest.mark.timeout(600)
 def test_go_app(script, compiled):
+    """The program in support/go-app is built with our header, and passes its checks on our library."""
     script("tests/system/compat/go.sh", GO_SUITES="")
 
 

@@ -1,6 +1,7 @@
 """Transactions of several log entries, beside servers and in directories of C dqlite, which cannot apply them."""
 
 import contextlib
+import sqlite3
 
 import pytest
 
@@ -88,6 +89,6 @@ def test_beside_a_c_server_the_error_names_limit_and_remedy(members, c_library):
     with members(OURS, C) as cluster, Client(cluster.member(1).address, 4 * PATIENCE_S) as client:
         client.open(cluster.database)
         client.exec("CREATE TABLE t (b)")
-        with pytest.raises(Refused, match=r"^13: .*at most 520 MB.*upgrade all servers"):
+        with pytest.raises(Refused, match=rf"^{sqlite3.SQLITE_FULL}: .*at most 520 MB.*upgrade all servers"):
             client.exec(endless)
         assert client.query("SELECT count(*) FROM t") == [(0,)]

@@ -13,6 +13,7 @@ LONG = pytest.mark.long
 @each_release
 @pytest.mark.takes(20)
 def test_mixed_demo(script, setting):
+    """Debian's dqlite-demo runs in clusters that mix our library and C dqlite."""
     script("tests/system/compat/mixed.sh", MIXED_ROUNDS=setting("MIXED_ROUNDS", "", campaign="5"))
 
 
@@ -23,6 +24,7 @@ def test_mixed_demo(script, setting):
     ["leaders", "snapshots", *(pytest.param(name, marks=LONG) for name in ("membership", "roles", "reads"))],
 )
 def test_mixed(scenario, setting, name):
+    """Runs one scenario of mixed.py, in which some nodes have our library and the others C dqlite."""
     for _ in range(setting("MIXED_ROUNDS", 1, campaign=5)):
         scenario("mixed.py", name, seconds=200)
 

@@ -16,21 +16,25 @@ def examples(builds):
 @pytest.mark.timeout(400)
 @pytest.mark.compiles
 def test_embedding(script, examples, setting):
+    """The programs of docs/embedding.md are built and run as printed."""
     script("tests/system/docs/readme.sh", README_CARGO=setting("README_CARGO", "", long="1"))
 
 
 @pytest.mark.takes(5)
 @pytest.mark.compiles
 def test_clients(script, examples):
+    """The programs of docs/clients.md run as printed, and each sees the rows of those before it."""
     script("tests/system/docs/book.sh")
 
 
 @pytest.mark.takes(20)
 def test_operating(script):
+    """The commands of the pages for operators run as printed on three nodes of `dqlite serve`."""
     script("tests/system/docs/serve.sh")
 
 
 def test_backup(script):
+    """The manual's commands for backup, restore and recovery run as printed."""
     script("tests/system/docs/backup.sh")
 
 
@@ -58,13 +62,16 @@ def test_the_ratios_in_the_readme_are_those_of_the_table():
 
 
 def test_upgrading(script):
+    """The rehearsal of docs/upgrading.md moves three nodes to our library and back."""
     script("tests/system/docs/rehearsal.sh")
 
 
 @pytest.mark.takes(5)
 def test_demo(run, examples):
+    """The program of `make demo` reads back every acknowledged value after kills of the leader."""
     run(examples["demo"], 1)
 
 
 def test_demo_in_c(script):
+    """The C program of `make demo-c` keeps its data after kill -9."""
     script("examples/c/demo.sh")

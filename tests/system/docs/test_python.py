@@ -58,6 +58,7 @@ def test_a_batch_migration_keeps_child_rows_only_with_the_setting(python, run, s
 
 
 def test_tls(python, run, stage, work, launch):
+    """The example for TLS reads a database with a read-only client certificate."""
     files = "-c", "cluster.crt", "-k", "cluster.key"
     run(stage.program, "certificate", "cluster", cwd=work)
     run(stage.program, "certificate", "client", "reports", "--rights", "read-only", cwd=work)

@@ -195,14 +195,14 @@ class MountClients:
 
     def disturb(self, programs):
         # At most one kill in each fault, so that the pools work most of the time.
-        fate = random.choice(("mount", "pool", None, None, None))
+        planned_victim = random.choice(("mount", "pool", None, None, None))
         while not self.stopping.wait(random.uniform(0, 3)):
             program = random.choice(programs)
             if program.is_hit:
                 continue
-            victim = fate if random.random() < 0.3 else None
+            victim = planned_victim if random.random() < 0.3 else None
             if victim:
-                fate = None
+                planned_victim = None
             if victim == "mount":
                 program.is_hit = True
                 program.mount.kill()

@@ -58,6 +58,7 @@ def test_random_faults(chaos, setting, seed):
 @pytest.mark.long
 @pytest.mark.takes(70)
 def test_wipes(chaos, seed):
+    """The only faults are data directories that are wiped or rolled back, which cause amnesia."""
     chaos(1, seed("CHAOS_SEED"), CHAOS_ONLY="^(wipe|roll back) ")
 
 
@@ -65,6 +66,7 @@ def test_wipes(chaos, seed):
 @pytest.mark.takes(70)
 @pytest.mark.timeout(600)
 def test_quick_failover(chaos, seed):
+    """Random faults hit nodes that have quick failover turned on."""
     chaos(2, seed("CHAOS_SEED"), MEMBER_QUICK_FAILOVER=1)
 
 
@@ -72,6 +74,7 @@ def test_quick_failover(chaos, seed):
 @pytest.mark.takes(130)
 @pytest.mark.timeout(600)
 def test_served_chaos(chaos, setting, seed):
+    """Random faults hit a cluster of `dqlite serve` instead of hosts of the C API."""
     minutes = setting("CHAOS_MINUTES", 2, campaign=20)
     # A server that returns must also get its vote back.
     whole_s = setting("CHAOS_WHOLE_S", 30)
@@ -109,6 +112,7 @@ def test_counted_faults(chaos, setting, seed, only):
 
 @pytest.mark.campaign
 def test_stalled(scenario, setting):
+    """The leader's memory stays bounded while a follower stops reading and writers go on."""
     seconds = setting("FAULT_STALLED_S", setting("CHAOS_STALLED_S", 60))
     scenario("stalled.py", seconds, seconds=seconds * 3 + 300)
 

@@ -16,12 +16,14 @@ MIB = 1 << 20
 @pytest.mark.timed
 @pytest.mark.takes(50)
 def test_full_disk(scenario, small_disks, setting):
+    """Writers and readers run while the disk of a node is full, and after it has space again."""
     env = {"RESUME_S": setting("RESUME_S", 2 * PATIENCE, long=2)}
     scenario("full_disk.py", enter=small_disks, env=env, seconds=150)
 
 
 @pytest.mark.takes(60)
 def test_disk_faults(scenario, loop_disks):
+    """Disks turn read-only or answer with EIO under load, and a data directory is removed."""
     scenario("disk_faults.py", enter=loop_disks, seconds=150)
 
 

@@ -77,6 +77,7 @@ def writes(leader):
 
 @pytest.mark.inside("namespaces", needs=["program"])
 def test_read_times(members, program, seconds):
+    """Prints how many round trips a read on a follower takes in each mode, beside a writer."""
     with (
         contextlib.closing(Switch(3)) as network,
         members(*[OURS] * 3, latency_ms=100, network=network) as cluster,
@@ -98,6 +99,7 @@ def test_read_times(members, program, seconds):
 
 
 def test_read_rates(members, program, seconds):
+    """Prints the reads per second in each mode, compared with reads on the leader."""
     with members(*[OURS] * 3, latency_ms=100) as cluster:
         _, follower = fill(cluster)
         print(f"\nOne machine, no writer.\n{'':22}{'clients':>8}{'reads/s':>10}{'of leader':>10}")

@@ -1,4 +1,4 @@
-"""Damaged files beside C dqlite or a second trouble, and what operators see. The test of lives has the rest."""
+"""Damaged files beside C dqlite or a second fault, and what operators see. The test of lives has the rest."""
 
 import json
 import subprocess

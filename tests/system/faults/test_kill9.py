@@ -26,6 +26,7 @@ def small_segments(builds):
 
 
 def test_kill9(kill, cc, setting):
+    """Acknowledged writes survive when the host application is killed again and again."""
     host = cc("host", "c-tests/host.c", "c-tests/wire_client.c", "-ldqlite")
     kill(host, setting("KILL9_ROUNDS", 5, long=25, campaign=200))
 

@@ -33,6 +33,7 @@ def lives(scenario, cc, namespaces, loop_disks, c_library, last_release, setting
 @pytest.mark.takes(60)
 @pytest.mark.timeout(900)
 def test_lives(lives, setting):
+    """Clusters go through random sequences of writes, operations and faults, and keep their commits."""
     count = setting("LIVES", 10, long=100, campaign=2000)
     lives(setting("LIFE_KIND", "clusters"), count, setting("LIFE_WORKERS", 2, long=6, campaign=6))
 
@@ -42,4 +43,5 @@ def test_lives(lives, setting):
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_deployments(lives, promtool, fuse, setting):
+    """Random lives also include applications, mounts, locks, a backup and monitoring."""
     lives("deployments", setting("LIVES", 24, campaign=200), setting("LIFE_WORKERS", 4), PROMTOOL=promtool)

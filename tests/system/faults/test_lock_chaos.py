@@ -61,41 +61,41 @@ class Chaos:
         self.delays_s[kind].append(successor.times()[0] - begin)
         print(f"  {successor.name} ran after {self.delays_s[kind][-1]:.2f} s", flush=True)
 
-    def spare_leader_killed(self, _holder):
+    def stay_leader_killed(self, _holder):
         self.cluster.leader().restart()
 
-    def spare_rolling_restart(self, _holder):
+    def stay_rolling_restart(self, _holder):
         for member in self.cluster.members:
             member.stop()
             member.start()
 
-    def spare_all_nodes_killed(self, _holder):
+    def stay_all_nodes_killed(self, _holder):
         for member in self.cluster.members:
             member.kill()
         for member in self.cluster.members:
             member.start()
 
-    def spare_leader_cut_off(self, _holder):
+    def stay_leader_cut_off(self, _holder):
         with self.treated(both_ways([self.leader()], [*NODES, *MACHINES, CLIENTS])):
             time.sleep(TIMEOUT_S + 2)
 
-    def spare_leader_frozen(self, _holder):
+    def stay_leader_frozen(self, _holder):
         with frozen([self.cluster.leader().process.pid]):
             time.sleep(TIMEOUT_S + 2)
 
-    def spare_holder_cut_briefly(self, holder):
+    def stay_holder_cut_briefly(self, holder):
         with self.treated(both_ways([holder], NODES)):
             time.sleep(self.chance.uniform(1, TIMEOUT_S / 2))
 
-    def spare_holder_frozen_briefly(self, holder):
+    def stay_holder_frozen_briefly(self, holder):
         with frozen(self.current[holder].machine()):
             time.sleep(self.chance.uniform(1, TIMEOUT_S * 0.7))
 
-    def spare_bad_network(self, _holder):
+    def stay_bad_network(self, _holder):
         with self.treated(both_ways(MACHINES, NODES), Treatment(lost=0.05, delay_s=0.03, reset=0.01)):
             time.sleep(TIMEOUT_S)
 
-    def spare_waiter_frozen(self, holder):
+    def stay_waiter_frozen(self, holder):
         with frozen(self.current[self.chance.choice([id for id in MACHINES if id != holder])].machine()):
             time.sleep(TIMEOUT_S + 2)
 
@@ -151,6 +151,7 @@ class Chaos:
 @pytest.mark.timeout(0)
 @pytest.mark.inside("namespaces")
 def test_lock_chaos(work, stage, run, setting, seed):
+    """Two programs never run at once. The faults `move_*` must move the lock, and `stay_*` must not."""
     chance = random.Random(seed())
     end = time.monotonic() + 60 * setting("MINUTES", 2.0, campaign=20.0)
     numbers = itertools.count(1)
@@ -162,7 +163,7 @@ def test_lock_chaos(work, stage, run, setting, seed):
             return Instance(run, work, f"instance{next(numbers)}", command)
 
         chaos = Chaos(cluster, switch, start, chance)
-        faults = [name for name in dir(chaos) if name.startswith(("spare_", "move_"))]
+        faults = [name for name in dir(chaos) if name.startswith(("stay_", "move_"))]
         faults = setting("LOCK_FAULTS", "").split() or faults
         count = 0
         while time.monotonic() < end:

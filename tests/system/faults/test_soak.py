@@ -82,13 +82,13 @@ class Work:
         self.cluster = cluster
         self.dqlite = dqlite
         self.leader = cluster.leader()
-        self.program, *self.lasting = pool.connections
+        self.program, *self.long_lived = pool.connections
         self.count = 0
         self.living = deque()
         link = f"file:{{}}?vfs=dqlite&servers={cluster.servers}"
         self.paths = {"mount": f"{mount.db}/{{}}", "link": link, "link with new sockets": f"{link}&linger=0"}
-        for connection, kind in zip(self.lasting, ["mount", "link"], strict=True):
-            connection.open(self.paths[kind].format("lasting"), BUSY_TIMEOUT_S)
+        for connection, kind in zip(self.long_lived, ["mount", "link"], strict=True):
+            connection.open(self.paths[kind].format("long_lived"), BUSY_TIMEOUT_S)
 
     @contextlib.contextmanager
     def connect(self, kind, database):
@@ -103,11 +103,11 @@ class Work:
     def step(self, number):
         self.use_connections()
         self.replace_databases(number)
-        self.cluster.exec(f"{INCREMENT};" * TRANSACTIONS, "lasting")
-        for connection in self.lasting:
+        self.cluster.exec(f"{INCREMENT};" * TRANSACTIONS, "long_lived")
+        for connection in self.long_lived:
             connection.exec(INCREMENT)
         # Only a native client gives its requests ids.
-        self.dqlite("-s", self.leader.address, "lasting", INCREMENT)
+        self.dqlite("-s", self.leader.address, "long_lived", INCREMENT)
         self.change_leader(is_silent=number % SILENCE_STEPS == SILENCE_STEPS // 2)
 
     def use_connections(self):
@@ -144,7 +144,7 @@ class Work:
 
     def change_leader(self, is_silent):
         """Two readers keep their transactions open meanwhile."""
-        for connection in self.lasting:
+        for connection in self.long_lived:
             connection.exec("BEGIN")
             connection.query(READ)
         old = self.leader
@@ -159,7 +159,7 @@ class Work:
         # misses some short terms, so that memory would swing by 16 MiB.
         with Client(self.leader.address) as client, contextlib.suppress(Refused):
             client.call(*CHANGES)
-        for connection in self.lasting:
+        for connection in self.long_lived:
             connection.exec("COMMIT")
 
 
@@ -184,7 +184,7 @@ def test_resources_level_off(serve, mount_host, stage, work, run, dqlite, settin
         cluster.lead(member)
     without_clients = most_descriptors(cluster)
     fill_commit_ids(cluster, dqlite)
-    for database in "main", "lasting":
+    for database in "main", "long_lived":
         cluster.exec(CREATE, database)
 
     mount = mount_host.mount(cluster.servers)

@@ -69,6 +69,7 @@ def pauses_of_round(way: str, cluster: Any, switch: Any, writers: list[Writer]) 
 @pytest.mark.inside("namespaces")
 @pytest.mark.parametrize("way", WAYS)
 def test_vanished_leaders(work, stage, setting, way):
+    """Prints how long a SQL client and a SQLite program cannot write after the leader has gone silent."""
     rounds = setting("VANISH_ROUNDS", 1, campaign=20)
     prefix = Path(setting("VANISH_PREFIX", str(stage.path))).resolve()
     with contextlib.closing(Switch(3)) as switch, served_cluster(work, prefix, switch) as cluster:

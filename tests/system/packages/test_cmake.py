@@ -33,6 +33,7 @@ def test_programs_are_built_and_run(run, configure, stage, work, free_address):
 
 
 def test_versions(configure):
+    """CMake finds the package only if the requested version is compatible."""
     served = ["", "1", "1.11.1", "1.18.7;EXACT", "1.15...1.18.7", "0.9...<2"]
     refused = ["0.9", "1.18.8", "2", "1.18;EXACT", "1.15...<1.18.7", "1.19...2"]
     for wanted in served + refused:

@@ -70,6 +70,7 @@ def oldest():
 
 @pytest.mark.parametrize("neighbour", NEIGHBOURS.values(), ids=NEIGHBOURS)
 def test_resolves_beside(host, neighbour):
+    """Adding our crate does not change the release that cargo chooses for another dependency."""
     name = neighbour.split()[0]
     # The resolver could also get there with an older release of the neighbour.
     assert host.depend(neighbour)[name] == host.depend(neighbour, DQLITE)[name]

@@ -44,6 +44,7 @@ def first_table(without=None):
 
 
 def test_packages(packages, debian):
+    """The quick start runs after an installation from the Debian packages."""
     (folder := debian.root / "root/build/deb").mkdir(parents=True)
     for package in packages.glob("*.deb"):
         shutil.copy(package, folder)

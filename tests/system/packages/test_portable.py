@@ -89,6 +89,7 @@ def test_its_newer_sqlite_loads_and_backs_up_what_that_of_debian_12_does(release
 
 @in_bare_debian
 def test_everyday_jobs(debian, home):
+    """Every section of docs/everyday.md runs as printed."""
     debian.install("apt-get install --no-install-recommends python3-venv")
     (home / "jobs").mkdir()
     (home / "jobs/A wheel and an archive").write_text(WHEEL)

@@ -1,7 +1,8 @@
-"""The sweep of test_failed_requests.py, which fails each begin, fetch, lock and commit of transactions in turn.
+"""Fails each begin, fetch, lock and commit of transactions in turn, for test_failed_requests.py.
 
 The program reacts to an error in each ordinary way. Its answers and the database must agree with a plain file
-(failed_requests_oracle.py), and its connection must work afterwards. One example of each kind of violation is printed.
+(failed_requests_oracle.py), and its connection must work afterwards. One example of each kind of violation
+is printed.
 """
 
 import contextlib

@@ -1,5 +1,6 @@
-"""Answers in which a link, a mount or a SQL client could differ from a file, beside new databases and leaders."""
+"""Results in which a link, a mount or a SQL client could differ from a file, beside new databases and leaders."""
 
+import sqlite3
 import sys
 import textwrap
 import time
@@ -10,6 +11,8 @@ from cluster import BUSY, PATIENCE_S, Work, wait_for
 from harness import SUPPORT
 from harness.mounting import SIDECAR
 
+# The code with which a commit reports an unknown outcome.
+LEADERSHIP_LOST = 10506
 PRELUDE = """
 import os, signal, sqlite3, sys
 def connect(name, timeout=60):
@@ -104,7 +107,8 @@ def test_a_refused_commit_does_not_deny_that_of_an_earlier_database(cluster_of, 
             db.executescript("BEGIN; CREATE TABLE main.new (a); UPDATE other.t SET a = zeroblob(1500000)")
             print(code_of(db, "COMMIT"), "nothing" in db.execute("PRAGMA other.dqlite_last_error").fetchone()[0])
     """
-    assert python(code, uri(cluster), uri(cluster, "other")) == ["10506 False", "13 True"]
+    expected = [f"{LEADERSHIP_LOST} False", f"{sqlite3.SQLITE_FULL} True"]
+    assert python(code, uri(cluster), uri(cluster, "other")) == expected
     assert cluster.query("SELECT count(*) FROM new") == [(0,)]
 
 

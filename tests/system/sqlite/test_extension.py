@@ -68,6 +68,7 @@ def test_the_libraries_link_no_sqlite_and_export_only_their_entry_points(stage, 
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("sqlite", ["system", "newest"])
 def test_random_sql(sqlite, request, serve, program, setting, seed):
+    """Random SQL gives the same results on a cluster as on a WAL file."""
     python = request.getfixturevalue("apsw_python") if sqlite == "newest" else None
     servers, first = serve(1).servers, seed("MODEL_SEED")
     steps = setting("MODEL_STEPS", 600, long=1500)

@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+import sqlite3
 from pathlib import Path
 
 import pytest
@@ -154,7 +155,7 @@ def test_the_health_check_notices_links_cluster_and_processes(mount_host, serve,
 
     mount_host.output("sh", "-c", "cp data.db restored.db && mv restored.db data.db")
     assert "not replicated" in mount_host.refusal(*ready)
-    # A restart would not mend it. Some builds of `cat` read nothing from a file that seems empty.
+    # A restart would not help. Some builds of `cat` read nothing from a file that seems empty.
     assert [mount_host.output(*probe) for probe in alive] == ["alive", "ok"]
     mount_host.refusal("sh", "-c", ': < "$0"', mount.directory / ".ready")
     mount.await_line(f"error: {link} is not a link")
@@ -191,13 +192,13 @@ def test_tls_and_rights(refused, mount_host, launch, work):
     assert client.query("SELECT a FROM t") == [(1,)]
     with pytest.raises(Refused) as caught:
         client.exec("DELETE FROM t")
-    assert caught.value.code & 0xFF == 8, "SQLITE_READONLY"
+    assert caught.value.code & 0xFF == sqlite3.SQLITE_READONLY
     assert "write-pages" in mount.logged()
     assert db.query("SELECT a FROM t") == [(1,)]
     assert "Permission denied" in mount_host.refusal("cat", mount.db / "other")
     assert 'refused: database "other"' in mount.logged()
     mount_host.output(mount_host.program, "run", "--", "sqlite3", mount.db / "app", "SELECT a FROM t")
-    assert ".dqlite" not in mount.logged(), "the search for the record of a link is no refusal"
+    assert ".dqlite" not in mount.logged(), "the search for a link marker is no refusal"
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""A program in exclusive locking mode is the sole user of its database, with any of its usual settings."""
+"""A program in exclusive locking mode keeps other writers out, with any of its usual settings."""
 
 import contextlib
 import sys

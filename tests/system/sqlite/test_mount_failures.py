@@ -10,7 +10,7 @@ from harness.mounting import SIDECAR
 from mounts import REFUSED_COMMIT, UNKNOWN_COMMIT, WAITING_COMMIT
 from suspension import suspend
 
-IOERR, PROTOCOL, IOERR_WRITE = 10, 15, 778
+IOERR, CANTOPEN, PROTOCOL, IOERR_WRITE = 10, 14, 15, 778
 VALUE = "SELECT a FROM t"
 
 
@@ -167,7 +167,7 @@ def test_without_a_majority_there_are_errors_until_it_returns(mount_host, cluste
     assert "timed out" in mount_host.refusal("cp", mount.db / "app", "copy.db")
     with pytest.raises(Refused) as caught:
         mount_host.connect(mount.db / "app").query("SELECT count(*) FROM sqlite_schema")
-    assert caught.value.code & 0xFF in (IOERR, 14), "SQLITE_IOERR or SQLITE_CANTOPEN"
+    assert caught.value.code & 0xFF in (IOERR, CANTOPEN)
     for member in cluster.members:
         member.start()
     cluster.exec("UPDATE t SET a = 10")

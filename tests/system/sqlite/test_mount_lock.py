@@ -8,10 +8,10 @@ import pytest
 
 from cluster import PATIENCE_S, wait_for
 from harness.mounting import SIDECAR
+from instances import LOCK_LOST
 from logs import whole_lines
 
 DATABASE = "app"
-LOST = 75
 # A server: an error fails one request. It keeps its connection, or opens one for each request.
 SERVER = """
 import sqlite3, sys, time
@@ -47,7 +47,7 @@ class Locked:
         return self
 
     def assert_ends(self, reason):
-        assert self.process.wait(PATIENCE_S) == LOST
+        assert self.process.wait(PATIENCE_S) == LOCK_LOST
         assert f"killed the program: {reason}" in whole_lines(self.log)
 
 

@@ -52,6 +52,7 @@ def node_driver(run):
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("sqlite", ["system", *(pytest.param(name, marks=pytest.mark.long) for name in LONG)])
 def test_random_sql(sqlite, request, mount_host, serve, program, run, work, setting, seed):
+    """Random SQL gives the same results through a mount as on a WAL file."""
     python = request.getfixturevalue("apsw_python") if sqlite == "newest" else None
     env = {}
     if sqlite in GO_DRIVERS:

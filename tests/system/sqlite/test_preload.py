@@ -1,4 +1,4 @@
-"""What programs do with their file, their flags and their process, below `dqlite run`."""
+"""The preloaded library of `dqlite run`, whatever programs do with their file, flags and process."""
 
 import contextlib
 import os
@@ -321,15 +321,16 @@ def test_the_pragmas_of_sql_clients_are_refused(files):
 
 def test_a_database_can_be_reset(files):
     code = """
+        SQLITE_DBCONFIG_RESET_DATABASE = 1009
         library, db = ctypes.CDLL("libsqlite3.so.0"), ctypes.c_void_p()
         execute = lambda sql: print(library.sqlite3_exec(db, sql, None, None, None))
         for first in b"SELECT * FROM sqlite_schema", b"":
             show(connect(sys.argv[1]), "CREATE TABLE u (a)")
             library.sqlite3_open(sys.argv[1].encode(), ctypes.byref(db))
             execute(first)
-            library.sqlite3_db_config(db, 1009, 1, None)
+            library.sqlite3_db_config(db, SQLITE_DBCONFIG_RESET_DATABASE, 1, None)
             execute(b"VACUUM")
-            library.sqlite3_db_config(db, 1009, 0, None)
+            library.sqlite3_db_config(db, SQLITE_DBCONFIG_RESET_DATABASE, 0, None)
             show(connect(sys.argv[1]), "SELECT name FROM sqlite_schema")
             execute(b"CREATE TABLE t (b)")
             library.sqlite3_close(db)

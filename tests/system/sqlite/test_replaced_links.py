@@ -6,7 +6,8 @@ import sys
 
 import pytest
 
-LOST = 75
+from instances import LOCK_LOST
+
 # As a program with SQLite built in.
 UNLOADED = ["env", "-u", "LD_PRELOAD"]
 PRELUDE = """
@@ -29,7 +30,7 @@ def servers(serve):
 def locked(dqlite, servers):
     """locked(source) runs Python code under the lock, checks the exit code, and returns all output."""
 
-    def call(source, *arguments, code=LOST, enter=()):
+    def call(source, *arguments, code=LOCK_LOST, enter=()):
         program = *enter, sys.executable, "-S", "-c", PRELUDE + source, *arguments
         return dqlite(
             "run", "-s", servers, "--lock", "app", "--lock-timeout", "10m", "--", *program, code=code

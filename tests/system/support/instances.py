@@ -11,6 +11,8 @@ from cluster import wait_for
 from logs import whole_lines
 from suspension import suspend_all
 
+# Exit code of `dqlite run --lock` after it has lost the lock.
+LOCK_LOST = 75
 # It leaves a daemon behind. Both append their name and the time to a file until they are killed.
 BEATING = """
 import os, sys, time

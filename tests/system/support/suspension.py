@@ -5,8 +5,8 @@ is next scheduled. On a busy machine, the other threads of a node can commit a t
 functions here return only when no thread can run the code of its program any more.
 
 A thread in an uninterruptible wait (state D) may never reach the state T, for example if it waits for a FUSE
-mount that is stopped too. Such a thread counts as stopped once a stop is pending for that very thread, because
-the kernel then stops it before its system call returns.
+mount that is stopped too. Such a thread counts as stopped once a stop is pending for that very thread,
+because the kernel then stops it before its system call returns.
 """
 
 import contextlib
@@ -56,7 +56,7 @@ def is_suspended(states: dict[int, str], signalled: Iterable[int] = ()) -> bool:
 
 
 def await_stop(pid: int, has_stopped: Callable[[], bool]) -> None:
-    """Polls a condition on the stop of a process, and fails with the states of its threads at the time limit."""
+    """Polls `has_stopped`. At the time limit, it fails with the states of the threads of the process."""
     limit_s = LIMIT_S * int(os.environ.get("CHECK_PATIENCE") or 1)
     end = time.monotonic() + limit_s
     while not has_stopped():

@@ -16,7 +16,7 @@ import sys
 import time
 
 PAUSE_S = 0.4
-# Time for which a transaction of SQLite stays open, so that troubles can meet it.
+# Time for which a transaction of SQLite stays open, so that faults can meet it.
 INSIDE_S = 0.1
 FOREVER_S = 3600
 LEADERSHIP_LOST, CLIENT_UNKNOWN = 10506, 103
@@ -27,13 +27,13 @@ class Failure(Exception):
 
 
 class SqliteProgram:
-    def __init__(self, file, *habits):
-        self.file, self.habits = file, habits
+    def __init__(self, file, *modes):
+        self.file, self.modes = file, modes
         self.db = self.connect()
 
     def connect(self):
-        db = sqlite3.connect(self.file, 0 if "locked" in self.habits else FOREVER_S, isolation_level=None)
-        if "exclusive" in self.habits:
+        db = sqlite3.connect(self.file, 0 if "locked" in self.modes else FOREVER_S, isolation_level=None)
+        if "exclusive" in self.modes:
             db.execute("PRAGMA locking_mode = EXCLUSIVE")
         return db
 
@@ -49,7 +49,7 @@ class SqliteProgram:
             time.sleep(INSIDE_S)
             self.db.execute("COMMIT")
         except sqlite3.Error as error:
-            if "locked" in self.habits:
+            if "locked" in self.modes:
                 self.db.rollback()
             else:
                 self.db = None

@@ -10,7 +10,7 @@ from machine import dqlite, must, program_of
 from cluster import OURS, PATIENCE_S, wait_for
 from logs import whole_lines
 
-# Events that need a person. Gaps and waiting follow from the troubles of the cluster.
+# Events that need a person. Gaps and waiting follow from the faults of the cluster.
 ALARMS = {"damaged", "prune_failed", "disk_full", "failed"}
 DEFAULT_KEEP_DAYS = 7
 

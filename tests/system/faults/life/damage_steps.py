@@ -1,4 +1,4 @@
-"""The steps that damage files, alone or beside a second trouble."""
+"""The steps that damage files, alone or beside a second fault."""
 
 import contextlib
 import os

@@ -78,7 +78,7 @@ class DeployedWorld(World):
         for machine in self.machines:
             machine.launch()
         for machine in self.machines:
-            assert machine.has_started(), f"a founder does not start: {machine.said()}"
+            assert machine.has_started(), f"a node of the new cluster does not start: {machine.said()}"
         ids = self.ids()
         for machine in self.machines:
             machine.id = ids[machine.address]
@@ -101,9 +101,9 @@ class DeployedWorld(World):
         return self.profile.deployment.ways[self.contenders.index(host)]
 
     def start_instance(self, host):
-        habits = ["locked", *(["exclusive"] if self.profile.deployment.is_exclusive else [])]
+        modes = ["locked", *(["exclusive"] if self.profile.deployment.is_exclusive else [])]
         options = ["-s", self.servers(), *self.certificate("shop"), "--lock", SHOP]
-        host.start(SHOP, host.name, "sqlite", host.file(SHOP, self.way_of(host)), *habits, options=options)
+        host.start(SHOP, host.name, "sqlite", host.file(SHOP, self.way_of(host)), *modes, options=options)
 
     def await_event(self, kind, name=None, database=SHOP, since=None):
         """Returns the next event of this kind."""

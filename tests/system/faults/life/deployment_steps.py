@@ -1,4 +1,4 @@
-"""The steps that trouble the applications and the backup of a deployment."""
+"""The steps that disturb the applications and the backup of a deployment."""
 
 import contextlib
 import signal
@@ -30,7 +30,7 @@ def killed(world, host):
 
 
 @contextlib.contextmanager
-def asleep(world, host):
+def suspended(world, host):
     with frozen(host.processes()):
         yield
 
@@ -47,7 +47,7 @@ def lose_holder(world, source):
 
     Its successor may be idle until then, as at night.
     """
-    loss = source.choice([killed, asleep, unplugged])
+    loss = source.choice([killed, suspended, unplugged])
     is_idle = source.random() < 0.5
     host = world.holder()
     [successor] = set(world.contenders) - {host}

@@ -1,4 +1,4 @@
-"""The steps that trouble the page cache, which disk mode keeps across a clean stop (page_cache.py)."""
+"""The steps that disturb the page cache, which disk mode keeps across a clean stop (page_cache.py)."""
 
 import contextlib
 import time

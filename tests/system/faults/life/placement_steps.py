@@ -20,10 +20,10 @@ def lose_zone(world, source):
     world.converge()
     victims = world.dispensable_zone(source)
     how = source.choice([*ENDS, "cut off"])
-    with contextlib.ExitStack() as trouble:
+    with contextlib.ExitStack() as fault:
         for victim in victims:
             if how == "cut off":
-                trouble.enter_context(world.cut_off(victim.number))
+                fault.enter_context(world.cut_off(victim.number))
             else:
                 victim.end(how)
         world.verify()

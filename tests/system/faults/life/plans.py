@@ -36,7 +36,7 @@ class Profile(NamedTuple):
     compresses: bool
     has_disk_mode: bool
     has_small_disks: bool
-    # The free space with which the first node is founded, if that is scarce.
+    # The free space with which the first node is bootstrapped, if that is scarce.
     first_room_mb: int | None
     has_power_cuts: bool
     has_backup: bool

@@ -126,11 +126,11 @@ def cut_off_a_node(world, source):
     victim = source.choice([world.leader(), world.leader(), source.choice(world.machines)])
     sql = world.history.statements("two", [(0, source.choice([10, LARGE]))])
     delay_s = source.uniform(0, 0.1)
-    with contextlib.ExitStack() as trouble:
+    with contextlib.ExitStack() as fault:
 
         def cut():
             time.sleep(delay_s)
-            trouble.enter_context(world.cut_off(victim.number))
+            fault.enter_context(world.cut_off(victim.number))
 
         world.attempt("two", sql, timeout_s=2, meanwhile=cut)
         world.verify()

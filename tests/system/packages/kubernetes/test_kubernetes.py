@@ -12,6 +12,7 @@ import pytest
 
 from harness import BUILD, ROOT
 from harness.manual import blocks
+from instances import LOCK_LOST
 
 pytestmark = [pytest.mark.campaign, pytest.mark.inside("own_machine", needs=["images"])]
 
@@ -81,7 +82,7 @@ def freeze(kube, writes, name):
     assert kube.active(name) == other
     container = kube.containers(frozen)[name]
     assert container["restartCount"] == restarts + 1
-    assert container["lastState"]["terminated"]["exitCode"] == 75
+    assert container["lastState"]["terminated"]["exitCode"] == LOCK_LOST
 
 
 def replace_pods(kube, writes, name):

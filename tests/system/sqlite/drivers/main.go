@@ -1,4 +1,5 @@
-// Executes the orders of driver_connection.py with a SQLite driver for Go. The build tag mattn chooses the driver.
+// Executes the orders of driver_connection.py with a SQLite driver for Go.
+// The build tag mattn chooses the driver.
 package main
 
 import (

@@ -184,7 +184,7 @@ func absentID(c *cluster, members []client.NodeInfo, absent int) uint64 {
 // settled tells whether go-dqlite has nothing to change: a sole voter while there are fewer than three servers, else as
 // many voters as it wants and as many of the others stand by as it wants, none of them absent.
 func (c *cluster) settled(members []client.NodeInfo, absent uint64) bool {
-	present, voting, standing := 0, 0, 0
+	present, voting, onStandBy := 0, 0, 0
 	for _, member := range members {
 		switch {
 		case member.ID == absent:
@@ -195,7 +195,7 @@ func (c *cluster) settled(members []client.NodeInfo, absent uint64) bool {
 		case member.Role == client.Voter:
 			voting++
 		case member.Role == client.StandBy:
-			standing++
+			onStandBy++
 		}
 		present++
 	}
@@ -206,7 +206,7 @@ func (c *cluster) settled(members []client.NodeInfo, absent uint64) bool {
 	if wanted > c.standBys() {
 		wanted = c.standBys()
 	}
-	return voting == voters && standing == wanted
+	return voting == voters && onStandBy == wanted
 }
 
 func (c *cluster) wait(good func([]client.NodeInfo) bool) error {

@@ -75,8 +75,8 @@ def pause(pid: int, seconds: float, ended: threading.Event) -> None:
             await_stop(pid, lambda: ended.is_set() or has_stopped_or_continued(pid))
             ended.wait(seconds)
         finally:
-            # If the test has paused the node too, that signal is still pending, and the node must stay stopped.
-            # The state comes first: until the node stops, the pending signal may be ours.
+            # If the test has paused the node too, that signal is still pending, and the node must stay
+            # stopped. The state comes first: until the node stops, the pending signal may be ours.
             if not (status(pid, "State") == STOPPED and is_stop_pending(pid)):
                 os.kill(pid, signal.SIGCONT)
 
