@@ -18,12 +18,12 @@ MB = 1_000_000
 class SlowLine:
     """Forwards `address` to `behind`. Each connection carries `rate` bytes a second in that direction.
 
-    A connection that has carried `brake_after` bytes only trickles, so that its transfer does not end.
+    A connection that has carried `throttle_after` bytes only trickles, so that its transfer does not end.
     """
 
     def __init__(self, address, behind):
         self.address, self.behind = address, behind
-        self.rate, self.brake_after = 1000 * MB, None
+        self.rate, self.throttle_after = 1000 * MB, None
         self.listener = socket.create_server(self.split(address))
         self.listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65536)
         threading.Thread(target=self.accept, daemon=True).start()
@@ -51,9 +51,9 @@ class SlowLine:
             while data := source.recv(32768):
                 sink.sendall(data)
                 carried += len(data)
-                is_braked = self.brake_after is not None and carried > self.brake_after
+                is_throttled = self.throttle_after is not None and carried > self.throttle_after
                 if is_slow:
-                    time.sleep(len(data) / (MB / 10 if is_braked else self.rate))
+                    time.sleep(len(data) / (MB / 10 if is_throttled else self.rate))
         with contextlib.suppress(OSError):
             sink.shutdown(socket.SHUT_RDWR)
 
@@ -98,7 +98,7 @@ def test_a_dead_node_is_removed_while_its_successor_shows_its_progress(serve, la
     fill(cluster, 12)
     dead = next(member for member in cluster.members if member is not cluster.leader())
     dead.kill()
-    line.brake_after = 3 * MB
+    line.throttle_after = 3 * MB
     new = join(cluster, launch, line)
     _, total, percent = transfer_under_way(cluster, new, 2 * MB)
     assert 12 * MB < total < 13 * MB and 15 < percent < 100
@@ -108,14 +108,14 @@ def test_a_dead_node_is_removed_while_its_successor_shows_its_progress(serve, la
     assert f"{new.address} is loading: receiving" in status["warnings"][0]
     wait_for("a line in its log", lambda: "this server is loading: receiving" in whole_lines(new.log))
     assert role(cluster, new) == SPARE
-    line.brake_after = None
+    line.throttle_after = None
     wait_for("its vote", lambda: role(cluster, new) == VOTER)
 
 
 def test_a_spare_that_dies_during_its_promotion_does_not_delay_the_next_one(serve, launch, line):
     cluster = serve(1, "--voters=2", "--standbys=0")
     fill(cluster, 7)
-    line.brake_after = MB
+    line.throttle_after = MB
     first = join(cluster, launch, line)
     assert transfer_under_way(cluster, first, 0)[0] in ("log", "read-back")
     first.kill()
@@ -132,7 +132,7 @@ def test_a_voter_with_a_new_disk_is_loading_and_does_not_get_the_leadership(serv
     fill(cluster, 12)
     old.kill()
     shutil.rmtree(old.directory)
-    line.brake_after = 3 * MB
+    line.throttle_after = 3 * MB
     everyone = f"{cluster.servers},{line.address}"
     options = ["--listen", line.behind, "--cluster", everyone, *cluster.timing_options]
     new = launch(*options, address=line.address)
@@ -141,7 +141,7 @@ def test_a_voter_with_a_new_disk_is_loading_and_does_not_get_the_leadership(serv
     assert "because it is loading: receiving" in shown and " %)" in shown and "another id" not in shown
     assert "because it is loading" in dqlite("transfer", "-s", cluster.servers, new.address, code=1)
     assert not new.was_ready()
-    line.brake_after = None
+    line.throttle_after = None
     wait_for("its readiness", new.was_ready)
 
 

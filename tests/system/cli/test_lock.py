@@ -118,7 +118,7 @@ def test_the_program_inherits_and_ends_as_without_a_lock(serve, stage, work):
     cluster.exec("CREATE TABLE t (a)", "app")
     (work / "forbidden").touch()
 
-    def neglect():
+    def change_inherited_state():
         for number in (signal.SIGHUP, signal.SIGPIPE, signal.SIGCHLD):
             signal.signal(number, signal.SIG_IGN)
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR2])
@@ -127,7 +127,9 @@ def test_the_program_inherits_and_ends_as_without_a_lock(serve, stage, work):
     def outcome(options, program):
         command = [stage.program, "run", *options, "--", *program]
         env = os.environ | {"DQLITE_SERVERS": cluster.servers}
-        done = subprocess.run(command, cwd=work, env=env, capture_output=True, preexec_fn=neglect, check=False)
+        done = subprocess.run(
+            command, cwd=work, env=env, capture_output=True, preexec_fn=change_inherited_state, check=False
+        )
         return done.returncode, done.stdout, done.stderr
 
     for program in [

@@ -20,7 +20,7 @@ def django(python_with):
     return python_with(*(ROOT / "examples/django/requirements.txt").read_text().split())
 
 
-class Cook:
+class Recipes:
     """Follows recipes in one directory, with a new cluster."""
 
     def __init__(self, run, stage, serve, work):
@@ -46,14 +46,14 @@ class Cook:
 @pytest.mark.takes(5)
 def test_shell_python_c_and_rust(builds, run, stage, serve, work, free_address):
     example = builds.program("examples/rusqlite_node")
-    cook = Cook(run, stage, serve, work)
+    recipes = Recipes(run, stage, serve, work)
     shutil.copy(ROOT / "examples/c/hello.c", work)
     for heading in "The sqlite3 shell", "Python", "C":
-        cook.follow(heading)
+        recipes.follow(heading)
     assert textwrap.indent(blocks("Rust")["rust"], "    ") in (ROOT / "examples/rusqlite_node.rs").read_text()
-    joined = cook.cluster.servers.split(",")
+    joined = recipes.cluster.servers.split(",")
     assert "greetings: 5" in run(example, stage.lib / "dqlite/vfs", free_address(), *joined, cwd=work)
-    assert cook.greetings() == ["run", "shell", "Python", "C", "Rust"]
+    assert recipes.greetings() == ["run", "shell", "Python", "C", "Rust"]
 
 
 @pytest.mark.parametrize(
@@ -69,15 +69,15 @@ def test_go(builds, run, stage, serve, work, tags):
     for name in "go.mod", "go.sum":
         shutil.copy(SUPPORT / "go-app" / name, work)
     prepare = "" if tags else "go get github.com/mattn/go-sqlite3@v1.14.53\n"
-    cook = Cook(run, stage, serve, work)
-    cook.follow(
+    recipes = Recipes(run, stage, serve, work)
+    recipes.follow(
         "Go",
         lambda commands: prepare + commands.partition("\n")[2],
         os.path.dirname(go),
         GOFLAGS=f"-buildvcs=false -tags={tags}",
         GOTOOLCHAIN="local",
     )
-    assert cook.greetings() == ["run", "Go"]
+    assert recipes.greetings() == ["run", "Go"]
 
 
 # npm compiles SQLite.
@@ -89,19 +89,19 @@ def test_node(run, stage, serve, work):
     if not (node := shutil.which("node")):
         pytest.skip("there is no Node.js here")
     prefix = os.path.dirname(os.path.dirname(os.path.realpath(node)))
-    cook = Cook(run, stage, serve, work)
+    recipes = Recipes(run, stage, serve, work)
     # From source and with the installed headers, so that nothing but the registry is asked.
     env = {"npm_config_build_from_source": "true", "npm_config_nodedir": prefix, "CFLAGS": "-O0"}
-    cook.follow("Node", path=f"{prefix}/bin", **env)
-    assert cook.greetings() == ["run", "Node"]
+    recipes.follow("Node", path=f"{prefix}/bin", **env)
+    assert recipes.greetings() == ["run", "Node"]
 
 
 def test_django(django, run, stage, serve, work):
-    cook = Cook(run, stage, serve, work)
-    cook.follow(
+    recipes = Recipes(run, stage, serve, work)
+    recipes.follow(
         "Django", lambda commands: commands.replace("--workers", "--check-config --workers"), django.parent
     )
-    assert cook.query("mysite", "SELECT count(*) FROM auth_user") == ["0"]
+    assert recipes.query("mysite", "SELECT count(*) FROM auth_user") == ["0"]
 
 
 @pytest.mark.takes(20)
@@ -114,12 +114,12 @@ def test_demo_with_django(django, run, stage, setting):
 
 @pytest.mark.long
 def test_a_bind_mount_keeps_a_link_in_place(mount_host, run, stage, serve, work):
-    cook = Cook(run, stage, serve, work)
+    recipes = Recipes(run, stage, serve, work)
     mount_host.output("sh", "-c", blocks("Link files")["sh"].removeprefix("sudo "))
     for command in "rm db.sqlite3", "mv db.sqlite3 other", "touch new && mv new db.sqlite3":
         assert "busy" in mount_host.refusal("sh", "-c", command)
     mount_host.output(stage.program, "run", "sqlite3", "db.sqlite3", "INSERT INTO greetings VALUES ('bound')")
-    assert cook.greetings() == ["run", "bound"]
+    assert recipes.greetings() == ["run", "bound"]
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ from failed_requests_corpus import (
     SUBJECTS,
     Form,
 )
-from failed_requests_oracle import Untrue
+from failed_requests_oracle import Violation
 from failed_requests_program import OK, UNKNOWN, Answer, Connection, Program, Reaction
 from failed_requests_proxy import CLUSTER_REQUEST, DATABASE, Fault, Proxy
 
@@ -99,7 +99,7 @@ class Database:
     def image(self) -> bytes:
         image = self.sql.dump(DATABASE)[DATABASE]
         if self.writes and oracle.query(image, oracle.OTHERS_WRITES) != ((str(self.writes),),):
-            raise Untrue("the write of another client is lost")
+            raise Violation("the write of another client is lost")
         return image
 
 
@@ -158,12 +158,12 @@ class Sweep:
         try:
             oracle.judge(case.image, answers, self.database.image(), is_broken)
             if not works and not is_broken:
-                raise Untrue("the connection fails afterwards")
+                raise Violation("the connection fails afterwards")
             # With an old schema, a trigger on a virtual table fails like this on a file too.
             has_errors = any(answer.code not in (OK, SCHEMA_CHANGED) for answer in program.answers)
             if has_errors and not self.proxy.failed_request and case.fault not in OUTAGES:
-                raise Untrue("an error without a failure")
-        except Untrue as problem:
+                raise Violation("an error without a failure")
+        except Violation as problem:
             self.report(case, reaction, program.answers, str(problem))
         if self.proxy.failed_request:
             self.requests[self.proxy.failed_request.split()[0]] += 1

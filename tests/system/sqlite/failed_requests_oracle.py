@@ -37,7 +37,7 @@ OTHERS_WRITES = "SELECT writes FROM other"
 Content = dict[str, tuple[int, list]]
 
 
-class Untrue(Exception):
+class Violation(Exception):
     """A program was told something that is not so."""
 
 
@@ -118,7 +118,7 @@ def with_damage_as_read_errors(answers: Sequence[Answer]) -> Iterator[Answer]:
 
 
 def judge(before: bytes, answers: Sequence[Answer], after: bytes, is_broken: bool) -> None:
-    """Raises `Untrue` unless the answers are right, and lead from one database file to the other.
+    """Raises `Violation` unless the answers are right, and lead from one database file to the other.
 
     `is_broken` says that a read on a mount has failed for good.
     """
@@ -131,13 +131,13 @@ def judge(before: bytes, answers: Sequence[Answer], after: bytes, is_broken: boo
     for reading in itertools.product(*readings):
         try:
             expected = content_after(before, reading)
-        except Untrue as error:
+        except Violation as error:
             problem = error
             continue
         if found == expected:
             return
         sql = next(sql for sql in found | expected if found.get(sql) != expected.get(sql))
-        problem = Untrue(f"wrong data is stored: {sql} gives {found.get(sql)}, not {expected.get(sql)}")
+        problem = Violation(f"wrong data is stored: {sql} gives {found.get(sql)}, not {expected.get(sql)}")
     raise problem
 
 
@@ -155,14 +155,14 @@ def content_after(image: bytes, answers: tuple[Answer, ...]) -> Content:
             if answer.sql == OTHERS_WRITES:
                 states.add(answer.rows)
                 if len(states) > 1:
-                    raise Untrue(f"a transaction sees two states: {states}")
+                    raise Violation(f"a transaction sees two states: {states}")
                 continue
             right = file.execute(answer.sql)
             file.close_queries()
             if right.code != OK or right.rows != answer.rows:
-                raise Untrue(f"a wrong answer: {answer}; a file has {right}")
+                raise Violation(f"a wrong answer: {answer}; a file has {right}")
             if has_written(file) and not answer.is_in_transaction:
-                raise Untrue(f"a rollback is hidden, so a driver's commit() would do nothing: {answer}")
+                raise Violation(f"a rollback is hidden, so a driver's commit() would do nothing: {answer}")
     return content(FILE.read_bytes())
 
 
@@ -173,13 +173,13 @@ def has_written(file: Connection) -> bool:
 def follow_error(file: Connection, answer: Answer) -> None:
     kind = answer.code & 0xFF
     if kind in (CORRUPT, NOTADB):
-        raise Untrue(f"an error reports damage: {answer}")
+        raise Violation(f"an error reports damage: {answer}")
     is_about_schema = kind == ERROR and answer.message.startswith(("no such table", "no such column"))
     is_about_data = is_about_schema or kind == CONSTRAINT
     if answer.rows or is_about_data:
         right = file.execute(answer.sql)
         if answer.rows != right.rows[: len(answer.rows)] or (is_about_data and right.code != answer.code):
-            raise Untrue(f"a wrong answer with an error: {answer}; a file has {right}")
+            raise Violation(f"a wrong answer with an error: {answer}; a file has {right}")
     # A full-text table reads during the commit.
     commit_codes = (IOERR_WRITE, IOERR_READ, ABORT) if answer.sql == "RELEASE whole" else (IOERR_WRITE,)
     if answer.sql.startswith("RELEASE") and answer.code in commit_codes and answer.is_in_transaction:
@@ -187,5 +187,5 @@ def follow_error(file: Connection, answer: Answer) -> None:
         file.script(answer.sql.replace("RELEASE", "ROLLBACK; SAVEPOINT"))
     if file.is_in_transaction() and not answer.is_in_transaction:
         if kind == BUSY:
-            raise Untrue(f"an error that invites a retry has ended the transaction: {answer}")
+            raise Violation(f"an error that invites a retry has ended the transaction: {answer}")
         file.script("ROLLBACK")

@@ -102,7 +102,7 @@ def test_ctypes_finds_link_files(link_file):
         assert library.sqlite3_open(b"link", ctypes.byref(db)) == 0
         assert library.sqlite3_prepare_v2(db, b"SELECT a FROM t", -1, ctypes.byref(statement), None) == 0
         print(library.sqlite3_step(statement), library.sqlite3_column_int(statement, 0))"""
-    assert_prints("100 42", code)
+    assert_prints(f"{sqlite3.SQLITE_ROW} 42", code)
 
 
 def test_each_caller_gets_its_own_sqlite(link_file):

@@ -224,7 +224,7 @@ def damage_too_many(world, source):
     world.verify_on(victims)
     if any("too many voters" in victim.said() for victim in victims):
         assert wait_for("the leader's status", leader.status)["term"] > term, "a false alarm under a leader"
-        world.may_fear_loss = True
+        world.may_warn_of_loss = True
 
 
 @contextlib.contextmanager

@@ -42,7 +42,7 @@ class World:
         # Whether the present step has filled a disk, or the disks are small.
         self.may_be_full = profile.has_small_disks
         # Whether a node cannot know that nothing was lost. All writes must be there nevertheless.
-        self.may_fear_loss = False
+        self.may_warn_of_loss = False
 
     def create_machines(self):
         for number in range(1, self.profile.size + 1):
@@ -84,7 +84,7 @@ class World:
 
         def is_sound():
             report = self.status()
-            may_warn = self.history.has_losses or self.may_fear_loss
+            may_warn = self.history.has_losses or self.may_warn_of_loss
             problems[:] = [text for text in report["problems"] if not (may_warn and SAYS_LOSS in text)]
             if self.profile.size > 1:
                 problems.extend(
