@@ -8,11 +8,10 @@
 //! database. `mount/src/announcements.rs` explains the mount's side.
 
 use std::collections::{HashMap, HashSet};
-use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
-use std::{fs, thread};
+use std::{io, thread};
 
 use dqlite::tooling::token::{FencingToken, NESTED_LOCKS_MAX};
 use dqlite::tooling::token_search::{self, OUTER_LOCKS_VARIABLE, TOKEN_VARIABLE};
@@ -20,7 +19,7 @@ use dqlite_mount::{AnnouncementStatus, Announcer, FENCED_SETUP, mount_device, mo
 use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 use tokio::sync::oneshot;
 
-use super::descendants::Descendants;
+use super::descendants::{Descendants, OpenDescriptors};
 use crate::database::list::shown;
 use crate::output::{print_warning, printable};
 use crate::run::inherited;
@@ -183,19 +182,15 @@ impl FencedApplication {
     /// has shown the files of all its processes.
     fn open_inodes(&self, device: u64) -> (HashSet<u64>, bool) {
         let mut inodes = HashSet::new();
-        let mut is_complete = true;
-        for pid in self.processes.list() {
-            let files = fs::read_dir(format!("/proc/{pid}/fd"));
-            is_complete &= !files.as_ref().is_err_and(|error| error.kind() != ErrorKind::NotFound);
-            for file in files.into_iter().flatten().flatten() {
-                // `STATX_DONT_SYNC` avoids a request to the file system, which may be paused.
-                match statx(CWD, file.path(), AtFlags::STATX_DONT_SYNC, StatxFlags::INO) {
-                    Ok(found) if makedev(found.stx_dev_major, found.stx_dev_minor) == device => {
-                        inodes.insert(found.stx_ino);
-                    }
-                    Err(rustix::io::Errno::ACCESS) => is_complete = false,
-                    _ => {}
+        let OpenDescriptors { paths, mut is_complete } = self.processes.open_descriptors();
+        for descriptor in paths {
+            // `STATX_DONT_SYNC` avoids a request to the file system, which may be paused.
+            match statx(CWD, descriptor, AtFlags::STATX_DONT_SYNC, StatxFlags::INO) {
+                Ok(found) if makedev(found.stx_dev_major, found.stx_dev_minor) == device => {
+                    inodes.insert(found.stx_ino);
                 }
+                Err(rustix::io::Errno::ACCESS) => is_complete = false,
+                _ => {}
             }
         }
         (inodes, is_complete)

@@ -192,15 +192,13 @@ impl LinkWatch {
     /// Returns the paths of the files that the application has open for writing.
     fn written_files(&self) -> BTreeSet<PathBuf> {
         let mut files = BTreeSet::new();
-        for pid in self.descendants.list() {
-            for entry in fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten() {
-                // The permissions of a descriptor's entry in `/proc` show its access mode.
-                if let Ok(path) = fs::read_link(entry.path())
-                    && path.is_absolute()
-                    && entry.metadata().is_ok_and(|found| found.mode() & 0o200 != 0)
-                {
-                    files.insert(path);
-                }
+        for descriptor in self.descendants.open_descriptors().paths {
+            // The permissions of a descriptor's entry in `/proc` show its access mode.
+            if let Ok(path) = fs::read_link(&descriptor)
+                && path.is_absolute()
+                && descriptor.symlink_metadata().is_ok_and(|found| found.mode() & 0o200 != 0)
+            {
+                files.insert(path);
             }
         }
         files

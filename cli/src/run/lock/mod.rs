@@ -32,7 +32,7 @@
 //!   and `requests` sends that SQL to the cluster.
 //! * `supervisor` is the main function of the `dqlite run` process, and `guard` is that of `lock-guard`.
 //! * `fencing` passes on the token with which the leader refuses the writes of a former holder.
-//! * `descendants` finds and kills all processes of the application.
+//! * `descendants` finds and kills all processes of the application, and lists their open files.
 //! * `clock` measures deadlines, including time during which the machine is suspended.
 //! * `signals` receives the signals of `dqlite run`, and `signal_forwarder` is the main loop of
 //!   `lock-witness`.

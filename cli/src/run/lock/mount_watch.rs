@@ -26,11 +26,11 @@
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::os::fd::OwnedFd;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use std::{env, fs, thread};
+use std::{env, thread};
 
 use dqlite_mount::{Usage, mount_points, usage_of};
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, open, statx};
@@ -165,9 +165,8 @@ impl MountWatch {
     /// Returns a descriptor for any file that the application has open on the file system with this device
     /// number.
     fn open_file_on(&self, device: (u32, u32)) -> Option<OwnedFd> {
-        let folders = self.descendants.list().into_iter().map(|pid| PathBuf::from(format!("/proc/{pid}/fd")));
-        let files = folders.flat_map(fs::read_dir).flatten().flatten();
-        files.filter_map(|file| locate(&file.path())).find(|file| device_of(file) == Some(device))
+        let descriptors = self.descendants.open_descriptors().paths;
+        descriptors.iter().filter_map(|path| locate(path)).find(|file| device_of(file) == Some(device))
     }
 }
 
