@@ -21,7 +21,8 @@
 //! * `cluster`: shows and changes the servers of a running cluster. This module also has the connection
 //!   options that the other subcommands share.
 //! * `database`: lists, copies and deletes databases, and limits their size.
-//! * `backup`: makes backups. `import`: the subcommands `restore` and `load`, which copy data into a cluster.
+//! * `backup`: makes backups. `restore`: replaces the content of a database from a file or a backup.
+//! * `import`: the subcommand `load`, and the code with which `load` and `restore` copy data into a cluster.
 //! * `link`, `run` and `mount`: let unmodified SQLite applications use databases in a cluster.
 //! * `datadir`: the subcommands `check`, `repair` and `recover`, for the data directory of a stopped node.
 //! * `bench`: measures a cluster. `completions`: generates shell completions and the manual page.
@@ -61,6 +62,7 @@ mod link;
 mod mount;
 mod option_warnings;
 mod quoting;
+mod restore;
 mod run;
 mod serve;
 mod shell;
@@ -81,7 +83,7 @@ use cluster::{address_change, maintenance, members, status};
 use database::verb_or_name;
 use datadir::{check, recover, repair};
 use environment::WithEnvironment;
-use import::{load, restore};
+use import::load;
 use output::progress::{self, ProgressLine};
 use output::{CommandOutcome, printing, program_name};
 use run::lock::guard;

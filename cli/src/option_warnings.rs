@@ -17,7 +17,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, FromArgMatches};
 use dqlite::tooling::link_files::COPIES;
 
-use crate::{backup, environment, import, unit_warnings};
+use crate::{backup, environment, restore, unit_warnings};
 
 /// A way of calling a subcommand in which some of its options have no effect.
 struct UnusedOptionRule {
@@ -152,7 +152,7 @@ fn inspects_backup(given: &ArgMatches) -> bool {
 }
 
 fn restores_into_file(given: &ArgMatches) -> bool {
-    let restore = import::operands::Operands::from_arg_matches(given);
+    let restore = restore::operands::Operands::from_arg_matches(given);
     restore.is_ok_and(|restore| restore.writes_file(given.value_source("servers")))
 }
 

@@ -16,9 +16,9 @@ use crate::cluster::arguments::{ClusterArguments, runtime};
 use crate::extensions::ExtensionArguments;
 use crate::files::refuse_link_as_database;
 use crate::import::ImportOptions;
-use crate::import::temporary_file::{RestoreSummary, TemporaryFileRestore};
 use crate::output::consent::Consent;
 use crate::output::print_json;
+use crate::restore::temporary_file::{RestoreSummary, TemporaryFileRestore};
 
 /// Copies a database to another database in the same cluster
 ///

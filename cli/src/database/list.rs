@@ -23,10 +23,10 @@ use dqlite::{Cause, Client, Error, Row, params};
 use serde::Serialize;
 
 use crate::cluster::arguments::{ClusterArguments, explained_read, runtime};
-use crate::import::restore::content_of;
 use crate::output::progress::megabytes;
 use crate::output::table::aligned;
 use crate::output::{print_json, printable};
+use crate::restore::content_of;
 
 /// Name of the database that is queried to make the leader apply its log. The database need not exist, and a
 /// read does not create it.

@@ -28,12 +28,12 @@ use crate::backup::partial::PartialFile;
 use crate::cluster::arguments::{ClusterArguments, explained, needing, runtime};
 use crate::cluster::locks::{IS_SILENT, rows_of};
 
-use crate::import::restore::{ExistingContent, RestoreDestination, content_of};
 use crate::import::source::SourceFile;
 use crate::import::{ImportOptions, may_have_c_server};
 use crate::output::consent::{self, Consent};
 use crate::output::print_json;
 use crate::quoting;
+use crate::restore::{ExistingContent, RestoreDestination, content_of};
 
 /// Arguments of both commands.
 #[derive(clap::Args)]

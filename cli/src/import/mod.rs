@@ -1,7 +1,8 @@
 //! Copies the content of an ordinary SQLite file into a database of a running cluster.
 //!
-//! Two commands do this. `dqlite restore` atomically replaces the whole content of a database. `dqlite load`
-//! adds the file's tables and rows to a database that other clients keep using.
+//! Two commands do this. `dqlite load` adds the file's tables and rows to a database that other clients keep
+//! using. `dqlite restore` atomically replaces the whole content of a database. That command is in the module
+//! [`restore`](crate::restore), and uses the submodules here.
 //!
 //! The data can travel in two ways:
 //!
@@ -14,9 +15,6 @@
 //!
 //! # Submodules
 //!
-//! * [`restore`] runs `dqlite restore`, and [`operands`] interprets its source and destination arguments.
-//! * [`point_in_time`] and [`all_databases`] restore one or all databases from a backup instead of a file.
-//! * [`temporary_file`] restores a temporary file that the command has downloaded or rebuilt from a backup.
 //! * [`load`] runs `dqlite load`, and [`plan`] records its progress, so that an interrupted load can resume.
 //! * [`existing_tables`] inspects the tables to which a load adds rows, and [`full_text`] rebuilds their
 //!   full-text indexes.
@@ -28,23 +26,18 @@
 //!
 //! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
-mod all_databases;
-mod compare;
-mod ddl;
+pub mod compare;
+pub mod ddl;
 pub mod exact_reads;
 mod existing_tables;
 mod fingerprint;
 mod full_text;
 pub mod load;
-pub mod operands;
-mod pages;
+pub mod pages;
 mod plan;
-mod point_in_time;
-pub mod restore;
 pub mod rows;
 pub mod schema;
 pub mod source;
-pub mod temporary_file;
 mod tokens;
 
 pub use pages::{HeaderPage, ImportOptions, may_have_c_server};

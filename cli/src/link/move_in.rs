@@ -33,10 +33,10 @@ use crate::cluster::arguments::{ClusterArguments, explained_read, runtime};
 use crate::error::{Reword, followed_by};
 use crate::files::{beside, remove_side_files};
 use crate::import::ImportOptions;
-use crate::import::restore::{ExistingContent, RestoreDestination};
 use crate::import::source::SourceFile;
 use crate::interruption::{Leftover, uninterrupted};
 use crate::output::progress::ProgressLine;
+use crate::restore::{ExistingContent, RestoreDestination};
 
 /// Suffix of the name of the local copy that is kept beside the link file.
 const KEPT: &str = ".before-dqlite";

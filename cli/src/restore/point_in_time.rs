@@ -11,13 +11,13 @@
 use anyhow::Result;
 use serde::Serialize;
 
-use super::pages::ImportOptions;
 use super::temporary_file::{RestoreSummary, TemporaryFileRestore};
 use crate::backup::archive::{Archive, RestoreTarget, RestoredState};
 use crate::backup::partial::{PartialFile, in_tmpdir};
 use crate::backup::restore_to_file;
 use crate::backup::time::utc;
 use crate::cluster::arguments::ClusterArguments;
+use crate::import::ImportOptions;
 use crate::output::consent::Consent;
 use crate::output::print_json;
 

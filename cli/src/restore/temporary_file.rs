@@ -12,11 +12,11 @@
 use anyhow::{Context, Result, anyhow, bail};
 use serde::Serialize;
 
-use super::pages::ImportOptions;
-use super::restore::{ExistingContent, RestoreDestination};
-use super::source::SourceFile;
+use super::destination::{ExistingContent, RestoreDestination};
 use crate::backup::partial::PartialFile;
 use crate::cluster::arguments::ClusterArguments;
+use crate::import::ImportOptions;
+use crate::import::source::SourceFile;
 use crate::output::consent::{self, Consent};
 use crate::output::printable;
 use crate::output::progress::{counted, megabytes};
