@@ -1,5 +1,5 @@
-//! Rules for imports: no circles between the files of the client and of the mount, and none upward between
-//! the folders of the client.
+//! Rules for imports: no circles between the files of the client, of the mount and of some folders of the
+//! program, and none upward between the folders of the client.
 //!
 //! A file imports what its `use` lines and the paths in its code name. A path is followed through re-exports
 //! to the file that defines the item. A re-export alone is no import, so `mod.rs` may list what it offers.
@@ -31,7 +31,7 @@ struct File {
     imports: Vec<Names>,
 }
 
-/// Files of a crate by their modules. That of lib.rs has no name.
+/// Files of a crate by their modules. That of lib.rs or main.rs has no name.
 struct Crate(BTreeMap<Names, File>);
 
 fn names(path: &str) -> Names {
@@ -93,7 +93,7 @@ impl Crate {
     fn parse(files: impl IntoIterator<Item = (String, String)>) -> Crate {
         let file = |(path, code): (String, String)| {
             let mut module = names(&path.trim_end_matches(".rs").replace('/', "::"));
-            module.retain(|name| name != "mod" && name != "lib");
+            module.retain(|name| !["mod", "lib", "main"].contains(&name.as_str()));
             (module, File::parse(&code))
         };
         Crate(files.into_iter().map(file).collect())
@@ -168,6 +168,17 @@ fn the_files_of_the_mount_import_each_other_without_circles() {
     let imports = imports_in("mount/src");
     assert!(imports.contains(&("process::worker".into(), "file_system".into())), "{imports:?}");
     report("Circles of imports in mount/src", &circles(imports));
+}
+
+#[test]
+fn the_files_of_the_archive_and_of_restoring_import_each_other_without_circles() {
+    let all = imports_in("cli/src");
+    for folder in ["backup::archive", "restore"] {
+        let mut imports = all.clone();
+        imports.retain(|(from, to)| from.starts_with(folder) && to.starts_with(folder));
+        assert!(!imports.is_empty(), "{all:?}");
+        report("Circles of imports in cli/src", &circles(imports));
+    }
 }
 
 #[test]

@@ -20,7 +20,6 @@
 //!   files such as the list of databases. Files with database pages arrive here already encrypted.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
@@ -33,10 +32,9 @@ use parking_lot::Mutex;
 use rustix::fs::{Advice, FlockOperation, fadvise, flock};
 
 use super::contents::BackupContents;
-use super::fetch::PARALLEL_REQUESTS_MAX;
+use super::errors::{at, is_full_disk};
 use super::listing::{ListingCache, ListingScope};
 use super::naming::{self, AGE, DATABASE, DATABASES, FORMAT, LONG_LIVED, OWN_FILES, RETENTION};
-use super::retention_record::RetentionRecord;
 use crate::backup::encryption::{BackupId, EncryptionKey, Plaintext};
 use crate::backup::storage::{
     self, ARCHIVED, LOCK, Notes, SET_NOTE_FILE, Storage, StorageEntry, WriterLock, temporary,
@@ -48,6 +46,8 @@ use crate::files::remove;
 /// these.
 const PLAIN_VERSION: u32 = 2;
 const ENCRYPTED_VERSION: u32 = 3;
+/// Maximum number of requests that one reader or writer of a backup sends at the same time.
+pub const PARALLEL_REQUESTS_MAX: usize = 8;
 /// Maximum number of bytes that are read from a metadata file.
 const TEXT_SIZE_MAX: u64 = 16 << 20;
 
@@ -88,7 +88,7 @@ pub struct BackupDestination {
     /// Contents of those [`LONG_LIVED`] files that were read or written, so that [`BackupDestination::renew`]
     /// can rewrite them.
     long_lived: Mutex<BTreeMap<String, String>>,
-    /// New content for the file [`RETENTION`], until [`RetentionRecord::flush`] has stored it.
+    /// New content for the file [`RETENTION`], until [`BackupDestination::flush_retention`] stores it.
     pub(super) unstored_retention: Mutex<Option<String>>,
     /// Whether the enclosing backup of all databases has the file [`RETENTION`].
     pub(super) set_has_retention: bool,
@@ -110,11 +110,6 @@ struct DestinationWriter {
     /// The open work directory, on which this process holds a file lock. `None` between
     /// [`BackupDestination::rest`] and [`BackupDestination::resume`].
     work_lock: Mutex<Option<File>>,
-}
-
-/// Returns a function that formats an I/O error with `place`, the path or URL that the error concerns.
-pub fn at(place: impl Display) -> impl Fn(io::Error) -> anyhow::Error {
-    move |error| anyhow!(error).context(place.to_string())
 }
 
 /// Returns whether a destination that has a file of this name still counts as empty. Such files are left by
@@ -261,7 +256,7 @@ impl BackupDestination {
     /// Rewrites all [`LONG_LIVED`] files if `is_due` is set. Otherwise rewrites only those that have
     /// disappeared from a directory, and does nothing in a bucket. Also stores a changed retention period.
     pub fn renew(&self, is_due: bool) -> Result<()> {
-        RetentionRecord(self).flush()?;
+        self.flush_retention()?;
         let is_lost = |name: &str| self.notes().is_none() && !self.path(&self.stored(name)).exists();
         let long_lived = self.long_lived.lock().clone();
         for (name, text) in &long_lived {
@@ -270,6 +265,20 @@ impl BackupDestination {
             }
         }
         Ok(())
+    }
+
+    /// Stores the new content of the file [`RETENTION`], if there is any. Returns false if the disk is full,
+    /// and then keeps the content for the next call.
+    pub(super) fn flush_retention(&self) -> Result<bool> {
+        let mut unstored = self.unstored_retention.lock();
+        if let Some(text) = &*unstored {
+            match self.add_text(RETENTION, text) {
+                Ok(()) => *unstored = None,
+                Err(problem) if is_full_disk(&problem) => return Ok(false),
+                Err(problem) => return Err(problem),
+            }
+        }
+        Ok(true)
     }
 
     /// Takes an exclusive lock on a file or directory, without waiting. The lock lasts until the returned

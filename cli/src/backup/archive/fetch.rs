@@ -17,11 +17,10 @@ use std::thread::{self, JoinHandle};
 
 use super::contents::{BackupContents, ChangeFileRange};
 use super::data_files::ChangeFileReader;
+use super::destination::PARALLEL_REQUESTS_MAX;
+use super::errors::Unreadable;
 use super::files::Archive;
-use super::replay::Unreadable;
 
-/// Maximum number of requests that one reader or writer of a backup sends at the same time.
-pub const PARALLEL_REQUESTS_MAX: usize = 8;
 /// Maximum total size of the files that are downloaded in advance, in bytes.
 const PREFETCH_SIZE_MAX: u64 = 64 << 20;
 /// Maximum number of times that a reader looks for the replacement of a change file that has disappeared.

@@ -12,7 +12,7 @@
 //! The methods of `Archive` that restore, verify and prune a backup are in the neighbouring modules.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
@@ -22,12 +22,13 @@ use lz4_flex::frame::BlockMode;
 
 use super::contents::{BackupContents, ChangeFileRange, IdleProgress, Point, RestoreTarget, Untimed};
 use super::data_files::{BaseBackupReader, ChangeFileReader, ChangeFileWriter, encoder};
-use super::destination::{BackupDestination, WriteOptions, at};
+use super::destination::{BackupDestination, WriteOptions};
 use super::digest::{DatabasePage, PAGE_SIZE, RunningDigest};
+use super::errors::{Unreadable, at};
 use super::idle_progress::{SINGLE_NOTE, SetProgress};
 use super::naming::{CLOSED, CLUSTER, CREATED, DATABASE, DIVERGED, RETENTION};
 use crate::backup::background_sync::BackgroundSync;
-use crate::backup::encryption::EncryptingSink;
+use crate::backup::encryption::{EncryptingSink, Plaintext};
 use crate::backup::partial::PartialFile;
 use crate::backup::storage::{LOCK, StorageEntry, temporary};
 use crate::files::{create, remove};
@@ -548,5 +549,32 @@ impl Archive {
         let mut out = encoder.finish()?;
         out.flush()?;
         out.get_mut().finish(&self.destination.label(&point.base_backup_name()), self.destination.backup_id())
+    }
+
+    /// Opens or downloads the file `name`, without decrypting it.
+    pub(super) fn open_stored(&self, name: &str) -> io::Result<File> {
+        self.destination.storage.open(&self.destination.stored(name))
+    }
+
+    /// Classifies an error of [`Archive::open_stored`].
+    pub(super) fn unopened(&self, name: &str, error: io::Error) -> Unreadable {
+        let place = self.destination.shown(name);
+        match error.kind() {
+            ErrorKind::NotFound => Unreadable::Damaged(anyhow!("{place} is missing")),
+            _ => Unreadable::Failed(at(&place)(error)),
+        }
+    }
+
+    /// Returns a reader for the content of the file `name`, given the result of [`Archive::open_stored`].
+    pub(super) fn decrypt(&self, name: &str, opened: io::Result<File>) -> Result<Plaintext, Unreadable> {
+        let file = opened.map_err(|error| self.unopened(name, error))?;
+        let plaintext = self.destination.plaintext(name, file);
+        plaintext.map_err(|error| Unreadable::Damaged(at(self.destination.shown(name))(error)))
+    }
+
+    /// Returns a function that reports an error as corruption of the file `name`.
+    pub(super) fn damaged(&self, name: &str) -> impl Fn(io::Error) -> Unreadable + use<> {
+        let place = self.destination.shown(name);
+        move |error| Unreadable::Damaged(anyhow!(error).context(format!("{place} is damaged")))
     }
 }

@@ -36,7 +36,8 @@ use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
 use super::contents::{ChangeFileRange, IdleProgress, Point};
-use super::destination::{BackupDestination, at};
+use super::destination::BackupDestination;
+use super::errors::at;
 use super::naming::IDLE;
 use crate::backup::storage::{SET_NOTE, SET_NOTE_FILE};
 use crate::backup::time::milliseconds;

@@ -31,12 +31,12 @@ use anyhow::Result;
 
 use super::contents::{BackupContents, ChangeFileRange, Point, RestoreTarget};
 use super::data_files::{ChangeFileReader, ChangeFileWriter};
-use super::destination::at;
 use super::digest::RunningDigest;
+use super::errors::{Unreadable, at};
 use super::fetch::ChangeFileFetcher;
 use super::files::Archive;
 use super::merge_plan::{CoveringFile, MergeTimes, covering_files, merge_groups};
-use super::replay::{Replay, Unreadable};
+use super::replay::Replay;
 
 /// A base backup larger than this many bytes is read only for merges that save [`SAVED_FILES_MIN`] files.
 const SMALL_BASE_BACKUP_SIZE: u64 = 1 << 20;

@@ -78,6 +78,7 @@
 //! | `files` | [`Archive`], the backup of one database: opens it, and adds files |
 //! | `set` | opens a backup set, and keeps its list of databases |
 //! | `destination` | opens and locks a destination, and stores files in it safely |
+//! | `errors` | tells a damaged file and a full disk from other failures |
 //! | `naming` | the names of the metadata files, and of encrypted files (which end in `.age`) |
 //! | `data_files` | the byte format of base backups and change files |
 //! | `listing`, `fetch` | list only the files that a command needs; download change files in parallel |
@@ -97,6 +98,7 @@ mod contents;
 mod data_files;
 mod destination;
 mod digest;
+mod errors;
 mod fetch;
 mod files;
 mod idle_progress;
@@ -118,11 +120,11 @@ pub use contents::{
 pub use data_files::ChangeFileWriter;
 pub use destination::WriteOptions;
 pub use digest::{DigestChange, RunningDigest};
+pub use errors::{Unreadable, is_full_disk};
 pub use files::{Archive, BaseBackupSource, PreparedBaseBackup};
 pub use merge::{MergeMemory, MergeOutcome, MergePass};
 pub use merge_plan::MergeTimes;
-pub use rebase::is_full_disk;
 pub use renewal::RenewalTimes;
-pub use replay::{RestoredState, StoredState, Unreadable};
+pub use replay::{RestoredState, StoredState};
 pub use retention_record::{Retention, RetentionOrigin, RetentionRecord, retention_at};
 pub use set::{DatabaseSet, DatabaseSubdirectory, Opener, archives, open_one};

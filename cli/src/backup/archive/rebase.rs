@@ -35,7 +35,7 @@ use std::path::Path;
 use anyhow::Result;
 
 use super::contents::{BackupContents, ChangeFileRange, Point, RestoreTarget};
-use super::destination::at;
+use super::errors::{at, is_full_disk};
 use super::files::{Archive, BaseBackupSource};
 use crate::backup::storage::{DirectoryStorage, Storage, temporary};
 use crate::error::Reword;
@@ -201,30 +201,4 @@ fn stash_copy(
     copy.sync_all()?;
     File::open(std::env::temp_dir())?.sync_all()?;
     stash.add(&partial, &end.base_backup_name())
-}
-
-/// Returns whether `problem` was caused by a full disk or an exhausted quota.
-pub fn is_full_disk(problem: &anyhow::Error) -> bool {
-    let mut causes = problem.chain().filter_map(|link| link.downcast_ref::<io::Error>());
-    causes.any(|cause| matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
-}
-
-#[cfg(test)]
-mod tests {
-    use anyhow::anyhow;
-    use rustix::io::Errno;
-
-    use super::*;
-    use crate::error::followed_by;
-
-    #[test]
-    fn a_full_disk_is_recognised_by_its_cause_and_not_by_its_message() {
-        for errno in [Errno::NOSPC, Errno::DQUOT] {
-            assert!(is_full_disk(&at("backup")(errno.into())));
-            let in_tmpdir = at("backup")(temporary::unwritable(errno.into()));
-            assert!(is_full_disk(&followed_by(in_tmpdir, "Make room")));
-            assert!(!is_full_disk(&anyhow!(io::Error::from(errno).to_string())));
-        }
-        assert!(!is_full_disk(&at("backup")(Errno::IO.into())));
-    }
 }

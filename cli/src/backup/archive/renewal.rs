@@ -16,10 +16,9 @@ use std::io::{self, Seek};
 
 use super::contents::{BackupContents, ChangeFileRange};
 use super::data_files::{BaseBackupReader, ChangeFileReader};
-use super::destination::at;
+use super::errors::{Unreadable, at};
 use super::files::Archive;
 use super::merge_plan::covering_files;
-use super::replay::Unreadable;
 use crate::files::{create, remove};
 
 /// Base backups are slightly more than `--copy-every` apart, and S3 rounds its times. So a delay of this many

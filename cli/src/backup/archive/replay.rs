@@ -20,7 +20,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, ErrorKind, Seek, Write};
+use std::io::{self, Seek, Write};
 use std::os::unix::fs::FileExt;
 use std::sync::mpsc::sync_channel;
 use std::thread;
@@ -29,11 +29,10 @@ use anyhow::{Result, anyhow};
 
 use super::contents::{BackupContents, ChangeFileRange, Point, RestorePlan, RestoreTarget};
 use super::data_files::{BaseBackupReader, ChangeFileWriter};
-use super::destination::at;
 use super::digest::{DatabasePage, DigestChange, PAGE_SIZE, RunningDigest};
+use super::errors::{Unreadable, at};
 use super::fetch::{ChangeFileFetcher, FetchedChangeFile};
 use super::files::Archive;
-use crate::backup::encryption::Plaintext;
 use crate::error::render;
 use crate::output::progress::ProgressLine;
 
@@ -41,22 +40,6 @@ use crate::output::progress::ProgressLine;
 const FALLBACKS_MAX: usize = 3;
 /// Maximum number of decompressed chunks of a base backup that wait to be written.
 const QUEUED_CHUNKS_MAX: usize = 16;
-
-/// The reason why a state could not be reconstructed.
-#[derive(Debug)]
-pub enum Unreadable {
-    /// A file of the backup is missing or corrupt. The message names the file.
-    Damaged(anyhow::Error),
-    /// The backup may be intact, but the storage could not be read or the output could not be written.
-    Failed(anyhow::Error),
-}
-
-impl From<Unreadable> for anyhow::Error {
-    fn from(unreadable: Unreadable) -> anyhow::Error {
-        let (Unreadable::Damaged(error) | Unreadable::Failed(error)) = unreadable;
-        error
-    }
-}
 
 fn unwritable(error: io::Error) -> Unreadable {
     Unreadable::Failed(anyhow!(error).context("cannot write the state"))
@@ -122,33 +105,6 @@ pub(super) struct Replay<'a> {
 }
 
 impl Archive {
-    /// Opens or downloads the file `name`, without decrypting it.
-    pub(super) fn open_stored(&self, name: &str) -> io::Result<File> {
-        self.destination.storage.open(&self.destination.stored(name))
-    }
-
-    /// Classifies an error of [`Archive::open_stored`].
-    pub(super) fn unopened(&self, name: &str, error: io::Error) -> Unreadable {
-        let place = self.destination.shown(name);
-        match error.kind() {
-            ErrorKind::NotFound => Unreadable::Damaged(anyhow!("{place} is missing")),
-            _ => Unreadable::Failed(at(&place)(error)),
-        }
-    }
-
-    /// Returns a reader for the content of the file `name`, given the result of [`Archive::open_stored`].
-    pub(super) fn decrypt(&self, name: &str, opened: io::Result<File>) -> Result<Plaintext, Unreadable> {
-        let file = opened.map_err(|error| self.unopened(name, error))?;
-        let plaintext = self.destination.plaintext(name, file);
-        plaintext.map_err(|error| Unreadable::Damaged(at(self.destination.shown(name))(error)))
-    }
-
-    /// Returns a function that reports an error as corruption of the file `name`.
-    pub(super) fn damaged(&self, name: &str) -> impl Fn(io::Error) -> Unreadable + use<> {
-        let place = self.destination.shown(name);
-        move |error| Unreadable::Damaged(anyhow!(error).context(format!("{place} is damaged")))
-    }
-
     /// Writes the state `target` of the database into `file`. If a file is corrupt, starts again with other
     /// files that reach as far: an older base backup, or the sources of a merged change file.
     pub fn restore(

@@ -23,8 +23,9 @@
 use anyhow::Result;
 
 use super::contents::{BackupContents, Point};
+use super::errors::Unreadable;
 use super::files::Archive;
-use super::replay::{Replay, Unreadable};
+use super::replay::Replay;
 
 impl Archive {
     /// Removes the files that are not needed to restore the states since `since_ms`, and returns their

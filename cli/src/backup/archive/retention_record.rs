@@ -19,7 +19,8 @@ use anyhow::{Context, Result};
 use ring::digest::{SHA256, digest};
 
 use super::contents::BackupContents;
-use super::destination::{BackupDestination, at};
+use super::destination::BackupDestination;
+use super::errors::at;
 use super::files::Archive;
 use super::listing::{ListingCache, ListingScope};
 use super::naming::{AGE, DATABASES, RETENTION};
@@ -137,15 +138,7 @@ impl RetentionRecord<'_> {
     /// Returns false if the disk is full. That is no error, because the backup must go on in order to prune.
     /// [`BackupDestination::renew`] tries again.
     pub fn flush(&self) -> Result<bool> {
-        let mut unstored = self.0.unstored_retention.lock();
-        if let Some(text) = &*unstored {
-            match self.0.add_text(RETENTION, text) {
-                Ok(()) => *unstored = None,
-                Err(problem) if super::is_full_disk(&problem) => return Ok(false),
-                Err(problem) => return Err(problem),
-            }
-        }
-        Ok(true)
+        self.0.flush_retention()
     }
 
     /// Removes the record.

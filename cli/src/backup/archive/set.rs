@@ -24,7 +24,8 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 use ring::digest::{SHA256, digest};
 
 use super::contents::{BackupContents, IdleProgress, Point, RestoreTarget};
-use super::destination::{BackupDestination, WriteOptions, at};
+use super::destination::{BackupDestination, WriteOptions};
+use super::errors::at;
 use super::files::Archive;
 use super::idle_progress::SetProgress;
 use super::naming::{AGE, DATABASE, DATABASES, DIVERGED, FORMAT, OWN_FILES, RETENTION};

@@ -22,9 +22,10 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 
 use super::contents::BackupContents;
+use super::errors::Unreadable;
 use super::fetch::{ChangeFileFetcher, FetchedChangeFile};
 use super::files::Archive;
-use super::replay::{Replay, Unreadable};
+use super::replay::Replay;
 use crate::error::render;
 
 impl Archive {
