@@ -1,7 +1,6 @@
 //! Defines the options of `dqlite mount`, and passes them to the crate `dqlite-mount`.
 //!
-//! `dqlite-mount` implements a FUSE file system that shows the databases of a cluster as SQLite files, so
-//! that unmodified applications can use them. The `dqlite mount` command runs in one of three modes:
+//! That crate implements the [mount]. The `dqlite mount` command runs in one of three modes:
 //!
 //! * By default, it is the *supervisor* process. The supervisor mounts the file system, starts a worker
 //!   process, and starts a new worker after a crash or an upgrade, so that the file system stays mounted.
@@ -12,6 +11,8 @@
 //! When an application lists or deletes files, the file system must list or delete databases in the cluster.
 //! The subcommand `dqlite database` already has code for both operations, so this module passes that code to
 //! the file system as [`SqlCatalog`].
+//!
+//! [mount]: ../../docs/glossary.md#mount
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

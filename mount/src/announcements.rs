@@ -1,7 +1,5 @@
 //! Lets the [mount] learn the fencing token of an application whose process the mount cannot see.
 //!
-//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files.
-//!
 //! `dqlite run --lock DATABASE` runs an application on one machine at a time, under a lock that is stored in
 //! the cluster. Each `dqlite run` has a fencing token, which consists of a random number and the name of the
 //! database. The mount must send that token with the application's writes, so that the leader can refuse the

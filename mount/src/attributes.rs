@@ -1,6 +1,5 @@
 //! Builds the attributes that `stat` shows for the files of the [mount].
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! A database in the cluster has no Unix owner or mode. All databases therefore show the owner and mode from
 //! the options `--owner` and `--mode`. The file system is mounted with `default_permissions`, so the kernel
 //! checks each access against these attributes, and the mount need not check them itself.

@@ -1,7 +1,6 @@
 //! Uses `/proc` to learn about the thread that has made a FUSE request.
 //!
-//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
-//! files. The kernel identifies the caller of a request by its thread id. The mount needs more than that: for
+//! The kernel identifies the caller of a request by its thread id. The [mount] needs more than that: for
 //! example the caller's process, its name for diagnostics, and whether a signal is killing it. If the caller
 //! is in a PID namespace that the mount cannot see, as when the mount runs in a sidecar container, the thread
 //! id is 0. All such callers then look alike, and `/proc` has nothing about them.

@@ -1,10 +1,9 @@
 //! Follows the file locks, reads and writes of one SQLite connection, and turns them into transactions in the
 //! cluster.
 //!
-//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
-//! files. An application on the mount runs its own SQLite in WAL mode. Each connection has a private main
-//! file, WAL and WAL-index (the `-shm` file). The mount sees no SQL, so it infers the beginning and end of
-//! each transaction from SQLite's `fcntl` locks on the WAL-index:
+//! An application on the [mount] runs its own SQLite in WAL mode. Each connection has a private main file,
+//! WAL and WAL-index (the `-shm` file). The mount sees no SQL, so it infers the beginning and end of each
+//! transaction from SQLite's `fcntl` locks on the WAL-index:
 //!
 //! * When SQLite takes a read lock, the mount pins the newest committed state of the database in the cluster.
 //!   That state is the transaction's *view*, and reads of the main file return its pages.

@@ -1,6 +1,5 @@
 //! Keeps `mv` from deleting a database when a user moves it out of the [mount].
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! In the mount, the name of a database is a symbolic link, which points to the database file elsewhere in
 //! the mount. If the mount has the option `--allow-remove`, removing that link deletes the database from the
 //! cluster.

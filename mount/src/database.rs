@@ -1,6 +1,5 @@
 //! Tracks what the [mount] knows about one database, for all SQLite connections to that database.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! Lookups and `stat` calls need to know whether the database exists in the cluster, and how large it is.
 //! They are frequent, so this module caches that *status*, and keeps serving the cached status while the
 //! cluster is unreachable.

@@ -1,8 +1,6 @@
 //! Connects the [mount] to its cluster, and keeps a table of the databases whose names applications have
 //! looked up.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//!
 //! Each entry of the table caches the existence and size of one database, and keeps sockets to the cluster
 //! open. Applications can look up any number of names, so only a limited number of unused entries are kept.
 //! This module also lists and deletes databases. Its functions may block while they wait for the cluster.

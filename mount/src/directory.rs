@@ -1,7 +1,6 @@
 //! Implements lookup, open, create and unlink for the two directories of the [mount] that show databases.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! `DIR` stands for its mount point. In `DIR/.snapshots`, each database is a read-only regular file, which
+//! `DIR` stands for the mount point. In `DIR/.snapshots`, each database is a read-only regular file, which
 //! backup tools can copy. Applications open the databases in `DIR/db`.
 //!
 //! The mount needs to see SQLite's file locks, to tell where transactions begin and end. But if two

@@ -1,6 +1,5 @@
 //! Converts between database names and the file names in the [mount]'s subdirectory `db`.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! The mount learns from SQLite's file locks where each transaction begins and ends. But if two connections
 //! of one process open the same file, SQLite handles most of their locks internally, and the mount would not
 //! see these locks. So every connection must open a different file.

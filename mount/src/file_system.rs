@@ -1,9 +1,8 @@
 //! Dispatches the kernel's FUSE requests to the parts of the [mount] that implement them.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! This module is its entry point for each file operation: it decodes the arguments, calls the module that is
-//! responsible for the inode, and encodes the reply. It also lists directories and negotiates the FUSE
-//! features. The methods run on the threads that read `/dev/fuse`, and may block.
+//! This module is the mount's entry point for each file operation: it decodes the arguments, calls the module
+//! that is responsible for the inode, and encodes the reply. It also lists directories and negotiates the
+//! FUSE features. The methods run on the threads that read `/dev/fuse`, and may block.
 //!
 //! If the process that serves the mount crashes, another process takes over and runs the unanswered requests
 //! again. An OPEN request can therefore run twice. To make that harmless, the file handle that OPEN returns

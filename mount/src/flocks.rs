@@ -1,6 +1,5 @@
 //! Implements `flock(2)` for the database files in the [mount].
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! The kernel keeps `flock` locks for each inode. But the mount gives every open of a database an inode of
 //! its own, so the kernel would grant an exclusive lock to any number of processes. The mount therefore keeps
 //! these locks itself, in one table for each database. They exclude the processes on this mount only, not

@@ -1,7 +1,6 @@
 //! Holds back new transactions while the [mount]'s worker process is about to be replaced.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Its *worker* is the process that answers the kernel's requests.
+//! The mount's *worker* is the process that answers the kernel's requests.
 //!
 //! The worker is replaced when `dqlite mount` is upgraded or restarted. The next worker continues the
 //! applications' open transactions. But the leader releases a database's write lock when the old worker's

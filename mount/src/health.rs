@@ -1,7 +1,6 @@
-//! Implements the liveness and readiness probes of a mount, and their client `dqlite mount --check`.
+//! Implements the liveness and readiness probes of a [mount], and their client `dqlite mount --check`.
 //!
-//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
-//! files. Service managers and container platforms need to know whether the mount works, but an application's
+//! Service managers and container platforms need to know whether the mount works, but an application's
 //! container may lack the `dqlite` command. So the probes are two files in the root of the mount. `.health`
 //! checks that `dqlite mount` is running. `.ready` also checks that the cluster replies. If the option
 //! `--link PATH=NAME` was given, `.ready` also checks that `PATH` is still a symbolic link to the database

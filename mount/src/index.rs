@@ -1,8 +1,6 @@
 //! Stores the WAL-index (the `-shm` file) of one SQLite connection on the [mount], and edits it to control
 //! when SQLite drops its cache and which locks SQLite takes.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//!
 //! The application's SQLite maps the WAL-index into memory, so the current content is in the kernel's page
 //! cache. This module holds the backing copy, to which the kernel writes dirty pages back, and from which the
 //! kernel reads after an eviction.

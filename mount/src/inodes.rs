@@ -1,7 +1,6 @@
 //! Assigns the [mount]'s inode numbers, and remembers the inodes that were looked up but not opened yet.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Its *worker* is the process that answers the kernel's requests.
+//! The mount's *worker* is the process that answers the kernel's requests.
 //!
 //! The mount can tell where a transaction begins and ends only from SQLite's file locks. But if two SQLite
 //! connections of one process open the same inode, SQLite shares the locks between them, and the mount misses

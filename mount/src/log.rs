@@ -1,6 +1,5 @@
 //! Writes the [mount]'s log lines to standard error.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! When a file operation on the mount fails, the application gets only an error number, so the log is the
 //! only place that gives the reason. Applications and SQLite's busy handler retry failed calls, which could
 //! flood the log. Most functions here therefore print an identical line only once in ten seconds.

@@ -1,7 +1,6 @@
-//! Takes over the open connections of a mount whose worker process is of release 0.1.2.
+//! Takes over the open connections of a [mount] whose worker process is of release 0.1.2.
 //!
-//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
-//! files. Its *worker* is the process that answers the kernel's requests.
+//! The mount's *worker* is the process that answers the kernel's requests.
 //!
 //! When `dqlite mount` is upgraded, a new worker continues the applications' SQLite connections from the
 //! state that the old worker has saved in shared memory. Release 0.1.2 uses another format for that state,

@@ -1,7 +1,6 @@
 //! Handles the kernel's calls on the three files of one SQLite connection: main file, WAL and WAL-index.
 //!
-//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
-//! files. Its *worker* is the process that answers the kernel's requests.
+//! The [mount]'s *worker* is the process that answers the kernel's requests.
 //!
 //! The state machine in `connection` decides what each read, write and lock means. This module wraps that
 //! state machine with everything that concerns the kernel and the waiting application:

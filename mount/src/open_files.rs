@@ -1,7 +1,6 @@
 //! Records which files of a SQLite connection are open on the [mount], and which process has opened them.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Its *worker* is the process that answers the kernel's requests.
+//! The mount's *worker* is the process that answers the kernel's requests.
 //!
 //! The worker can crash or be replaced while applications keep their files open, and the kernel does not
 //! repeat the opens for the next worker. So the worker keeps an [`OpenFilesRecord`] for each connection, and

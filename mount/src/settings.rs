@@ -1,6 +1,5 @@
-//! Defines what the `dqlite` command passes to this crate to run a mount.
+//! Defines what the `dqlite` command passes to this crate to run a [mount].
 //!
-//! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
 //! [`MountSettings`] holds the parsed options of `dqlite mount`. [`Catalog`] is a callback interface for
 //! listing and deleting databases. These two operations need a SQL client, but this crate only exchanges
 //! database pages with the cluster. So the `dqlite` command, which has a SQL client, implements [`Catalog`].

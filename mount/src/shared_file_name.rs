@@ -1,9 +1,8 @@
 //! Gives each SQLite connection its own WAL and WAL-index, even if several connections have opened the same
 //! file name.
 //!
-//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
-//! files. The mount sees no SQL, so it infers where a connection's transactions begin and end from the locks
-//! on the WAL-index. But if two connections of one process open the same inode, SQLite handles most of their
+//! The [mount] sees no SQL, so it infers where a connection's transactions begin and end from the locks on
+//! the WAL-index. But if two connections of one process open the same inode, SQLite handles most of their
 //! locks internally, and the mount would not see these locks. So each connection needs its own inodes for the
 //! main file, the WAL and the WAL-index.
 //!

@@ -1,7 +1,6 @@
 //! Maps parts of the [mount]'s in-memory files (memfds) into the address space of its worker process.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Its *worker* is the process that answers the kernel's requests.
+//! The mount's *worker* is the process that answers the kernel's requests.
 //!
 //! The worker keeps unanswered FUSE requests and the state of open connections in such files. Its parent
 //! process holds the files too, so the data survives a crash of the worker. Mapping a file is `unsafe` in

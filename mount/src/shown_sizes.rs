@@ -1,10 +1,9 @@
 //! Keeps archivers from making a truncated copy of a database that changes between their `stat` and their
 //! `open`.
 //!
-//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
-//! files. A tool such as `tar` gets the size of a file by name, opens the file later, and reads exactly that
-//! many bytes. On the mount, an open file shows one committed state of the database, by default the newest.
-//! If the database has grown since the `stat`, the copy would be cut off, and so be corrupt.
+//! A tool such as `tar` gets the size of a file by name, opens the file later, and reads exactly that many
+//! bytes. On the [mount], an open file shows one committed state of the database, by default the newest. If
+//! the database has grown since the `stat`, the copy would be cut off, and so be corrupt.
 //!
 //! The mount therefore remembers which state each `stat` has shown to each process. If that process then
 //! opens the database for reading and the size has changed, the process gets the state that it was shown. For

@@ -1,6 +1,5 @@
 //! Stores SQLite's super-journals, the only files of the [mount] that are kept on the local disk.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! An application may attach local database files to a connection whose main database is on the mount. To
 //! commit to several local databases atomically, SQLite creates a super-journal in the directory of the main
 //! database, and the removal of that file is the commit point. If the mount kept the file in memory, a crash

@@ -1,9 +1,7 @@
 //! Lets `dqlite run --lock` check that the application that it has started can still use its database.
 //!
-//! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
-//!
 //! `dqlite run --lock` runs an application on one machine at a time, while other machines wait for the lock.
-//! The application opens its database through the mount. If the mount dies, or if the application's SQLite
+//! The application opens its database through the [mount]. If the mount dies, or if the application's SQLite
 //! connection fails permanently, the lock should pass to another machine. So `dqlite run` polls the mount
 //! with [`usage_of`], and the mount replies with [`answer`].
 //!

@@ -1,8 +1,7 @@
 //! Creates and checks the symbolic links that the option `--link PATH=NAME` of `dqlite mount` asks for.
 //!
-//! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
 //! Some applications insist on a fixed path for their database. A symbolic link at that path leads them to
-//! the database `NAME` in the mount. But an application may replace the link by a regular file, for example
+//! the database `NAME` in the [mount]. But an application may replace the link by a regular file, for example
 //! when it restores a backup, as PocketBase does. Its writes then go to the local disk and are not
 //! replicated, without any error.
 //!

@@ -8,9 +8,10 @@
 //! ```
 //!
 //! Two commands need such a URI. `dqlite link` writes it into a text file that takes the place of the
-//! application's database file. `dqlite mount` uses it for its FUSE file system, which shows the cluster's
-//! databases as SQLite files. For both commands, this module combines the options for servers, TLS and
-//! timeout with any further `-p NAME=VALUE` arguments.
+//! application's database file. `dqlite mount` uses it for the databases of the [mount]. For both commands,
+//! this module combines the options for servers, TLS and timeout with any further `-p NAME=VALUE` arguments.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 use std::path::{Path, absolute};
 use std::time::Duration;

@@ -1,9 +1,8 @@
 //! Makes `PRAGMA auto_vacuum` work on a database that does not exist yet, without letting `PRAGMA page_size`
 //! take effect.
 //!
-//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
-//! files. The cluster supports only pages of 4096 bytes. SQLite cannot change the page size of a file that
-//! has pages, so the mount normally shows a new database as a file that already has a page 1.
+//! The cluster supports only pages of 4096 bytes. SQLite cannot change the page size of a file that has
+//! pages, so the [mount] normally shows a new database as a file that already has a page 1.
 //!
 //! But SQLite also turns `auto_vacuum` on only for a file without pages. That pragma runs two transactions:
 //! the first loads the schema, and the second writes the setting. The pragma works only if the first

@@ -1,9 +1,8 @@
 //! Supports connections in SQLite's exclusive locking mode (`locking_mode=EXCLUSIVE` or `vfs=unix-excl`).
 //!
-//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
-//! files. The mount normally learns of each transaction from SQLite's locks, and makes SQLite drop its page
-//! cache when another client has written. In exclusive mode neither is possible: SQLite locks the main file
-//! once, takes no locks for transactions, and never drops its cache.
+//! The [mount] normally learns of each transaction from SQLite's locks, and makes SQLite drop its page cache
+//! when another client has written. In exclusive mode neither is possible: SQLite locks the main file once,
+//! takes no locks for transactions, and never drops its cache.
 //!
 //! If another client wrote to the database, SQLite would go on using outdated pages from its cache. So for as
 //! long as an SQLite connection is in exclusive mode, the mount holds the database's write lock in the

@@ -1,8 +1,8 @@
 //! Saves a SQLite connection's state, and restores it in the [mount]'s next worker process.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Its *worker* is the process that answers the kernel's FUSE requests. For each SQLite connection of an
-//! application, the worker has a [`MountConnection`], which tracks that connection's locks and transaction.
+//! The mount's *worker* is the process that answers the kernel's FUSE requests. For each SQLite connection of
+//! an application, the worker has a [`MountConnection`], which tracks that connection's locks and
+//! transaction.
 //!
 //! The worker can crash or be replaced for an upgrade while applications have transactions open. So whenever
 //! a FUSE request changes a `MountConnection`, the worker saves the new state as a record in shared memory.

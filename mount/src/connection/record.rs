@@ -1,10 +1,9 @@
 //! Keeps a copy of a SQLite connection's open transaction in shared memory, so that the transaction survives
 //! a crash of the [mount]'s worker process.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Its *worker* is the process that answers the kernel's FUSE requests. If the worker dies, its parent
-//! process starts another worker, which runs all unanswered requests again. The application notices only a
-//! pause.
+//! The mount's *worker* is the process that answers the kernel's FUSE requests. If the worker dies, its
+//! parent process starts another worker, which runs all unanswered requests again. The application notices
+//! only a pause.
 //!
 //! To continue a transaction, the new worker needs the connection's locks, the WAL frames that are not
 //! committed yet, and the *[version]* that the transaction reads: a state of the database, named by its Raft

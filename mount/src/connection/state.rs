@@ -1,7 +1,6 @@
 //! Defines the plain data that describes one SQLite connection on the [mount].
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Its *worker* is the process that answers the kernel's requests.
+//! The mount's *worker* is the process that answers the kernel's requests.
 //!
 //! The mount sees only file operations, so it infers from them what SQLite is doing: which locks SQLite
 //! holds, and whether SQLite is opening, using or closing its WAL. [`SqliteFileState`] holds these

@@ -1,6 +1,5 @@
 //! Defines the constants and message layouts of the Linux FUSE protocol that the [mount] uses.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! The definitions follow fuse(4) and `linux/fuse.h`, with more readable names, and are in native byte order.
 //! A request from the kernel may be longer than its structure here; the remaining bytes are ignored.
 //!

@@ -1,6 +1,5 @@
 //! Lets a fatal signal terminate an application that is blocked in a file operation on the [mount].
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! The mount may wait for an unreachable cluster indefinitely. Once the mount has read a FUSE request, not
 //! even SIGKILL terminates the calling thread until the request has a reply. The kernel only sends the mount
 //! one INTERRUPT message, at the first signal of any kind.

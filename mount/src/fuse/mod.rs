@@ -1,9 +1,8 @@
 //! Exchanges FUSE messages with the kernel in such a way that no request is lost when the serving process
 //! dies.
 //!
-//! `dqlite mount` serves a FUSE file system that shows a cluster's databases as SQLite files. A *worker*
-//! process answers the kernel's requests. Its parent process keeps `/dev/fuse` open, so that the file system
-//! stays mounted if the worker dies, and then starts another worker.
+//! A *worker* process answers the kernel's requests to the [mount]. Its parent process keeps `/dev/fuse`
+//! open, so that the file system stays mounted if the worker dies, and then starts another worker.
 //!
 //! But the kernel delivers each request only once. If a worker died after reading a request, the next worker
 //! would never see that request, and the application would wait for the reply forever.
@@ -22,6 +21,8 @@
 //! * `readers` has the threads that read and run requests.
 //! * `request` is a request while it runs.
 //! * `interrupts` handles signals to an application that waits for a reply.
+//!
+//! [mount]: ../../../docs/glossary.md#mount
 
 pub mod abi;
 mod device;

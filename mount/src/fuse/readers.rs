@@ -1,7 +1,6 @@
-//! Runs the pool of threads that read FUSE requests from the kernel and reply to them.
+//! Runs the [mount]'s pool of threads that read FUSE requests from the kernel and reply to them.
 //!
-//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
-//! files. A *reader* is a thread that reads a request and handles it, even if that means a long wait for the
+//! A *reader* is a thread that reads a request and handles it, even if that means a long wait for the
 //! cluster. A pool with a fixed number of readers could deadlock, because one request can depend on another:
 //!
 //! 1. An application's SQLite locks a database that another machine has changed. The last idle reader

@@ -1,7 +1,6 @@
 //! Handles the kernel's lock requests for the files of one SQLite connection on the [mount].
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Its *worker* is the process that answers the kernel's requests.
+//! The mount's *worker* is the process that answers the kernel's requests.
 //!
 //! The mount sees no SQL, so it infers transactions from SQLite's `fcntl` locks on the main file and the
 //! WAL-index. This module passes each lock request to the state machine in `connection`, and handles three

@@ -1,6 +1,5 @@
-//! Carries messages and file descriptors between the two processes of a mount.
+//! Carries messages and file descriptors between the two processes of a [mount].
 //!
-//! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
 //! The supervisor process of `dqlite mount` starts, replaces and stops a worker process, which answers the
 //! kernel's FUSE requests. Their messages are JSON, sent over a Unix socket of type `SOCK_SEQPACKET`, which
 //! preserves message boundaries. After an upgrade the two processes are of different releases, so a message

@@ -1,8 +1,7 @@
-//! Bundles the file descriptors that keep a mount alive, so that one process can pass them to another.
+//! Bundles the file descriptors that keep a [mount] alive, so that one process can pass them to another.
 //!
-//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
-//! files. The command runs as two processes. The user starts the *supervisor*, which starts a *worker* to
-//! answer the kernel's requests.
+//! `dqlite mount` runs as two processes. The user starts the *supervisor*, which starts a *worker* to answer
+//! the kernel's requests.
 //!
 //! Applications must be able to keep their databases open while the worker is replaced, or while
 //! `dqlite mount` is restarted. So the supervisor passes the descriptors to each new worker. If the

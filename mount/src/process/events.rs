@@ -1,8 +1,7 @@
 //! Provides the thread and signal helpers for the two processes of `dqlite mount`.
 //!
-//! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
-//! A *worker* process answers the kernel's requests, and a *supervisor* process replaces the worker if the
-//! worker dies.
+//! A *worker* process answers the kernel's requests to the [mount], and a *supervisor* process replaces the
+//! worker if the worker dies.
 //!
 //! Each process runs an event loop on its main thread, and the loop reads from one channel. Background
 //! threads wait for signals and messages, and send them to that channel. This module starts such threads.

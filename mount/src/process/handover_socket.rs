@@ -1,8 +1,7 @@
 //! Provides the Unix socket through which a restarted `dqlite mount` takes over the open files of its
 //! predecessor.
 //!
-//! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
-//! If the mount's `/dev/fuse` descriptor is closed, all files that applications have open on the mount fail
+//! If the [mount]'s `/dev/fuse` descriptor is closed, all files that applications have open on the mount fail
 //! permanently. So when `dqlite mount` stops while files are open, its child process, the *worker*, keeps the
 //! mount's descriptors open and listens on this socket. The next `dqlite mount` for the same mount point
 //! connects and receives the descriptors.

@@ -1,9 +1,8 @@
 //! Runs `dqlite mount` as two processes, so that applications keep their open databases through crashes,
 //! upgrades and restarts of the [mount].
 //!
-//! `dqlite mount` serves a FUSE file system, the *mount*, that shows a cluster's databases as SQLite files. A
-//! FUSE file system dies when the last descriptor of its `/dev/fuse` connection is closed, and all files that
-//! are open on it then fail permanently. So two processes hold that descriptor. The *supervisor* is the
+//! A FUSE file system dies when the last descriptor of its `/dev/fuse` connection is closed, and all files
+//! that are open on it then fail permanently. So two processes hold that descriptor. The *supervisor* is the
 //! process that the user starts. It mounts the file system and starts a child, the *worker*, which answers
 //! the kernel's requests. Open files stay usable as long as either process lives.
 //!

@@ -1,6 +1,5 @@
-//! Prepares the directory on which `dqlite mount` mounts its file system.
+//! Prepares the directory on which `dqlite mount` places the [mount].
 //!
-//! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
 //! Before mounting, this module removes dead FUSE mounts that a killed process has left on the directory. It
 //! refuses a directory that another mount is using, or that contains files which the mount would hide.
 //!

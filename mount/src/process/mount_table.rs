@@ -1,9 +1,8 @@
 //! Mounts and unmounts the FUSE file system of `dqlite mount`, and looks up existing mounts in
 //! `/proc/self/mountinfo`.
 //!
-//! The file system of `dqlite mount` shows a cluster's databases as SQLite files, and an ordinary user must
-//! be able to mount it. But the `mount` and `umount` system calls need privileges. This module tries them
-//! first, and falls back to libfuse's setuid helper `fusermount3`.
+//! An ordinary user must be able to start the [mount]. But the `mount` and `umount` system calls need
+//! privileges. This module tries them first, and falls back to libfuse's setuid helper `fusermount3`.
 //!
 //! An access to a FUSE mount can block or fail if the [mount]'s process is suspended or dead. So lookups read
 //! only the kernel's mount table.

@@ -1,10 +1,9 @@
 //! Implements the supervisor process of `dqlite mount`, which mounts the file system and keeps one worker
 //! process serving it.
 //!
-//! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
 //! The worker, a child process, answers the kernel's FUSE requests. For that it needs file descriptors, above
 //! all those of `/dev/fuse` and of an in-memory file in which it saves its state. If only the worker held
-//! these descriptors, its exit would break the mount and every database that an application has open there.
+//! these descriptors, its exit would break the [mount] and every database that an application has open there.
 //! So the supervisor keeps the descriptors open too, and passes them to the next worker.
 //!
 //! The supervisor runs an event loop on its main thread:

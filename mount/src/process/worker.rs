@@ -1,9 +1,8 @@
 //! Implements the main thread of the worker, the process of `dqlite mount` that answers the kernel's FUSE
 //! requests.
 //!
-//! `dqlite mount` serves a FUSE file system, the *[mount]*, that shows a cluster's databases as SQLite files.
 //! The worker is a child of a supervisor process, which replaces the worker after a crash or for an upgrade.
-//! The worker receives from the supervisor the file descriptors that keep the mount alive, such as that of
+//! The worker receives from the supervisor the file descriptors that keep the [mount] alive, such as that of
 //! `/dev/fuse`. It restores the state that earlier workers have saved for each open SQLite connection, and
 //! starts the threads that handle requests. The main thread then executes the supervisor's commands.
 //!

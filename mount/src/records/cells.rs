@@ -1,9 +1,8 @@
 //! Stores small JSON records in a memfd (an in-memory file), so that each record stays intact if the writing
 //! process is killed.
 //!
-//! The *[mount]* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite
-//! files. Its *worker* is the process that answers the kernel's requests. After a crash or an upgrade, a new
-//! worker must continue with the state of the old worker. So the worker saves its state as records in a
+//! The [mount]'s *worker* is the process that answers the kernel's requests. After a crash or an upgrade, a
+//! new worker must continue with the state of the old worker. So the worker saves its state as records in a
 //! memfd. The worker's parent process keeps the memfd open, and passes it to the new worker.
 //!
 //! The memfd is an array of *cells* of a fixed size. Each cell holds one record, which is erased when the

@@ -1,7 +1,6 @@
 //! Stores the state of the [mount] in shared memory, so that a new worker process can continue where a
 //! crashed worker has stopped.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
 //! The worker answers the kernel's FUSE requests. The worker keeps *records* of everything that its successor
 //! would need, such as open files, locks and uncommitted WAL frames. The records are in an in-memory file (a
 //! memfd) that the worker's parent process also holds, so they outlive the worker. A worker writes a record

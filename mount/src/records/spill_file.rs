@@ -1,7 +1,6 @@
 //! Divides one temporary file among the large transactions of a [mount].
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Its *worker* is the process that answers the kernel's requests.
+//! The mount's *worker* is the process that answers the kernel's requests.
 //!
 //! A large transaction keeps most of its WAL frames on disk. These frames must survive a crash of the worker,
 //! but must not stay behind when the whole mount is killed. So the worker's parent process creates one file

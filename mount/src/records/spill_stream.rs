@@ -1,7 +1,6 @@
 //! Stores the WAL frames of one large transaction on disk, so that the [mount]'s next worker finds them.
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Its *worker* is the process that answers the kernel's requests.
+//! The mount's *worker* is the process that answers the kernel's requests.
 //!
 //! The frames are in extents of a temporary file that all connections share (`spill_file`). A table in shared
 //! memory says which frames these are, and lists their extents. It consists of 32-bit words:

@@ -1,8 +1,7 @@
 //! Saves the state of open SQLite transactions in shared memory, so that they survive a crash of the process
 //! that serves the [mount].
 //!
-//! The *mount* is the FUSE file system of `dqlite mount`, which shows a cluster's databases as SQLite files.
-//! Its *worker* is the process that answers the kernel's requests.
+//! The mount's *worker* is the process that answers the kernel's requests.
 //!
 //! If the worker crashes, a new worker must continue the applications' open transactions. So before the
 //! worker answers a request, it saves what the request has changed, such as the locks or the WAL of an SQLite

@@ -2,10 +2,12 @@
 //! may use.
 //!
 //! The leader refuses the writes of a former lock holder only if they carry that holder's token. The
-//! application gets the token in its environment ([`export_token`]). The FUSE file system of `dqlite mount`
-//! normally finds the token in `/proc`. A mount in another container cannot see the application, so
-//! [`MountAnnouncements`] sends the token to each mount, and warns that such a mount fences only the locked
-//! database. `mount/src/announcements.rs` explains the mount's side.
+//! application gets the token in its environment ([`export_token`]). A [mount] normally finds the token in
+//! `/proc`. A mount in another container cannot see the application, so [`MountAnnouncements`] sends the
+//! token to each mount, and warns that such a mount fences only the locked database.
+//! `mount/src/announcements.rs` explains the mount's side.
+//!
+//! [mount]: ../../../../docs/glossary.md#mount
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};

@@ -2,11 +2,10 @@
 //! FUSE file system that contains the database has failed.
 //!
 //! `dqlite run --lock DATABASE` runs an application on one machine at a time, under a lock in the cluster.
-//! The application may open `DATABASE` in a *[mount]*, a FUSE file system in which `dqlite mount` shows the
-//! cluster's databases as SQLite files. If the mount's process dies, `dqlite run` still renews the lock over
-//! a separate connection to the cluster. The application would then serve nobody, and no other machine could
-//! take over. So this module watches the mount. When the mount fails, `dqlite run` kills the application and
-//! releases the lock.
+//! The application may open `DATABASE` in a [mount]. If the mount's process dies, `dqlite run` still renews
+//! the lock over a separate connection to the cluster. The application would then serve nobody, and no other
+//! machine could take over. So this module watches the mount. When the mount fails, `dqlite run` kills the
+//! application and releases the lock.
 //!
 //! No option tells `dqlite run` which mount the application uses, if any. So this module polls every dqlite
 //! mount on the machine. A poll is a `stat` of a special file name ([`usage_of`]). The mount's reply says
