@@ -28,6 +28,9 @@
 //!   directory. Files that are already open stay usable, and the next `dqlite mount` mounts the directory
 //!   again.
 //!
+//! No worker can linger if the supervisor is process 1 of a container. The mount then ends with the
+//! supervisor.
+//!
 //! # Permanent failure
 //!
 //! If no new worker or supervisor takes over within `--timeout`, the remaining process makes all SQLite

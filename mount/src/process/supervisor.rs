@@ -15,7 +15,9 @@
 //! * On SIGHUP, it replaces the worker by one from the installed executable, which may be a newer release.
 //! * On SIGTERM, SIGINT or SIGUSR2, it exits. If applications still have files open, the worker stays alive
 //!   and keeps the descriptors. That worker makes new transactions wait until the next `dqlite mount` takes
-//!   over.
+//!   over. The exception is a supervisor that is process 1 of a container, because the kernel kills the
+//!   worker when that process exits. Such a supervisor lets the worker wait briefly for open write
+//!   transactions, and then ends the mount, which makes all open connections fail.
 //!
 //! A replacement has two steps. The new worker is first *prepared*: it starts, and checks its settings. Only
 //! then is the old worker told to exit, and the new worker gets the descriptors once the old worker is gone.
