@@ -21,6 +21,7 @@ use crate::client::{Value, blocking};
 use crate::ffi::client_handles::{DONE, ROW};
 use crate::ffi::statement::*;
 use crate::node::RawNode;
+use crate::wire::result_code::int;
 
 const STEPS: usize = 120;
 
@@ -106,7 +107,7 @@ impl Subject for rusqlite::Connection {
                 |row: &rusqlite::Row<'_>| Ok((0..columns).map(|i| value(row.get_ref_unwrap(i))).collect());
             statement.query_map([], row)?.collect()
         });
-        rows.map_err(|error| error.sqlite_error().map_or(1, |error| error.extended_code))
+        rows.map_err(|error| error.sqlite_error().map_or(int::ERROR, |error| error.extended_code))
     }
 
     fn batch(&mut self, sql: &str) -> Outcome {
@@ -311,7 +312,7 @@ impl Comparison<'_> {
     fn end_aborted(&mut self, was_open: bool) {
         if self.is_c && was_open && self.plain.is_autocommit() {
             let seen = (self.client.query("DELETE FROM log"), self.client.batch("ROLLBACK"));
-            self.assert_same(seen, (Err(516), Ok(Vec::new())));
+            self.assert_same(seen, (Err(int::ABORT_ROLLBACK), Ok(Vec::new())));
         }
     }
 
@@ -352,11 +353,11 @@ impl Comparison<'_> {
         let temporary = self.plain.query("SELECT name FROM sqlite_temp_master").unwrap();
         if !temporary.is_empty() {
             let seen = self.client.query("SELECT 1");
-            self.assert_same(seen, Err(4));
+            self.assert_same(seen, Err(int::ABORT));
         }
         if temporary.contains(&vec![Value::Text("log".into())]) {
             let seen = (self.client.batch("DELETE FROM log"), self.client.batch("DROP TABLE log"));
-            self.assert_same(seen, (Err(4), Ok(Vec::new())));
+            self.assert_same(seen, (Err(int::ABORT), Ok(Vec::new())));
         }
         self.plain.batch("DROP TABLE IF EXISTS temp.log;DROP TABLE IF EXISTS temp.notes").unwrap();
     }

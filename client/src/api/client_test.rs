@@ -15,6 +15,7 @@ use crate::wire::failure::{self, Failure};
 use crate::wire::frame::{FrameHeader, HEADER_SIZE};
 use crate::wire::request::Request;
 use crate::wire::response::{self, ClusterFormat, ExecResult, ServerEntry, Stmt};
+use crate::wire::result_code::{ERROR, int};
 use crate::wire::rows::{RowsEnd, RowsFrame};
 use crate::wire::tuple::{self, Schema};
 use crate::{Cause, Error, Executed, Transaction, Transport, Value, blocking, params};
@@ -258,7 +259,7 @@ async fn a_write_whose_statement_could_not_be_prepared_did_not_happen() {
 async fn a_statement_is_prepared_again_once_a_new_leader_with_c_has_applied_its_log() {
     let cluster = Cluster::default();
     let db = cluster.client().database("app");
-    let no_table = || Some(Reaction::Fail(Failure { code: 1, text: "no such table: t" }));
+    let no_table = || Some(Reaction::Fail(Failure { code: ERROR, text: "no such table: t" }));
     cluster.0.lock().unprepared = no_table();
     db.execute("DELETE FROM t", params![]).await.unwrap();
     assert_eq!(cluster.executed(), ["a: SELECT 1 WHERE 0", "a: DELETE FROM t"]);
@@ -496,7 +497,7 @@ async fn a_transaction_that_sqlite_rolled_back_takes_no_further_statement() {
     assert!(matches!(tx.execute("DELETE FROM t", params![]).await, Err(Error::Sql(_))));
     // The server accepts the BEGIN with which the client tests it.
     let error = tx.execute("DELETE FROM u", params![]).await.unwrap_err();
-    assert_eq!(error.sql().unwrap().code, 516);
+    assert_eq!(error.sql().unwrap().code, int::ABORT_ROLLBACK);
     assert!(!cluster.executed().contains(&"a: DELETE FROM u".into()));
 }
 

@@ -89,6 +89,7 @@ fn unknown(error: RoundTripError, why: &str) -> RoundTripError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::result_code::CONSTRAINT_UNIQUE;
 
     #[test]
     fn a_lost_answer_stays_in_doubt_unless_the_leader_knows_all_of_it() {
@@ -97,7 +98,7 @@ mod tests {
             ("DELETE", Want::Everything, committed(Receipt::DONE), "committed"),
             ("DELETE", Want::Nothing, committed(Receipt::ROWS), "committed"),
             ("DELETE", Want::Everything, committed(Receipt::ROWS), "in doubt"),
-            ("DELETE", Want::Nothing, committed(2067), "committed and refused"),
+            ("DELETE", Want::Nothing, committed(CONSTRAINT_UNIQUE), "committed and refused"),
             ("DELETE", Want::Nothing, committed(Receipt::PART), "in doubt"),
             ("PRAGMA optimize", Want::Nothing, committed(Receipt::PART), "retry"),
             ("DELETE", Want::Nothing, Ok(OutcomeResponse::NotCommitted), "retry"),

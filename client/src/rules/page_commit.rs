@@ -177,6 +177,7 @@ impl CommitRetry {
 mod tests {
     use super::CommitAttempt::{Failed, Lost, NotSent};
     use super::*;
+    use crate::wire::result_code::FULL;
 
     fn last_decision(attempts: &[CommitAttempt]) -> CommitDecision {
         let mut retry = CommitRetry::default();
@@ -188,11 +189,11 @@ mod tests {
     fn a_refusal_is_final_only_if_every_copy_has_an_answer() {
         for harmless in [NotSent, Failed(CODE_NOT_LEADER), Failed(BUSY)] {
             assert_eq!(last_decision(&[harmless]), CommitDecision::Retry);
-            assert_eq!(last_decision(&[harmless, Failed(13)]), CommitDecision::Refused);
+            assert_eq!(last_decision(&[harmless, Failed(FULL)]), CommitDecision::Refused);
             assert_eq!(last_decision(&[harmless, Failed(CODE_FORGOTTEN)]), CommitDecision::Conflict);
         }
         for open in [Lost, Failed(CODE_LEADERSHIP_LOST)] {
-            assert_eq!(last_decision(&[open, NotSent, Failed(13)]), CommitDecision::Retry);
+            assert_eq!(last_decision(&[open, NotSent, Failed(FULL)]), CommitDecision::Retry);
             assert_eq!(last_decision(&[open, Failed(CODE_FORGOTTEN)]), CommitDecision::Unknown);
             assert_eq!(last_decision(&[open, Failed(BUSY_SNAPSHOT)]), CommitDecision::Conflict);
         }

@@ -343,6 +343,7 @@ pub fn unexpected_changes(found: u64, expected: u64) -> String {
 mod tests {
     use super::*;
 
+    /// The codes are numbers here, so that a change of a constant fails the test.
     #[test]
     fn texts_that_clients_compare_are_verbatim() {
         for (failure, code, text) in [
@@ -356,6 +357,7 @@ mod tests {
             (NO_DATABASE, 12, "no database opened"),
             (NO_STATEMENT, 12, "no statement with the given id"),
             (NO_SUCH_DATABASE, 1002, "database does not exists"),
+            (UNKNOWN_SCHEMA, 1005, "unrecognized schema version"),
             (DISK_FULL, 13, "database or disk is full: no space left in the data directory of the node"),
             (NOT_LEADER, 10250, "not leader"),
             (LEADERSHIP_LOST, 10506, "leadership lost"),
@@ -367,12 +369,15 @@ mod tests {
     #[test]
     fn every_busy_text_of_sqlite_gets_the_words_for_which_programs_retry_a_transaction() {
         let sent = |code, text: &str| with_required_words(code, text.to_owned());
-        for code in [5, 261, 517] {
+        for code in [BUSY, BUSY_RECOVERY, BUSY_SNAPSHOT] {
             assert_eq!(sent(code, "cannot open savepoint"), "database is locked: cannot open savepoint");
             assert_eq!(sent(code, "database"), "database is locked: database");
             assert_eq!(sent(code, "database is locked"), "database is locked");
         }
-        assert_eq!(sent(6, "database table is locked"), "database table is locked");
+        assert_eq!(
+            sent(super::super::result_code::LOCKED, "database table is locked"),
+            "database table is locked"
+        );
     }
 
     #[test]

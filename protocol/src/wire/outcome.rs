@@ -212,6 +212,7 @@ mod tests {
     use crate::wire::frame::{FrameHeader, HEADER_SIZE};
     use crate::wire::request::Request;
     use crate::wire::response::{ClusterFormat, Response};
+    use crate::wire::result_code::CONSTRAINT_UNIQUE;
 
     fn split(mut frame: BytesMut) -> (FrameHeader, bytes::Bytes) {
         let body = frame.split_off(HEADER_SIZE).freeze();
@@ -221,8 +222,8 @@ mod tests {
     #[test]
     fn outcomes_are_decoded_as_they_were_encoded_and_no_part_of_one_is() {
         let counters = ExecResult { last_insert_id: i64::MIN, rows_affected: (1 << 48) - 1 };
-        let receipt = Receipt::new(counters, 2067);
-        assert_eq!((receipt.counters(), receipt.code()), (counters, 2067));
+        let receipt = Receipt::new(counters, CONSTRAINT_UNIQUE);
+        assert_eq!((receipt.counters(), receipt.code()), (counters, CONSTRAINT_UNIQUE));
         for outcome in
             [OutcomeResponse::NotCommitted, OutcomeResponse::Forgotten, OutcomeResponse::Committed(receipt)]
         {

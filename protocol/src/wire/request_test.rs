@@ -1,4 +1,5 @@
 use super::*;
+use crate::wire::result_code::ERROR;
 use crate::wire::tuple::WireValue;
 
 fn hex(text: &str) -> Bytes {
@@ -184,9 +185,9 @@ fn unknown_schemas_are_answered_with_1_where_there_are_two_and_with_1005_where_t
         let expected = match kind {
             Connect => continue,
             Prepare | Exec | Query | ExecSql | QuerySql => {
-                (2, Failure { code: 1, text: "unrecognized schema version" })
+                (2, Failure { code: ERROR, text: "unrecognized schema version" })
             }
-            _ => (1, Failure { code: 1005, text: "unrecognized schema version" }),
+            _ => (1, Failure { code: failure::CODE_PARSE, text: "unrecognized schema version" }),
         };
         let (schema, failure) = expected;
         assert_eq!(error(kind as u8, schema, &[0; 8]).failure(), Some(failure), "{kind:?}");

@@ -1,5 +1,6 @@
 use super::super::failure;
 use super::super::frame::HEADER_SIZE;
+use super::super::result_code::{CONSTRAINT_PRIMARYKEY, ERROR};
 use super::super::rows::{RowsEnd, RowsFrame};
 use super::super::tuple::WireValue;
 use super::*;
@@ -71,7 +72,7 @@ fn recorded_responses_are_reproduced() {
             "03000000 00 00 0000 0a28000000000000 6e6f74206c6561646572000000000000",
         ),
         (
-            encoded(|out| failure(out, 1555, b"UNIQUE constraint failed: p.id")),
+            encoded(|out| failure(out, CONSTRAINT_PRIMARYKEY, b"UNIQUE constraint failed: p.id")),
             "05000000 00 00 0000 1306000000000000
              554e4951554520636f6e73747261696e74206661696c65643a20702e69640000",
         ),
@@ -128,7 +129,7 @@ fn files_beyond_the_word_count_of_a_header_are_an_error_that_leaves_the_buffer_a
 fn samples() -> Vec<Bytes> {
     let stmt_of = |schema| encoded(|out| stmt(out, schema, STMT));
     vec![
-        encoded(|out| failure(out, 1, b"syntax error")),
+        encoded(|out| failure(out, ERROR, b"syntax error")),
         encoded(|out| server(out, 0, b"")),
         encoded(|out| welcome(out, 15_000)),
         encoded(|out| servers(out, ClusterFormat::V1, voter())),
@@ -167,7 +168,7 @@ fn every_prefix_of_a_response_is_an_error_never_a_panic() {
 #[test]
 fn what_the_server_encodes_the_client_reads() {
     let decoded: Vec<_> = samples().iter().map(|frame| decode(frame).unwrap()).collect();
-    assert!(matches!(&decoded[0], Response::Failure { code: 1, message } if message == "syntax error"));
+    assert!(matches!(&decoded[0], Response::Failure { code: ERROR, message } if message == "syntax error"));
     assert!(matches!(&decoded[1], Response::Server { id: 0, address } if address.is_empty()));
     let Response::Servers(servers) = &decoded[3] else { panic!("not SERVERS") };
     assert_eq!(servers[0], ServerEntry { id: 1, address: "127.0.0.1:19417".into(), role: 0 });
@@ -218,13 +219,16 @@ fn a_failure_of_c_after_rows_has_its_own_code_and_text() {
             out.put_u64_le(columns);
             (0..columns).for_each(|_| out.put_text(b"v"));
             (0..rows).for_each(|_| integer(out));
-            out.put_u64_le(1555);
+            out.put_u64_le(CONSTRAINT_PRIMARYKEY);
             out.put_text(b"UNIQUE constraint failed: t.a");
         });
         let header = FrameHeader::decode(*out.first_chunk().unwrap());
         match Response::decode(header, out.freeze().slice(8..), ClusterFormat::V1).unwrap() {
             Response::Failure { code, message } => {
-                assert_eq!((code, &message[..]), (1555, &b"UNIQUE constraint failed: t.a"[..]));
+                assert_eq!(
+                    (code, &message[..]),
+                    (CONSTRAINT_PRIMARYKEY, &b"UNIQUE constraint failed: t.a"[..])
+                );
             }
             other => panic!("{other:?}"),
         }

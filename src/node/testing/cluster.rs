@@ -20,6 +20,7 @@ use crate::node::shared::NodeHandles;
 use crate::raft::{Configuration, MembershipChange, RaftRefusal, RaftRole, ServerId};
 use crate::wire::request::Request;
 use crate::wire::response::{self, ClusterFormat, ServerEntry};
+use crate::wire::result_code::ERROR;
 use crate::wire::role::Role as WireRole;
 use bytes::BytesMut;
 use parking_lot::Mutex;
@@ -163,7 +164,7 @@ impl FakeCluster {
         match request {
             _ if address == peer(self.offline.load(Ordering::Relaxed)).address => {}
             Request::Describe { .. } => response::metadata(out, 0, 0),
-            Request::Roles { .. } => response::failure(out, 1, b"unknown format"),
+            Request::Roles { .. } => response::failure(out, ERROR, b"unknown format"),
             Request::Cluster { .. } => {
                 let servers = self.gateway.membership.servers();
                 let entries = servers.iter().map(|server| ServerEntry {
@@ -177,7 +178,7 @@ impl FakeCluster {
                 let role = WireRole::from_u64(role.unwrap()).unwrap().into();
                 match self.assign(ServerId(id), role) {
                     Ok(()) => response::empty(out),
-                    Err(refusal) => response::failure(out, 1, refusal.to_string().as_bytes()),
+                    Err(refusal) => response::failure(out, ERROR, refusal.to_string().as_bytes()),
                 }
             }
             request => panic!("{request:?}"),
