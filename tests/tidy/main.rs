@@ -8,6 +8,7 @@ mod compatibility;
 mod documents;
 mod header;
 mod imports;
+mod messages;
 mod rust_api;
 
 use std::collections::BTreeSet;

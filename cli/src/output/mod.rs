@@ -5,7 +5,8 @@
 //! a client has chosen, such as database names. So there are also helpers that escape control characters,
 //! which a terminal would otherwise execute.
 //!
-//! * `printing` replaces `println!` and related macros with versions that do not panic on a write error.
+//! * `printing` replaces `println!` and related macros with versions that do not panic on a write error,
+//!   and that never write half a line.
 //! * `consent` asks the operator for confirmation before a destructive step.
 //! * `progress` shows a progress line in a terminal.
 //! * `table` aligns text in columns.
