@@ -111,9 +111,9 @@ pub type BackupId = [u8; TAG_SIZE];
 pub fn new_backup_id() -> Result<BackupId> {
     let random = generate::<BackupId>(&SystemRandom::new())
         .map_err(|_| anyhow!("the operating system provides no random numbers"))?;
-    let mut mark = random.expose().map(|byte| b"0123456789abcdef"[usize::from(byte % 16)]);
-    mark[0] = b'@';
-    Ok(mark)
+    let mut backup_id = random.expose().map(|byte| b"0123456789abcdef"[usize::from(byte % 16)]);
+    backup_id[0] = b'@';
+    Ok(backup_id)
 }
 
 /// Returns "encrypted" or "not encrypted", for messages.
@@ -242,11 +242,11 @@ impl EncryptionKey {
         self.seal_keys.iter().map(tag)
     }
 
-    fn seal(&self, label: &str, mark: Option<BackupId>) -> String {
-        let mark = mark.map(|mark| String::from_utf8_lossy(&mark).into_owned());
+    fn seal(&self, label: &str, backup_id: Option<BackupId>) -> String {
+        let backup_id = backup_id.map(|backup_id| String::from_utf8_lossy(&backup_id).into_owned());
         // Released readers look for the seal within the size of `IDENTITIES_MAX` tags. So a key with that
         // many identities leaves no room for the backup id, and its files are written without one.
-        format!("\n{}", self.tags(label).chain(mark).take(IDENTITIES_MAX).collect::<String>())
+        format!("\n{}", self.tags(label).chain(backup_id).take(IDENTITIES_MAX).collect::<String>())
     }
 
     /// Finds the seal at the end of `bytes`, and checks it against `label`. Returns the offset of the seal,
@@ -259,7 +259,7 @@ impl EncryptionKey {
         let problem = "it was written under another name, for another database, or not by this backup";
         let start =
             memchr::memrchr(b'\n', bytes).filter(is_right).ok_or_else(|| io::Error::other(problem))?;
-        Ok((start, bytes.last_chunk().copied().filter(|mark: &BackupId| mark[0] == b'@')))
+        Ok((start, bytes.last_chunk().copied().filter(|backup_id: &BackupId| backup_id[0] == b'@')))
     }
 
     /// Returns whether a file that an [`EncryptingSink`] has written is encrypted to each identity of this
@@ -276,10 +276,10 @@ impl EncryptionKey {
         Ok(true)
     }
 
-    /// Appends the seal for `label` and `mark` to `text`, and encrypts the result in ASCII armor.
-    pub fn encrypt_text(&self, label: &str, mark: Option<BackupId>, text: &str) -> io::Result<String> {
+    /// Appends the seal for `label` and `backup_id` to `text`, and encrypts the result in ASCII armor.
+    pub fn encrypt_text(&self, label: &str, backup_id: Option<BackupId>, text: &str) -> io::Result<String> {
         let mut out = self.encrypt(ArmoredWriter::wrap_output(Vec::new(), Format::AsciiArmor)?)?;
-        write!(out, "{text}{}", self.seal(label, mark))?;
+        write!(out, "{text}{}", self.seal(label, backup_id))?;
         String::from_utf8(out.finish()?.finish()?).map_err(io::Error::other)
     }
 
@@ -287,9 +287,9 @@ impl EncryptionKey {
     /// Returns the text and the backup id.
     pub fn decrypt_text(&self, label: &str, from: impl Read) -> io::Result<(String, Option<BackupId>)> {
         let mut text = io::read_to_string(self.decrypt_any(from)?).map_err(changed)?;
-        let (size, mark) = self.find_seal(label, text.as_bytes())?;
+        let (size, backup_id) = self.find_seal(label, text.as_bytes())?;
         text.truncate(size);
-        Ok((text, mark))
+        Ok((text, backup_id))
     }
 
     /// Opens a file that an [`EncryptingSink`] has written, and checks its seal against `label`. Returns a
@@ -300,10 +300,10 @@ impl EncryptionKey {
         let tail_start = size.saturating_sub((1 + IDENTITIES_MAX * TAG_SIZE) as u64);
         let mut tail = Vec::new();
         from.seek(SeekFrom::Start(tail_start)).and_then(|_| from.read_to_end(&mut tail)).map_err(changed)?;
-        let (offset, mark) = self.find_seal(label, &tail)?;
+        let (offset, backup_id) = self.find_seal(label, &tail)?;
         let seal_start = tail_start + offset as u64;
         from.rewind().map_err(changed)?;
-        Ok((Box::new(from.take(seal_start.saturating_sub(SEAL_FRAME_SIZE))), mark))
+        Ok((Box::new(from.take(seal_start.saturating_sub(SEAL_FRAME_SIZE))), backup_id))
     }
 }
 
@@ -332,12 +332,12 @@ impl EncryptingSink {
 
     /// Completes the file. An encrypted file gets its seal, and can then be opened only with the same
     /// `label`.
-    pub fn finish(&mut self, label: &str, mark: Option<BackupId>) -> io::Result<()> {
+    pub fn finish(&mut self, label: &str, backup_id: Option<BackupId>) -> io::Result<()> {
         let EncryptingSink::Encrypted(mut out, key) = std::mem::replace(self, EncryptingSink::Finished)
         else {
             return Ok(());
         };
-        let seal = key.seal(label, mark);
+        let seal = key.seal(label, backup_id);
         out.write_all([SEAL_FRAME, seal.len() as u32].map(u32::to_le_bytes).as_flattened())?;
         out.write_all(seal.as_bytes())?;
         out.finish()?.flush()

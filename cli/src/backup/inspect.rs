@@ -240,8 +240,11 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Data
         let is_inside = |point: Point| (first.index()..=last.index()).contains(&point.index());
         let copies =
             contents.base_backups.iter().filter(|copy| is_inside(**copy)).map(|copy| copy.base_backup_name());
-        let pieces =
-            contents.change_files.iter().filter(|piece| is_inside(piece.end)).map(|piece| piece.name());
+        let pieces = contents
+            .change_files
+            .iter()
+            .filter(|change_file| is_inside(change_file.end))
+            .map(|change_file| change_file.name());
         Range {
             first: first.into(),
             last: last.into(),
@@ -299,7 +302,7 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Data
 
 /// Restores the newest state into a temporary file, and lets SQLite check that file.
 fn check_newest(archive: &Archive, contents: &BackupContents, is_quick: bool) -> Result<CheckedFile> {
-    let index = contents.restorable_ranges().last().map_or(u64::MAX, |stretch| stretch.last.index());
+    let index = contents.restorable_ranges().last().map_or(u64::MAX, |range| range.last.index());
     let partial = PartialFile::temporary()?.unlink()?;
     archive.restore(contents, RestoreTarget::Index(index), &partial.file).map_err(in_tmpdir)?;
     let _progress = ProgressLine::if_slow(&format!("checking the state of index {index}"));

@@ -16,7 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use clap::builder::TypedValueParser;
 use dqlite::tooling::data_directory::canonical;
-use dqlite::tooling::result_codes::AUTH;
+use dqlite::tooling::result_codes::{AUTH, BUSY};
 use dqlite::tooling::rights::Right;
 use dqlite::tooling::units::{duration, positive_duration};
 use dqlite::{Cause, Client, ClientBuilder, Dialer, Error, ReadMode, Role, Server, ServerStore, YamlStore};
@@ -299,7 +299,7 @@ fn advice(error: &Error) -> Option<&'static str> {
         Error::NotCommitted(Cause::Locked) | Error::Unknown(Cause::Locked) => {
             Some("`status` names the transaction that blocks. A higher --timeout waits longer.")
         }
-        Error::NotCommitted(Cause::Refused(refusal)) if refusal.code & 0xff == 5 => {
+        Error::NotCommitted(Cause::Refused(refusal)) if refusal.code & 0xff == BUSY => {
             Some("Another client is writing: try again when its transaction has ended.")
         }
         _ => None,

@@ -160,7 +160,7 @@ impl Drain {
         }
         let leads = leader.id == server.id;
         let Some(weight) = found.view().map(|view| view.metadata.weight) else {
-            return take_duties(change, &survey, server, leads).await;
+            return hand_over_roles(change, &survey, server, leads).await;
         };
         let address = &server.address;
         let command = change.command("weight", &format!("{} {weight}", server.id));
@@ -176,7 +176,7 @@ impl Drain {
             if let Err(error) = change.limited_client().set_weight(address, u64::MAX).await {
                 eprintln!("{}", printable(&format!("{address} keeps its weight: {}", reason(&error))));
             }
-            take_duties(change, &survey, server, leads).await
+            hand_over_roles(change, &survey, server, leads).await
         };
         let undo = async {
             change.limited_client().set_weight(address, weight).await.map_err(|error| anyhow!(reason(&error)))
@@ -191,7 +191,7 @@ impl Drain {
 
 /// Moves the leadership and, where that helps, the vote away from `server`. Then reports whether
 /// the server can be stopped. `leads` is whether the server is the leader.
-async fn take_duties(
+async fn hand_over_roles(
     change: &ClusterChange<'_>,
     survey: &ClusterSurvey,
     server: &Server,

@@ -101,8 +101,8 @@ pub fn lost_majority(survey: &ClusterSurvey, tables: &[FetchedTable]) -> Option<
     let (new, kept): (Vec<_>, Vec<_>) = survey.members.iter().filter(|m| m.is_voter()).partition(is_new);
     // With two voters, no commit is needed: if one of them still leads, the other may vote again as soon as
     // it has caught up.
-    let is_mending = survey.leader.is_some() && new.len() == 1;
-    if kept.len() > new.len() || new.is_empty() || is_mending {
+    let can_catch_up = survey.leader.is_some() && new.len() == 1;
+    if kept.len() > new.len() || new.is_empty() || can_catch_up {
         return None;
     }
     let addresses = |members: &[&SurveyedMember]| {

@@ -317,8 +317,8 @@ fn problems(survey: &ClusterSurvey, details: &StatusDetails, lost_majority: Opti
     for member in &survey.members {
         problems.extend(problem(member, survey.leader.as_ref(), &list, details));
     }
-    problems.extend(survey.outsiders.iter().map(foreign_problem));
-    for (address, view) in &survey.strangers {
+    problems.extend(survey.foreign_nodes.iter().map(foreign_problem));
+    for (address, view) in &survey.non_members {
         let is_member =
             |server: &Server| list.iter().any(|own| own.id == server.id && own.address == server.address);
         let own = view.servers.iter().find(|server| server.address == *address);
@@ -560,9 +560,9 @@ mod tests {
         ClusterSurvey {
             leader,
             members,
-            strangers: Vec::new(),
+            non_members: Vec::new(),
             unlisted: Vec::new(),
-            outsiders: Vec::new(),
+            foreign_nodes: Vec::new(),
             clusters: Vec::new(),
         }
     }

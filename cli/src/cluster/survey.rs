@@ -98,13 +98,13 @@ pub struct ClusterSurvey {
     /// Responding nodes whose addresses are not among the members, and whose list of servers differs from the
     /// cluster's. A removed server is an example. Nodes that are known to belong to another cluster are not
     /// included.
-    pub strangers: Vec<(String, ServerView)>,
+    pub non_members: Vec<(String, ServerView)>,
     /// Responding addresses that are not among the members, except for nodes of other clusters. These are the
-    /// addresses of [`ClusterSurvey::strangers`], other names of members, and new addresses of members.
+    /// addresses of [`ClusterSurvey::non_members`], other names of members, and new addresses of members.
     pub unlisted: Vec<String>,
     /// Nodes whose addresses the user has given, that belong to another cluster, and that are not listed in
     /// `members` or in any of the `clusters`.
-    pub outsiders: Vec<Foreign>,
+    pub foreign_nodes: Vec<Foreign>,
     /// The clusters that were found. The first is the one that a client with the user's addresses would
     /// choose, and all other fields describe that cluster. The other clusters are included if they have a
     /// leader, could elect one, or are tied with the first.
@@ -174,7 +174,7 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Clust
         bail!(why_no_list(&answers));
     };
     let mut members = Vec::new();
-    let mut strangers = Vec::new();
+    let mut non_members = Vec::new();
     for server in &list {
         let position = answers.iter().position(|(address, _)| *address == server.address);
         let answer = position.map(|position| answers.swap_remove(position).1);
@@ -191,13 +191,13 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Clust
         if let Ok((view, _)) = answer
             && view.servers != list
         {
-            strangers.push((address, view));
+            non_members.push((address, view));
         }
     }
     let listed = || clusters.iter().flat_map(|cluster| &cluster.servers).chain(&list);
     let outside = addresses.iter().filter(|address| listed().all(|server| server.address != **address));
-    let outsiders = outside.filter_map(|address| foreign_at(address)).cloned().collect();
-    Ok(ClusterSurvey { leader, members, strangers, unlisted, outsiders, clusters })
+    let foreign_nodes = outside.filter_map(|address| foreign_at(address)).cloned().collect();
+    Ok(ClusterSurvey { leader, members, non_members, unlisted, foreign_nodes, clusters })
 }
 
 /// Returns the error message for a survey in which no server has reported a list of servers.

@@ -39,7 +39,7 @@ pub struct DatabaseCopyArguments {
     /// Name of the database that receives the copy. This database is created if it does not exist
     target: String,
     #[command(flatten)]
-    way: ImportOptions,
+    import_options: ImportOptions,
     #[command(flatten)]
     extensions: ExtensionArguments,
     /// If the database TARGET already has tables or views, replace its content without asking for
@@ -66,7 +66,7 @@ struct DatabaseCopyOutput<'a> {
 
 impl DatabaseCopyArguments {
     pub(super) fn run(&self) -> Result<()> {
-        let DatabaseCopyArguments { cluster, source, target, way, extensions, yes, json } = self;
+        let DatabaseCopyArguments { cluster, source, target, import_options, extensions, yes, json } = self;
         let origin = shown(source);
         if source == target {
             bail!("{origin} cannot be copied onto itself: give the copy another name");
@@ -80,8 +80,14 @@ impl DatabaseCopyArguments {
         let file = PartialFile::temporary()?;
         let position = copy(&client.database(source), &file, !json).map_err(in_tmpdir)?;
         let consent = Consent { yes: *yes, json: *json };
-        let delivery =
-            TemporaryFileRestore { cluster, database: target, origin: &origin, way, consent, refusal: None };
+        let delivery = TemporaryFileRestore {
+            cluster,
+            database: target,
+            origin: &origin,
+            import_options,
+            consent,
+            refusal: None,
+        };
         let delivered = delivery.run(&file)?;
         if *json {
             let index = position.map(|position| position.index);

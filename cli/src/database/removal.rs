@@ -96,19 +96,19 @@ impl RemovalArguments {
         content.map_err(|problem| needing(Right::ReadWrite, problem))
     }
 
-    /// Asks the user for confirmation, and fails without it. `fate` is "emptied" or "deleted", and `content`
-    /// describes what will be lost.
-    fn ask(&self, fate: &str, content: Option<String>) -> Result<()> {
+    /// Asks the user for confirmation, and fails without it. `outcome` is "emptied" or "deleted", and
+    /// `content` describes what will be lost.
+    fn ask(&self, outcome: &str, content: Option<String>) -> Result<()> {
         let content = content.unwrap_or("no tables".into());
-        let question = format!("{} has {content}, and will be {fate}.", shown(&self.database));
+        let question = format!("{} has {content}, and will be {outcome}.", shown(&self.database));
         consent::demand(&Consent { yes: self.yes, json: self.json }, &question)
     }
 
-    fn print(&self, fate: &str) {
+    fn print(&self, outcome: &str) {
         if self.json {
             print_json(&Removed { result: "done", database: &self.database });
         } else {
-            println!("{} was {fate}", shown(&self.database));
+            println!("{} was {outcome}", shown(&self.database));
         }
     }
 }

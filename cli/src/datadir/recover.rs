@@ -136,7 +136,7 @@ impl CandidateDirectory {
     /// Returns the server in the `new` configuration that will use this directory if the directory is chosen.
     /// If the configuration has only one server, that server gets the directory. Otherwise the directory
     /// stays with its [`owner`](Self::owner).
-    fn heir<'a>(&self, new: &'a Configuration) -> Option<&'a ConfiguredServer> {
+    fn new_owner<'a>(&self, new: &'a Configuration) -> Option<&'a ConfiguredServer> {
         match &new.servers[..] {
             [only] => Some(only),
             _ => self.owner(new),
@@ -285,11 +285,11 @@ pub fn reconfigure(directory: &Path, list: &Path) -> Result<()> {
     if let Some(own) = kept.identity.server() {
         let id = own.id;
         let address = printable(&own.address);
-        match kept.heir(&configuration) {
-            Some(heir) if heir.id.0 == id && heir.address == own.address => {}
-            Some(heir) => eprintln!(
+        match kept.new_owner(&configuration) {
+            Some(new_owner) if new_owner.id.0 == id && new_owner.address == own.address => {}
+            Some(new_owner) => eprintln!(
                 "dqlite: {shown} belonged to server {id} at {address}, and now belongs to server {} at {}",
-                heir.id, heir.address
+                new_owner.id, new_owner.address
             ),
             None => eprintln!(
                 "dqlite: {shown} belongs to server {id} at {address}, which is not in the list: only the \
@@ -312,7 +312,7 @@ fn write(kept: &CandidateDirectory, configuration: &Configuration, purpose: Purp
     };
     let written = recovered.map_err(failed).and_then(|recovered| {
         let listed = server_list::listed(configuration);
-        let own = kept.heir(configuration).map(|heir| heir.id.0);
+        let own = kept.new_owner(configuration).map(|new_owner| new_owner.id.0);
         mark_recovered(directory, &listed)
             .and_then(|()| {
                 kept.identity.forms.iter().try_for_each(|form| form.write(directory, own, &listed))
@@ -481,7 +481,7 @@ impl RecoveryPlan<'_> {
         let kept = self.kept;
         let new = &self.configuration;
         let owned = [kept].into_iter().chain(self.candidates).find(|other| other.owner(new) == Some(server));
-        let inherited = (kept.heir(new) == Some(server)).then_some(kept);
+        let inherited = (kept.new_owner(new) == Some(server)).then_some(kept);
         owned.or(inherited).map(|candidate| &*candidate.directory)
     }
 

@@ -130,7 +130,7 @@ pub struct LoadArguments {
     #[arg(long)]
     duplicates: bool,
     #[command(flatten)]
-    way: ImportOptions,
+    import_options: ImportOptions,
     #[command(flatten)]
     extensions: ExtensionArguments,
     /// Print the result as one JSON object
@@ -166,7 +166,8 @@ struct LoadOutput {
 
 /// Runs `dqlite load`, and prints its result or its error.
 pub fn run(arguments: LoadArguments) -> CommandOutcome {
-    let LoadArguments { cluster, database, file, conflicts, duplicates, way, extensions, json } = arguments;
+    let LoadArguments { cluster, database, file, conflicts, duplicates, import_options, extensions, json } =
+        arguments;
     warn_of_link_as_database(&database);
     let loaded = extensions.load().and_then(|()| SourceFile::open(&file, !json)).and_then(|source| {
         let client = cluster.builder()?.setup("PRAGMA foreign_keys = OFF").build();
@@ -178,7 +179,7 @@ pub fn run(arguments: LoadArguments) -> CommandOutcome {
             duplicates,
             shows_progress: !json,
         };
-        let loaded = runtime()?.block_on(load.run(&client, &file, &way));
+        let loaded = runtime()?.block_on(load.run(&client, &file, &import_options));
         Ok(loaded.map_err(|failure| failure.needing(Right::ReadWrite))?)
     });
     match loaded {
@@ -249,7 +250,7 @@ impl Load {
         &self,
         client: &Client,
         path: &Path,
-        way: &ImportOptions,
+        import_options: &ImportOptions,
     ) -> Result<LoadOutput, SqlWorkError> {
         let source = &self.source;
         let file = path.display().to_string();
@@ -261,7 +262,7 @@ impl Load {
             .into());
         }
         let loaded = LoadOutput { database: self.db.name().into(), file, ..LoadOutput::default() };
-        let copy = PageImport { client, db: &self.db, source, path, way, replaces: false };
+        let copy = PageImport { client, db: &self.db, source, path, import_options, replaces: false };
         let copied = copy.run(&mut self.progress("loading")).await?;
         let reason = match copied {
             PageImportOutcome::Done { was_there: true, .. } if self.duplicates => {

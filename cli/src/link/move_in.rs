@@ -168,8 +168,8 @@ impl MoveIn<'_> {
             Some(_) if self.replaces => ExistingContent::Replaced,
             _ => ExistingContent::Kept,
         };
-        let way = ImportOptions::repeatable();
-        let notes = destination.fill(&source, copy, &way, existing, self.shows_progress)?;
+        let import_options = ImportOptions::repeatable();
+        let notes = destination.fill(&source, copy, &import_options, existing, self.shows_progress)?;
         notes.with_context(|| {
             format!(
                 "the database {database} exists, and differs from the file. Choose another database \

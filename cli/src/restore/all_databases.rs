@@ -58,7 +58,7 @@ pub struct AllDatabases<'a> {
     pub location: &'a str,
     pub key: Option<&'static EncryptionKey>,
     pub target: RestoreTarget,
-    pub way: &'a ImportOptions,
+    pub import_options: &'a ImportOptions,
     pub consent: Consent,
 }
 
@@ -106,7 +106,7 @@ struct DatabaseToRestore {
     #[serde(skip)]
     open: Opener,
     #[serde(flatten)]
-    fate: RestoreStatus,
+    status: RestoreStatus,
 }
 
 /// The output of `restore --all --json`.
@@ -138,11 +138,11 @@ struct RestoreWorkers {
     outage: OnceLock<String>,
 }
 
-/// Lists the databases whose status satisfies `has_fate`, as in "2 databases (a, b)". Returns `None` if there
-/// are none.
-fn named(items: &[DatabaseToRestore], has_fate: impl Fn(&RestoreStatus) -> bool) -> Option<String> {
+/// Lists the databases whose status satisfies `is_selected`, as in "2 databases (a, b)". Returns `None` if
+/// there are none.
+fn named(items: &[DatabaseToRestore], is_selected: impl Fn(&RestoreStatus) -> bool) -> Option<String> {
     let names: Vec<_> =
-        items.iter().filter(|item| has_fate(&item.fate)).map(|item| &*item.database).collect();
+        items.iter().filter(|item| is_selected(&item.status)).map(|item| &*item.database).collect();
     let shown = names[..names.len().min(NAMED_MAX)].join(", ");
     let more = if names.len() > NAMED_MAX { ", ..." } else { "" };
     (!names.is_empty()).then(|| format!("{} ({shown}{more})", counted(names.len() as u64, "database")))
@@ -152,7 +152,7 @@ impl AllDatabases<'_> {
     /// Restores all databases, and prints the result.
     pub fn run(&self) -> Result<CommandOutcome> {
         let archives = archive::archives(self.location, self.key, false)?;
-        let item = |(database, open)| DatabaseToRestore { database, open, fate: RestoreStatus::Pending };
+        let item = |(database, open)| DatabaseToRestore { database, open, status: RestoreStatus::Pending };
         let mut items: Vec<DatabaseToRestore> = archives.into_iter().map(item).collect();
         // Restore the database that holds the size limits last. A database may be larger than its limit, and
         // the leader would then refuse to restore it.
@@ -164,7 +164,7 @@ impl AllDatabases<'_> {
             &RestoreWorkers { destinations, total: items.len(), printed: 0.into(), outage: OnceLock::new() };
         if !self.consent.yes {
             self.pass(Pass::Compare, &mut items, shared)?;
-            let others = named(&items, |fate| matches!(fate, RestoreStatus::Differs));
+            let others = named(&items, |status| matches!(status, RestoreStatus::Differs));
             if let Some(others) = others.filter(|_| shared.outage.get().is_none()) {
                 let question = format!("The backup will replace other content of {others}.");
                 consent::demand(&self.consent, &question)?;
@@ -179,13 +179,13 @@ impl AllDatabases<'_> {
     /// Runs one pass over the unfinished `items` on all worker threads, and waits for the threads.
     fn pass(&self, pass: Pass, items: &mut [DatabaseToRestore], shared: &RestoreWorkers) -> Result<()> {
         let is_open = |item: &&mut DatabaseToRestore| {
-            matches!(item.fate, RestoreStatus::Pending | RestoreStatus::Differs)
+            matches!(item.status, RestoreStatus::Pending | RestoreStatus::Differs)
         };
         let queue = &Mutex::new(items.iter_mut().filter(is_open));
         let next = || queue.lock().next().filter(|_| shared.outage.get().is_none());
         let work = |cluster: &RestoreDestination| {
             while let Some(item) = next() {
-                item.fate =
+                item.status =
                     self.process(pass, item, &cluster.sibling(&item.database)).unwrap_or_else(|error| {
                         if let Err(outage) = cluster.check_cluster().and_then(|()| self.check_storage()) {
                             let _ = shared.outage.set(render(&outage));
@@ -239,12 +239,14 @@ impl AllDatabases<'_> {
         if source.objects.is_empty() {
             return Ok(RestoreStatus::Absent { reason: "it had no tables".into() });
         }
-        let may_replace = self.consent.yes || matches!(item.fate, RestoreStatus::Differs);
+        let may_replace = self.consent.yes || matches!(item.status, RestoreStatus::Differs);
         let existing = if may_replace { ExistingContent::Replaced } else { ExistingContent::Kept };
         let shows_progress = is_large && !self.consent.json;
         let notes = match pass {
-            Pass::Compare => destination.matches_already(&source, &file.path, self.way),
-            Pass::Restore => destination.fill(&source, &file.path, self.way, existing, shows_progress),
+            Pass::Compare => destination.matches_already(&source, &file.path, self.import_options),
+            Pass::Restore => {
+                destination.fill(&source, &file.path, self.import_options, existing, shows_progress)
+            }
         };
         match notes? {
             Some(notes) => {
@@ -268,10 +270,10 @@ impl AllDatabases<'_> {
     /// Prints one line with the result for a database, if that result is final.
     fn print_status(
         &self,
-        DatabaseToRestore { database, fate, .. }: &DatabaseToRestore,
+        DatabaseToRestore { database, status, .. }: &DatabaseToRestore,
         shared: &RestoreWorkers,
     ) {
-        let text = match fate {
+        let text = match status {
             _ if self.consent.json => return,
             RestoreStatus::Pending | RestoreStatus::Differs => return,
             RestoreStatus::Done(Done { index, time, size, notes, .. }) => {
@@ -283,18 +285,18 @@ impl AllDatabases<'_> {
         };
         let number = shared.printed.fetch_add(1, Ordering::Relaxed) + 1;
         let line = printable(&format!("{number}/{} {database} {text}", shared.total));
-        if matches!(fate, RestoreStatus::Failed { .. }) { eprintln!("{line}") } else { println!("{line}") }
+        if matches!(status, RestoreStatus::Failed { .. }) { eprintln!("{line}") } else { println!("{line}") }
     }
 
     /// Prints the summary. The command fails if a database could not be restored, or if the backup has no
     /// database at the requested time.
     fn report(&self, items: &[DatabaseToRestore], outage: Option<&String>) -> Result<CommandOutcome> {
-        let done = items.iter().filter_map(|item| match &item.fate {
+        let done = items.iter().filter_map(|item| match &item.status {
             RestoreStatus::Done(done) => Some(done),
             _ => None,
         });
         let missing =
-            named(items, |fate| !matches!(fate, RestoreStatus::Done(_) | RestoreStatus::Absent { .. }));
+            named(items, |status| !matches!(status, RestoreStatus::Done(_) | RestoreStatus::Absent { .. }));
         let error = match missing {
             Some(missing) => {
                 let cause = outage.map_or("", |outage| outage.trim_end_matches('.'));

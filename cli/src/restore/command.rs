@@ -69,7 +69,7 @@ pub struct RestoreArguments {
     #[command(flatten)]
     operands: Operands,
     #[command(flatten)]
-    way: ImportOptions,
+    import_options: ImportOptions,
     #[command(flatten)]
     encryption: KeyArgument,
     #[command(flatten)]
@@ -101,7 +101,7 @@ pub fn run(arguments: RestoreArguments, servers: Option<ValueSource>) -> Command
         Ok(key) => key,
         Err(problem) => return failed(arguments.json, &render(&problem)),
     };
-    let RestoreArguments { cluster, operands, way, .. } = &arguments;
+    let RestoreArguments { cluster, operands, import_options, .. } = &arguments;
     let json = arguments.json;
     let consent = Consent { yes: arguments.yes, json };
     let done = operands.job(servers).and_then(|job| match job {
@@ -110,11 +110,12 @@ pub fn run(arguments: RestoreArguments, servers: Option<ValueSource>) -> Command
             restore_to_file::run(&restore_to_file::open(location, key)?, file, target, &consent)
         }
         Job::BackupToCluster { location, target } => {
-            AllDatabases { cluster, location, key, target, way, consent }.run()
+            AllDatabases { cluster, location, key, target, import_options, consent }.run()
         }
         Job::BackupToDatabase { location, target, database, replaces } => {
             let archive = restore_to_file::open(location, key)?;
-            let recovery = PointInTimeRestore { cluster, archive, target, database, way, replaces, consent };
+            let recovery =
+                PointInTimeRestore { cluster, archive, target, database, import_options, replaces, consent };
             recovery.run().map(|()| CommandOutcome::Good)
         }
     });
@@ -182,7 +183,7 @@ fn restore<'a>(
     name: &str,
     database: &'a str,
 ) -> Result<Option<RestoreFileOutput<'a>>> {
-    let RestoreArguments { cluster, way, yes, json, .. } = arguments;
+    let RestoreArguments { cluster, import_options, yes, json, .. } = arguments;
     let destination = RestoreDestination::new(cluster, database)?;
     let content = destination.content(source)?;
     if let Some(content) = &content {
@@ -192,7 +193,7 @@ fn restore<'a>(
         }
     }
     let existing = if *yes || content.is_some() { ExistingContent::Replaced } else { ExistingContent::Kept };
-    let notes = destination.fill(source, file, way, existing, !json)?.with_context(|| {
+    let notes = destination.fill(source, file, import_options, existing, !json)?.with_context(|| {
         format!("{database} was not restored: another client has created tables in it meanwhile")
     })?;
     let tables = source.user_tables().count() as u64;

@@ -108,9 +108,10 @@ impl RestoreDestination {
         &self,
         source: &SourceFile,
         path: &Path,
-        way: &ImportOptions,
+        import_options: &ImportOptions,
     ) -> Result<Option<Vec<String>>> {
-        let copy = PageImport { client: &self.client, db: &self.db, source, path, way, replaces: false };
+        let copy =
+            PageImport { client: &self.client, db: &self.db, source, path, import_options, replaces: false };
         Ok(match self.runtime.block_on(copy.run(&mut ProgressLine::new("", false)))? {
             PageImportOutcome::Done { notes, .. } => Some(notes),
             PageImportOutcome::NeedsSql(_) => None,
@@ -126,14 +127,14 @@ impl RestoreDestination {
         &self,
         source: &SourceFile,
         path: &Path,
-        way: &ImportOptions,
+        import_options: &ImportOptions,
         existing: ExistingContent,
         shows_progress: bool,
     ) -> Result<Option<Vec<String>>> {
         let RestoreDestination { client, db, runtime } = self;
         let replaces = existing == ExistingContent::Replaced;
         let progress = || ProgressLine::new(&format!("restoring {}", db.name()), shows_progress);
-        let copy = PageImport { client, db, source, path, way, replaces };
+        let copy = PageImport { client, db, source, path, import_options, replaces };
         let reason = match runtime.block_on(copy.run(&mut progress()))? {
             PageImportOutcome::Done { notes, .. } => return Ok(Some(notes)),
             PageImportOutcome::NeedsSql(reason) => reason,

@@ -27,7 +27,7 @@ pub struct PointInTimeRestore<'a> {
     pub archive: Archive,
     pub target: RestoreTarget,
     pub database: &'a str,
-    pub way: &'a ImportOptions,
+    pub import_options: &'a ImportOptions,
     /// Whether existing tables and views may be replaced, with the user's consent.
     ///
     /// With positional arguments, this needs `--replace`, and `--yes` is not enough. In 0.1.0 the same
@@ -54,7 +54,8 @@ struct PointInTimeOutput<'a> {
 impl PointInTimeRestore<'_> {
     /// Rebuilds the requested state, restores it into the database, and prints the result.
     pub fn run(self) -> Result<()> {
-        let PointInTimeRestore { cluster, archive, target, database, way, replaces, consent } = self;
+        let PointInTimeRestore { cluster, archive, target, database, import_options, replaces, consent } =
+            self;
         let json = consent.json;
         let contents = archive.contents_for(target)?;
         let file = PartialFile::temporary()?.unlink()?;
@@ -71,8 +72,8 @@ impl PointInTimeRestore<'_> {
         let origin = &format!("the state of {} at index {index} ({time} UTC)", archive.database());
         let advice = "Name a new database. To replace this one, use --from-backup PLACE --to-database NAME";
         let refusal = if replaces { None } else { Some(advice) };
-        let delivered =
-            TemporaryFileRestore { cluster, database, origin, way, consent, refusal }.run(&file)?;
+        let delivered = TemporaryFileRestore { cluster, database, origin, import_options, consent, refusal }
+            .run(&file)?;
         if json {
             print_json(&PointInTimeOutput { result: "done", database, index, time, known, delivered });
         } else {

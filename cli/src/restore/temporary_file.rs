@@ -28,7 +28,7 @@ pub struct TemporaryFileRestore<'a> {
     /// Describes the content of the file in messages, because the name of a temporary file would mean nothing
     /// to the user.
     pub origin: &'a str,
-    pub way: &'a ImportOptions,
+    pub import_options: &'a ImportOptions,
     pub consent: Consent,
     /// If set, existing tables and views are never replaced. Instead of asking the user, the restore fails
     /// with this advice.
@@ -59,7 +59,7 @@ impl TemporaryFileRestore<'_> {
     /// Checks the file, and restores it into the database. A file without tables is refused.
     pub fn run(&self, file: &PartialFile) -> Result<RestoreSummary> {
         let path = &file.path;
-        let TemporaryFileRestore { cluster, database, origin, way, .. } = *self;
+        let TemporaryFileRestore { cluster, database, origin, import_options, .. } = *self;
         let shows_progress = !self.consent.json;
         let source = SourceFile::of(file, origin, shows_progress)?;
         if source.objects.is_empty() {
@@ -71,13 +71,13 @@ impl TemporaryFileRestore<'_> {
         let mut existing = ExistingContent::Kept;
         if let Some(content) = destination.content(&source)? {
             // This run may be the retry of a run that committed but could not report its success.
-            if let Some(notes) = destination.matches_already(&source, path, way)? {
+            if let Some(notes) = destination.matches_already(&source, path, import_options)? {
                 return Ok(delivered(notes));
             }
             self.allow_replacement(&content)?;
             existing = ExistingContent::Replaced;
         }
-        let notes = destination.fill(&source, path, way, existing, shows_progress)?;
+        let notes = destination.fill(&source, path, import_options, existing, shows_progress)?;
         notes.map(delivered).with_context(|| {
             format!("{database} was not changed: another client has created tables in it meanwhile")
         })

@@ -135,9 +135,9 @@ impl RunArguments {
             Ok(client) => client,
             Err(problem) => return problem,
         };
-        if let Some(asker) = launch::daemon_client(&self.command) {
+        if let Some(tool) = launch::daemon_client(&self.command) {
             print_warning(&format!(
-                "{asker} may start the program through a daemon. `dqlite run` cannot kill such a program, so \
+                "{tool} may start the program through a daemon. `dqlite run` cannot kill such a program, so \
                  it would keep running after the loss of the lock. Put `dqlite run --lock` inside the \
                  container or unit, directly before the program"
             ));

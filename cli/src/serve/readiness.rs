@@ -15,7 +15,7 @@
 //! so S1 waits until it has caught up.
 //!
 //! The wait also ends in a few rarer cases in which it could last for ever, for example if the server has
-//! been removed from its cluster. [`until_pointless`] lists these cases.
+//! been removed from its cluster. [`until_waiting_cannot_help`] lists these cases.
 
 use std::time::{Duration, Instant};
 
@@ -46,7 +46,7 @@ pub async fn wait(node: &Node, arguments: &ServeArguments) -> Option<&'static st
     tokio::select! {
         biased;
         () = until_ready(node, arguments) => None,
-        remark = until_pointless(node, arguments) => remark,
+        remark = until_waiting_cannot_help(node, arguments) => remark,
     }
 }
 
@@ -81,7 +81,7 @@ async fn until_ready(node: &Node, arguments: &ServeArguments) {
 /// * The leader still lists this server at another address after [`UNDECIDED_MAX`].
 ///
 /// Returns `None` if the leader lists this server as a spare.
-async fn until_pointless(node: &Node, arguments: &ServeArguments) -> Option<&'static str> {
+async fn until_waiting_cannot_help(node: &Node, arguments: &ServeArguments) -> Option<&'static str> {
     const NO_LEADER: &str = "It has no leader yet: stop no other node.";
     let mut undecided_since = Instant::now();
     loop {

@@ -347,7 +347,7 @@ impl ShellSession<'_> {
                 // as an error, so that the rest of the file is not executed.
                 None if was_watching && *depth == 0 => Ok(T::default()),
                 None => Err(shell.interrupted(had_transaction).await),
-                Some(Err(failure)) if had_transaction => Err(shell.with_fate_of_transaction(failure).await),
+                Some(Err(failure)) if had_transaction => Err(shell.with_transaction_outcome(failure).await),
                 Some(result) => result,
             }
         });

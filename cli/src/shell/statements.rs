@@ -149,7 +149,7 @@ impl Shell {
     ///
     /// The failure is returned unchanged if the transaction is still usable, if the outcome of a commit is
     /// unknown, or if only writing the output has failed.
-    pub async fn with_fate_of_transaction(&mut self, failure: SqlWorkError) -> SqlWorkError {
+    pub async fn with_transaction_outcome(&mut self, failure: SqlWorkError) -> SqlWorkError {
         if self.connection.is_transaction_lost() {
             // In a terminal, the user may have pasted further statements of this transaction. After an
             // automatic rollback, each of them would commit on its own. So leave the lost transaction open,

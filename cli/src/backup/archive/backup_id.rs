@@ -28,7 +28,7 @@ use crate::backup::encryption::{BackupId, new_backup_id};
 /// The backup of all databases to which a subdirectory belongs.
 struct EnclosingSet {
     /// The id of that backup, if it has one.
-    mark: Option<BackupId>,
+    backup_id: Option<BackupId>,
 }
 
 impl BackupDestination {
@@ -71,14 +71,14 @@ impl BackupDestination {
     ) -> Result<()> {
         let former = self.backup_id();
         if self.lacks_backup_id() {
-            let mark = match self.enclosing_set() {
-                Some(set) if kind == DATABASE => set.mark,
+            let backup_id = match self.enclosing_set() {
+                Some(set) if kind == DATABASE => set.backup_id,
                 _ => match find()? {
                     Some(found) => Some(found),
                     None => Some(new_backup_id()?),
                 },
             };
-            *self.own_backup_id.lock() = mark;
+            *self.own_backup_id.lock() = backup_id;
         }
         self.add_text(kind, text).inspect_err(|_| *self.own_backup_id.lock() = former)
     }
@@ -87,11 +87,11 @@ impl BackupDestination {
     /// at the parent directory if the destination was opened on its own.
     fn enclosing_set(&self) -> Option<EnclosingSet> {
         if self.is_in_set {
-            return Some(EnclosingSet { mark: self.set_backup_id });
+            return Some(EnclosingSet { backup_id: self.set_backup_id });
         }
         let list = self.storage.open(&format!("../{}", self.stored(DATABASES))).ok()?;
-        let (_, mark) = self.key?.decrypt_text(DATABASES, list).ok()?;
-        Some(EnclosingSet { mark })
+        let (_, backup_id) = self.key?.decrypt_text(DATABASES, list).ok()?;
+        Some(EnclosingSet { backup_id })
     }
 
     /// Returns the id of a backup of one database. The id comes from the file [`DATABASE`] or, if that file

@@ -98,7 +98,7 @@ pub struct Untimed {
 /// short text (a *note*) in its S3 lease, or in the progress record of a backup of all databases.
 #[derive(Debug, Clone, Copy)]
 pub struct IdleProgress {
-    pub piece: ChangeFileRange,
+    pub change_file: ChangeFileRange,
     /// The digest of the unchanged database.
     pub digest: u64,
 }
@@ -235,27 +235,33 @@ impl ChangeFileRange {
 impl IdleProgress {
     /// Formats the progress as a note for a lease: `AFTER-INDEX-TERM-TIME-DIGEST`, in decimal.
     pub fn note(self) -> String {
-        format!("{}-{}-{}", self.piece.after, self.piece.end.in_name(), self.digest)
+        format!("{}-{}-{}", self.change_file.after, self.change_file.end.in_name(), self.digest)
     }
 
     /// Parses the format of [`IdleProgress::note`].
     pub fn parse(note: &str) -> Option<IdleProgress> {
         let [after, index, term, time_ms, digest] = numbers_of(note, "", "")?;
-        Some(IdleProgress { piece: ChangeFileRange { after, end: Point::new(index, term, time_ms) }, digest })
+        Some(IdleProgress {
+            change_file: ChangeFileRange { after, end: Point::new(index, term, time_ms) },
+            digest,
+        })
     }
 
     /// Returns whether the progress continues a file of `contents`, and reaches beyond all files.
     pub fn extends(self, contents: &BackupContents) -> bool {
         self.continues(contents)
-            && contents.newest().is_some_and(|newest| newest.order() < self.piece.end.order())
+            && contents.newest().is_some_and(|newest| newest.order() < self.change_file.end.order())
     }
 
     /// Returns whether the progress starts where a base backup or change file of `contents` ends. It may also
     /// start inside a change file, into which the file that ended there was merged.
     pub fn continues(self, contents: &BackupContents) -> bool {
-        let start = self.piece.after;
+        let start = self.change_file.after;
         contents.points().any(|point| point.index() == start)
-            || contents.change_files.iter().any(|piece| piece.after < start && start < piece.end.index())
+            || contents
+                .change_files
+                .iter()
+                .any(|change_file| change_file.after < start && start < change_file.end.index())
     }
 }
 
@@ -307,7 +313,7 @@ impl BackupContents {
         }
         contents.files.sort_by(|a, b| a.name.cmp(&b.name));
         contents.base_backups.sort_by_key(Point::order);
-        contents.change_files.sort_by_key(|piece| (piece.after, piece.end.order()));
+        contents.change_files.sort_by_key(|change_file| (change_file.after, change_file.end.order()));
         contents.deletions.sort_by_key(Point::order);
         contents.untimed.sort_by_key(|span| span.after.order());
         contents
@@ -328,7 +334,7 @@ impl BackupContents {
     }
 
     fn points(&self) -> impl Iterator<Item = Point> {
-        self.change_files.iter().map(|piece| piece.end).chain(self.base_backups.iter().copied())
+        self.change_files.iter().map(|change_file| change_file.end).chain(self.base_backups.iter().copied())
     }
 
     /// Returns the newest point that a base backup or change file reaches.
@@ -354,43 +360,48 @@ impl BackupContents {
     /// Returns whether a change file continues past `deletion`. That happens if a database of the same name
     /// was created again while the writer could still follow the log.
     fn leads_through(&self, deletion: Point) -> bool {
-        self.change_files.iter().any(|piece| (piece.after..piece.end.index()).contains(&deletion.index()))
+        self.change_files
+            .iter()
+            .any(|change_file| (change_file.after..change_file.end.index()).contains(&deletion.index()))
     }
 
     /// Collects the change files that lead from the base backup `copy` towards `target`. Stops when the
     /// target is reached, or at a gap. The caller can tell the two cases apart by [`RestorePlan::end`].
     /// Prefers a merged file to the files that it covers.
     pub fn follow(&self, copy: Point, target: RestoreTarget) -> RestorePlan {
-        let mut pieces: Vec<ChangeFileRange> = Vec::new();
+        let mut change_files: Vec<ChangeFileRange> = Vec::new();
         let mut end = copy;
-        for piece in &self.change_files {
-            if piece.after > end.index() {
+        for change_file in &self.change_files {
+            if change_file.after > end.index() {
                 break;
             }
-            if piece.end.index() == end.index() {
+            if change_file.end.index() == end.index() {
                 // This file adds no transaction, but it shows until when the state stayed the same.
-                end.time_ms = end.time_ms.max(piece.end.time_ms);
-            } else if piece.end.index() > end.index() {
+                end.time_ms = end.time_ms.max(change_file.end.time_ms);
+            } else if change_file.end.index() > end.index() {
                 if !target.is_after(end) {
                     break;
                 }
-                pieces.pop_if(|shorter| piece.covers(*shorter));
-                pieces.push(*piece);
-                end = Point { time_ms: end.time_ms.max(piece.end.time_ms), ..piece.end };
+                change_files.pop_if(|shorter| change_file.covers(*shorter));
+                change_files.push(*change_file);
+                end = Point { time_ms: end.time_ms.max(change_file.end.time_ms), ..change_file.end };
             }
         }
-        if let Some(IdleProgress { piece: quiet, .. }) = self.progress
+        if let Some(IdleProgress { change_file: quiet, .. }) = self.progress
             && (quiet.after..=quiet.end.index()).contains(&end.index())
         {
             end = Point { time_ms: end.time_ms.max(quiet.end.time_ms), ..quiet.end };
         }
-        RestorePlan { base_backup: copy, change_files: pieces, end }
+        RestorePlan { base_backup: copy, change_files, end }
     }
 
     /// Returns the total size of the files of `plan`, in bytes.
     pub fn size_of(&self, plan: &RestorePlan) -> u64 {
-        let names =
-            plan.change_files.iter().map(|piece| piece.name()).chain([plan.base_backup.base_backup_name()]);
+        let names = plan
+            .change_files
+            .iter()
+            .map(|change_file| change_file.name())
+            .chain([plan.base_backup.base_backup_name()]);
         names.map(|name| self.file_size(&name)).sum()
     }
 
@@ -412,17 +423,17 @@ impl BackupContents {
 
     /// Returns the ranges in which every state can be restored, oldest first.
     pub fn restorable_ranges(&self) -> Vec<RestorableRange> {
-        let mut stretches: Vec<RestorableRange> = Vec::new();
+        let mut ranges: Vec<RestorableRange> = Vec::new();
         for copy in &self.base_backups {
-            match stretches.last_mut().filter(|stretch| copy.index() <= stretch.last.index()) {
-                Some(stretch) => stretch.last.time_ms = stretch.last.time_ms.max(copy.time_ms),
-                None => stretches.push(RestorableRange {
+            match ranges.last_mut().filter(|range| copy.index() <= range.last.index()) {
+                Some(range) => range.last.time_ms = range.last.time_ms.max(copy.time_ms),
+                None => ranges.push(RestorableRange {
                     first: *copy,
                     last: self.follow(*copy, RestoreTarget::Index(u64::MAX)).end,
                 }),
             }
         }
-        stretches
+        ranges
     }
 
     /// Returns the gaps, oldest first. The range between a deletion and the next base backup is not a gap,
@@ -437,16 +448,16 @@ impl BackupContents {
 
     /// Returns all ranges that cannot be restored, oldest first, including those that follow a deletion.
     fn interruptions(&self) -> Vec<BackupGap> {
-        let stretches = self.restorable_ranges();
+        let ranges = self.restorable_ranges();
         let between = |pair: &[RestorableRange]| BackupGap {
             after: pair[0].last,
             before: pair[1].first,
             is_open: false,
         };
         let last =
-            stretches.last().zip(self.newest()).filter(|(last, newest)| newest.index() > last.last.index());
+            ranges.last().zip(self.newest()).filter(|(last, newest)| newest.index() > last.last.index());
         let open = last.map(|(last, newest)| BackupGap { after: last.last, before: newest, is_open: true });
-        stretches.windows(2).map(between).chain(open).collect()
+        ranges.windows(2).map(between).chain(open).collect()
     }
 
     /// Selects the files from which `target` is restored, starting with the newest base backup at or before
@@ -526,10 +537,15 @@ impl BackupContents {
     /// without its change files would show up as a gap.
     pub fn outdated(&self, oldest: Point, since_ms: u64) -> Vec<String> {
         let copies = self.base_backups.iter().filter(|copy| copy.order() < oldest.order());
-        let pieces = self.change_files.iter().filter(|piece| piece.end.order() <= (oldest.index(), since_ms));
+        let change_files = self
+            .change_files
+            .iter()
+            .filter(|change_file| change_file.end.order() <= (oldest.index(), since_ms));
         let spans = self.untimed.iter().filter(|span| span.last.time_ms <= oldest.time_ms);
         let deletions = self.deletions.iter().filter(|deletion| deletion.order() < oldest.order());
-        let names = copies.map(|copy| copy.base_backup_name()).chain(pieces.map(|piece| piece.name()));
+        let names = copies
+            .map(|copy| copy.base_backup_name())
+            .chain(change_files.map(|change_file| change_file.name()));
         let names = names.chain(spans.map(|span| span.name()));
         names.chain(deletions.map(|deletion| deletion.deletion_name())).collect()
     }

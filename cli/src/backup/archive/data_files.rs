@@ -153,9 +153,9 @@ pub struct ChangeFileReader {
 }
 
 impl ChangeFileReader {
-    /// Starts to read `file`, which is already decrypted and must cover the range `piece`.
-    pub fn new(file: Plaintext, piece: ChangeFileRange) -> ChangeFileReader {
-        ChangeFileReader { from: decoder(file), last: piece.after, end: piece.end.index() }
+    /// Starts to read `file`, which is already decrypted and must cover the range `change_file`.
+    pub fn new(file: Plaintext, change_file: ChangeFileRange) -> ChangeFileReader {
+        ChangeFileReader { from: decoder(file), last: change_file.after, end: change_file.end.index() }
     }
 
     fn word(&mut self) -> io::Result<u64> {
@@ -304,14 +304,14 @@ impl ChangeFileWriter {
     }
 
     /// Completes the file. `digest` is the digest of the database after the last transaction. An encrypted
-    /// file is also bound to `label` and to the backup id `mark`.
-    pub fn finish(&mut self, digest: u64, label: &str, mark: Option<BackupId>) -> io::Result<()> {
+    /// file is also bound to `label` and to the backup id `backup_id`.
+    pub fn finish(&mut self, digest: u64, label: &str, backup_id: Option<BackupId>) -> io::Result<()> {
         self.out.write_all(&[0; 8])?;
         self.out.try_finish()?;
         let file = self.out.get_mut();
         file.write_all(&[TRAILER, digest.to_le_bytes()].concat())?;
         file.flush()?;
-        file.get_mut().finish(label, mark)
+        file.get_mut().finish(label, backup_id)
     }
 }
 

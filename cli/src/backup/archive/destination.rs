@@ -441,16 +441,16 @@ impl BackupDestination {
     /// another name, or by another backup.
     pub fn decode(&self, name: &str, from: impl Read) -> io::Result<String> {
         let Some(key) = self.key.filter(|_| name != FORMAT) else { return io::read_to_string(from) };
-        let (text, mark) = key.decrypt_text(&self.label(name), from)?;
-        self.check_backup_id(name, mark).map(|()| text)
+        let (text, backup_id) = key.decrypt_text(&self.label(name), from)?;
+        self.check_backup_id(name, backup_id).map(|()| text)
     }
 
     /// Returns a reader for the base backup or change file `name`, which decrypts `file` if the backup has a
     /// key.
     pub fn plaintext(&self, name: &str, file: File) -> io::Result<Plaintext> {
         let Some(key) = self.key else { return Ok(Box::new(file)) };
-        let (content, mark) = key.open_file(&self.label(name), file)?;
-        self.check_backup_id(name, mark).map(|()| content)
+        let (content, backup_id) = key.open_file(&self.label(name), file)?;
+        self.check_backup_id(name, backup_id).map(|()| content)
     }
 
     /// Returns the label to which the encrypted file `name` is bound. See [`naming::label`].

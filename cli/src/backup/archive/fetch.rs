@@ -41,14 +41,18 @@ pub struct ChangeFileFetcher<'a> {
 /// The result of opening one change file.
 pub struct FetchedChangeFile {
     /// The range of the requested file, or of its replacement.
-    pub piece: ChangeFileRange,
+    pub change_file: ChangeFileRange,
     pub reader: Result<ChangeFileReader, Unreadable>,
 }
 
 impl<'a> ChangeFileFetcher<'a> {
-    /// Prepares to open `pieces`, which are files of `contents`.
-    pub fn new(archive: &'a Archive, contents: &'a BackupContents, pieces: &'a [ChangeFileRange]) -> Self {
-        Self { archive, contents, remaining: pieces, downloads: VecDeque::new(), relisted: Vec::new() }
+    /// Prepares to open `change_files`, which are files of `contents`.
+    pub fn new(
+        archive: &'a Archive,
+        contents: &'a BackupContents,
+        change_files: &'a [ChangeFileRange],
+    ) -> Self {
+        Self { archive, contents, remaining: change_files, downloads: VecDeque::new(), relisted: Vec::new() }
     }
 
     fn start_downloads(&mut self) {
@@ -56,14 +60,14 @@ impl<'a> ChangeFileFetcher<'a> {
         if !destination.storage.is_remote() {
             return;
         }
-        for piece in self.remaining.iter().take(PARALLEL_REQUESTS_MAX).skip(self.downloads.len()) {
-            let size = self.contents.file_size(&piece.name());
+        for change_file in self.remaining.iter().take(PARALLEL_REQUESTS_MAX).skip(self.downloads.len()) {
+            let size = self.contents.file_size(&change_file.name());
             let pending_size: u64 = self.downloads.iter().map(|(size, _)| size).sum();
             if size > PREFETCH_SIZE_MAX - pending_size {
                 return;
             }
             let storage = Arc::clone(&destination.storage);
-            let name = destination.stored(&piece.name());
+            let name = destination.stored(&change_file.name());
             // Without a thread, the file is downloaded when it is needed.
             let Ok(download) = thread::Builder::new().spawn(move || storage.open(&name)) else { return };
             self.downloads.push_back((size, download));
@@ -85,22 +89,22 @@ impl<'a> ChangeFileFetcher<'a> {
         Ok(self.relisted.iter().copied().find(replaces))
     }
 
-    /// Opens `piece`. If that file has been replaced, opens the replacement and updates `piece`.
-    fn open(&mut self, piece: &mut ChangeFileRange) -> Result<ChangeFileReader, Unreadable> {
-        let mut file = self.await_download().unwrap_or_else(|| self.archive.open_stored(&piece.name()));
+    /// Opens `change_file`. If that file has been replaced, opens the replacement and updates `change_file`.
+    fn open(&mut self, change_file: &mut ChangeFileRange) -> Result<ChangeFileReader, Unreadable> {
+        let mut file = self.await_download().unwrap_or_else(|| self.archive.open_stored(&change_file.name()));
         for _ in 0..REPLACEMENTS_MAX {
             if !file.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
                 break;
             }
-            let Some(replacement) = self.find_replacement(*piece)? else { break };
-            *piece = replacement;
+            let Some(replacement) = self.find_replacement(*change_file)? else { break };
+            *change_file = replacement;
             while self.remaining.first().is_some_and(|next| replacement.covers(*next)) {
                 self.remaining = &self.remaining[1..];
                 self.await_download();
             }
             file = self.archive.open_stored(&replacement.name());
         }
-        Ok(ChangeFileReader::new(self.archive.decrypt(&piece.name(), file)?, *piece))
+        Ok(ChangeFileReader::new(self.archive.decrypt(&change_file.name(), file)?, *change_file))
     }
 }
 
@@ -109,9 +113,9 @@ impl Iterator for ChangeFileFetcher<'_> {
 
     fn next(&mut self) -> Option<FetchedChangeFile> {
         self.start_downloads();
-        let mut piece = *self.remaining.first()?;
+        let mut change_file = *self.remaining.first()?;
         self.remaining = &self.remaining[1..];
-        let reader = self.open(&mut piece);
-        Some(FetchedChangeFile { piece, reader })
+        let reader = self.open(&mut change_file);
+        Some(FetchedChangeFile { change_file, reader })
     }
 }

@@ -186,10 +186,10 @@ impl Archive {
         let owned = |(database, note): (&String, &String)| (database.clone(), note.clone());
         let wanted = notes.lock().iter().filter(is_wanted).map(owned).collect();
         let note = SetProgress::with_notes(&self.destination, wanted).of(self.database());
-        if let Some(note @ IdleProgress { piece, digest }) = note
+        if let Some(note @ IdleProgress { change_file, digest }) = note
             && note.extends(&self.contents()?)
         {
-            self.add_change_file(self.begin_change_file(piece.after)?, piece.end, digest)?;
+            self.add_change_file(self.begin_change_file(change_file.after)?, change_file.end, digest)?;
         }
         notes.lock().retain(|database, _| is_in_set && database != self.database());
         if is_in_set {
@@ -449,11 +449,11 @@ impl Archive {
         digest: u64,
     ) -> Result<ChangeFileRange> {
         self.destination.renew(false)?;
-        let piece = self.store_change_file(writer, end, digest)?;
+        let change_file = self.store_change_file(writer, end, digest)?;
         if let Some(notes) = self.destination.notes() {
             notes.lock().remove(self.database());
         }
-        Ok(piece)
+        Ok(change_file)
     }
 
     /// Works like [`Archive::add_change_file`] for a file that does not extend the history, and so leaves the
@@ -464,14 +464,15 @@ impl Archive {
         end: Point,
         digest: u64,
     ) -> Result<ChangeFileRange> {
-        let piece = writer.until(end);
-        let name = &piece.name();
+        let change_file = writer.until(end);
+        let name = &change_file.name();
         writer
             .finish(digest, &self.destination.label(name), self.destination.backup_id())
             .map_err(at(writer.path.display()))?;
-        let read_back = |file| ChangeFileReader::new(self.destination.plaintext(name, file)?, piece).check();
+        let read_back =
+            |file| ChangeFileReader::new(self.destination.plaintext(name, file)?, change_file).check();
         self.destination.add(&writer.path, name, read_back)?;
-        Ok(piece)
+        Ok(change_file)
     }
 
     /// Puts `progress` into the S3 lease, whose next renewal stores it without an extra request. Returns
@@ -520,8 +521,8 @@ impl Archive {
     }
 
     /// Removes a change file that a longer change file or a base backup replaces.
-    pub fn remove_change_file(&self, piece: ChangeFileRange) -> Result<()> {
-        self.destination.remove(&piece.name())
+    pub fn remove_change_file(&self, change_file: ChangeFileRange) -> Result<()> {
+        self.destination.remove(&change_file.name())
     }
 
     /// Compresses the complete SQLite file `from` into `to`, in the format of the base backup at `point`.

@@ -121,8 +121,8 @@ impl SetProgress {
     /// Returns how far `database` is known to be unchanged after its last file.
     pub fn of(&self, database: &str) -> Option<IdleProgress> {
         let SetProgress { table, note, single } = self;
-        let (mark, common_end) = match note.databases.get(database) {
-            Some(mark) => (*mark, note.end),
+        let (entry, common_end) = match note.databases.get(database) {
+            Some(entry) => (*entry, note.end),
             None => {
                 // The note applies only to the version of the table that it was written for. The versions can
                 // differ after a crash between the two writes. Then use the table's own end.
@@ -130,12 +130,15 @@ impl SetProgress {
                 (table.databases.get(database).copied().flatten(), end)
             }
         };
-        let marked = mark.map(|(after, digest, end)| {
+        let from_entry = entry.map(|(after, digest, end)| {
             let [index, term, time_ms] = end.unwrap_or(common_end);
-            IdleProgress { piece: ChangeFileRange { after, end: Point::new(index, term, time_ms) }, digest }
+            IdleProgress {
+                change_file: ChangeFileRange { after, end: Point::new(index, term, time_ms) },
+                digest,
+            }
         });
         let noted = single.get(database).and_then(|note| IdleProgress::parse(note));
-        marked.into_iter().chain(noted).max_by_key(|progress| progress.piece.end.order())
+        from_entry.into_iter().chain(noted).max_by_key(|progress| progress.change_file.end.order())
     }
 
     /// Replaces the record with the progress in `all`. A database takes no space in the note if it is
@@ -151,18 +154,19 @@ impl SetProgress {
         listed: Option<Point>,
         all: &BTreeMap<&str, IdleProgress>,
     ) -> Result<()> {
-        let marks = all.iter().map(|(name, IdleProgress { piece, digest })| {
-            (*name, Some((piece.after, *digest, (piece.end != end).then(|| numbers(piece.end)))))
+        let entries = all.iter().map(|(name, IdleProgress { change_file, digest })| {
+            let own_end = (change_file.end != end).then(|| numbers(change_file.end));
+            (*name, Some((change_file.after, *digest, own_end)))
         });
         let old = &self.table.databases;
-        let changed = marks.clone().filter(|(name, mark)| old.get(*name) != Some(mark));
+        let changed = entries.clone().filter(|(name, entry)| old.get(*name) != Some(entry));
         let gone = old.keys().map(String::as_str).filter(|name| !all.contains_key(name));
-        let owned = |(name, mark): (&str, Option<IdleEntry>)| (name.to_owned(), mark);
+        let owned = |(name, entry): (&str, Option<IdleEntry>)| (name.to_owned(), entry);
         let mut databases: BTreeMap<_, _> = changed.chain(gone.map(|name| (name, None))).map(owned).collect();
         let text = |record: &IdleRecord| serde_json::to_string(record);
         if databases.len() > NOTED_MAX {
             let version = milliseconds(SystemTime::now()).max(self.table.table.saturating_add(1));
-            let all = marks.map(owned).collect();
+            let all = entries.map(owned).collect();
             let table = IdleRecord { table: version, end: numbers(end), listed: None, databases: all };
             place.add_text(IDLE, &text(&table)?)?;
             self.table = table;
@@ -193,10 +197,13 @@ mod tests {
         place.add_text(DATABASES, "[]").unwrap();
         let names: Vec<String> = (0..2 * NOTED_MAX).map(|number| number.to_string()).collect();
         let point = |index| Point::new(index, 1, index);
-        let idle =
-            |after, end| IdleProgress { piece: ChangeFileRange { after, end: point(end) }, digest: after };
+        let idle = |after, end| IdleProgress {
+            change_file: ChangeFileRange { after, end: point(end) },
+            digest: after,
+        };
         let all = |after, end| BTreeMap::from_iter(names.iter().map(|name| (&**name, idle(after, end))));
-        let ends = || ["0", "1", "2"].map(|name| Some(SetProgress::read(&place).of(name)?.piece.end.index()));
+        let ends =
+            || ["0", "1", "2"].map(|name| Some(SetProgress::read(&place).of(name)?.change_file.end.index()));
         let mut progress = SetProgress::default();
         progress.store(&place, point(10), None, &all(5, 10)).unwrap();
         let first_table = fs::read(place.path(IDLE)).unwrap();

@@ -93,12 +93,12 @@ impl MergePass<'_> {
     pub fn run(&mut self, is_unchanged: bool) -> Result<()> {
         let mut duplicate_size = 0;
         for file in covering_files(&self.contents.change_files) {
-            if !file.may_replace_covered() || self.memory.unproven.contains(&file.piece.name()) {
+            if !file.may_replace_covered() || self.memory.unproven.contains(&file.change_file.name()) {
                 continue;
             }
-            let due_ms = self.contents.grace_end_ms(file.piece, self.times);
+            let due_ms = self.contents.grace_end_ms(file.change_file, self.times);
             if self.now_ms < due_ms {
-                duplicate_size += self.contents.file_size(&file.piece.name());
+                duplicate_size += self.contents.file_size(&file.change_file.name());
                 self.continue_at(due_ms);
                 continue;
             }
@@ -124,12 +124,13 @@ impl MergePass<'_> {
             Err(Unreadable::Failed(problem)) => return Err(problem),
             Err(Unreadable::Damaged(problem)) => {
                 self.outcome.damage.push(problem);
-                let sources = Vec::from_iter(covering_files(&file.covered).iter().map(|file| file.piece));
-                self.merge(&sources, file.piece)?
+                let sources =
+                    Vec::from_iter(covering_files(&file.covered).iter().map(|file| file.change_file));
+                self.merge(&sources, file.change_file)?
             }
         };
         if !is_handled {
-            self.memory.unproven.insert(file.piece.name());
+            self.memory.unproven.insert(file.change_file.name());
         }
         Ok(())
     }
@@ -170,8 +171,8 @@ impl MergePass<'_> {
         Ok(())
     }
 
-    fn base_backup_of(&self, piece: ChangeFileRange) -> Option<Point> {
-        self.contents.base_backups.iter().rfind(|copy| copy.index() <= piece.after).copied()
+    fn base_backup_of(&self, change_file: ChangeFileRange) -> Option<Point> {
+        self.contents.base_backups.iter().rfind(|copy| copy.index() <= change_file.after).copied()
     }
 
     /// Returns whether the last merge ended between the base backup `copy` and the start of `merged`.
@@ -231,7 +232,7 @@ impl MergePass<'_> {
         let mut writer = writer.map_err(at(path.display())).map_err(Unreadable::Failed)?;
         for fetched in ChangeFileFetcher::new(archive, self.contents, sources) {
             // The thread that follows the cluster may have replaced an empty file with a longer one.
-            if !merged.covers(fetched.piece) {
+            if !merged.covers(fetched.change_file) {
                 return Ok(false);
             }
             replay.apply(fetched, Some(&mut writer))?;
@@ -245,14 +246,14 @@ impl MergePass<'_> {
     }
 }
 
-/// Returns whether `pieces` lead without a gap from the index `start` to at least the index `end`.
-fn leads(start: u64, pieces: &[ChangeFileRange], end: u64) -> bool {
+/// Returns whether `change_files` lead without a gap from the index `start` to at least the index `end`.
+fn leads(start: u64, change_files: &[ChangeFileRange], end: u64) -> bool {
     let mut reached = start;
-    for piece in pieces {
-        if piece.after > reached {
+    for change_file in change_files {
+        if change_file.after > reached {
             return false;
         }
-        reached = reached.max(piece.end.index());
+        reached = reached.max(change_file.end.index());
     }
     reached >= end
 }
@@ -281,18 +282,18 @@ impl Archive {
     /// them. Returns the number of removed files.
     fn remove_covered(&self, file: &CoveringFile) -> Result<usize, Unreadable> {
         let Some((last, others)) = file.covered.split_last() else { return Ok(0) };
-        let read = |piece: ChangeFileRange| {
-            let name = piece.name();
+        let read = |change_file: ChangeFileRange| {
+            let name = change_file.name();
             match self.open_stored(&name) {
                 // The thread that follows the cluster has replaced an empty file.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
                 opened => {
-                    let reader = ChangeFileReader::new(self.decrypt(&name, opened)?, piece);
+                    let reader = ChangeFileReader::new(self.decrypt(&name, opened)?, change_file);
                     reader.check().map(Some).map_err(self.damaged(&name))
                 }
             }
         };
-        let Some(digest) = read(file.piece)? else { return Ok(0) };
+        let Some(digest) = read(file.change_file)? else { return Ok(0) };
         let expected = match read(*last) {
             Ok(Some(expected)) => expected,
             Ok(None) | Err(Unreadable::Damaged(_)) => return Ok(0),
@@ -302,7 +303,7 @@ impl Archive {
         if expected.is_some() && digest != expected {
             return Ok(0);
         }
-        let names = Vec::from_iter(others.iter().map(|piece| piece.name()));
+        let names = Vec::from_iter(others.iter().map(|change_file| change_file.name()));
         self.destination.remove_in_parallel(&names).map_err(Unreadable::Failed)?;
         // This file goes last, because the next writer needs it for the check above after a crash.
         self.remove_change_file(*last).map_err(Unreadable::Failed)?;

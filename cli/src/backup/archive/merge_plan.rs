@@ -50,25 +50,25 @@ impl MergeTimes {
 
 /// A change file that no other file covers, together with the files that it covers.
 pub struct CoveringFile {
-    pub piece: ChangeFileRange,
-    /// The files whose ranges lie inside `piece`, sorted by their ends. If `piece` is a merged file, these
-    /// are its remaining sources.
+    pub change_file: ChangeFileRange,
+    /// The files whose ranges lie inside `change_file`, sorted by their ends. If `change_file` is a
+    /// merged file, these are its remaining sources.
     pub covered: Vec<ChangeFileRange>,
 }
 
-/// Returns those of `pieces` that no other file covers, oldest first.
-pub fn covering_files(pieces: &[ChangeFileRange]) -> Vec<CoveringFile> {
-    let mut pieces = pieces.to_vec();
-    pieces.sort_by_key(|piece| (piece.after, Reverse(piece.end.order())));
+/// Returns those of `change_files` that no other file covers, oldest first.
+pub fn covering_files(change_files: &[ChangeFileRange]) -> Vec<CoveringFile> {
+    let mut change_files = change_files.to_vec();
+    change_files.sort_by_key(|change_file| (change_file.after, Reverse(change_file.end.order())));
     let mut files: Vec<CoveringFile> = Vec::new();
-    for piece in pieces {
+    for change_file in change_files {
         match files.last_mut() {
-            Some(last) if last.piece.covers(piece) => last.covered.push(piece),
-            _ => files.push(CoveringFile { piece, covered: Vec::new() }),
+            Some(last) if last.change_file.covers(change_file) => last.covered.push(change_file),
+            _ => files.push(CoveringFile { change_file, covered: Vec::new() }),
         }
     }
     for file in &mut files {
-        file.covered.sort_by_key(|piece| piece.end.order());
+        file.covered.sort_by_key(|change_file| change_file.end.order());
     }
     files
 }
@@ -89,20 +89,21 @@ pub struct MergeGroup {
 pub fn merge_groups(contents: &BackupContents, times: MergeTimes, is_unchanged: bool) -> Vec<MergeGroup> {
     let copies = &contents.base_backups;
     let files = covering_files(&contents.change_files);
-    let is_empty = |piece: ChangeFileRange| {
-        is_unchanged && copies.last().is_some_and(|copy| copy.index() <= piece.after)
+    let is_empty = |change_file: ChangeFileRange| {
+        is_unchanged && copies.last().is_some_and(|copy| copy.index() <= change_file.after)
     };
-    let has_many_empty = files.iter().filter(|file| is_empty(file.piece)).count() >= EMPTY_FILES_MAX;
-    let newest = files.last().map(|file| file.piece);
+    let has_many_empty = files.iter().filter(|file| is_empty(file.change_file)).count() >= EMPTY_FILES_MAX;
+    let newest = files.last().map(|file| file.change_file);
     let mut groups: Vec<MergeGroup> = Vec::new();
     let mut previous_key = None;
-    for CoveringFile { piece, .. } in files {
+    for CoveringFile { change_file, .. } in files {
         // The newest file keeps its window, because that window may never be over when a cron job looks.
-        let ignores_window = has_many_empty && is_empty(piece) && Some(piece) != newest;
-        let window = (!ignores_window).then(|| times.merge_time_ms(piece.end.time_ms));
-        let copies_at_start = copies.partition_point(|copy| copy.index() <= piece.after);
-        let spans_copy = copies.get(copies_at_start).is_some_and(|copy| copy.index() < piece.end.index());
-        let size = contents.file_size(&piece.name());
+        let ignores_window = has_many_empty && is_empty(change_file) && Some(change_file) != newest;
+        let window = (!ignores_window).then(|| times.merge_time_ms(change_file.end.time_ms));
+        let copies_at_start = copies.partition_point(|copy| copy.index() <= change_file.after);
+        let spans_copy =
+            copies.get(copies_at_start).is_some_and(|copy| copy.index() < change_file.end.index());
+        let size = contents.file_size(&change_file.name());
         if copies_at_start == 0 || spans_copy || size >= LARGE_SIZE {
             previous_key = None;
             continue;
@@ -110,17 +111,17 @@ pub fn merge_groups(contents: &BackupContents, times: MergeTimes, is_unchanged: 
         let is_same_key = previous_key.replace((copies_at_start, window)) == Some((copies_at_start, window));
         let fits = |group: &MergeGroup| {
             let end = group.merged.end;
-            piece.after <= end.index()
-                && end.time_ms <= piece.end.time_ms
+            change_file.after <= end.index()
+                && end.time_ms <= change_file.end.time_ms
                 && group.size + size <= MERGED_SIZE_MAX
         };
         match groups.last_mut() {
             Some(group) if is_same_key && fits(group) => {
-                group.merged.end = piece.end;
-                group.sources.push(piece);
+                group.merged.end = change_file.end;
+                group.sources.push(change_file);
                 group.size += size;
             }
-            _ => groups.push(MergeGroup { merged: piece, sources: vec![piece], size }),
+            _ => groups.push(MergeGroup { merged: change_file, sources: vec![change_file], size }),
         }
     }
     groups.retain(|group| group.sources.len() > 1);
@@ -140,7 +141,7 @@ impl BackupContents {
             steps.push((times.merge_time_ms(group.merged.end.time_ms), group.sources.len()));
         }
         for file in covering_files(&self.change_files).iter().filter(|file| file.may_replace_covered()) {
-            steps.push((self.grace_end_ms(file.piece, times), file.covered.len()));
+            steps.push((self.grace_end_ms(file.change_file, times), file.covered.len()));
         }
         steps.sort_unstable();
         let mut total = 0;
@@ -159,6 +160,6 @@ impl CoveringFile {
     /// covered files only record idle time at the index after which this file starts.
     pub fn may_replace_covered(&self) -> bool {
         let Some(last) = self.covered.last() else { return false };
-        last.end.index() > self.piece.after || last.end.index() == self.piece.end.index()
+        last.end.index() > self.change_file.after || last.end.index() == self.change_file.end.index()
     }
 }

@@ -188,7 +188,7 @@ impl TestBackup {
         let writer = Archive::write_to(destination(&bucket, key), "app", &|_| ()).unwrap();
         let backup = TestBackup { bucket, writer, _work: work };
         backup.add_copy(first);
-        (first..last).for_each(|after| backup.add_piece(range(after, after + 1), digest_at(after + 1)));
+        (first..last).for_each(|after| backup.add_change_file(range(after, after + 1), digest_at(after + 1)));
         backup
     }
 
@@ -200,7 +200,7 @@ impl TestBackup {
     }
 
     /// Adds a change file with one transaction, at its end.
-    fn add_piece(&self, ChangeFileRange { after, end }: ChangeFileRange, digest: u64) {
+    fn add_change_file(&self, ChangeFileRange { after, end }: ChangeFileRange, digest: u64) {
         let index = end.index();
         let pages = vec![(2, pages(index)[1].to_vec().into())];
         let change = Change { position: Position { index, term: 1 }, time: UNIX_EPOCH, pages };
@@ -218,9 +218,9 @@ impl TestBackup {
         pass(&self.writer, now_ms, false)
     }
 
-    fn pieces(&self) -> Vec<(u64, u64)> {
-        let pieces = self.reader().contents().unwrap().change_files;
-        pieces.iter().map(|piece| (piece.after, piece.end.index())).collect()
+    fn change_files(&self) -> Vec<(u64, u64)> {
+        let change_files = self.reader().contents().unwrap().change_files;
+        change_files.iter().map(|change_file| (change_file.after, change_file.end.index())).collect()
     }
 
     fn cut_off(&self, name: &str) {
@@ -240,7 +240,7 @@ fn every_commit_stays_restorable_and_the_sources_stay_for_an_hour() {
         let early = backup.pass(DAY_MS + HOUR_MS - 1).unwrap();
         assert_eq!((early.merged, early.removed, early.due_ms), (0, 0, Some(DAY_MS + HOUR_MS)));
         assert_eq!(backup.pass(DAY_MS + HOUR_MS).unwrap().due_ms, None);
-        assert_eq!(backup.pieces(), [(131, 133), (133, 135)]);
+        assert_eq!(backup.change_files(), [(131, 133), (133, 135)]);
         assert_restores(&backup.reader(), 131..=135);
     }
 }
@@ -259,27 +259,30 @@ fn a_crash_after_any_step_harms_neither_old_nor_new_readers_and_is_completed() {
         }
         backup.bucket.0.lock().changes_left = None;
         backup.pass(3 * DAY_MS).and_then(|_| backup.pass(4 * DAY_MS)).unwrap();
-        assert_eq!(backup.pieces(), [(131, 133), (133, 135)]);
+        assert_eq!(backup.change_files(), [(131, 133), (133, 135)]);
     }
 }
 
 #[test]
 fn a_corrupt_foreign_or_missing_source_stops_merging_until_the_next_base_backup() {
-    let piece = range(2, 3);
+    let change_file = range(2, 3);
     for kind in ["corrupt", "foreign", "missing"] {
         let backup = TestBackup::new(None, 1, 7);
         backup.add_copy(5);
         match kind {
-            "corrupt" => backup.cut_off(&piece.name()),
-            "foreign" => backup.add_piece(piece, digest_at(99)),
-            _ => backup.writer.remove_change_file(piece).unwrap(),
+            "corrupt" => backup.cut_off(&change_file.name()),
+            "foreign" => backup.add_change_file(change_file, digest_at(99)),
+            _ => backup.writer.remove_change_file(change_file).unwrap(),
         }
-        let mut expected = backup.pieces();
+        let mut expected = backup.change_files();
         expected.splice(expected.len() - 2.., [(5, 7)]);
         let damage = backup.pass(DAY_MS).unwrap().damage;
-        assert_eq!(damage.iter().any(|problem| render(problem).contains(&piece.name())), kind != "missing");
+        assert_eq!(
+            damage.iter().any(|problem| render(problem).contains(&change_file.name())),
+            kind != "missing"
+        );
         backup.pass(2 * DAY_MS).unwrap();
-        assert_eq!(backup.pieces(), expected, "{kind}");
+        assert_eq!(backup.change_files(), expected, "{kind}");
         assert_eq!(restored(&backup.reader(), RestoreTarget::Index(2)).unwrap().2, digest_at(2));
         assert!(restored(&backup.reader(), RestoreTarget::Index(4)).is_err());
         assert_restores(&backup.reader(), 5..=7);
@@ -301,7 +304,7 @@ fn the_sources_replace_a_corrupt_merged_file() {
 #[test]
 fn a_file_of_another_history_replaces_nothing() {
     let backup = TestBackup::new(None, 1, 4);
-    backup.add_piece(range(1, 4), digest_at(99));
+    backup.add_change_file(range(1, 4), digest_at(99));
     assert_eq!(backup.pass(DAY_MS).unwrap().removed, 0);
     assert_restores(&backup.reader(), 1..=4);
 }
@@ -352,7 +355,7 @@ fn an_old_base_backup_is_renewed_for_as_long_as_a_kept_state_needs_it() {
         let is_spared = |name: &str, written_ms| !name.ends_with(".lz4") || now_ms - written_ms < 31 * DAY_MS;
         backup.bucket.0.lock().objects.retain(|name, (_, written_ms)| is_spared(name, *written_ms));
         if day == 40 {
-            backup.add_piece(range(0, day * 9600), digest_at(day * 9600));
+            backup.add_change_file(range(0, day * 9600), digest_at(day * 9600));
             backup.add_copy(day * 9600);
         }
         let kept_since_ms = now_ms.saturating_sub(30 * DAY_MS);
@@ -379,9 +382,9 @@ fn six_months_of_steady_writes_need_few_objects_and_requests() {
     let newest_copy = last - FILES_PER_DAY;
     let now_ms = point(last).time_ms - 7000;
     let backup = TestBackup::new(None, newest_copy, newest_copy);
-    let add = |piece: ChangeFileRange, is_read: bool| match is_read {
-        true => backup.add_piece(piece, digest_at(piece.end.index())),
-        false => backup.bucket.change(&piece.name(), Some(Vec::new())).unwrap(),
+    let add = |change_file: ChangeFileRange, is_read: bool| match is_read {
+        true => backup.add_change_file(change_file, digest_at(change_file.end.index())),
+        false => backup.bucket.change(&change_file.name(), Some(Vec::new())).unwrap(),
     };
     for copy in (first..last).step_by(FILES_PER_DAY as usize) {
         let mut day = BackupContents::of(Vec::new());

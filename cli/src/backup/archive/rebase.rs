@@ -59,12 +59,13 @@ impl Archive {
         }
         let contents = self.contents()?;
         let Some(former) = contents.oldest_needed(since_ms) else { return Ok(0) };
-        let mut pieces = contents.follow(former, RestoreTarget::Time(since_ms)).change_files;
-        pieces.retain(|piece| piece.end.time_ms <= since_ms);
-        let pieces_size: u64 = pieces.iter().map(|piece| self.space_of(&piece.name())).sum();
+        let mut change_files = contents.follow(former, RestoreTarget::Time(since_ms)).change_files;
+        change_files.retain(|change_file| change_file.end.time_ms <= since_ms);
+        let change_files_size: u64 =
+            change_files.iter().map(|change_file| self.space_of(&change_file.name())).sum();
         let former_size = self.space_of(&former.base_backup_name());
-        let Some(&ChangeFileRange { end, .. }) = pieces.last() else { return Ok(0) };
-        if pieces_size < (former_size / 2).max(MARGIN) || contents.deletion().is_some() {
+        let Some(&ChangeFileRange { end, .. }) = change_files.last() else { return Ok(0) };
+        if change_files_size < (former_size / 2).max(MARGIN) || contents.deletion().is_some() {
             return Ok(0);
         }
         let in_tmpdir = |problem: &str| {
@@ -79,7 +80,7 @@ impl Archive {
         let stash = stash_of(self.location(), former)?;
         temporary::create_private(&stash.0).reword(in_tmpdir)?;
         let compress = move |copy: &File| self.compress(&BaseBackupSource::new(&state)?, copy, end);
-        let stashed = stash_copy(&stash, compress, end, pieces_size);
+        let stashed = stash_copy(&stash, compress, end, change_files_size);
         // Call this even if stashing has failed, because it also removes a stash with an incomplete base
         // backup.
         let stored = self.store_stash(&contents, former)?;
@@ -115,8 +116,8 @@ impl Archive {
             && !contents.base_backups.contains(&end)
         {
             let copy = stash.0.join(&file.name);
-            let mut pieces = contents.follow(former, RestoreTarget::Index(end.index())).change_files;
-            pieces.retain(|piece| piece.end.order() <= end.order());
+            let mut change_files = contents.follow(former, RestoreTarget::Index(end.index())).change_files;
+            change_files.retain(|change_file| change_file.end.order() <= end.order());
             let advise = |problem: &str| {
                 format!(
                     "{problem}. Make room on the backup's disk. Do not delete {}, because the backup needs \
@@ -124,37 +125,38 @@ impl Archive {
                     copy.display()
                 )
             };
-            count = Some(self.store_in_place_of(&copy, file.size + MARGIN, end, &pieces).reword(advise)?);
+            count =
+                Some(self.store_in_place_of(&copy, file.size + MARGIN, end, &change_files).reword(advise)?);
         }
         fs::remove_dir_all(&stash.0).map_err(at(stash.0.display()))?;
         Ok(count)
     }
 
     /// Stores the file `copy` as the base backup at `end`. Whenever the disk turns out to be full, frees
-    /// `size` bytes by removing files of `pieces`, newest first, and tries again. Returns the number of
+    /// `size` bytes by removing files of `change_files`, newest first, and tries again. Returns the number of
     /// removed files.
     fn store_in_place_of(
         &self,
         copy: &Path,
         size: u64,
         end: Point,
-        pieces: &[ChangeFileRange],
+        change_files: &[ChangeFileRange],
     ) -> Result<usize> {
         let write = |mut to: &File| io::copy(&mut File::open(copy)?, &mut to).map(drop);
-        let mut remaining = pieces.to_vec();
+        let mut remaining = change_files.to_vec();
         loop {
             let prepared = self.prepare_base_backup_with("base.partial", end, write);
             match prepared.and_then(|prepared| self.add_base_backup(prepared)) {
-                Ok(_) => return Ok(pieces.len() - remaining.len()),
+                Ok(_) => return Ok(change_files.len() - remaining.len()),
                 Err(problem) if remaining.is_empty() || !is_full_disk(&problem) => return Err(problem),
                 // Make room and retry. This can happen repeatedly, because other writers may take the freed
                 // space.
                 Err(_) => {}
             }
             let mut freed = 0;
-            while let Some(piece) = remaining.pop_if(|_| freed < size) {
-                freed += self.space_of(&piece.name());
-                self.remove_change_file(piece)?;
+            while let Some(change_file) = remaining.pop_if(|_| freed < size) {
+                freed += self.space_of(&change_file.name());
+                self.remove_change_file(change_file)?;
             }
         }
     }

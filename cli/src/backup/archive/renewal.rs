@@ -41,7 +41,7 @@ pub struct RenewalTimes {
 pub struct AgingFile {
     pub name: String,
     /// The range of a change file, or `None` for a base backup.
-    piece: Option<ChangeFileRange>,
+    change_file: Option<ChangeFileRange>,
     /// Whether the newest state depends on the file.
     pub is_current: bool,
 }
@@ -49,28 +49,35 @@ pub struct AgingFile {
 impl BackupContents {
     /// Returns the files that a permitted lifecycle rule could take while a kept state still needs them.
     pub fn aging_files(&self, times: RenewalTimes) -> Vec<AgingFile> {
-        let pieces = Vec::from_iter(covering_files(&self.change_files).iter().map(|file| file.piece));
+        let change_files =
+            Vec::from_iter(covering_files(&self.change_files).iter().map(|file| file.change_file));
         let safe_ms = times.copy_every_ms.saturating_add(TOLERANCE_MS.max(times.copy_every_ms / 100));
         let mut aging = Vec::new();
         for (position, copy) in self.base_backups.iter().enumerate() {
             let next = self.base_backups.get(position + 1);
-            let later = &pieces[pieces.partition_point(|piece| piece.end.order() <= copy.order())..];
-            let is_own = |piece: &ChangeFileRange| {
-                next.is_none_or(|next| piece.after < next.index() || piece.end.order() <= next.order())
+            let later = &change_files
+                [change_files.partition_point(|change_file| change_file.end.order() <= copy.order())..];
+            let is_own = |change_file: &ChangeFileRange| {
+                next.is_none_or(|next| {
+                    change_file.after < next.index() || change_file.end.order() <= next.order()
+                })
             };
             let own = &later[..later.partition_point(is_own)];
             let last_state_ms = match next {
-                Some(next) => own.last().map_or(copy.time_ms, |piece| piece.end.time_ms).min(next.time_ms),
+                Some(next) => {
+                    own.last().map_or(copy.time_ms, |change_file| change_file.end.time_ms).min(next.time_ms)
+                }
                 None => times.last_state_ms,
             };
             if last_state_ms < times.kept_since_ms {
                 continue;
             }
-            let files = own.iter().map(|piece| (piece.name(), piece.end, Some(*piece)));
-            for (name, point, piece) in files.chain([(copy.base_backup_name(), *copy, None)]) {
+            let files =
+                own.iter().map(|change_file| (change_file.name(), change_file.end, Some(*change_file)));
+            for (name, point, change_file) in files.chain([(copy.base_backup_name(), *copy, None)]) {
                 let written_ms = self.written_ms(&name, point);
                 if written_ms <= times.written_by_ms && written_ms.saturating_add(safe_ms) < last_state_ms {
-                    aging.push(AgingFile { name, piece, is_current: next.is_none() });
+                    aging.push(AgingFile { name, change_file, is_current: next.is_none() });
                 }
             }
         }
@@ -80,11 +87,11 @@ impl BackupContents {
 
 impl Archive {
     /// Downloads and checks a file, and stores the same bytes again.
-    pub fn renew_file(&self, AgingFile { name, piece, .. }: &AgingFile) -> Result<(), Unreadable> {
+    pub fn renew_file(&self, AgingFile { name, change_file, .. }: &AgingFile) -> Result<(), Unreadable> {
         let mut file = self.open_stored(name).map_err(|error| self.unopened(name, error))?;
         let plaintext = self.decrypt(name, file.try_clone())?;
-        let checked = match piece {
-            Some(piece) => ChangeFileReader::new(plaintext, *piece).check().map(drop),
+        let checked = match change_file {
+            Some(change_file) => ChangeFileReader::new(plaintext, *change_file).check().map(drop),
             None => BaseBackupReader::new(plaintext, self.database()).check().map(drop),
         };
         checked.map_err(self.damaged(name))?;

@@ -93,7 +93,7 @@ pub(super) struct Replay<'a> {
     /// Whether a transaction has been applied.
     has_changed: bool,
     /// The change file that was read last.
-    last_piece: Option<ChangeFileRange>,
+    last_change_file: Option<ChangeFileRange>,
     /// The output file and the requested state. Becomes `None` at the first transaction that is not part of
     /// that state.
     out: Option<(&'a File, RestoreTarget)>,
@@ -118,10 +118,11 @@ impl Archive {
         let mut usable = Cow::Borrowed(contents);
         let mut fallbacks = 0;
         loop {
-            let (unreadable, piece) = match Replay::begin(self, plan.base_backup, Some((file, target))) {
+            let (unreadable, change_file) = match Replay::begin(self, plan.base_backup, Some((file, target)))
+            {
                 Ok(mut replay) => match replay.apply_all(&usable, &plan.change_files) {
                     Ok(()) => return Ok(RestoredState { known_ms: end.time_ms, ..replay.written }),
-                    Err(unreadable) => (unreadable, replay.last_piece),
+                    Err(unreadable) => (unreadable, replay.last_change_file),
                 },
                 Err(unreadable) => (unreadable, None),
             };
@@ -134,8 +135,8 @@ impl Archive {
                 usable = Cow::Owned(self.contents()?);
             }
             let mut copy = plan.base_backup;
-            if let Some(piece) = piece {
-                usable.to_mut().change_files.retain(|other| *other != piece);
+            if let Some(change_file) = change_file {
+                usable.to_mut().change_files.retain(|other| *other != change_file);
             } else {
                 let older = usable.base_backups.iter().rfind(|older| older.order() < copy.order());
                 let Some(older) = older else { return Err(problem) };
@@ -145,7 +146,8 @@ impl Archive {
             if plan.end.index() < end.index() && target.is_after(plan.end) {
                 return Err(problem);
             }
-            let substitute = if piece.is_some() { "Other files take" } else { "An older base backup takes" };
+            let substitute =
+                if change_file.is_some() { "Other files take" } else { "An older base backup takes" };
             eprintln!("{}. {substitute} its place", render(&problem));
         }
     }
@@ -229,22 +231,22 @@ impl<'a> Replay<'a> {
             reached: index,
             digest,
             has_changed: false,
-            last_piece: None,
+            last_change_file: None,
             out: None,
             written,
             copies,
         }
     }
 
-    /// Applies `pieces`, which are consecutive change files of `contents`.
+    /// Applies `change_files`, which are consecutive change files of `contents`.
     pub fn apply_all(
         &mut self,
         contents: &BackupContents,
-        pieces: &[ChangeFileRange],
+        change_files: &[ChangeFileRange],
     ) -> Result<(), Unreadable> {
         let _progress =
             ProgressLine::if_slow(&format!("replaying the commits of {}", self.archive.database()));
-        for fetched in ChangeFileFetcher::new(self.archive, contents, pieces) {
+        for fetched in ChangeFileFetcher::new(self.archive, contents, change_files) {
             self.apply(fetched, None)?;
         }
         Ok(())
@@ -259,12 +261,12 @@ impl<'a> Replay<'a> {
     /// If `merged` is given, the transactions that it does not have yet are appended to it.
     pub fn apply(
         &mut self,
-        FetchedChangeFile { piece, reader }: FetchedChangeFile,
+        FetchedChangeFile { change_file, reader }: FetchedChangeFile,
         mut merged: Option<&mut ChangeFileWriter>,
     ) -> Result<(), Unreadable> {
-        self.last_piece = Some(piece);
+        self.last_change_file = Some(change_file);
         let mut reader = reader?;
-        let damaged = self.archive.damaged(&piece.name());
+        let damaged = self.archive.damaged(&change_file.name());
         let unmerged = |error| Unreadable::Failed(at("cannot write the merged file")(error));
         let mut page = [0; PAGE_SIZE];
         while let Some(head) = reader.change().map_err(&damaged)? {
@@ -313,10 +315,12 @@ impl<'a> Replay<'a> {
             }
         }
         let recorded = reader.finish().map_err(&damaged)?;
-        if piece.end.index() >= self.reached && recorded.is_some_and(|digest| digest != self.digest.sum()) {
+        if change_file.end.index() >= self.reached
+            && recorded.is_some_and(|digest| digest != self.digest.sum())
+        {
             return Err(damaged(io::Error::other("it does not continue the history of the files before it")));
         }
-        self.reach(piece.end.index().max(self.reached))
+        self.reach(change_file.end.index().max(self.reached))
     }
 
     /// Records that there is no further transaction up to `index`, and compares the digest with the base

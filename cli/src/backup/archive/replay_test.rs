@@ -42,21 +42,21 @@ fn add_copy(archive: &Archive, index: u64, pages: &[[u8; PAGE_SIZE]]) {
     archive.add_base_backup(archive.prepare_base_backup(&source, at_index(index)).unwrap()).unwrap();
 }
 
-/// Adds a piece, at whose end the database has these pages.
-fn add_piece(
+/// Adds a change file, at whose end the database has these pages.
+fn add_change_file(
     archive: &Archive,
     after: u64,
     changes: &[Change],
     end: u64,
     pages: &[[u8; PAGE_SIZE]],
 ) -> ChangeFileRange {
-    let mut piece = archive.begin_change_file(after).unwrap();
+    let mut change_file = archive.begin_change_file(after).unwrap();
     let mut digest = RunningDigest::default();
     for change in changes {
-        piece.add(change, at_index(change.position.index).time_ms, |_| unreachable!()).unwrap();
+        change_file.add(change, at_index(change.position.index).time_ms, |_| unreachable!()).unwrap();
     }
     pages.iter().for_each(|page| digest.push(page));
-    archive.add_change_file(piece, at_index(end), digest.sum()).unwrap()
+    archive.add_change_file(change_file, at_index(end), digest.sum()).unwrap()
 }
 
 /// Returns the first byte of each page of a state, and its index.
@@ -92,9 +92,9 @@ fn example() -> (tempfile::TempDir, Archive) {
     add_copy(&archive, 10, &[first_page(1, 2), page(2)]);
     let changes =
         [change(12, &[(2, page(3)), (2, page(4))]), change(15, &[(3, page(5)), (1, first_page(6, 3))])];
-    add_piece(&archive, 10, &changes, 17, &middle());
+    add_change_file(&archive, 10, &changes, 17, &middle());
     add_copy(&archive, 16, &middle());
-    add_piece(&archive, 17, &[change(18, &[(1, first_page(7, 1))])], 20, &last());
+    add_change_file(&archive, 17, &[change(18, &[(1, first_page(7, 1))])], 20, &last());
     assert_eq!(verify(&archive), [""; 0]);
     (directory, archive)
 }
@@ -133,8 +133,9 @@ fn every_index_and_time_gives_the_state_of_that_moment() {
 #[test]
 fn a_damaged_file_is_named_and_never_a_state() {
     let (_directory, archive) = example();
-    let BackupContents { base_backups: copies, change_files: pieces, .. } = archive.contents().unwrap();
-    let names = [(copies[0].base_backup_name(), 15), (pieces[0].name(), 12), (pieces[1].name(), 18)];
+    let BackupContents { base_backups: copies, change_files, .. } = archive.contents().unwrap();
+    let names =
+        [(copies[0].base_backup_name(), 15), (change_files[0].name(), 12), (change_files[1].name(), 18)];
     for (name, index) in names {
         let path = archive.path(&name);
         let sound = fs::read(&path).unwrap();
@@ -155,7 +156,7 @@ fn a_damaged_file_is_named_and_never_a_state() {
 }
 
 #[test]
-fn an_older_copy_takes_the_place_of_a_damaged_one() {
+fn an_older_base_backup_takes_the_place_of_a_damaged_one() {
     let (_directory, archive) = example();
     fs::write(archive.path(&at_index(16).base_backup_name()), "damaged").unwrap();
     assert_eq!(restore(&archive, RestoreTarget::Index(17)).unwrap(), (vec![6, 4, 5], 15));
@@ -166,11 +167,11 @@ fn an_older_copy_takes_the_place_of_a_damaged_one() {
 fn files_of_another_history_are_found_although_their_checksums_are_right() {
     let (_directory, archive) = example();
     let other = [first_page(9, 2), page(8)];
-    let piece = add_piece(&archive, 20, &[change(21, &[(1, first_page(9, 2))])], 21, &other);
+    let change_file = add_change_file(&archive, 20, &[change(21, &[(1, first_page(9, 2))])], 21, &other);
     let problem = render(&restore(&archive, RestoreTarget::Index(21)).unwrap_err());
-    assert!(problem.contains(&piece.name()) && problem.contains("does not continue"), "{problem}");
+    assert!(problem.contains(&change_file.name()) && problem.contains("does not continue"), "{problem}");
     assert_eq!(verify(&archive), [problem]);
-    archive.remove_change_file(piece).unwrap();
+    archive.remove_change_file(change_file).unwrap();
     add_copy(&archive, 13, &other);
     assert!(verify(&archive)[0].contains(&at_index(13).base_backup_name()));
 }
@@ -179,7 +180,7 @@ fn files_of_another_history_are_found_although_their_checksums_are_right() {
 fn pages_that_were_removed_come_back_as_zeros() {
     let (_directory, archive) = example();
     let pages = [first_page(8, 3), page(0), page(9)];
-    add_piece(&archive, 20, &[change(21, &[(1, pages[0]), (3, pages[2]), (5, page(1))])], 21, &pages);
+    add_change_file(&archive, 20, &[change(21, &[(1, pages[0]), (3, pages[2]), (5, page(1))])], 21, &pages);
     assert_eq!(restore(&archive, RestoreTarget::Index(21)).unwrap(), (vec![8, 0, 9], 21));
 }
 
@@ -209,10 +210,10 @@ fn a_gap_is_never_skipped() {
 }
 
 #[test]
-fn pieces_may_overlap() {
+fn change_files_may_overlap() {
     let (_directory, archive) = example();
-    add_piece(&archive, 12, &[change(15, &[(3, page(5)), (1, first_page(6, 3))])], 16, &middle());
-    add_piece(&archive, 10, &[], 11, &[first_page(1, 2), page(2)]);
+    add_change_file(&archive, 12, &[change(15, &[(3, page(5)), (1, first_page(6, 3))])], 16, &middle());
+    add_change_file(&archive, 10, &[], 11, &[first_page(1, 2), page(2)]);
     for (index, pages) in [(12, vec![1, 4]), (15, vec![6, 4, 5]), (20, vec![7])] {
         assert_eq!(restore(&archive, RestoreTarget::Index(index)).unwrap().0, pages, "index {index}");
     }
@@ -220,11 +221,11 @@ fn pieces_may_overlap() {
 }
 
 #[test]
-fn a_piece_that_a_running_backup_replaces_is_found_under_its_new_name() {
+fn a_change_file_that_a_running_backup_replaces_is_found_under_its_new_name() {
     let (_directory, archive) = example();
-    let quiet = add_piece(&archive, 20, &[], 25, &last());
+    let quiet = add_change_file(&archive, 20, &[], 25, &last());
     let listed = archive.contents().unwrap();
-    add_piece(&archive, 20, &[], 30, &last());
+    add_change_file(&archive, 20, &[], 30, &last());
     archive.remove_change_file(quiet).unwrap();
     let file = tempfile::tempfile().unwrap();
     assert_eq!(archive.restore(&listed, RestoreTarget::Time(u64::MAX), &file).unwrap().index, 18);
@@ -278,7 +279,7 @@ fn only_what_no_kept_state_needs_is_removed() {
     assert_eq!(
         archive.prune(at_index(16).time_ms + DAY_MS).unwrap(),
         1,
-        "the piece has a change after the copy"
+        "the change file has a change after the base backup"
     );
     for (index, pages) in [(16, vec![6, 4, 5]), (18, vec![7])] {
         assert_eq!(restore(&archive, RestoreTarget::Index(index)).unwrap().0, pages);
@@ -287,7 +288,7 @@ fn only_what_no_kept_state_needs_is_removed() {
 }
 
 #[test]
-fn without_a_new_copy_an_old_one_is_removed_only_if_the_next_one_is_sound() {
+fn without_a_new_base_backup_an_old_one_is_removed_only_if_the_next_one_is_sound() {
     let (_directory, archive) = example();
     let path = archive.path(&at_index(16).base_backup_name());
     let sound = fs::read(&path).unwrap();
@@ -300,7 +301,7 @@ fn without_a_new_copy_an_old_one_is_removed_only_if_the_next_one_is_sound() {
 }
 
 #[test]
-fn the_time_after_a_deletion_is_no_gap_and_needs_older_files_only_if_pieces_lead_through_it() {
+fn the_time_after_a_deletion_is_no_gap_and_needs_older_files_only_if_change_files_lead_through_it() {
     let (_directory, archive) = example();
     archive.add_deletion(at_index(20)).unwrap();
     assert_eq!(archive.contents().unwrap().deletion(), Some(at_index(20)));
@@ -312,7 +313,7 @@ fn the_time_after_a_deletion_is_no_gap_and_needs_older_files_only_if_pieces_lead
     );
     let oldest = |index| archive.contents().unwrap().oldest_needed(at_index(index).time_ms).unwrap().index();
     assert_eq!([oldest(19), oldest(20)], [16, 30]);
-    add_piece(&archive, 20, &[], 30, &last());
+    add_change_file(&archive, 20, &[], 30, &last());
     assert_eq!([oldest(20), oldest(30)], [16, 30]);
 }
 

@@ -251,7 +251,7 @@ impl DatabaseSubdirectory {
         let contents = BackupContents::of(entries);
         let newest = contents.newest()?.index();
         let copy = contents.plan(RestoreTarget::Index(newest)).ok()?.base_backup;
-        let is_reached = progress.continues(&contents) && newest <= progress.piece.end.index();
+        let is_reached = progress.continues(&contents) && newest <= progress.change_file.end.index();
         let is_busy = contents.deletion().is_some() || has_stash(self.location(), &contents);
         (is_in_order && is_reached && !is_busy).then_some((contents, copy.time_ms.max(checked_ms)))
     }

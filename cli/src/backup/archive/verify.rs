@@ -58,12 +58,13 @@ impl Archive {
         }
         let mut replay: Option<Replay> = None;
         for fetched in ChangeFileFetcher::new(self, contents, &contents.change_files) {
-            let piece = fetched.piece;
-            if replay.as_ref().is_none_or(|replay| replay.reached < piece.after) {
+            let change_file = fetched.change_file;
+            if replay.as_ref().is_none_or(|replay| replay.reached < change_file.after) {
                 // At the start, and after a gap or a corrupt file, the replay needs an intact base backup
                 // within the range of this change file.
-                let copy =
-                    sound.iter().find(|copy| (piece.after..=piece.end.index()).contains(&copy.index()));
+                let copy = sound
+                    .iter()
+                    .find(|copy| (change_file.after..=change_file.end.index()).contains(&copy.index()));
                 replay = match oldest.take_if(|_| copy == sound.first()) {
                     Some(oldest) => Some(oldest),
                     None => copy.map(|copy| Replay::begin(self, *copy, None)).transpose()?,
@@ -74,18 +75,21 @@ impl Archive {
             }
             let checked = match &mut replay {
                 Some(replay) => replay.apply(fetched, None),
-                None => self.check_piece(fetched),
+                None => self.check_change_file(fetched),
             };
             if let Err(unreadable) = checked {
                 replay = None;
                 note(unreadable)?;
             }
-            read(&piece.name());
+            read(&change_file.name());
         }
         Ok(problems)
     }
 
-    fn check_piece(&self, FetchedChangeFile { piece, reader }: FetchedChangeFile) -> Result<(), Unreadable> {
-        reader?.check().map(drop).map_err(self.damaged(&piece.name()))
+    fn check_change_file(
+        &self,
+        FetchedChangeFile { change_file, reader }: FetchedChangeFile,
+    ) -> Result<(), Unreadable> {
+        reader?.check().map(drop).map_err(self.damaged(&change_file.name()))
     }
 }

@@ -319,17 +319,18 @@ impl Mailboxes {
     /// Extends the idle time in `idle` to the feed's position, and returns true. Returns false if the
     /// database has changed, or if its digest differs from the digest of the current epoch.
     pub fn advance(&mut self, database: &str, idle: &mut VerifiedIdle) -> bool {
-        let IdleProgress { piece, digest } = &mut idle.progress;
+        let IdleProgress { change_file, digest } = &mut idle.progress;
         let Some((mailbox, point)) = self.all.get(database).zip(self.point) else { return false };
-        let is_same = |period: DigestRange| period.digest == *digest && piece.end.index() <= period.last;
+        let is_same =
+            |period: DigestRange| period.digest == *digest && change_file.end.index() <= period.last;
         let is_proven = idle.epoch == self.epoch || mailbox.period.is_some_and(is_same);
-        if !is_proven || mailbox.last_change() > piece.end.index() {
+        if !is_proven || mailbox.last_change() > change_file.end.index() {
             return false;
         }
         if !mailbox.mails.is_empty() {
-            self.discard(database, piece.end.index());
+            self.discard(database, change_file.end.index());
         }
-        piece.end = later(piece.end, point);
+        change_file.end = later(change_file.end, point);
         idle.epoch = self.epoch;
         true
     }
@@ -403,9 +404,10 @@ mod tests {
         begin(feed, 10, &names.map(|name| (name, 5)));
         begin(feed, 20, &[("idle", 5), ("changed", 15), ("diverged", 6)]);
         let ends = names.map(|name| {
-            let progress = IdleProgress { piece: ChangeFileRange { after: 5, end: point(10) }, digest: 5 };
+            let progress =
+                IdleProgress { change_file: ChangeFileRange { after: 5, end: point(10) }, digest: 5 };
             let mut idle = VerifiedIdle { progress, epoch: 1 };
-            (feed.advance(name, &mut idle), idle.progress.piece.end.index())
+            (feed.advance(name, &mut idle), idle.progress.change_file.end.index())
         });
         assert_eq!(ends, [(true, 20), (false, 10), (false, 10), (false, 10)]);
         let steps = names.map(|name| next(feed, name, 10, 1));

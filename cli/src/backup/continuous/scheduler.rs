@@ -246,7 +246,7 @@ impl BackupScheduler<'_> {
         if let Some(cluster) = self.set.cluster() {
             self.client.keep_to(cluster).map_err(explained_read)?;
         }
-        let ends = self.tasks.values().filter_map(|task| Some(task.idle?.progress.piece.end));
+        let ends = self.tasks.values().filter_map(|task| Some(task.idle?.progress.change_file.end));
         let earliest =
             ends.clone().map(Point::index).max().unwrap_or(0).saturating_sub(2 * CHANGE_FILE_ENTRIES);
         self.feed.lock().point = ends.filter(|end| end.index() >= earliest).min_by_key(Point::order);
@@ -286,7 +286,7 @@ impl BackupScheduler<'_> {
     /// Closes as many open backups as [`CLOSING_TIME`] allows, and prints the event `stopped`. Returns the
     /// name of a database whose backup has not reached the index `goal`, if there is one.
     fn close(&mut self, goal: u64) -> Result<Option<String>> {
-        let end = |task: &BackupTask| task.idle.map_or(0, |idle| idle.progress.piece.end.index());
+        let end = |task: &BackupTask| task.idle.map_or(0, |idle| idle.progress.change_file.end.index());
         let present = self.tasks.iter().filter(|(_, task)| !matches!(task.state, BackupTaskState::Absent(_)));
         let last = present.map(|(name, task)| (end(task), name.clone())).min().filter(|(end, _)| *end < goal);
         let resting = self.tasks.iter().filter(|(_, task)| matches!(task.state, BackupTaskState::Resting(_)));
@@ -556,7 +556,7 @@ impl BackupScheduler<'_> {
         move || {
             let Some(VerifiedIdle { progress, epoch: 1.. }) = turn.idle else { return open() };
             let Some(dormant) = BackupTaskState::dormant(&folder, progress, settings) else { return open() };
-            let index = progress.piece.after;
+            let index = progress.change_file.after;
             settings.print_event(Some(&name), index, "continued", &continued(folder.location(), index));
             dormant
         }
@@ -679,7 +679,7 @@ impl BackupScheduler<'_> {
         let listed = limits.min_by_key(|limit| limit.as_ref().map(Point::order)).flatten();
         unless_disk_is_full(self.set.store_progress(point, listed, &all.collect()))?;
         let time = |task: &BackupTask| {
-            task.idle.filter(|idle| idle.epoch > 0).map(|idle| idle.progress.piece.end.time_ms)
+            task.idle.filter(|idle| idle.epoch > 0).map(|idle| idle.progress.change_file.end.time_ms)
         };
         let times = self.tasks.iter().filter_map(|(name, task)| Some((name.as_str(), time(task)?)));
         if self.is_ending && self.running.is_empty() && !self.is_waiting {

@@ -96,7 +96,7 @@ pub struct ChangeStream {
     /// unknown.
     untimed: Option<Untimed>,
     /// The spans with unknown commit times in the current change file. They are stored before that file.
-    untimed_in_piece: Vec<Untimed>,
+    untimed_in_change_file: Vec<Untimed>,
     pub history: HistoryVerifier,
     /// The point up to which transactions have been received.
     pub end: Point,
@@ -107,7 +107,7 @@ pub struct ChangeStream {
     /// Number of change files with transactions that this stream has stored.
     pub stored_files: u64,
     /// The change file that is being written, and when it was started.
-    piece: Option<(ChangeFileWriter, Instant)>,
+    change_file: Option<(ChangeFileWriter, Instant)>,
     /// The newest stored change file, if it is empty. The next empty change file replaces it.
     quiet: Option<ChangeFileRange>,
     stored_at: Instant,
@@ -141,13 +141,13 @@ impl ChangeStream {
             connection: 0,
             leader: None,
             untimed: None,
-            untimed_in_piece: Vec::new(),
+            untimed_in_change_file: Vec::new(),
             history: HistoryVerifier::default(),
             end: point,
             stored: point,
             last_change: 0,
             stored_files: 0,
-            piece: None,
+            change_file: None,
             quiet: None,
             stored_at: Instant::now(),
             keeps_files: false,
@@ -162,23 +162,23 @@ impl ChangeStream {
     /// Returns a time such that every transaction committed before it is stored. Returns `None` while the
     /// history is not verified.
     pub fn complete_until_ms(&self) -> Option<u64> {
-        let point = if self.piece.is_some() { self.stored } else { self.end };
+        let point = if self.change_file.is_some() { self.stored } else { self.end };
         (self.is_proven() && self.history.digest().is_some()).then_some(point.time_ms)
     }
 
     /// Returns how far the database is unchanged after its last file. Returns `None` if received transactions
     /// are not yet stored, if the history is not verified, or if the database is deleted.
     pub fn idle(&self) -> Option<VerifiedIdle> {
-        let digest = self.history.proven().filter(|_| self.piece.is_none())?.reported()?;
-        let piece = ChangeFileRange { after: self.stored.index(), end: self.end };
-        Some(VerifiedIdle { progress: IdleProgress { piece, digest }, epoch: self.epoch })
+        let digest = self.history.proven().filter(|_| self.change_file.is_none())?.reported()?;
+        let change_file = ChangeFileRange { after: self.stored.index(), end: self.end };
+        Some(VerifiedIdle { progress: IdleProgress { change_file, digest }, epoch: self.epoch })
     }
 
     /// Advances the stream to the end of a range in which the database is known to be unchanged, provided
     /// that the stream's position is inside that range. The digest recorded for the range must match the
     /// stream's digest.
     pub fn skip(&mut self, VerifiedIdle { progress, epoch }: VerifiedIdle) -> Result<(), BackupFault> {
-        let ChangeFileRange { after, end } = progress.piece;
+        let ChangeFileRange { after, end } = progress.change_file;
         if (after..=end.index()).contains(&self.end.index()) {
             self.end = later(self.end, end);
             self.epoch = epoch;
@@ -192,7 +192,7 @@ impl ChangeStream {
     /// Closes the stream's own connection, and stores the transactions received so far.
     pub fn rest(&mut self, context: &Context) -> Result<()> {
         self.disconnect();
-        if self.piece.is_some() { self.store(context) } else { Ok(()) }
+        if self.change_file.is_some() { self.store(context) } else { Ok(()) }
     }
 
     fn disconnect(&mut self) {
@@ -300,16 +300,16 @@ impl ChangeStream {
         self.note_timing(change, end.time_ms);
         if let Some(change) = change {
             self.last_change = change.position.index;
-            let (piece, _) = match &mut self.piece {
-                Some(piece) => piece,
+            let (change_file, _) = match &mut self.change_file {
+                Some(change_file) => change_file,
                 none => {
                     none.insert((context.archive.begin_change_file(self.stored.index())?, Instant::now()))
                 }
             };
-            let step = piece.add(change, end.time_ms, |page| {
+            let step = change_file.add(change, end.time_ms, |page| {
                 self.changes.as_mut().ok_or(ErrorKind::NotFound)?.read_spooled(page)
             });
-            self.history.add(step.with_context(|| piece.path.display().to_string())?)?;
+            self.history.add(step.with_context(|| change_file.path.display().to_string())?)?;
         }
         self.end = end;
         self.history.reach(end.index())?;
@@ -327,8 +327,8 @@ impl ChangeStream {
         self.untimed = last.filter(is_untimed).map(|last| Untimed { after, last });
         let Some(span) = self.untimed else { return };
         if time_ms - after.time_ms > UNTIMED_TOLERANCE_MS {
-            self.untimed_in_piece.pop_if(|shorter| shorter.after == after);
-            self.untimed_in_piece.push(span);
+            self.untimed_in_change_file.pop_if(|shorter| shorter.after == after);
+            self.untimed_in_change_file.push(span);
         }
     }
 
@@ -337,7 +337,7 @@ impl ChangeStream {
     /// yet.
     fn meet_leader(&mut self, context: &Context) -> Result<Option<ReceiveOutcome>, BackupFault> {
         // Store what the previous connection has delivered, because the new connection may fail its check.
-        if self.piece.is_some() {
+        if self.change_file.is_some() {
             self.store(context)?;
         }
         let client = &context.client;
@@ -387,8 +387,8 @@ impl ChangeStream {
             return context.archive.check_writer();
         }
         let period = context.settings.store_every;
-        let is_due = match &self.piece {
-            Some((piece, begun)) => begun.elapsed() >= period || piece.size() >= CHANGE_FILE_SIZE,
+        let is_due = match &self.change_file {
+            Some((change_file, begun)) => begun.elapsed() >= period || change_file.size() >= CHANGE_FILE_SIZE,
             None => self.stored_at.elapsed() >= period.max(QUIET_TIME),
         };
         let is_long = context.feed.is_none() && self.end.index() >= self.stored.index() + CHANGE_FILE_ENTRIES;
@@ -401,12 +401,12 @@ impl ChangeStream {
         let Some(digest) = self.history.proven().map(|digest| digest.sum()) else { return Ok(()) };
         let archive = &context.archive;
         let replaced = self.quiet;
-        match self.piece.take() {
-            Some((piece, _)) => {
-                for span in self.untimed_in_piece.drain(..) {
+        match self.change_file.take() {
+            Some((change_file, _)) => {
+                for span in self.untimed_in_change_file.drain(..) {
                     archive.add_untimed(span)?;
                 }
-                archive.add_change_file(piece, self.end, digest)?;
+                archive.add_change_file(change_file, self.end, digest)?;
                 self.stored_files += 1;
                 self.quiet = None;
             }

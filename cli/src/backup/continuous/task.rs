@@ -186,7 +186,7 @@ impl BackupTask {
 
     fn must_store(&self, outlook: &PlanningInputs) -> bool {
         let Some((changed_at, idle)) = self.changed_at.zip(self.idle) else { return false };
-        let is_long = outlook.index >= idle.progress.piece.end.index() + CHANGE_FILE_ENTRIES;
+        let is_long = outlook.index >= idle.progress.change_file.end.index() + CHANGE_FILE_ENTRIES;
         self.is_urgent || is_long || changed_at.elapsed() >= outlook.delay
     }
 }

@@ -108,7 +108,7 @@ pub struct PageImport<'a> {
     pub db: &'a Database,
     pub source: &'a SourceFile,
     pub path: &'a Path,
-    pub way: &'a ImportOptions,
+    pub import_options: &'a ImportOptions,
     /// Whether existing tables and views may be replaced. If not, a database that has any is left unchanged.
     pub replaces: bool,
 }
@@ -175,7 +175,7 @@ impl PageImport<'_> {
     }
 
     async fn upload(&self, progress: &mut ProgressLine) -> Result<PageImportOutcome> {
-        if self.way.sql {
+        if self.import_options.sql {
             return Ok(PageImportOutcome::NeedsSql("--sql is given".into()));
         }
         // `FilePages::open` may have to copy or convert the whole file. So first check that an upload is
@@ -185,7 +185,8 @@ impl PageImport<'_> {
             return Ok(PageImportOutcome::NeedsSql(NO_PAGES.into()));
         };
         let is_converted = self.source.page_size as usize != PAGE_SIZE;
-        let may_be_equal = current.size == self.source.page_count || is_converted && self.way.finds_converted;
+        let may_be_equal =
+            current.size == self.source.page_count || is_converted && self.import_options.finds_converted;
         if !self.replaces && !header.is_empty() && !may_be_equal {
             return Ok(PageImportOutcome::NeedsSql(NOT_EMPTY.into()));
         }
@@ -195,7 +196,7 @@ impl PageImport<'_> {
             Ok(image) => image,
             Err(reason) => return Ok(PageImportOutcome::NeedsSql(render(&reason))),
         };
-        let pieces = FilePieces::new(&image, self.way.piece_pages.unwrap_or(PIECE_PAGES));
+        let pieces = FilePieces::new(&image, self.import_options.piece_pages.unwrap_or(PIECE_PAGES));
         let PageImport { client, db, replaces, .. } = *self;
         let image = &image;
         let upload = async move |check| {

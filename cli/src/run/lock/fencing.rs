@@ -101,13 +101,13 @@ impl MountAnnouncements {
             if self.mounts.contains_key(&key) {
                 continue;
             }
-            let (keeper, ended) = mpsc::channel();
+            let (sender, ended) = mpsc::channel();
             let (replied, reply) = oneshot::channel();
             let application = self.application.clone();
             let is_late = self.is_started;
             let announce = move || application.announce(&path, is_late, replied, &ended);
             if thread::Builder::new().spawn(announce).is_ok() {
-                self.mounts.insert(key, keeper);
+                self.mounts.insert(key, sender);
                 replies.push(reply);
             }
         }

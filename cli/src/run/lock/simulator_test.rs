@@ -63,7 +63,7 @@ struct Process {
     /// Speed of its clock.
     rate: f64,
     /// Whether the network treats it badly at times.
-    is_harassed: bool,
+    has_network_faults: bool,
     cut_until: Duration,
     /// Whether its program has ended, or will never start.
     has_ended: bool,
@@ -118,7 +118,7 @@ impl World {
             identity: ContenderIdentity { token, timeout, instance: Instance::default() },
             rules: Contender::new(token, timeout),
             rate: [0.9951, 1.0, 1.0049][self.below(3) as usize],
-            is_harassed: !self.is_calm && self.below(4) > 0,
+            has_network_faults: !self.is_calm && self.below(4) > 0,
             cut_until: Duration::ZERO,
             has_ended: false,
             has_note: false,
@@ -130,7 +130,7 @@ impl World {
 
     /// Returns the time of a message or of a pause of the process, which its rules cannot tell apart.
     fn delay(&mut self, id: usize) -> Duration {
-        let is_long = self.processes[id].is_harassed && self.happens(25);
+        let is_long = self.processes[id].has_network_faults && self.happens(25);
         self.up_to(if is_long { self.processes[id].identity.timeout } else { Duration::from_millis(20) })
     }
 
@@ -173,7 +173,7 @@ impl World {
             return;
         }
         let limit = Duration::from_millis(if self.happens(10) { 3000 } else { 20 });
-        let delay = if self.processes[id].is_harassed { self.up_to(limit) } else { Duration::ZERO };
+        let delay = if self.processes[id].has_network_faults { self.up_to(limit) } else { Duration::ZERO };
         let until = &mut self.processes[id].commits_until;
         *until = (self.now + delay).max(*until);
         self.after(delay, id, Event::Publish);
@@ -220,7 +220,7 @@ impl World {
             let is_orderly = self.below(2) == 0;
             return self.end_process(id, is_orderly);
         }
-        if self.processes[id].is_harassed && self.happens(100) {
+        if self.processes[id].has_network_faults && self.happens(100) {
             self.processes[id].cut_until = self.now + self.up_to(timeout * 2);
         }
         if !self.is_calm && self.happens(500) {
@@ -285,7 +285,7 @@ impl World {
             Event::Execute { change, sent, is_awaited } => self.execute(id, change, sent, is_awaited),
             _ if self.processes[id].has_ended => {}
             _ if self.deadline(id).is_some_and(|deadline| deadline <= self.now) => {
-                if !self.processes[id].is_harassed {
+                if !self.processes[id].has_network_faults {
                     bail!("{id} has lost the lock, although it reaches the leader");
                 }
                 self.end_process(id, false);
