@@ -48,15 +48,15 @@ void check_some_text(const char *file, int line, const char *what, const char *i
 
 /* ---- what a process has ---- */
 
-struct belongings {
+struct resources {
     int descriptors;
     int threads;
     int vfses;
 };
 
-static struct belongings count_belongings(void)
+static struct resources count_resources(void)
 {
-    struct belongings count = {0, 0, 0};
+    struct resources count = {0, 0, 0};
     struct dirent *entry;
     sqlite3_vfs *vfs;
     DIR *tasks;
@@ -105,18 +105,18 @@ static void sleep_ms(long ms)
 
 void run_test(const char *name, void (*test)(void))
 {
-    struct belongings before, after;
+    struct resources before, after;
     struct signals signals_before, signals_after;
     int round;
     test_name = name;
-    before = count_belongings();
+    before = count_resources();
     read_signals(&signals_before);
     test();
-    after = count_belongings();
+    after = count_resources();
     /* The kernel still lists a thread for a moment after it was joined. */
     for (round = 0; after.threads > before.threads && round < SETTLE_ROUNDS; round++) {
         sleep_ms(10);
-        after = count_belongings();
+        after = count_resources();
     }
     if (after.descriptors > before.descriptors && after.descriptors <= before.descriptors + spare_descriptors) {
         spare_descriptors -= after.descriptors - before.descriptors;

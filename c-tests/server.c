@@ -1,5 +1,5 @@
 /*
- * dqlite_server from C: servers that found, join, leave and find their cluster again; wrong orders; threads.
+ * dqlite_server from C: servers that bootstrap, join, leave and find their cluster again; wrong orders; threads.
  *
  *     server DIRECTORY ADDRESS OTHER_ADDRESS
  */
@@ -98,7 +98,7 @@ static void wrong_orders_are_refused(void)
     CHECK(dqlite_server_get_id(server) == 0, 1);
     CHECK(dqlite_server_stop(server), DQLITE_ERROR);
     CHECK(dqlite_server_handover(server), DQLITE_ERROR);
-    CHECK(dqlite_server_start(server), DQLITE_ERROR); /* neither to found nor to join */
+    CHECK(dqlite_server_start(server), DQLITE_ERROR); /* neither to bootstrap nor to join */
     CHECK(dqlite_server_set_auto_bootstrap(server, true), DQLITE_OK);
     CHECK(dqlite_server_set_auto_join(server, &other_address, 1), DQLITE_OK);
     CHECK(dqlite_server_start(server), DQLITE_ERROR); /* both */
@@ -131,7 +131,7 @@ static void damaged_files_are_refused(void)
     dqlite_server_destroy(server);
 }
 
-static void servers_found_join_and_come_back(void)
+static void servers_bootstrap_join_and_come_back(void)
 {
     char expected[512];
     struct wire_client client;
@@ -213,7 +213,7 @@ static void *start(void *server)
     return dqlite_server_start(server) == DQLITE_OK ? server : NULL;
 }
 
-static void servers_with_one_list_found_their_cluster_together(void)
+static void servers_with_one_list_bootstrap_their_cluster_together(void)
 {
     const char *all[] = {address, other_address};
     const char *named = "localhost";
@@ -264,8 +264,8 @@ int main(int argc, char **argv)
     RUN(wrong_orders_are_refused);
     RUN(a_failure_leaves_its_reason);
     RUN(damaged_files_are_refused);
-    RUN(servers_found_join_and_come_back);
-    RUN(servers_with_one_list_found_their_cluster_together);
+    RUN(servers_bootstrap_join_and_come_back);
+    RUN(servers_with_one_list_bootstrap_their_cluster_together);
     RUN(the_connect_function_gets_its_argument);
     RUN(one_of_several_threads_stops_it);
     return checks_end();

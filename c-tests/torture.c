@@ -39,7 +39,7 @@ enum {
 
 #define AS_TEXT(name) #name,
 static const char *const function_names[] = {FUNCTIONS(AS_TEXT)};
-static const char *const deed_names[] = {DEEDS(AS_TEXT)};
+static const char *const action_names[] = {ACTIONS(AS_TEXT)};
 
 struct group groups[GROUPS];
 struct slot slots[SLOTS];
@@ -54,11 +54,11 @@ static int spare_descriptors;
 enum { CODES = DQLITE_NOMEM + 1 };
 static atomic_long codes[F_COUNT][CODES];
 static atomic_long calls[F_COUNT];
-static atomic_long deeds[D_COUNT];
+static atomic_long action_counts[D_COUNT];
 
-void did(enum deed deed, long count)
+void did(enum action action, long count)
 {
-    deeds[deed] += count;
+    action_counts[action] += count;
 }
 
 void complain(const char *format, ...)
@@ -89,7 +89,7 @@ static void print_table(void)
         printf("%-42s %8ld %8ld %8ld %8ld %8ld\n", function_names[i], calls[i], codes[i][DQLITE_OK],
                codes[i][DQLITE_ERROR], codes[i][DQLITE_MISUSE], codes[i][DQLITE_NOMEM]);
     for (i = 0; i < D_COUNT; i++)
-        printf("%-42s %8ld\n", deed_names[i], deeds[i]);
+        printf("%-42s %8ld\n", action_names[i], action_counts[i]);
 }
 
 /* ---- the watchdog ---- */
@@ -194,7 +194,7 @@ int chance(unsigned percent)
 
 /* ---- what the process has ---- */
 
-struct belongings {
+struct resources {
     int descriptors;
     int threads;
     int vfses;
@@ -214,7 +214,7 @@ static int count_entries(const char *directory)
     return count;
 }
 
-static void list_belongings(void)
+static void list_resources(void)
 {
     struct dirent *entry;
     char link[300], target[300];
@@ -230,9 +230,9 @@ static void list_belongings(void)
         closedir(entries);
 }
 
-static struct belongings count_belongings(void)
+static struct resources count_resources(void)
 {
-    struct belongings count;
+    struct resources count;
     sqlite3_vfs *vfs;
     int number;
     memset(&count, 0, sizeof count);
@@ -246,18 +246,18 @@ static struct belongings count_belongings(void)
     return count;
 }
 
-static void compare_belongings(const struct belongings *before)
+static void compare_resources(const struct resources *before)
 {
-    struct belongings after = count_belongings();
+    struct resources after = count_resources();
     int round, number;
     /* The kernel still lists a thread for a moment after it was joined. */
     for (round = 0; after.threads > before->threads && round < SETTLE_ROUNDS; round++) {
         sleep_ms(10);
-        after = count_belongings();
+        after = count_resources();
     }
     if (after.descriptors < before->descriptors || after.descriptors > before->descriptors + spare_descriptors) {
         complain("%d descriptors before, %d after", before->descriptors, after.descriptors);
-        list_belongings();
+        list_resources();
     }
     if (after.threads != before->threads)
         complain("%d threads before, %d after", before->threads, after.threads);
@@ -380,7 +380,7 @@ static long number_from(const char *name, long otherwise)
 
 int main(int argc, char **argv)
 {
-    struct belongings before;
+    struct resources before;
     pthread_t watchdog;
     atomic_int done = 0;
     int i, seconds;
@@ -401,17 +401,17 @@ int main(int argc, char **argv)
     sqlite3_vfs_find(NULL);
     pthread_create(&watchdog, NULL, do_nothing, NULL);
     pthread_join(watchdog, NULL);
-    before = count_belongings();
+    before = count_resources();
     pthread_create(&watchdog, NULL, watch, &done);
     run_threads(seconds);
     check_all_rows();
     done = 1;
     pthread_join(watchdog, NULL);
-    compare_belongings(&before);
+    compare_resources(&before);
     print_table();
     if (never_called() != NULL)
         complain("%s was never called", never_called());
     printf("torture: seed %llu, %ld starts, %d complaints\n", (unsigned long long)seed,
-           deeds[D_nodes_started] + deeds[D_servers_started], complaints);
+           action_counts[D_nodes_started] + action_counts[D_servers_started], complaints);
     return complaints > 0;
 }

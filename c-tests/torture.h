@@ -54,13 +54,13 @@ int leave_with(enum function function, int code);
 void leave(enum function function);
 
 /* What clients did; counted like the functions. */
-#define DEEDS(X)                                                                                                  \
+#define ACTIONS(X)                                                                                                  \
     X(rows_acknowledged) X(rows_refused) X(checks_of_rows) X(rows_found_again) X(servers_added)                  \
     X(answers_read) X(answers_cut_off) X(requests_cut_off) X(garbage_sent) X(random_requests)                    \
     X(transactions_left_open) X(nodes_started) X(servers_started) X(starts_with_another_on_the_directory)
-#define AS_DEED(name) D_##name,
-enum deed { DEEDS(AS_DEED) D_COUNT };
-void did(enum deed deed, long count);
+#define AS_ACTION(name) D_##name,
+enum action { ACTIONS(AS_ACTION) D_COUNT };
+void did(enum action action, long count);
 
 /* Says what is wrong, once for every occurrence; the program fails at its end. */
 void complain(const char *format, ...) __attribute__((format(printf, 1, 2)));

@@ -34,12 +34,12 @@
 //! from 2 install t5 7/t4 change@1 1@one/voter
 //! from 2 timeout-now t5 7/t4
 //! unreachable 2 / connection-lost 2 / contact 2
-//! founded / claimed                                    claimed: by another cluster
+//! campaign-early / claimed                             claimed: by another cluster
 //! read 9 / read-lease 9 / transfer 9 2                 token, and to whom
 //! change 9 add 2 two / change 9 assign 2 voter / change 9 remove 2
 //! snapshot-sent 2 ok / snapshot-installed 7 ok         or failed
 //! entries-read 2                                       for whom; indented lines follow: one entry each
-//! status / log / deadline / arrears                    prints the server
+//! status / log / deadline / follower-lag               prints the server
 //! ```
 
 // A broken script ends the test; that is what a panic is for here.
@@ -143,7 +143,7 @@ fn run_command(
             let deadline = server.raft.deadline().map_or("none".into(), |time| time.to_string());
             writeln!(trace, "deadline {deadline}").unwrap();
         }
-        "arrears" => writeln!(trace, "arrears: {:?}", server.raft.follower_lag()).unwrap(),
+        "follower-lag" => writeln!(trace, "follower-lag: {:?}", server.raft.follower_lag()).unwrap(),
         "status" => trace.push_str(&print_status(&server.raft)),
         "log" => {
             let first = server.raft.status().first_index.0;
@@ -218,7 +218,7 @@ fn parse_input(words: &[&str], details: &[&str]) -> Result<Input, String> {
     Ok(match words[0] {
         "start" => Input::Start(parse_start(&words[1..], details)?),
         "tick" => Input::Tick,
-        "founded" => Input::CampaignEarly,
+        "campaign-early" => Input::CampaignEarly,
         "claimed" => Input::ClaimedByOtherCluster,
         "propose" => Input::Propose {
             token: token()?,

@@ -66,7 +66,7 @@ static void expect_last_index(struct member *member, int64_t least, int64_t most
     start_member(member);
 }
 
-static void the_founder_gives_way(int64_t rows)
+static void replace_the_bootstrap_node(int64_t rows)
 {
     /* Barriers, checkpoints and changes of the configuration are entries of their own, this many at most. */
     static const int64_t others = 16;
@@ -90,13 +90,14 @@ static void the_founder_gives_way(int64_t rows)
     stop_members(members, 2);
 }
 
-static void a_server_that_joined_has_every_row_when_the_founder_is_removed(void)
+static void a_server_that_joined_has_every_row_when_the_bootstrap_node_is_removed(void)
 {
-    the_founder_gives_way(0);
-    the_founder_gives_way(40);
-    the_founder_gives_way(200);
+    replace_the_bootstrap_node(0);
+    replace_the_bootstrap_node(40);
+    replace_the_bootstrap_node(200);
 }
 
+/* The "founder" is the bootstrap node. */
 static void last_entries_are_told_of_a_founder_and_of_a_server_in_no_cluster(void)
 {
     struct member members[2];
@@ -104,7 +105,7 @@ static void last_entries_are_told_of_a_founder_and_of_a_server_in_no_cluster(voi
     start_members(members, 2, "entries", NULL);
     wait_until_leads(&members[0]);
     for (number = 0; number < 2; number++) {
-        /* The configuration that the founder began with; nothing. */
+        /* The configuration that the bootstrap node began with; nothing. */
         const uint64_t expected = number == 0;
         uint64_t index = 99, term = 99;
         stop_member(&members[number]);
@@ -161,7 +162,7 @@ static void a_row_of_20_megabytes_is_replaced_and_rolled_back(void)
 
 const struct scenario cluster_scenarios[] = {
     SCENARIO(rows_before_and_after_checkpoints_survive_a_restart),
-    SCENARIO(a_server_that_joined_has_every_row_when_the_founder_is_removed),
+    SCENARIO(a_server_that_joined_has_every_row_when_the_bootstrap_node_is_removed),
     SCENARIO(last_entries_are_told_of_a_founder_and_of_a_server_in_no_cluster),
     SCENARIO(a_row_of_20_megabytes_is_replaced_and_rolled_back),
     SCENARIOS_END,

@@ -1,6 +1,7 @@
 /*
  * Nodes of this process that can become one cluster: each has a directory of its own and an abstract Unix socket, and
- * reaches the others through a connect function. The first one founds the cluster, the others wait to be added.
+ * reaches the others through a connect function. The first one bootstraps the cluster,
+ * and the others wait to be added.
  */
 #ifndef MEMBERS_H
 #define MEMBERS_H

@@ -22,6 +22,7 @@ static void transfer(struct member *from, struct member *to)
     connect_to_leader(to, "test");
 }
 
+/* The "founder" is the bootstrap node. */
 static void a_founder_that_handed_leadership_over_can_be_removed(void)
 {
     struct member members[2];

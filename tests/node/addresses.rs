@@ -5,11 +5,11 @@ use crate::support::*;
 /// Starts a stopped server at another address. Returns a node that keeps the old address from everybody, and
 /// refuses connections to it.
 fn move_away(node: &mut TestNode) -> (RawNode, TestNode) {
-    let keeper = TestNode::new(99).at(node.address);
-    let bound = keeper.create();
+    let placeholder = TestNode::new(99).at(node.address);
+    let bound = placeholder.create();
     node.address = free_address();
     node.start();
-    (bound, keeper)
+    (bound, placeholder)
 }
 
 /// Returns the addresses that a server tells of the cluster.

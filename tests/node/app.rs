@@ -128,12 +128,12 @@ async fn hosts_may_have_names() {
     let all = servers(2);
     let reserved = [(); 2].map(|()| reserve_port());
     let [first, second] = reserved.each_ref().map(|(port, _)| format!("localhost:{port}"));
-    let founder = Node::builder(all[0].directory.path(), &first).start().await.unwrap();
+    let bootstrap_node = Node::builder(all[0].directory.path(), &first).start().await.unwrap();
     let joiner = Node::builder(all[1].directory.path(), &second).join([&first]).start().await.unwrap();
     database_of(&joiner, "app").execute("CREATE TABLE t (n INTEGER)", params![]).await.unwrap();
     // The leader has reached the other one at its name.
     wait_for_voters(&joiner, 2).await;
-    drop((founder, joiner));
+    drop((bootstrap_node, joiner));
 }
 
 /// Whether the kernel checks that the other hosts of all connections to this address are there.
@@ -162,14 +162,14 @@ async fn encrypted_nodes_form_a_cluster_that_refuses_everybody_else() {
     let encrypted = all[0].client().dialer(dialer).build();
     let count = encrypted.database("app").query_as::<i64>("SELECT count(*) FROM t", params![]).await.unwrap();
     assert_eq!(count, [0]);
-    let stranger = server();
-    let join = stranger.builder().join([all[0].address]).join_timeout(Duration::from_secs(3));
+    let outsider = server();
+    let join = outsider.builder().join([all[0].address]).join_timeout(Duration::from_secs(3));
     let error = join.start().await.err().unwrap();
     assert!(matches!(&error, NodeError::Join(text) if text.contains("certificate")), "{error}");
     second.stop().await.unwrap();
     first.stop().await.unwrap();
     all[0].builder().tls().start().await.unwrap();
-    let error = stranger.builder().tls().start().await.err().unwrap();
+    let error = outsider.builder().tls().start().await.err().unwrap();
     assert!(matches!(&error, NodeError::Directory(text) if text.contains("cluster.crt")), "{error}");
 }
 
@@ -220,7 +220,10 @@ async fn a_client_with_a_certificate_of_its_own_has_the_rights_of_its_name() {
     database_of(&node, "app").execute_batch("CREATE TABLE t (n); INSERT INTO t VALUES (1)").await.unwrap();
     let db = client.database("app");
     assert_eq!(db.query_as::<i64>("SELECT n FROM t", params![]).await.unwrap(), [1]);
-    let refused = |error: dqlite::Error| matches!(error, dqlite::Error::Sql(error) if [SQLITE_READONLY, SQLITE_AUTH].contains(&error.code));
+    let refused = |error: dqlite::Error| match error {
+        dqlite::Error::Sql(error) => matches!(error.code, SQLITE_READONLY | SQLITE_AUTH),
+        _ => false,
+    };
     assert!(refused(db.execute("DELETE FROM t", params![]).await.unwrap_err()));
     assert!(refused(db.query("DELETE FROM t RETURNING n", params![]).await.unwrap_err()));
     assert!(refused(client.remove(node.id()).await.unwrap_err()));
@@ -291,7 +294,7 @@ fn a_program_without_a_runtime_has_blocking_functions_for_the_same() {
 }
 
 #[tokio::test]
-async fn a_founder_tells_its_leadership_and_the_end() {
+async fn a_bootstrap_node_reports_its_leadership_and_its_stop() {
     let host = server();
     let node = host.builder().start().await.unwrap();
     let mut events = node.events();
@@ -305,16 +308,16 @@ async fn a_founder_tells_its_leadership_and_the_end() {
 
 #[tokio::test]
 async fn a_server_without_a_cluster_to_join_says_so_and_keeps_its_id() {
-    let founder = server();
+    let bootstrap_node = server();
     let joiner = server();
-    let join = || joiner.builder().join([founder.address]);
+    let join = || joiner.builder().join([bootstrap_node.address]);
     let error = join().join_timeout(Duration::from_secs(3)).start().await.err().unwrap();
     assert!(
-        matches!(&error, NodeError::Join(text) if text.contains(&founder.address.to_string())),
+        matches!(&error, NodeError::Join(text) if text.contains(&bootstrap_node.address.to_string())),
         "{error}"
     );
     let info = joiner.file("info.yaml");
-    let first = founder.builder().start().await.unwrap();
+    let first = bootstrap_node.builder().start().await.unwrap();
     // Neither does it need to be told again.
     let second = joiner.builder().start().await.unwrap();
     assert_eq!((joiner.file("info.yaml"), second.servers().len()), (info, 2));
@@ -323,7 +326,7 @@ async fn a_server_without_a_cluster_to_join_says_so_and_keeps_its_id() {
 }
 
 #[tokio::test]
-async fn a_server_that_has_founded_a_cluster_refuses_to_join_another() {
+async fn a_server_that_has_bootstrapped_a_cluster_refuses_to_join_another() {
     let host = server();
     host.builder().start().await.unwrap().stop().await.unwrap();
     let error = host.builder().join(["127.0.0.1:1"]).start().await.err().unwrap();

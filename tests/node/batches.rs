@@ -18,21 +18,21 @@ const BANK: &str = "CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance);
     INSERT INTO accounts VALUES (1, 10), (2, 0)";
 
 /// Node behind a proxy, and a client with one connection.
-struct Scene {
+struct Fixture {
     node: TestNode,
     relay: Relay,
     db: blocking::Database,
 }
 
-impl Scene {
-    fn new(is_old: bool, schema: &str) -> Scene {
+impl Fixture {
+    fn new(is_old: bool, schema: &str) -> Fixture {
         let node = lone_node();
         let relay = Relay::default();
         relay.state().hides_batches = is_old;
         let client = node.client().dialer(relay.dialer()).pool_size(1).build();
         let db = blocking::Database::new(client.database("test.db")).unwrap();
         db.execute_batch(schema).unwrap();
-        Scene { node, relay, db }
+        Fixture { node, relay, db }
     }
 
     fn balances(&self) -> Vec<i64> {
@@ -53,46 +53,46 @@ fn refusal(error: BatchError) -> (Option<usize>, i32) {
 #[test]
 fn each_statement_has_its_rows_changes_and_row_id() {
     for is_old in [false, true] {
-        let scene = Scene::new(is_old, BANK);
+        let fixture = Fixture::new(is_old, BANK);
         let mut batch = transfer(4);
         batch.statement("SELECT balance FROM accounts WHERE id >= :id", named_params! { ":id": 1 });
         batch.statement_changing(2, "INSERT INTO history VALUES (1), (2) RETURNING account", params![]);
         batch.statement("CREATE TABLE new (text)", params![]);
         batch.statement("INSERT INTO new (rowid, text) VALUES (77, ?) RETURNING text", params!["a\0b"]);
-        let results = scene.db.commit(&batch).unwrap().unwrap();
+        let results = fixture.db.commit(&batch).unwrap().unwrap();
         let changes: Vec<_> = results.iter().map(|result| result.rows_affected).collect();
         assert_eq!(changes, [1, 1, 0, 2, 0, 1]);
         let balances: Vec<i64> = results[2].rows.iter().map(|row| row.get("balance").unwrap()).collect();
         assert_eq!(balances, [6, 4]);
         assert_eq!([results[3].last_insert_id, results[5].last_insert_id], [2, 77]);
         assert_eq!(results[5].rows[0].get::<String>(0).unwrap(), "a\0b");
-        assert!(scene.db.commit(&Batch::new()).unwrap().unwrap().is_empty());
+        assert!(fixture.db.commit(&Batch::new()).unwrap().unwrap().is_empty());
     }
 }
 
 #[test]
 fn a_transaction_is_one_request_and_one_entry() {
-    let scene = Scene::new(false, BANK);
-    let mut observer = scene.node.open("observer");
+    let fixture = Fixture::new(false, BANK);
+    let mut observer = fixture.node.open("observer");
     let mut counts = || {
         let commits = "SELECT sum(calls) FROM dqlite_totals WHERE database = 'test.db' AND sql = 'COMMIT'";
         (observer.integer(commits), observer.integer("SELECT applied_index FROM dqlite_status"))
     };
     let before = counts();
     let is_single = |request: &Request| executes(request) && !matches!(request, Request::Batch(_));
-    scene.relay.trap(is_single, Cut::BeforeRequest, || {});
-    scene.db.commit(&transfer(1)).unwrap();
-    scene.db.execute_batch("INSERT INTO history VALUES (1); UPDATE accounts SET balance = '?'").unwrap();
-    assert!(!scene.relay.disarm(), "a statement was sent alone");
+    fixture.relay.trap(is_single, Cut::BeforeRequest, || {});
+    fixture.db.commit(&transfer(1)).unwrap();
+    fixture.db.execute_batch("INSERT INTO history VALUES (1); UPDATE accounts SET balance = '?'").unwrap();
+    assert!(!fixture.relay.disarm(), "a statement was sent alone");
     assert_eq!(counts(), (before.0 + 2, before.1 + 2));
-    scene.db.execute_batch("DELETE FROM history; UPDATE accounts SET balance = :unbound").unwrap();
+    fixture.db.execute_batch("DELETE FROM history; UPDATE accounts SET balance = :unbound").unwrap();
 }
 
 #[test]
 fn a_failure_names_its_statement_and_leaves_neither_changes_nor_a_lock() {
     for is_old in [false, true] {
-        let scene = Scene::new(is_old, BANK);
-        let error = scene.db.commit(&transfer(11)).unwrap_err();
+        let fixture = Fixture::new(is_old, BANK);
+        let error = fixture.db.commit(&transfer(11)).unwrap_err();
         let text = "statement 1 of the batch: unexpected number of changed rows: 0 instead of 1 (code 19)";
         assert_eq!(error.to_string(), text);
         assert_eq!(Error::from(error).to_string(), text);
@@ -109,84 +109,84 @@ fn a_failure_names_its_statement_and_leaves_neither_changes_nor_a_lock() {
         ] {
             let mut batch = transfer(1);
             batch.statement(sql, params![]).statement(CREDIT, params![1, 1]);
-            assert_eq!(refusal(scene.db.commit(&batch).unwrap_err()), expected, "{sql}, {is_old}");
-            assert_eq!(scene.balances(), [10, 0], "{sql}");
-            scene.node.open("test.db").exec("BEGIN IMMEDIATE; COMMIT").unwrap();
+            assert_eq!(refusal(fixture.db.commit(&batch).unwrap_err()), expected, "{sql}, {is_old}");
+            assert_eq!(fixture.balances(), [10, 0], "{sql}");
+            fixture.node.open("test.db").exec("BEGIN IMMEDIATE; COMMIT").unwrap();
         }
-        let too_few = scene.db.commit(transfer(1).statement(CREDIT, params![1])).unwrap_err();
-        assert_eq!((too_few.statement, scene.balances()), (Some(2), vec![10, 0]));
+        let too_few = fixture.db.commit(transfer(1).statement(CREDIT, params![1])).unwrap_err();
+        assert_eq!((too_few.statement, fixture.balances()), (Some(2), vec![10, 0]));
     }
 }
 
 #[test]
 fn what_would_break_the_transaction_or_stay_on_the_connection_is_not_sent() {
-    let scene = Scene::new(false, BANK);
+    let fixture = Fixture::new(false, BANK);
     let temporary = "CREATE TEMP TABLE t (a)";
     for sql in
         ["COMMIT", "SAVEPOINT s", "VACUUM", "PRAGMA foreign_keys=0", temporary, "SELECT 1; SELECT 2", ""]
     {
-        let error = scene.db.commit(transfer(1).statement(sql, params![])).unwrap_err();
+        let error = fixture.db.commit(transfer(1).statement(sql, params![])).unwrap_err();
         assert!(
             matches!(error, BatchError { statement: Some(2), error: Error::Misuse(_), .. }),
             "{sql}: {error}"
         );
     }
     assert_error(
-        scene.db.commit(Batch::new().statement_changing(1, "SELECT 1", params![])),
+        fixture.db.commit(Batch::new().statement_changing(1, "SELECT 1", params![])),
         "only an INSERT",
     );
-    assert_eq!(scene.balances(), [10, 0]);
+    assert_eq!(fixture.balances(), [10, 0]);
 }
 
 #[test]
 fn results_that_are_too_large_roll_the_transaction_back() {
-    let scene = Scene::new(false, BANK);
+    let fixture = Fixture::new(false, BANK);
     let rows = "SELECT zeroblob(3000000) FROM accounts, accounts AS b";
-    let results = scene.db.commit(transfer(1).statement(rows, params![])).unwrap().unwrap();
+    let results = fixture.db.commit(transfer(1).statement(rows, params![])).unwrap().unwrap();
     assert_eq!(results[2].rows.len(), 4);
     let error =
-        scene.db.commit(transfer(1).statement(rows, params![]).statement(rows, params![])).unwrap_err();
-    assert_eq!((refusal(error), scene.balances()), ((Some(3), SQLITE_TOOBIG), vec![9, 1]));
+        fixture.db.commit(transfer(1).statement(rows, params![]).statement(rows, params![])).unwrap_err();
+    assert_eq!((refusal(error), fixture.balances()), ((Some(3), SQLITE_TOOBIG), vec![9, 1]));
 }
 
 #[test]
 fn a_kept_statement_follows_changes_of_the_schema() {
-    let scene = Scene::new(false, "CREATE TABLE t (a); INSERT INTO t VALUES (1)");
+    let fixture = Fixture::new(false, "CREATE TABLE t (a); INSERT INTO t VALUES (1)");
     let columns = |batch: &mut Batch| {
-        let results = scene.db.commit(batch.statement("SELECT * FROM t", params![])).unwrap().unwrap();
+        let results = fixture.db.commit(batch.statement("SELECT * FROM t", params![])).unwrap().unwrap();
         results.last().unwrap().rows[0].len()
     };
     assert_eq!(columns(&mut Batch::new()), 1);
     assert_eq!(columns(Batch::new().statement("ALTER TABLE t ADD b", params![])), 2);
     let mut undone = Batch::new();
     undone.statement("ALTER TABLE t ADD c", params![]).statement("SELECT * FROM t", params![]);
-    scene.db.commit(undone.statement("SELEC", params![])).unwrap_err();
+    fixture.db.commit(undone.statement("SELEC", params![])).unwrap_err();
     assert_eq!(columns(&mut Batch::new()), 2);
-    scene.node.open("test.db").exec("ALTER TABLE t ADD d").unwrap();
+    fixture.node.open("test.db").exec("ALTER TABLE t ADD d").unwrap();
     assert_eq!(columns(&mut Batch::new()), 3);
 }
 
 #[test]
 fn a_lost_answer_is_a_commit_without_results_and_a_lost_request_is_sent_again() {
-    let scene = Scene::new(false, BANK);
+    let fixture = Fixture::new(false, BANK);
     for (number, (cut, has_results)) in
         (1..).zip([(Cut::BeforeAnswer, false), (Cut::InAnswer, false), (Cut::Delay, true)])
     {
-        scene.relay.trap(executes, cut, || {});
-        assert_eq!(scene.db.commit(&transfer(1)).unwrap().is_some(), has_results, "{cut:?}");
-        assert!(scene.relay.disarm());
-        scene.relay.deliver_late();
-        assert_eq!(scene.balances(), [10 - number, number]);
+        fixture.relay.trap(executes, cut, || {});
+        assert_eq!(fixture.db.commit(&transfer(1)).unwrap().is_some(), has_results, "{cut:?}");
+        assert!(fixture.relay.disarm());
+        fixture.relay.deliver_late();
+        assert_eq!(fixture.balances(), [10 - number, number]);
     }
-    scene.relay.trap(executes, Cut::BeforeAnswer, || {});
-    let read = scene.db.commit(Batch::new().statement("SELECT 1 FROM accounts", params![])).unwrap();
+    fixture.relay.trap(executes, Cut::BeforeAnswer, || {});
+    let read = fixture.db.commit(Batch::new().statement("SELECT 1 FROM accounts", params![])).unwrap();
     assert_eq!(read.expect("a read is retried")[0].rows.len(), 2);
 }
 
 #[test]
 fn a_follower_takes_a_batch_that_only_reads() {
-    let scene = Scene::new(false, BANK);
-    let reader = scene.db.with_read_mode(ReadMode::Linearizable);
+    let fixture = Fixture::new(false, BANK);
+    let reader = fixture.db.with_read_mode(ReadMode::Linearizable);
     let read = reader.commit(Batch::new().statement("SELECT * FROM accounts", params![])).unwrap();
     assert_eq!(read.unwrap()[0].rows.len(), 2);
     assert_eq!(refusal(reader.commit(&transfer(1)).unwrap_err()).1, SQLITE_READONLY);
@@ -194,13 +194,13 @@ fn a_follower_takes_a_batch_that_only_reads() {
 
 #[test]
 fn a_demand_that_could_not_be_rolled_back_is_refused_before_its_statement() {
-    let scene = Scene::new(false, BANK);
+    let fixture = Fixture::new(false, BANK);
     let sql = "DELETE FROM accounts".into();
     let statement = BatchStatement { sql, params: WireParams::none(), expected_changes: Some(1) };
-    let mut client = scene.node.open("test.db");
+    let mut client = fixture.node.open("test.db");
     assert!(matches!(client.call(Request::Batch(WireBatch::of(&[statement]))), Ok(Response::FailedAt(0))));
     assert!(client.receive().unwrap_err().message.starts_with("only a statement in a transaction"));
-    assert_eq!(scene.balances(), [10, 0]);
+    assert_eq!(fixture.balances(), [10, 0]);
 }
 
 /// Rows and changes of each statement, or the position and the code of the failure.
@@ -253,7 +253,7 @@ fn random_batches_have_the_results_of_plain_sqlite() {
             .flat_map(|sql| sql.splitn(if sql.starts_with("DROP") { 2 } else { 1 }, "; "))
             .collect();
         let (schema, mut rest) = statements.split_at(11);
-        let scene = Scene::new(seed == 4, &schema.join(";"));
+        let fixture = Fixture::new(seed == 4, &schema.join(";"));
         let mut plain = rusqlite::Connection::open_in_memory().unwrap();
         plain.execute_batch(&schema.join(";")).unwrap();
         let mut random = Random::new(seed);
@@ -263,7 +263,7 @@ fn random_batches_have_the_results_of_plain_sqlite() {
                 break;
             }
             let expected = play_on_sqlite(&mut plain, batch);
-            assert_eq!(play_on_node(&scene.db, batch), expected, "seed {seed}: {batch:#?}");
+            assert_eq!(play_on_node(&fixture.db, batch), expected, "seed {seed}: {batch:#?}");
             failures += usize::from(expected.is_err());
         }
         assert!((1..40).contains(&failures), "seed {seed}: {failures} batches have failed");

@@ -1,4 +1,4 @@
-//! Transactions of SQL clients that keep other writers out, and their end on the order of an operator.
+//! Transactions of SQL clients that keep other writers out, and their end at the request of an operator.
 
 use crate::support::*;
 use dqlite::internals::wire::failure::{self, ENDED_BY_OPERATOR, NO_SUCH_BLOCKER};

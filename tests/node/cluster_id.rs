@@ -11,7 +11,7 @@ fn lineage(node: &TestNode) -> Option<Lineage> {
     }
 }
 
-/// Founds a cluster of the three stopped servers, whose table has one row.
+/// Bootstraps a cluster of the three stopped servers, whose table has one row.
 fn found(mut cluster: Cluster, row: &str) -> Cluster {
     cluster.iter_mut().for_each(TestNode::start);
     cluster[0].open("app").exec(&format!("CREATE TABLE t (v); INSERT INTO t VALUES ('{row}')")).unwrap();

@@ -1,4 +1,4 @@
-//! Metrics and state of a node over HTTP, and what strangers can do there.
+//! Metrics and state of a node over HTTP, and what hostile clients can do there.
 
 use crate::support::*;
 use dqlite::internals::raft::message::{AppendEntries, Message};
@@ -133,7 +133,7 @@ fn the_documents_name_all_metrics_and_board_and_alerts_only_those_that_exist() {
 #[test]
 fn a_node_is_healthy_while_it_works_and_ready_once_it_knows_a_leader() {
     let (_leader, leading) = start(1);
-    let (_stranger, alone) = start(2);
+    let (_not_added, alone) = start(2);
     for address in [leading, alone] {
         assert_eq!(ask(address, "GET /healthz"), (200, "ok\n".into()));
     }
@@ -172,7 +172,7 @@ fn a_node_is_not_ready_while_it_lacks_many_entries() {
 }
 
 #[test]
-fn strangers_at_the_address_for_metrics_delay_only_each_other_and_not_for_long() {
+fn hostile_clients_at_the_address_for_metrics_delay_only_each_other_and_not_for_long() {
     let (node, address) = start(1);
     let mut endless = connect(address);
     let _ = endless.write_all(&[b'x'; 100_000]);

@@ -14,7 +14,8 @@ use dqlite::internals::wire::frame::HEADER_SIZE;
 use dqlite::internals::wire::options::ProtocolOptions;
 use dqlite::internals::wire::pages::{Operation, PageRequest};
 
-/// Fate of a request. Each one leaves the client without an answer, and all but `Silence` disconnect it.
+/// Point at which the proxy interrupts a request. Each cut leaves the client without an answer, and all but
+/// `Silence` disconnect it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cut {
     BeforeRequest,
@@ -66,7 +67,7 @@ pub enum Old {
 pub struct State {
     /// Requests of page clients so far. COMMIT is without its images.
     pub seen: Vec<Operation>,
-    /// Fates of the next COMMITs.
+    /// Cuts of the next COMMITs.
     pub cuts: VecDeque<Cut>,
     /// Id of the last commit that the proxy has read.
     pub last_id: Option<u64>,
@@ -85,7 +86,7 @@ pub struct State {
     /// Whether the next request of a page client is dropped, and its connection stays open.
     pub swallows: bool,
     /// Time by which the next request of a page client is late. It is lost if the client closes meanwhile.
-    pub lateness: Option<Duration>,
+    pub request_delay: Option<Duration>,
     /// Whether the answers on a connection end with the first lease, so that it is never recalled.
     pub keeps_leases: bool,
     /// Whether a client has got such a lease.
@@ -233,8 +234,8 @@ fn answer(
 }
 
 /// Waits, and fails if the client has closed its connection meanwhile.
-fn hold_back(client: &TcpStream, lateness: Duration) -> io::Result<()> {
-    std::thread::sleep(lateness);
+fn hold_back(client: &TcpStream, request_delay: Duration) -> io::Result<()> {
+    std::thread::sleep(request_delay);
     client.set_read_timeout(Some(Duration::from_millis(1)))?;
     if matches!(client.peek(&mut [0]), Ok(0)) {
         return Err(io::ErrorKind::ConnectionAborted.into());
@@ -287,14 +288,14 @@ fn forward(mut client: &TcpStream, mut node: &TcpStream, relay: &Relay) -> io::R
             request[16] &= !ProtocolOptions { runs_batches: true, ..ProtocolOptions::default() }.bits() as u8;
         }
         let mut is_delayed = false;
-        let mut lateness = None;
+        let mut request_delay = None;
         if let Ok(Request::Pages(PageRequest { mut operation, .. })) = decoded {
             is_delayed = state.delays_locks
                 && matches!(
                     operation,
                     Operation::Lock { .. } | Operation::Version { .. } | Operation::Read { .. }
                 );
-            lateness = state.lateness.take();
+            request_delay = state.request_delay.take();
             let mut cut = None;
             let commit = match &mut operation {
                 Operation::Commit(commit) => Some(commit),
@@ -327,8 +328,8 @@ fn forward(mut client: &TcpStream, mut node: &TcpStream, relay: &Relay) -> io::R
             }
         }
         drop(state);
-        if let Some(lateness) = lateness {
-            hold_back(client, lateness)?;
+        if let Some(request_delay) = request_delay {
+            hold_back(client, request_delay)?;
         }
         if is_delayed && has_request_soon(client)? {
             relay.state().has_overtaken_lock = true;

@@ -62,7 +62,7 @@ fn members_whose_logs_are_prefixes_rejoin_without_an_alarm_after_two_recoveries(
     recover_alone(&mut cluster[1]);
     cluster[1].stop();
     recover_alone(&mut cluster[1]);
-    // The founder must not take the recovered cluster for a split brain.
+    // The bootstrap node must not take the recovered cluster for a split brain.
     cluster[0].start();
     add(&cluster[1], &cluster[0], VOTER);
     cluster.transfer(1, 0);

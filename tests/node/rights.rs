@@ -24,24 +24,24 @@ const OWN: &str = "shop";
 const OTHER: &str = "secret";
 
 /// Node with TLS and the database [`OTHER`], and ports that add the encryption to plain connections.
-struct Scene {
+struct Fixture {
     node: TestNode,
     files: TempDir,
     runtime: Runtime,
 }
 
-impl Scene {
+impl Fixture {
     /// Starts the node with this content in its file of rights.
-    fn new(rights: &str) -> Scene {
+    fn new(rights: &str) -> Fixture {
         let files = TempDir::new().unwrap();
         let certificate = files.path().join("cluster.crt");
         std::fs::copy(tls_file("cluster.crt"), &certificate).unwrap();
         std::fs::write(files.path().join("cluster.rights"), rights).unwrap();
         let node = lone_node_with(|raw| raw.set_tls(&certificate, &tls_file("cluster.key")));
-        let scene = Scene { node, files, runtime: Runtime::new().unwrap() };
-        wait_until("a leader", || scene.admin().open(OTHER).is_ok());
-        opened(scene.admin(), OTHER).exec("CREATE TABLE t AS SELECT 42 AS a").unwrap();
-        scene
+        let fixture = Fixture { node, files, runtime: Runtime::new().unwrap() };
+        wait_until("a leader", || fixture.admin().open(OTHER).is_ok());
+        opened(fixture.admin(), OTHER).exec("CREATE TABLE t AS SELECT 42 AS a").unwrap();
+        fixture
     }
 
     fn set_rights(&self, rights: &str) {
@@ -191,10 +191,10 @@ fn requests_about_others(ticket: OutcomeRequest) -> Vec<(Request, Answer)> {
 
 #[test]
 fn every_request_about_another_database_or_the_cluster_is_refused() {
-    let scene = Scene::new("client=write-pages:shop,shop-*");
-    let mut writer = opened(scene.admin(), OTHER);
+    let fixture = Fixture::new("client=write-pages:shop,shop-*");
+    let mut writer = opened(fixture.admin(), OTHER);
     let ticket = commit_with_ticket(&mut writer, "UPDATE t SET a = 43");
-    let mut client = scene.client();
+    let mut client = fixture.client();
     for (request, expected) in requests_about_others(ticket) {
         let shown = format!("{request:?}");
         client.send(request).unwrap();
@@ -216,29 +216,29 @@ fn every_request_about_another_database_or_the_cluster_is_refused() {
 
 #[test]
 fn an_outcome_is_told_only_for_a_database_of_the_client() {
-    let scene = Scene::new("client=read-write:shop");
-    let own = commit_with_ticket(&mut opened(scene.client(), OWN), "CREATE TABLE t (a)");
-    let other = commit_with_ticket(&mut opened(scene.admin(), OTHER), "DELETE FROM t");
+    let fixture = Fixture::new("client=read-write:shop");
+    let own = commit_with_ticket(&mut opened(fixture.client(), OWN), "CREATE TABLE t (a)");
+    let other = commit_with_ticket(&mut opened(fixture.admin(), OTHER), "DELETE FROM t");
     let outcome = |mut client: RawClient, ticket| client.call(Request::Outcome(ticket));
     let is_committed = |answer| matches!(answer, Ok(Response::Outcome(OutcomeResponse::Committed(_))));
-    assert!(is_committed(outcome(scene.client(), own)));
+    assert!(is_committed(outcome(fixture.client(), own)));
     // This also ends the session of the ticket, so that only the list of ids knows its database.
-    assert!(is_committed(outcome(scene.admin(), other)));
-    assert_eq!(outcome(scene.client(), other).unwrap_err().code, NOT_PERMITTED.code);
+    assert!(is_committed(outcome(fixture.admin(), other)));
+    assert_eq!(outcome(fixture.client(), other).unwrap_err().code, NOT_PERMITTED.code);
 }
 
 #[test]
 fn neither_sql_nor_the_tables_about_the_node_show_another_database() {
-    let scene = Scene::new("client=write-pages:*shop");
-    let mut busy = opened(scene.admin(), OTHER);
+    let fixture = Fixture::new("client=write-pages:*shop");
+    let mut busy = opened(fixture.admin(), OTHER);
     busy.send(query_sql(ENDLESS)).unwrap();
-    wait_until("the statement", || !scene.admin().table("dqlite_statements").is_empty());
-    let mut client = opened(scene.client(), OWN);
+    wait_until("the statement", || !fixture.admin().table("dqlite_statements").is_empty());
+    let mut client = opened(fixture.client(), OWN);
     client.exec("CREATE TABLE t (a)").unwrap();
     for sql in ["ATTACH 'secret' AS o", "ATTACH 'sec' || 'ret' AS o", "VACUUM INTO 'secret'"] {
         assert_eq!(client.exec(sql).unwrap_err().code, NOT_PERMITTED.code, "{sql}");
     }
-    let mut by_uri = opened(scene.client(), "file:secret?x=shop");
+    let mut by_uri = opened(fixture.client(), "file:secret?x=shop");
     assert_eq!(by_uri.integer("SELECT count(*) FROM sqlite_schema"), 0);
     let mut refused = Vec::new();
     for (number, table) in (0..).zip(STATUS_TABLES) {
@@ -258,45 +258,45 @@ fn neither_sql_nor_the_tables_about_the_node_show_another_database() {
 
 #[test]
 fn each_database_has_its_own_right() {
-    let scene = Scene::new("client=write-pages:shop read-only:secret\nclient=read-write:blog");
+    let fixture = Fixture::new("client=write-pages:shop read-only:secret\nclient=read-write:blog");
     let may_write_pages = |name| {
-        let mut client = scene.client();
+        let mut client = fixture.client();
         let version = client.call(page_request(name, Operation::Watch { held: Version::NONE })).unwrap();
         let locked =
-            scene.client().call(page_request(name, Operation::Lock { held: Version::NONE, wait_us: 1 }));
+            fixture.client().call(page_request(name, Operation::Lock { held: Version::NONE, wait_us: 1 }));
         assert!(matches!(version, Response::Version(current) if current.may_write == locked.is_ok()));
         // Clients of 0.1.0 compare this text.
         locked.inspect_err(|refusal| assert_eq!(refusal.message, NOT_PERMITTED.text)).is_ok()
     };
     assert_eq!([OWN, "blog", OTHER].map(may_write_pages), [true, false, false]);
-    opened(scene.client(), "blog").exec("CREATE TABLE t (a)").unwrap();
-    let mut reader = opened(scene.client(), OTHER);
+    opened(fixture.client(), "blog").exec("CREATE TABLE t (a)").unwrap();
+    let mut reader = opened(fixture.client(), OTHER);
     assert_eq!(reader.integer("SELECT a FROM t"), 42);
     assert!(reader.exec("DELETE FROM t").unwrap_err().message.ends_with("needs the right read-write"));
-    let refusal = opened(scene.client(), OWN).exec("PRAGMA writable_schema = ON").unwrap_err();
+    let refusal = opened(fixture.client(), OWN).exec("PRAGMA writable_schema = ON").unwrap_err();
     assert!(refusal.message.contains("the right admin"), "{refusal:?}");
 }
 
 #[test]
 fn a_change_of_rights_ends_the_transactions_and_statements_of_that_client_only() {
-    let scene = Scene::new("client=read-write");
-    let mut admin = opened(scene.admin(), OTHER);
-    let mut writer = opened(scene.client(), OTHER);
+    let fixture = Fixture::new("client=read-write");
+    let mut admin = opened(fixture.admin(), OTHER);
+    let mut writer = opened(fixture.client(), OTHER);
     writer.exec("BEGIN; DELETE FROM t").unwrap();
-    let mut busy = opened(scene.client(), OTHER);
+    let mut busy = opened(fixture.client(), OTHER);
     busy.send(query_sql(ENDLESS)).unwrap();
     admin.wait_for("SELECT count(*) FROM dqlite_statements WHERE sql LIKE 'WITH%'", 1);
 
-    scene.set_rights("client=read-only:shop");
-    assert_eq!(scene.client().open(OTHER).unwrap_err().code, NOT_PERMITTED.code);
+    fixture.set_rights("client=read-only:shop");
+    assert_eq!(fixture.client().open(OTHER).unwrap_err().code, NOT_PERMITTED.code);
     admin.wait_for("SELECT count(*) FROM dqlite_connections WHERE database = 'secret'", 1);
     assert_eq!(writer.exec("COMMIT"), Err(disconnected()));
     admin.exec("UPDATE t SET a = a + 1").unwrap();
     assert_eq!(admin.integer("SELECT a FROM t"), 43);
 
-    scene.set_rights("client=admin\nmistake");
+    fixture.set_rights("client=admin\nmistake");
     admin.wait_for("SELECT count(*) FROM dqlite_events WHERE text LIKE '%cluster.rights: line 2%'", 1);
-    assert_eq!(scene.client().open(OTHER).unwrap_err().code, NOT_PERMITTED.code);
-    scene.set_rights("");
-    assert_eq!(scene.client().leader(), Err(disconnected()));
+    assert_eq!(fixture.client().open(OTHER).unwrap_err().code, NOT_PERMITTED.code);
+    fixture.set_rights("");
+    assert_eq!(fixture.client().leader(), Err(disconnected()));
 }

@@ -156,7 +156,7 @@ fn a_leader_without_a_successor_for_its_role_gives_up_leadership_and_says_what_i
 }
 
 #[test]
-fn who_is_alone_or_not_running_or_in_no_cluster_is_told_so() {
+fn a_handover_says_why_it_fails_on_a_node_that_is_alone_or_not_running_or_in_no_cluster() {
     let mut alone = TestNode::new(1);
     assert_eq!(alone.create().handover().unwrap_err().kind, ErrorKind::Misuse);
     alone.start();
@@ -165,8 +165,8 @@ fn who_is_alone_or_not_running_or_in_no_cluster_is_told_so() {
     alone.raw().stop().unwrap();
     assert_eq!(alone.raw().handover().unwrap_err().kind, ErrorKind::Misuse);
 
-    let stranger = TestNode::new(7).started();
-    refused(stranger.raw().handover(), "not in the configuration of its cluster");
+    let not_added = TestNode::new(7).started();
+    refused(not_added.raw().handover(), "not in the configuration of its cluster");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! `dqlite_server`: servers that found, join, leave and find their cluster again by themselves.
+//! `dqlite_server`: servers that bootstrap, join, leave and find their cluster again by themselves.
 
 use crate::support::*;
 use dqlite::internals::config::{HEARTBEAT_TIMEOUT_MS, PEER_RECONNECT_MAX_MS};
@@ -33,15 +33,15 @@ impl TestServer {
         TestServer { server, home }
     }
 
-    /// Runs, as a cluster of its own.
-    fn founder() -> TestServer {
-        let founder = TestServer::new();
-        founder.server.set_auto_bootstrap(true);
-        founder.server.start().unwrap();
-        founder
+    /// Starts a server that bootstraps a cluster of its own.
+    fn bootstrap_node() -> TestServer {
+        let first = TestServer::new();
+        first.server.set_auto_bootstrap(true);
+        first.server.start().unwrap();
+        first
     }
 
-    /// Runs, in the cluster of the others.
+    /// Starts a server that joins the cluster of the others.
     fn joiner(others: &[&TestServer]) -> TestServer {
         let joiner = TestServer::new();
         joiner.server.add_auto_join(others.iter().map(|other| other.address.to_string()).collect());
@@ -61,63 +61,63 @@ impl TestServer {
 
 /// Three servers, of which the first is the only voter.
 fn three() -> [TestServer; 3] {
-    let founder = TestServer::founder();
-    let second = TestServer::joiner(&[&founder]);
-    let third = TestServer::joiner(&[&founder, &second]);
-    [founder, second, third]
+    let first = TestServer::bootstrap_node();
+    let second = TestServer::joiner(&[&first]);
+    let third = TestServer::joiner(&[&first, &second]);
+    [first, second, third]
 }
 
 #[test]
-fn a_founder_is_the_only_voter_and_writes_down_who_it_is() {
-    let founder = TestServer::founder();
-    assert_eq!(founder.server.id(), BOOTSTRAP_ID);
-    assert_eq!(founder.file("server-info"), format!("v1\n{}\n{BOOTSTRAP_ID}\n", founder.address));
-    assert_eq!(founder.node_store(), format!("v1\n{}", founder.entry("voter")));
-    founder.open("test.db").exec("CREATE TABLE t (n INTEGER)").unwrap();
+fn a_bootstrap_node_is_the_only_voter_and_writes_down_who_it_is() {
+    let first = TestServer::bootstrap_node();
+    assert_eq!(first.server.id(), BOOTSTRAP_ID);
+    assert_eq!(first.file("server-info"), format!("v1\n{}\n{BOOTSTRAP_ID}\n", first.address));
+    assert_eq!(first.node_store(), format!("v1\n{}", first.entry("voter")));
+    first.open("test.db").exec("CREATE TABLE t (n INTEGER)").unwrap();
 }
 
 #[test]
-fn joiners_are_spares_and_all_hear_of_all() {
-    let [founder, second, third] = three();
-    let all = format!("v1\n{}{}{}", founder.entry("voter"), second.entry("spare"), third.entry("spare"));
+fn servers_join_as_spares_and_each_node_store_lists_all_servers() {
+    let [first, second, third] = three();
+    let all = format!("v1\n{}{}{}", first.entry("voter"), second.entry("spare"), third.entry("spare"));
     assert_eq!(third.node_store(), all);
-    wait_until("refreshed", || [&founder, &second].iter().all(|server| server.node_store() == all));
+    wait_until("refreshed", || [&first, &second].iter().all(|server| server.node_store() == all));
     // What became of the file does not matter.
-    fs::remove_file(founder.path("node-store")).unwrap();
+    fs::remove_file(first.path("node-store")).unwrap();
     fs::write(second.path("node-store"), "damaged").unwrap();
 
-    wait_until("written again", || founder.node_store() == all && second.node_store() == all);
+    wait_until("written again", || first.node_store() == all && second.node_store() == all);
 }
 
 #[test]
 fn a_follower_comes_back_with_its_id_and_goes_on_refreshing() {
-    let [founder, second, third] = three();
+    let [first, second, third] = three();
     let id = second.server.id();
     second.server.stop().unwrap();
     second.server.start().unwrap();
     assert_eq!(second.server.id(), id);
     // A spare cannot tell who leads; the next one is asked.
-    let fourth = TestServer::joiner(&[&third, &founder]);
-    let seen = format!("v1\n{}{}", founder.entry("voter"), second.entry("spare"));
+    let fourth = TestServer::joiner(&[&third, &first]);
+    let seen = format!("v1\n{}{}", first.entry("voter"), second.entry("spare"));
     wait_until("refreshed after a restart", || second.node_store().contains(&fourth.entry("spare")));
     assert!(second.node_store().starts_with(&seen));
 }
 
 #[test]
 fn a_leader_comes_back_and_serves_what_it_had() {
-    let [founder, second, third] = three();
-    founder.open("test.db").exec("CREATE TABLE t (n INTEGER); INSERT INTO t VALUES (7)").unwrap();
-    founder.server.stop().unwrap();
-    founder.server.start().unwrap();
-    assert_eq!(founder.open("test.db").integer("SELECT n FROM t"), 7);
-    for server in [third, second, founder] {
+    let [first, second, third] = three();
+    first.open("test.db").exec("CREATE TABLE t (n INTEGER); INSERT INTO t VALUES (7)").unwrap();
+    first.server.stop().unwrap();
+    first.server.start().unwrap();
+    assert_eq!(first.open("test.db").integer("SELECT n FROM t"), 7);
+    for server in [third, second, first] {
         server.server.stop().unwrap();
     }
 }
 
 #[test]
 fn another_object_on_the_same_directory_is_the_same_server() {
-    let [founder, second, _third] = three();
+    let [first, second, _third] = three();
     let id = second.server.id();
     let elsewhere = free_address();
     second.server.stop().unwrap();
@@ -127,10 +127,10 @@ fn another_object_on_the_same_directory_is_the_same_server() {
     again.start().unwrap();
     assert_eq!(again.id(), id);
     assert!(RawClient::connect(elsewhere).is_err());
-    assert_eq!(founder.connect().servers().unwrap().len(), 3);
-    // And the founder, asked to found again.
-    founder.server.stop().unwrap();
-    let again = founder.c_server();
+    assert_eq!(first.connect().servers().unwrap().len(), 3);
+    // The same holds for the bootstrap node, although it is asked to bootstrap again.
+    first.server.stop().unwrap();
+    let again = first.c_server();
     again.set_auto_bootstrap(true);
     again.start().unwrap();
     assert_eq!(again.id(), BOOTSTRAP_ID);
@@ -138,9 +138,9 @@ fn another_object_on_the_same_directory_is_the_same_server() {
 
 #[test]
 fn servers_that_lost_their_list_find_each_other_by_what_they_were_told() {
-    let founder = TestServer::founder();
-    let second = TestServer::joiner(&[&founder]);
-    for server in [&founder, &second] {
+    let first = TestServer::bootstrap_node();
+    let second = TestServer::joiner(&[&first]);
+    for server in [&first, &second] {
         server.server.stop().unwrap();
         fs::remove_file(server.path("node-store")).unwrap();
         server.server.start().unwrap();
@@ -189,7 +189,7 @@ fn three_servers_with_role_management_become_three_voters() {
 
 #[test]
 fn a_directory_with_the_data_of_another_node_is_refused() {
-    let founder = TestServer::founder();
+    let first = TestServer::bootstrap_node();
     let mut server = TestServer::new();
     let address = std::mem::replace(&mut server.home.address, free_address());
     server.home.start();
@@ -199,7 +199,7 @@ fn a_directory_with_the_data_of_another_node_is_refused() {
     let text = refused(&server);
     assert!(text.contains("no server-info") && text.contains(&format!("1 at \"{}\"", former)), "{text}");
     server.server.set_auto_bootstrap(false);
-    server.server.add_auto_join(vec![founder.address.to_string()]);
+    server.server.add_auto_join(vec![first.address.to_string()]);
     refused(&server);
     assert!(!server.has("server-info"));
     // The node is as it was.
@@ -277,13 +277,13 @@ fn without_anybody_to_join_the_start_fails_and_the_next_one_keeps_the_id() {
 
 #[test]
 fn a_cluster_that_refuses_ends_the_start_at_once() {
-    let founder = TestServer::founder();
-    let second = TestServer::joiner(&[&founder]);
+    let first = TestServer::bootstrap_node();
+    let second = TestServer::joiner(&[&first]);
     second.server.stop().unwrap();
     // A server that lost its directory takes the same address with a new id.
     let empty = TestNode::new(1).at(second.address);
     let server = empty.c_server();
-    server.add_auto_join(vec![founder.address.to_string()]);
+    server.add_auto_join(vec![first.address.to_string()]);
     assert_error(server.start(), "server address already in use");
 }
 
@@ -319,53 +319,53 @@ fn one_of_many_threads_starts_it_and_one_stops_it() {
 
 #[test]
 fn a_handover_makes_a_spare_the_leader() {
-    let founder = TestServer::founder();
-    let second = TestServer::joiner(&[&founder]);
-    founder.server.handover().unwrap();
-    let expected = format!("v1\n{}{}", founder.entry("spare"), second.entry("voter"));
-    wait_until("roles noted", || founder.node_store() == expected && second.node_store() == expected);
-    founder.server.stop().unwrap();
-    founder.server.start().unwrap();
-    assert_eq!(founder.node_store(), expected);
+    let first = TestServer::bootstrap_node();
+    let second = TestServer::joiner(&[&first]);
+    first.server.handover().unwrap();
+    let expected = format!("v1\n{}{}", first.entry("spare"), second.entry("voter"));
+    wait_until("roles noted", || first.node_store() == expected && second.node_store() == expected);
+    first.server.stop().unwrap();
+    first.server.start().unwrap();
+    assert_eq!(first.node_store(), expected);
     assert!(second.server.handover().is_ok());
 }
 
 #[test]
 fn servers_listen_elsewhere_and_are_reached_through_the_function_of_the_host() {
-    let founder = TestServer::new();
+    let first = TestServer::new();
     let elsewhere = free_address();
     let calls = Arc::new(AtomicUsize::new(0));
     let connect = || {
         let calls = calls.clone();
-        let name = founder.address.to_string();
+        let name = first.address.to_string();
         Some(Box::new(move |address: &str| {
             calls.fetch_add(1, Ordering::Relaxed);
             let target = if address == name { elsewhere } else { address.parse().ok()? };
             std::net::TcpStream::connect(target).ok().map(OwnedFd::from)
         }) as dqlite::internals::node::ConnectFunc)
     };
-    founder.server.set_bind_address(&elsewhere.to_string());
-    founder.server.set_auto_bootstrap(true);
-    founder.server.set_connect_func(connect());
-    founder.server.start().unwrap();
+    first.server.set_bind_address(&elsewhere.to_string());
+    first.server.set_auto_bootstrap(true);
+    first.server.set_connect_func(connect());
+    first.server.start().unwrap();
     assert!(calls.load(Ordering::Relaxed) > 0);
     let joiner = TestServer::new();
-    joiner.server.add_auto_join(vec![founder.address.to_string()]);
+    joiner.server.add_auto_join(vec![first.address.to_string()]);
     joiner.server.set_connect_func(connect());
     joiner.server.start().unwrap();
-    assert!(joiner.node_store().contains(&founder.address.to_string()));
+    assert!(joiner.node_store().contains(&first.address.to_string()));
 }
 
 #[test]
 fn a_server_that_is_dropped_while_it_runs_stops() {
-    let TestServer { server, home } = TestServer::founder();
+    let TestServer { server, home } = TestServer::bootstrap_node();
     drop(server);
     assert!(RawClient::connect(home.address).is_err());
     home.c_server().start().unwrap();
 }
 
 #[test]
-fn addresses_may_be_of_version_6() {
+fn addresses_may_be_ipv6() {
     // All tests share the address ::1, so the socket keeps the port reserved.
     let reserved = bound_socket("::1".parse().unwrap());
     let address: SocketAddr = reserved.local_addr().unwrap();

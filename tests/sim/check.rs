@@ -40,7 +40,7 @@ pub struct Checker {
 }
 
 impl Checker {
-    /// Creates a checker. The entries of `bootstrap`, which founders have from the beginning, count as
+    /// Creates a checker. The entries of `bootstrap`, which bootstrap nodes have from the beginning, count as
     /// committed.
     pub fn new(bootstrap: &[Entry]) -> Checker {
         let mut checker = Checker::default();

@@ -43,7 +43,7 @@ pub const CORE: &[Required] = &[Required {
         "message sent another way",
         "messages waited for the disk",
         "older disk that caught up before it was noticed",
-        "order waited for read leases",
+        "admin request waited for read leases",
         "pair cut in both directions",
         "pair cut in one direction",
         "pause of a follower",

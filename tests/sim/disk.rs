@@ -39,7 +39,7 @@ pub struct Disk<S = Vec<u64>> {
     /// Whether a process has been asked for read leases. A node syncs this mark before it asks its core.
     pub has_lease_mark: bool,
     /// Positions that the processes have noted.
-    pub recollection: RecordedCommits,
+    pub recorded_commits: RecordedCommits,
     pub snapshot: Option<(SnapshotPoint, S)>,
     /// Size of the last snapshot that this server has taken, in bytes.
     pub snapshot_bytes: u64,
@@ -250,7 +250,7 @@ impl<S: Clone + Default> Disk<S> {
             has_amnesia: self.has_amnesia,
             has_losses: false,
             has_lease_mark: self.has_lease_mark,
-            recorded_commits: self.recollection.clone(),
+            recorded_commits: self.recorded_commits.clone(),
         }
     }
 }

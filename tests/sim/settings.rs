@@ -48,7 +48,7 @@ pub struct Settings {
     pub drift: u64,
     /// Whether this world tests leases: with short timeouts, very different clocks, and faults that concern
     /// only the leader.
-    pub coups: bool,
+    pub lease_faults: bool,
     /// Number of these faults in a thousand that are transfers of the leadership.
     pub transfers: u64,
     /// Whether clients hold read leases.
@@ -69,7 +69,7 @@ impl Settings {
         let calm = random.permille(200);
         let mixed = random.permille(200);
         if random.permille(300) {
-            return Settings::with_coups(random, seconds);
+            return Settings::for_lease_faults(random, seconds);
         }
         Settings {
             nodes,
@@ -97,7 +97,7 @@ impl Settings {
             clients: random.between(1, 6) as usize,
             appends: 550,
             drift: random.one_of(&[0, 1000, 50_000]),
-            coups: false,
+            lease_faults: false,
             transfers: 0,
             read_leases: false,
             unequal_latencies: false,
@@ -105,7 +105,7 @@ impl Settings {
         }
     }
 
-    pub fn with_coups(random: &mut Random, seconds: u64) -> Settings {
+    pub fn for_lease_faults(random: &mut Random, seconds: u64) -> Settings {
         let mixed = random.permille(300);
         Settings {
             nodes: 3,
@@ -133,7 +133,7 @@ impl Settings {
             clients: 3,
             appends: random.one_of(&[10, 300]),
             drift: 50_000,
-            coups: true,
+            lease_faults: true,
             transfers: random.one_of(&[200, 200, 700]),
             read_leases: false,
             unequal_latencies: false,
@@ -162,7 +162,7 @@ impl Settings {
     /// the election timeouts of its followers, or the cluster could not keep a leader.
     pub fn draw_options(&self, node: usize, random: &mut Random) -> RaftOptions {
         let mut options = self.options(node);
-        if self.unequal_latencies && self.coups {
+        if self.unequal_latencies && self.lease_faults {
             // A server of 0.1.0 is in danger when it has the longest lease.
             let is_earlier = self.earlier_release == Some(node);
             let divisor = if is_earlier { 1 } else { random.one_of(&[1, 1, 1, 1, 4, 8, 8, 8]) };

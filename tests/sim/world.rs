@@ -26,12 +26,12 @@ mod faults;
 mod losses;
 mod network;
 mod ports;
+mod quick_failover;
 mod read_back;
 mod read_leases;
 mod recovery;
 mod server;
 mod storage;
-mod vanishing;
 
 use losses::Loss;
 
@@ -60,9 +60,9 @@ const QUICK_FAILOVER_EVERY: u64 = 5;
 /// * `Client`: a client begins an operation. `Ask`: the request arrives at a server. `GiveUp`: the client
 ///   stops waiting for the result.
 /// * `Admin`: the administrator changes the configuration or transfers the leadership.
-/// * `ReadLeases`: a client asks for a read lease. `Abdicate`: a leader is made to step down.
-/// * `Fault`: a random fault begins. `Restart`: a server starts again. `Blink`: a process crashes and starts
-///   again at once.
+/// * `ReadLeases`: a client asks for a read lease. `StepDown`: a leader is made to step down.
+/// * `Fault`: a random fault begins. `Restart`: a server starts again. `QuickRestart`: a process crashes and
+///   starts again at once.
 /// * `Suppose`: a copy of the world must recover, although some of its servers never return. With `again`,
 ///   this is retried later.
 /// * `Recover`: all faults end. `CheckRecovery`: the cluster must have recovered, or gets more time.
@@ -86,10 +86,10 @@ enum Event {
     GiveUp { client: usize, number: usize },
     Admin,
     ReadLeases,
-    Abdicate { node: usize },
+    StepDown { node: usize },
     Fault,
     Restart { node: usize },
-    Blink { node: usize },
+    QuickRestart { node: usize },
     Suppose { again: bool },
     Recover,
     CheckRecovery,
@@ -257,15 +257,19 @@ impl World {
     }
 
     fn with_settings(settings: Settings, mut random: Random, defect: Option<Defect>, traced: bool) -> World {
-        let founders = if settings.together { settings.nodes } else { 1 };
-        let servers = (0..founders)
+        let bootstrap_nodes = if settings.together { settings.nodes } else { 1 };
+        let servers = (0..bootstrap_nodes)
             .map(|n| ConfiguredServer { id: id_of(n), address: address_of(n), role: RaftRole::Voter })
             .collect();
         let payload = Configuration { servers }.encode();
         let bootstrap = vec![Entry { term: Term(1), kind: EntryKind::Change, payload }];
         let nodes = (0..settings.nodes)
             .map(|n| {
-                Node::new(if n < founders { bootstrap.clone() } else { Vec::new() }, &settings, &mut random)
+                Node::new(
+                    if n < bootstrap_nodes { bootstrap.clone() } else { Vec::new() },
+                    &settings,
+                    &mut random,
+                )
             })
             .collect();
         let mut world = World {
@@ -462,14 +466,14 @@ impl World {
             }
             Event::Admin => self.admin(),
             Event::ReadLeases => self.ask_for_read_leases(),
-            Event::Abdicate { node } => self.abdicate(node),
+            Event::StepDown { node } => self.step_down(node),
             Event::Fault => self.fault(),
             Event::Restart { node } => {
                 if !self.nodes[node].is_up() && !self.nodes[node].gone {
                     self.boot(node);
                 }
             }
-            Event::Blink { node } => self.blink(node),
+            Event::QuickRestart { node } => self.quick_restart(node),
             Event::Suppose { again } => self.suppose(again),
             Event::Recover => self.recover(),
             Event::CheckRecovery => self.check_recovery(),
@@ -507,7 +511,7 @@ impl Event {
             | Event::SnapshotRead { node, .. }
             | Event::SnapshotWritten { node, .. }
             | Event::EntriesRead { node, .. }
-            | Event::Abdicate { node }
+            | Event::StepDown { node }
             | Event::Ask { node, .. } => Some(*node),
             _ => None,
         }

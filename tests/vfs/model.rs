@@ -302,7 +302,7 @@ fn random_sql_gives_what_plain_sqlite_gives() {
 // ---- threads ----
 
 /// A pipeline under full speed: one writer, one publisher, readers that check an invariant with every read.
-struct Storm {
+struct StressTest {
     database: Arc<VfsDatabase>,
     /// Held by whoever ends speculation: the publisher for one publish, the writer for an abort.
     turn: Mutex<()>,
@@ -320,7 +320,7 @@ struct Executed {
     row: i64,
 }
 
-impl Storm {
+impl StressTest {
     fn write(&self, connections: &[VfsConnection], count: u64, queue: mpsc::SyncSender<Executed>) {
         let mut random = Random::new(7);
         let mut row = 0;
@@ -394,7 +394,7 @@ fn readers_see_whole_published_prefixes_while_writers_run_at_full_speed() {
     let writers = [bench.connect(), bench.connect(), bench.connect()];
     bench.commit(&writers[0], "CREATE TABLE t(id INTEGER PRIMARY KEY, v INT)");
     let readers = [bench.connect(), bench.connect()];
-    let storm = Storm {
+    let stress = StressTest {
         database: Arc::clone(&bench.database),
         turn: Mutex::default(),
         published: AtomicI64::new(0),
@@ -405,21 +405,21 @@ fn readers_see_whole_published_prefixes_while_writers_run_at_full_speed() {
     let (send, receive) = mpsc::sync_channel(40);
     std::thread::scope(|scope| {
         for reader in &readers {
-            scope.spawn(|| storm.read(reader));
+            scope.spawn(|| stress.read(reader));
         }
-        scope.spawn(|| storm.publish(receive));
-        storm.write(&writers, count, send);
+        scope.spawn(|| stress.publish(receive));
+        stress.write(&writers, count, send);
     });
     println!(
         "{} published, {} reads, {} checkpoints",
-        storm.published.load(Ordering::Relaxed),
-        storm.reads.load(Ordering::Relaxed),
+        stress.published.load(Ordering::Relaxed),
+        stress.reads.load(Ordering::Relaxed),
         bench.database.checkpoints()
     );
-    assert!(storm.reads.load(Ordering::Relaxed) > 10);
+    assert!(stress.reads.load(Ordering::Relaxed) > 10);
     assert!(bench.database.checkpoints() > 0);
     assert!(bench.database.drained());
-    assert_eq!(int(&readers[0], "SELECT max(id) FROM t"), storm.published.load(Ordering::Relaxed));
+    assert_eq!(int(&readers[0], "SELECT max(id) FROM t"), stress.published.load(Ordering::Relaxed));
     assert_intact(&readers[1]);
     assert_eq!(bench.vfs.fault(), None);
 }

@@ -1,6 +1,6 @@
 //! `.import` with a node: files as people save them, and rows that the table refuses.
 
-use crate::scene::Scene;
+use crate::sandbox::Sandbox;
 use crate::shell::utf16;
 use crate::{assert_ends, code, text};
 
@@ -8,7 +8,7 @@ const TABLE: &str = ".headers on\nSELECT * FROM t";
 
 #[test]
 fn a_file_has_the_same_rows_however_it_was_saved() {
-    let scene = Scene::serving(&[]);
+    let sandbox = Sandbox::serving(&[]);
     let expected = "name|price\nZoë|2,5\na;b|\n";
     let mut forms = Vec::new();
     for (separator, end) in [(",", "\n"), (";", "\r\n"), ("\t", "\r"), ("|", "\n")] {
@@ -21,16 +21,16 @@ fn a_file_has_the_same_rows_however_it_was_saved() {
         forms.push(file.trim_end_matches(end).into());
     }
     for (number, form) in forms.iter().enumerate() {
-        scene.write("saved.csv", form);
+        sandbox.write("saved.csv", form);
         let script =
             format!(".import saved.csv t\n{TABLE}; DELETE FROM t;\n.import --skip 1 saved.csv t\n{TABLE}");
-        assert_eq!(scene.rows(&format!("db{number}"), script), expected.repeat(2), "{number}");
+        assert_eq!(sandbox.rows(&format!("db{number}"), script), expected.repeat(2), "{number}");
     }
 }
 
 #[test]
 fn an_ambiguous_file_imports_nothing_until_the_option_of_the_message_settles_it() {
-    let scene = Scene::serving(&[]);
+    let sandbox = Sandbox::serving(&[]);
     // More rows than one transaction has.
     let rows = "1,a\n".repeat(6000);
     for (number, (above, last, line, option, expected)) in [
@@ -43,26 +43,26 @@ fn an_ambiguous_file_imports_nothing_until_the_option_of_the_message_settles_it(
     .enumerate()
     {
         let database = format!("db{number}");
-        scene.write("a.csv", [format!("{above}id,note\n{rows}").as_bytes(), last].concat());
-        let output = scene.shell(&database, ".import a.csv t");
+        sandbox.write("a.csv", [format!("{above}id,note\n{rows}").as_bytes(), last].concat());
+        let output = sandbox.shell(&database, ".import a.csv t");
         let has_cause = text(&output).contains(&format!("a.csv:{line}: ")) && text(&output).contains(option);
         assert!(code(&output) == 1 && has_cause, "{}", text(&output));
         let script = format!(".import {option} a.csv t\nSELECT count(*), max(id), note FROM t");
-        assert_eq!(scene.rows(&database, script), format!("6001|2|{expected}\n"));
+        assert_eq!(sandbox.rows(&database, script), format!("6001|2|{expected}\n"));
     }
 }
 
 #[test]
 fn a_pipe_is_imported_up_to_its_first_problem() {
-    let scene = Scene::serving(&[]);
-    let output = scene.shell_after(r"printf 'a\n1\n2\n\377\n3\n' |", "app", Some(".import /dev/stdin t"));
+    let sandbox = Sandbox::serving(&[]);
+    let output = sandbox.shell_after(r"printf 'a\n1\n2\n\377\n3\n' |", "app", Some(".import /dev/stdin t"));
     assert_ends(&output, 1, "/dev/stdin:4: ");
-    assert_eq!(scene.rows("app", TABLE), "a\n1\n2\n");
+    assert_eq!(sandbox.rows("app", TABLE), "a\n1\n2\n");
 }
 
 #[test]
 fn empty_lines_count_as_in_sqlite3() {
-    let scene = Scene::serving(&[]);
+    let sandbox = Sandbox::serving(&[]);
     for (number, (file, before)) in [
         ("note\na\n\nb\n\n", ".import --csv"),
         ("Report\n\n\"the\nnote\",id\n1,a\n", ".import --csv --skip 2"),
@@ -72,16 +72,16 @@ fn empty_lines_count_as_in_sqlite3() {
     .into_iter()
     .enumerate()
     {
-        scene.write("a.csv", file);
-        scene
+        sandbox.write("a.csv", file);
+        sandbox
             .assert_as_in_sqlite3(&format!("db{number}"), &format!("{before} a.csv t\n.mode quote\n{TABLE}"));
     }
 }
 
 #[test]
 fn each_row_that_the_table_accepts_is_imported_once() {
-    let scene = Scene::serving(&[]);
-    scene.write(
+    let sandbox = Sandbox::serving(&[]);
+    sandbox.write(
         "a.csv",
         (1..=40).map(|id| format!("{id},{}\r\n", if id % 16 == 7 { 0 } else { id })).collect::<String>(),
     );
@@ -106,49 +106,49 @@ fn each_row_that_the_table_accepts_is_imported_once() {
     .enumerate()
     {
         let database = format!("db{number}");
-        let output = scene.shell(&database, format!("{schema}\n.import a.csv t"));
+        let output = sandbox.shell(&database, format!("{schema}\n.import a.csv t"));
         let is_reported =
             [7, 23, 39].iter().all(|line| text(&output).contains(&format!("a.csv:{line}: {state}: ")));
         assert!(code(&output) == 1 && is_reported && text(&output).lines().count() == 5, "{}", text(&output));
-        let counts = scene.rows(&database, "SELECT count(id), count(DISTINCT id) FROM t");
+        let counts = sandbox.rows(&database, "SELECT count(id), count(DISTINCT id) FROM t");
         assert_eq!(counts, format!("{count}|{count}\n"), "{schema}");
     }
 }
 
 #[test]
 fn a_deferred_foreign_key_may_refer_to_a_much_later_row() {
-    let scene = Scene::serving(&[]);
+    let sandbox = Sandbox::serving(&[]);
     // Without the index, SQLite scans the table for each new row while a reference is unresolved.
     let schema =
         "CREATE TABLE t (id INTEGER PRIMARY KEY, boss INT REFERENCES t DEFERRABLE INITIALLY DEFERRED);
          CREATE INDEX bosses ON t (boss)";
-    scene.rows("app", schema);
+    sandbox.rows("app", schema);
     let file = |boss: u32| (1..=6000).map(|id| format!("{id},{boss}\n")).collect::<String>();
-    scene.write("a.csv", file(6001));
-    let refusal = text(&scene.shell("app", ".import a.csv t"));
+    sandbox.write("a.csv", file(6001));
+    let refusal = text(&sandbox.shell("app", ".import a.csv t"));
     assert!(refusal.contains("FOREIGN KEY") && refusal.contains("from line 1 on are missing"), "{refusal}");
-    scene.write("a.csv", file(6000));
-    assert_eq!(scene.rows("app", ".import a.csv t\nSELECT count(*) FROM t"), "6000\n");
+    sandbox.write("a.csv", file(6000));
+    assert_eq!(sandbox.rows("app", ".import a.csv t\nSELECT count(*) FROM t"), "6000\n");
 }
 
 #[test]
 fn rows_go_into_the_transaction_and_the_temporary_tables_of_the_user() {
-    let scene = Scene::serving(&[]);
-    scene.write("a.csv", "1,a\n2,b\n");
+    let sandbox = Sandbox::serving(&[]);
+    sandbox.write("a.csv", "1,a\n2,b\n");
     let script = "CREATE TEMP TABLE t (a, b);\n.import a.csv t\nBEGIN;\n.import a.csv t\n\
                   SELECT count(*) FROM t;\nROLLBACK;\n.import --schema temp a.csv u\n\
                   SELECT count(*) FROM t, temp.u;";
-    assert_eq!(scene.rows("app", script), "4\n2\n");
-    assert_eq!(scene.rows("app", ".tables"), "");
+    assert_eq!(sandbox.rows("app", script), "4\n2\n");
+    assert_eq!(sandbox.rows("app", ".tables"), "");
 }
 
 #[test]
 fn a_space_before_a_quote_is_named_as_the_cause() {
-    let scene = Scene::serving(&[]);
+    let sandbox = Sandbox::serving(&[]);
     for file in ["a, b\n1, \"x, y\"\n", "a; b\n1; \"x \"\"z\"\"; y\"\n"] {
-        scene.write("a.csv", file);
-        assert_ends(&scene.shell("app", ".import a.csv t"), 1, "a.csv:2: a space stands before a quote");
+        sandbox.write("a.csv", file);
+        assert_ends(&sandbox.shell("app", ".import a.csv t"), 1, "a.csv:2: a space stands before a quote");
     }
-    scene.write("a.csv", "a,b,c\n1, \"x\",\"y, z\"\n");
-    assert_eq!(scene.rows("app", ".import a.csv t\nSELECT * FROM t"), "1| \"x\"|y, z\n");
+    sandbox.write("a.csv", "a,b,c\n1, \"x\",\"y, z\"\n");
+    assert_eq!(sandbox.rows("app", ".import a.csv t\nSELECT * FROM t"), "1| \"x\"|y, z\n");
 }

@@ -1,6 +1,6 @@
-//! Processes of `dqlite serve --cluster` lose their disks while clients write. Each round founds a cluster of
-//! 3 or 5 in a random order, kills a minority and empties its directories, perhaps kills the others too, and
-//! starts all again in a random order.
+//! Processes of `dqlite serve --cluster` lose their disks while clients write. Each round bootstraps a
+//! cluster of 3 or 5 in a random order, kills a minority and empties its directories, perhaps kills the
+//! others too, and starts all again in a random order.
 //!
 //! `LOST_DISKS_ROUNDS` sets the number of rounds (2), and `LOST_DISKS_SEED` the seed of the first one (3).
 
@@ -107,7 +107,8 @@ async fn round(seed: u64) {
     if !others_are_down && random.below(2) == 0 {
         writes.go_on();
     }
-    // In half of these rounds, the emptied servers have time to found a cluster and to acknowledge writes.
+    // In half of these rounds, the emptied servers have time to bootstrap a cluster and to acknowledge
+    // writes.
     if others_are_down && seed % 8 >= 4 {
         victims.iter().for_each(|&number| nodes[number].spawn());
         sleep(Duration::from_secs(2)).await;
@@ -130,7 +131,7 @@ async fn round(seed: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_minority_that_loses_its_disks_founds_no_second_cluster_and_no_write_is_lost() {
+async fn a_minority_that_loses_its_disks_bootstraps_no_second_cluster_and_no_write_is_lost() {
     let setting = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
     let first = setting("LOST_DISKS_SEED", 3);
     for seed in first..first + setting("LOST_DISKS_ROUNDS", 2) {

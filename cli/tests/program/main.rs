@@ -10,15 +10,15 @@ mod support;
 
 mod backup;
 mod copies;
-mod copy_reads;
 mod csv_import;
 mod environment;
 mod lost_disks;
+mod max_age;
 mod process;
 mod random_database;
 mod readiness;
 mod recovery;
-mod scene;
+mod sandbox;
 mod served;
 mod serving;
 mod shell;

@@ -81,47 +81,47 @@ const TEXT_ROW: &str = r#"INSERT INTO "@" (rowid, body) VALUES (#, 'red fox #')"
 
 /// Creates the database of a seed. Three consecutive seeds have all kinds of virtual tables.
 pub fn create(path: &Path, seed: u64) {
-    let mut maker = Maker {
+    let mut generator = Generator {
         db: Connection::open(path).unwrap(),
         random: Random::new(seed),
         is_utf8: seed % 3 != 2,
         names: 0,
     };
-    let page_size = 512 << maker.random.below(8);
-    let encoding = if maker.is_utf8 { "UTF-8" } else { maker.pick(&["UTF-16le", "UTF-16be"]) };
-    let vacuum = maker.random.below(3);
-    let version = maker.random.below(3);
-    let id = maker.random.draw() as i32;
-    maker.execute(&format!(
+    let page_size = 512 << generator.random.below(8);
+    let encoding = if generator.is_utf8 { "UTF-8" } else { generator.pick(&["UTF-16le", "UTF-16be"]) };
+    let vacuum = generator.random.below(3);
+    let version = generator.random.below(3);
+    let id = generator.random.draw() as i32;
+    generator.execute(&format!(
         "PRAGMA page_size = {page_size}; PRAGMA encoding = '{encoding}'; PRAGMA auto_vacuum = {vacuum};
          PRAGMA synchronous = OFF; PRAGMA user_version = {version}; PRAGMA application_id = {id}; BEGIN"
     ));
-    for shape in 0..5 + maker.random.below(3) {
-        maker.table(shape);
+    for shape in 0..5 + generator.random.below(3) {
+        generator.table(shape);
     }
     for (schema, row) in VIRTUAL_TABLES.iter().cycle().skip((seed % 3 * 3) as usize).take(4) {
-        let name = maker.name();
+        let name = generator.name();
         let mut id = 0;
-        maker.execute(&schema.replace('@', &name));
-        for _ in 0..maker.random.below(120) {
-            id += 1 + maker.random.below(3);
-            maker.execute(&row.replace('#', &id.to_string()).replace('@', &name));
+        generator.execute(&schema.replace('@', &name));
+        for _ in 0..generator.random.below(120) {
+            id += 1 + generator.random.below(3);
+            generator.execute(&row.replace('#', &id.to_string()).replace('@', &name));
         }
     }
-    if maker.random.below(2) == 0 {
-        maker.execute("ANALYZE");
+    if generator.random.below(2) == 0 {
+        generator.execute("ANALYZE");
     }
-    maker.execute("COMMIT");
+    generator.execute("COMMIT");
 }
 
-struct Maker {
+struct Generator {
     db: Connection,
     random: Random,
     is_utf8: bool,
     names: u64,
 }
 
-impl Maker {
+impl Generator {
     fn pick(&mut self, texts: &[&'static str]) -> &'static str {
         self.random.one_of(texts)
     }

@@ -70,12 +70,14 @@ fn a_drained_server_loses_its_vote_although_the_leader_manages_roles() {
     }
 }
 
+/// One server is rolled back to an older copy of its directory and another lags. These two elect a leader
+/// while the only server that still has the last commit is suspended.
 #[test]
 fn commits_that_a_leader_lacks_are_kept_with_an_alarm_until_they_are_moved_away() {
     let temporary = tempfile::tempdir().unwrap();
     let (mut nodes, list) = cluster(temporary.path(), 3, 100, &[]);
     sql(&list, "CREATE TABLE t (x); INSERT INTO t VALUES ('kept')");
-    let [witness, rolled_back, lagging] = &mut nodes[..] else { unreachable!() };
+    let [up_to_date, rolled_back, lagging] = &mut nodes[..] else { unreachable!() };
     let copy = temporary.path().join("copy");
     wait_until("the row on all servers", || sql(&list, "SELECT max(lag) FROM dqlite_servers") == "0");
     lagging.kill();
@@ -83,15 +85,15 @@ fn commits_that_a_leader_lacks_are_kept_with_an_alarm_until_they_are_moved_away(
     crate::copy(&rolled_back.directory, &copy);
     rolled_back.start().unwrap();
     sql(&list, "INSERT INTO t VALUES ('lost')");
-    let read = ["-s", &witness.address, "--max-age", "any", "app", "SELECT count(*) FROM t"];
-    wait_until("the row on the witness", || text(&run(&read)).trim() == "2");
-    let stored = || fs::read(witness.directory.join("committed")).unwrap_or_default().first().copied();
+    let read = ["-s", &up_to_date.address, "--max-age", "any", "app", "SELECT count(*) FROM t"];
+    wait_until("the row on the up-to-date server", || text(&run(&read)).trim() == "2");
+    let stored = || fs::read(up_to_date.directory.join("committed")).unwrap_or_default().first().copied();
     let index = sql(&list, "SELECT last_index FROM dqlite_status").parse().ok();
     wait_until("the position on its disk", || stored() >= index);
 
     let term = |servers: &str| sql(servers, "SELECT term FROM dqlite_status").parse::<u64>().unwrap();
     let lost_term = term(&list);
-    witness.suspend();
+    up_to_date.suspend();
     rolled_back.kill();
     fs::remove_dir_all(&rolled_back.directory).unwrap();
     fs::rename(&copy, &rolled_back.directory).unwrap();
@@ -99,9 +101,10 @@ fn commits_that_a_leader_lacks_are_kept_with_an_alarm_until_they_are_moved_away(
         [rolled_back, lagging].map(|node| drop(scope.spawn(|| node.start().unwrap())))
     });
     let others = format!("{},{}", nodes[1].address, nodes[2].address);
-    // On a slow machine the witness was elected again, in a term that the others have just used once more.
+    // On a slow machine the up-to-date server was elected again, in a term that the others have just used
+    // once more.
     let mut successors = nodes[1..].iter().cycle();
-    wait_until("a term that the witness has not had", || {
+    wait_until("a term that the up-to-date server has not had", || {
         term(&others) > lost_term || {
             run(&["transfer", "-s", &others, &successors.next().unwrap().address]);
             false

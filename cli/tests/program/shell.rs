@@ -3,10 +3,10 @@
 use std::fs;
 use std::process::{Command, Output};
 
-use crate::scene::Scene;
+use crate::sandbox::Sandbox;
 use crate::{assert_ends, code, run_on_a_terminal, text};
 
-impl Scene {
+impl Sandbox {
     /// Runs a program with a script as its standard input.
     pub fn feed(&self, command: &mut Command, script: impl AsRef<[u8]>) -> Output {
         self.write("input", script);
@@ -53,7 +53,7 @@ pub fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
 
 #[test]
 fn scripts_do_what_they_do_in_sqlite3() {
-    let scene = Scene::serving(&[]);
+    let sandbox = Sandbox::serving(&[]);
     let schema =
         "CREATE TABLE shelf (id INTEGER PRIMARY KEY, name); INSERT INTO shelf VALUES (1, 'a'), (2, 'A');
         CREATE TABLE book (shelf REFERENCES shelf ON DELETE CASCADE); INSERT INTO book VALUES (1), (2);";
@@ -75,15 +75,15 @@ fn scripts_do_what_they_do_in_sqlite3() {
     ];
     for (number, script) in scripts.iter().enumerate() {
         for step in [schema, script, "SELECT * FROM shelf; SELECT * FROM book;"] {
-            scene.assert_as_in_sqlite3(&format!("db{number}"), step);
+            sandbox.assert_as_in_sqlite3(&format!("db{number}"), step);
         }
     }
 }
 
 #[test]
 fn a_transaction_that_ends_with_its_script_is_reported() {
-    let scene = Scene::serving(&[]);
-    scene.rows("app", "CREATE TABLE t (a UNIQUE)");
+    let sandbox = Sandbox::serving(&[]);
+    sandbox.rows("app", "CREATE TABLE t (a UNIQUE)");
     for (end, expected) in [
         ("", 0),
         (".quit", 0),
@@ -92,19 +92,19 @@ fn a_transaction_that_ends_with_its_script_is_reported() {
         ("INSERT OR ROLLBACK INTO t VALUES (1);", 1),
     ] {
         for begin in ["BEGIN", "SAVEPOINT a"] {
-            let output = scene.shell("app", format!("{begin};\nINSERT INTO t VALUES (1);\n{end}"));
+            let output = sandbox.shell("app", format!("{begin};\nINSERT INTO t VALUES (1);\n{end}"));
             assert_eq!((code(&output), text(&output).matches("rolled back").count()), (expected, 1), "{end}");
-            assert_eq!(scene.rows("app", "SELECT count(*) FROM t"), "0\n");
+            assert_eq!(sandbox.rows("app", "SELECT count(*) FROM t"), "0\n");
         }
     }
 }
 
 #[test]
 fn a_script_has_the_same_result_however_it_was_saved() {
-    let scene = Scene::serving(&[]);
+    let sandbox = Sandbox::serving(&[]);
     let script = ".mode tabs\n-- a remark\nCREATE TABLE t (\na);\nINSERT INTO t VALUES ('é\nz');\n\
                   SELECT hex(a), hex(sql) FROM t, sqlite_master;\n";
-    let expected = scene.rows("clean", script);
+    let expected = sandbox.rows("clean", script);
     let windows = script.replace('\n', "\r\n");
     let forms = [
         format!("\u{feff}{windows}").into_bytes(),
@@ -113,19 +113,23 @@ fn a_script_has_the_same_result_however_it_was_saved() {
         utf16(script, u16::to_be_bytes),
     ];
     for (number, form) in forms.iter().enumerate() {
-        scene.write("saved.sql", form);
-        assert_eq!(scene.rows(&format!("input{number}"), form), expected, "{number}");
-        assert_eq!(scene.rows(&format!("file{number}"), ".read saved.sql"), expected, "{number}");
+        sandbox.write("saved.sql", form);
+        assert_eq!(sandbox.rows(&format!("input{number}"), form), expected, "{number}");
+        assert_eq!(sandbox.rows(&format!("file{number}"), ".read saved.sql"), expected, "{number}");
     }
-    scene.write("saved.sql", encoding_rs::WINDOWS_1252.encode(&windows).0);
-    let refusal = text(&scene.shell("latin", ".read saved.sql"));
+    sandbox.write("saved.sql", encoding_rs::WINDOWS_1252.encode(&windows).0);
+    let refusal = text(&sandbox.shell("latin", ".read saved.sql"));
     assert!(refusal.contains("saved.sql:5:") && refusal.contains("--encoding windows-1252"), "{refusal}");
-    assert_eq!(scene.rows("latin", ".read --encoding windows-1252 saved.sql"), expected, "nothing ran twice");
+    assert_eq!(
+        sandbox.rows("latin", ".read --encoding windows-1252 saved.sql"),
+        expected,
+        "nothing ran twice"
+    );
 }
 
 #[test]
 fn a_dump_of_sqlite3_loads() {
-    let scene = Scene::serving(&[]);
+    let sandbox = Sandbox::serving(&[]);
     let content = "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, a); CREATE INDEX i ON t(a);
         INSERT INTO t(a) VALUES (CAST(x'61ff27' AS TEXT)), ('a' || char(13, 10)), (x'00'),
             (1e999), (''), (NULL);
@@ -134,16 +138,16 @@ fn a_dump_of_sqlite3_loads() {
         CREATE TRIGGER copy AFTER INSERT ON t BEGIN INSERT INTO words VALUES (new.a); END; ANALYZE;\n.dump";
     let questions = "SELECT id, typeof(a), hex(a) FROM t; SELECT id FROM boxes WHERE low < 3;
         INSERT INTO t(a) VALUES ('grey fox'); SELECT body FROM words('fox'); SELECT * FROM sqlite_sequence;";
-    let dump = scene.sqlite3("app", content).stdout;
-    let loaded = scene.shell("app", [&dump, questions.as_bytes()].concat());
+    let dump = sandbox.sqlite3("app", content).stdout;
+    let loaded = sandbox.shell("app", [&dump, questions.as_bytes()].concat());
     assert_eq!(code(&loaded), 0, "{}", text(&loaded));
-    assert_eq!(String::from_utf8_lossy(&loaded.stdout), text(&scene.sqlite3("app", questions)));
-    scene.assert_as_in_sqlite3("app", questions);
+    assert_eq!(String::from_utf8_lossy(&loaded.stdout), text(&sandbox.sqlite3("app", questions)));
+    sandbox.assert_as_in_sqlite3("app", questions);
 }
 
 #[test]
 fn formats_and_their_settings_are_those_of_sqlite3() {
-    let scene = Scene::serving(&[]);
+    let sandbox = Sandbox::serving(&[]);
     let query =
         "SELECT 1 AS id, 'é' AS name, NULL AS none, '' AS empty UNION ALL SELECT 22222, 'longer', 2.5, 'x';";
     for settings in [
@@ -159,17 +163,17 @@ fn formats_and_their_settings_are_those_of_sqlite3() {
         ".nullvalue ''\n.separator \"\\t\" \"|\\n\"\n.print a  'b  c'",
         ".separator ;\n.mode tabs",
     ] {
-        scene.assert_as_in_sqlite3("app", &format!("{settings}\n{query}"));
+        sandbox.assert_as_in_sqlite3("app", &format!("{settings}\n{query}"));
     }
     for mode in ["box", "column"] {
-        scene.assert_as_in_sqlite3("app", &format!(".mode {mode}\nVALUES ('a\nb', 1), ('c', 2);"));
+        sandbox.assert_as_in_sqlite3("app", &format!(".mode {mode}\nVALUES ('a\nb', 1), ('c', 2);"));
     }
 }
 
 #[test]
 fn null_and_empty_texts_stay_apart_in_columns_of_every_type() {
-    let scene = Scene::serving(&[]);
-    scene.rows(
+    let sandbox = Sandbox::serving(&[]);
+    sandbox.rows(
         "app",
         "CREATE TABLE t (a BOOLEAN, b DATETIME, c); INSERT INTO t VALUES (NULL, '', 'x' || char(0))",
     );
@@ -179,14 +183,14 @@ fn null_and_empty_texts_stay_apart_in_columns_of_every_type() {
         ("json", "[{\"a\":null,\"b\":\"\",\"c\":\"x\\u0000\"}]\n"),
         ("insert t", "INSERT INTO \"t\" VALUES(NULL,'',replace('x\u{e000}',char(57344),char(0)));\n"),
     ] {
-        assert_eq!(scene.rows("app", format!(".mode {mode}\nSELECT * FROM t")), expected);
+        assert_eq!(sandbox.rows("app", format!(".mode {mode}\nSELECT * FROM t")), expected);
     }
 }
 
 #[test]
 fn commands_show_the_content_and_redirect_results() {
-    let scene = Scene::serving(&[]);
-    scene.rows("first", "CREATE TABLE a_b (x); CREATE TABLE axb (x); CREATE INDEX i ON axb(x) -- last");
+    let sandbox = Sandbox::serving(&[]);
+    sandbox.rows("first", "CREATE TABLE a_b (x); CREATE TABLE axb (x); CREATE INDEX i ON axb(x) -- last");
     for (script, expected) in [
         ("CREATE TEMP TABLE t (x);\n.tables\n.schema t", "a_b\naxb\ntemp.t\nCREATE TEMP TABLE t (x);\n"),
         (".tables a_b\n.tables %xb;", "a_b\naxb\n"),
@@ -195,39 +199,39 @@ fn commands_show_the_content_and_redirect_results() {
         (".open 'the second'\nCREATE TABLE c (x);\n.tables\n.databases", "c\nfirst\nthe second\n"),
         (".output all\nSELECT 1;\nSELECT 2;\n.output\nSELECT 3;\n.once one\nSELECT 4;\nSELECT 5;", "3\n5\n"),
     ] {
-        assert_eq!(scene.rows("first", script), expected, "{script}");
+        assert_eq!(sandbox.rows("first", script), expected, "{script}");
     }
-    assert_eq!([scene.read("all"), scene.read("one")], ["1\n2\n", "4\n"]);
-    assert_eq!(code(&scene.shell("first", ".output /dev/full\nSELECT 1;")), 1);
+    assert_eq!([sandbox.read("all"), sandbox.read("one")], ["1\n2\n", "4\n"]);
+    assert_eq!(code(&sandbox.shell("first", ".output /dev/full\nSELECT 1;")), 1);
 }
 
 #[test]
 fn dump_replaces_no_file_of_the_user() {
-    let scene = Scene::serving(&[]);
-    scene.write("notes", "mine");
-    scene.rows(
+    let sandbox = Sandbox::serving(&[]);
+    sandbox.write("notes", "mine");
+    sandbox.rows(
         "notes",
         "CREATE TABLE a (x); CREATE TABLE notes (x); CREATE TABLE \"b:1\" (x); CREATE TABLE c (x)",
     );
-    assert_eq!(scene.rows("notes", ".dump a notes").matches("CREATE TABLE").count(), 2);
-    assert_eq!(scene.rows("notes", ".dump 'b:1' notes").matches("CREATE TABLE").count(), 2);
-    let refusal = scene.shell("notes", format!(".dump {} notes", scene.server.address));
+    assert_eq!(sandbox.rows("notes", ".dump a notes").matches("CREATE TABLE").count(), 2);
+    assert_eq!(sandbox.rows("notes", ".dump 'b:1' notes").matches("CREATE TABLE").count(), 2);
+    let refusal = sandbox.shell("notes", format!(".dump {} notes", sandbox.server.address));
     assert_ends(&refusal, 1, "was not replaced");
-    assert_eq!(scene.read("notes"), "mine");
+    assert_eq!(sandbox.read("notes"), "mine");
 }
 
 #[test]
 fn names_and_values_stay_text_in_a_terminal() {
-    let scene = Scene::serving(&[]);
+    let sandbox = Sandbox::serving(&[]);
     let name = "x\x1b[2J\nforged";
-    let address = scene.server.address.clone();
-    scene.rows(name, "CREATE TABLE t (a)");
+    let address = sandbox.server.address.clone();
+    sandbox.rows(name, "CREATE TABLE t (a)");
     let schema = format!(
         "CREATE TABLE \"{name}\" (\"{name}\"); INSERT INTO \"{name}\" VALUES ('\x1b[2J\u{9b}');
          CREATE VIEW v AS SELECT * FROM \"{name}\";
          CREATE TRIGGER no INSTEAD OF DELETE ON v BEGIN SELECT raise(ABORT, '{name}'); END"
     );
-    scene.rows("app", schema);
+    sandbox.rows("app", schema);
     let modes = ["table", "box", "column", "markdown", "line", "csv", "tabs", "tabular", "json", "insert"];
     let queries = modes.map(|mode| format!(".headers on\n.mode {mode}\nSELECT * FROM v"));
     let lists = [".tables", ".databases", "DELETE FROM v"];
@@ -239,18 +243,18 @@ fn names_and_values_stay_text_in_a_terminal() {
         );
         assert!(!lists.contains(&command) || !shown.contains("\nforged"), "{shown:?}");
     }
-    assert_eq!(scene.rows("app", "SELECT * FROM v"), "\x1b[2J\u{9b}\n", "a pipe gets the bytes");
+    assert_eq!(sandbox.rows("app", "SELECT * FROM v"), "\x1b[2J\u{9b}\n", "a pipe gets the bytes");
 }
 
 #[test]
 fn endless_input_is_refused_within_a_gigabyte() {
-    let scene = Scene::serving(&[]);
+    let sandbox = Sandbox::serving(&[]);
     for (input, argument, cause) in [
         ("cat /dev/zero", None, "NUL"),
         ("(echo \"SELECT '\"; yes $(printf %09999d))", None, "line 1: the statement is too long"),
         ("cat /dev/zero", Some(".import /dev/stdin t"), "the row is too long"),
     ] {
-        let output = scene.shell_after(&format!("ulimit -v 1000000; {input} |"), "app", argument);
+        let output = sandbox.shell_after(&format!("ulimit -v 1000000; {input} |"), "app", argument);
         assert_ends(&output, 1, cause);
     }
 }
@@ -260,15 +264,15 @@ fn watch_prints_a_result_whenever_a_commit_changes_it() {
     use std::io::{BufRead, BufReader};
     use std::process::Stdio;
 
-    let scene = Scene::serving(&[]);
-    scene.rows("app", "CREATE TABLE t (n); CREATE TABLE other (n);");
-    let mut shell = scene.client(&[], &["app", ".watch SELECT 'it''s', count(*) FROM t;"]);
+    let sandbox = Sandbox::serving(&[]);
+    sandbox.rows("app", "CREATE TABLE t (n); CREATE TABLE other (n);");
+    let mut shell = sandbox.client(&[], &["app", ".watch SELECT 'it''s', count(*) FROM t;"]);
     let mut shell = shell.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(shell.stdout.take().unwrap()).lines().map(Result::unwrap);
     for count in 0..3 {
         assert_eq!(lines.next().unwrap(), format!("it's|{count}"));
         let last = if count < 2 { "INSERT INTO t VALUES (1);" } else { "DROP TABLE t;" };
-        scene.rows("app", format!("INSERT INTO other VALUES (1); {last}"));
+        sandbox.rows("app", format!("INSERT INTO other VALUES (1); {last}"));
     }
     assert_eq!(lines.next(), None);
     let output = shell.wait_with_output().unwrap();
@@ -278,6 +282,6 @@ fn watch_prints_a_result_whenever_a_commit_changes_it() {
         (".watch DELETE FROM other", "one statement that only reads"),
         ("BEGIN;\n.watch SELECT 1", "sees no later commits"),
     ] {
-        assert!(text(&scene.shell("app", script)).contains(words), "{script}");
+        assert!(text(&sandbox.shell("app", script)).contains(words), "{script}");
     }
 }

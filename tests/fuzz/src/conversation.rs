@@ -125,7 +125,7 @@ fn call(stream: &mut TcpStream, request: Request) -> Response {
     Response::decode(header, body.into(), ClusterFormat::V1).unwrap()
 }
 
-/// Sends what a stranger without a certificate may send to a node that encrypts.
+/// Sends what a client without a certificate may send to a node that encrypts.
 pub fn handshake(bytes: &[u8]) {
     static TARGET: OnceLock<Target> = OnceLock::new();
     static RUNS: AtomicU64 = AtomicU64::new(0);

@@ -7,12 +7,12 @@ use std::{env, fs};
 const FILES: [&str; 3] = ["db/lane.rs", "db/read_leases.rs", "db/replication/leadership.rs"];
 
 const PATHS: [(&str, &str); 13] = [
-    ("use crate::config::", "use crate::surroundings::"),
-    ("use crate::vfs::", "use crate::surroundings::"),
-    ("use crate::wire::", "use crate::surroundings::"),
-    ("use super::fairness::budget::", "use crate::surroundings::"),
-    ("use super::page_locks::", "use crate::surroundings::"),
-    ("use super::", "use crate::surroundings::"),
+    ("use crate::config::", "use crate::stubs::"),
+    ("use crate::vfs::", "use crate::stubs::"),
+    ("use crate::wire::", "use crate::stubs::"),
+    ("use super::fairness::budget::", "use crate::stubs::"),
+    ("use super::page_locks::", "use crate::stubs::"),
+    ("use super::", "use crate::stubs::"),
     ("std::sync::atomic::", "loom::sync::atomic::"),
     ("parking_lot::", "crate::wrappers::"),
     ("rustix::time::", "crate::wrappers::"),

@@ -203,10 +203,10 @@ fn a_transaction_keeps_its_lock_through_a_late_read_and_a_late_commit() {
     let mut other = served.node.open(NAME);
     other.send(exec_sql("INSERT INTO other VALUES (1)")).unwrap();
     // A link without the lock would be replaced after a quarter of the timeout.
-    let lateness = Some(Duration::from_secs(3));
-    served.proxy.state().lateness = lateness;
+    let request_delay = Some(Duration::from_secs(3));
+    served.proxy.state().request_delay = request_delay;
     page(&mut writer, 100).unwrap();
-    served.proxy.state().lateness = lateness;
+    served.proxy.state().request_delay = request_delay;
     commit(&mut writer, written).unwrap();
     other.receive().unwrap();
     assert_eq!(counter(&mut writer), 1);
@@ -218,7 +218,7 @@ fn a_late_unlock_does_not_refuse_the_next_writer_of_the_process() {
     let mut first = served.session("lease=0");
     let mut second = served.session("lease=0");
     begin_write(&mut first);
-    served.proxy.state().lateness = Some(Duration::from_secs(2));
+    served.proxy.state().request_delay = Some(Duration::from_secs(2));
     first.unlock();
     first.end();
     second.begin_read().unwrap();

@@ -93,7 +93,7 @@ fn a_certificate_decides_what_a_client_may_do() {
 }
 
 #[test]
-fn readers_of_any_age_without_a_leader_pass_over_a_stranger_at_one_of_their_addresses() {
+fn readers_of_any_age_without_a_leader_skip_a_server_of_another_cluster_at_one_of_their_addresses() {
     let mut cluster = Cluster::of(3);
     cluster.exec(SCHEMA);
     cluster.converge();
@@ -106,16 +106,16 @@ fn readers_of_any_age_without_a_leader_pass_over_a_stranger_at_one_of_their_addr
     let settled = "SELECT cluster_id_state = 'settled' FROM dqlite_status";
     wait_until("the id", || observer.query_one::<bool>(settled, dqlite::params![]).unwrap());
     cluster.stop_all_but(survivor);
-    let mut stranger = lone_node();
-    stranger.open(NAME).exec("CREATE TABLE big (b)").unwrap();
-    stranger.open(NAME).wait_for(settled, 1);
-    stranger.stop();
-    let mut stranger = stranger.at(addresses[replaced]);
+    let mut foreign = lone_node();
+    foreign.open(NAME).exec("CREATE TABLE big (b)").unwrap();
+    foreign.open(NAME).wait_for(settled, 1);
+    foreign.stop();
+    let mut foreign = foreign.at(addresses[replaced]);
     // A first server would notice that another cluster lists it, and serve nobody.
-    stranger.id = 7;
-    stranger.recover(&[(7, stranger.address)]);
-    stranger.start();
-    wait_until("the stranger to lead", || stranger.leader_id() == 7);
+    foreign.id = 7;
+    foreign.recover(&[(7, foreign.address)]);
+    foreign.start();
+    wait_until("the foreign server to lead", || foreign.leader_id() == 7);
 
     let mut reader = session(&addresses, "max_age=any");
     assert!(reader.begin_read().unwrap().size > 200);

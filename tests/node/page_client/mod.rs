@@ -2,10 +2,10 @@
 
 mod commits;
 mod failures;
-mod lasting;
-mod messages;
 mod outcomes;
 mod reads;
+mod resumable;
+mod round_trips;
 
 use crate::support::*;
 use std::net::SocketAddr;

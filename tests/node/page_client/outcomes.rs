@@ -9,7 +9,7 @@ use rusqlite::ffi::SQLITE_IOERR_WRITE;
 use super::proxy::Cut;
 use super::*;
 
-/// Lets every copy of a commit meet this fate until the client gives up. Returns the ticket.
+/// Cuts every attempt to send a commit in this way, until the client gives up. Returns the commit's ticket.
 fn lose_commit(served: &Proxied, cut: Cut) -> CommitTicket {
     let mut writer = served.session("lease=0");
     let (sender, tickets) = mpsc::channel();
@@ -29,8 +29,9 @@ fn lose_commit(served: &Proxied, cut: Cut) -> CommitTicket {
     ticket
 }
 
-/// Restarts the node from a snapshot, so that only its log has the ids.
-pub(super) fn forget_ids(served: &mut Proxied) {
+/// Restarts the node from a snapshot, so that the ids of earlier commits are only in its log, and no longer
+/// in its memory.
+pub(super) fn restart_from_snapshot(served: &mut Proxied) {
     let mut other = served.node.open("other");
     other.exec("CREATE TABLE t AS SELECT 0 AS x").unwrap();
     let index = other.integer("SELECT commit_index FROM dqlite_status");
@@ -65,7 +66,7 @@ fn a_commit_without_a_time_limit_gets_its_outcome_after_an_outage_and_a_restart(
         served.proxy.state().cuts = [cut; 10_000].into();
         let committing = std::thread::spawn(move || commit(&mut writer, written));
         assert!(causes.recv_timeout(max_wait()).unwrap().message.contains("waits for its outcome"));
-        forget_ids(&mut served);
+        restart_from_snapshot(&mut served);
         served.proxy.state().cuts.clear();
         committing.join().unwrap().unwrap();
         assert_eq!(counter(&mut served.session("")), 1);

@@ -1,4 +1,4 @@
-//! End of a page client's transaction on the order of an operator.
+//! End of a page client's transaction at the request of an operator.
 
 use super::*;
 use crate::blockers::{end_transaction, find_blocker};

@@ -55,14 +55,14 @@ fn a_former_holder_loses_its_write_lock_and_learns_which_commit_was_in_time() {
 }
 
 #[test]
-fn a_new_leader_refuses_a_former_holder_and_ignores_its_claim() {
+fn a_new_leader_refuses_a_former_holder_and_ignores_its_reservation() {
     let cluster = Cluster::of(2);
     cluster.exec("CREATE TABLE t (n)");
     take(&cluster[0], 1);
     cluster.converge();
-    let mut claim = cluster[1].connect();
+    let mut reservation = cluster[1].connect();
     let keep = Keep { name: NAME.into(), versions: Vec::new(), reserves_lock: true, token: token(1) };
-    claim.call(Request::Keep(keep)).unwrap();
+    reservation.call(Request::Keep(keep)).unwrap();
     take(&cluster[0], 2);
     cluster.transfer(0, 1);
     let mut reader = cluster[1].connect();

@@ -1,13 +1,13 @@
 //! Requests of page clients. Plain SQLite executes their transactions on a copy of the pages.
 
 mod blockers;
-mod claims;
 mod commits;
 mod fencing;
 mod idle_locks;
-mod leaders;
+mod leader_changes;
 mod locks;
 mod malformed;
+mod reservations;
 mod rights;
 mod versions;
 

@@ -84,7 +84,7 @@ fn nothing_is_recorded_without_a_page_client_and_a_version_outside_the_history_i
     assert_eq!(sql.integer("SELECT max(page_clients) FROM dqlite_databases"), 1);
     ask(Operation::Read { version: quiet.version, first: 2, count: 1 }).expect("it has kept its history");
     assert_eq!(client.version(old.version).changed, Changed::All);
-    wait_until("the end of a version that nobody claims", || {
+    wait_until("the end of a version that nobody keeps", || {
         sql.integer("SELECT old_pages_size FROM dqlite_status") == 0
     });
     assert_eq!(client.file(old.version), refusal(failure::VERSION_LOST));

@@ -57,7 +57,7 @@ impl ClusterBuilder {
         Cluster { nodes, settings: self, allows_elections: true.into() }
     }
 
-    /// Starts the servers 1, 2, ... with these roles. The first one founds the cluster and is a voter.
+    /// Starts the servers 1, 2, ... with these roles. The first one bootstraps the cluster and is a voter.
     pub fn start(self, roles: &[u64]) -> Cluster {
         let allows_elections = self.allows_elections.into();
         let mut cluster = Cluster { nodes: vec![self.node(1).started()], settings: self, allows_elections };
@@ -81,7 +81,7 @@ impl Drop for Cluster {
         if *self.allows_elections.get_mut() || self.iter().any(|node| node.was_stopped) {
             return;
         }
-        // A founder leads in term 1.
+        // A bootstrap node leads in term 1.
         let Some(term) = self.iter().map(TestNode::stored_term).find(|term| *term > 1) else { return };
         let text = format!("the term changed to {term}, and the test has not called `allow_elections`");
         assert!(std::thread::panicking(), "{text}");

@@ -1,7 +1,7 @@
 //! Faults: what crashes, operators and the schedulers of containers do to nodes, addresses and volumes.
 
 use super::node::{Kind, Volume};
-use super::world::{ADDRESSES, FORMER, LIVE, Parked, World, address};
+use super::world::{ADDRESSES, FORMER, LIVE, StoppedVolume, World, address};
 
 impl World {
     fn pick(&mut self, addresses: Vec<String>) -> Option<String> {
@@ -11,7 +11,7 @@ impl World {
 
     /// Returns an address without a node. Those of servers that are down are the most likely ones.
     fn free_address(&mut self) -> Option<String> {
-        let abandoned = self.parked.iter().map(|parked| parked.address.clone());
+        let abandoned = self.stopped.iter().map(|stopped| stopped.address.clone());
         let all = (0..ADDRESSES).map(address).chain(abandoned);
         self.pick(all.filter(|address| !self.nodes.contains_key(address)).collect())
     }
@@ -19,18 +19,18 @@ impl World {
     /// Starts the servers whose time has come, at their addresses unless other nodes have these.
     pub fn restart_due(&mut self, kind: Kind) {
         let now = self.now;
-        let is_due = |parked: &Parked| parked.volume.cluster != FORMER && parked.until <= now;
-        let Some(position) = self.parked.iter().position(is_due) else { return };
-        let own = &self.parked[position].address;
+        let is_due = |stopped: &StoppedVolume| stopped.volume.cluster != FORMER && stopped.until <= now;
+        let Some(position) = self.stopped.iter().position(is_due) else { return };
+        let own = &self.stopped[position].address;
         // A server without a log knows nobody whom it could tell.
-        let can_move = !self.parked[position].volume.log.is_empty();
+        let can_move = !self.stopped[position].volume.log.is_empty();
         let address = match self.nodes.contains_key(own) {
             true if can_move => self.free_address(),
             true => None,
             false => Some(own.clone()),
         };
         if let Some(address) = address {
-            let volume = self.parked.remove(position).volume;
+            let volume = self.stopped.remove(position).volume;
             self.start(volume, &address, kind);
         }
     }
@@ -51,7 +51,7 @@ impl World {
     }
 
     /// Stops the copies and the nodes of the former cluster.
-    pub fn remove_intruders(&mut self) {
+    pub fn stop_foreign_nodes(&mut self) {
         self.crash_all(|kind, cluster| kind == Kind::Copy || cluster == FORMER);
     }
 
@@ -66,7 +66,7 @@ impl World {
     pub fn mix_up(&mut self) {
         self.restart_due(Kind::Member);
         if self.random.permille(8) {
-            self.remove_intruders();
+            self.stop_foreign_nodes();
         }
         if self.random.permille(15) {
             self.start_former_volume();
@@ -80,7 +80,7 @@ impl World {
         let down_ms = self.random.between(0, 3000);
         self.crash(&victim, down_ms);
         match self.random.between(0, 4) {
-            0 => self.parked.last_mut().unwrap().address = self.free_address().unwrap(),
+            0 => self.stopped.last_mut().unwrap().address = self.free_address().unwrap(),
             1 => self.swap_with(cluster),
             2 => self.swap_with(1 - cluster),
             // It learns the id from the leader that names its place.
@@ -95,8 +95,8 @@ impl World {
 
     /// Gives the server that has just crashed the address of a server of `cluster`, and the reverse.
     fn swap_with(&mut self, cluster: usize) {
-        let first = self.parked.len() - 1;
-        if self.parked[first].volume.cluster != cluster && !self.is_whole(cluster) {
+        let first = self.stopped.len() - 1;
+        if self.stopped[first].volume.cluster != cluster && !self.is_whole(cluster) {
             return;
         }
         // Without any running server, nothing would tell a copy from a server that has moved.
@@ -104,11 +104,11 @@ impl World {
         let other = self.pick(self.addresses_of(cluster)).unwrap();
         let down_ms = self.random.between(0, 3000);
         self.crash(&other, down_ms);
-        self.parked[first + 1].address = std::mem::replace(&mut self.parked[first].address, other);
+        self.stopped[first + 1].address = std::mem::replace(&mut self.stopped[first].address, other);
     }
 
     fn start_empty(&mut self, volume: Volume, address: &str) {
-        self.parked.pop();
+        self.stopped.pop();
         self.start(volume, address, Kind::Member);
     }
 
@@ -120,15 +120,15 @@ impl World {
 
     /// Starts a volume of the former cluster, at best where the server with its id was.
     fn start_former_volume(&mut self) {
-        let is_former = |parked: &Parked| parked.volume.cluster == FORMER;
-        let is_vacant = |parked: &Parked| !self.nodes.contains_key(&parked.address);
-        let at_home = self.parked.iter().position(|parked| is_former(parked) && is_vacant(parked));
+        let is_former = |stopped: &StoppedVolume| stopped.volume.cluster == FORMER;
+        let is_vacant = |stopped: &StoppedVolume| !self.nodes.contains_key(&stopped.address);
+        let at_home = self.stopped.iter().position(|stopped| is_former(stopped) && is_vacant(stopped));
         let place = match at_home {
-            Some(position) => Some((position, self.parked[position].address.clone())),
-            None => self.parked.iter().position(is_former).zip(self.free_address()),
+            Some(position) => Some((position, self.stopped[position].address.clone())),
+            None => self.stopped.iter().position(is_former).zip(self.free_address()),
         };
         if let Some((position, address)) = place {
-            let volume = self.parked.remove(position).volume;
+            let volume = self.stopped.remove(position).volume;
             self.start(volume, &address, Kind::Member);
         }
     }

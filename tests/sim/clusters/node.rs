@@ -37,8 +37,8 @@ impl Volume {
         Volume { cluster, id, record, log: Vec::new(), term: Term(0), voted_for: None, has_amnesia: false }
     }
 
-    /// Returns the directory of a founding member.
-    pub fn founded(cluster: usize, id: ServerId, addresses: &[String]) -> Volume {
+    /// Returns the directory of a server that has bootstrapped its cluster.
+    pub fn bootstrapped(cluster: usize, id: ServerId, addresses: &[String]) -> Volume {
         let voter = |(id, address): (u64, &String)| ConfiguredServer {
             id: ServerId(id),
             address: address.clone(),

@@ -38,7 +38,7 @@ struct Packet {
 }
 
 /// Volume whose node is down.
-pub struct Parked {
+pub struct StoppedVolume {
     pub volume: Volume,
     pub address: String,
     pub until: u64,
@@ -48,10 +48,10 @@ pub struct World {
     pub now: u64,
     pub random: Random,
     pub nodes: BTreeMap<String, Node>,
-    pub parked: Vec<Parked>,
+    pub stopped: Vec<StoppedVolume>,
     pub loss_permille: u64,
     /// Chance that a node crashes just after it has stored a settled id.
-    pub ambush_permille: u64,
+    pub crash_after_settling_permille: u64,
     /// Number of messages that were refused because of their cluster.
     pub refusals: u64,
     /// First settled id of each cluster.
@@ -70,9 +70,9 @@ impl World {
             now: 0,
             random: Random::new(seed),
             nodes: BTreeMap::new(),
-            parked: Vec::new(),
+            stopped: Vec::new(),
             loss_permille: 0,
-            ambush_permille: 0,
+            crash_after_settling_permille: 0,
             refusals: 0,
             ids: [None; 3],
             packets: Vec::new(),
@@ -90,14 +90,14 @@ impl World {
         self.found(LIVE[0], 0);
         self.found(LIVE[1], 3);
         self.loss_permille = self.random.one_of(&[0, 20, 200]);
-        self.ambush_permille = 500;
+        self.crash_after_settling_permille = 500;
         self.run_for(CRASHES_MS, World::crash_or_downgrade)?;
-        self.ambush_permille = 0;
+        self.crash_after_settling_permille = 0;
         self.upgrade_all();
         self.await_whole(&LIVE)?;
         self.loss_permille = self.random.one_of(&[0, 10]);
         self.run_for(MIX_UPS_MS, World::mix_up)?;
-        self.remove_intruders();
+        self.stop_foreign_nodes();
         self.await_whole(&LIVE)
     }
 
@@ -105,7 +105,7 @@ impl World {
         let addresses: Vec<String> = (first_address..first_address + 3).map(address).collect();
         let origin = self.random.one_of(&[ClusterOrigin::Bootstrapped, ClusterOrigin::Existing]);
         for (id, address) in (1..).zip(&addresses) {
-            self.start(Volume::founded(cluster, ServerId(id), &addresses), address, Kind::Member);
+            self.start(Volume::bootstrapped(cluster, ServerId(id), &addresses), address, Kind::Member);
             self.nodes.get_mut(address).unwrap().origin = origin;
         }
     }
@@ -122,7 +122,7 @@ impl World {
         let Node { volume, kind, .. } = self.nodes.remove(address).unwrap();
         self.packets.retain(|packet| packet.to != address);
         if kind != Kind::Copy {
-            self.parked.push(Parked { volume, address: address.into(), until: self.now + down_ms });
+            self.stopped.push(StoppedVolume { volume, address: address.into(), until: self.now + down_ms });
         }
     }
 
@@ -196,7 +196,7 @@ impl World {
         self.check(&node)?;
         let has_stopped = matches!(node.decisions.participation, Participation::Cloned(_));
         self.nodes.insert(address.into(), node);
-        if has_stopped || has_settled && self.random.permille(self.ambush_permille) {
+        if has_stopped || has_settled && self.random.permille(self.crash_after_settling_permille) {
             self.crash(address, 4000);
         }
         Ok(())

@@ -4,7 +4,7 @@
 use super::reference::{ACCOUNTS, NAMES, Observation};
 use super::server::Owner;
 use super::tasks::Woken;
-use super::{Event, Fate, World, trace};
+use super::{Event, World, WriteOutcome, trace};
 use bytes::{Bytes, BytesMut};
 use dqlite::internals::db::{BatchReply, ClientState, DatabaseConnection, RequestFailure};
 use dqlite::internals::raft::{Index, Term};
@@ -338,7 +338,7 @@ impl World {
             },
             Work::InTransaction(Action::Insert) => {
                 let value = self.number();
-                self.fates[home.database].insert(value, Fate::Unknown);
+                self.write_outcomes[home.database].insert(value, WriteOutcome::Unknown);
                 Call::Exec(self.insert_sql(value))
             }
             Work::InTransaction(Action::Begin { immediate: true }) => Call::Exec("BEGIN IMMEDIATE".into()),
@@ -359,7 +359,8 @@ impl World {
         let value = self.next_number + 1;
         let call = self.call(home, &work);
         if let Work::Insert(values) = &work {
-            self.fates[home.database].extend(values.iter().map(|value| (*value, Fate::Unknown)));
+            self.write_outcomes[home.database]
+                .extend(values.iter().map(|value| (*value, WriteOutcome::Unknown)));
         }
         if let (Work::InTransaction(action), Some(transaction)) =
             (&work, &mut self.clients[number].transaction)
@@ -457,10 +458,10 @@ impl World {
             self.clients[number].served |= self.recovering;
         }
         match (&running.work, reply) {
-            (Work::Insert(values), _) => self.decide(home.database, values, Fate::Acknowledged),
+            (Work::Insert(values), _) => self.decide(home.database, values, WriteOutcome::Acknowledged),
             (Work::InTransaction(Action::Commit), _) => {
                 let values = self.clients[number].transaction.as_ref().map(|t| t.values.clone());
-                self.decide(home.database, &values.unwrap_or_default(), Fate::Acknowledged);
+                self.decide(home.database, &values.unwrap_or_default(), WriteOutcome::Acknowledged);
             }
             (Work::InTransaction(Action::Rollback), _) => self.refuse_transaction(number),
             (Work::Claim(key), _) => self.check_claimed(home.database, *key),
@@ -524,12 +525,12 @@ impl World {
 
     fn failed(&mut self, number: usize, home: Home, running: &Running, failure: RequestFailure) {
         let RequestFailure { code, text } = &failure;
-        let fate = match *code {
-            failure::CODE_NOT_LEADER => Fate::Refused,
-            failure::CODE_LEADERSHIP_LOST => Fate::Unknown,
-            BUSY | BUSY_SNAPSHOT | FULL | TOOBIG => Fate::Refused,
-            code if code & 0xff == CONSTRAINT => Fate::Refused,
-            ERROR if matches!(running.work, Work::Schema) => Fate::Refused,
+        let write_outcome = match *code {
+            failure::CODE_NOT_LEADER => WriteOutcome::Refused,
+            failure::CODE_LEADERSHIP_LOST => WriteOutcome::Unknown,
+            BUSY | BUSY_SNAPSHOT | FULL | TOOBIG => WriteOutcome::Refused,
+            code if code & 0xff == CONSTRAINT => WriteOutcome::Refused,
+            ERROR if matches!(running.work, Work::Schema) => WriteOutcome::Refused,
             _ => return self.fail(format!("{:?} was answered with {code}: {text}", running.work)),
         };
         self.count(match *code {
@@ -544,9 +545,11 @@ impl World {
             Work::Claim(key) if code & 0xff == CONSTRAINT => self.check_claimed(home.database, *key),
             // If a request has several transactions, an earlier one may have been committed.
             Work::Insert(values) if values.len() == 1 || *code == failure::CODE_NOT_LEADER => {
-                self.decide(home.database, values, fate);
+                self.decide(home.database, values, write_outcome);
             }
-            Work::InTransaction(Action::Commit) if fate == Fate::Unknown || *code & 0xff == BUSY => {
+            Work::InTransaction(Action::Commit)
+                if write_outcome == WriteOutcome::Unknown || *code & 0xff == BUSY =>
+            {
                 // COMMIT was sent, and the session ends.
                 self.clients[number].transaction = None;
                 self.abandon(number);
@@ -554,14 +557,14 @@ impl World {
             Work::InTransaction(_) => self.abandon(number),
             _ => {}
         }
-        if fate == Fate::Unknown || *code == failure::CODE_NOT_LEADER {
+        if write_outcome == WriteOutcome::Unknown || *code == failure::CODE_NOT_LEADER {
             self.abandon(number);
         }
     }
 
-    fn decide(&mut self, database: usize, values: &[u64], fate: Fate) {
+    fn decide(&mut self, database: usize, values: &[u64], write_outcome: WriteOutcome) {
         for value in values {
-            self.fates[database].insert(*value, fate);
+            self.write_outcomes[database].insert(*value, write_outcome);
         }
     }
 
@@ -569,7 +572,7 @@ impl World {
     fn refuse_transaction(&mut self, number: usize) {
         let client = &mut self.clients[number];
         if let (Some(home), Some(transaction)) = (client.home, client.transaction.take()) {
-            self.decide(home.database, &transaction.values, Fate::Refused);
+            self.decide(home.database, &transaction.values, WriteOutcome::Refused);
         }
     }
 

@@ -52,7 +52,7 @@ const EVENTS_MAX: u64 = 2_000_000;
 
 /// State of a value that a client wants to insert into `log`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum WriteOutcome {
     Unknown,
     Acknowledged,
     /// The client was told that the insertion was not executed.
@@ -132,7 +132,7 @@ pub struct World {
     checker: Checker,
     reference: Reference,
     /// State of the values in each database.
-    fates: [BTreeMap<u64, Fate>; NAMES.len()],
+    write_outcomes: [BTreeMap<u64, WriteOutcome>; NAMES.len()],
     /// Largest number of rows in `log` of each database that a client has seen.
     told: [i64; NAMES.len()],
     next_number: u64,
@@ -173,7 +173,7 @@ impl World {
             blocked: vec![vec![0; settings.nodes]; settings.nodes],
             checker: Checker::new(&bootstrap),
             reference: Reference::new(),
-            fates: Default::default(),
+            write_outcomes: Default::default(),
             told: [0; NAMES.len()],
             next_number: 1,
             recovering: false,

@@ -1,11 +1,11 @@
 //! Clients that lose the answers to their writes and ask for the outcome, some at once and some much later.
 //! The node does not notice that such a client is gone, and its request may arrive long after the question.
 //!
-//! An outcome decides the fate of the value, which the end of the run compares with the databases.
+//! The answer says whether the value was written, which the end of the run compares with the databases.
 
 use super::reference::NAMES;
 use super::tasks::Sim;
-use super::{Fate, World, trace};
+use super::{World, WriteOutcome, trace};
 use bytes::Bytes;
 use dqlite::internals::db::{ClientState, DatabaseConnection, RequestFailure, WatchedClient};
 use dqlite::internals::wire::outcome::{OutcomeRequest, OutcomeResponse, Receipt};
@@ -82,7 +82,7 @@ impl World {
         let ticket =
             connection.track_commits(value << 32, &Rights::ADMIN).expect("a leader gives ids").ticket(1);
         trace!(self, "value {value} is sent to server {}, and gets no answer", node + 1);
-        self.fates[DATABASE].insert(value, Fate::Unknown);
+        self.write_outcomes[DATABASE].insert(value, WriteOutcome::Unknown);
 
         let long_us = 4000 * self.settings.election_ms;
         let short_or_long = |short_us| sim.between((0, if sim.permille(300) { long_us } else { short_us }));
@@ -128,9 +128,9 @@ impl World {
 
     fn learn(&mut self, value: u64, outcome: OutcomeResponse) {
         trace!(self, "the outcome of value {value} is {outcome:?}");
-        let (fate, what) = match outcome {
+        let (write_outcome, what) = match outcome {
             OutcomeResponse::Forgotten => return self.count("outcome: forgotten"),
-            OutcomeResponse::NotCommitted => (Fate::Refused, "outcome: not committed"),
+            OutcomeResponse::NotCommitted => (WriteOutcome::Refused, "outcome: not committed"),
             OutcomeResponse::Committed(receipt) => {
                 let rows =
                     self.reference.column(DATABASE, &format!("SELECT rowid FROM log WHERE value = {value}"));
@@ -140,13 +140,13 @@ impl World {
                 {
                     self.fail(format!("value {value} is in the rows {rows:?}, and has {receipt:?}"));
                 }
-                (Fate::Acknowledged, "outcome: committed")
+                (WriteOutcome::Acknowledged, "outcome: committed")
             }
         };
         self.count(what);
-        let before = self.fates[DATABASE].insert(value, fate);
-        if before != Some(Fate::Unknown) && before != Some(fate) {
-            self.fail(format!("the outcome of value {value} was {before:?}, and is {fate:?}"));
+        let before = self.write_outcomes[DATABASE].insert(value, write_outcome);
+        if before != Some(WriteOutcome::Unknown) && before != Some(write_outcome) {
+            self.fail(format!("the outcome of value {value} was {before:?}, and is {write_outcome:?}"));
         }
     }
 }

@@ -2,7 +2,7 @@
 //! equal databases.
 
 use super::reference::NAMES;
-use super::{Event, Fate, World, trace};
+use super::{Event, World, WriteOutcome, trace};
 use std::collections::BTreeMap;
 
 /// Longest time after the last fault in which the cluster must recover.
@@ -62,12 +62,12 @@ impl World {
                 if let Some((value, times)) = times.iter().find(|(_, times)| **times > 1) {
                     return Err(at(format!("value {value} is there {times} times")));
                 }
-                for (value, fate) in &self.fates[number] {
-                    match (fate, times.remove(value).is_some()) {
-                        (Fate::Acknowledged, false) => {
+                for (value, write_outcome) in &self.write_outcomes[number] {
+                    match (write_outcome, times.remove(value).is_some()) {
+                        (WriteOutcome::Acknowledged, false) => {
                             return Err(at(format!("value {value} was acknowledged and is lost")));
                         }
-                        (Fate::Refused, true) => {
+                        (WriteOutcome::Refused, true) => {
                             return Err(at(format!("value {value} was refused and is there")));
                         }
                         _ => {}

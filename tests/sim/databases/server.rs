@@ -309,7 +309,7 @@ impl World {
             self.note_abort(node);
         } else if !led && state == ServerState::Leader {
             self.count("leader elected");
-            self.tempt_leader(node);
+            self.write_under_read_lease(node);
             let verdict = self.checker.became_leader(node, core);
             self.judge(verdict);
         }

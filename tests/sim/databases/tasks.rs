@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-type Errand = Box<dyn FnOnce(&mut World)>;
+type WorldCall = Box<dyn FnOnce(&mut World)>;
 
 /// Access of tasks to the simulation.
 #[derive(Clone)]
@@ -27,7 +27,7 @@ struct Shared {
     now: Cell<u64>,
     random: RefCell<Random>,
     /// Functions that the task which is being polled wants to be called with the world.
-    errands: RefCell<VecDeque<Errand>>,
+    world_calls: RefCell<VecDeque<WorldCall>>,
 }
 
 /// Tasks of a world, by their numbers.
@@ -57,7 +57,7 @@ impl Wake for Woken {
 impl Tasks {
     pub fn new(seed: u64) -> Tasks {
         let random = RefCell::new(Random::new(!seed));
-        let sim = Sim(Rc::new(Shared { now: Cell::new(0), random, errands: RefCell::default() }));
+        let sim = Sim(Rc::new(Shared { now: Cell::new(0), random, world_calls: RefCell::default() }));
         Tasks { sim, all: BTreeMap::new(), spawned: 0 }
     }
 
@@ -84,15 +84,15 @@ impl Sim {
     }
 
     /// Calls a function with the world, before any other event happens.
-    pub fn tell(&self, errand: impl FnOnce(&mut World) + 'static) {
-        self.0.errands.borrow_mut().push_back(Box::new(errand));
+    pub fn tell(&self, call: impl FnOnce(&mut World) + 'static) {
+        self.0.world_calls.borrow_mut().push_back(Box::new(call));
     }
 
     /// Does the same and returns the result. No time passes.
-    pub async fn with<T: 'static>(&self, errand: impl FnOnce(&mut World) -> T + 'static) -> T {
+    pub async fn with<T: 'static>(&self, call: impl FnOnce(&mut World) -> T + 'static) -> T {
         let result = Rc::new(Cell::new(None));
         let slot = result.clone();
-        self.tell(move |world| slot.set(Some(errand(world))));
+        self.tell(move |world| slot.set(Some(call(world))));
         poll_fn(|_| result.take().map_or(Poll::Pending, Poll::Ready)).await
     }
 
@@ -165,7 +165,7 @@ impl World {
         }
     }
 
-    /// Polls a task, and again after its errands.
+    /// Polls a task, and again after the calls that it has queued.
     pub(super) fn poll_task(&mut self, number: u64) {
         let Some(mut task) = self.tasks.all.remove(&number) else { return };
         let sim = self.sim();
@@ -178,9 +178,9 @@ impl World {
             let before = server.as_ref().map_or(0, |server| server.queued());
             let is_done = task.future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
             server.iter_mut().for_each(|server| server.note_owner(before, Owner::TASK));
-            let errands = sim.0.errands.take();
-            let is_waiting = errands.is_empty();
-            errands.into_iter().for_each(|errand| errand(self));
+            let world_calls = sim.0.world_calls.take();
+            let is_waiting = world_calls.is_empty();
+            world_calls.into_iter().for_each(|call| call(self));
             if is_done || self.failure.is_some() {
                 return;
             }

@@ -92,7 +92,7 @@ impl MajorityWorld {
         server.held.clear();
         server.has_alarm = false;
         if !server.disk.has_amnesia {
-            server.disk.recollection.lost_commit = None;
+            server.disk.recorded_commits.lost_commit = None;
         }
         server.restarts_at = self.now + self.random.one_of(&[1, ELECTION_MS, 3 * ELECTION_MS]);
         self.note(|| format!("server {} crashes", node + 1));
@@ -174,7 +174,7 @@ impl MajorityWorld {
 /// Does what the store does at a start if the recorded commit is beyond the end of the log.
 fn note_lost_commit(disk: &mut LogDisk) {
     let last = disk.last();
-    let recorded = &mut disk.recollection;
+    let recorded = &mut disk.recorded_commits;
     if let Some(lost) = recorded.committed.take_if(|(index, _)| index.0 > last) {
         let both = recorded.lost_commit.into_iter().chain([lost]);
         recorded.lost_commit = both.max_by_key(|(index, term)| (*term, *index));

@@ -133,7 +133,7 @@ impl Oracle {
     /// Checks that a server whose own lost commit was discarded has warned before its amnesia ends.
     pub fn amnesia_ended(&self, node: usize, servers: &[MajorityServer]) -> Checked {
         let server = &servers[node];
-        let Some((index, term)) = server.disk.recollection.lost_commit else { return Ok(()) };
+        let Some((index, term)) = server.disk.recorded_commits.lost_commit else { return Ok(()) };
         let is_lost = |(position, entry): &(usize, Entry)| *position as u64 == index.0 && entry.term == term;
         let is_back = self.history.get(index.0 as usize - 1).is_some_and(|entry| entry.term == term);
         // A snapshot hides the terms of its entries, and a server with amnesia gets no starts of terms.
@@ -165,7 +165,7 @@ impl Oracle {
             return Ok(());
         }
         let is_covered = |(server, log): (&MajorityServer, &Vec<Entry>)| {
-            let saved = &server.disk.recollection.configuration;
+            let saved = &server.disk.recorded_commits.configuration;
             let entry = logs[best].get((saved.index.0 as usize).saturating_sub(1));
             logs[best].starts_with(log) && entry.is_some_and(|it| it.payload == saved.configuration.encode())
         };

@@ -56,7 +56,7 @@ pub struct MajorityWorld {
     /// Number of milliseconds in a thousand in which a fault begins.
     pub fault_permille: u64,
     /// Number of new leaders in a thousand that are cut off at once, which leaves logs that differ.
-    coup_permille: u64,
+    leader_cut_off_permille: u64,
     pub oracle: Oracle,
     #[cfg_attr(not(feature = "planted-bugs"), allow(dead_code))]
     defect: Option<Defect>,
@@ -91,7 +91,7 @@ impl MajorityWorld {
             write_permille: random.one_of(&[2, 20, 50]),
             change_permille: random.one_of(&[0, 1, 5, 30]),
             fault_permille: random.one_of(&[4, 10, 25]),
-            coup_permille: random.one_of(&[0, 0, 600]),
+            leader_cut_off_permille: random.one_of(&[0, 0, 600]),
             oracle: Oracle::new(bootstrap),
             defect,
             summary: MajoritySummary::default(),
@@ -233,7 +233,7 @@ impl MajorityWorld {
             raft.step(Time(self.now), input, &mut outputs).unwrap();
             // A real node saves this in the background. The model leaves out the short delay.
             if raft.newest_configuration().index > Index(0) {
-                server.disk.recollection.configuration = raft.newest_configuration().to_owned();
+                server.disk.recorded_commits.configuration = raft.newest_configuration().to_owned();
             }
             if let Some(new) = raft.roll_call_obstacle().filter(|new| Some(*new) != obstacle) {
                 self.note(|| format!("server {}: {new:?}", node + 1));
@@ -258,7 +258,7 @@ impl MajorityWorld {
             Output::RoleChanged { state: ServerState::Leader, term, .. } => {
                 self.summary.hash = (self.summary.hash ^ self.now ^ term.0).rotate_left(7).wrapping_mul(31);
                 self.count("election");
-                if self.now < self.faults_end && self.random.permille(self.coup_permille) {
+                if self.now < self.faults_end && self.random.permille(self.leader_cut_off_permille) {
                     self.cut_off(node, node);
                 }
                 let before = self.oracle.discarded.len();
@@ -345,7 +345,7 @@ impl MajorityWorld {
         // A real node records its commit index only once a second.
         let durable = up_to.min(raft.status().persisted_index);
         if self.random.permille(500) {
-            server.disk.recollection.committed = raft.term_at(durable).map(|term| (durable, term));
+            server.disk.recorded_commits.committed = raft.term_at(durable).map(|term| (durable, term));
         }
         self.judge(verdict);
         Some(Input::Applied { index: up_to })

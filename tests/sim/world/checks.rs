@@ -47,7 +47,7 @@ impl World {
         if state == ServerState::Leader && !led {
             self.summary.leaders += 1;
             self.leader_hint = node;
-            self.tempt_leader(node);
+            self.write_under_read_lease(node);
             let verdict = self.checker.became_leader(node, raft);
             self.judge(verdict);
         }

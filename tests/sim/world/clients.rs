@@ -129,7 +129,7 @@ impl World {
             self.nodes[node].granted.deferred.push(configuration);
         }
         trace!(self, "admin asks server {} for {change:?} (transfer to {id} if none)", node + 1);
-        let order = match change {
+        let request = match change {
             Some(change) => {
                 self.summary.changes += 1;
                 AdminAction::Change(change)
@@ -139,6 +139,6 @@ impl World {
                 AdminAction::Transfer(self.random.permille(700).then_some(id))
             }
         };
-        self.handle(node, replica::ReplicaEvent::Admin(order, None));
+        self.handle(node, replica::ReplicaEvent::Admin(request, None));
     }
 }

@@ -16,12 +16,12 @@ impl World {
         let delay = self.random.between(low, high);
         self.schedule(delay, Event::Fault);
         if self.settings.read_leases && self.random.permille(200) {
-            return self.prepare_abdication();
+            return self.prepare_step_down();
         }
-        if self.settings.coups && self.random.permille(800) {
-            return self.coup();
+        if self.settings.lease_faults && self.random.permille(800) {
+            return self.lease_fault();
         }
-        self.cut_off_founder();
+        self.cut_off_bootstrap_node();
         let any = self.random.between(0, self.nodes.len() as u64 - 1) as usize;
         let node = if self.random.permille(400) { self.leader_hint } else { any };
         let election_us = self.settings.election_ms * 1000;
@@ -156,7 +156,7 @@ impl World {
 
     /// Cuts off a server that was asked to campaign, or delays its messages. From one of the other servers it
     /// is cut off for longer.
-    pub(super) fn obstruct(&mut self, candidate: usize) {
+    pub(super) fn cut_off_transfer_target(&mut self, candidate: usize) {
         let election_us = self.settings.election_ms * 1000;
         let length = self.random.between(election_us / 4, 3 * election_us);
         let longer = self.random.between(length, length + 4 * election_us);
@@ -190,14 +190,14 @@ impl World {
 
     /// Ends the connections of followers to the leader, with or without a network failure, and restarts a
     /// server while the lease may still be valid.
-    fn coup(&mut self) {
+    fn lease_fault(&mut self) {
         let leader = self.leader_hint;
         let length = self.random.between(10_000, 600_000);
         let other = (leader + self.random.between(1, 2) as usize) % self.nodes.len();
         if self.random.permille(self.settings.transfers) && self.is_running(leader) {
             self.summary.transfers += 1;
-            let order = AdminAction::Transfer(Some(id_of(other)));
-            return self.handle(leader, replica::ReplicaEvent::Admin(order, None));
+            let request = AdminAction::Transfer(Some(id_of(other)));
+            return self.handle(leader, replica::ReplicaEvent::Admin(request, None));
         }
         let all = self.random.permille(if self.settings.unequal_latencies { 800 } else { 500 });
         trace!(self, "server {} loses {} (all: {all}) for {length} us", leader + 1, other + 1);
@@ -212,12 +212,12 @@ impl World {
             // A voter that returns with a lower setting could vote long before the end of the lease.
             let delays = if self.settings.unequal_latencies { (100, 10_000) } else { (50_000, 700_000) };
             let delay = self.random.between(delays.0, delays.1);
-            self.schedule(delay, Event::Blink { node: third.unwrap_or(other) });
+            self.schedule(delay, Event::QuickRestart { node: third.unwrap_or(other) });
         }
     }
 
     /// Restarts a process without a pause.
-    pub(super) fn blink(&mut self, node: usize) {
+    pub(super) fn quick_restart(&mut self, node: usize) {
         if self.nodes[node].is_up() && !self.recovering {
             self.crash(node);
             self.boot(node);

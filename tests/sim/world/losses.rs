@@ -13,7 +13,7 @@ use dqlite::internals::raft::{
 };
 
 /// Server that is the only voter at the beginning, unless all begin together.
-const FOUNDER: usize = 0;
+const BOOTSTRAP_NODE: usize = 0;
 
 /// Number of election timeouts after the start of a server, during which its leader may still notice the
 /// loss.
@@ -145,22 +145,23 @@ impl World {
         self.lose(node, Disk::new(Vec::new()), false);
     }
 
-    /// Sometimes cuts off the log of the founder before the configuration that added a second voter. This is
-    /// possible only until a snapshot contains that configuration, so other faults would rarely do it.
-    pub(super) fn cut_off_founder(&mut self) {
-        let disk = &self.nodes[FOUNDER].disk;
+    /// Sometimes cuts off the log of the bootstrap node before the configuration that added a second voter.
+    /// This is possible only until a snapshot contains that configuration, so other faults would rarely do
+    /// it.
+    pub(super) fn cut_off_bootstrap_node(&mut self) {
+        let disk = &self.nodes[BOOTSTRAP_NODE].disk;
         let has_several_voters = |entry: &Entry| {
             entry.kind == EntryKind::Change
                 && Configuration::decode(entry.payload.clone()).unwrap().voters().count() > 1
         };
-        let was_alone = |point: &SnapshotPoint| point.configuration.is_sole_voter(id_of(FOUNDER));
+        let was_alone = |point: &SnapshotPoint| point.configuration.is_sole_voter(id_of(BOOTSTRAP_NODE));
         if !self.settings.together
             && disk.snapshot.as_ref().is_none_or(|(point, _)| was_alone(point))
             && let Some(position) = disk.entries.iter().position(has_several_voters)
-            && self.can_spare(FOUNDER)
+            && self.can_spare(BOOTSTRAP_NODE)
             && self.random.permille(300)
         {
-            self.cut_off_log(FOUNDER, position);
+            self.cut_off_log(BOOTSTRAP_NODE, position);
         }
     }
 

@@ -88,7 +88,7 @@ impl World {
         let peer = PeerIdentity { id: id_of(from), address: address_of(from) };
         self.handle(to, replica::ReplicaEvent::Received { from: peer, message });
         if campaigns && !self.recovering && self.random.permille(300) {
-            self.obstruct(to);
+            self.cut_off_transfer_target(to);
         }
         if let (true, Some(raft)) = (result, self.nodes[to].raft()) {
             let term = raft.status().term;

@@ -292,11 +292,11 @@ impl Ports<List> for Hands<'_> {
             Output::Append { first_index, entries, .. } => world.appended(node, *first_index, entries, raft),
             Output::Commit { up_to } => {
                 world.committed(node, (replica.committed().next(), *up_to), raft);
-                world.nodes[node].disk.recollection.committed =
+                world.nodes[node].disk.recorded_commits.committed =
                     raft.term_at(*up_to).map(|term| (*up_to, term));
             }
             Output::TakeSnapshot { .. } => {
-                world.nodes[node].disk.recollection.term_starts = raft.term_starts()
+                world.nodes[node].disk.recorded_commits.term_starts = raft.term_starts()
             }
             Output::PersistAmnesia { has_amnesia: false, .. } => world.check_end_of_amnesia(node, raft),
             Output::CommitsContradicted { leader, index, .. } => {

@@ -21,7 +21,7 @@ pub struct Granted {
     until: u64,
     /// True time at which the last lease of earlier processes ends.
     inherited_until: u64,
-    /// Time on the server's clock since which an order waits for read leases.
+    /// Time on the server's clock since which an admin request waits for read leases.
     awaited_since: Option<Time>,
     /// Configurations without the servers whose demotion or removal waits for them.
     pub deferred: Vec<Configuration>,
@@ -80,21 +80,25 @@ impl World {
         server.granted.until = server.granted.until.max(until);
         if self.random.permille(10) {
             let delay = self.random.between(0, 2000);
-            self.schedule(delay, Event::Blink { node });
+            self.schedule(delay, Event::QuickRestart { node });
         }
     }
 
     /// Returns a server whose read lease is still held.
-    fn lessor(&self) -> Option<usize> {
+    fn lease_grantor(&self) -> Option<usize> {
         self.nodes.iter().position(|node| self.now < node.granted.until.max(node.granted.inherited_until))
     }
 
     /// Checks entries that are committed for the first time.
     pub(super) fn check_commit_under_lease(&mut self, node: usize, up_to: Index, raft: &Raft) {
-        let Some(lessor) = self.lessor() else { return };
+        let Some(lease_grantor) = self.lease_grantor() else { return };
         let entry = |index| self.nodes[node].disk.entry_of(raft, Index(index));
         if (self.checker.committed_len() + 1..=up_to.0).filter_map(entry).any(changes_list) {
-            self.fail(format!("server {} commits a value under a read lease of {}", node + 1, lessor + 1));
+            self.fail(format!(
+                "server {} commits a value under a read lease of {}",
+                node + 1,
+                lease_grantor + 1
+            ));
         }
     }
 
@@ -106,7 +110,7 @@ impl World {
         }
     }
 
-    /// Checks that no order waits for more than one lease.
+    /// Checks that no admin request waits for more than one lease.
     pub(super) fn check_wait_for_leases(&mut self, node: usize) {
         let now = self.local_time(node);
         let server = &mut self.nodes[node];
@@ -115,17 +119,17 @@ impl World {
         server.granted.awaited_since = end.map(|_| since.unwrap_or(now));
         match (end, since) {
             (None, _) => server.granted.deferred.clear(),
-            (Some(_), None) => self.count("order waited for read leases"),
+            (Some(_), None) => self.count("admin request waited for read leases"),
             (Some(end), Some(since)) if end.0 > since.0 + LEASE_MS_MAX => {
-                self.fail(format!("an order waits for ever new read leases of server {}", node + 1));
+                self.fail(format!("an admin request waits for ever new read leases of server {}", node + 1));
             }
             _ => {}
         }
     }
 
     /// Sends a write to a new leader at once, if a read lease is held.
-    pub(super) fn tempt_leader(&mut self, node: usize) {
-        if self.lessor().is_some() && !self.recovering {
+    pub(super) fn write_under_read_lease(&mut self, node: usize) {
+        if self.lease_grantor().is_some() && !self.recovering {
             self.count("leader under a read lease");
             self.next_value += 1;
             let number = self.history.invoke(self.now, Operation::Append { value: self.next_value });
@@ -135,7 +139,7 @@ impl World {
 
     /// Cuts a follower off from its leader until it campaigns. When it gets through again, the leader steps
     /// down.
-    pub(super) fn prepare_abdication(&mut self) {
+    pub(super) fn prepare_step_down(&mut self) {
         let leader = self.leader_hint;
         let other = (leader + 1) % self.nodes.len();
         let window_us = self.settings.options(leader).vote_window_ms() * 1000;
@@ -143,11 +147,11 @@ impl World {
         trace!(self, "server {} gets nothing from {} for {length} us", other + 1, leader + 1);
         self.blocked[leader][other] = self.blocked[leader][other].max(self.now + length);
         self.schedule(100, Event::ConnectionLost { node: other, leader });
-        self.schedule(length, Event::Abdicate { node: leader });
+        self.schedule(length, Event::StepDown { node: leader });
     }
 
     /// Makes a leader step down, by a write to another database for which its disk has no space.
-    pub(super) fn abdicate(&mut self, node: usize) {
+    pub(super) fn step_down(&mut self, node: usize) {
         if self.recovering {
             return;
         }

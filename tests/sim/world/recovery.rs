@@ -159,7 +159,7 @@ impl World {
                 write!(states, "\n  {:?}", node.raft().map(Raft::status)).unwrap();
             }
             let what = match (converged, has_read) {
-                (true, true) => "lasting leadership",
+                (true, true) => "stable leadership",
                 (true, false) => "reads",
                 _ => "recovery",
             };

@@ -80,7 +80,7 @@ impl World {
     /// it.
     fn preload(&self, node: usize) -> Option<(Preloaded, Vec<u64>)> {
         let disk = &self.nodes[node].disk;
-        let (index, term) = disk.recollection.committed?;
+        let (index, term) = disk.recorded_commits.committed?;
         let after = disk.snapshot.as_ref().map_or(0, |(point, _)| point.index.0);
         let log = (disk.first..=index.0).zip(&disk.entries).filter(|(position, _)| *position > after);
         log.clone().find(|(position, entry)| *position == index.0 && entry.term == term)?;

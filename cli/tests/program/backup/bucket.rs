@@ -11,21 +11,23 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ServerConfig, crypto, version};
 
 use super::mock::{Answer, Mock, Request};
-use crate::scene::{Scene, exec, with_value};
+use crate::sandbox::{Sandbox, exec, with_value};
 use crate::support::{Duration, Instant, wait_until};
 
 const PLACE: &str = "s3://b/a&b <ü>+%41";
 
-fn without_keys(mock: &Mock) -> Scene {
-    let mut scene = Scene::new();
-    scene.variables.push(("AWS_ENDPOINT_URL", mock.url.clone()));
-    scene
+fn without_keys(mock: &Mock) -> Sandbox {
+    let mut sandbox = Sandbox::new();
+    sandbox.variables.push(("AWS_ENDPOINT_URL", mock.url.clone()));
+    sandbox
 }
 
-pub fn machine(mock: &Mock) -> Scene {
-    let mut scene = without_keys(mock);
-    scene.variables.extend([("AWS_ACCESS_KEY_ID", "key".into()), ("AWS_SECRET_ACCESS_KEY", "secret".into())]);
-    scene
+pub fn machine(mock: &Mock) -> Sandbox {
+    let mut sandbox = without_keys(mock);
+    sandbox
+        .variables
+        .extend([("AWS_ACCESS_KEY_ID", "key".into()), ("AWS_SECRET_ACCESS_KEY", "secret".into())]);
+    sandbox
 }
 
 fn is_put(request: &Request, name: &str) -> bool {
@@ -33,8 +35,8 @@ fn is_put(request: &Request, name: &str) -> bool {
 }
 
 /// Asks for the list of a place without a backup. Returns whether the bucket has answered, and the output.
-fn reaches(scene: &Scene) -> (bool, String) {
-    let (_, text) = scene.run(&["backup", "list", "s3://b/none"]);
+fn reaches(sandbox: &Sandbox) -> (bool, String) {
+    let (_, text) = sandbox.run(&["backup", "list", "s3://b/none"]);
     (text.contains("is no continuous backup"), text)
 }
 
@@ -42,9 +44,9 @@ fn reaches(scene: &Scene) -> (bool, String) {
 fn no_answer_of_a_gateway_counts_as_stored_or_as_a_whole_file() {
     let mock = Mock::start(None);
     mock.state.lock().objects.insert(format!("{}/", &PLACE[7..]), Vec::new());
-    let scene = machine(&mock);
+    let sandbox = machine(&mock);
     let node = with_value("a");
-    let backup = scene.follow(&node, PLACE, &[]).after("copied");
+    let backup = sandbox.follow(&node, PLACE, &[]).after("copied");
     let login = format!("{}/login", mock.url);
     let mut pages = vec![Answer::new(200, "<html>Soon</html>"), Answer::new(302, "").with("location", login)];
     mock.hook(move |request, _| pages.pop_if(|_| is_put(request, "changes-")));
@@ -57,36 +59,36 @@ fn no_answer_of_a_gateway_counts_as_stored_or_as_a_whole_file() {
         let is_cut = request.path.contains("copy-") && std::mem::take(&mut is_first);
         is_cut.then(|| Answer { cut: Some(50), ..Answer::new(200, objects[&request.path[3..]].clone()) })
     });
-    assert_eq!(scene.newest(PLACE), "a,b");
+    assert_eq!(sandbox.newest(PLACE), "a,b");
     assert_eq!(mock.count(|request| request.header("range") == "bytes=50-"), 1);
 }
 
 #[test]
 fn a_download_may_break_off_any_number_of_times_while_it_advances() {
     let mock = Mock::start(None);
-    let scene = machine(&mock);
+    let sandbox = machine(&mock);
     let node = with_value("a");
     exec(&node, "app", "CREATE TABLE large AS SELECT randomblob(8000000) AS b");
-    scene.follow(&node, PLACE, &[]).after("copied").stop();
+    sandbox.follow(&node, PLACE, &[]).after("copied").stop();
     let mut cuts: Vec<_> = (1..=7).rev().map(|attempt| attempt * 1_100_000).collect();
     mock.hook(move |request, objects| {
         let cut = cuts.pop_if(|_| request.path.contains("copy-"))?;
         Some(Answer { cut: Some(cut), ..Answer::new(200, objects[&request.path[3..]].clone()) })
     });
-    assert_eq!(scene.newest(PLACE), "a");
+    assert_eq!(sandbox.newest(PLACE), "a");
     assert_eq!(mock.count(|request| !request.header("range").is_empty()), 7);
 }
 
 #[test]
 fn a_large_copy_is_sent_in_parts_and_a_refusal_in_the_middle_of_one_is_shown() {
     let mock = Mock::start(None);
-    let scene = machine(&mock);
+    let sandbox = machine(&mock);
     let node = with_value("a");
     exec(&node, "app", "CREATE TABLE large AS SELECT randomblob(6000000) AS b");
     mock.hook(|request, _| {
         is_put(request, "copy-").then(|| Answer { cut: Some(999), ..Answer::error(400, "Quota") })
     });
-    scene.follow(&node, PLACE, &["--part-size", "5MiB"]).fails("400 Quota: Text of Quota");
+    sandbox.follow(&node, PLACE, &["--part-size", "5MiB"]).fails("400 Quota: Text of Quota");
     assert_eq!(mock.count(|request| request.method == "DELETE" && request.query.contains_key("uploadId")), 1);
     // The last request may fail although its status is 200.
     let mut errors = vec![Answer::error(200, "InternalError")];
@@ -94,10 +96,14 @@ fn a_large_copy_is_sent_in_parts_and_a_refusal_in_the_middle_of_one_is_shown() {
         errors.pop_if(|_| request.method == "POST" && request.query.contains_key("uploadId"))
     });
     assert!(
-        scene.follow(&node, PLACE, &["--part-size", "5MiB"]).after("copied").stop().contains("InternalError")
+        sandbox
+            .follow(&node, PLACE, &["--part-size", "5MiB"])
+            .after("copied")
+            .stop()
+            .contains("InternalError")
     );
     assert_eq!(mock.count(|request| request.query.get("partNumber").is_some_and(|number| number == "2")), 1);
-    assert_eq!(scene.newest(PLACE), "a");
+    assert_eq!(sandbox.newest(PLACE), "a");
 }
 
 #[test]
@@ -181,12 +187,12 @@ fn a_takeover_is_noticed_by_an_idle_writer_also_if_the_server_ignores_conditions
     let backups = [false, true].map(|ignores_conditions| {
         let mock = Mock::start(None);
         mock.state.lock().ignores_conditions = ignores_conditions;
-        let scene = machine(&mock);
-        let backup = scene.follow(&node, "s3://b/app", &[]).after("copied");
+        let sandbox = machine(&mock);
+        let backup = sandbox.follow(&node, "s3://b/app", &[]).after("copied");
         mock.state.lock().objects.insert("app/writer".into(), br#"{"writer": "other"}"#.to_vec());
-        (scene, backup)
+        (sandbox, backup)
     });
-    for (_scene, backup) in backups {
+    for (_sandbox, backup) in backups {
         backup.fails("another backup has taken over");
     }
 }
@@ -199,18 +205,18 @@ fn rights_for_one_prefix_suffice_although_a_missing_object_is_then_denied() {
         let is_missing = request.method == "GET" && request.path != "/b/" && !objects.contains_key(key);
         (!key.starts_with("own/") || is_missing).then(|| Answer::error(403, "AccessDenied"))
     });
-    let scene = machine(&mock);
+    let sandbox = machine(&mock);
     let node = with_value("a");
     let arguments = ["--all", "--continuous", "s3://b/own", "--keep", "1s"];
-    let backup = scene.start(&[], &node.address.to_string(), &arguments).after("copied");
-    assert_eq!(scene.newest("s3://b/own/app"), "a");
+    let backup = sandbox.start(&[], &node.address.to_string(), &arguments).after("copied");
+    assert_eq!(sandbox.newest("s3://b/own/app"), "a");
     exec(&node, "app", "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
     wait_until("the removal", || !mock.state.lock().objects.keys().any(|key| key.starts_with("own/app/")));
     assert!(!backup.stop().contains("failed"));
     // An object that exists and cannot be read is not taken for a missing one.
     mock.hook(|request, _| request.path.ends_with("/writer").then(|| Answer::error(403, "AccessDenied")));
     let puts = mock.count(|request| request.method == "PUT");
-    scene.start(&[], &node.address.to_string(), &arguments).fails("403 AccessDenied");
+    sandbox.start(&[], &node.address.to_string(), &arguments).fails("403 AccessDenied");
     assert_eq!(mock.count(|request| request.method == "PUT"), puts);
 }
 
@@ -219,18 +225,18 @@ fn small_files_that_a_lifecycle_rule_takes_are_not_needed_and_are_renewed() {
     let is_small =
         |key: &str| ["/format", "/database", "/databases", "/cluster"].iter().any(|end| key.ends_with(end));
     let mock = Mock::start(None);
-    let scene = machine(&mock);
+    let sandbox = machine(&mock);
     let node = with_value("a");
     let small = || mock.state.lock().objects.keys().filter(|key| is_small(key)).count();
     let expire = || mock.state.lock().objects.retain(|key, _| !is_small(key));
     let arguments = ["--all", "--continuous", "s3://b/all", "--copy-every", "200ms"];
-    let backup = scene.start(&[], &node.address.to_string(), &arguments).after("copied");
+    let backup = sandbox.start(&[], &node.address.to_string(), &arguments).after("copied");
     wait_until("all files", || small() == 5);
     expire();
     wait_until("their renewal", || small() == 5);
     backup.stop();
     let is_sound = || {
-        let (code, text) = scene.run(&["backup", "verify", "s3://b/all"]);
+        let (code, text) = sandbox.run(&["backup", "verify", "s3://b/all"]);
         assert!(code == 0 && text.contains("databases is lost") && text.contains("app in "), "{text}");
     };
     let archive = |is_archived: fn(&str) -> bool| {
@@ -242,7 +248,7 @@ fn small_files_that_a_lifecycle_rule_takes_are_not_needed_and_are_renewed() {
     archive(is_small);
     is_sound();
     archive(|key| key.contains("/copy-"));
-    assert!(scene.run(&["backup", "verify", "s3://b/all"]).1.contains("restore-object"));
+    assert!(sandbox.run(&["backup", "verify", "s3://b/all"]).1.contains("restore-object"));
     // Without the lease, only the folders tell the names.
     archive(|_| false);
     expire();
@@ -256,15 +262,15 @@ fn a_server_without_conditional_writes_gets_a_backup_and_a_warning() {
     mock.hook(|request, _| {
         (!request.header("if-none-match").is_empty()).then(|| Answer::error(501, "NotImplemented"))
     });
-    let scene = machine(&mock);
+    let sandbox = machine(&mock);
     let node = with_value("a");
-    assert!(scene.follow(&node, PLACE, &[]).after("copied").stop().contains("no conditional writes"));
-    assert_eq!(scene.newest(PLACE), "a");
+    assert!(sandbox.follow(&node, PLACE, &[]).after("copied").stop().contains("no conditional writes"));
+    assert_eq!(sandbox.newest(PLACE), "a");
 }
 
 #[test]
 fn a_server_with_only_tls_1_2_is_reached_if_its_certificate_is_trusted() {
-    let files = Scene::new();
+    let files = Sandbox::new();
     let [key, certificate] = ["key", "certificate"].map(|name| crate::shown(files.path(name)));
     let mut openssl = Command::new("openssl");
     openssl.args("req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=s3".split(' '));
@@ -276,10 +282,10 @@ fn a_server_with_only_tls_1_2_is_reached_if_its_certificate_is_trusted() {
     let chain = vec![CertificateDer::from_pem_file(&certificate).unwrap()];
     let mock =
         Mock::start(Some(tls.with_single_cert(chain, PrivateKeyDer::from_pem_file(key).unwrap()).unwrap()));
-    let mut scene = machine(&mock);
-    assert!(reaches(&scene).1.contains("AWS_CA_BUNDLE"));
-    scene.variables.push(("AWS_CA_BUNDLE", certificate));
-    assert!(reaches(&scene).0);
+    let mut sandbox = machine(&mock);
+    assert!(reaches(&sandbox).1.contains("AWS_CA_BUNDLE"));
+    sandbox.variables.push(("AWS_CA_BUNDLE", certificate));
+    assert!(reaches(&sandbox).0);
 }
 
 #[test]
@@ -300,16 +306,16 @@ fn only_the_proxy_of_the_scheme_is_used_and_it_gets_virtual_hosted_addresses() {
     let mock = Mock::start(None);
     let proxy = Mock::start(None);
     let connects = || proxy.count(|request| request.method == "CONNECT");
-    let mut scene = machine(&mock);
-    scene.variables.push(("HTTPS_PROXY", proxy.url.clone()));
-    assert!(reaches(&scene).0 && connects() == 0);
-    scene.variables.extend([("http_proxy", proxy.url.clone()), ("NO_PROXY", "a, 127.0.0.0/8".into())]);
-    assert!(reaches(&scene).0 && connects() == 0);
+    let mut sandbox = machine(&mock);
+    sandbox.variables.push(("HTTPS_PROXY", proxy.url.clone()));
+    assert!(reaches(&sandbox).0 && connects() == 0);
+    sandbox.variables.extend([("http_proxy", proxy.url.clone()), ("NO_PROXY", "a, 127.0.0.0/8".into())]);
+    assert!(reaches(&sandbox).0 && connects() == 0);
     let endpoint = mock.url.replace("127.0.0.1", "localhost");
-    scene.variables.push(("AWS_ENDPOINT_URL_S3", endpoint.clone()));
-    fs::create_dir(scene.path(".aws")).unwrap();
-    fs::write(scene.path(".aws/config"), "[default]\ns3 =\n  addressing_style = virtual\n").unwrap();
-    assert!(reaches(&scene).0 && connects() == 1);
+    sandbox.variables.push(("AWS_ENDPOINT_URL_S3", endpoint.clone()));
+    fs::create_dir(sandbox.path(".aws")).unwrap();
+    fs::write(sandbox.path(".aws/config"), "[default]\ns3 =\n  addressing_style = virtual\n").unwrap();
+    assert!(reaches(&sandbox).0 && connects() == 1);
     let host = endpoint.replace("http://", "b.");
     // One list is for files, and one for folders.
     assert_eq!(proxy.count(|request| request.path == "/" && request.header("host") == host), 2);
@@ -382,20 +388,20 @@ fn credentials_come_from_a_profile_a_web_identity_a_container_or_an_instance() {
         echo '{"Version": 1, "AccessKeyId": "process", "SecretAccessKey": "s", "SessionToken": "token"}'"#;
     for (variables, key) in cases {
         let mock = with_services();
-        let mut scene = without_keys(&mock);
+        let mut sandbox = without_keys(&mock);
         let keys = format!("[default]\n{}[p]\n{}", keys("file"), keys("named"));
         for (name, content) in [("keys", &*keys), ("config", config), ("jwt", "identity"), ("text", print)] {
-            fs::write(scene.path(name), content).unwrap();
+            fs::write(sandbox.path(name), content).unwrap();
         }
         // Another thread may fork while this one has a file open for writing, which then cannot be executed.
-        crate::copy(scene.path("text"), scene.path("print"));
-        fs::set_permissions(scene.path("print"), fs::Permissions::from_mode(0o700)).unwrap();
+        crate::copy(sandbox.path("text"), sandbox.path("print"));
+        fs::set_permissions(sandbox.path("print"), fs::Permissions::from_mode(0o700)).unwrap();
         let services = [("AWS_EC2_METADATA_SERVICE_ENDPOINT", "MOCK"), ("AWS_ENDPOINT_URL_STS", "MOCK/sts")];
         let with_url = |(name, value): &(&'static str, &str)| (*name, value.replace("MOCK", &mock.url));
-        scene.variables.extend(services.iter().map(with_url));
-        assert!(reaches(&scene).1.contains("there are no credentials") && mock.count(|_| true) == 0);
-        scene.variables.extend(variables.iter().map(with_url));
-        let (is_reached, text) = reaches(&scene);
+        sandbox.variables.extend(services.iter().map(with_url));
+        assert!(reaches(&sandbox).1.contains("there are no credentials") && mock.count(|_| true) == 0);
+        sandbox.variables.extend(variables.iter().map(with_url));
+        let (is_reached, text) = reaches(&sandbox);
         assert!(is_reached, "{key}: {text}");
         let last = mock.state.lock().seen.pop().unwrap();
         assert!(last.header("authorization").contains(&format!("Credential={key}")), "{key}: {last:?}");

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::copy;
-use crate::scene::{Scene, exec, with_value};
+use crate::sandbox::{Sandbox, exec, with_value};
 
 /// Returns the names of the files in a directory that begin with this text, in order.
 pub fn files(directory: &Path, beginning: &str) -> Vec<String> {
@@ -23,17 +23,17 @@ pub fn files(directory: &Path, beginning: &str) -> Vec<String> {
     names
 }
 
-/// Returns a scene with the backup `old`, which the program of commit c65c5cb has written.
-fn with_version_1() -> Scene {
-    let scene = Scene::new();
+/// Returns a sandbox with the backup `old`, which the program of commit c65c5cb has written.
+fn with_version_1() -> Sandbox {
+    let sandbox = Sandbox::new();
     let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/backup-version-1");
-    copy(fixture, scene.path("old"));
-    scene
+    copy(fixture, sandbox.path("old"));
+    sandbox
 }
 
 #[test]
 fn a_backup_of_version_1_restores_the_states_that_its_release_restored() {
-    let scene = with_version_1();
+    let sandbox = with_version_1();
     let states = [
         ("5", 4, "2026-12-26 16:20:54.512", "d579828e820d89ca", "1,2"),
         ("6", 6, "2026-12-26 16:20:56.057", "bf947f84a08640cf", "1,2,3"),
@@ -42,120 +42,122 @@ fn a_backup_of_version_1_restores_the_states_that_its_release_restored() {
     ];
     for (wanted, index, time, digest, rows) in states {
         for target in [["--index", wanted], ["--at", &format!("{time} UTC")]] {
-            let (code, state) = scene.json(&[&["restore", "old", "state.db", "--yes"], &target[..]].concat());
+            let (code, state) =
+                sandbox.json(&[&["restore", "old", "state.db", "--yes"], &target[..]].concat());
             let found = (code, &state["index"], &state["time"], &state["digest"]);
             assert_eq!(found, (0, &json!(index), &json!(time), &json!(digest)), "{target:?}");
-            assert_eq!(scene.query("state.db", "SELECT group_concat(n) FROM t"), rows);
+            assert_eq!(sandbox.query("state.db", "SELECT group_concat(n) FROM t"), rows);
         }
     }
-    let (code, found) = scene.json(&["backup", "verify", "old"]);
+    let (code, found) = sandbox.json(&["backup", "verify", "old"]);
     assert_eq!((code, &found["result"], &found["databases"][0]["format"]), (0, &json!("sound"), &json!(1)));
 }
 
 #[test]
 fn list_verify_and_restore_tell_of_a_missing_piece_and_verify_of_a_damaged_one() {
-    let scene = with_version_1();
-    let (code, listed) = scene.json(&["backup", "list", "old"]);
+    let sandbox = with_version_1();
+    let (code, listed) = sandbox.json(&["backup", "list", "old"]);
     let expected = json!([{
         "first": {"index": 3, "time": "2026-12-26 16:20:51.525"},
         "last": {"index": 8, "time": "2026-12-26 16:21:28.176"},
         "size": 1016,
     }]);
     assert_eq!((code, &listed["databases"][0]["ranges"]), (0, &expected));
-    let pieces = files(&scene.path("old"), "changes-");
-    fs::write(scene.path("old").join(&pieces[1]), "damaged").unwrap();
-    let (code, text) = scene.run(&["backup", "verify", "old"]);
+    let pieces = files(&sandbox.path("old"), "changes-");
+    fs::write(sandbox.path("old").join(&pieces[1]), "damaged").unwrap();
+    let (code, text) = sandbox.run(&["backup", "verify", "old"]);
     assert!(code == 1 && text.contains(&format!("{} is damaged", pieces[1])), "{text}");
-    fs::remove_file(scene.path("old").join(&pieces[1])).unwrap();
+    fs::remove_file(sandbox.path("old").join(&pieces[1])).unwrap();
     let restore = ["restore", "old", "--at", "now", "state.db"];
     for (arguments, expected) in
         [(&["backup", "list", "old"][..], 0), (&["backup", "verify", "old"], 1), (&restore, 1)]
     {
-        let (code, text) = scene.run(arguments);
+        let (code, text) = sandbox.run(arguments);
         assert!(code == expected && text.contains("a gap after index 6 "), "{arguments:?}: {text}");
     }
-    assert!(!scene.path("state.db").exists());
+    assert!(!sandbox.path("state.db").exists());
 }
 
 #[test]
 fn a_file_is_replaced_only_with_consent_and_a_link_stays_a_link() {
-    let scene = with_version_1();
-    let restore = |file, more: &[&str]| scene.run(&[&["restore", "old", "--at", "now", file], more].concat());
-    fs::write(scene.path("kept"), "precious").unwrap();
-    symlink("kept", scene.path("link")).unwrap();
+    let sandbox = with_version_1();
+    let restore =
+        |file, more: &[&str]| sandbox.run(&[&["restore", "old", "--at", "now", file], more].concat());
+    fs::write(sandbox.path("kept"), "precious").unwrap();
+    symlink("kept", sandbox.path("link")).unwrap();
     for file in ["kept", "link"] {
         let (code, text) = restore(file, &[]);
         assert!(code == 1 && text.contains("--yes"), "{text}");
     }
-    let [old, kept] = ["old", "kept"].map(|name| crate::shown(scene.path(name)));
+    let [old, kept] = ["old", "kept"].map(|name| crate::shown(sandbox.path(name)));
     let asked = crate::run_on_a_terminal(&["restore", &old, "--at", "now", &kept], "no\n");
     assert!(crate::text(&asked).contains("will be replaced"), "{}", crate::text(&asked));
-    symlink("kept", scene.path("new.partial")).unwrap();
+    symlink("kept", sandbox.path("new.partial")).unwrap();
     assert_eq!(restore("new", &[]).0, 1);
-    assert_eq!(fs::read_to_string(scene.path("kept")).unwrap(), "precious");
+    assert_eq!(fs::read_to_string(sandbox.path("kept")).unwrap(), "precious");
     assert_eq!(restore("link", &["--yes"]).0, 0);
-    assert!(scene.path("link").is_symlink());
-    assert_eq!(scene.query("kept", "SELECT name FROM t"), "Köln");
+    assert!(sandbox.path("link").is_symlink());
+    assert_eq!(sandbox.query("kept", "SELECT name FROM t"), "Köln");
 }
 
 #[test]
 fn pipes_are_refused_and_databases_may_be_called_list_or_verify() {
-    let scene = with_version_1();
+    let sandbox = with_version_1();
     let node = with_value("a");
     let address = node.address.to_string();
-    assert!(Command::new("mkfifo").arg(scene.path("pipe")).status().unwrap().success());
-    symlink("pipe", scene.path("link")).unwrap();
+    assert!(Command::new("mkfifo").arg(sandbox.path("pipe")).status().unwrap().success());
+    symlink("pipe", sandbox.path("link")).unwrap();
     for file in ["-", "pipe", "link"] {
         for command in [&["backup", "-s", &address, "app"][..], &["restore", "old", "--at", "now", "--yes"]] {
-            let (code, text) = scene.run(&[command, &[file]].concat());
+            let (code, text) = sandbox.run(&[command, &[file]].concat());
             assert!(code == 1 && text.contains("name a regular file"), "{command:?} {file}: {text}");
         }
     }
-    assert!(fs::metadata(scene.path("link")).unwrap().file_type().is_fifo() && !scene.path("-").exists());
+    assert!(fs::metadata(sandbox.path("link")).unwrap().file_type().is_fifo() && !sandbox.path("-").exists());
     for name in ["list", "verify"] {
         exec(&node, name, &format!("CREATE TABLE t AS SELECT '{name}' AS v"));
-        assert_eq!(scene.run(&["backup", name, "copy.db", "-s", &address]).0, 0);
-        assert_eq!(scene.query("copy.db", "SELECT v FROM t"), name);
+        assert_eq!(sandbox.run(&["backup", name, "copy.db", "-s", &address]).0, 0);
+        assert_eq!(sandbox.query("copy.db", "SELECT v FROM t"), name);
         let output =
-            scene.command(&[]).env("DQLITE_SERVERS", &address).args(["backup", name, "typo"]).output();
-        assert!(crate::code(&output.unwrap()) == 1 && !scene.path("typo").exists());
+            sandbox.command(&[]).env("DQLITE_SERVERS", &address).args(["backup", name, "typo"]).output();
+        assert!(crate::code(&output.unwrap()) == 1 && !sandbox.path("typo").exists());
     }
-    assert_eq!(scene.run(&["backup", "app", "copy.db"]).0, 2, "the servers are missing");
+    assert_eq!(sandbox.run(&["backup", "app", "copy.db"]).0, 2, "the servers are missing");
 }
 
 #[test]
 fn sigterm_stores_what_was_committed_and_sighup_under_nohup_does_nothing() {
-    let scene = Scene::new();
+    let sandbox = Sandbox::new();
     let node = with_value("a");
     let arguments = ["app", "--continuous", "backup", "--store-every", "1h"];
-    let backup = scene.start(&["nohup"], &node.address.to_string(), &arguments).after("copied");
+    let backup = sandbox.start(&["nohup"], &node.address.to_string(), &arguments).after("copied");
     backup.signal(Signal::HUP);
     // A stop takes a second at most, because that is how long the backup waits for changes.
     std::thread::sleep(Duration::from_millis(1500));
     exec(&node, "app", "INSERT INTO t VALUES ('b')");
     assert!(backup.stop().contains("\"stopped\""));
-    assert_eq!(scene.newest("backup"), "a,b");
+    assert_eq!(sandbox.newest("backup"), "a,b");
     exec(&node, "app", "INSERT INTO t VALUES ('c')");
-    let backup = scene.start(&[], &node.address.to_string(), &arguments).after("continued");
-    scene.follow(&node, "backup", &[]).fails("another backup is writing");
+    let backup = sandbox.start(&[], &node.address.to_string(), &arguments).after("continued");
+    sandbox.follow(&node, "backup", &[]).fails("another backup is writing");
     exec(&node, "app", "INSERT INTO t VALUES ('d')");
     backup.stop();
-    assert_eq!(scene.newest("backup"), "a,b,c,d");
-    assert_eq!(files(&scene.path("backup"), "copy-").len(), 1);
+    assert_eq!(sandbox.newest("backup"), "a,b,c,d");
+    assert_eq!(files(&sandbox.path("backup"), "copy-").len(), 1);
 }
 
 #[test]
 fn another_history_with_the_same_index_and_term_is_refused_also_if_it_has_rewritten_every_page() {
-    let scene = Scene::new();
+    let sandbox = Sandbox::new();
     let mut node = with_value("right");
     // Only a copy of the directory has the same id.
     node.open("app").wait_for("SELECT count(cluster_id) FROM dqlite_status", 1);
     node.stop();
     let mut other = node.copy().at(node.address);
     node.start();
-    let backup = scene.follow(&node, "backup", &["--store-every", "100ms"]).after("copied");
+    let backup = sandbox.follow(&node, "backup", &["--store-every", "100ms"]).after("copied");
     exec(&node, "app", "UPDATE t SET v = 'RIGHT'");
-    wait_until("the change", || scene.newest("backup") == "RIGHT");
+    wait_until("the change", || sandbox.newest("backup") == "RIGHT");
     backup.suspend();
     node.stop();
     other.start();
@@ -164,42 +166,42 @@ fn another_history_with_the_same_index_and_term_is_refused_also_if_it_has_rewrit
     }
     backup.signal(Signal::CONT);
     backup.fails("another content at index");
-    scene.follow(&other, "backup", &[]).fails("another content at index");
-    assert_eq!(scene.newest("backup"), "RIGHT");
+    sandbox.follow(&other, "backup", &[]).fails("another content at index");
+    assert_eq!(sandbox.newest("backup"), "RIGHT");
     other.stop();
     node.start();
     exec(&node, "app", "UPDATE t SET v = 'again'");
-    scene.follow(&node, "backup", &[]).after("continued").stop();
-    assert_eq!(scene.newest("backup"), "again");
-    let (code, found) = scene.json(&["backup", "verify", "backup"]);
+    sandbox.follow(&node, "backup", &[]).after("continued").stop();
+    assert_eq!(sandbox.newest("backup"), "again");
+    let (code, found) = sandbox.json(&["backup", "verify", "backup"]);
     assert_eq!((code, &found["databases"][0]["diverged"]), (0, &json!(false)), "{found}");
 }
 
 #[test]
 fn a_backup_that_is_stopped_while_it_reads_its_files_records_that_it_has_continued() {
-    let scene = Scene::new();
+    let sandbox = Sandbox::new();
     let node = with_value("a");
     // Reading this takes longer than receiving the change.
     exec(&node, "app", "CREATE TABLE ballast AS SELECT zeroblob(20000000)");
     node.open("app").wait_for("SELECT count(cluster_id) FROM dqlite_status", 1);
-    scene.follow(&node, "backup", &[]).after("copied").stop();
-    fs::remove_file(scene.path("backup/cluster")).unwrap();
+    sandbox.follow(&node, "backup", &[]).after("copied").stop();
+    fs::remove_file(sandbox.path("backup/cluster")).unwrap();
     exec(&node, "app", "UPDATE t SET v = 'b'");
-    let output = scene.follow(&node, "backup", &[]).after("started").stop();
+    let output = sandbox.follow(&node, "backup", &[]).after("started").stop();
     assert!(output.contains("\"continued\""), "{output}");
-    assert!(scene.path("backup/cluster").exists());
-    assert_eq!(scene.newest("backup"), "b");
+    assert!(sandbox.path("backup/cluster").exists());
+    assert_eq!(sandbox.newest("backup"), "b");
 }
 
 /// Returns a node that keeps only the last few entries of its log.
-pub fn forgetful() -> TestNode {
+pub fn node_with_short_log() -> TestNode {
     let node = lone_node_with(|raw| raw.set_snapshot_params(8, 8, TrailingStrategy::Static));
     exec(&node, "app", "CREATE TABLE t (v); INSERT INTO t VALUES (0)");
     node
 }
 
 /// Counts up by 100, and waits for a snapshot after the first half of that.
-pub fn outrun(node: &TestNode, database: &str) {
+pub fn write_past_a_snapshot(node: &TestNode, database: &str) {
     exec(node, database, "INSERT INTO t SELECT 0 WHERE NOT EXISTS (SELECT * FROM t)");
     (0..100).for_each(|_| exec(node, database, "UPDATE t SET v = v + 1"));
     let sql = "SELECT last_index - snapshot_index FROM dqlite_status";
@@ -211,55 +213,55 @@ pub fn outrun(node: &TestNode, database: &str) {
 
 #[test]
 fn a_gap_is_bridged_by_a_copy_and_listed_but_never_hides_another_history() {
-    let scene = Scene::new();
-    let node = forgetful();
-    scene.follow(&node, "backup", &[]).after("copied").stop();
-    outrun(&node, "app");
-    scene.follow(&node, "backup", &[]).after("gap").after("copied").stop();
-    assert_eq!(scene.newest("backup"), "100");
-    let (code, found) = scene.json(&["backup", "verify", "backup"]);
+    let sandbox = Sandbox::new();
+    let node = node_with_short_log();
+    sandbox.follow(&node, "backup", &[]).after("copied").stop();
+    write_past_a_snapshot(&node, "app");
+    sandbox.follow(&node, "backup", &[]).after("gap").after("copied").stop();
+    assert_eq!(sandbox.newest("backup"), "100");
+    let (code, found) = sandbox.json(&["backup", "verify", "backup"]);
     let found = &found["databases"][0];
     assert_eq!((code, found["ranges"].as_array().unwrap().len(), &found["problems"]), (1, 2, &json!([])));
     let inside = (found["gaps"][0]["after"]["index"].as_u64().unwrap() + 1).to_string();
-    assert!(scene.run(&["restore", "backup", "--index", &inside, "state.db"]).1.contains("a gap between"));
-    let mut other = forgetful();
+    assert!(sandbox.run(&["restore", "backup", "--index", &inside, "state.db"]).1.contains("a gap between"));
+    let mut other = node_with_short_log();
     exec(&other, "app", "UPDATE t SET v = 1000");
-    scene.follow(&other, "backup", &[]).fails("belongs to another cluster");
+    sandbox.follow(&other, "backup", &[]).fails("belongs to another cluster");
     // 0.1.0 records no id.
     for name in ["cluster", "diverged"] {
-        fs::remove_file(scene.path("backup").join(name)).unwrap();
+        fs::remove_file(sandbox.path("backup").join(name)).unwrap();
     }
-    scene.follow(&other, "backup", &[]).fails("its log ends before index");
-    (0..3).for_each(|_| outrun(&other, "app"));
-    scene.follow(&other, "backup", &[]).fails("another content at index");
+    sandbox.follow(&other, "backup", &[]).fails("its log ends before index");
+    (0..3).for_each(|_| write_past_a_snapshot(&other, "app"));
+    sandbox.follow(&other, "backup", &[]).fails("another content at index");
     // After a restart it knows neither that entry nor that digest.
     other.restart();
-    scene.follow(&other, "backup", &[]).fails("an earlier run has found that");
-    assert_eq!(scene.newest("backup"), "100");
+    sandbox.follow(&other, "backup", &[]).fails("an earlier run has found that");
+    assert_eq!(sandbox.newest("backup"), "100");
 }
 
 #[test]
 fn a_backup_that_finds_itself_damaged_says_so_and_begins_with_a_copy() {
-    let scene = Scene::new();
+    let sandbox = Sandbox::new();
     let node = with_value("a");
-    scene.follow(&node, "backup", &[]).after("copied").stop();
-    fs::write(scene.path("backup").join(&files(&scene.path("backup"), "copy-")[0]), "damaged").unwrap();
+    sandbox.follow(&node, "backup", &[]).after("copied").stop();
+    fs::write(sandbox.path("backup").join(&files(&sandbox.path("backup"), "copy-")[0]), "damaged").unwrap();
     let mut backup =
-        scene.follow(&node, "backup", &["--copy-every", "200ms"]).after("damaged").after("copied");
+        sandbox.follow(&node, "backup", &["--copy-every", "200ms"]).after("damaged").after("copied");
     exec(&node, "app", "INSERT INTO t VALUES ('b')");
     backup.says("\"copied\"", 2);
     backup.stop();
-    assert_eq!(scene.newest("backup"), "a,b");
-    let (_, found) = scene.json(&["backup", "verify", "backup"]);
+    assert_eq!(sandbox.newest("backup"), "a,b");
+    let (_, found) = sandbox.json(&["backup", "verify", "backup"]);
     let found = &found["databases"][0];
     assert_eq!((found["problems"].as_array().unwrap().len(), &found["gaps"]), (1, &json!([])), "{found}");
 }
 
 #[test]
 fn a_database_that_shrinks_or_is_deleted_and_created_again_keeps_its_history() {
-    let scene = Scene::new();
+    let sandbox = Sandbox::new();
     let node = with_value("a");
-    scene.follow(&node, "backup", &[]).after("copied").stop();
+    sandbox.follow(&node, "backup", &[]).after("copied").stop();
     let steps = [
         "INSERT INTO t VALUES (zeroblob(50000)); DELETE FROM t; VACUUM",
         "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT",
@@ -267,69 +269,69 @@ fn a_database_that_shrinks_or_is_deleted_and_created_again_keeps_its_history() {
     ];
     for sql in steps {
         exec(&node, "app", sql);
-        scene.follow(&node, "backup", &[]).after("continued").stop();
+        sandbox.follow(&node, "backup", &[]).after("continued").stop();
     }
-    assert_eq!((scene.newest("backup"), scene.run(&["backup", "verify", "backup"]).0), ("b".into(), 0));
+    assert_eq!((sandbox.newest("backup"), sandbox.run(&["backup", "verify", "backup"]).0), ("b".into(), 0));
 }
 
 #[test]
 fn a_time_among_transactions_that_a_restarted_node_has_applied_again_is_refused() {
-    let scene = Scene::new();
+    let sandbox = Sandbox::new();
     let now = || jiff::Timestamp::now().to_string();
     let mut node = with_value("a");
-    scene.follow(&node, "backup", &[]).after("copied").stop();
+    sandbox.follow(&node, "backup", &[]).after("copied").stop();
     exec(&node, "app", "INSERT INTO t VALUES ('b')");
     std::thread::sleep(Duration::from_millis(2500));
     let between = now();
     exec(&node, "app", "DELETE FROM t");
     // The node that has committed the transactions knows their times.
-    copy(scene.path("backup"), scene.path("timed"));
-    scene.follow(&node, "timed", &[]).after("continued").stop();
-    assert_eq!(scene.run(&["restore", "timed", "--at", &between, "timed.db"]).0, 0);
-    assert_eq!(scene.query("timed.db", "SELECT group_concat(v) FROM t"), "a,b");
+    copy(sandbox.path("backup"), sandbox.path("timed"));
+    sandbox.follow(&node, "timed", &[]).after("continued").stop();
+    assert_eq!(sandbox.run(&["restore", "timed", "--at", &between, "timed.db"]).0, 0);
+    assert_eq!(sandbox.query("timed.db", "SELECT group_concat(v) FROM t"), "a,b");
     node.restart();
     exec(&node, "app", "INSERT INTO t VALUES ('c')");
-    scene.follow(&node, "backup", &[]).after("continued").stop();
-    let (code, text) = scene.run(&["restore", "backup", "--at", &between, "state.db"]);
-    assert!(code == 1 && !scene.path("state.db").exists(), "{text}");
-    let (code, found) = scene.json(&["backup", "verify", "backup"]);
+    sandbox.follow(&node, "backup", &[]).after("continued").stop();
+    let (code, text) = sandbox.run(&["restore", "backup", "--at", &between, "state.db"]);
+    assert!(code == 1 && !sandbox.path("state.db").exists(), "{text}");
+    let (code, found) = sandbox.json(&["backup", "verify", "backup"]);
     let span = &found["databases"][0]["untimed"][0];
     assert_eq!(code, 0, "{found}");
-    assert!(scene.run(&["backup", "list", "backup"]).1.contains(span["text"].as_str().unwrap()));
+    assert!(sandbox.run(&["backup", "list", "backup"]).1.contains(span["text"].as_str().unwrap()));
     let first = span["after"]["index"].as_u64().unwrap();
     assert!(
         text.contains(&format!("--index {first} "))
             && text.contains(&format!("--index {} ", span["last"]["index"])),
         "{text}"
     );
-    assert_eq!(scene.run(&["restore", "backup", "--index", &(first + 1).to_string(), "state.db"]).0, 0);
-    assert_eq!(scene.query("state.db", "SELECT group_concat(v) FROM t"), "a,b");
-    assert_eq!(scene.newest("backup"), "c");
+    assert_eq!(sandbox.run(&["restore", "backup", "--index", &(first + 1).to_string(), "state.db"]).0, 0);
+    assert_eq!(sandbox.query("state.db", "SELECT group_concat(v) FROM t"), "a,b");
+    assert_eq!(sandbox.newest("backup"), "c");
 }
 
 #[test]
 fn a_backup_that_connects_just_after_a_deletion_keeps_its_history() {
-    let scene = Scene::new();
+    let sandbox = Sandbox::new();
     let node = with_value("a");
-    let mut backup = scene.follow(&node, "backup", &[]).after("copied");
+    let mut backup = sandbox.follow(&node, "backup", &[]).after("copied");
     for _ in 0..3 {
         backup.stop();
         // The status of a node is older than its databases for a moment.
         exec(&node, "app", "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
-        backup = scene.follow(&node, "backup", &[]).after("continued");
+        backup = sandbox.follow(&node, "backup", &[]).after("continued");
         exec(&node, "app", "CREATE TABLE t AS SELECT 'b' AS v");
     }
     backup.stop();
-    assert_eq!(scene.newest("backup"), "b");
+    assert_eq!(sandbox.newest("backup"), "b");
 }
 
 #[test]
 fn the_first_copies_of_many_databases_do_not_wait_for_each_other() {
     const COUNT: usize = 40;
-    let scene = Scene::new();
+    let sandbox = Sandbox::new();
     let node = lone_node();
     (0..COUNT).for_each(|number| exec(&node, &format!("app{number}"), "CREATE TABLE t (v)"));
-    let mut backup = scene.start(&[], &node.address.to_string(), &["--all", "--continuous", "all"]);
+    let mut backup = sandbox.start(&[], &node.address.to_string(), &["--all", "--continuous", "all"]);
     let mut copied_at = |count| {
         backup.says("\"copied\"", count);
         Instant::now()
@@ -338,72 +340,72 @@ fn the_first_copies_of_many_databases_do_not_wait_for_each_other() {
     // One wait for changes takes a second. A busy machine makes some pauses longer, but not all.
     assert!(times.windows(2).any(|pair| pair[1] - pair[0] < Duration::from_millis(500)), "{times:?}");
     backup.stop();
-    assert_eq!(scene.run(&["backup", "verify", "all"]).0, 0);
+    assert_eq!(sandbox.run(&["backup", "verify", "all"]).0, 0);
 }
 
 #[test]
 fn mistyped_places_are_explained_and_only_a_leftover_is_overwritten() {
-    let scene = with_version_1();
+    let sandbox = with_version_1();
     let node = with_value("a");
     let address = node.address.to_string();
-    scene.follow(&node, "s3:/bucket/x", &[]).fails("s3://BUCKET/PREFIX");
-    assert!(!scene.path("s3:").exists());
-    let (code, text) = scene.run(&["restore", "-s", &address, "app", "old", "--at", "now"]);
+    sandbox.follow(&node, "s3:/bucket/x", &[]).fails("s3://BUCKET/PREFIX");
+    assert!(!sandbox.path("s3:").exists());
+    let (code, text) = sandbox.run(&["restore", "-s", &address, "app", "old", "--at", "now"]);
     assert!(code == 1 && text.contains("--from-backup"), "{text}");
-    let partial = scene.path("z.db.partial");
+    let partial = sandbox.path("z.db.partial");
     let database = "SQLite format 3\0 and more";
     let files = [("a text that is precious", 0o600, true), (database, 0o644, true), (database, 0o600, false)];
     for (content, mode, is_kept) in files {
         fs::write(&partial, content).unwrap();
         fs::set_permissions(&partial, fs::Permissions::from_mode(mode)).unwrap();
-        assert_eq!(scene.run(&["backup", "-s", &address, "app", "z.db"]).0, 0);
+        assert_eq!(sandbox.run(&["backup", "-s", &address, "app", "z.db"]).0, 0);
         assert_eq!(fs::read_to_string(&partial).ok().as_deref(), is_kept.then_some(content));
-        assert_eq!(scene.query("z.db", "SELECT v FROM t"), "a");
+        assert_eq!(sandbox.query("z.db", "SELECT v FROM t"), "a");
     }
 }
 
 #[test]
 fn a_link_file_is_neither_replaced_by_a_copy_nor_taken_for_a_database() {
-    let scene = with_version_1();
+    let sandbox = with_version_1();
     let node = with_value("a");
     let address = node.address.to_string();
     let link = format!("file:app?vfs=dqlite&servers={address}\n");
-    fs::write(scene.path("link.db"), &link).unwrap();
+    fs::write(sandbox.path("link.db"), &link).unwrap();
     for command in [
         &["backup", "-s", &address, "app", "link.db"][..],
         &["restore", "old", "--at", "now", "--yes", "link.db"],
         &["restore", "-s", &address, "other", "link.db"],
         &["load", "-s", &address, "other", "link.db"],
     ] {
-        let (code, text) = scene.run(command);
+        let (code, text) = sandbox.run(command);
         assert!(code == 1 && text.contains("link.db is a link to a database"), "{command:?}: {text}");
     }
-    assert_eq!(fs::read_to_string(scene.path("link.db")).unwrap(), link);
+    assert_eq!(fs::read_to_string(sandbox.path("link.db")).unwrap(), link);
 }
 
 #[test]
 fn one_command_follows_all_databases_also_those_that_come_later() {
-    let scene = Scene::new();
+    let sandbox = Sandbox::new();
     let node = with_value("a");
     exec(&node, "without tables", "CREATE TABLE t (v); DROP TABLE t");
     let mut backup =
-        scene.start(&[], &node.address.to_string(), &["--all", "--continuous", "all"]).after("copied");
+        sandbox.start(&[], &node.address.to_string(), &["--all", "--continuous", "all"]).after("copied");
     exec(&node, "format", "CREATE TABLE t AS SELECT 'b' AS v");
     backup.says("\"copied\"", 2);
     exec(&node, "app", "INSERT INTO t VALUES ('c')");
     exec(&node, "last one", "CREATE TABLE t AS SELECT 'd' AS v");
     backup.stop();
-    let (code, found) = scene.json(&["backup", "verify", "all"]);
+    let (code, found) = sandbox.json(&["backup", "verify", "all"]);
     assert_eq!(code, 0, "{found}");
     let newest = |found: &serde_json::Value| {
         format!(
             "{}: {}",
             found["database"].as_str().unwrap(),
-            scene.newest(found["location"].as_str().unwrap())
+            sandbox.newest(found["location"].as_str().unwrap())
         )
     };
     let states: Vec<_> = found["databases"].as_array().unwrap().iter().map(newest).collect();
     assert_eq!(states, ["app: a,c", "format: b", "last one: d"]);
-    assert!(scene.run(&["restore", "all", "--at", "now", "state.db"]).1.contains("Name the folder of one"));
-    scene.follow(&node, "all", &[]).fails("--all");
+    assert!(sandbox.run(&["restore", "all", "--at", "now", "state.db"]).1.contains("Name the folder of one"));
+    sandbox.follow(&node, "all", &[]).fails("--all");
 }

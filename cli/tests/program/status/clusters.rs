@@ -17,7 +17,7 @@ fn two_clusters_are_named_in_the_first_line_and_the_one_with_most_servers_is_use
         let output = run(&["status", "-s", servers]);
         let shown = text(&output);
         assert!(code(&output) == 1 && shown.lines().next().unwrap().contains("two clusters"), "{shown}");
-        assert!(!shown.contains("was removed"), "both founders have the id 1: {shown}");
+        assert!(!shown.contains("was removed"), "both bootstrap nodes have the id 1: {shown}");
         let (_, found) = json(&["status", "-s", servers]);
         assert_eq!((&found["result"], &found["two_clusters"]), (&"problems".into(), &true.into()), "{found}");
         assert_eq!(found["clusters"][1]["leader"], other, "{found}");

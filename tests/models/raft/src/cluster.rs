@@ -1,20 +1,20 @@
-//! The model for stateright: three servers, their network and their clocks, in one [`Scene`].
+//! The model for stateright: three servers, their network and their clocks, in one [`Scenario`].
 //!
 //! In each state, any message in flight may arrive, a slow disk may finish a write, and any event of the
-//! scene that has not happened yet may happen. Unless the scene reorders them, the earlier messages of
+//! scenario that has not happened yet may happen. Unless the scenario reorders them, the earlier messages of
 //! a connection are lost when a later one arrives. No message has to arrive, and no timer has to fire on
 //! time. So the search covers all losses, delays, partitions and pauses.
 
 use crate::history::{History, Violation, check_majority};
 use crate::raft::{RaftDefect, Time};
-use crate::scenes::Scene;
+use crate::scenarios::Scenario;
 use crate::server::{Event, IDS, Id, Server, Settings};
 use crate::tables::{Number, Stimulus, Tables};
 use stateright::{Model, Property};
 use std::sync::{Mutex, MutexGuard};
 
 pub const SAFE: &str = "no promise is broken";
-pub const GOAL: &str = "the goal of the scene is reached";
+pub const GOAL: &str = "the goal of the scenario is reached";
 /// A slow clock loses one millisecond in so many. The others are then faster by an eighth, as leases allow.
 const DRIFT_PERIOD_MS: u64 = 9;
 
@@ -31,7 +31,7 @@ pub struct State {
     /// Messages in flight, by connection and then by age.
     network: Vec<Flight>,
     now_ms: u64,
-    /// One bit for each event of the scene that has happened.
+    /// One bit for each event of the scenario that has happened.
     happened: u16,
     /// One bit for each server that a recovery has left out.
     left_out: u8,
@@ -44,12 +44,12 @@ pub enum Action {
     /// The message at this place of the network arrives.
     Deliver(usize),
     Sync(Id),
-    /// The event at this place of the scene happens.
+    /// The event at this place of the scenario happens.
     Happen(usize),
 }
 
 pub struct Cluster {
-    scene: &'static Scene,
+    scenario: &'static Scenario,
     settings: Settings,
     tables: Mutex<Tables>,
 }
@@ -65,8 +65,8 @@ impl State {
 }
 
 impl Cluster {
-    pub fn new(scene: &'static Scene, defect: Option<RaftDefect>) -> Cluster {
-        Cluster { scene, settings: Settings { defect, ..scene.settings }, tables: Mutex::default() }
+    pub fn new(scenario: &'static Scenario, defect: Option<RaftDefect>) -> Cluster {
+        Cluster { scenario, settings: Settings { defect, ..scenario.settings }, tables: Mutex::default() }
     }
 
     pub fn tables(&self) -> MutexGuard<'_, Tables> {
@@ -75,7 +75,7 @@ impl Cluster {
 
     /// Returns what the clock of a server shows.
     fn clock(&self, id: Id, now_ms: u64) -> Time {
-        let is_slow = self.scene.slow_clock == Some(id);
+        let is_slow = self.scenario.slow_clock == Some(id);
         Time(if is_slow { now_ms - now_ms / DRIFT_PERIOD_MS } else { now_ms })
     }
 
@@ -109,7 +109,7 @@ impl Cluster {
     fn deliver(&self, tables: &mut Tables, state: &mut State, place: usize) -> bool {
         let Flight { from, to, message } = state.network[place];
         let oldest = state.network.partition_point(|other| (other.from, other.to) < (from, to));
-        let first = if self.scene.reordered == Some((from, to)) { place } else { oldest };
+        let first = if self.scenario.reordered == Some((from, to)) { place } else { oldest };
         state.network.drain(first..=place);
         let before = (state.servers, state.network.len());
         self.step(tables, state, to, Stimulus::Receive { from, message });
@@ -182,18 +182,18 @@ impl Cluster {
             }
             Action::Sync(id) => format!("server {id} finishes a write"),
             Action::Happen(place) => {
-                let (id, event) = self.scene.events[place];
+                let (id, event) = self.scenario.events[place];
                 format!("server {id}: {event:?}")
             }
         }
     }
 
-    /// Whether all events have happened, and a server of the scene's choice leads and has committed its whole
-    /// log, while no server has amnesia.
+    /// Whether all events have happened, and a server of the scenario's choice leads and has committed its
+    /// whole log, while no server has amnesia.
     fn is_goal(&self, state: &State) -> bool {
         let tables = self.tables();
-        let last = tables.server(state.server(self.scene.last_leader));
-        state.happened.count_ones() as usize == self.scene.events.len()
+        let last = tables.server(state.server(self.scenario.last_leader));
+        state.happened.count_ones() as usize == self.scenario.events.len()
             && last.leads.is_some_and(|term| state.history.leaders.last().is_some_and(|it| it.0 == term))
             && last.commit_index == last.log.len()
             && state.servers.iter().all(|number| !tables.server(*number).server.core.has_amnesia())
@@ -207,7 +207,7 @@ impl Model for Cluster {
     fn init_states(&self) -> Vec<State> {
         let tables = &mut *self.tables();
         let mut state = State {
-            servers: IDS.map(|id| tables.add_server(Server::founded(id, self.settings))),
+            servers: IDS.map(|id| tables.add_server(Server::bootstrapped(id, self.settings))),
             network: Vec::new(),
             now_ms: 0,
             happened: 0,
@@ -215,7 +215,7 @@ impl Model for Cluster {
             history: History::default(),
             violation: None,
         };
-        for &(id, event, cut_off) in self.scene.prologue {
+        for &(id, event, cut_off) in self.scenario.prologue {
             self.happen(tables, &mut state, id, event);
             self.settle(tables, &mut state, cut_off);
         }
@@ -231,7 +231,7 @@ impl Model for Cluster {
         actions.extend((0..state.network.len()).map(Action::Deliver));
         let writing = IDS.into_iter().filter(|id| state.takes_part(*id) && server(*id).is_writing());
         actions.extend(writing.map(Action::Sync));
-        let events = self.scene.events;
+        let events = self.scenario.events;
         let is_open = |place: usize| state.happened & 1 << place == 0;
         for (place, &(id, event)) in events.iter().enumerate() {
             // Equal events happen in their order, since any other order would give the same.
@@ -254,7 +254,7 @@ impl Model for Cluster {
             }
             Action::Sync(id) => self.step(tables, &mut state, id, Stimulus::Sync),
             Action::Happen(place) => {
-                let (id, event) = self.scene.events[place];
+                let (id, event) = self.scenario.events[place];
                 state.happened |= 1 << place;
                 self.happen(tables, &mut state, id, event);
             }

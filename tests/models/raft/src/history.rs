@@ -28,12 +28,12 @@ pub struct History {
     pub leaders: Vec<(Term, Id)>,
     /// Committed entries, each with the term of the server that knew it first.
     pub committed: Vec<(Number, Term)>,
-    /// Number of entries that were committed when the read began. A scene has at most one.
+    /// Number of entries that were committed when the read began. A scenario has at most one.
     read_needs: usize,
     /// End of the last read lease, on the true clock.
     read_lease_end_ms: u64,
     /// Server whose current process has granted it.
-    lessor: Option<Id>,
+    grantor: Option<Id>,
 }
 
 impl History {
@@ -42,7 +42,7 @@ impl History {
     }
 
     pub fn end_process(&mut self, id: Id) {
-        self.lessor.take_if(|lessor| *lessor == id);
+        self.grantor.take_if(|grantor| *grantor == id);
     }
 
     /// Notes a step, after which server `id` is in the state `known`.
@@ -52,7 +52,7 @@ impl History {
         let agrees = commits.iter().zip(&self.committed).all(|(own, (entry, _))| own == entry);
         demand(agrees, Violation::CommittedEntriesDiffer)?;
         if commits.len() > self.committed.len() {
-            let is_free = now_ms >= self.read_lease_end_ms || self.lessor == Some(id);
+            let is_free = now_ms >= self.read_lease_end_ms || self.grantor == Some(id);
             demand(is_free, Violation::CommitDuringReadLease)?;
             let term = known.server.core.status().term;
             let new = &commits[self.committed.len()..];
@@ -66,7 +66,7 @@ impl History {
         }
         if outcome.read_lease_ms > 0 {
             self.read_lease_end_ms = self.read_lease_end_ms.max(now_ms + outcome.read_lease_ms);
-            self.lessor = Some(id);
+            self.grantor = Some(id);
         }
         demand(outcome.read_at.is_none_or(|index| index.0 as usize >= self.read_needs), Violation::StaleRead)
     }

@@ -1,14 +1,14 @@
 //! Visits every state of three real Raft cores within small bounds, with stateright.
 //!
 //! ```text
-//! raft-model [SCENE...]     searches the scenes, all if none is named, and finds their planted defects
+//! raft-model [SCENE...]     searches the scenarios, all if none is named, and finds their planted defects
 //! raft-model SCENE DEFECT   prints the shortest way to a violation with any planted defect
 //! ```
 //!
-//! The core is compiled from the files of the library. `scenes.rs` has the bounds, `cluster.rs` the network
-//! and the clocks, and `history.rs` the promises. Not in the model: snapshots, full disks, C servers, new
-//! members, duplicated messages, and the code around the core. The random parts of the timeouts come from one
-//! seed for each start of a server.
+//! The core is compiled from the files of the library. `scenarios.rs` has the bounds, `cluster.rs` the
+//! network and the clocks, and `history.rs` the promises. Not in the model: snapshots, full disks, C servers,
+//! new members, duplicated messages, and the code around the core. The random parts of the timeouts come from
+//! one seed for each start of a server.
 
 // These files have their lints in the library.
 #[macro_use]
@@ -23,7 +23,7 @@ mod raft;
 
 mod cluster;
 mod history;
-mod scenes;
+mod scenarios;
 mod server;
 mod tables;
 
@@ -31,7 +31,7 @@ use cluster::{Cluster, GOAL, SAFE};
 use dqlite_protocol::codec;
 use history::Violation;
 use raft::RaftDefect;
-use scenes::{SCENES, Scene};
+use scenarios::{SCENARIOS, Scenario};
 use stateright::{Checker, HasDiscoveries, Model};
 use std::process::ExitCode;
 
@@ -49,8 +49,8 @@ struct Report {
     violation: Option<(Violation, Vec<String>)>,
 }
 
-fn search(scene: &'static Scene, defect: Option<RaftDefect>) -> Report {
-    let builder = Cluster::new(scene, defect).checker().finish_when(HasDiscoveries::AnyFailures);
+fn search(scenario: &'static Scenario, defect: Option<RaftDefect>) -> Report {
+    let builder = Cluster::new(scenario, defect).checker().finish_when(HasDiscoveries::AnyFailures);
     let checker = builder.target_state_count(STEPS_MAX).spawn_bfs().join();
     let violation = checker.discovery(SAFE).map(|path| {
         let violation = path.last_state().violation.expect("the property does not hold");
@@ -67,10 +67,10 @@ fn search(scene: &'static Scene, defect: Option<RaftDefect>) -> Report {
     }
 }
 
-/// Searches a scene without a defect, and then with each of its own. Returns whether all is as it must be.
-fn check(scene: &'static Scene) -> bool {
-    let report = search(scene, None);
-    println!("{}: {} states, up to {} steps deep", scene.name, report.states, report.depth);
+/// Searches a scenario without a defect, and then with each of its own. Returns whether all is as it must be.
+fn check(scenario: &'static Scenario) -> bool {
+    let report = search(scenario, None);
+    println!("{}: {} states, up to {} steps deep", scenario.name, report.states, report.depth);
     if let Some((violation, actions)) = report.violation {
         println!("  FAILED: {violation:?} after\n    {}", actions.join("\n    "));
         return false;
@@ -79,10 +79,10 @@ fn check(scene: &'static Scene) -> bool {
     if !report.is_complete {
         println!("  FAILED: the search has not ended within {STEPS_MAX} steps");
     } else if !report.has_reached_goal {
-        println!("  FAILED: no state is the goal, so the scene does not show what it is for");
+        println!("  FAILED: no state is the goal, so the scenario does not show what it is for");
     }
-    for defect in scene.finds {
-        if !finds(scene, *defect) {
+    for defect in scenario.finds {
+        if !finds(scenario, *defect) {
             println!("  FAILED: {defect:?} is not found");
             is_right = false;
         }
@@ -90,8 +90,8 @@ fn check(scene: &'static Scene) -> bool {
     is_right
 }
 
-fn finds(scene: &'static Scene, defect: RaftDefect) -> bool {
-    let Some((violation, actions)) = search(scene, Some(defect)).violation else { return false };
+fn finds(scenario: &'static Scenario, defect: RaftDefect) -> bool {
+    let Some((violation, actions)) = search(scenario, Some(defect)).violation else { return false };
     println!("  {defect:?}: {violation:?} after {} steps", actions.len());
     true
 }
@@ -100,21 +100,21 @@ fn main() -> ExitCode {
     let words: Vec<String> = std::env::args().skip(1).collect();
     let is_named = |name: &str| words.iter().any(|word| word == name);
     let defect = RaftDefect::ALL.iter().copied().find(|defect| is_named(&format!("{defect:?}")));
-    let mut scenes: Vec<&Scene> = SCENES.iter().filter(|scene| is_named(scene.name)).collect();
-    if scenes.len() + usize::from(defect.is_some()) < words.len() {
-        let names: Vec<&str> = SCENES.iter().map(|scene| scene.name).collect();
-        eprintln!("usage: raft-model [SCENE...] [DEFECT]\nscenes: {}", names.join(" "));
+    let mut scenarios: Vec<&Scenario> = SCENARIOS.iter().filter(|scenario| is_named(scenario.name)).collect();
+    if scenarios.len() + usize::from(defect.is_some()) < words.len() {
+        let names: Vec<&str> = SCENARIOS.iter().map(|scenario| scenario.name).collect();
+        eprintln!("usage: raft-model [SCENE...] [DEFECT]\nscenarios: {}", names.join(" "));
         return ExitCode::from(2);
     }
-    if scenes.is_empty() {
-        scenes.extend(SCENES);
+    if scenarios.is_empty() {
+        scenarios.extend(SCENARIOS);
     }
     let mut is_right = true;
-    for scene in scenes {
+    for scenario in scenarios {
         if defect.is_none() {
-            is_right &= check(scene);
-        } else if let Some((violation, actions)) = search(scene, defect).violation {
-            println!("{}: {violation:?} after\n    {}", scene.name, actions.join("\n    "));
+            is_right &= check(scenario);
+        } else if let Some((violation, actions)) = search(scenario, defect).violation {
+            println!("{}: {violation:?} after\n    {}", scenario.name, actions.join("\n    "));
             is_right = false;
         }
     }

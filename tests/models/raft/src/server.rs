@@ -18,7 +18,7 @@ pub const IDS: [Id; 3] = [1, 2, 3];
 const READ: Token = Token(1);
 const OTHER: Token = Token(2);
 
-/// Settings of the servers of a scene.
+/// Settings of the servers of a scenario.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Settings {
     pub quick_timeout_ms: Option<u64>,
@@ -134,8 +134,8 @@ pub struct Step {
 }
 
 impl Server {
-    /// Starts a server of a cluster that was just founded with three voters.
-    pub fn founded(id: Id, settings: Settings) -> Server {
+    /// Starts a server of a cluster that was just bootstrapped with three voters.
+    pub fn bootstrapped(id: Id, settings: Settings) -> Server {
         let disk = Disk { term: Term(1), log: vec![configuration_entry(Term(1), &IDS)], ..Disk::default() };
         let core = Raft::new(options(id, settings, 0), 0);
         let server = Server {

@@ -4,7 +4,7 @@ use crate::Reordering;
 use crate::lane::{Lane, LaneGuard, LaneRequest};
 use crate::leadership::Leadership;
 use crate::read_leases::{LeaseGuarantee, PendingGuarantee, ReadLease};
-use crate::surroundings::Resources;
+use crate::stubs::Resources;
 use crate::wrappers::Instant;
 use loom::future::block_on;
 use loom::sync::atomic::{AtomicBool, Ordering};
@@ -55,7 +55,7 @@ pub const HANDSHAKES: [Handshake; 6] = [
     },
     Handshake {
         name: "kept-lane",
-        run: the_keeper_of_the_lane_learns_of_a_writer,
+        run: the_holder_of_an_idle_lock_learns_of_a_writer,
         preemptions_max: None,
         planted: (Reordering::ListensAfterCheck, DEADLOCK),
     },
@@ -154,7 +154,7 @@ async fn acquire(lane: &Arc<Lane>) -> LaneGuard {
     lane.acquire(Duration::ZERO, LaneRequest::First).await.expect("no time passes")
 }
 
-fn the_keeper_of_the_lane_learns_of_a_writer() {
+fn the_holder_of_an_idle_lock_learns_of_a_writer() {
     let lane = Arc::new(Lane::default());
     let kept = lane.try_keep(Instant::now() + Duration::from_secs(1)).expect("the lane is free");
     let shared = lane.clone();

@@ -23,7 +23,7 @@ mod read_leases {
 }
 
 mod handshakes;
-mod surroundings;
+mod stubs;
 mod wrappers;
 
 use handshakes::{HANDSHAKES, Handshake};
@@ -42,7 +42,7 @@ enum Reordering {
     LeaseStoredRelaxed,
     /// The next period begins before the lease has ended.
     LeaseEndedLate,
-    /// The keeper of the lane looks for waiting sessions before it listens for new ones.
+    /// The holder of an idle lock looks for waiting sessions before it listens for new ones.
     ListensAfterCheck,
     /// A session that gives up leaves the queue a moment after it has seen that it does not hold the lane.
     LeavesQueueLate,

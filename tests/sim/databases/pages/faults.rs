@@ -2,7 +2,7 @@
 //! of them also cut the clients off.
 
 use crate::databases::reference::NAMES;
-use crate::databases::{Event, Fate, World, trace};
+use crate::databases::{Event, World, WriteOutcome, trace};
 use crate::settings::{address_of, id_of};
 use dqlite::internals::db::{ClientState, DatabaseConnection};
 use dqlite::internals::node::raft_thread::applier::ReplyTo;
@@ -30,10 +30,10 @@ impl World {
                 self.crash(leader);
                 self.schedule(500, Event::Restart { node: leader });
             }
-            1 => self.order(leader, AdminAction::Transfer(None)),
+            1 => self.admin_request(leader, AdminAction::Transfer(None)),
             2 => self.change_configuration(leader),
             3 => self.write_on(leader, 0),
-            _ => self.prepare_abdication(leader),
+            _ => self.prepare_step_down(leader),
         }
     }
 
@@ -53,7 +53,7 @@ impl World {
         self.pages.processes.iter().for_each(|process| process.route.late_us.set(0));
     }
 
-    fn order(&mut self, node: usize, kind: AdminAction) {
+    fn admin_request(&mut self, node: usize, kind: AdminAction) {
         trace!(self, "server {} is asked for {kind:?}", node + 1);
         self.handle(node, replica::ReplicaEvent::Admin(kind, ReplyTo::Admin(oneshot::channel().0)));
     }
@@ -65,12 +65,12 @@ impl World {
             None => MembershipChange::Add { id: id_of(SPARE), address: address_of(SPARE) },
         };
         self.count("change of the configuration");
-        self.order(leader, AdminAction::Change(change));
+        self.admin_request(leader, AdminAction::Change(change));
     }
 
     /// Cuts a follower off from its leader until it campaigns. When it gets through again, the leader steps
     /// down, because its disk has no space for a write to the other database.
-    fn prepare_abdication(&mut self, leader: usize) {
+    fn prepare_step_down(&mut self, leader: usize) {
         let other = (leader + 1) % self.servers.len();
         let sim = self.sim();
         let window_us = self.settings.options(leader).vote_window_ms() * 1000;
@@ -78,7 +78,7 @@ impl World {
         trace!(self, "server {} gets nothing from {} for {length} us", other + 1, leader + 1);
         self.blocked[leader][other] = self.blocked[leader][other].max(self.now + length);
         self.schedule(100, Event::ConnectionLost { node: other, leader });
-        let abdicate = move |world: &mut World| {
+        let step_down = move |world: &mut World| {
             world.stall_page_clients();
             let until = world.now + 500 + world.settings.take_us.1;
             world.servers[leader].full_until = until + world.settings.sync_us.1;
@@ -89,13 +89,13 @@ impl World {
         self.spawn(async move {
             sim.sleep(length).await;
             if !sim.with(|world| world.recovering).await {
-                sim.tell(abdicate);
+                sim.tell(step_down);
             }
         });
     }
 
     /// Lets a new leader write at once to the databases on which a client still has a lease.
-    pub(in crate::databases) fn tempt_leader(&mut self, node: usize) {
+    pub(in crate::databases) fn write_under_read_lease(&mut self, node: usize) {
         for database in 0..NAMES.len() {
             if self.is_leased(database) {
                 self.count("leader under a read lease");
@@ -117,7 +117,7 @@ impl World {
     fn write_on(&mut self, node: usize, database: usize) {
         let value = self.number();
         let sql = self.insert_sql(value);
-        self.fates[database].insert(value, Fate::Unknown);
+        self.write_outcomes[database].insert(value, WriteOutcome::Unknown);
         self.spawn_on(node, |resources| async move {
             let name = NAMES[database].into();
             let watch = Arc::new(|| ClientState::Waiting);

@@ -20,7 +20,7 @@ mod process;
 mod session;
 
 use super::reference::{NAMES, hash_of_page, new_vfs};
-use super::{Fate, World};
+use super::{World, WriteOutcome};
 use dqlite::internals::db::{LogCommand, command_mark, decode_command};
 use dqlite::internals::pages::PageImage;
 use dqlite::internals::pages::core::CacheSnapshot;
@@ -146,7 +146,7 @@ impl World {
 
     /// Notes a commit before its first copy is sent.
     fn note_commit(&mut self, id: u64, database: usize, base: Version, value: u64) {
-        self.fates[database].insert(value, Fate::Unknown);
+        self.write_outcomes[database].insert(value, WriteOutcome::Unknown);
         self.pages.commits.insert(id, Sent { database, base, value, index: None, is_refused: false });
     }
 
@@ -155,18 +155,18 @@ impl World {
         let sent = self.pages.commits.get_mut(&id).expect("it was sent");
         let database = sent.database;
         let value = sent.value;
-        let fate = match (told, sent.index) {
+        let write_outcome = match (told, sent.index) {
             (Told::Committed(told), Some(index)) if told == index.0 => {
                 let rows = self.reference.at(index, database).seen.map_or(0, |seen| seen.rows);
                 self.told[database] = self.told[database].max(rows);
-                Fate::Acknowledged
+                WriteOutcome::Acknowledged
             }
-            (Told::Refused, None) => Fate::Refused,
+            (Told::Refused, None) => WriteOutcome::Refused,
             (_, index) => {
                 return self.fail(format!("commit {id} is at {index:?}, and its client has {told:?}"));
             }
         };
-        sent.is_refused = fate == Fate::Refused;
-        self.fates[database].insert(value, fate);
+        sent.is_refused = write_outcome == WriteOutcome::Refused;
+        self.write_outcomes[database].insert(value, write_outcome);
     }
 }

@@ -1,4 +1,5 @@
-//! Effects of requests: those that were refused or failed have none, acknowledged ones have all of theirs.
+//! Side effects of requests: a refused or failed request has none, and an acknowledged request has all of its
+//! effects.
 
 use crate::support::*;
 

@@ -5,22 +5,21 @@ use crate::random::Random;
 use crate::settings::Settings;
 use dqlite::internals::config::{ELECTION_TIMEOUT_MS, HEARTBEAT_TIMEOUT_MS, QUICK_TIMEOUT_MS};
 
-/// Way in which a leader vanishes. No connection ends.
+/// Way in which a leader goes silent. No connection ends.
 #[derive(Debug, Clone, Copy)]
-enum Vanishing {
+enum Outage {
     Stopped,
     CutOff,
     CannotSend,
     CannotReceive,
 }
 
-const ALL: [Vanishing; 4] =
-    [Vanishing::Stopped, Vanishing::CutOff, Vanishing::CannotSend, Vanishing::CannotReceive];
+const ALL: [Outage; 4] = [Outage::Stopped, Outage::CutOff, Outage::CannotSend, Outage::CannotReceive];
 
 impl World {
     /// Creates a world with a leader and two clients. `quick` says for each server whether it has quick
     /// failover.
-    fn calm(seed: u64, quick: &[bool]) -> World {
+    fn without_faults(seed: u64, quick: &[bool]) -> World {
         let mut random = Random::new(seed);
         let settings = Settings {
             nodes: quick.len(),
@@ -36,8 +35,8 @@ impl World {
             think_us: (1000, 40_000),
             clients: 2,
             appends: 500,
-            coups: false,
-            ..Settings::with_coups(&mut random, 0)
+            lease_faults: false,
+            ..Settings::for_lease_faults(&mut random, 0)
         };
         let mut world = World::with_settings(settings, random, None, false);
         world.await_leader_after(0);
@@ -75,24 +74,25 @@ impl World {
         (self.now - begin) / 1000
     }
 
-    fn vanish(&mut self, how: Vanishing, duration_ms: u64) {
+    fn silence_leader(&mut self, how: Outage, duration_ms: u64) {
         let leader = self.leader_hint;
         let until = self.now + duration_ms * 1000;
-        if matches!(how, Vanishing::Stopped) {
+        if matches!(how, Outage::Stopped) {
             self.nodes[leader].paused_until = until;
         }
-        if matches!(how, Vanishing::CutOff | Vanishing::CannotSend) {
+        if matches!(how, Outage::CutOff | Outage::CannotSend) {
             self.blocked[leader].fill(until);
         }
-        if matches!(how, Vanishing::CutOff | Vanishing::CannotReceive) {
+        if matches!(how, Outage::CutOff | Outage::CannotReceive) {
             self.blocked.iter_mut().for_each(|sender| sender[leader] = until);
         }
     }
 
-    /// Lets the leader vanish for longer than an election timeout. Returns the milliseconds without a leader.
-    fn failover_ms(&mut self, how: Vanishing) -> u64 {
+    /// Lets the leader go silent for longer than an election timeout. Returns the milliseconds without a
+    /// leader.
+    fn failover_ms(&mut self, how: Outage) -> u64 {
         let former = self.leader_hint;
-        self.vanish(how, 7000);
+        self.silence_leader(how, 7000);
         let pause_ms = self.await_leader_after(self.summary.leaders);
         if self.is_running(former) {
             self.pass(100);
@@ -104,9 +104,9 @@ impl World {
 }
 
 #[test]
-fn a_vanished_leader_is_replaced_within_a_second_again_and_again() {
+fn a_silent_leader_is_replaced_within_a_second_again_and_again() {
     for (seed, voters) in [(1, 3), (2, 5)] {
-        let mut world = World::calm(seed, &vec![true; voters]);
+        let mut world = World::without_faults(seed, &vec![true; voters]);
         for how in ALL {
             let mut pauses_ms = [(); 5].map(|()| world.failover_ms(how));
             pauses_ms.sort_unstable();
@@ -121,13 +121,13 @@ fn a_vanished_leader_is_replaced_within_a_second_again_and_again() {
 #[test]
 fn one_voter_without_quick_failover_keeps_the_election_timeout_for_all() {
     for seed in 1..=2 {
-        let mut world = World::calm(seed, &[true, true, true, true, false]);
+        let mut world = World::without_faults(seed, &[true, true, true, true, false]);
         for how in ALL {
-            world.vanish(how, 1000);
+            world.silence_leader(how, 1000);
             world.pass(4000);
         }
         assert_eq!(world.summary.leaders, 1);
-        assert!(world.failover_ms(Vanishing::Stopped) >= ELECTION_TIMEOUT_MS - HEARTBEAT_TIMEOUT_MS);
+        assert!(world.failover_ms(Outage::Stopped) >= ELECTION_TIMEOUT_MS - HEARTBEAT_TIMEOUT_MS);
     }
 }
 
@@ -135,7 +135,7 @@ fn one_voter_without_quick_failover_keeps_the_election_timeout_for_all() {
 fn slow_disks_and_jitter_cause_no_election() {
     let conditions = [((2_000_000, 2_000_000), (50, 500)), ((500, 5000), (50, 100_000))];
     for (seed, (sync_us, delay_us)) in (1..).zip(conditions) {
-        let mut world = World::calm(seed, &[true; 3]);
+        let mut world = World::without_faults(seed, &[true; 3]);
         world.settings.sync_us = sync_us;
         world.settings.delay_us = delay_us;
         let (appends, _) = world.history.successes();
@@ -148,9 +148,9 @@ fn slow_disks_and_jitter_cause_no_election() {
 #[test]
 fn leaders_that_stall_again_and_again_cause_at_most_two_elections() {
     for seed in 1..=2 {
-        let mut world = World::calm(seed, &[true; 3]);
+        let mut world = World::without_faults(seed, &[true; 3]);
         for stall_ms in (400..2400).step_by(200) {
-            world.vanish(Vanishing::Stopped, stall_ms);
+            world.silence_leader(Outage::Stopped, stall_ms);
             // The memory of a mere delay fades meanwhile.
             world.settings.think_us = (100_000, 1_000_000);
             world.pass(40_000);
@@ -162,7 +162,7 @@ fn leaders_that_stall_again_and_again_cause_at_most_two_elections() {
 #[test]
 fn writes_go_on_soon_after_the_whole_network_was_down_for_less_than_an_election_timeout() {
     for (seed, voters, down_ms) in [(1, 2, 500), (2, 2, 2500), (3, 3, 500), (4, 3, 2500)] {
-        let mut world = World::calm(seed, &vec![true; voters]);
+        let mut world = World::without_faults(seed, &vec![true; voters]);
         let until = world.now + down_ms * 1000;
         world.blocked.iter_mut().for_each(|sender| sender.fill(until));
         world.pass(down_ms);

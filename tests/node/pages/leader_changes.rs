@@ -1,4 +1,4 @@
-//! Transactions of page clients while the leadership ends in order.
+//! Transactions of page clients while the leadership ends by a transfer, a handover or a stop.
 
 use super::*;
 use dqlite::internals::wire::pages::Changed;
@@ -32,7 +32,7 @@ fn end_under_a_lock(leader: &TestNode, end: impl FnOnce() + Send) -> Failure {
 }
 
 #[test]
-fn an_order_that_ends_the_leadership_lets_the_holder_of_the_lock_commit() {
+fn an_admin_request_that_ends_the_leadership_lets_the_holder_of_the_lock_commit() {
     for order in [Request::Transfer { id: 2 }, Request::Assign { id: 1, role: Some(SPARE) }] {
         let cluster = Cluster::with_latency(2, 1000);
         let leader = &cluster[0];

@@ -1,4 +1,5 @@
-//! A founder of the C API that has lost its directory, and so founds its cluster a second time.
+//! The bootstrap node of the C API loses its data directory, and so bootstraps a second cluster when it
+//! starts again. `src/node/membership/split_brain.rs` must keep clients from writing to both clusters.
 
 use crate::support::*;
 
@@ -8,8 +9,8 @@ fn is_written(node: &TestNode) -> bool {
     RawClient::open_at(node.address, "test.db").and_then(|mut client| client.exec(WRITE)).is_ok()
 }
 
-/// Returns three servers, of which the founder has this role, has lost its directory and is down.
-fn without_founder(role: u64) -> Cluster {
+/// Returns three servers, of which the bootstrap node has this role, has lost its directory and is down.
+fn with_emptied_bootstrap_node(role: u64) -> Cluster {
     let mut cluster = Cluster::builder().start(&[VOTER]);
     cluster.exec("CREATE TABLE t (v); INSERT INTO t VALUES ('old')");
     (2..=3).for_each(|id| cluster.join(id, VOTER));
@@ -24,19 +25,21 @@ fn without_founder(role: u64) -> Cluster {
 
 /// Returns the same three voters, which are all down.
 fn all_down() -> Cluster {
-    let mut cluster = without_founder(VOTER);
+    let mut cluster = with_emptied_bootstrap_node(VOTER);
     cluster[1..].iter_mut().for_each(TestNode::stop);
     cluster
 }
 
-/// Waits until the founder follows the leader of the others and votes again.
-fn wait_for_rejoining(founder: &TestNode) {
-    wait_until("the founder has rejoined", || founder.leader_id() > 1 && !founder.has("past-unknown"));
+/// Waits until the bootstrap node follows the leader of the others and votes again.
+fn wait_for_rejoining(bootstrap_node: &TestNode) {
+    wait_until("the bootstrap node has rejoined", || {
+        bootstrap_node.leader_id() > 1 && !bootstrap_node.has("past-unknown")
+    });
 }
 
 #[test]
-fn with_the_others_up_it_acknowledges_nothing_and_rejoins() {
-    let mut cluster = without_founder(VOTER);
+fn an_emptied_bootstrap_node_acknowledges_nothing_and_rejoins_if_the_others_are_up() {
+    let mut cluster = with_emptied_bootstrap_node(VOTER);
     // Other connections would by then be tried only once a second.
     std::thread::sleep(Duration::from_millis(1400));
     cluster[0].start();
@@ -45,15 +48,15 @@ fn with_the_others_up_it_acknowledges_nothing_and_rejoins() {
 }
 
 #[test]
-fn it_acknowledges_nothing_as_a_spare_to_which_no_leader_sends() {
-    let mut cluster = without_founder(SPARE);
+fn an_emptied_bootstrap_node_acknowledges_nothing_as_a_spare_to_which_no_leader_sends() {
+    let mut cluster = with_emptied_bootstrap_node(SPARE);
     cluster[0].start();
     assert!(!is_written(&cluster[0]));
     assert_eq!(cluster[0].leader_id(), 0);
 }
 
 #[test]
-fn one_other_voter_without_a_leader_is_enough_to_keep_it_from_serving() {
+fn one_other_voter_without_a_leader_keeps_an_emptied_bootstrap_node_from_serving() {
     let mut cluster = all_down();
     cluster[1].start();
     cluster[0].start();
@@ -62,14 +65,16 @@ fn one_other_voter_without_a_leader_is_enough_to_keep_it_from_serving() {
     wait_for_rejoining(&cluster[0]);
 }
 
+/// The test also follows the advice in the error: it recovers the second cluster at another address to read
+/// the writes, and lets an empty node rejoin the first cluster.
 #[test]
-fn after_writes_it_stops_for_good_keeps_them_and_its_advice_works() {
+fn an_emptied_bootstrap_node_that_has_taken_writes_stops_for_good_and_keeps_them() {
     let mut cluster = all_down();
     cluster[0].start();
     let mut client = cluster[0].open("test.db");
     client.exec(WRITE).unwrap();
     cluster[1].start();
-    wait_until("the founder has stopped serving", || cluster[0].leader_id() == 0);
+    wait_until("the bootstrap node has stopped serving", || cluster[0].leader_id() == 0);
     assert!(client.exec(WRITE).is_err() && !is_written(&cluster[0]));
     let text = cluster[0].raw().stop().unwrap_err().message;
     let list = format!("--cluster {}", cluster.addresses().join(","));
@@ -91,7 +96,7 @@ fn after_writes_it_stops_for_good_keeps_them_and_its_advice_works() {
 }
 
 #[test]
-fn it_also_stops_if_another_server_has_joined_it_meanwhile() {
+fn an_emptied_bootstrap_node_also_stops_if_another_server_has_joined_it() {
     let mut cluster = all_down();
     cluster[0].start();
     let joiner = Cluster::builder().node(7).started();
@@ -112,8 +117,8 @@ fn it_also_stops_if_another_server_has_joined_it_meanwhile() {
 }
 
 #[test]
-fn another_server_that_is_started_as_a_founder_stops_and_is_told_its_id() {
-    let mut cluster = without_founder(VOTER);
+fn another_server_that_is_started_as_a_bootstrap_node_stops_and_is_told_its_id() {
+    let mut cluster = with_emptied_bootstrap_node(VOTER);
 
     cluster[0].start();
     wait_for_rejoining(&cluster[0]);
@@ -128,22 +133,22 @@ fn another_server_that_is_started_as_a_founder_stops_and_is_told_its_id() {
 }
 
 #[test]
-fn a_server_that_was_added_with_a_wrong_id_stops_no_founder() {
-    let founder = lone_node();
+fn a_server_that_was_added_with_a_wrong_id_stops_no_bootstrap_node() {
+    let bootstrap_node = lone_node();
     let mut other = Cluster::builder().node(4).started();
-    founder.connect().add(5, other.address).unwrap();
-    // The other server has the configuration of the founder, as after entries from it.
+    bootstrap_node.connect().add(5, other.address).unwrap();
+    // The other server has the configuration of the bootstrap node, as after entries from it.
     other.stop();
-    other.recover(&[(1, founder.address), (5, other.address)]);
+    other.recover(&[(1, bootstrap_node.address), (5, other.address)]);
     other.start();
-    let mut stranger = founder.connect();
-    stranger.send(Request::Connect(server_at(4, other.address))).unwrap();
+    let mut connection = bootstrap_node.connect();
+    connection.send(Request::Connect(server_at(4, other.address))).unwrap();
     std::thread::sleep(Duration::from_millis(300));
-    assert!(is_written(&founder) && !founder.has("other-cluster"));
+    assert!(is_written(&bootstrap_node) && !bootstrap_node.has("other-cluster"));
 }
 
 #[test]
-fn a_connection_stops_no_founder_unless_its_server_has_a_cluster_with_the_founder() {
+fn a_connection_stops_a_bootstrap_node_only_if_its_server_has_a_cluster_with_that_node() {
     let [single, other] = [lone_node(), lone_node()];
     for address in [free_address(), other.address, single.address] {
         single.connect().send(Request::Connect(server_at(7, address))).unwrap();

@@ -1,5 +1,5 @@
-//! Requests at the edge of the protocol, which the recordings with C nodes do not reach: C crashes there,
-//! never answers, or takes what cannot be meant.
+//! Unusual requests that the recordings with C dqlite do not cover, because C dqlite crashes on them, never
+//! answers, or accepts what the client cannot have meant.
 
 use crate::support::*;
 use bytes::Bytes;
@@ -83,7 +83,7 @@ fn clients_that_hold_all_descriptors_cost_nobody_else_anything() {
     if std::env::var_os(CHILD).is_none() {
         // The limit is the whole process's.
         let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-        let test = "edges::clients_that_hold_all_descriptors_cost_nobody_else_anything";
+        let test = "unusual_requests::clients_that_hold_all_descriptors_cost_nobody_else_anything";
         let output = child.args(["--exact", test]).env(CHILD, "1").output().unwrap();
         let report = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success() && report.contains(" 1 passed"), "{report}");

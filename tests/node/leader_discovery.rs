@@ -1,5 +1,5 @@
-//! Clients and nodes find their cluster and stay with it: through every role, after it has grown, and while
-//! one of two servers is stopped.
+//! Clients and nodes find the leader through a server of any role, also after the cluster has grown, and
+//! while one of two servers is stopped.
 
 use crate::clock::{expire, has_run};
 use crate::metrics::ask;
@@ -12,7 +12,7 @@ fn servers(count: u64) -> Cluster {
     Cluster::builder().stopped(count)
 }
 
-/// Starts a node that joins these others, or founds a cluster without any.
+/// Starts a node that joins these others, or bootstraps a cluster without any.
 fn start(server: &TestNode, others: &[TestNode]) -> Node {
     let builder = server.builder().roles(3, 1).metrics_on(free_address());
     builder.join(others.iter().map(|other| other.address)).start_blocking().unwrap()

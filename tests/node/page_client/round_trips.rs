@@ -113,11 +113,11 @@ fn a_late_lock_is_refused_at_the_begin_or_its_transaction_commits() {
         (0..20).for_each(|_| increment_at_once(&mut writer));
         let size = writer.begin_read().unwrap().size;
         let written = (size, page(&mut writer, size).unwrap());
-        served.proxy.state().lateness = Some(Duration::from_millis(600));
+        served.proxy.state().request_delay = Some(Duration::from_millis(600));
         let mut other = served.node.open(NAME);
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                wait_until("the late request", || served.proxy.state().lateness.is_none());
+                wait_until("the late request", || served.proxy.state().request_delay.is_none());
                 other.exec("INSERT INTO other VALUES (1)").unwrap();
             });
             match writer.lock() {

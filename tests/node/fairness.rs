@@ -1,4 +1,5 @@
-//! Protection of clients from each other: they get answers whatever the statement of another client does.
+//! Fairness between clients: each one gets its answers, whatever the statement of another client does. See
+//! `src/db/fairness/`.
 
 use crate::support::*;
 use crate::uninterruptible::Uninterruptible;

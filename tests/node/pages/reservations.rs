@@ -1,11 +1,12 @@
-//! Claims of a sole user on the write lock, and renewals. The grace begins with the first refusal, so no test
-//! depends on a short time.
+//! Reservations of the write lock for an application that uses its database exclusively, and renewals of that
+//! lock. See `src/db/pages/reservation.rs`. The grace period of a reservation begins when the first other
+//! writer is refused, so no test depends on a short time.
 
 use super::*;
 use dqlite::internals::wire::keep::Keep;
 use dqlite::internals::wire::pages::{PageRequest, Wants};
 
-fn claim(node: &TestNode) -> RawClient {
+fn reserve(node: &TestNode) -> RawClient {
     let mut client = node.connect();
     client
         .call(Request::Keep(Keep {
@@ -25,11 +26,11 @@ fn renew(client: &mut RawClient, kept_lock: bool) -> Result<Response, Failure> {
 }
 
 #[test]
-fn a_new_leader_keeps_a_claimed_lock_for_its_renewal_until_it_is_given_back() {
+fn a_new_leader_keeps_a_reserved_lock_for_its_renewal_until_it_is_given_back() {
     let cluster = Cluster::of(2);
     cluster.exec("CREATE TABLE t (n)");
     cluster.converge();
-    let _claim = claim(&cluster[1]);
+    let _reservation = reserve(&cluster[1]);
     cluster.transfer(0, 1);
     let mut other = cluster[1].connect();
     let held = wait_until("the new leader", || {
@@ -44,11 +45,11 @@ fn a_new_leader_keeps_a_claimed_lock_for_its_renewal_until_it_is_given_back() {
 }
 
 #[test]
-fn a_claim_that_is_not_renewed_only_delays_a_sql_writer() {
+fn a_reservation_that_is_not_renewed_only_delays_a_sql_writer() {
     let node = lone_node();
     let mut writer = node.open(NAME);
     writer.exec("CREATE TABLE t (n)").unwrap();
-    let _claim = claim(&node);
+    let _reservation = reserve(&node);
     let mut holder = node.connect();
     renew(&mut holder, true).unwrap();
     let lost_at = Instant::now();
@@ -58,7 +59,7 @@ fn a_claim_that_is_not_renewed_only_delays_a_sql_writer() {
 }
 
 #[test]
-fn only_a_sole_user_renews_a_lock_that_the_transaction_timeout_has_taken() {
+fn only_an_exclusive_user_renews_a_lock_that_the_transaction_timeout_has_taken() {
     let node = lone_node();
     node.open(NAME).exec("CREATE TABLE t (n)").unwrap();
     node.raw().set_transaction_timeout(50).unwrap();

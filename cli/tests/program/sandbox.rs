@@ -11,8 +11,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 /// Working directory and environment of the program. Two of them are like two machines.
-pub struct Scene {
-    /// Server of the commands that name none, if [`Scene::serving`] has started it.
+pub struct Sandbox {
+    /// Server of the commands that name none, if [`Sandbox::serving`] has started it.
     pub server: Served,
     directory: TempDir,
     pub variables: Vec<(&'static str, String)>,
@@ -31,19 +31,19 @@ pub fn with_value(value: &str) -> TestNode {
     node
 }
 
-impl Scene {
-    pub fn new() -> Scene {
+impl Sandbox {
+    pub fn new() -> Sandbox {
         let directory = tempfile::tempdir().unwrap();
         let server = Served::new(directory.path().join("server"), &[]);
-        Scene { server, directory, variables: Vec::new(), options: Vec::new() }
+        Sandbox { server, directory, variables: Vec::new(), options: Vec::new() }
     }
 
-    /// Returns a scene whose server runs with these options.
-    pub fn serving(options: &[&str]) -> Scene {
-        let mut scene = Scene::new();
-        scene.server = Served::new(scene.path("server"), options);
-        scene.server.start().unwrap();
-        scene
+    /// Returns a sandbox whose server runs with these options.
+    pub fn serving(options: &[&str]) -> Sandbox {
+        let mut sandbox = Sandbox::new();
+        sandbox.server = Served::new(sandbox.path("server"), options);
+        sandbox.server.start().unwrap();
+        sandbox
     }
 
     pub fn write(&self, name: &str, content: impl AsRef<[u8]>) {

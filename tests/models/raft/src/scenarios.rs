@@ -1,5 +1,5 @@
-//! The bounds of the searches. A scene begins with a fixed prologue. Each of its events then happens at most
-//! once, at any moment and in any order.
+//! The bounds of the searches. A scenario begins with a fixed prologue. Each of its events then happens at
+//! most once, at any moment and in any order.
 
 use crate::raft::RaftDefect::{self, *};
 use crate::server::Event::{self, *};
@@ -8,7 +8,7 @@ use crate::server::{Id, Settings};
 /// Event of a prologue on a server. All messages then arrive, except those of a server that is cut off.
 type Act = (Id, Event, Option<Id>);
 
-pub struct Scene {
+pub struct Scenario {
     pub name: &'static str,
     pub settings: Settings,
     /// Server whose clock is as slow as leases allow.
@@ -27,7 +27,7 @@ const USUAL: Settings =
     Settings { quick_timeout_ms: None, slow_disk: None, short_promise: None, defect: None };
 /// Server 1 is elected, and all have its first entry.
 const ELECTED: Act = (1, Timer, None);
-const LED: Scene = Scene {
+const LED: Scenario = Scenario {
     name: "",
     settings: USUAL,
     slow_clock: None,
@@ -40,7 +40,7 @@ const LED: Scene = Scene {
 
 /// Servers 1 and 2 commit an entry that server 3 lacks.
 const WRITTEN: Act = (1, Write, Some(3));
-/// The leader sends heartbeats, or its pulse.
+/// The leader sends heartbeats, ordinary ones or those of quick failover.
 const HEARTBEAT: Act = (1, Timer, None);
 /// The leader sends them while server 3 is cut off.
 const UNHEARD: Act = (1, Timer, Some(3));
@@ -49,10 +49,16 @@ const LATER: Act = (1, Pause(1), None);
 const SHORT_PROMISE: Settings = Settings { short_promise: Some(2), ..USUAL };
 const SLOW_FOLLOWER: Settings = Settings { slow_disk: Some(2), ..USUAL };
 
-pub static SCENES: &[Scene] = &[
+pub static SCENARIOS: &[Scenario] = &[
     // Elections and disks, on which all else rests.
-    Scene { name: "election", prologue: &[], events: &[(1, Timer), (3, Timer)], finds: &[VoteTwice], ..LED },
-    Scene {
+    Scenario {
+        name: "election",
+        prologue: &[],
+        events: &[(1, Timer), (3, Timer)],
+        finds: &[VoteTwice],
+        ..LED
+    },
+    Scenario {
         name: "slow-vote",
         settings: SLOW_FOLLOWER,
         prologue: &[],
@@ -60,21 +66,21 @@ pub static SCENES: &[Scene] = &[
         finds: &[AnswerBeforeVoteIsDurable, TermNotPersisted],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "slow-follower",
         settings: SLOW_FOLLOWER,
         events: &[(1, Write), (2, Restart), (3, Timer)],
         finds: &[AcknowledgeBeforePersist],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "slow-leader",
         settings: Settings { slow_disk: Some(1), ..USUAL },
         events: &[(1, Write), (1, Restart), (3, Timer)],
         finds: &[LeaderCountsUnpersisted],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "conflict",
         prologue: &[ELECTED, (1, Write, Some(1)), (1, Write, Some(1)), (3, Timer, Some(1))],
         events: &[(3, Timer), (1, Timer), (1, Timer)],
@@ -82,7 +88,7 @@ pub static SCENES: &[Scene] = &[
         finds: &[VoteIgnoresLastTerm, KeepConflictingTail],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "overtaking",
         reordered: Some((1, 2)),
         events: &[(1, Write), (1, Write)],
@@ -91,26 +97,26 @@ pub static SCENES: &[Scene] = &[
         ..LED
     },
     // Leases and the promise not to vote.
-    Scene {
+    Scenario {
         name: "lease",
         slow_clock: Some(1),
         events: &[(3, Timer), (1, Timer), (2, Disconnect), (2, Pause(150))],
         finds: &[LeaseWithoutMargin, LeaseFromArrival, ConnectionLostIsDeath, NoLeaseSupport],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "contact",
         events: &[(3, Timer), (1, Timer), (1, Contact(2))],
         finds: &[ContactRenewsLease],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "promise",
         events: &[(3, Timer), (1, Timer), (2, Restart), (1, Read)],
         finds: &[LeaseForgottenByRestart, ReadWithoutRound],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "short-promise",
         settings: SHORT_PROMISE,
         prologue: &[(2, Restart, None), ELECTED],
@@ -118,14 +124,14 @@ pub static SCENES: &[Scene] = &[
         finds: &[LeaseByOwnSetting],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "shortened-promise",
         settings: SHORT_PROMISE,
         events: &[(3, Timer), (1, Timer), (2, Restart), (2, Pause(60))],
         finds: &[RestartShortensPromise],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "first-read",
         prologue: &[ELECTED, WRITTEN],
         events: &[(2, Timer), (2, Read), (1, Read)],
@@ -133,40 +139,40 @@ pub static SCENES: &[Scene] = &[
         finds: &[ReadBeforeTermCommit, ReadQuorumTooSmall],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "transfer",
         events: &[(1, TransferTo(3)), (1, ReadLease), (1, Timer)],
         finds: &[LeaseAfterTransfer, TransferIgnoresReadLeases],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "failed-transfer",
         events: &[(1, TransferTo(3)), (1, Pause(3000)), (1, Timer)],
         finds: &[LeaseBackAfterTransfer],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "read-lease",
         reordered: Some((3, 1)),
         events: &[(3, Timer), (1, Timer), (1, ReadLease)],
         finds: &[VoteIgnoresReadLeases],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "late-read-lease",
         prologue: &[ELECTED, (2, Disconnect, None), (3, Disconnect, None)],
         events: &[(1, Pause(100)), (1, ReadLease), (3, Timer)],
         finds: &[ReadLeaseOutlastsLease],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "demotion",
         events: &[(1, Demote(1)), (1, ReadLease), (3, Timer)],
         finds: &[RemovedLeaderCountsItself, StandbysCount],
         ..LED
     },
     // Quick failover, whose alarm comes here before the lease ends.
-    Scene {
+    Scenario {
         name: "quick",
         settings: Settings { quick_timeout_ms: Some(100), ..USUAL },
         slow_clock: Some(1),
@@ -176,21 +182,21 @@ pub static SCENES: &[Scene] = &[
         ..LED
     },
     // Amnesia and healing.
-    Scene {
+    Scenario {
         name: "amnesia",
         prologue: &[ELECTED, LATER],
         events: &[(1, Write), (2, Wipe), (3, Timer)],
         finds: &[AmnesiacVotes, AmnesiacCounts],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "healing",
         prologue: &[ELECTED, LATER],
         events: &[(1, Write), (2, LoseEnd), (3, Timer)],
         finds: &[AmnesiacVotes],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "healed-restart",
         prologue: &[ELECTED, WRITTEN, (2, LoseEnd, None), (2, Restart, None)],
         events: &[(1, Timer), (3, Timer)],
@@ -198,7 +204,7 @@ pub static SCENES: &[Scene] = &[
         finds: &[AmnesiaEndedByRestart],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "healed-candidate",
         // The first timer of server 2 begins a roll call.
         prologue: &[ELECTED, WRITTEN, (2, LoseEnd, None), (2, Timer, None)],
@@ -207,29 +213,29 @@ pub static SCENES: &[Scene] = &[
         finds: &[AmnesiacCampaigns, AmnesiaEndedByAnyEntry],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "healed-leader",
         prologue: &[ELECTED, WRITTEN],
         events: &[(1, LoseEnd), (2, Timer), (3, Timer)],
         last_leader: 2,
         ..LED
     },
-    Scene {
+    Scenario {
         name: "interrupted-catch-up",
         prologue: &[ELECTED, LATER, (2, Wipe, None)],
         events: &[(1, Write), (2, Restart)],
         last_leader: 1,
         ..LED
     },
-    // Roll calls. In the scenes above, those of a single server must not count.
-    Scene {
+    // Roll calls. In the scenarios above, those of a single server must not count.
+    Scenario {
         name: "two-healed",
         prologue: &[ELECTED, WRITTEN, (2, LoseEnd, None), (3, LoseEnd, None), LATER, HEARTBEAT, HEARTBEAT],
         events: &[(2, Timer), (1, Timer), (1, Write)],
         last_leader: 1,
         ..LED
     },
-    Scene {
+    Scenario {
         name: "two-logs-lost",
         prologue: &[
             ELECTED,
@@ -243,7 +249,7 @@ pub static SCENES: &[Scene] = &[
         last_leader: 1,
         ..LED
     },
-    Scene {
+    Scenario {
         name: "all-put-back",
         prologue: &[
             ELECTED,
@@ -259,7 +265,7 @@ pub static SCENES: &[Scene] = &[
         last_leader: 1,
         ..LED
     },
-    Scene {
+    Scenario {
         name: "stale-survivor",
         prologue: &[
             ELECTED,
@@ -277,13 +283,13 @@ pub static SCENES: &[Scene] = &[
         ..LED
     },
     // Forced configurations.
-    Scene {
+    Scenario {
         name: "forced-two",
         events: &[(1, Write), (2, Force(&[2, 3])), (3, Timer)],
         finds: &[VoteIgnoresLog, HalfIsQuorum],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "forced-all",
         prologue: &[ELECTED, WRITTEN, (1, Force(&[1, 2, 3]), None)],
         events: &[(2, Timer), (3, Timer)],
@@ -291,7 +297,7 @@ pub static SCENES: &[Scene] = &[
         finds: &[NoConsistencyCheck],
         ..LED
     },
-    Scene {
+    Scenario {
         name: "forced-alone",
         events: &[(1, Write), (3, Force(&[3])), (3, Timer), (3, Write)],
         finds: &[ConfigurationAtCommit],

@@ -1,5 +1,5 @@
-//! Attacks of strangers, who reach the port and claim to be another server. The node must refuse everything
-//! that the messages themselves show to be wrong.
+//! Forged Raft messages from an impostor, who reaches the port and claims to be another server. The node must
+//! refuse everything that the messages themselves show to be wrong.
 
 use crate::support::*;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -19,8 +19,8 @@ use dqlite::internals::wire::raft::encode;
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 
-/// A connection that says to be from the server `id`.
-fn stranger(cluster: &Cluster, member: usize, id: u64) -> TcpStream {
+/// Opens a connection that claims to come from the server `id`.
+fn connect_as(cluster: &Cluster, member: usize, id: u64) -> TcpStream {
     let mut greeting = BytesMut::from(&Protocol::Current.encode()[..]);
     Request::Connect(server_at(id, free_address())).encode(&mut greeting).unwrap();
     let mut stream = TcpStream::connect(cluster[member].address).unwrap();
@@ -93,8 +93,8 @@ fn is_closed(stream: &mut TcpStream, max_wait: Duration) -> bool {
     }
 }
 
-/// A cluster with a row, of one server and a spare that is not there: who founded a cluster and is alone
-/// follows nobody.
+/// Returns a cluster with one row, which consists of one server and a spare that does not run. The spare is
+/// needed because a bootstrap node that is alone in its cluster follows nobody.
 fn one_with_a_row() -> Cluster {
     let cluster = Cluster::of(1);
     cluster.on_leader(|leader| leader.add(5, free_address()));
@@ -102,8 +102,8 @@ fn one_with_a_row() -> Cluster {
     cluster
 }
 
-/// The row is there, also after another start, and another one can be added.
-fn is_whole(mut cluster: Cluster) {
+/// Checks that the cluster accepts a write, and still has its first row after a restart.
+fn assert_unharmed(mut cluster: Cluster) {
     cluster.exec("INSERT INTO t VALUES (2)");
     cluster[0].restart();
     assert_eq!(cluster.integer("SELECT count(*) FROM t WHERE n = 1"), 1);
@@ -149,13 +149,13 @@ fn messages_of(term: u64) -> Vec<Message> {
 }
 
 #[test]
-fn messages_of_a_last_term_end_no_leadership() {
+fn messages_with_a_term_near_the_maximum_end_no_leadership() {
     let cluster = one_with_a_row();
     let mut client = cluster[0].open("test.db");
     client.exec("BEGIN").unwrap();
     client.exec("INSERT INTO t VALUES (2)").unwrap();
     for term in [u64::MAX / 2 - 1, u64::MAX / 2, u64::MAX - 1, u64::MAX] {
-        let mut stream = stranger(&cluster, 0, 9);
+        let mut stream = connect_as(&cluster, 0, 9);
         for message in messages_of(term) {
             stream.write_all(&bytes_of(message, &[])).unwrap();
         }
@@ -164,7 +164,7 @@ fn messages_of_a_last_term_end_no_leadership() {
     }
     // A transaction lives as long as the leadership under which it began.
     client.exec("COMMIT").unwrap();
-    is_whole(cluster);
+    assert_unharmed(cluster);
 }
 
 #[test]
@@ -183,13 +183,13 @@ fn a_snapshot_whose_pages_are_no_database_changes_nothing() {
         Vec::new(),
     ];
     for content in damaged {
-        let mut stream = stranger(&cluster, 0, 9);
+        let mut stream = connect_as(&cluster, 0, 9);
         stream.write_all(&snapshot(&[1, 9], &content)).unwrap();
         // In its term it waits for more: the server leads again in a later one.
         cluster.exec("INSERT INTO t VALUES (3)");
         closed_after(stream, &[0xff; 16]);
     }
-    is_whole(cluster);
+    assert_unharmed(cluster);
 }
 
 #[test]
@@ -197,16 +197,16 @@ fn a_snapshot_of_another_cluster_is_not_taken() {
     let cluster = one_with_a_row();
     let nothing = [1u64, 0].map(u64::to_le_bytes).concat();
     for ids in [&[][..], &[9], &[7, 8, 9]] {
-        closed_after(stranger(&cluster, 0, 9), &snapshot(ids, &nothing));
+        closed_after(connect_as(&cluster, 0, 9), &snapshot(ids, &nothing));
     }
     // Nor one that says to be from this server itself.
-    closed_after(stranger(&cluster, 0, 1), &snapshot(&[1], &nothing));
+    closed_after(connect_as(&cluster, 0, 1), &snapshot(&[1], &nothing));
     // Its head is enough: nothing of the content has to arrive.
     let endless = snapshot(&[9], &[]);
     let size = endless.len() - 16;
     let announced = [&endless[..size], &(60u64 << 30).to_le_bytes(), &[0; 8]].concat();
-    closed_after(stranger(&cluster, 0, 9), &announced);
-    is_whole(cluster);
+    closed_after(connect_as(&cluster, 0, 9), &announced);
+    assert_unharmed(cluster);
 }
 
 #[test]
@@ -223,9 +223,9 @@ fn commands_that_cannot_be_applied_are_not_stored() {
     no_database.extend([7; PAGE_SIZE]);
     for payload in [&[0; 8][..], &[7; 64], &[1, 9, 0, 0, 0, 0, 0, 0], &frames, &no_database] {
         let message = append(100, (1, 1), EntryKind::Command, payload);
-        closed_after(stranger(&cluster, 0, 9), &bytes_of(message, &[]));
+        closed_after(connect_as(&cluster, 0, 9), &bytes_of(message, &[]));
     }
-    is_whole(cluster);
+    assert_unharmed(cluster);
 }
 
 #[test]
@@ -241,11 +241,14 @@ fn configurations_that_no_cluster_can_live_with_are_not_stored() {
     ] {
         let configuration = Configuration { servers };
         let change = append(100, (1, 1), EntryKind::Change, &configuration.encode());
-        closed_after(stranger(&cluster, 0, 9), &bytes_of(change, &[]));
-        closed_after(stranger(&cluster, 0, 9), &snapshot_with(configuration, &[0; 16]));
+        closed_after(connect_as(&cluster, 0, 9), &bytes_of(change, &[]));
+        closed_after(connect_as(&cluster, 0, 9), &snapshot_with(configuration, &[0; 16]));
     }
-    closed_after(stranger(&cluster, 0, 9), &bytes_of(append(100, (1, 1), EntryKind::Change, &[7; 64]), &[]));
-    is_whole(cluster);
+    closed_after(
+        connect_as(&cluster, 0, 9),
+        &bytes_of(append(100, (1, 1), EntryKind::Change, &[7; 64]), &[]),
+    );
+    assert_unharmed(cluster);
 }
 
 /// A generator that gives every run the same numbers (Numerical Recipes).
@@ -279,37 +282,37 @@ fn malformed_messages_close_the_connection_and_harm_nobody() {
                 2 => 1 << numbers.below(64),
                 _ => numbers.next(),
             };
-            // A stranger of a higher term would be followed.
+            // An impostor of a higher term would be followed.
             if at != 16 {
                 bytes[at..at + 8].copy_from_slice(&value.to_le_bytes());
             }
         }
         bytes.truncate(1 + numbers.below(bytes.len()));
-        let mut stream = stranger(&cluster, 0, 9);
+        let mut stream = connect_as(&cluster, 0, 9);
         // It may be closed before the end.
         let _ = stream.write_all(&bytes);
     }
     // What no message begins with.
     for kind in [0u64, 7, 255, u64::MAX] {
-        closed_after(stranger(&cluster, 0, 9), &[kind.to_le_bytes(), 8u64.to_le_bytes()].concat());
+        closed_after(connect_as(&cluster, 0, 9), &[kind.to_le_bytes(), 8u64.to_le_bytes()].concat());
     }
     for size in [0u64, 7, 1 << 23, u64::MAX] {
-        closed_after(stranger(&cluster, 0, 9), &[1u64.to_le_bytes(), size.to_le_bytes()].concat());
+        closed_after(connect_as(&cluster, 0, 9), &[1u64.to_le_bytes(), size.to_le_bytes()].concat());
     }
-    is_whole(cluster);
+    assert_unharmed(cluster);
 }
 
 #[test]
-fn a_flood_of_strangers_costs_a_bounded_number_of_connections_and_no_member_its_own() {
+fn a_flood_of_impostors_costs_a_bounded_number_of_connections_and_no_member_its_own() {
     let cluster = Cluster::of(2);
     cluster.exec("CREATE TABLE t (n INTEGER); INSERT INTO t VALUES (1)");
     let mut flood = Vec::new();
     for id in 0..INBOUND_CONNECTIONS_MAX as u64 + 100 {
-        let mut stream = stranger(&cluster, 0, 1000 + id);
+        let mut stream = connect_as(&cluster, 0, 1000 + id);
         stream.write_all(&bytes_of(messages_of(1).swap_remove(3), &[])).unwrap();
         flood.push(stream);
     }
-    let one = (0..INBOUND_PER_SERVER_MAX + 3).map(|_| stranger(&cluster, 1, 9)).collect::<Vec<_>>();
+    let one = (0..INBOUND_PER_SERVER_MAX + 3).map(|_| connect_as(&cluster, 1, 9)).collect::<Vec<_>>();
     cluster.exec("INSERT INTO t VALUES (2)");
     cluster.converge();
     let closed_of = |mut streams: Vec<TcpStream>, expected: usize| {

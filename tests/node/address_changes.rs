@@ -1,4 +1,5 @@
-//! Members that return with their directories at other addresses, and copies of directories.
+//! Servers that return with their data directories at other addresses, and clones of directories. See
+//! `src/node/membership/address_changes/`.
 
 use crate::support::*;
 use dqlite::{Node, NodeBuilder, Role, params};

@@ -1,4 +1,5 @@
-//! Statements of one client that must not end the process, whatever they nest or pass. Each may fail.
+//! Hostile SQL, such as deep nesting or huge values, may fail but must not end the process. See
+//! `src/sqlite/guard/`.
 
 use crate::support::*;
 use dqlite::internals::wire::tuple::WireValue;
@@ -108,7 +109,7 @@ fn has_little_memory(test: &str) -> bool {
     let this = std::env::current_exe().unwrap();
     let limited = "ulimit -v 2200000 && exec \"$0\" --exact \"$1\" --nocapture";
     let mut process = std::process::Command::new("sh");
-    let name = format!("hostile::{test}");
+    let name = format!("sql_guard::{test}");
     let output = process.args(["-c", limited]).arg(this).arg(name).env(LIMITED, "1").output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "no test has the name {test}");

@@ -1,4 +1,5 @@
-//! Servers that all have the same list: they found one cluster, and find it again after the loss of a disk.
+//! Servers that all have the same list of addresses bootstrap one cluster together, and find that cluster
+//! again after the loss of a disk. See `src/member/bootstrap/`.
 
 use crate::support::*;
 use dqlite::{Node, NodeBuilder, NodeError, Role, params};
@@ -47,7 +48,7 @@ fn voters(node: &Node) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn lists_in_any_order_and_spelling_found_one_cluster_in_which_all_vote_from_the_start() {
+async fn lists_in_any_order_and_spelling_bootstrap_one_cluster_in_which_all_vote_from_the_start() {
     let all = servers(3);
     let [a, b, c] = [0, 1, 2].map(|n| all[n].address.to_string());
     let mapped = |address: &str| format!("[::ffff:{}", address.replace(':', "]:"));
@@ -60,7 +61,7 @@ async fn lists_in_any_order_and_spelling_found_one_cluster_in_which_all_vote_fro
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn nothing_is_founded_before_the_last_server_answers_and_clients_are_told_so() {
+async fn nothing_is_bootstrapped_before_the_last_server_answers_and_clients_are_told_so() {
     let all = servers(3);
     let first = launch(all[0].listing(&all));
     wait_until("the first one listens", || listens(&all[0]));
@@ -95,7 +96,7 @@ async fn a_server_without_its_disk_waits_for_the_others_and_takes_its_former_pla
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn servers_with_different_lists_found_nothing_until_the_lists_are_corrected() {
+async fn servers_with_different_lists_bootstrap_nothing_until_the_lists_are_corrected() {
     let all = servers(3);
     let waiting = [launch(all[0].listing(&all)), launch(all[2].listing(&all))];
     // The others make their plan when all three answer.
@@ -113,7 +114,7 @@ async fn servers_with_different_lists_found_nothing_until_the_lists_are_correcte
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_server_that_crashes_during_the_founding_returns_with_its_vote() {
+async fn a_server_that_crashes_during_the_bootstrap_returns_with_its_vote() {
     let mut all = servers(3);
     let nodes = start_all(all.iter().map(|one| one.listing(&all))).await;
     let [plan, info] = ["cluster.yaml", "info.yaml"].map(|name| all[0].file(name));
@@ -130,7 +131,7 @@ async fn a_server_that_crashes_during_the_founding_returns_with_its_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn encrypted_servers_found_their_cluster_and_one_without_the_certificate_is_told_why_it_waits() {
+async fn encrypted_servers_bootstrap_their_cluster_and_one_without_the_certificate_is_told_why_it_waits() {
     let all = servers(2);
 
     let encrypted =
@@ -215,7 +216,7 @@ async fn each_connection_of_a_node_executes_its_setup() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn servers_of_the_c_api_found_their_cluster_and_find_it_again() {
+async fn servers_of_the_c_api_bootstrap_their_cluster_and_find_it_again() {
     let mut all = servers(3);
     let server = |one: &TestNode, all: &Cluster| {
         let server = one.c_server();
