@@ -5,6 +5,7 @@ use dqlite::internals::pages::{Denial, PageSession, UriOptions};
 use dqlite::tooling::page_copy::{CommitError, PageCopy};
 use dqlite::{Access, Dialer, Error};
 use dqlite_protocol::net::tls::Tls;
+use rusqlite::ffi::SQLITE_AUTH;
 use tokio::net::{TcpListener, TcpStream};
 
 #[test]
@@ -34,7 +35,7 @@ fn reading_pages_needs_the_right_read_only_and_writing_them_admin() {
             };
             match writer.commit(base, 1, vec![1], read).await {
                 Err(CommitError::Client(Error::Sql(refusal))) if access < Access::Admin => {
-                    assert_eq!(refusal.code, result_code::AUTH)
+                    assert_eq!(refusal.code, SQLITE_AUTH)
                 }
                 committed => {
                     assert!(committed.is_ok() && access == Access::Admin, "{access:?} {committed:?}")
