@@ -98,7 +98,7 @@ mod tests {
             ("DELETE", Want::Everything, committed(Receipt::DONE), "committed"),
             ("DELETE", Want::Nothing, committed(Receipt::ROWS), "committed"),
             ("DELETE", Want::Everything, committed(Receipt::ROWS), "in doubt"),
-            ("DELETE", Want::Nothing, committed(CONSTRAINT_UNIQUE), "committed and refused"),
+            ("DELETE", Want::Nothing, committed(CONSTRAINT_UNIQUE as u16), "committed and refused"),
             ("DELETE", Want::Nothing, committed(Receipt::PART), "in doubt"),
             ("PRAGMA optimize", Want::Nothing, committed(Receipt::PART), "retry"),
             ("DELETE", Want::Nothing, Ok(OutcomeResponse::NotCommitted), "retry"),

@@ -222,8 +222,8 @@ mod tests {
     #[test]
     fn outcomes_are_decoded_as_they_were_encoded_and_no_part_of_one_is() {
         let counters = ExecResult { last_insert_id: i64::MIN, rows_affected: (1 << 48) - 1 };
-        let receipt = Receipt::new(counters, CONSTRAINT_UNIQUE);
-        assert_eq!((receipt.counters(), receipt.code()), (counters, CONSTRAINT_UNIQUE));
+        let receipt = Receipt::new(counters, CONSTRAINT_UNIQUE as u16);
+        assert_eq!((receipt.counters(), receipt.code()), (counters, CONSTRAINT_UNIQUE as u16));
         for outcome in
             [OutcomeResponse::NotCommitted, OutcomeResponse::Forgotten, OutcomeResponse::Committed(receipt)]
         {

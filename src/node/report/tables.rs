@@ -351,11 +351,9 @@ fn status(sources: &ReportSources) -> Vec<TableCell> {
     let leader_id = leader.as_ref().map(|leader| leader.id);
     let fault = sources.fence.reason();
     let facts = Facts { view: &view, fault: fault.clone(), now: Time(clock_ms()) };
+    let is_spare = sources.records.polled_cluster().is_some();
     let LeaderExplanation { belief, asked, answers, heard, waits_for } =
-        match sources.records.polled_cluster() {
-            Some(_) if fault.is_none() => LeaderExplanation::of_spare(),
-            _ => facts.explain(),
-        };
+        if is_spare && fault.is_none() { LeaderExplanation::of_spare() } else { facts.explain() };
     let (ids, ids_after) = sources.registry.ids().extent();
     let commits = &sources.page_commits;
     let record = sources.membership.record();
