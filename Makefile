@@ -22,7 +22,8 @@ export MALLOC_CONF ?= thp:always,metadata_thp:always
 API_VERSION  := 1.18.7
 LIBRARY_FILE := libdqlite.so.0.0.1
 STAGE        := $(CURDIR)/build/stage
-BUILT        := $(or $(CARGO_TARGET_DIR),target)/release
+TARGET_DIR   := $(or $(CARGO_TARGET_DIR),target)
+BUILT        := $(TARGET_DIR)/release
 WITH_PROGRAM  = $(if $(call is_on,LIBRARIES_ONLY),,yes)
 # Byte 4 of an ELF file is 1 for 32 bits and 2 for 64.
 POINTER_SIZE  = $$((4 * $$(od -An -tu1 -j4 -N1 $(BUILT)/libdqlite.so)))
@@ -36,6 +37,11 @@ is_on = $(filter-out 0,$($(1)))
 # of the tests must not get it either: they would take it for their own name.
 HAS_NAME := $(filter command,$(origin NAME))
 unexport NAME
+# The tests of `make check`. SINCE= and ALL=1 choose from all of them.
+PART          = $(if $(SINCE)$(call is_on,ALL),all,smoke)
+MARKERS_smoke := -m smoke
+MARKERS_rest  := -m 'not smoke'
+WITH_NEXTEST  := PATH="$$PATH:$(CURDIR)/build/cargo-nextest/bin"
 CAMPAIGNS = CARGO='$(CARGO)' PYTEST='$(PYTEST)' MAKE='$(MAKE)' python3 -B tests/campaigns.py
 
 # A target is described after its prerequisites. `make help` leaves out the variants, which another line mentions.
@@ -50,9 +56,14 @@ all: ## Build the shared and the static library, the program and the SQLite exte
 	$(CARGO) build --release $(if $(call is_on,QUICK),--config=packaging/quick.toml) \
 		-p dqlite -p dqlite-vfs -p dqlite-preload --lib $(if $(WITH_PROGRAM),-p dqlite-cli --bin dqlite)
 ifneq ($(WITH_PROGRAM),)
-	@for shell in bash zsh fish; do $(BUILT)/dqlite completions $$shell > $(BUILT)/dqlite.$$shell || exit 1; done
-	@$(BUILT)/dqlite completions --manual > $(BUILT)/dqlite.1
+	@$(MAKE) -s --no-print-directory $(BUILT)/dqlite.1
 endif
+
+# The program writes its own completion scripts and manual page.
+.PHONY: $(BUILT)/dqlite.1
+$(BUILT)/dqlite.1:
+	for shell in bash zsh fish; do $(BUILT)/dqlite completions $$shell > $(BUILT)/dqlite.$$shell || exit 1; done
+	$(BUILT)/dqlite completions --manual > $@
 
 help: ## List the targets
 	@$(DESCRIPTIONS) | grep -v $(patsubst %,-e '^%\s',help $(VARIANTS)) | expand -t 16
@@ -157,7 +168,7 @@ book: ## Make one searchable book of the documentation in build/book/html; needs
 
 demo: deps-build ## Kill the leader of three nodes three times while clients write over HTTP, and show that nothing is lost
 	$(CARGO) build --example demo --example keyvalue
-	@$(or $(CARGO_TARGET_DIR),target)/debug/examples/demo
+	@$(TARGET_DIR)/debug/examples/demo
 
 demo-django: deps-build stage ## Run an unchanged Django site under gunicorn, and kill the leader ten times while people log in and post
 	@python3 -m venv build/django && build/django/bin/pip -q --disable-pip-version-check install -r examples/django/requirements.txt
@@ -174,15 +185,19 @@ demo-c: deps-build stage ## Run a small C program with a database inside, kill i
 # One run of cargo for all tests, so that they share one build of each library. Tests open the inside of the library,
 # so only the second run of clippy finds unused code.
 test: ## Check format and rules of the source, and run the unit tests of all crates and clippy: after each change
+	@sh tests/deps.sh download nextest
 	$(CARGO) fmt --all --check
-	$(CARGO) test --quiet --workspace --lib --bin dqlite --test tidy
+	$(WITH_NEXTEST) $(CARGO) nextest run --workspace --lib --bin dqlite --test tidy
 	$(CARGO) clippy --quiet --workspace --lib --bins --tests --examples -- -D warnings
 	$(CARGO) clippy --quiet -- -D warnings
 
-# Compilers run beside the tests, most of all the first time, so each wait may take three times as long.
-check: ## Run the gate: a short form of most tests, in about half an hour (SINCE=HEAD: only those near your changes; ALL=1: the long form)
-	@sh tests/deps.sh runner
-	@CARGO='$(CARGO)' CHECK_PATIENCE=$${CHECK_PATIENCE:-3} $(PYTEST) tests/system --build --numprocesses=auto \
+# The tests build in a directory of their own, so that `make install` never finds one of their builds. Many tests run
+# at once, so each wait may take three times as long.
+check: ## Run all Rust tests and a system test of each feature, in a quarter of an hour (PART=rest, PART=all: the other system tests; SINCE=HEAD: those near your changes; ALL=1: the long form)
+	$(if $(filter smoke rest all,$(PART)),,$(error PART is smoke, rest or all))
+	@NO_SUDO=1 sh tests/deps.sh $(if $(filter smoke,$(PART)),smoke,runner)
+	@$(WITH_NEXTEST) CARGO='$(CARGO)' CARGO_TARGET_DIR='$(TARGET_DIR)/check' CHECK_PATIENCE=$${CHECK_PATIENCE:-3} \
+		$(PYTEST) tests/system --build --numprocesses=auto $(MARKERS_$(PART)) \
 		$(if $(call is_on,ALL),--long) $(if $(SINCE),--since='$(SINCE)') $(CHECK_OPTIONS)
 
 campaign: ## Run the long test with this NAME=, such as chaos or fuzz. Without a name, list them (SEED=, MINUTES=)

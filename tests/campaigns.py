@@ -116,7 +116,7 @@ CAMPAIGNS = [
     Campaign(
         "pauses",
         "Run the gate while the nodes of each test are paused now and then (BUSY=, PAUSES_ONLY=)",
-        f"{MAKE} --no-print-directory check SEED= "
+        f"{MAKE} --no-print-directory check PART=all SEED= "
         """CHECK_OPTIONS="--pauses=${SEED:-$(date +%s)} --busy=${BUSY:-0} -k '$PAUSES_ONLY'" """,
         needs="",
     ),

@@ -1,20 +1,28 @@
 #!/bin/sh
-# deps.sh [build|deb|runner|architectures|php|php-fpm|etcd|vm|kubernetes]: installs what is missing of what the build and the demo need, and without "build" also what
-# the tests need: Debian's packages, pytest, the Python clients used in tests/system/clients, go-dqlite
-# with its tests, cargo-deny and the S3 server MinIO. "runner" stops after the packages and pytest.
-# "deb" adds to "build" only the tools of `make deb`.
-# "php" adds to "build" only PHP with its SQLite modules, for tests/system/sqlite/test_applications.py.
-# "php-fpm" adds php-fpm to that, for tests/system/cli/test_fenced_processes.py. Debian's package starts a service.
-# "etcd" adds to "build" only etcd, beside which `make bench` measures.
-# "vm" adds to "deb" pytest, QEMU, Compose and a kubelet, for tests/system/packages/vm.
-# "kubernetes" adds to "build" pytest, MinIO and the tools of tests/system/packages/kubernetes.
-# "architectures" adds cross compilers and an emulator, for tests/architectures/run.sh. Does nothing when all
-# is there. Rust is installed if there is none and the distribution has one that is new enough; Go is not installed here.
+# deps.sh [WHAT]: installs what is missing for a purpose, and does nothing when all is there. Rust is installed if there
+# is none and the distribution has one that is new enough; Go is not installed here.
+#
+#   build          what the build and the demo need. Each of the following purposes includes it
+#   smoke          for `make check`: a few Debian packages, pytest and cargo-nextest
+#   runner         for all tests: many Debian packages, pytest and cargo-nextest
+#   all            the default: "runner" and all downloads
+#   deb            the tools of `make deb`
+#   php, php-fpm   PHP with its SQLite modules. Debian's package of php-fpm starts a service
+#   etcd           etcd, beside which `make bench` measures
+#   vm             "deb", pytest, QEMU, Compose and a kubelet, for tests/system/packages/vm
+#   kubernetes     pytest, MinIO and the tools of tests/system/packages/kubernetes
+#   architectures  cross compilers and an emulator, for tests/architectures/run.sh
+#
+# deps.sh download NAME: only one download into build: nextest, python-clients, linters, minio, cargo-deny or go-modules.
+#
+# With NO_SUDO=1, a user who is not root gets the names of the missing packages, and is not asked for a password.
 set -eu
 cd "$(dirname "$0")/.."
 
 BUILD_PACKAGES="gcc libc6-dev make pkg-config libsqlite3-dev"
-TEST_PACKAGES="age lz4 g++ libsqlite3-0 valgrind zstd curl openssl sqlite3 libdqlite0 go-dqlite python3 python3-venv iproute2 git e2fsprogs
+# README.md lists these.
+SMOKE_PACKAGES="age git openssl python3-venv sqlite3 zstd"
+TEST_PACKAGES="$SMOKE_PACKAGES lz4 g++ libsqlite3-0 valgrind curl libdqlite0 go-dqlite python3 iproute2 e2fsprogs
 dpkg-dev debhelper lintian mandoc abigail-tools mmdebstrap shellcheck musl-tools systemd buildah fuse3 haproxy"
 CROSS_PACKAGES="qemu-user gcc-s390x-linux-gnu gcc-aarch64-linux-gnu gcc-powerpc64le-linux-gnu gcc-i686-linux-gnu
 gcc-riscv64-linux-gnu libc6-dev-riscv64-cross
@@ -25,16 +33,18 @@ greenlet==3.5.6 pytest==9.2.0 pytest-asyncio==1.5.0"
 PYTHON_SUITES="dqlite-client==0.8.0 dqlite-dbapi==0.8.0 sqlalchemy-dqlite==0.8.0"
 RUNNER="pytest==9.2.0 pytest-timeout==2.4.0 pytest-xdist==3.9.0"
 LINTERS="ruff==0.17.8 mypy==2.5.0"
+NEXTEST=cargo-nextest=0.9.132
+DOWNLOADS="python-clients linters minio cargo-deny go-modules"
 RUST=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 
 as_root() {
     if [ "$(id -u)" -eq 0 ]; then
         "$@"
-    elif command -v sudo > /dev/null; then
+    elif [ -z "${NO_SUDO:-}" ] && command -v sudo > /dev/null; then
         sudo "$@"
     else
-        echo "deps: root rights are needed for: $*" >&2
-        echo "deps: become root, or install these packages yourself: $missing" >&2
+        echo "deps: only root can install what is missing: ${missing# }" >&2
+        echo "deps: install that, for example with apt-get, and repeat your command" >&2
         exit 1
     fi
 }
@@ -169,11 +179,41 @@ install_from_conda() {
     echo "deps: no $1, because $reason: its test will be skipped"
 }
 
-download_go_modules() {
-    reason=$(sh tests/system/support/go_modules.sh) || echo "deps: $reason: the tests with Go will be skipped"
+install_nextest() {
+    install_from_conda cargo-nextest "$NEXTEST" > /dev/null
+    if ! command -v cargo-nextest > /dev/null && [ ! -x build/cargo-nextest/bin/cargo-nextest ]; then
+        echo "deps: cargo-nextest, which runs the Rust tests, is missing, and $reason" >&2
+        echo "deps: https://nexte.st has it ready to run; or compile it: cargo install cargo-nextest --locked" >&2
+        exit 1
+    fi
+}
+
+download() {
+    case $1 in
+    nextest) install_nextest ;;
+    python-clients) install_python_clients ;;
+    linters) install_linters ;;
+    # Debian has neither a server for S3 nor cargo-deny.
+    minio) install_from_conda minio minio-server ;;
+    cargo-deny) install_from_conda cargo-deny cargo-deny=0.19 ;;
+    go-modules)
+        reason=$(sh tests/system/support/go_modules.sh) || echo "deps: $reason: the tests with Go will be skipped"
+        ;;
+    *) usage ;;
+    esac
+}
+
+usage() {
+    echo "usage: deps.sh [build|smoke|runner|all|deb|php|php-fpm|etcd|vm|kubernetes|architectures|download NAME]" >&2
+    exit 2
 }
 
 case ${1:-all} in
+download)
+    download "${2:-}"
+    exit
+    ;;
+smoke) packages="$BUILD_PACKAGES $SMOKE_PACKAGES" ;;
 build | etcd) packages=$BUILD_PACKAGES ;;
 deb) packages="$BUILD_PACKAGES build-essential debhelper git python3" ;;
 vm) packages="$BUILD_PACKAGES build-essential debhelper git python3-venv e2fsprogs mmdebstrap systemd qemu-system-x86" ;;
@@ -182,22 +222,21 @@ all | runner) packages="$BUILD_PACKAGES $TEST_PACKAGES cmake" ;;
 php) packages="$BUILD_PACKAGES php-cli php-sqlite3" ;;
 php-fpm) packages="$BUILD_PACKAGES php-cli php-sqlite3 php-fpm" ;;
 architectures) packages="$BUILD_PACKAGES $TEST_PACKAGES $CROSS_PACKAGES" ;;
-*)
-    echo "usage: deps.sh [build|deb|runner|architectures|php|php-fpm|etcd|vm|kubernetes]" >&2
-    exit 2
-    ;;
+*) usage ;;
 esac
 if has_apt; then
     # The packages are separate words.
     # shellcheck disable=SC2086
     install_packages $packages
 else
-    echo "deps: no apt-get here. Needed: a C compiler, make, pkg-config, SQLite 3.34 or newer with its header; for all tests"
-    echo "deps: also a C++ compiler, valgrind, curl, Python 3.13, Debian's libdqlite0 and go-dqlite, and its tools to build packages."
+    echo "deps: no apt-get here, so nothing is checked. You need what Debian has in these packages:" $packages
 fi
 install_rust
 case ${1:-all} in
-all | runner) install_runner ;;
+all | runner | smoke)
+    install_nextest
+    install_runner
+    ;;
 # Debian's package would start a service.
 etcd) install_from_conda etcd etcd ;;
 vm)
@@ -212,10 +251,7 @@ kubernetes)
     ;;
 esac
 if [ "${1:-all}" = all ]; then
-    install_python_clients
-    install_linters
-    # Debian has neither a server for S3 nor cargo-deny.
-    install_from_conda minio minio-server
-    install_from_conda cargo-deny cargo-deny=0.19
-    download_go_modules
+    for name in $DOWNLOADS; do
+        download "$name"
+    done
 fi

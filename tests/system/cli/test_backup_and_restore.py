@@ -1,11 +1,8 @@
 """Backup, restore and load while clients write, and while leaders and the commands are killed."""
 
-import shutil
 import subprocess
 
 import pytest
-
-from harness import BUILD
 
 
 @pytest.mark.takes(30)
@@ -55,6 +52,7 @@ def test_large_copies(scenario, stage, setting):
     scenario("large_copies.py", stage.program, megabytes, seconds=megabytes + 300)
 
 
+@pytest.mark.smoke
 @pytest.mark.takes(20)
 @pytest.mark.timeout(600)
 def test_continuous_backup(scenario, stage, setting, seed):
@@ -66,9 +64,7 @@ def test_continuous_backup(scenario, stage, setting, seed):
 
 
 @pytest.mark.takes(25)
-def test_continuous_backup_in_s3(scenario, stage, setting, seed):
-    if not (minio := shutil.which("minio") or shutil.which(BUILD / "minio/bin/minio")):
-        pytest.skip("there is no MinIO (make deps installs it with micromamba)")
+def test_continuous_backup_in_s3(minio, scenario, stage, setting, seed):
     seconds = setting("CONTINUOUS_SECONDS", 15, campaign=600)
     restores = setting("CONTINUOUS_RESTORES", 3, campaign=20)
     arguments = [stage.program, seconds, restores, seed("CONTINUOUS_SEED"), minio]

@@ -1,7 +1,6 @@
 """A backup merges its change files, and takes no base backup of unchanged data."""
 
 import json
-import shutil
 import signal
 import time
 import urllib.request
@@ -9,7 +8,6 @@ import urllib.request
 import pytest
 
 from cluster import PATIENCE_S, wait_for
-from harness import BUILD
 from logs import whole_lines
 
 # The interval between base backups also limits the window of a merge and its grace period.
@@ -86,10 +84,8 @@ def scene(request, dqlite, run, stage, work, launch, monkeypatch):
 
 
 @pytest.fixture
-def bucket(run, work, free_address, monkeypatch):
+def bucket(minio, run, work, free_address, monkeypatch):
     """Starts MinIO, and returns the directory of its bucket, in which each object is a directory."""
-    if not (minio := shutil.which("minio") or shutil.which(BUILD / "minio/bin/minio")):
-        pytest.skip("there is no MinIO (make deps installs it with micromamba)")
     address = free_address()
     (work / "s3/backups").mkdir(parents=True)
     account = {"MINIO_ROOT_USER": "operator", "MINIO_ROOT_PASSWORD": "only for tests"}

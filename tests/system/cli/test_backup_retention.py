@@ -74,6 +74,7 @@ def backup(request, launch, dqlite, run, stage, work, monkeypatch):
     return Backup()
 
 
+@pytest.mark.smoke
 @both_kinds
 def test_only_keep_changes_the_retention(backup, dqlite, what):
     oldest = backup.with_history(what)
@@ -123,9 +124,11 @@ def test_a_run_against_another_cluster_does_not_shorten_the_retention(backup, dq
 
 @long
 @pytest.mark.parametrize("place", ["place", "s3://backups/all"], ids=["directory", "s3"])
-def test_a_folder_and_its_set_respect_each_others_retention(backup, place, run, work, free_address, monkeypatch):
+def test_a_folder_and_its_set_respect_each_others_retention(
+    request, backup, place, run, work, free_address, monkeypatch
+):
     if place.startswith("s3:"):
-        start_bucket(run, work, free_address(), monkeypatch)
+        start_bucket(request.getfixturevalue("minio"), run, work, free_address(), monkeypatch)
     backup.place = place
     assert "7 days, the default" in backup.update("--all")
     backup.update("--all", "--keep=1ms")

@@ -131,6 +131,7 @@ def test_a_cluster_certificate_of_openssl_signs_too(dqlite, run, work, verifies,
     assert "repeated or unusual" in dqlite("certificate", "client", "other", *files("twice"), code=1)
 
 
+@pytest.mark.smoke
 def test_a_node_grants_the_printed_rights(dqlite, node):
     dqlite("certificate", "cluster")
     dqlite("certificate", "client", "stranger")

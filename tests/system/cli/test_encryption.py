@@ -151,6 +151,7 @@ def test_the_key_is_changed(backup, servers, dqlite, work):
     dqlite("backup", "verify", "all", "--encryption-key=other")
 
 
+@pytest.mark.smoke
 def test_a_single_copy(servers, dqlite, run, stage, work):
     """The manual's commands encrypt one copy, and a restore of that copy needs the right key."""
     dqlite("database", "copy", *servers, "a", "shop")

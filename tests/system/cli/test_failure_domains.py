@@ -57,6 +57,7 @@ def zones(work, stage, free_address):
         yield lambda *domains: Zones(cluster, stage.program, domains)
 
 
+@pytest.mark.smoke
 def test_a_quorum_in_one_domain_is_a_warning_until_the_voters_are_spread(zones, dqlite):
     site = zones(7, 7, 8, 9)
     first, second, _, fourth = site.cluster.members

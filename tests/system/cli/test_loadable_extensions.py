@@ -16,6 +16,7 @@ def twice(cc):
     return cc("libtwice0.so", "-shared", "-fPIC", "tests/system/cli/twice.c")
 
 
+@pytest.mark.smoke
 def test_all_connections_have_the_extension_and_clients_load_none(serve, dqlite, twice):
     cluster = serve(1, "--extension", twice.with_suffix(""), "--extension", f"{twice}:permanent")
     shell = ["-s", cluster.servers, "app"]

@@ -45,6 +45,7 @@ def assert_in_turn(first, second):
     assert first.times()[-1] < second.times()[0]
 
 
+@pytest.mark.smoke
 def test_the_holder_keeps_the_lock_through_restarts_and_hands_it_over_at_its_end(serve, contend, dqlite):
     cluster = serve(3)
     cluster.exec("CREATE TABLE t (a)", "app")

@@ -90,6 +90,7 @@ def site(run, launch, stage, work, dqlite, free_address):
     return lambda count=1: Site(run, launch, stage, work, dqlite, free_address, count)
 
 
+@pytest.mark.smoke
 def test_a_blocker_is_named_everywhere_and_only_an_admin_ends_it(site, dqlite, stage, work):
     site = site()
     name = 'a"\x1b[2J\nb'

@@ -56,6 +56,7 @@ def overwrite(path, offset, size=1):
         os.pwrite(file.fileno(), bytes(byte ^ 1 for byte in old), offset)
 
 
+@pytest.mark.smoke
 def test_a_clean_restart_reads_only_the_index_and_a_kill_costs_one_pass(serve):
     cluster = serve(1, "--disk-mode")
     (node,) = cluster.members

@@ -24,6 +24,7 @@ def moment():
     return now
 
 
+@pytest.mark.smoke
 def test_databases_come_back_as_they_were_at_a_time(dqlite, launch, work):
     old, new = ["-s", launch().address], ["-s", launch().address]
     long = "é" * 250

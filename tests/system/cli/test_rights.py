@@ -22,6 +22,7 @@ def start(launch, dqlite):
     return lambda address, *options: launch(*options, address=address).log
 
 
+@pytest.mark.smoke
 def test_one_command_lets_an_application_use_its_database_and_no_other(dqlite, start, work, free_address):
     servers = ["-s", free_address()]
     start(servers[1], *CLUSTER)

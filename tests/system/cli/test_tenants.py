@@ -171,6 +171,7 @@ def test_the_memory_of_a_deleted_database_returns_while_another_one_is_written(s
     wait_for("less memory", lambda: resident_pages() < before - 7000)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("way", ["sql", "extension", "mount"])
 def test_a_database_cannot_grow_beyond_its_limit_and_can_shrink(way, request, serve, dqlite, stage, work):
     from pools import Pool

@@ -47,6 +47,7 @@ def test_rust_client_streams_a_large_result(scenario, rust_client, setting):
     )
 
 
+@pytest.mark.smoke
 def test_c_client(disturb, c_client, setting):
     """The C client works on while leaders are killed, replaced and paused."""
     disturb(c_client, setting("CLIENT_LIBRARIES", "ours,ours,ours"), 0)

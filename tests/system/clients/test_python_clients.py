@@ -18,6 +18,6 @@ def test_client_and_sqlalchemy(scenario, clients_python, setting):
 @pytest.mark.long
 @pytest.mark.takes(200)
 @pytest.mark.timeout(600)
-def test_suites_of_the_packages(script):
+def test_suites_of_the_packages(script, clients_python):
     """The integration tests of the packages pass against three nodes of `dqlite serve`."""
     script("tests/system/clients/python_suites.sh")

@@ -40,6 +40,7 @@ def shop(run, stage, serve, work):
     return made
 
 
+@pytest.mark.smoke
 def test_the_commands_that_manage_databases(shop):
     assert re.search(r"(?m)^staging +12 kB$", shop.follow("databases.md", "Managing databases"))
     assert shop.names() == ["shop"]

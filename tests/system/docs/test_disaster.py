@@ -3,11 +3,14 @@
 import os
 import shutil
 
+import pytest
+
 from harness.manual import blocks
 
 TLS = ["-c", "cluster.crt", "-k", "cluster.key"]
 
 
+@pytest.mark.smoke
 def test_all_machines_are_lost(dqlite, launch, mount_host, run, stage, work, free_address):
     address = free_address()
 

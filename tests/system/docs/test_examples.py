@@ -15,14 +15,16 @@ def examples(builds):
 @pytest.mark.takes(5)
 @pytest.mark.timeout(400)
 @pytest.mark.compiles
-def test_embedding(script, examples, setting):
+def test_embedding(script, builds, examples, setting):
     """The programs of docs/embedding.md are built and run as printed."""
-    script("tests/system/docs/readme.sh", README_CARGO=setting("README_CARGO", "", long="1"))
+    with_cargo = setting("README_CARGO", "", long="1")
+    # The script also runs the README's `make install-strip`, which must find the build under test.
+    script("tests/system/docs/readme.sh", README_CARGO=with_cargo, MAKEFLAGS=f"BUILT={builds.staged_build}")
 
 
 @pytest.mark.takes(5)
 @pytest.mark.compiles
-def test_clients(script, examples):
+def test_clients(script, examples, clients_python):
     """The programs of docs/clients.md run as printed, and each sees the rows of those before it."""
     script("tests/system/docs/book.sh")
 

@@ -62,7 +62,7 @@ def test_shell_python_c_and_rust(builds, run, stage, serve, work, free_address):
 @pytest.mark.timeout(900)
 @pytest.mark.compiles
 def test_go(builds, run, stage, serve, work, tags):
-    builds.downloads()
+    builds.download("go-modules")
     if not (go := shutil.which("go")):
         pytest.skip("there is no Go here")
     # The versions and hashes that the other tests with Go use. Version 1.14.7 links a SQLite that is too old.

@@ -19,9 +19,9 @@ KEY = "--encryption-key=backup-key.txt"
 
 
 @pytest.fixture(params=["sh", "bash"])
-def shop(request, dqlite, launch, run, stage, work, free_address, monkeypatch):
+def shop(request, minio, dqlite, launch, run, stage, work, free_address, monkeypatch):
     """A database whose backup has begun before the table `orders` was created."""
-    start_bucket(run, work, free_address(), monkeypatch)
+    start_bucket(minio, run, work, free_address(), monkeypatch)
     dqlite("certificate", "cluster")
     dqlite("certificate", "client", "backup", "--rights", "dump", "--database", "*")
     run("age-keygen", "-o", work / "backup-key.txt")

@@ -51,6 +51,7 @@ def follower_with_all(cluster):
     return old
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("mode", ["memory", "disk and TLS"])
 def test_a_restarted_follower_gets_what_differs_and_starts_from_it(work, stage, dqlite, mode):
     dqlite("certificate", "cluster")

@@ -183,6 +183,7 @@ def test_a_start_ends_although_its_connect_function_never_returns(members, monke
         assert damaged.traced("No leader was found")
 
 
+@pytest.mark.smoke
 def test_two_voters_that_lost_their_whole_logs_elect_the_third(members):
     with members(OURS, OURS, OURS, latency_ms=QUICK_MS) as cluster:
         cluster.exec_repeatable("CREATE TABLE IF NOT EXISTS t AS SELECT 0 AS n")

@@ -25,6 +25,7 @@ def small_segments(builds):
     return builds.program("small_segments")
 
 
+@pytest.mark.smoke
 def test_kill9(kill, cc, setting):
     """Acknowledged writes survive when the host application is killed again and again."""
     host = cc("host", "c-tests/host.c", "c-tests/wire_client.c", "-ldqlite")

@@ -152,6 +152,7 @@ def test_a_copy_of_the_only_server_is_refused_after_that_has_moved(serve, free_a
     assert "a copy: " in refusal(copy_of(only, free_address()))
 
 
+@pytest.mark.smoke
 def test_move_checks_both_addresses(serve, stage, free_address):
     cluster = serve(3)
     one, other, _ = sorted(cluster.members, key=lambda member: member is cluster.leader())

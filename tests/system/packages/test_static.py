@@ -99,7 +99,7 @@ def test_sqlite_uses_our_allocator_unless_the_host_has_its_own(c_test, flags):
 
 
 @pytest.mark.compiles
-def test_cluster_of_go_dqlite(library, downloads, namespaces, run, work):
+def test_cluster_of_go_dqlite(library, namespaces, run, work):
     """Without the larger stacks for which Juju and MicroK8s ask the linker."""
     run("sh", SUPPORT / "go_modules.sh")
     env = {

@@ -72,6 +72,8 @@ def test_a_test_that_hangs_ends_with_all_its_processes(suite, work):
         def orphan(run):
             run("setsid", "-f", "sh", "-c", f"trap '' TERM; echo $$ > {HERE}/pid; kill -STOP $$; exec sleep 1000")
             while not (HERE / "pid").exists() or not (HERE / "pid").read_text(): time.sleep(0.01)
+            from suspension import await_suspended
+            await_suspended(int((HERE / "pid").read_text()))
         @pytest.mark.timeout(0.5)
         def test_hangs(run, orphan): run("sleep", 1000)
         def test_next(): assert not Path("/proc", (HERE / "pid").read_text().strip()).exists()

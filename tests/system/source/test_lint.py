@@ -10,27 +10,16 @@ from harness import BUILD, CARGO, ROOT
 pytestmark = pytest.mark.busy
 
 
-@pytest.fixture
-def stage_output(builds):
-    if (output := builds.stage()) is None:
-        pytest.skip("only --build compiles the stage")
-    return output
-
-
-def test_scripts(run, downloads):
+def test_scripts(run, builds):
+    builds.download("linters")
     run("sh", "tests/lint.sh")
 
 
-def test_the_stage_compiles_without_warnings(stage_output):
-    """Only a build without the feature `internals` finds unused code."""
-    assert "Finished" in stage_output
-    assert not re.search(r"generated \d+ warning", stage_output), stage_output
-
-
-def test_dependencies_keep_the_rules(run, downloads):
+def test_dependencies_keep_the_rules(run, builds):
     """Advisories are left out, because they change without a change of the source."""
+    builds.download("cargo-deny")
     if not (deny := shutil.which("cargo-deny") or shutil.which(BUILD / "cargo-deny/bin/cargo-deny")):
-        pytest.skip("there is no cargo-deny (make deps installs it with micromamba)")
+        pytest.skip("there is no cargo-deny, and micromamba has not installed it")
     run(deny, "--locked", "check", "--hide-inclusion-graph", "licenses", "bans", "sources")
 
 

@@ -130,7 +130,7 @@ def test_settings_that_the_shell_puts_into_a_command(work):
     show.chmod(0o755)
     assert f"{ROOT}/docs|3|test " in make("sqllogictest", f"CARGO={show}", "DIR=docs", "NODES=3").stdout
     paused = make("pauses", f"MAKE={show}", "SEED=7", "PAUSES_ONLY=a or b").stdout
-    assert "check SEED= CHECK_OPTIONS=--pauses=7 --busy=0 -k 'a or b'" in paused
+    assert "check PART=all SEED= CHECK_OPTIONS=--pauses=7 --busy=0 -k 'a or b'" in paused
 
 
 def test_a_misspelt_target_fails():

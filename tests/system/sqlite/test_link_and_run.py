@@ -22,6 +22,7 @@ def dqlite(stage, work):
     return call
 
 
+@pytest.mark.smoke
 def test_link_writes_one_line_that_a_program_can_open(serve, dqlite, work):
     cluster = serve(1)
     servers = cluster.servers

@@ -81,6 +81,7 @@ def site(serve, stage, run, work):
     return Site(serve(1), stage, run, work)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("settings", "left"),
     [

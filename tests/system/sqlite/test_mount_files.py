@@ -64,6 +64,7 @@ def test_the_time_of_a_database_changes_with_commits_only(mount_host, cluster, m
     assert times == sorted(set(times))
 
 
+@pytest.mark.smoke
 def test_a_copy_beside_a_writer_is_a_committed_state(mount_host, cluster, mount, work, setting):
     cluster.exec(FILL)
     writer = mount_host.connect(mount.db / "app")

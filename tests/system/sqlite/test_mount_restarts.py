@@ -43,6 +43,7 @@ def primary_code(call, sql):
     return caught.value.code & 0xFF
 
 
+@pytest.mark.smoke
 def test_idle_connections_only_pause(mount_host, cluster, mount):
     db, *unused = (connection.open(mount.db / "app") for connection in mount_host.pool(6).connections)
     db.exec(INCREMENT)

@@ -17,6 +17,7 @@ SCHEMA = f"""
 BOOKED = "SELECT count(*), count(DISTINCT number) FROM journal GROUP BY writer ORDER BY writer"
 
 
+@pytest.mark.smoke
 @pytest.mark.takes(10)
 def test_rolling_restarts_give_writers_no_error(serve, stage, run, setting):
     from cluster import PATIENCE_S, wait_for

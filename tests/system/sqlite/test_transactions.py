@@ -35,6 +35,7 @@ def assert_fails(code, db, sql):
     assert caught.value.sqlite_errorname == code
 
 
+@pytest.mark.smoke
 def test_locks_are_those_of_a_wal_file(db):
     local = connect(f"{NAME}.local")
     local.executescript("PRAGMA journal_mode=WAL; CREATE TABLE t(a); INSERT INTO t VALUES (0)")

@@ -1,6 +1,5 @@
 """The certificates and the bucket with which the manual runs backups."""
 
-import shutil
 from collections.abc import Callable
 from contextlib import closing, suppress
 from http import HTTPStatus
@@ -10,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from cluster import PATIENCE_S, wait_for
-from harness import BUILD
 from harness.processes import Runner
 
 DUMP = ["-c", "backup.crt", "-k", "backup.key"]
@@ -30,11 +28,8 @@ def with_certificates(dqlite: Callable[..., str], work: Path, patch: pytest.Monk
     return call
 
 
-def start_bucket(run: Runner, work: Path, address: str, patch: pytest.MonkeyPatch) -> None:
+def start_bucket(minio: str, run: Runner, work: Path, address: str, patch: pytest.MonkeyPatch) -> None:
     """Starts MinIO with the bucket s3://backups, and gives later commands its address and credentials."""
-    minio = shutil.which("minio") or shutil.which(BUILD / "minio/bin/minio")
-    if not minio:
-        pytest.skip("there is no MinIO (make deps installs it with micromamba)")
     (work / "s3/backups").mkdir(parents=True)
     settings = {
         "AWS_ACCESS_KEY_ID": "operator",

@@ -1,4 +1,4 @@
-"""The builds that tests need. Each runs once in a run, in the first worker that asks for it."""
+"""The builds and downloads that tests need. Each runs once in a run, in the first worker that asks for it."""
 
 import json
 import os
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import BUILD_S, CARGO, SUPPORT, TARGET, building, locked
+from harness import BUILD_S, CARGO, ROOT, SUPPORT, TARGET, building, locked
 from harness.processes import Runner, excerpt
 
 # Debug information and incremental state cost time, and a run of the gate uses neither.
@@ -26,9 +26,11 @@ class Builds:
     def __init__(self, logs: Path, is_gate: bool, is_long: bool) -> None:
         self.logs, self.is_gate, self.is_long = logs, is_gate, is_long
         # The long form has other commands of cargo in the same directory, which would compile all again.
-        self.includes_clippy = is_gate and not is_long
+        self.is_one_build = is_gate and not is_long
         # Variables for each command of cargo that uses the build of `rust`.
-        self.rust_env = {"RUSTC_WORKSPACE_WRAPPER": SUPPORT / "clippy.sh"} if self.includes_clippy else {}
+        self.rust_env = {"RUSTC_WORKSPACE_WRAPPER": SUPPORT / "compile.sh"} if self.is_one_build else {}
+        # The directory of cargo from which build/stage is installed. make cannot take a path with blanks.
+        self.staged_build = Path(os.path.relpath(TARGET, ROOT), "debug" if self.is_one_build else "release")
 
     def once(self, name: str, build: Callable[[Runner], object], niceness: int = 0):
         """Returns the result of `build`, which must fit into JSON. If it fails, so do all that need it."""
@@ -52,41 +54,33 @@ class Builds:
             pytest.fail(f"not run, because the build '{name}' has failed: see {log}", pytrace=False)
         return found["result"]
 
-    def downloads(self) -> str:
-        """What `make deps` installs into build, which the gate downloads while the compilers run."""
+    def download(self, name: str) -> str:
+        """Installs one tool of tests/deps.sh into build, unless it is there. Returns what that has printed."""
+        command = ["sh", "tests/deps.sh", "download", name]
+        return self.once(f"download-{name}", lambda run: run(*command, seconds=BUILD_S))
+
+    def rust(self) -> str:
+        """Builds the libraries, the program, the Rust tests, the examples and testkit with one call of cargo.
+
+        Separate calls would choose different features, and so compile many crates again. Returns the output.
+        """
+        command = [*CARGO, "build", "--workspace", "--lib", "--bins", "--examples", "--tests"]
+        return self.once("rust", lambda run: run(*command, env=self.rust_env, seconds=BUILD_S))
+
+    def stage(self) -> None:
+        """Installs library and program into build/stage. Without --build, `make stage` must have done that.
+
+        The long form compiles them as for a release. The short form takes them from the build of the Rust tests.
+        """
         if not self.is_gate:
-            return ""
-        return self.once("downloads", lambda run: run("sh", "tests/deps.sh", seconds=BUILD_S))
-
-    def stage(self) -> str | None:
-        """Library and program in build/stage. Only the gate builds them. Returns what the build has printed."""
-        if not self.is_gate:
-            return None
-        settings = f"CARGO={' '.join(CARGO)}", f"QUICK={0 if self.is_long else 1}"
-        command = ["make", "--no-print-directory", "stage", *settings]
-        return self.once("stage", lambda run: run(*command, seconds=BUILD_S))
-
-    def rust(self) -> dict[str, str]:
-        """Builds the Rust tests, the examples and testkit. Returns the test programs by their source files."""
-
-        def build(run: Runner) -> dict[str, str]:
-            targets = ["--workspace", "--lib", "--bins", "--examples", "--tests"]
-            messages = self.logs / "builds/rust.messages"
-            with open(messages, "w") as file:
-                run(
-                    *CARGO,
-                    "build",
-                    *targets,
-                    "--message-format=json-render-diagnostics",
-                    env=self.rust_env,
-                    stdout=file,
-                    seconds=BUILD_S,
-                )
-            made = [json.loads(line) for line in messages.read_text().splitlines()]
-            tests = [each for each in made if each.get("executable") and each["profile"]["test"]]
-            return {test["target"]["src_path"]: test["executable"] for test in tests}
-
-        return self.once("rust", build)
+            return
+        command = ["make", "--no-print-directory", f"CARGO={' '.join(CARGO)}", f"BUILT={self.staged_build}"]
+        if self.is_long:
+            command += [f"CARGO_TARGET_DIR={TARGET}", "QUICK=0", "stage"]
+        else:
+            self.rust()
+            command += ["--assume-old=all", self.staged_build / "dqlite.1", "stage"]
+        self.once("stage", lambda run: run(*command, seconds=BUILD_S))
 
     def program(self, name: str) -> Path:
         """A program of testkit, or an example as in "examples/people"."""

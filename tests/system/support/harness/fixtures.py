@@ -124,12 +124,6 @@ def builds(request: pytest.FixtureRequest) -> Builds:
     return Builds(logs(request.config), request.config.option.build, request.config.option.long)
 
 
-@pytest.fixture
-def downloads(builds: Builds) -> str:
-    """The tools that `make deps` installs into build. `stage` includes them."""
-    return builds.downloads()
-
-
 @dataclass
 class Prefix:
     """An installation of library and program."""
@@ -144,7 +138,6 @@ class Prefix:
 def stage(builds: Builds) -> Prefix:
     """The installation under test, in build/stage."""
     builds.stage()
-    builds.downloads()
     prefix = Prefix(BUILD / "stage")
     if not (prefix.lib / "libdqlite.so.0").exists():
         pytest.fail("there is no library in build/stage; run: make stage", pytrace=False)
@@ -333,11 +326,21 @@ def python_with(builds: Builds) -> Callable[..., Path]:
 
 
 @pytest.fixture
-def clients_python(downloads: str) -> Path:
-    """A Python with the clients of dqlite from PyPI, which `make deps` has installed."""
+def clients_python(builds: Builds) -> Path:
+    """A Python with the clients of dqlite from PyPI."""
+    builds.download("python-clients")
     if not (python := BUILD / "venv/bin/python").exists():
         pytest.skip("no Python 3.13 or newer (make deps)")
     return python
+
+
+@pytest.fixture
+def minio(builds: Builds) -> str:
+    """The program of the S3 server MinIO."""
+    builds.download("minio")
+    if not (program := shutil.which("minio") or shutil.which(BUILD / "minio/bin/minio")):
+        pytest.skip("there is no MinIO, and micromamba has not installed it")
+    return program
 
 
 @pytest.fixture

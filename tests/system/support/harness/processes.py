@@ -24,7 +24,7 @@ TAIL_LINES = 40
 REASON_LINES = 20
 REASON = re.compile(
     r"\S.* \.\.\. FAILED$|thread '.*' .*panicked at |error(\[E[0-9]+\])?: |\S*Error: "
-    r"|E   |\S+\.c:[0-9]+: |==[0-9]+== Process terminating"
+    r"|E   |\S+\.c:[0-9]+: |==[0-9]+== Process terminating| *(FAIL|TIMEOUT|SIG[A-Z]+) \["
 )
 
 

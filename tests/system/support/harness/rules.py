@@ -16,10 +16,9 @@ from harness.builds import LEAN
 from harness.processes import adopt_orphans, end_descendants
 
 IS_CI = os.environ.get("CI", "").lower() in ("true", "1")
-# The groups of tests/system/source, each of which occupies a worker for the whole run.
-LANES = 4
-# The groups of tests/system/packages, which only the long form has.
-LONG_LANES = 4
+WORKERS_MAX = 16
+# Groups that only the long form has, each of which occupies a worker for most of the run.
+LONG_GROUPS = 4
 # Fixtures with a slow build. The tests of each form a group, so that only one worker waits for it.
 SLOW_FIXTURES = {"build_release", "packages"}
 # Above the port of the recordings in tests/conformance/wire, and below those that the kernel gives to clients.
@@ -50,14 +49,16 @@ def log_of(item: pytest.Item) -> Path:
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Scenarios wait most of the time, so there are more of them than processors. Memory sets the bound."""
-    lanes = LANES + (LONG_LANES if config.option.long else 0)
-    return lanes + min(2 * len(os.sched_getaffinity(0)) + 1, 12)
+    workers = min(2 * len(os.sched_getaffinity(0)) + 5, WORKERS_MAX)
+    return workers + (LONG_GROUPS if config.option.long else 0)
 
 
 def pytest_configure(config: pytest.Config) -> None:
     # Each module is compiled once for all tests, and the tree stays clean.
     os.environ |= {"PYTHONPYCACHEPREFIX": str(BUILD / "bytecode"), "PYTHONPATH": str(SUPPORT)}
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    # Debian gives only root the directories of ldconfig and mkfs.ext4.
+    os.environ["PATH"] += ":/usr/sbin:/sbin"
     if config.option.build:
         os.environ |= LEAN
     first = int(os.environ.setdefault("PORT_FIRST", str(PORTS.start)))

@@ -1,4 +1,4 @@
-"""The end of a run: the times of builds and tests, the logs of failures, and the tests that were not reached."""
+"""The end of a run: its slowest builds and tests, the logs of failures, and the tests that were not reached."""
 
 import json
 import time
@@ -10,8 +10,8 @@ from harness.builds import processor_s
 from harness.processes import excerpt
 from harness.rules import BEGUN, log_of, logs
 
-# Shorter tests are left out of the table.
-LISTED_S = 2
+# The number of builds and tests that a run prints. The file times.txt beside the logs has all.
+SLOWEST = 20
 USED = pytest.StashKey[float]()
 finished: set[str] = set()
 
@@ -58,13 +58,16 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
             terminalreporter.section(f"build {record.stem}", red=True)
             terminalreporter.write_line(build["result"])
     reports = [each for outcome in ("passed", "failed") for each in terminalreporter.stats.get(outcome, [])]
-    for report in sorted(
-        (each for each in reports if hasattr(each, "ended_s")), key=lambda each: each.ended_s
-    ):
-        name = f"{report.nodeid.partition('@')[0]}, until {report.ended_s:.0f} s"
-        rows.append((report.outcome, report.duration, report.processor_s, name))
-    terminalreporter.section(f"times; the logs are in {logs(config)}")
-    for outcome, seconds, used_s, name in rows:
-        if seconds >= LISTED_S:
-            terminalreporter.write_line(f"{outcome:<7} {seconds:4.0f} s ({used_s:4.0f} s cpu)  {name}")
+    for report in reports:
+        if hasattr(report, "ended_s"):
+            name = f"{report.nodeid.partition('@')[0]}, until {report.ended_s:.0f} s"
+            rows.append((report.outcome, report.duration, report.processor_s, name))
+    rows.sort(key=lambda row: row[1], reverse=True)
+    lines = [
+        f"{outcome:<7} {seconds:4.0f} s ({used_s:4.0f} s cpu)  {name}\n"
+        for outcome, seconds, used_s, name in rows
+    ]
+    (logs(config) / "times.txt").write_text("".join(lines))
+    terminalreporter.section(f"slowest steps; all times and the logs are in {logs(config)}")
+    terminalreporter.write("".join(lines[:SLOWEST]))
     terminalreporter.write_line(f"{sum(row[2] for row in rows):.0f} s of processor time")
