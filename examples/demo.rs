@@ -19,7 +19,9 @@ use std::time::{Duration, Instant};
 
 use dqlite::{Client, Role};
 use parking_lot::Mutex;
-use tokio::signal::{ctrl_c, unix};
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 const NODES: usize = 3;
@@ -366,13 +368,16 @@ async fn run(directory: &Path, kills: usize) -> Result<(), Box<dyn Error>> {
 /// Runs the demo in a directory of its own beside the program, and stops early at a signal.
 async fn run_here() -> Result<(), Box<dyn Error>> {
     let kills = env::args().nth(1).map_or(Ok(KILLS), |kills| kills.parse())?;
-    let mut terminated = unix::signal(unix::SignalKind::terminate())?;
+    let mut signals = Signals::new([SIGINT, SIGTERM])?;
+    let (sender, signalled) = oneshot::channel();
+    thread::spawn(move || sender.send(signals.forever().next()));
     let place = env::current_exe()?.with_file_name("");
     let directory = tempfile::Builder::new().prefix("demo-").tempdir_in(place)?;
     let result = tokio::select! {
         result = run(directory.path(), kills) => result,
-        _ = ctrl_c() => return Err("interrupted".into()),
-        _ = terminated.recv() => return Err("terminated".into()),
+        signal = signalled => {
+            return Err(if signal == Ok(Some(SIGINT)) { "interrupted" } else { "terminated" }.into());
+        }
     };
     result.map_err(|error| format!("{error}; logs and data are in {}", directory.keep().display()).into())
 }

@@ -13,8 +13,9 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Router, routing};
 use dqlite::{Database, Error, Node, params};
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
 use tokio::net::TcpListener;
-use tokio::signal::{ctrl_c, unix};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -27,12 +28,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     db.execute("CREATE TABLE IF NOT EXISTS pairs (key TEXT PRIMARY KEY, value TEXT)", params![]).await?;
 
     let service = Router::new().route("/{key}", routing::get(get).put(put).delete(delete)).with_state(db);
-    let mut terminated = unix::signal(unix::SignalKind::terminate())?;
+    let mut signals = Signals::new([SIGINT, SIGTERM])?;
     let stop = async move {
-        tokio::select! {
-            _ = ctrl_c() => {}
-            _ = terminated.recv() => {}
-        }
+        let _ = tokio::task::spawn_blocking(move || signals.forever().next()).await;
     };
     axum::serve(TcpListener::bind(http).await?, service).with_graceful_shutdown(stop).await?;
     node.stop().await?; // gives leadership and vote to another node, if there is one

@@ -62,7 +62,7 @@ for version in ${SQLITE_VERSIONS:-3.34 3.36 newest}; do
     echo "== SQLite $version: $(basename "$(find "build/sqlite/$version/conda-meta" -name '*sqlite-*' | head -n 1)" .json)"
     run dqlite sqlite:: db:: vfs:: node::session::gateway::
     run vfs behaviour:: revisions:: readers::
-    run node connection:: edges:: effects:: schema:: single_node:: sqllogictest:: tables:: \
+    run node connection:: unusual_requests:: side_effects:: schema:: single_node:: sqllogictest:: tables:: \
         statements_that_recurse definitions_that_refer
 done
 [ -z "$failed" ] || { echo "sqlite_versions: tests have failed with SQLite$failed" >&2; exit 1; }

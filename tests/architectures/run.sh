@@ -118,8 +118,7 @@ exec $(starter "$LIBRARIES") "\$program" "\$@"
 END
     compile_c
     mkdir "$WORK/$1"
-    # With the features of the tests, tokio keeps two sockets for signals.
-    try lifecycle env TORTURE_SPARE_DESCRIPTORS=2 timeout 300 \
+    try lifecycle timeout 300 \
         sh "$LIBRARIES/run" lifecycle "$WORK/$1" "127.0.0.1:$(free_port)" "127.0.0.1:$(free_port)"
     export FOREIGN_LIBRARY_PATH="$LIBRARIES"
     try cluster scenario 600 compat/mixed "$WORK" processors

@@ -46,13 +46,17 @@ struct Piece<'a> {
 
 static REPOSITORY: LazyLock<Repository> = LazyLock::new(Repository::read);
 
+/// The words of the repository's code, by path. Collecting them takes seconds, and few tests need them.
+static WORDS: LazyLock<BTreeMap<String, BTreeSet<&str>>> = LazyLock::new(|| {
+    let words_of = |code: &'static str| code.split(|c| !is_part_of_name(c)).collect();
+    REPOSITORY.code.iter().map(|(path, code)| (path.clone(), words_of(code))).collect()
+});
+
 struct Repository {
     /// Paths from the root, without the directories of [`NOT_OURS`].
     files: BTreeSet<String>,
     /// The lines of programs, scripts and manifests that are no comments, by path.
     code: BTreeMap<String, String>,
-    /// The words of that code, by path.
-    words: BTreeMap<String, BTreeSet<String>>,
 }
 
 fn files_below(directory: &Path, prefix: &str, files: &mut BTreeSet<String>) {
@@ -95,9 +99,7 @@ impl Repository {
         let sources = files.iter().filter(|path| *path != "tests/tidy/documents.rs");
         let code: BTreeMap<String, String> =
             sources.filter_map(|path| Some((path.clone(), code_of(path)?))).collect();
-        let words_of = |code: &str| code.split(|c| !is_part_of_name(c)).map(str::to_owned).collect();
-        let words = code.iter().map(|(path, code)| (path.clone(), words_of(code))).collect();
-        Repository { files, code, words }
+        Repository { files, code }
     }
 
     fn markdown(&self) -> impl Iterator<Item = (&str, String)> {
@@ -106,7 +108,7 @@ impl Repository {
     }
 
     fn has_word(&self, word: &str) -> bool {
-        self.words.values().any(|words| words.contains(word))
+        WORDS.values().any(|words| words.contains(word))
     }
 
     fn has_text(&self, text: &str) -> bool {
@@ -155,9 +157,9 @@ impl Repository {
             let path = path.trim_start_matches("protocol/");
             path == file || path.starts_with(&directory)
         };
-        let module: Vec<_> = self.words.iter().filter(|(path, _)| is_inside(path)).collect();
+        let module: Vec<_> = WORDS.iter().filter(|(path, _)| is_inside(path)).collect();
         if module.is_empty() {
-            return self.words.values().any(|words| names.iter().all(|name| words.contains(*name)));
+            return WORDS.values().any(|words| names.iter().all(|name| words.contains(name)));
         }
         let is_there = |name: &str| {
             let file = format!("/{name}.rs");

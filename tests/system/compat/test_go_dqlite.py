@@ -47,7 +47,7 @@ def test_reconfigure(script):
     script("tests/system/compat/go_reconfigure.sh")
 
 
-@pytest.mark.takes(5)
+@pytest.mark.takes(30)
 @pytest.mark.compiles
 def test_encrypted_cluster_of_go_and_rust(script, encrypted_node):
     script("tests/system/compat/encrypted.sh")

@@ -12,7 +12,7 @@ def examples(builds):
     return {name: builds.program(f"examples/{name}") for name in ("demo", "keyvalue", "people", "visits")}
 
 
-@pytest.mark.takes(5)
+@pytest.mark.takes(60)
 @pytest.mark.timeout(400)
 @pytest.mark.compiles
 def test_embedding(script, builds, examples, setting):
@@ -22,7 +22,7 @@ def test_embedding(script, builds, examples, setting):
     script("tests/system/docs/readme.sh", README_CARGO=with_cargo, MAKEFLAGS=f"BUILT={builds.staged_build}")
 
 
-@pytest.mark.takes(5)
+@pytest.mark.takes(20)
 @pytest.mark.compiles
 def test_clients(script, examples, clients_python):
     """The programs of docs/clients.md run as printed, and each sees the rows of those before it."""

@@ -13,6 +13,7 @@ import pytest
 from harness import CARGO
 from harness.changes import chosen_since
 
+NEXTEST = [*CARGO, "nextest", "run", "--workspace"]
 RUST_GROUP = pytest.mark.xdist_group("rust")
 CARGO_GROUP = pytest.mark.xdist_group("cargo")
 # The long form of the tests that have one. Each test explains its variable.
@@ -28,6 +29,7 @@ LONG_SIZES = {
 SHORT_SIZES = {"SESSION_SEEDS": 8, "SIM_TWICE": 1}
 # Rust has no way to skip a test while it runs, so for other users these tests would pass without checking anything.
 NEED_ROOT = "test(files_that_root_created_are_given_to_the_owner_of_the_directory)"
+WARNINGS = re.compile(r"generated \d+ warning")
 # Nothing waits for the checks of the compiler, so they get the processor time that is left over.
 LEFT_OVER = pytest.mark.busy(niceness=15)
 
@@ -74,7 +76,8 @@ def test_rust(request, run, builds, programs, seed):
         chosen += " - test(no_seed_breaks_a_promise)"
     else:
         env |= SHORT_SIZES
-    run(*CARGO, "nextest", "run", "--workspace", "--status-level=pass", f"--filterset={chosen}", env=env)
+    # The log gets the time of each test, and the failures in the form that `excerpt` finds.
+    run(*NEXTEST, "--status-level=pass", "--no-output-indent", f"--filterset={chosen}", env=env)
 
 
 @RUST_GROUP
@@ -83,7 +86,7 @@ def test_rust(request, run, builds, programs, seed):
 def test_rust_as_root(run, builds, built):
     if os.geteuid() != 0:
         pytest.skip(f"only root can run {NEED_ROOT}")
-    run(*CARGO, "nextest", "run", "--workspace", f"--filterset={NEED_ROOT}", env=builds.rust_env)
+    run(*NEXTEST, f"--filterset={NEED_ROOT}", env=builds.rust_env)
 
 
 @RUST_GROUP
@@ -114,7 +117,7 @@ def test_clippy(run, builds):
     if builds.is_one_build:
         output = builds.rust()
         assert "Finished" in output
-        assert not re.search(r"generated \d+ warning", output), output[output.index("warning") :]
+        assert not WARNINGS.search(output), output[output.index("warning") :]
     else:
         targets = ["--workspace", "--lib", "--bins", "--tests", "--examples"]
         run(*CARGO, "clippy", *targets, "--", "-D", "warnings")
@@ -122,10 +125,12 @@ def test_clippy(run, builds):
 
 @CARGO_GROUP
 @pytest.mark.compiles
+@pytest.mark.busy(niceness=0)
 def test_what_is_shipped_compiles_without_warnings(run, built):
     """The build of the tests has the feature `internals`, which hides unused code and uses of that feature."""
     libraries = ["-p", "dqlite", "-p", "dqlite-vfs", "-p", "dqlite-preload", "--lib"]
-    run(*CARGO, "clippy", *libraries, "-p", "dqlite-cli", "--bin", "dqlite", "--", "-D", "warnings")
+    output = run(*CARGO, "check", *libraries, "-p", "dqlite-cli", "--bin", "dqlite")
+    assert "Finished" in output and not WARNINGS.search(output), output
 
 
 @CARGO_GROUP
