@@ -157,6 +157,9 @@ pub mod terminal {
 /// Memory of the machine and of the process's cgroups.
 pub use dqlite_protocol::system_memory;
 
+/// Limits that `ulimit` sets.
+pub use dqlite_protocol::resource_limits;
+
 /// Parsing of durations and sizes with units, as users type them.
 pub use dqlite_protocol::units;
 

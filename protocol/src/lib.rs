@@ -18,6 +18,7 @@
 //! | [`token_search`] | finds the fencing token of a process that runs under such a lock |
 //! | [`host`] | keeps the library from taking an application's signals or its file descriptors 0 to 2 |
 //! | [`system_memory`] | free memory of the machine and of the process's cgroups |
+//! | [`resource_limits`] | the limits that `ulimit` sets |
 //! | [`units`] | parsing of durations and sizes |
 //! | [`terminal`] | escaping of untrusted text for a terminal |
 
@@ -30,6 +31,7 @@ pub mod digest;
 pub mod host;
 pub mod lock_database;
 pub mod net;
+pub mod resource_limits;
 pub mod sql_tokens;
 pub mod system_memory;
 pub mod terminal;

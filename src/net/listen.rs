@@ -15,6 +15,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::Duration;
 
+use dqlite_protocol::resource_limits::{Resource, soft_limit};
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
 use tokio::net::{TcpListener, UnixListener};
@@ -124,8 +125,7 @@ impl DescriptorHeadroom {
     /// Returns the room that is left while the newly accepted `stream` is open.
     pub fn beside(stream: &Stream) -> DescriptorHeadroom {
         let descriptor = u64::try_from(stream.as_fd().as_raw_fd()).unwrap_or_default();
-        let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-        limit.map_or(DescriptorHeadroom::Ample, |limit| {
+        soft_limit(Resource::NOFILE).map_or(DescriptorHeadroom::Ample, |limit| {
             DescriptorHeadroom::after_descriptor(descriptor, limit)
         })
     }

@@ -12,6 +12,8 @@
 
 use std::marker::PhantomData;
 
+use dqlite_protocol::resource_limits::{Resource, soft_limit};
+
 use crate::config::PAGE_SIZE;
 
 /// An upper bound, in bytes, for everything in a log file besides the pages of a transaction and their
@@ -25,17 +27,7 @@ const ENTRY_OVERHEAD_MAX: u64 = 16 << 10;
 /// entry and would have to step down, and the client could not be assured that nothing was committed.
 pub fn fits_in_file(pages: usize) -> bool {
     let size = pages as u64 * (PAGE_SIZE as u64 + 8) + ENTRY_OVERHEAD_MAX;
-    limit_bytes().is_none_or(|limit| size <= limit)
-}
-
-/// Returns the file size limit in bytes, or `None` if there is none. Uses `libc`, because `rustix` would
-/// panic if a seccomp filter denied the call.
-#[allow(clippy::useless_conversion, reason = "the type of a limit depends on the processor")]
-fn limit_bytes() -> Option<u64> {
-    let mut limit = libc::rlimit { rlim_cur: libc::RLIM_INFINITY, rlim_max: libc::RLIM_INFINITY };
-    // SAFETY: the structure is writable. If the call fails, the structure keeps its initial value.
-    unsafe { libc::getrlimit(libc::RLIMIT_FSIZE, &mut limit) };
-    (limit.rlim_cur != libc::RLIM_INFINITY).then_some(limit.rlim_cur.into())
+    soft_limit(Resource::FSIZE).is_none_or(|limit| size <= limit)
 }
 
 /// A guard that blocks SIGXFSZ on the current thread until the guard is dropped. Threads that are spawned
@@ -65,7 +57,7 @@ impl Drop for FileSizeSignalBlock {
         }
         // Discard a pending SIGXFSZ from a failed write. It would otherwise be delivered as soon as it is
         // unblocked.
-        if limit_bytes().is_some() {
+        if soft_limit(Resource::FSIZE).is_some() {
             // SAFETY: `timespec` is plain data, for which all zeros are a valid value.
             let no_wait: libc::timespec = unsafe { std::mem::zeroed() };
             // SAFETY: the set and the timeout are initialised, and the pointer for the signal's details may

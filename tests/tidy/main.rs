@@ -39,6 +39,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("lock_order", &[]),
     ("memory_budget", &[]),
     ("planted", &[]),
+    ("resource_limits", &[]),
     ("sql_tokens", &[]),
     ("system_memory", &[]),
     ("terminal", &[]),

@@ -24,9 +24,9 @@ use std::process::exit;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
+use dqlite::tooling::resource_limits::increase_nofile_limit;
 use dqlite::tooling::starting::{self, StartObstacle};
 use dqlite::{Event, Node, NodeError, Role, Server};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -133,8 +133,7 @@ pub fn run(arguments: &ServeArguments) -> CommandOutcome {
 /// Raises the soft limit on open file descriptors to the hard limit. Each client needs a descriptor, and
 /// systemd starts services with a soft limit of only 1024.
 pub fn raise_descriptor_limit() {
-    let limit = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
+    if let Err(error) = increase_nofile_limit(u64::MAX) {
         eprintln!("dqlite: cannot raise the limit of file descriptors, which limits the clients: {error}");
     }
 }

@@ -9,9 +9,9 @@
 //! hold the indexes of a typical table. For example, a file of 10 GB gets a mapping of 2 GB and a cache of
 //! 1 GB on a machine with 16 GB, but only 128 MB and 32 MB in a container with 512 MB.
 
+use dqlite::tooling::resource_limits::{Resource, soft_limit};
 use dqlite::tooling::system_memory::{available_memory, has_room};
 use rusqlite::{Connection, OptionalExtension};
-use rustix::process::{Resource, getrlimit};
 
 /// A file of at least this many bytes counts as large. A smaller file is checked quickly in any case.
 const LARGE_SIZE: u64 = 16 << 20;
@@ -62,7 +62,7 @@ fn set_cache(db: &Connection, size: u64) -> rusqlite::Result<()> {
 
 /// Returns the memory that the machine, the cgroups, `ulimit` and the address space allow, in bytes.
 fn memory_limit() -> u64 {
-    let ulimits = [Resource::As, Resource::Data].into_iter().filter_map(|kind| getrlimit(kind).current);
+    let ulimits = [Resource::AS, Resource::DATA].into_iter().filter_map(soft_limit);
     ulimits.fold(available_memory().unwrap_or(0), u64::min).min(isize::MAX as u64)
 }
 

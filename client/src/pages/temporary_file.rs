@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::{env, io};
 
+use dqlite_protocol::resource_limits::{Resource, soft_limit};
 use rustix::fs::{self, Mode, OFlags, SeekFrom};
 use rustix::io::{Errno, pread, pwrite, retry_on_intr};
-use rustix::process::{Resource, getrlimit};
 
 use super::descriptor::GuardedDescriptor;
 use super::{now, process};
@@ -28,7 +28,7 @@ static NEXT_POSITION: AtomicU32 = AtomicU32::new(0x3d71_17e5);
 
 /// Creates an empty file without a name. Returns `None` if this process cannot write any temporary file.
 pub fn create() -> Option<OwnedFd> {
-    if getrlimit(Resource::Fsize).current == Some(0) {
+    if soft_limit(Resource::FSIZE) == Some(0) {
         return None;
     }
     let chosen =
@@ -61,7 +61,7 @@ pub fn is_in_memory(file: impl AsFd) -> bool {
 
 /// Writes all `bytes` at `offset`. Beyond `ulimit -f`, fails without the signal that would end the process.
 pub fn write_at(file: impl AsFd, mut offset: u64, mut bytes: &[u8]) -> io::Result<()> {
-    if getrlimit(Resource::Fsize).current.is_some_and(|limit| offset + bytes.len() as u64 > limit) {
+    if soft_limit(Resource::FSIZE).is_some_and(|limit| offset + bytes.len() as u64 > limit) {
         return Err(Errno::FBIG.into());
     }
     while !bytes.is_empty() {
