@@ -16,17 +16,18 @@ use std::sync::LazyLock;
 /// table reaches 1.4 GB/s. The table is faster for tiny inputs: it needs 13 ns for 24 bytes, and `crc-fast`
 /// needs 32 ns.
 pub(super) fn crc(bytes: &[u8]) -> u32 {
-    if cfg!(debug_assertions) { by_parameters(bytes) } else { by_name(bytes) }
+    if cfg!(any(optimised, not(debug_assertions))) { by_name(bytes) } else { by_parameters(bytes) }
 }
 
-/// Computes the checksum in release builds. The named algorithm is inlined and so compiled with this crate's
-/// optimisation level, which makes it 40 times slower in a debug build.
+/// Computes the checksum in release builds, and in the optimised debug build of `make check`. The named
+/// algorithm is inlined and so compiled with this crate's optimisation level, which makes it 40 times slower
+/// without optimisation.
 fn by_name(bytes: &[u8]) -> u32 {
     !(checksum(CrcAlgorithm::Crc32Cksum, bytes) as u32)
 }
 
-/// Computes the checksum in debug builds. This path runs code that is compiled inside `crc-fast`, which is
-/// optimised even for tests. The drawback is that `crc-fast` never frees its table of keys.
+/// Computes the checksum in other debug builds. This path runs code that is compiled inside `crc-fast`, which
+/// is optimised even for tests. The drawback is that `crc-fast` never frees its table of keys.
 fn by_parameters(bytes: &[u8]) -> u32 {
     static PARAMETERS: LazyLock<CrcParams> =
         LazyLock::new(|| CrcParams::new("dqlite", 32, 0x04C1_1DB7, 0, false, 0, 0x89A1_897F));
