@@ -193,8 +193,8 @@ test: ## Check format and rules of the source, and run the unit tests of all cra
 
 # The tests build in a directory of their own, so that `make install` never finds one of their builds. Many tests run
 # at once, so each wait may take three times as long.
-check: ## Run all Rust tests and a system test of each feature, in a quarter of an hour (PART=rest, PART=all: the other system tests; SINCE=HEAD: those near your changes; ALL=1: the long form)
-	$(if $(filter smoke rest all,$(PART)),,$(error PART is smoke, rest or all))
+check: ## Run all Rust tests and a system test of each feature, in a quarter of an hour (PART=rest: the other system tests; PART=all: both parts; SINCE=HEAD: those near your changes; ALL=1: the long form)
+	$(if $(filter smoke rest all,$(PART)),,$(error PART must be rest, all, or the default, smoke))
 	@NO_SUDO=1 sh tests/deps.sh $(if $(filter smoke,$(PART)),smoke,runner)
 	@$(WITH_NEXTEST) CARGO='$(CARGO)' CARGO_TARGET_DIR='$(TARGET_DIR)/check' CHECK_PATIENCE=$${CHECK_PATIENCE:-3} \
 		$(PYTEST) tests/system --build --numprocesses=auto $(MARKERS_$(PART)) \

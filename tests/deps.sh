@@ -43,8 +43,8 @@ as_root() {
     elif [ -z "${NO_SUDO:-}" ] && command -v sudo > /dev/null; then
         sudo "$@"
     else
-        echo "deps: only root can install what is missing: ${missing# }" >&2
-        echo "deps: install that, for example with apt-get, and repeat your command" >&2
+        echo "deps: packages are missing. Install them, and then repeat your command:" >&2
+        echo "    sudo apt-get install$missing" >&2
         exit 1
     fi
 }
@@ -65,8 +65,8 @@ install_packages() {
         [ "$state" = installed ] || missing="$missing $package"
     done
     [ -n "$missing" ] || return 0
-    echo "deps: installing$missing"
     apt update -q
+    echo "deps: installing$missing"
     # The package names are separate words.
     # shellcheck disable=SC2086
     apt install -q -y --no-install-recommends $missing
@@ -82,7 +82,7 @@ has_rust() {
 install_rust() {
     ! has_rust || return 0
     if has_apt; then
-        missing="cargo and rustc $RUST"
+        missing=" cargo rustc (if they have version $RUST; otherwise see https://rustup.rs)"
         apt update -q
         for suffix in "" -web; do
             candidate=$(apt-cache policy "rustc$suffix" | sed -n 's/^ *Candidate: //p')
@@ -167,7 +167,7 @@ install_runner() {
     echo "$RUNNER" > build/pytest/versions
 }
 
-# install_from_conda PROGRAM PACKAGE
+# install_from_conda PROGRAM PACKAGE [CONSEQUENCE IF THAT FAILS]
 install_from_conda() {
     ! command -v "$1" > /dev/null && [ ! -x "build/$1/bin/$1" ] || return 0
     reason="there is no micromamba"
@@ -176,14 +176,13 @@ install_from_conda() {
         ! micromamba create -y -q -p "$PWD/build/$1" -c conda-forge "$2" > /dev/null 2>&1 || return 0
         reason="micromamba cannot install it"
     fi
-    echo "deps: no $1, because $reason: its test will be skipped"
+    echo "deps: no $1, because $reason: ${3:-its test will be skipped}"
 }
 
 install_nextest() {
-    install_from_conda cargo-nextest "$NEXTEST" > /dev/null
+    install_from_conda cargo-nextest "$NEXTEST" "the Rust tests cannot run"
     if ! command -v cargo-nextest > /dev/null && [ ! -x build/cargo-nextest/bin/cargo-nextest ]; then
-        echo "deps: cargo-nextest, which runs the Rust tests, is missing, and $reason" >&2
-        echo "deps: https://nexte.st has it ready to run; or compile it: cargo install cargo-nextest --locked" >&2
+        echo "deps: https://nexte.st has cargo-nextest ready to run; or compile it: cargo install cargo-nextest --locked" >&2
         exit 1
     fi
 }

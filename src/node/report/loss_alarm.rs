@@ -4,9 +4,9 @@
 //!
 //! | occasion | warning |
 //! |---|---|
-//! | a start has dropped a damaged end of the log | [`dropped_entries_warning`] |
+//! | while starting, the node has discarded damaged entries of its log | [`dropped_entries_warning`] |
 //! | a [roll call] could not show that all commits have survived | [`warn_after_roll_call`] |
-//! | the status tables show a damaged file whose entries are not replaced | [`describe_lost_file`] |
+//! | a damaged file may have held the only copy of some entries | [`describe_lost_file`] |
 //! | a leader lacks entries that this server knows to be committed | [`LossAlarm`] |
 //!
 //! # The alarm about lost commits

@@ -133,6 +133,23 @@ def test_settings_that_the_shell_puts_into_a_command(work):
     assert "check PART=all SEED= CHECK_OPTIONS=--pauses=7 --busy=0 -k 'a or b'" in paused
 
 
+@pytest.mark.parametrize(
+    ("settings", "packages", "markers"),
+    [
+        ([], "smoke", ["-m smoke"]),
+        (["PART=rest"], "runner", ["-m 'not smoke'"]),
+        (["PART=all"], "runner", []),
+        (["ALL=1"], "runner", []),
+        (["SINCE=HEAD"], "runner", []),
+    ],
+)
+def test_each_form_of_check_has_its_tests_and_leaves_the_release_build_alone(settings, packages, markers):
+    printed = commands("check", *settings)
+    assert f"deps.sh {packages}\n" in printed
+    assert re.findall(r"-m (?:'.*'|\w+)", printed) == markers
+    assert "CARGO_TARGET_DIR='target/check'" in printed
+
+
 def test_a_misspelt_target_fails():
     done = make("instal")
     assert done.returncode == 2 and "make help" in done.stderr

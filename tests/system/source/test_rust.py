@@ -1,7 +1,8 @@
 """The Rust tests, and the checks of the compiler.
 
-Each group runs in one worker, in the order of this file, and needs at least three tests: xdist gives a worker
-more work when it has only two left. "cargo" has the other tests that compile, because cargo locks its directory.
+Each group runs in one worker, in the order of this file. xdist gives a worker more work when it has only two
+tests left, so "rust" ends with short tests: otherwise that work would wait for all Rust tests. "cargo" has the
+tests that compile, because cargo locks its directory.
 """
 
 import json

@@ -1,8 +1,8 @@
 //! Visits every state of three real Raft cores within small bounds, with stateright.
 //!
 //! ```text
-//! raft-model [SCENE...]     searches the scenarios, all if none is named, and finds their planted defects
-//! raft-model SCENE DEFECT   prints the shortest way to a violation with any planted defect
+//! raft-model [SCENARIO...]     searches the scenarios, all if none is named, and finds their planted defects
+//! raft-model SCENARIO DEFECT  prints the shortest way to a violation with any planted defect
 //! ```
 //!
 //! The core is compiled from the files of the library. `scenarios.rs` has the bounds, `cluster.rs` the
@@ -103,7 +103,7 @@ fn main() -> ExitCode {
     let mut scenarios: Vec<&Scenario> = SCENARIOS.iter().filter(|scenario| is_named(scenario.name)).collect();
     if scenarios.len() + usize::from(defect.is_some()) < words.len() {
         let names: Vec<&str> = SCENARIOS.iter().map(|scenario| scenario.name).collect();
-        eprintln!("usage: raft-model [SCENE...] [DEFECT]\nscenarios: {}", names.join(" "));
+        eprintln!("usage: raft-model [SCENARIO...] [DEFECT]\nscenarios: {}", names.join(" "));
         return ExitCode::from(2);
     }
     if scenarios.is_empty() {
