@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! raft-model [SCENARIO...]     searches the scenarios, all if none is named, and finds their planted defects
-//! raft-model SCENARIO DEFECT  prints the shortest way to a violation with any planted defect
+//! raft-model SCENARIO DEFECT   prints the shortest way to a violation with any planted defect
 //! ```
 //!
 //! The core is compiled from the files of the library. `scenarios.rs` has the bounds, `cluster.rs` the
