@@ -55,6 +55,7 @@ def exported(run, library):
     return {tuple(line.split()[1:]) for line in run("nm", "-D", "--defined-only", library).splitlines()}
 
 
+@pytest.mark.smoke
 def test_a_program_sees_what_it_sees_with_cowsql(probe):
     assert probe() == EXPECTED.read_text()
 
@@ -63,7 +64,6 @@ def test_the_variable_of_cowsql_turns_log_lines_on(probe):
     assert re.search(r"^LIBCOWSQL dqlite::", probe(env={"LIBCOWSQL_TRACE": "1"}), re.MULTILINE)
 
 
-@pytest.mark.smoke
 def test_the_library_exports_its_header_and_needs_no_libdqlite(run, stage):
     header, library = stage.include / "cowsql.h", stage.lib / "libcowsql.so.0"
     declared = {("T", name) for name in re.findall(r"\b(cowsql_\w+)\(", header.read_text())}
