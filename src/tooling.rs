@@ -76,6 +76,7 @@ pub mod link_files {
     pub use crate::client::link_file::*;
     pub use crate::client::link_marker::{LinkMarker, directory_inode};
     pub use crate::client::link_report::LinkReport;
+    pub use crate::client::link_target::{HiddenLinkFile, Link};
     pub use crate::client::pages::{LINGER, PageSession, Program, UriOptions};
 }
 

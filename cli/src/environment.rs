@@ -64,10 +64,11 @@ fn connect(command: Command, typed: &ArgMatches, variables: &mut Vec<String>) ->
         let mut typed = command.get_arguments().filter(is_typed);
         !typed.any(|other| other == *option || excludes(option, other) || excludes(other, option))
     };
-    // Without `--lock`, `dqlite run` uses only `DQLITE_LIBRARIES`. Variables such as `DQLITE_SERVERS` are
-    // then meant for the application that it starts.
+    // Without a lock, `dqlite run` uses only `DQLITE_LIBRARIES`. Variables such as `DQLITE_SERVERS` are then
+    // meant for the application that it starts.
     let is_given = |option: &Arg| is_typed(&option) || variable(option).is_some();
-    let is_plain_run = command.get_arguments().any(|option| option.get_id() == "lock" && !is_given(option));
+    let is_lock = |option: &&Arg| ["lock", "lock_for"].contains(&option.get_id().as_str());
+    let is_plain_run = command.get_name() == "run" && !command.get_arguments().filter(is_lock).any(is_given);
     let is_used = |option: &&Arg| !is_plain_run || option.get_id() == "libraries";
     let open = command.get_arguments().filter(is_open).filter(is_used);
     let set: Vec<_> = open.filter_map(|option| Some((option.get_id().clone(), variable(option)?))).collect();

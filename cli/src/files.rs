@@ -21,6 +21,9 @@ use dqlite::tooling::link_files::{LINK_BYTES_MAX, Uri, is_link};
 
 use crate::output::print_warning;
 
+/// The first bytes of every SQLite database.
+pub const DATABASE_START: &[u8] = b"SQLite format 3\0";
+
 /// Opens a file for reading and writing, without truncating it. If the file does not exist, creates it with
 /// access for its owner only.
 pub fn create(path: &Path) -> io::Result<File> {

@@ -373,7 +373,10 @@ fn run(matches: &ArgMatches, is_name_first: bool) -> Result<CommandOutcome, clap
         CliCommand::Load(arguments) => opening_sqlite_files(|| load::run(arguments)),
         CliCommand::Bench(arguments) => bench::run(&arguments),
         CliCommand::Link(arguments) => opening_sqlite_files(|| arguments.run()),
-        CliCommand::Run(arguments) => arguments.run(),
+        CliCommand::Run(arguments) => {
+            let is_typed = |id| given.value_source(id) == Some(ValueSource::CommandLine);
+            arguments.run(is_typed("servers") || is_typed("certificate"))
+        }
         CliCommand::Mount(arguments) => mount::run(&arguments, given.value_source("timeout")),
         CliCommand::Check(arguments) => check::run(&arguments),
         CliCommand::Repair(arguments) => repair::run(&arguments),

@@ -34,6 +34,8 @@ const AMOUNTS: &[Amount] = &[
     amount("--lock-timeout", "seconds", 0.0, 499.0),
     amount("--timeout", "seconds", 0.0, 3600.0),
     amount("--max-age", "seconds", 0.0, 3600.0),
+    amount("--max-backup-age", "seconds", 60.0, f64::MAX),
+    amount("--wait", "seconds", 0.0, 3600.0),
     amount("--seconds", "seconds", 0.0, f64::MAX),
     amount("--scrub-period", "seconds", 60.0, 31_622_400.0),
     amount("--network-latency", "milliseconds", 1.0, 60_000.0),

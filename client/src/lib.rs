@@ -34,7 +34,8 @@
 //!   SQL client, but has blocking sockets of its own.
 //! * `main_file` presents these pages to SQLite as a database file with a write-ahead log.
 //! * `link_file` parses the small text files that stand in place of an SQLite file and name a database in a
-//!   cluster. `link_marker` and `link_report` help `dqlite run --lock` to notice that a link was replaced.
+//!   cluster. `link_target` follows such a file to its database. `link_marker` and `link_report` help
+//!   `dqlite run --lock` to notice that a link was replaced or does not work.
 //!
 //! [page client]: ../../docs/glossary.md#page-client
 
@@ -52,6 +53,9 @@ pub mod link_marker;
 #[cfg(target_os = "linux")]
 #[doc(hidden)]
 pub mod link_report;
+#[cfg(target_os = "linux")]
+#[doc(hidden)]
+pub mod link_target;
 #[cfg(target_os = "linux")]
 #[doc(hidden)]
 pub mod main_file;

@@ -154,11 +154,28 @@ impl MountedDatabases {
         }
     }
 
-    fn options(&self, name: &str, timeout: Option<Duration>) -> Result<UriOptions, Error> {
+    /// Asks the cluster whether the mount may write the database `name`, which need not exist.
+    pub fn may_write_to(&self, name: &str, timeout: Duration) -> Result<bool, Error> {
+        if !self.may_write {
+            return Ok(false);
+        }
+        let mut session = PageSession::open(&self.options(name, Some(timeout))?)?;
+        let may_write = session.may_write()?;
+        self.note_cluster(session.cluster());
+        Ok(may_write)
+    }
+
+    /// Returns the parameters for sessions, with the id of the cluster if the mount keeps to one.
+    pub fn uri(&self) -> Uri {
         let mut uri = self.uri.clone();
         if let Some(cluster) = self.cluster.get() {
             uri.set(CLUSTER_PARAMETER, &cluster.to_string());
         }
+        uri
+    }
+
+    fn options(&self, name: &str, timeout: Option<Duration>) -> Result<UriOptions, Error> {
+        let mut uri = self.uri();
         if let Some(timeout) = timeout {
             uri.set("timeout", &format!("{}ms", timeout.as_millis().max(1)));
         }

@@ -43,13 +43,14 @@ use super::fuse::{FuseRequest, Handler, WRITE_BYTES_MAX};
 use super::gate::{GatePosition, TransactionGate};
 use super::health::{HEALTHY, Health};
 use super::inodes::{
-    ALIVE_INODE, DIRECTORY_INODE, InodeKind, READY_INODE, ROOT_INODE, SNAPSHOTS_INODE, common_inode,
-    super_journal_inode,
+    ALIVE_INODE, CLUSTER_INODE, DIRECTORY_INODE, InodeKind, READY_INODE, ROOT_INODE, SNAPSHOTS_INODE,
+    common_inode, super_journal_inode,
 };
 use super::log;
 use super::open_database::OpenDatabase;
 use super::records::MountRecords;
 use super::settings::MountSettings;
+use super::standby::{self, ACCESS_PREFIX, CLUSTER_NAME};
 use super::super_journals::SuperJournals;
 use super::usage::{self, USAGE_PREFIX};
 
@@ -213,6 +214,10 @@ impl FileSystem {
             (_, Some(SNAPSHOTS_NAME)) => Ok(SNAPSHOTS_INODE),
             (_, Some(ALIVE_NAME)) => Ok(ALIVE_INODE),
             (_, Some(READY_NAME)) => Ok(READY_INODE),
+            (_, Some(CLUSTER_NAME)) => Ok(CLUSTER_INODE),
+            (_, Some(name)) if let Some(name) = name.strip_prefix(ACCESS_PREFIX) => {
+                Err(standby::answer(name, &self.directory.databases, &self.health))
+            }
             (_, Some(name)) if let Some(name) = name.strip_prefix(USAGE_PREFIX) => Err(usage::answer(
                 name,
                 CallingThread::of(&request.header).process(),
@@ -268,6 +273,10 @@ impl FileSystem {
         let read: TransferIn = request.arguments()?;
         body.resize(read.length as usize, 0);
         match InodeKind::of(inode) {
+            InodeKind::Health if inode == CLUSTER_INODE => {
+                *body = standby::read_cluster(&self.directory.databases, read.offset, body.len());
+                Ok(())
+            }
             InodeKind::Health if read.offset == STATUS_OFFSET => {
                 *body = self.directory.announcements.read(request, read.handle, body.len())?;
                 Ok(())

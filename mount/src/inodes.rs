@@ -42,6 +42,7 @@ pub const DIRECTORY_INODE: u64 = 2;
 pub const SNAPSHOTS_INODE: u64 = 3;
 pub const ALIVE_INODE: u64 = 4;
 pub const READY_INODE: u64 = 5;
+pub const CLUSTER_INODE: u64 = 6;
 const SERIAL_MIN: u64 = 2;
 /// Lowest of the inode numbers that are hashes of names. All of them are below 2^53, and so fit exactly into
 /// an `f64`.
@@ -66,7 +67,7 @@ impl InodeKind {
     pub fn of(inode: u64) -> InodeKind {
         match inode {
             ..=SNAPSHOTS_INODE => InodeKind::Directory,
-            ALIVE_INODE | READY_INODE => InodeKind::Health,
+            ALIVE_INODE | READY_INODE | CLUSTER_INODE => InodeKind::Health,
             HASHED_INODE_MIN.. => InodeKind::SuperJournal,
             _ => {
                 let part = [SqliteFileKind::Main, SqliteFileKind::Wal, SqliteFileKind::Index]
@@ -208,7 +209,7 @@ mod tests {
         };
         let offer = InodeOffer { name, is_snapshot: false, shown_inode: 0, status, is_watched: true };
         let mut table = resume();
-        let mut last = READY_INODE;
+        let mut last = CLUSTER_INODE;
         for number in 0..RESERVED_SERIALS {
             let link = table.link(&number.to_string());
             assert!(link > last && matches!(InodeKind::of(link), InodeKind::Link(_)));

@@ -40,6 +40,7 @@
 //!   * `watched_link`: creates symbolic links to databases at fixed paths (`--link`).
 //!   * `usage`: tells `dqlite run --lock` whether the application's SQLite connection has failed permanently,
 //!     in which case the lock should pass to another machine.
+//!   * `standby`: tells `dqlite run --lock-for` the mount's cluster, and whether a database can be written.
 //!   * `super_journals`: SQLite's super-journals, the only files that are stored locally.
 //!   * `directory`: lookup, open, create and unlink of databases.
 //!     * `attributes`: owners and modes.
@@ -93,6 +94,7 @@ mod settings;
 mod shared_file_name;
 mod shared_memory;
 mod shown_sizes;
+mod standby;
 mod super_journals;
 mod usage;
 mod watched_link;
@@ -105,5 +107,6 @@ pub use process::mount_table::{mount_device, mount_points};
 pub use process::supervisor::run as run_supervisor;
 pub use process::worker::run as run_worker;
 pub use settings::{Catalog, FencedDeletion, MountSettings, WORKER_OPTION};
+pub use standby::{MountAccess, access_to, cluster_of, database_at};
 pub use usage::{Usage, usage_of};
 pub use watched_link::WatchedLink;

@@ -123,9 +123,8 @@ impl WatchedLink {
             Err(_) if self.path.is_dir() => format!("{shown} is a directory: name the file of the database"),
             Err(error) if error.kind() == ErrorKind::InvalidInput => format!(
                 "{shown} is not a link to the database {database:?}, so writes to it are not replicated. \
-                 Stop the program. If the file has data that you want to keep, import it with `dqlite \
-                 restore`. Then move the file away with its -wal and -shm files, and start or reload the \
-                 mount"
+                 Stop the program, move the file away with its -wal and -shm files, and start or reload the \
+                 mount. If the cluster does not have the database yet, import the file with `dqlite restore`"
             ),
             Err(error) if error.kind() == ErrorKind::NotFound => format!(
                 "the link {shown} to the database {database:?} is gone, so the program may create a local \

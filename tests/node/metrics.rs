@@ -125,8 +125,9 @@ fn the_documents_name_all_metrics_and_board_and_alerts_only_those_that_exist() {
 
     let rules = document("alerts.yml");
     let names = rules.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    // `dqlite status` writes the metrics of checks.
     names
-        .filter(|name| name.starts_with("dqlite_"))
+        .filter(|name| name.starts_with("dqlite_") && !name.starts_with("dqlite_check_"))
         .for_each(|name| assert!(kinds.contains_key(name), "{name}"));
 }
 

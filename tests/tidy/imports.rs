@@ -12,12 +12,12 @@ use super::{circles, has_word, members, report, sources, without_comment};
 /// stands above all of them.
 const FOLDERS: [&[&str]; 7] = [
     &["config", "link_file"],
-    &["values"],
+    &["values", "link_marker"],
     &["rules"],
     &["transport"],
     &["routing"],
     &["execution", "pages"],
-    &["api"],
+    &["api", "main_file"],
 ];
 
 /// Path of a module or an item, as its names.

@@ -1,8 +1,9 @@
-//! Reports to the leader how recent the backup of a database is.
+//! Reports to the cluster how recent the backup of a database is.
 //!
 //! The cluster exports the age of each database's backup as a metric and for `dqlite status`, so that
-//! operators notice when backups stop. Backups are taken by a separate process, so that process must send the
-//! leader a report (a *notice*) of what it has stored.
+//! operators notice when backups stop. Backups are taken by a separate process, so that process must send a
+//! report (a *notice*) of what it has stored. A node keeps notices only in its memory. So each notice goes to
+//! all nodes that have the data, and the loss of the leader does not make the backup look missing.
 //!
 //! A lost notice does not harm the backup, but makes the backup look older than it is, and can raise a false
 //! alert. A continuous backup, which keeps running, sends a notice every 30 seconds in the background. It
@@ -13,10 +14,11 @@
 use std::pin::Pin;
 use std::time::{Duration, Instant, SystemTime};
 
-use dqlite::{Client, Error, ReadMode};
+use dqlite::{Client, Error, ReadMode, Role};
 use tokio::runtime::Handle;
+use tokio::task::JoinSet;
 
-use crate::cluster::arguments::explain_read;
+use crate::cluster::arguments::{ANSWER_TIMEOUT, explain_read};
 use crate::output::print_warning;
 
 /// Interval between two notices of a continuous backup.
@@ -43,7 +45,7 @@ pub async fn report_copy(client: &Client, database: &str, mode: ReadMode, begun:
         _ => return,
     };
     let age = begun.elapsed().saturating_add(staleness);
-    warn_if_lost(client.note_backup(database, age).await);
+    warn_if_lost(notify_all(client.clone(), vec![(database.into(), age)]).await);
 }
 
 /// Sends the periodic notices of a continuous backup. With the default value, the first notice is due at
@@ -88,6 +90,24 @@ pub fn report_stored<'a>(
 ) -> Pin<Box<dyn Future<Output = Result<(), Error>> + Send>> {
     let age = |ms| (SystemTime::UNIX_EPOCH + Duration::from_millis(ms)).elapsed().unwrap_or_default();
     let ages: Vec<_> = stored.into_iter().map(|(name, time_ms)| (name.to_owned(), age(time_ms))).collect();
-    let client = client.clone();
-    Box::pin(async move { client.note_backups(&ages).await })
+    Box::pin(notify_all(client.clone(), ages))
+}
+
+/// Sends a notice to the leader, and then to all servers that have the data. Only the leader must reply.
+async fn notify_all(client: Client, mut ages: Vec<(String, Duration)>) -> Result<(), Error> {
+    let begun = Instant::now();
+    client.note_backups(&ages).await?;
+    let client = client.with_timeout(ANSWER_TIMEOUT);
+    let servers = client.servers().await.unwrap_or_default();
+    for (_, age) in &mut ages {
+        *age = age.saturating_add(begun.elapsed());
+    }
+    let mut notices = JoinSet::new();
+    for server in servers.into_iter().filter(|server| server.role != Role::Spare) {
+        let client = client.clone();
+        let ages = ages.clone();
+        notices.spawn(async move { client.note_backups_at(&server.address, &ages).await });
+    }
+    notices.join_all().await;
+    Ok(())
 }

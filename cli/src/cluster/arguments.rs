@@ -22,7 +22,7 @@ use dqlite::tooling::units::{duration, positive_duration};
 use dqlite::{Cause, Client, ClientBuilder, Dialer, Error, ReadMode, Role, Server, ServerStore, YamlStore};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::cluster::survey::{self, CERTIFICATE_ADVICE, ClusterSurvey};
+use crate::cluster::survey::{self, ClusterSurvey, certificate_advice};
 use crate::foreign_messages;
 
 /// Timeout for one server's response when all servers are asked. It is short, so that a dead machine does not
@@ -289,7 +289,7 @@ pub fn name_needed_right(error: &mut Error, right: Right) {
 
 fn advice(error: &Error) -> Option<&'static str> {
     match error {
-        Error::NotCommitted(cause) if cause.is_certificate() => Some(CERTIFICATE_ADVICE),
+        Error::NotCommitted(cause) if cause.is_certificate() => certificate_advice(&cause.to_string()),
         Error::NotCommitted(Cause::NoLeader(_)) => {
             Some("Check the addresses, and that more than half of the voters run.")
         }

@@ -3,17 +3,18 @@
 //! A backup is a separate process, so a cluster stays healthy when its backup has stopped. The servers know
 //! two things from which an operator can notice that:
 //!
-//! * **The age of each database's backup.** `dqlite backup` reports to the leader up to which time it has
-//!   stored all commits. Only the server that led at that moment has the report, so this module asks all
-//!   servers, and takes the lowest age.
+//! * **The age of each database's backup.** `dqlite backup` reports up to which time it has stored all
+//!   commits. A server that was down or has restarted lacks the report, so this module asks all servers, and
+//!   takes the lowest age.
 //! * **The open change streams.** A continuous backup keeps a connection on which it asks for new
 //!   transactions about once a second. Servers of release 0.2.0 do not mark such connections.
 //!
 //! Servers that run C dqlite know neither. Nothing here counts as a problem or a warning, because the command
-//! cannot know which backups the operator wants, and an old backup must not stop a rolling restart.
+//! cannot know which backups the operator wants, and an old backup must not stop a rolling restart. The
+//! operator can state that with the options in [`checks`](super::checks).
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use dqlite::tooling::lock_database::locked_database;
 use dqlite::{Client, Row};
@@ -34,6 +35,9 @@ pub struct BackupOverview {
     backup_streams: Vec<BackupStream>,
     /// The names of the databases for which no backup has been reported.
     without_backup: Vec<String>,
+    /// Size of each database in bytes. `None` if no server has listed its databases.
+    #[serde(skip)]
+    sizes: Option<BTreeMap<String, u64>>,
 }
 
 #[derive(Serialize)]
@@ -79,7 +83,7 @@ impl BackupOverview {
         // A spare may still have a database that was dropped, so the leader's names count if they are known.
         let is_leader = |table: &FetchedTable| table.rows.is_ok() && Some(&*table.address) == leader;
         let has_leader = tables.iter().any(is_leader);
-        let mut names = BTreeSet::new();
+        let mut sizes = BTreeMap::new();
         let mut ages_ms = BTreeMap::new();
         for table in tables {
             for row in table.rows.iter().flatten() {
@@ -89,17 +93,28 @@ impl BackupOverview {
                     *lowest_ms = age_ms.min(*lowest_ms);
                 }
                 if (is_leader(table) || !has_leader) && locked_database(name.as_bytes()).is_none() {
-                    names.insert(name);
+                    sizes.insert(name, row.get("size").unwrap_or(u64::MAX));
                 }
             }
         }
-        for database in names {
+        for database in sizes.keys().cloned() {
             match ages_ms.get(&database) {
                 Some(&age_ms) => self.backups.push(BackupAge { database, age_ms }),
                 None => self.without_backup.push(database),
             }
         }
         self.backups.sort_by_key(|backup| Reverse(backup.age_ms / 1000));
+        self.sizes = tables.iter().any(|table| table.rows.is_ok()).then_some(sizes);
+    }
+
+    /// Returns the size of each database in bytes, or `None` if no server has listed its databases.
+    pub fn sizes(&self) -> Option<&BTreeMap<String, u64>> {
+        self.sizes.as_ref()
+    }
+
+    /// Returns the age of the newest backup of each database for which one has been reported.
+    pub fn ages_ms(&self) -> BTreeMap<&str, u64> {
+        self.backups.iter().map(|backup| (&*backup.database, backup.age_ms)).collect()
     }
 
     /// Returns the lines of the text output, which is empty if no backup is known. Names that a client has
@@ -161,7 +176,7 @@ impl BackupStream {
 }
 
 /// Formats a duration in the largest unit of which it has at least two, as in "90 s" or "26 h".
-fn rough_duration(duration_ms: u64) -> String {
+pub fn rough_duration(duration_ms: u64) -> String {
     let seconds = duration_ms / 1000;
     for (unit_s, unit) in [(86_400, "days"), (3600, "h"), (60, "min")] {
         if seconds >= 2 * unit_s {
@@ -189,6 +204,7 @@ mod tests {
             backups: (0..2000).map(backup).collect(),
             backup_streams: vec![stream],
             without_backup: vec!["new".into(); 1000],
+            sizes: None,
         };
         let lines = overview.lines();
         assert_eq!(lines.len(), 13);

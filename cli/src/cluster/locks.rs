@@ -1,5 +1,5 @@
 //! Reads the locks of `dqlite run --lock` from a cluster, so that `dqlite status` can show who holds each
-//! lock and who waits for it.
+//! lock and who waits for it, and so that a destructive command can name the application that it would hit.
 //!
 //! `dqlite run --lock DATABASE` is started on several machines, and runs an application only on the machine
 //! that holds the lock. Each lock is stored in a small replicated database of its own, so it survives a
@@ -16,12 +16,13 @@
 
 use std::fmt;
 
-use dqlite::tooling::lock_database::locked_database;
+use dqlite::tooling::lock_database::{lock_database_of, locked_database};
 use dqlite::{Client, Database, Error, params};
 use serde::{Deserialize, Serialize};
 
 use super::arguments::explain_read;
 use crate::foreign_messages;
+use crate::output::print_warning;
 
 /// SQL condition for a stale row of `holder` or `waiters`: its process has not refreshed the row for longer
 /// than the process's timeout. The extra second allows for rounding.
@@ -44,6 +45,21 @@ impl fmt::Display for Instance {
     }
 }
 
+/// A `dqlite run` process that waits for a lock.
+#[derive(Serialize)]
+struct Waiter {
+    #[serde(flatten)]
+    instance: Instance,
+    /// Whether the process runs with `--lock-for`, and so waits only while its path opens the database.
+    checked: bool,
+}
+
+impl fmt::Display for Waiter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", self.instance, if self.checked { " [checked]" } else { "" })
+    }
+}
+
 /// The state of the lock for one database.
 #[derive(Serialize)]
 pub struct RunLockStatus {
@@ -52,7 +68,43 @@ pub struct RunLockStatus {
     /// Whether the holder has not renewed the lock within its timeout, so that its application should no
     /// longer be running.
     expired: bool,
-    waiters: Vec<Instance>,
+    waiters: Vec<Waiter>,
+}
+
+impl RunLockStatus {
+    /// Reads the lock of `database`. A lock that nobody has ever taken is free.
+    pub async fn read(client: &Client, database: &str) -> Result<RunLockStatus, Error> {
+        let lock = &client.database(&lock_database_of(database));
+        let holder = format!("SELECT host, pid, program, {IS_SILENT} AS is_silent FROM holder");
+        let holder = rows_of(lock, &holder).await?.pop();
+        let waiting = format!(
+            "SELECT token, host, pid, program FROM waiters WHERE NOT {IS_SILENT} \
+             AND token NOT IN (SELECT token FROM holder) ORDER BY host, pid"
+        );
+        let waiting = rows_of(lock, &waiting).await?;
+        let checked = rows_of(lock, "SELECT token FROM checked_waiters").await?;
+        let checked = checked.iter().map(|row| row.get("token")).collect::<Result<Vec<i64>, _>>()?;
+        let mut waiters = Vec::new();
+        for row in waiting {
+            waiters.push(Waiter { instance: row.to()?, checked: checked.contains(&row.get("token")?) });
+        }
+        Ok(RunLockStatus {
+            database: database.into(),
+            holder: holder.as_ref().map(dqlite::Row::to).transpose()?,
+            expired: holder.map_or(Ok(false), |row| row.get("is_silent"))?,
+            waiters,
+        })
+    }
+
+    /// Returns the holder, unless the lock is free or has expired.
+    pub fn live_holder(&self) -> Option<&Instance> {
+        self.holder.as_ref().filter(|_| !self.expired)
+    }
+
+    /// Returns the number of waiting processes that run with `--lock-for`.
+    pub fn checked_standbys(&self) -> usize {
+        self.waiters.iter().filter(|waiter| waiter.checked).count()
+    }
 }
 
 impl fmt::Display for RunLockStatus {
@@ -63,7 +115,7 @@ impl fmt::Display for RunLockStatus {
             Some(holder) => write!(f, "is held by {holder}.")?,
             None => write!(f, "is free.")?,
         }
-        let waiters: Vec<_> = self.waiters.iter().map(Instance::to_string).collect();
+        let waiters: Vec<_> = self.waiters.iter().map(Waiter::to_string).collect();
         match waiters.is_empty() {
             true => write!(f, " Nobody waits for it."),
             false => write!(f, " Waiting: {}.", waiters.join(", ")),
@@ -85,11 +137,8 @@ pub async fn rows_of(lock: &Database, sql: &str) -> Result<Vec<dqlite::Row>, Err
 pub async fn locks_of(client: &Client, leader: &str) -> (Vec<RunLockStatus>, Vec<String>) {
     let mut locks = Vec::new();
     let mut warnings = Vec::new();
-    // A leader that runs C dqlite has no such table, so no locks are shown then.
-    for row in client.status_of(leader, "dqlite_databases").await.unwrap_or_default() {
-        let Ok(name) = row.get::<String>("name") else { continue };
-        let Some(database) = locked_database(name.as_bytes()).map(String::from_utf8_lossy) else { continue };
-        match read(&client.database(&name), &database).await {
+    for database in locked_databases(client, leader).await {
+        match RunLockStatus::read(client, &database).await {
             Ok(lock) if lock.holder.is_none() && lock.waiters.is_empty() => {}
             Ok(lock) => locks.push(lock),
             Err(Error::NotCommitted(cause)) => {
@@ -105,17 +154,34 @@ pub async fn locks_of(client: &Client, leader: &str) -> (Vec<RunLockStatus>, Vec
     (locks, warnings)
 }
 
-async fn read(lock: &Database, database: &str) -> Result<RunLockStatus, Error> {
-    let holder = format!("SELECT host, pid, program, {IS_SILENT} AS is_silent FROM holder");
-    let holder = rows_of(lock, &holder).await?.pop();
-    let waiters = format!(
-        "SELECT host, pid, program FROM waiters WHERE NOT {IS_SILENT} \
-         AND token NOT IN (SELECT token FROM holder) ORDER BY host, pid"
-    );
-    Ok(RunLockStatus {
-        database: database.into(),
-        holder: holder.as_ref().map(dqlite::Row::to).transpose()?,
-        expired: holder.map_or(Ok(false), |row| row.get("is_silent"))?,
-        waiters: rows_of(lock, &waiters).await?.iter().map(dqlite::Row::to).collect::<Result<_, _>>()?,
-    })
+/// Returns the names of the databases that have a lock. A leader that runs C dqlite cannot list its
+/// databases, so the result is empty then.
+async fn locked_databases(client: &Client, leader: &str) -> Vec<String> {
+    let mut names = Vec::new();
+    for row in client.status_of(leader, "dqlite_databases").await.unwrap_or_default() {
+        let Ok(name) = row.get::<String>("name") else { continue };
+        names.extend(locked_database(name.as_bytes()).map(|name| String::from_utf8_lossy(name).into_owned()));
+    }
+    names
+}
+
+/// Prints a warning for each of `databases` whose lock is held. Commands call this before they ask whether to
+/// replace or delete these databases.
+pub async fn warn_of_holders(client: &Client, databases: &[&str]) {
+    let Ok(leader) = client.leader().await else { return };
+    for database in locked_databases(client, &leader.address).await {
+        if !databases.contains(&&*database) {
+            continue;
+        }
+        match RunLockStatus::read(client, &database).await.as_ref().map(RunLockStatus::live_holder) {
+            Ok(None) => {}
+            Ok(Some(holder)) => {
+                print_warning(&format!("the database {database:?} is in use: its lock is held by {holder}"))
+            }
+            Err(error) => print_warning(&format!(
+                "the database {database:?} may be in use: its lock cannot be read: {}",
+                explain_read(error)
+            )),
+        }
+    }
 }

@@ -31,6 +31,8 @@
 //! * `backups`: finds the backups that follow the cluster, and their age.
 //! * `locks`: shows the state of `dqlite run --lock`. That command uses a lock to run an application on only
 //!   one machine at a time, and this module reads which process holds the lock.
+//! * `checks`: the options that make a missing application, standby, backup or member a problem.
+//! * `textfile`: writes the results for Prometheus.
 //!
 //! [cluster id]: ../../../docs/glossary.md#cluster-id
 
@@ -39,6 +41,7 @@ pub mod arguments;
 mod backups;
 pub mod blockers;
 pub mod change;
+mod checks;
 mod cluster_ids;
 pub mod digests;
 mod failure_domains;
@@ -53,3 +56,4 @@ mod rights;
 pub mod status;
 pub mod status_tables;
 pub mod survey;
+mod textfile;

@@ -18,14 +18,18 @@
 //! and prints the rows.
 
 use std::collections::HashMap;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use dqlite::tooling::units::duration;
 use dqlite::{Client, Role, Server, ServerView};
 use serde::Serialize;
 
 use crate::cluster::arguments::{ClusterArguments, role_name, runtime};
 use crate::cluster::backups::BackupOverview;
 use crate::cluster::blockers::{BlockingTransaction, blockers_of};
+use crate::cluster::checks::{CheckArguments, CheckResults};
 use crate::cluster::cluster_ids::ClusterIds;
 use crate::cluster::digests::{self, Comparison};
 use crate::cluster::failure_domains;
@@ -36,16 +40,25 @@ use crate::cluster::memory;
 use crate::cluster::readiness::{lost_majority, unready_voters};
 use crate::cluster::rights;
 use crate::cluster::status_tables::{self, FetchedTable, NoLeaderExplanation};
-use crate::cluster::survey::{ClusterSurvey, Foreign, SurveyedMember};
+use crate::cluster::survey::{ClusterSurvey, Foreign, NoCluster, SurveyedMember};
+use crate::cluster::textfile;
 use crate::error::render;
 use crate::output::table::aligned;
 use crate::output::{CommandOutcome, failed, print_json, printable};
 
+/// Time for which nodes that have only just been started may take to answer.
+const START_GRACE: Duration = Duration::from_secs(1);
+/// Time for which a problem must last if applications or backups are checked. A change of leader takes less.
+const ELECTION_GRACE: Duration = Duration::from_secs(5);
+/// Pause before the cluster is examined again.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
 /// Shows the state of every node, and lists the cluster's problems
 ///
 /// The command queries each node directly, so it also works while the cluster has no leader. If the nodes
-/// belong to two different clusters, the first line of the output says so. The output also shows the age of
-/// the backups, which does not affect the exit status.
+/// belong to two different clusters, the first line of the output says so. The output also shows the
+/// application locks and the age of the backups. They affect the exit status only if you give options such as
+/// --require-holder and --max-backup-age.
 ///
 /// The command exits with status 1 if replication has a problem: there is no leader, a node is unreachable, a
 /// voter is missing data or cannot vote, committed transactions were lost, or the nodes disagree about the
@@ -57,6 +70,8 @@ use crate::output::{CommandOutcome, failed, print_json, printable};
 /// between nodes, or a client whose rights the file revokes still has access.
 ///
 /// Example: dqlite status -s 10.0.0.1:9001
+///
+/// Example: dqlite status --require-holder shop --require-standby shop --max-backup-age 5m
 #[derive(clap::Args)]
 pub struct StatusArguments {
     #[command(flatten)]
@@ -65,6 +80,16 @@ pub struct StatusArguments {
     /// manual describes the tables and their columns in docs/status.md
     #[arg(long, value_name = "TABLE", value_parser = status_tables::TABLES)]
     table: Option<String>,
+    #[command(flatten)]
+    checks: CheckArguments,
+    /// While there is a problem, examine the cluster again for up to this time, for example after the restart
+    /// of a node. A number without a unit means seconds
+    #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with = "table")]
+    wait: Option<Duration>,
+    /// Also write the result to this file in Prometheus's text format, for the textfile collector of
+    /// node_exporter. The exit status is 2 if the file cannot be written
+    #[arg(long, value_name = "FILE", conflicts_with = "table")]
+    prometheus: Option<PathBuf>,
     /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
@@ -94,6 +119,7 @@ struct StatusDetails {
     /// Locks of `dqlite run --lock` that have a holder or a waiter.
     locks: Vec<RunLockStatus>,
     backups: BackupOverview,
+    checks: CheckResults,
     /// Findings that do not change the exit code.
     warnings: Vec<String>,
 }
@@ -114,29 +140,88 @@ impl StatusDetails {
     }
 }
 
-/// Prints the status of the cluster. The outcome is good only if no problem was found.
-pub fn run(arguments: &StatusArguments) -> CommandOutcome {
-    let done = arguments.cluster.client().and_then(|client| runtime()?.block_on(report(arguments, &client)));
-    done.unwrap_or_else(|problem| failed(arguments.json, &printable(&render(&problem))))
+/// The result of one examination of the cluster.
+struct Diagnosis {
+    survey: ClusterSurvey,
+    problems: Vec<String>,
+    details: StatusDetails,
 }
 
-async fn report(arguments: &StatusArguments, client: &Client) -> Result<CommandOutcome> {
+/// Prints the status of the cluster. The outcome is good only if no problem was found.
+pub fn run(arguments: &StatusArguments) -> CommandOutcome {
+    let fail = |problem| failed(arguments.json, &printable(&render(&problem)));
+    let client = arguments.cluster.client();
+    if let Some(table) = &arguments.table {
+        let printed = client.and_then(|client| runtime()?.block_on(report_table(arguments, &client, table)));
+        return printed.unwrap_or_else(fail);
+    }
+    let found = client.and_then(|client| runtime()?.block_on(diagnose_patiently(arguments, &client)));
+    let written = arguments.prometheus.as_ref().map(|path| {
+        let text = match &found {
+            Ok(found) => textfile::render(&found.details.checks, found.problems.len()),
+            Err(_) => textfile::render(&CheckResults { is_incomplete: true, ..CheckResults::default() }, 1),
+        };
+        textfile::write(path, &text)
+    });
+    let outcome = found.map_or_else(fail, |Diagnosis { survey, problems, details }| {
+        if arguments.json {
+            print_json(&as_json(&survey, &problems, &details));
+        } else {
+            print(&survey, &problems, &details);
+        }
+        if problems.is_empty() { CommandOutcome::Good } else { CommandOutcome::Bad }
+    });
+    if let Some(Err(problem)) = written {
+        failed(false, &printable(&render(&problem)));
+        return CommandOutcome::Unusable;
+    }
+    outcome
+}
+
+/// Examines the cluster until it has no problem, or until a problem has lasted long enough to report it.
+async fn diagnose_patiently(arguments: &StatusArguments, client: &Client) -> Result<Diagnosis> {
+    let begun = Instant::now();
+    loop {
+        let found = diagnose(arguments, client).await;
+        let grace = match &found {
+            Ok(found) if found.problems.is_empty() => None,
+            Ok(_) if arguments.checks.watches_clients() => Some(ELECTION_GRACE),
+            Err(error) if error.is::<NoCluster>() => Some(START_GRACE),
+            _ => Some(Duration::ZERO),
+        };
+        let limit = grace.map(|grace| arguments.wait.unwrap_or(grace.min(arguments.cluster.timeout())));
+        if limit.is_none_or(|limit| begun.elapsed() >= limit) {
+            return found;
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Returns the addresses of the members that satisfy `is_asked`. Without a leader, adds the responding
+/// addresses that the configuration does not list. A server whose address has changed may know why there is
+/// no leader.
+fn addresses_to_ask(survey: &ClusterSurvey, is_asked: fn(&&SurveyedMember) -> bool) -> Vec<String> {
+    let unlisted = if survey.leader.is_none() { &survey.unlisted[..] } else { &[] };
+    let members = survey.members.iter().filter(is_asked).map(|member| &member.server.address);
+    members.chain(unlisted).cloned().collect()
+}
+
+/// Implements `--table`.
+async fn report_table(arguments: &StatusArguments, client: &Client, table: &str) -> Result<CommandOutcome> {
+    let survey = arguments.cluster.survey(client).await?;
+    let answering = addresses_to_ask(&survey, |member| member.answer.is_ok());
+    let tables =
+        status_tables::collect(&arguments.cluster.with_short_timeout(client), answering, table).await;
+    Ok(print_tables(&survey, tables, arguments.json))
+}
+
+/// Examines the cluster once.
+async fn diagnose(arguments: &StatusArguments, client: &Client) -> Result<Diagnosis> {
     let survey = arguments.cluster.survey(client).await?;
     let client = &arguments.cluster.with_short_timeout(client);
-    // Without a leader, also query responding addresses that the configuration does not list. A server whose
-    // address has changed may know why there is no leader.
-    let unlisted = if survey.leader.is_none() { &survey.unlisted[..] } else { &[] };
-    let addresses = |members: &mut dyn Iterator<Item = &SurveyedMember>| {
-        members.map(|member| member.server.address.clone()).chain(unlisted.iter().cloned()).collect()
-    };
-    if let Some(table) = &arguments.table {
-        let answering = addresses(&mut survey.members.iter().filter(|member| member.answer.is_ok()));
-        let tables = status_tables::collect(client, answering, table).await;
-        return Ok(print_tables(&survey, tables, arguments.json));
-    }
     let unready = unready_voters(client, &survey).await;
-    let mut online = survey.members.iter().filter(|member| member.view().is_some());
-    let tables = status_tables::collect(client, addresses(&mut online), "status").await;
+    let online = addresses_to_ask(&survey, |member| member.view().is_some());
+    let tables = status_tables::collect(client, online, "status").await;
     let mut details =
         StatusDetails { versions: status_tables::texts_of(&tables, "version"), ..StatusDetails::default() };
     details.builds = status_tables::texts_of(&tables, "build");
@@ -171,7 +256,9 @@ async fn report(arguments: &StatusArguments, client: &Client) -> Result<CommandO
     details.comparison = digests::compare(client, comparable.clone().collect()).await;
     let leader = survey.leader.as_ref().map(|leader| &*leader.address);
     details.backups = BackupOverview::fetch(client, comparable.collect(), leader).await;
-    let mut problems = problems(&survey, &details, lost_majority(&survey, &tables));
+    details.checks = arguments.checks.check(client, &survey, &details.backups).await;
+    let mut problems =
+        problems(&survey, &details, lost_majority(&survey, &tables), &arguments.checks.leaving);
     let list: Vec<Server> = survey.members.iter().map(|member| member.server.clone()).collect();
     let troubled = survey
         .members
@@ -193,12 +280,8 @@ async fn report(arguments: &StatusArguments, client: &Client) -> Result<CommandO
     problems.extend(rights::problems(&tables));
     problems.append(&mut details.comparison.problems);
     problems.extend(details.blockers.iter().map(|blocker| blocker.problem(&arguments.cluster)));
-    if arguments.json {
-        print_json(&as_json(&survey, &problems, &details));
-    } else {
-        print(&survey, &problems, &details);
-    }
-    Ok(if problems.is_empty() { CommandOutcome::Good } else { CommandOutcome::Bad })
+    problems.append(&mut details.checks.problems);
+    Ok(Diagnosis { survey, problems, details })
 }
 
 /// Prints the output of `--table`. `tables` has the tables of the responding servers. The other servers were
@@ -292,8 +375,14 @@ pub fn voters<'a>(members: impl Iterator<Item = &'a SurveyedMember>) -> (usize, 
 
 /// Returns the problems that follow from the survey: several clusters, a missing leader, servers that are
 /// down, loading or disagree, and addresses that are not in the cluster. `lost_majority` is the message of
-/// [`lost_majority()`]. It replaces the message about a missing leader, because it names the cause.
-fn problems(survey: &ClusterSurvey, details: &StatusDetails, lost_majority: Option<String>) -> Vec<String> {
+/// [`lost_majority()`]. It replaces the message about a missing leader, because it names the cause. The
+/// servers at the addresses in `leaving` may be down.
+fn problems(
+    survey: &ClusterSurvey,
+    details: &StatusDetails,
+    lost_majority: Option<String>,
+    leaving: &[String],
+) -> Vec<String> {
     let mut problems =
         Vec::from_iter(survey.split().map(|split| format!("{split} {}", split_advice(survey))));
     let (online, voters) = voters(survey.members.iter());
@@ -315,7 +404,9 @@ fn problems(survey: &ClusterSurvey, details: &StatusDetails, lost_majority: Opti
     }
     let list: Vec<Server> = survey.members.iter().map(|member| member.server.clone()).collect();
     for member in &survey.members {
-        problems.extend(problem(member, survey.leader.as_ref(), &list, details));
+        if member.answer.is_ok() || !leaving.contains(&member.server.address) {
+            problems.extend(problem(member, survey.leader.as_ref(), &list, details));
+        }
     }
     problems.extend(survey.foreign_nodes.iter().map(foreign_problem));
     for (address, view) in &survey.non_members {
@@ -585,12 +676,12 @@ mod tests {
             member(5, Role::Spare, None, &[]),
         ];
         let mut survey = survey(Some(list[0].clone()), members);
-        assert_eq!(problems(&survey, &StatusDetails::default(), None), Vec::<String>::new());
+        assert_eq!(problems(&survey, &StatusDetails::default(), None, &[]), Vec::<String>::new());
         survey.members[1] = healthy(2, Role::Voter, Some(2));
         survey.members[2] = member(3, Role::Voter, Some(1), &other);
         survey.members[3] = member(4, Role::Standby, None, &[]);
         survey.members[4].answer = Err(NoAnswer("refused".into()));
-        let found = problems(&survey, &StatusDetails::default(), None);
+        let found = problems(&survey, &StatusDetails::default(), None, &[]);
         for (problem, expected) in found.iter().zip([
             "s2 believes that s2 leads.",
             "s3 has another list of servers: without s1, s2 is a spare there.",
@@ -608,11 +699,12 @@ mod tests {
         let members = vec![member(1, Role::Voter, None, &list), member(2, Role::Voter, None, &list)];
         let mut survey = survey(None, members);
         assert!(
-            problems(&survey, &StatusDetails::default(), None)[0].contains("although enough voters answer")
+            problems(&survey, &StatusDetails::default(), None, &[])[0]
+                .contains("although enough voters answer")
         );
         survey.members[1].answer = Err(NoAnswer("refused".into()));
         assert!(
-            problems(&survey, &StatusDetails::default(), None)[0]
+            problems(&survey, &StatusDetails::default(), None, &[])[0]
                 .contains("1 of 2 voters answer, and 2 are needed")
         );
     }
@@ -626,7 +718,7 @@ mod tests {
         survey.members[1].answer = Err(NoAnswer("refused".into()));
         assert_eq!(lost_majority(&survey, &[]), None);
         survey.members[1].answer = Err(NoAnswer(empty.into()));
-        let found = problems(&survey, &StatusDetails::default(), lost_majority(&survey, &[]));
+        let found = problems(&survey, &StatusDetails::default(), lost_majority(&survey, &[]), &[]);
         assert!(found[0].contains("damaged (s1, s2)") && !found[0].contains("empty"), "{found:?}");
         assert!(!found.concat().contains("There is no leader"), "{found:?}");
     }

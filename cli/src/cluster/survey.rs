@@ -25,7 +25,7 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow};
 use dqlite::tooling::clusters::{self, ClusterId, Electorate, ServerClaim, certificate, server_in};
 use dqlite::{Client, Error, Role, Server, ServerView};
 use tokio::task::JoinSet;
@@ -38,9 +38,6 @@ const ASKED_AT_ONCE: usize = 16;
 /// further addresses.
 const ASKED_MAX: usize = 1000;
 
-/// Advice for the user after a TLS certificate was rejected.
-pub const CERTIFICATE_ADVICE: &str = "Check --cert and --key.";
-
 /// A server's view of the cluster and its response time, or the reason why the server has not responded.
 type SurveyResponse = Result<(ServerView, Duration), NoAnswer>;
 
@@ -49,6 +46,12 @@ type SurveyResponse = Result<(ServerView, Duration), NoAnswer>;
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{0}")]
 pub struct NoAnswer(pub String);
+
+/// The error of a survey that has found no cluster, although no certificate was refused. Nodes that have only
+/// just been started give this error too.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct NoCluster(String);
 
 /// A server in the cluster's configuration, together with its response to the survey.
 pub struct SurveyedMember {
@@ -171,7 +174,7 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Clust
     let lists = || views().map(|(_, view)| &view.servers).filter(|servers| !servers.is_empty());
     let usual = || lists().max_by_key(|list| lists().filter(|other| other == list).count());
     let Some(list) = leading.map(|view| &view.servers).or_else(usual).cloned() else {
-        bail!(why_no_list(&answers));
+        return Err(why_no_list(&answers));
     };
     let mut members = Vec::new();
     let mut non_members = Vec::new();
@@ -200,23 +203,39 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Clust
     Ok(ClusterSurvey { leader, members, non_members, unlisted, foreign_nodes, clusters })
 }
 
-/// Returns the error message for a survey in which no server has reported a list of servers.
-fn why_no_list(answers: &[(String, SurveyResponse)]) -> String {
+/// Returns the advice for a refused TLS certificate, unless the `refusal` has advice of its own.
+pub fn certificate_advice(refusal: &str) -> Option<&'static str> {
+    let has_advice = certificate::lacks_rights(refusal) || foreign_messages::is_not_permitted(refusal);
+    (!has_advice).then_some("Check --cert and --key.")
+}
+
+/// Returns the error for a survey in which no server has reported a list of servers.
+fn why_no_list(answers: &[(String, SurveyResponse)]) -> anyhow::Error {
+    let is_waiting = |answer: &SurveyResponse| match answer {
+        Ok(_) => true,
+        Err(reason) => foreign_messages::is_waiting_for_cluster(&reason.0),
+    };
     let reasons = |separator: &str| -> Vec<String> {
         let reasons = answers.iter().map(|(address, answer)| match answer {
-            Ok(_) => format!("{address} belongs to no cluster yet"),
-            Err(reason) => format!("{address}{separator}{reason}"),
+            Err(reason) if !is_waiting(answer) => format!("{address}{separator}{reason}"),
+            _ => format!("{address} belongs to no cluster yet"),
         });
         reasons.collect()
     };
-    match certificate::cause_among(&reasons(": ")) {
-        Some(cause) if foreign_messages::is_not_permitted(&cause) => cause,
-        Some(cause) => format!("{cause}. {CERTIFICATE_ADVICE}"),
-        None => format!(
-            "{}. Start a server of the cluster, or name another one after -s",
-            reasons(" does not answer: ").join("; ")
-        ),
+    if let Some(cause) = certificate::cause_among(&reasons(": ")) {
+        return match certificate_advice(&cause) {
+            Some(advice) => anyhow!("{cause}. {advice}"),
+            None => anyhow!(cause),
+        };
     }
+    let advice = if answers.iter().any(|(_, answer)| is_waiting(answer)) {
+        "A new cluster forms once all its nodes run: ask again in a few seconds. The log of a node says what \
+         it waits for"
+    } else {
+        "If the nodes are still starting, ask again in a few seconds. Otherwise start them, or check the \
+         addresses"
+    };
+    NoCluster(format!("{}. {advice}", reasons(" does not answer: ").join("; "))).into()
 }
 
 /// Groups the responses by cluster. Returns the value of [`ClusterSurvey::clusters`], and the servers that

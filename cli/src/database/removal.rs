@@ -26,8 +26,7 @@ use serde::Serialize;
 use super::list::{databases, demand_existing, shown};
 use crate::backup::partial::PartialFile;
 use crate::cluster::arguments::{ClusterArguments, explained, needing, runtime};
-use crate::cluster::locks::{IS_SILENT, rows_of};
-
+use crate::cluster::locks::{IS_SILENT, rows_of, warn_of_holders};
 use crate::import::source::SourceFile;
 use crate::import::{ImportOptions, may_have_c_server};
 use crate::output::consent::{self, Consent};
@@ -89,11 +88,13 @@ struct Removed<'a> {
 }
 
 impl RemovalArguments {
-    /// Describes the tables and views of the database, or returns `None` if it has none. Fails if the
-    /// database does not exist.
+    /// Describes the tables and views of the database, or returns `None` if it has none. Warns if an
+    /// application holds the database's lock. Fails if the database does not exist.
     async fn content(&self, client: &Client) -> Result<Option<String>> {
         let content = demand_existing(&self.cluster, client, &self.database).await;
-        content.map_err(|problem| needing(Right::ReadWrite, problem))
+        let content = content.map_err(|problem| needing(Right::ReadWrite, problem))?;
+        warn_of_holders(client, &[&self.database]).await;
+        Ok(content)
     }
 
     /// Asks the user for confirmation, and fails without it. `outcome` is "emptied" or "deleted", and

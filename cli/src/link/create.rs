@@ -30,16 +30,17 @@ use serde::Serialize;
 use super::access::FileAccess;
 use super::cluster_id;
 use super::move_back::MoveBack;
-use super::move_in::{MoveIn, Moved};
+use super::move_in::{MoveIn, Moved, putting_aside};
 use super::parameters::Parameters;
-use super::writing::{DATABASE_START, PreparedLink, read_start};
-use crate::cluster::arguments::ClusterArguments;
-
+use super::writing::{PreparedLink, read_start};
+use crate::cluster::arguments::{ClusterArguments, runtime};
+use crate::cluster::locks::warn_of_holders;
 use crate::error::render;
-use crate::files::{beside, link_uri};
+use crate::files::{DATABASE_START, beside, link_uri};
 use crate::foreign_messages;
 use crate::output::consent::{self, Consent};
 use crate::output::{CommandOutcome, failed, print_json, print_warning, printable, program_name};
+use crate::restore::content_of;
 
 const USAGE: &str = "dqlite link [OPTIONS] -s <ADDRESS,...> [--move] <DATABASE> <FILE>
        dqlite link [OPTIONS] --move-back <FILE>";
@@ -159,7 +160,7 @@ impl LinkArguments {
         let path = file.canonicalize().unwrap_or_else(|_| file.into());
         let has_data = self.moves && has_data_to_move(&path, &uri)?;
         if !has_data {
-            check_place(&path)?;
+            self.check_place(&path, database)?;
             self.confirm_other_database(&path, database)?;
         }
         let met = PageSession::open(&options).and_then(|mut session| {
@@ -198,7 +199,7 @@ impl LinkArguments {
             }
             // Check again, because the application may have created its database while this command waited
             // for the cluster.
-            let replaced = check_place(&path)?;
+            let replaced = self.check_place(&path, database)?;
             warn_of_dropped_parameters(&path, &uri);
             let written =
                 PreparedLink::new(&path, &mut uri, replaced.as_ref()).and_then(PreparedLink::publish);
@@ -219,6 +220,38 @@ impl LinkArguments {
             },
         );
         Ok(())
+    }
+
+    /// Works like [`check_place`], but gives advice if `path` is an SQLite database. The right advice depends
+    /// on whether the cluster has `database` already.
+    fn check_place(&self, path: &Path, database: &str) -> Result<Option<FileAccess>> {
+        if !read_start(path)?.is_some_and(|start| start.starts_with(DATABASE_START)) {
+            return check_place(path);
+        }
+        let has_content = self.cluster.client().and_then(|client| {
+            let client = self.cluster.with_short_timeout(&client);
+            runtime()?.block_on(async {
+                let content = content_of(&client.database(database)).await?;
+                warn_of_holders(&client, &[database]).await;
+                Ok(content.is_some())
+            })
+        });
+        let aside = putting_aside(path);
+        let moving = "stop the program that uses the file, and repeat this command with --move";
+        let advice = match has_content {
+            Ok(true) => format!("The cluster has the database {database} already. {aside}"),
+            Ok(false) => format!(
+                "To move its data into the cluster, {moving}. To copy the data and leave the file in place, \
+                 use `{} restore`",
+                program_name()
+            ),
+            Err(_) => format!(
+                "The cluster has not said whether it has the database {database} already. {aside} If there \
+                 is no such database yet, {moving}"
+            ),
+        };
+        let advice = advice.trim_end_matches('.');
+        bail!("{} is a SQLite database, so it was not replaced with a link file. {advice}", path.display())
     }
 
     /// Asks for confirmation before an existing link file is redirected to another database.
@@ -329,14 +362,6 @@ fn has_data_to_move(path: &Path, uri: &Uri) -> Result<bool> {
 fn check_place(path: &Path) -> Result<Option<FileAccess>> {
     let shown = path.display();
     let start = read_start(path)?;
-    if start.as_ref().is_some_and(|start| start.starts_with(DATABASE_START)) {
-        bail!(
-            "{shown} is a SQLite database, so it was not replaced with a link file. To move its data into \
-             the cluster, stop the program that uses the file, and repeat this command with --move. To copy \
-             the data and leave the file in place, use `{} restore`",
-            program_name()
-        );
-    }
     // An SQLite without the dqlite extension would recover a leftover WAL or journal, and so write the pages
     // of an old database over the link file.
     for side_file in ["-wal", "-journal"].map(|suffix| beside(path, suffix)) {

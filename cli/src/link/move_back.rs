@@ -40,14 +40,14 @@ use dqlite::{Client, Error};
 use serde::Serialize;
 
 use super::access::FileAccess;
-use super::writing::{DATABASE_START, read_start, remove_record};
+use super::writing::{read_start, remove_record};
 use crate::backup::archive::RunningDigest;
 use crate::backup::copy::copy;
 use crate::backup::partial::{JournalMode, PartialFile};
 use crate::backup::signals;
 use crate::cluster::arguments::{ClusterArguments, explained_read, runtime};
 use crate::error::{Reword, followed_by};
-use crate::files::remove_side_files;
+use crate::files::{DATABASE_START, remove_side_files};
 use crate::import::HeaderPage;
 use crate::output::progress::{ProgressLine, counted, megabytes};
 use crate::output::{print_json, printable, program_name};

@@ -62,6 +62,16 @@ pub struct Moved {
     pub notes: Vec<String>,
 }
 
+/// Returns the advice for an SQLite file at `path` whose database is in the cluster already. Such a file is
+/// usually an old copy on a second machine.
+pub fn putting_aside(path: &Path) -> String {
+    format!(
+        "To use the database in the cluster, put {} aside: move it to another directory, with its -wal, -shm \
+         and -journal files, and then run `dqlite link` without --move.",
+        path.display()
+    )
+}
+
 impl MoveIn<'_> {
     /// Moves the file into the database that `uri` names, and replaces the file with a link file. Adds to
     /// `uri` the path of the link file, and the cluster id if `awaits_id` is set.
@@ -164,17 +174,21 @@ impl MoveIn<'_> {
     fn restore(&self, database: &str, copy: &Path) -> Result<Vec<String>> {
         let source = SourceFile::open_as(copy, &self.path.to_string_lossy(), self.shows_progress)?;
         let destination = RestoreDestination::new(self.cluster, database)?;
-        let existing = match destination.content(&source)? {
-            Some(_) if self.replaces => ExistingContent::Replaced,
-            _ => ExistingContent::Kept,
-        };
+        let has_content = destination.content(&source)?.is_some();
+        if has_content {
+            destination.warn_of_holders(&[database]);
+        }
+        let existing =
+            if has_content && self.replaces { ExistingContent::Replaced } else { ExistingContent::Kept };
         let import_options = ImportOptions::repeatable();
         let notes = destination.fill(&source, copy, &import_options, existing, self.shows_progress)?;
         notes.with_context(|| {
             format!(
-                "the database {database} exists, and differs from the file. Choose another database \
-                 name. Or, to overwrite the existing database, save it with `dqlite backup` and repeat this \
-                 command with --yes"
+                "the database {database} exists, and differs from the file. {} If the file belongs to \
+                 another application, choose another database name. Only if the file should replace all data \
+                 in the database: stop the application on all machines, save the database with `dqlite \
+                 backup`, and add --yes",
+                putting_aside(self.path)
             )
         })
     }

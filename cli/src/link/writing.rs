@@ -27,9 +27,6 @@ use super::access::FileAccess;
 use crate::error::into_io;
 use crate::interruption::remove_on_signal;
 
-/// The magic string at the start of every SQLite database file.
-pub const DATABASE_START: &[u8] = b"SQLite format 3\0";
-
 /// Reads the start of a regular file: up to [`LINK_BYTES_MAX`] bytes, plus one byte that reveals a file that
 /// is too long for a link file. Returns `None` if nothing exists at `path`, and fails if `path` is not a
 /// regular file.

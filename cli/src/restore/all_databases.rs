@@ -164,6 +164,14 @@ impl AllDatabases<'_> {
             &RestoreWorkers { destinations, total: items.len(), printed: 0.into(), outage: OnceLock::new() };
         if !self.consent.yes {
             self.pass(Pass::Compare, &mut items, shared)?;
+        }
+        let replaced = items
+            .iter()
+            .filter(|item| matches!(item.status, RestoreStatus::Pending | RestoreStatus::Differs));
+        if shared.outage.get().is_none() {
+            shared.destinations[0].warn_of_holders(&Vec::from_iter(replaced.map(|item| &*item.database)));
+        }
+        if !self.consent.yes {
             let others = named(&items, |status| matches!(status, RestoreStatus::Differs));
             if let Some(others) = others.filter(|_| shared.outage.get().is_none()) {
                 let question = format!("The backup will replace other content of {others}.");

@@ -187,6 +187,7 @@ fn restore<'a>(
     let destination = RestoreDestination::new(cluster, database)?;
     let content = destination.content(source)?;
     if let Some(content) = &content {
+        destination.warn_of_holders(&[database]);
         let question = format!("All content of {database} will be replaced, {content}.");
         if !consent::is_given(&Consent { yes: *yes, json: *json }, &question) {
             return Ok(None);

@@ -25,6 +25,7 @@ use dqlite::{Client, Database, Error, Transaction, params};
 use tokio::runtime::Runtime;
 
 use crate::cluster::arguments::{ClusterArguments, explain, explained, explained_read, needing, runtime};
+use crate::cluster::locks::warn_of_holders;
 use crate::failure::SqlWorkError;
 use crate::import::ddl::{self, VirtualTableMethod, about, begin, edit_schema};
 use crate::import::pages::{PageImport, PageImportOutcome, with_reason};
@@ -79,6 +80,11 @@ impl RestoreDestination {
     /// Fails if no leader of the cluster can be reached.
     pub fn check_cluster(&self) -> Result<()> {
         self.runtime.block_on(self.client.leader()).map(drop).map_err(explained_read)
+    }
+
+    /// Prints a warning for each of `databases` that an application is using under its lock.
+    pub fn warn_of_holders(&self, databases: &[&str]) {
+        self.runtime.block_on(warn_of_holders(&self.client, databases));
     }
 
     /// Describes the tables and views of the database, or returns `None` if it has none. See [`content_of`].

@@ -74,6 +74,7 @@ impl TemporaryFileRestore<'_> {
             if let Some(notes) = destination.matches_already(&source, path, import_options)? {
                 return Ok(delivered(notes));
             }
+            destination.warn_of_holders(&[database]);
             self.allow_replacement(&content)?;
             existing = ExistingContent::Replaced;
         }

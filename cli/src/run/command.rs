@@ -1,28 +1,30 @@
 //! Defines the arguments of `dqlite run`, and starts the user's application either directly or under a lock.
 //!
 //! `dqlite run` starts an unmodified SQLite application with a preloaded library, through which the
-//! application can open databases in a dqlite cluster. Without `--lock`, the process sets `LD_PRELOAD` and
+//! application can open databases in a dqlite cluster. Without a lock, the process sets `LD_PRELOAD` and
 //! replaces itself with the application (`exec`).
 //!
-//! With `--lock`, the same command is started on several machines, and only the one that holds a lock in the
-//! cluster runs the application. The process must then stay alive to renew the lock, so this module hands
-//! control to [`supervisor::run`].
+//! With `--lock-for` or `--lock`, the same command is started on several machines, and only the one that
+//! holds a lock in the cluster runs the application. The process must then stay alive to renew the lock, so
+//! this module hands control to [`supervisor::run`].
 
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::{Path, PathBuf, absolute};
 use std::process::{self, Command};
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail};
 use clap::builder::NonEmptyStringValueParser as NonEmpty;
+use dqlite::Client;
 use dqlite::tooling::units::duration;
 
+use super::lock::database_path::DatabasePath;
 use super::lock::supervisor::{self, LockSettings};
 use super::preload::{libraries, preloading};
 use super::{inherited, launch};
 use crate::cluster::arguments::{ClusterArguments, TlsArguments, address_or_file};
-use crate::error::render;
-use crate::output::{CommandOutcome, failed, print_warning};
+use crate::error::{Reword, followed_by, render};
+use crate::output::{CommandOutcome, failed, print_warning, printable};
 
 const LOCK_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const LOCK_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
@@ -30,53 +32,62 @@ const LOCK_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// Runs a program with support for link files, and optionally with failover
 ///
 /// The command adds dqlite's library preload.so to LD_PRELOAD, so that the program and its child processes
-/// can open link files. Without --lock, the command then replaces itself with the program, like the shell's
+/// can open link files. Without a lock, the command then replaces itself with the program, like the shell's
 /// exec. Signal settings, file descriptors, resource limits and the other environment variables are passed on
 /// unchanged.
 ///
 /// Link files work under `dqlite run` only if the program uses SQLite as a shared library. A program that has
 /// SQLite built in must use a mount instead, or load dqlite's SQLite extension, vfs.so, itself.
 ///
-/// With --lock, the command waits for the application lock before it starts the program. While the program
-/// runs, the command renews the lock and forwards signals to the program. If the lock is lost, the command
-/// kills the program and all its child processes, and exits with status 75. The command does the same if a
-/// mount that the program uses fails, or if another file replaces the program's link file.
+/// With --lock-for or --lock, the command waits for the application lock before it starts the program. While
+/// the program runs, the command renews the lock and forwards signals to the program. If the lock is lost,
+/// the command kills the program and all its child processes, and exits with status 75. The command does the
+/// same if a mount that the program uses fails, if another file replaces the program's link file, or if the
+/// program cannot open its link file while another instance waits.
 ///
-/// The --lock option also works if the libraries for link files (preload.so and vfs.so) are not installed.
-/// The program then runs without support for link files, but can still use a mount.
+/// A program that uses a mount can run under a lock even if the libraries for link files (preload.so and
+/// vfs.so) are not installed.
 ///
 /// The exit status of `dqlite run` is normally that of the program. It is 127 if the program is not found,
 /// and 126 if the program cannot be started.
 ///
 /// Example: dqlite run -- sqlite3 notes.db "SELECT * FROM notes"
 ///
-/// Example: dqlite run -s 10.0.0.1:9001 --lock shop -- gunicorn shop.wsgi
+/// Example: dqlite run --lock-for db.sqlite3 -- gunicorn shop.wsgi
 #[derive(clap::Args)]
-#[command(mut_arg("certificate", |certificate| certificate.requires("lock")))]
+#[command(mut_arg("certificate", |certificate| certificate.requires("locking")))]
+#[command(group = clap::ArgGroup::new("locking").args(["lock_for", "lock"]))]
 pub struct RunArguments {
     /// Directory that contains preload.so and vfs.so, the two libraries that let a program open link files.
     /// The default is lib/dqlite under the installation prefix, for example /usr/local/lib/dqlite for
     /// /usr/local/bin/dqlite
     #[arg(long, value_name = "DIRECTORY")]
     libraries: Option<PathBuf>,
-    /// Wait for the application lock of this database, and run the program only while holding that lock. If
-    /// you start the same command on several machines, one machine runs the program and the other machines
-    /// wait to take over
+    /// Wait for the application lock of the database at this path, and run the program only while holding
+    /// that lock. If you start the same command on several machines, one machine runs the program and the
+    /// other machines wait to take over. PATH is the program's link file, or its database on a mount, and
+    /// supplies the addresses and the certificate. An instance takes the lock only if it could write the
+    /// cluster's database through PATH
+    #[arg(long, value_name = "PATH", conflicts_with = "lock")]
+    lock_for: Option<PathBuf>,
+    /// Wait for the same lock as --lock-for, but name the database and give -s. A waiting instance is then
+    /// not checked, so use this option only for a program that has no link file or mount
     #[arg(long, value_name = "DATABASE", requires = "servers", value_parser = NonEmpty::new())]
     lock: Option<String>,
     /// Time after which the application lock expires if its holder has not renewed it, so that a waiting
     /// `dqlite run` can take over. The range is 1s to 1h. A number without a unit means seconds
-    #[arg(long, value_name = "DURATION", default_value = "10s", requires = "lock", value_parser = timeout)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", requires = "locking", value_parser = timeout)]
     lock_timeout: Duration,
-    /// Addresses of the nodes of the cluster that stores the application lock, separated by commas. This
-    /// option is used only with --lock. Alternatively, file://PATH reads the addresses from a cluster.yaml
-    /// file, which is go-dqlite's format for a list of nodes
+    /// Addresses of the nodes of the cluster that stores the application lock, separated by commas.
+    /// Alternatively, file://PATH reads the addresses from a cluster.yaml file, which is go-dqlite's format
+    /// for a list of nodes. With --lock-for, the options -s, -c and -k override what a mount reports, and a
+    /// link file needs none of them
     #[arg(
         short = 's',
         long,
         value_name = "ADDRESS,...",
         value_delimiter = ',',
-        requires = "lock",
+        requires = "locking",
         value_parser = address_or_file
     )]
     servers: Vec<String>,
@@ -99,23 +110,23 @@ impl RunArguments {
     /// Runs the application, and ends the process with the application's exit status. If the application
     /// cannot be started, the process exits with 126 or 127.
     ///
-    /// Returns only if the libraries are missing or unusable, or if the setup for `--lock` fails.
-    pub fn run(&self) -> CommandOutcome {
+    /// Returns only if the libraries are missing or unusable, or if the setup for a lock fails.
+    /// `types_cluster` is whether addresses or a certificate are on the command line.
+    pub fn run(&self, types_cluster: bool) -> CommandOutcome {
         let (program, arguments) = self.command.split_first().expect("clap demands a program");
         let found = libraries(self.libraries.as_deref());
         let found = found.and_then(|directory| Ok((preloading(&directory)?, directory)));
-        let error = match (&self.lock, found) {
-            (None, Ok((variables, _))) => {
+        let error = match (self.lock_settings(types_cluster), found) {
+            (Err(problem), _) => return failed(false, &printable(&render(&problem))),
+            (Ok(None), Ok((variables, _))) => {
                 inherited::set_variables(&variables);
                 inherited::exec(Command::new(program).args(arguments))
             }
-            // With `--lock`, the libraries are optional unless `--libraries` names them. An application that
-            // reaches its database through the file system of `dqlite mount` does not need them.
-            (Some(database), found) if found.is_ok() || self.libraries.is_none() => {
+            (Ok(Some(wanted)), found) if found.is_ok() || !self.needs_libraries(&wanted) => {
                 match launch::check(program) {
                     Ok(()) => {
                         let directory = found.map(|(_, directory)| directory).unwrap_or_default();
-                        return failed(false, &render(&self.run_locked(database, &directory)));
+                        return failed(false, &render(&self.run_locked(&wanted, &directory)));
                     }
                     Err(error) => error,
                 }
@@ -127,14 +138,56 @@ impl RunArguments {
         process::exit(code)
     }
 
-    /// Runs the application under the lock of `database`. `libraries` is empty if nothing is preloaded.
-    /// Returns only if the setup fails, with the reason.
-    fn run_locked(&self, database: &str, libraries: &Path) -> anyhow::Error {
-        let files = self.tls.files().map(|(certificate, key)| (certificate.into(), key.into()));
-        let client = match ClusterArguments::new(self.servers.clone(), files, self.lock_timeout).client() {
-            Ok(client) => client,
-            Err(problem) => return problem,
+    /// Returns whether the application cannot run under the lock without the libraries. One that reaches its
+    /// database through the file system of `dqlite mount` does not need them.
+    fn needs_libraries(&self, wanted: &LockSettings) -> bool {
+        self.libraries.is_some() || wanted.path.is_some() && wanted.mount_point.is_none()
+    }
+
+    /// Returns the lock that the options ask for, if any.
+    fn lock_settings(&self, types_cluster: bool) -> Result<Option<LockSettings>> {
+        let timeout = self.lock_timeout;
+        if let Some(database) = self.lock.clone() {
+            let client = self.client(None)?;
+            return Ok(Some(LockSettings { client, database, path: None, mount_point: None, timeout }));
+        }
+        let Some(path) = &self.lock_for else { return Ok(None) };
+        let path = absolute(path).with_context(|| path.display().to_string())?;
+        let found = DatabasePath::resolve(&path).context("the program was not started")?;
+        let client = match (found.mount_point(), found.cluster(timeout)?) {
+            (None, Some(cluster)) => {
+                if types_cluster {
+                    print_warning("-s, -c and -k have no effect: the link file has its own settings");
+                }
+                let link = path.display();
+                cluster.client().reword(|problem| format!("the link {link} does not work: {problem}"))?
+            }
+            (_, None) if self.servers.is_empty() => bail!(
+                "the mount is too old to report its cluster. Reload it after an upgrade, or give -s, and \
+                 with TLS also -c and -k"
+            ),
+            (_, reported) => self.client(reported.as_ref()).map_err(|problem| {
+                followed_by(problem, "If this user cannot read the mount's files, give others with -c and -k")
+            })?,
         };
+        let mount_point = found.mount_point().map(Path::to_owned);
+        Ok(Some(LockSettings { client, database: found.database, path: Some(path), mount_point, timeout }))
+    }
+
+    /// Returns a client for the cluster that the options name. What they leave open is taken from `reported`.
+    fn client(&self, reported: Option<&ClusterArguments>) -> Result<Client> {
+        let servers = match reported {
+            Some(reported) if self.servers.is_empty() => reported.servers(),
+            _ => &self.servers,
+        };
+        let files = self.tls.files().or(reported.and_then(ClusterArguments::tls_files));
+        let files = files.map(|(certificate, key)| (certificate.into(), key.into()));
+        ClusterArguments::new(servers.into(), files, self.lock_timeout).client()
+    }
+
+    /// Runs the application under the lock. `libraries` is empty if nothing is preloaded. Returns only if the
+    /// setup fails, with the reason.
+    fn run_locked(&self, wanted: &LockSettings, libraries: &Path) -> anyhow::Error {
         if let Some(tool) = launch::daemon_client(&self.command) {
             print_warning(&format!(
                 "{tool} may start the program through a daemon. `dqlite run` cannot kill such a program, so \
@@ -148,11 +201,11 @@ impl RunArguments {
                  variable on, or use a mount",
             );
         }
-        // The application must not inherit `DQLITE_LOCK`, which stands for `--lock`. Otherwise a `dqlite run`
-        // that the application starts would wait for the lock that this process holds.
+        // The application must not inherit the variables that stand for `--lock` and `--lock-for`. Otherwise
+        // a `dqlite run` that the application starts would wait for the lock that this process holds.
         inherited::remove_variable("DQLITE_LOCK");
-        let wanted = LockSettings { client, database, timeout: self.lock_timeout };
-        let Err(error) = supervisor::run(&wanted, libraries, &self.command);
+        inherited::remove_variable("DQLITE_LOCK_FOR");
+        let Err(error) = supervisor::run(wanted, libraries, &self.command);
         anyhow!(error).context("cannot supervise the program")
     }
 }

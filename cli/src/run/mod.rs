@@ -14,7 +14,7 @@
 //! * `lock` implements `--lock`.
 
 pub mod command;
-mod inherited;
+pub mod inherited;
 mod launch;
 pub mod lock;
 mod preload;

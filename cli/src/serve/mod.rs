@@ -226,6 +226,7 @@ async fn watch_events(node: &Node, arguments: &ServeArguments) -> Option<String>
     let mut events = node.events();
     let mut leader = None;
     let mut role = "no member yet";
+    let mut has_had_leader = false;
     let mut told = String::new();
     while let Some(event) = events.next().await {
         match event {
@@ -239,8 +240,14 @@ async fn watch_events(node: &Node, arguments: &ServeArguments) -> Option<String>
         }
         let named = leader.as_ref().map_or("no leader".into(), |address| format!("leader {address}"));
         let status = format!("{named}, this server: {role}");
+        has_had_leader |= leader.is_some();
         if status != told {
-            announce(arguments.json, "status", &status, &StatusEventJson { leader: leader.as_deref(), role });
+            // Every node starts without a leader, which is no news for people. If that lasts, `readiness`
+            // says so.
+            if has_had_leader || arguments.json {
+                let details = StatusEventJson { leader: leader.as_deref(), role };
+                announce(arguments.json, "status", &status, &details);
+            }
             notify(&format!("STATUS={status}"));
             told = status;
         }

@@ -12,6 +12,7 @@ use tokio::time::timeout_at;
 
 use super::client::Client;
 use crate::cluster_id::{ClusterId, Lineage};
+use crate::routing::ChosenServer;
 use crate::routing::search::{leader_in, listing_of, servers, table_of, table_request};
 use crate::rules::retry::{Retry, answer_margin};
 use crate::transport::{ServerConnection, deadline_after};
@@ -48,6 +49,19 @@ fn done(response: Response) -> Result<(), Error> {
         Response::Empty => Ok(()),
         other => Err(RoundTripError::unexpected(&other).for_write()),
     }
+}
+
+/// Returns the requests that report the ages of backups, in groups that can be sent before their responses
+/// are read.
+fn backup_notices(ages: &[(String, Duration)]) -> Vec<Vec<Request>> {
+    /// The responses to this many requests fit into a socket buffer.
+    const NOTICES_AT_ONCE: usize = 256;
+
+    let request = |(name, age): &(String, Duration)| Request::BackupStored {
+        age_ms: age.as_millis().try_into().unwrap_or(u64::MAX),
+        name: name.clone().into(),
+    };
+    ages.chunks(NOTICES_AT_ONCE).map(|group| group.iter().map(request).collect()).collect()
 }
 
 fn about_move(action: MoveAction, id: u64, address: &str) -> Request {
@@ -249,13 +263,38 @@ impl Client {
         self.ask(address, Request::EndTransaction { id }).await.and_then(done)
     }
 
-    /// Reports to the leader that a backup contains everything that was committed to `database` up to `age`
-    /// ago. Used by the `dqlite` command.
+    /// Works like [`Client::note_backups`], but reports to the server at `address`, and tries only once. Used
+    /// by the `dqlite` command.
     #[doc(hidden)]
-    pub async fn note_backup(&self, database: &str, age: Duration) -> Result<(), Error> {
-        let name = Bytes::copy_from_slice(database.as_bytes());
-        let age_ms = age.as_millis().try_into().unwrap_or(u64::MAX);
-        self.ask_leader(Request::BackupStored { age_ms, name }).await.and_then(done)
+    pub async fn note_backups_at(&self, address: &str, ages: &[(String, Duration)]) -> Result<(), Error> {
+        let noting = async {
+            let mut connection = self.dial(address).await?;
+            for requests in backup_notices(ages) {
+                connection.call_all(&requests).await?;
+            }
+            Ok(())
+        };
+        self.in_time(noting).await.map_err(RoundTripError::for_read)
+    }
+
+    /// Reports to the leader that a backup contains everything that was committed to each of these databases
+    /// up to the given time ago. Used by the `dqlite` command.
+    #[doc(hidden)]
+    pub async fn note_backups(&self, ages: &[(String, Duration)]) -> Result<(), Error> {
+        let router = &self.pool.router;
+        let note = |deadline| async move {
+            let mut connection = router.connect_to_leader(deadline).await?;
+            let peer = ChosenServer::of(&connection);
+            for requests in backup_notices(ages) {
+                router.supervise(&peer, deadline_after(self.timeout), connection.call_all(&requests)).await?;
+            }
+            Ok(())
+        };
+        let mut retry = Retry::new(self.timeout);
+        while let Err(error) = note(retry.deadline).await {
+            retry.after(RoundTripError::for_read(error)).await?;
+        }
+        Ok(())
     }
 
     /// Returns the id of the cluster that the client is pinned to, or `None` if no server has reported an id

@@ -7,6 +7,7 @@
 //!
 //! [`Denial`] picks out the errors that come from missing permissions, which no retry can fix.
 
+use crate::rules::certificate;
 pub(super) use crate::wire::result_code::int::*;
 
 /// Failure of a call of the page client.
@@ -31,8 +32,8 @@ pub enum Denial {
 }
 
 impl Denial {
-    /// Returns the remedy for this denial. Every such error has this text in its message, which is how
-    /// [`Error::denial`] recognises it.
+    /// Returns the remedy for this denial. [`Error::denial`] recognises the denial by this text in the
+    /// message. Only a certificate without any rights has a remedy of its own.
     pub(super) fn remedy(self) -> &'static str {
         match self {
             Denial::Certificate => "Check the parameters cert= and key=",
@@ -48,6 +49,9 @@ impl Denial {
 impl Error {
     /// Returns the missing permission, if a missing permission has caused this error.
     pub fn denial(&self) -> Option<Denial> {
+        if certificate::lacks_rights(&self.message) && certificate::is_sole_cause(&self.message) {
+            return Some(Denial::Certificate);
+        }
         let all = [Denial::Certificate, Denial::Read, Denial::Write];
         all.into_iter().find(|denial| self.message.contains(denial.remedy()))
     }

@@ -64,6 +64,12 @@ pub fn is_sole_cause(text: &str) -> bool {
     !text.contains(OTHER_PROBLEMS)
 }
 
+/// Returns whether a server has accepted the client's certificate, but has no rights on record for it. The
+/// message then has its own remedy, and advice to check the certificate would mislead.
+pub fn lacks_rights(text: &str) -> bool {
+    text.contains("gives no rights to the certificate")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -43,6 +43,7 @@ type Find = unsafe extern "C" fn(*const c_char) -> *mut Sqlite3Vfs;
 type Register = unsafe extern "C" fn(*mut Sqlite3Vfs, c_int) -> c_int;
 type Parameter = unsafe extern "C" fn(*const c_char, *const c_char) -> *const c_char;
 type ExtensionInit = unsafe extern "C" fn(*mut c_void, *mut *mut c_char, *const c_void) -> c_int;
+type ReportLocalFile = unsafe extern "C" fn(*const c_char);
 
 /// State of one copy of SQLite in which the stubs are installed.
 struct StubbedSqlite {
@@ -52,6 +53,8 @@ struct StubbedSqlite {
     named: *mut Sqlite3Vfs,
     /// This copy's `sqlite3_uri_parameter`.
     parameter: Parameter,
+    /// The function of `vfs.so` that tells `dqlite run --lock` of a local database.
+    report_local_file: Option<ReportLocalFile>,
 }
 
 static COPIES: Copies<StubbedSqlite> = Copies::new();
@@ -85,7 +88,9 @@ pub fn install(sqlite: Library) -> Option<()> {
     let local = find(LOCAL_VFS).filter(|&local| unsafe { (*local).version } >= 3)?;
     // Load `vfs.so` early, because a daemon may be unable to read the file later. A failure is reported when
     // the application first opens a database in a cluster.
-    let _ = load_extension();
+    let extension = load_extension().ok();
+    // SAFETY: `ReportLocalFile` is the type of that function.
+    let report_local_file = extension.and_then(|it| unsafe { it.function(c"dqlite_vfs_report_local_file") });
     let _installing = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);
     if find(NAMED_VFS).is_some() {
         return Some(());
@@ -95,7 +100,7 @@ pub fn install(sqlite: Library) -> Option<()> {
     let ours = Sqlite3Vfs { open, full_path, ..original };
     let [second, named] = [SECOND_NAME, NAMED_VFS]
         .map(|name| Box::into_raw(Box::new(Sqlite3Vfs { name: name.as_ptr(), ..ours })));
-    COPIES.add(original, StubbedSqlite { sqlite, named, parameter });
+    COPIES.add(original, StubbedSqlite { sqlite, named, parameter, report_local_file });
     for vfs in OTHER_LOCAL_VFSES.into_iter().filter_map(find).chain([local]) {
         // SAFETY: SQLite has returned `vfs`, and the stubs open only the kind of file that `vfs` opened
         // before.
@@ -248,10 +253,16 @@ unsafe extern "C" fn open(
     if !asks_for_cluster && !has_record {
         let code = open_with(sqlite.local);
         let mut start = [0; START_BYTES];
-        // SAFETY: the file is open.
-        if code != OK || !unsafe { Sqlite3File::read_start(file, &mut start) } || !link_file::is_link(&start)
-        {
+        if code != OK {
             return code;
+        }
+        // SAFETY: the file is open.
+        if !unsafe { Sqlite3File::read_start(file, &mut start) } || !link_file::is_link(&start) {
+            if let Some(report) = sqlite.state.report_local_file.filter(|_| flags & OPEN_READWRITE != 0) {
+                // SAFETY: `path` is a C string.
+                unsafe { report(path) };
+            }
+            return OK;
         }
         // SAFETY: `file` has been passed to `xOpen`.
         unsafe { Sqlite3File::close(file) };

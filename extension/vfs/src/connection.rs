@@ -31,6 +31,7 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
+use dqlite_client::link_target::check_not_moved_back;
 use dqlite_client::main_file::codes::{IOERR_LOCK, IOERR_READ, IOERR_WRITE, READONLY, is_contention};
 use dqlite_client::main_file::first_page::{self, PLACEHOLDER_PAGES};
 use dqlite_client::main_file::wal::ConnectionWal;
@@ -42,7 +43,6 @@ use dqlite_protocol::wal_index::WalIndex;
 use super::busy::BusyRetry;
 use super::c_types::CANTOPEN;
 use super::fencing::MissingToken;
-use super::link::check_not_moved_back;
 use super::memory;
 
 /// Bytes that a commit allocates for each changed page, for its lists of pages.
@@ -70,6 +70,8 @@ pub struct ExtensionConnection {
     pub write_refusal: Option<String>,
     /// Path of the link file through which the database was opened. `None` if it was opened by URI.
     pub link_path: Option<PathBuf>,
+    /// Name of the database in its cluster, for reports to `dqlite run --lock`.
+    pub name: String,
 }
 
 impl ExtensionConnection {
@@ -87,6 +89,7 @@ impl ExtensionConnection {
             write_warning: None,
             write_refusal: None,
             link_path: None,
+            name: String::new(),
         }
     }
 

@@ -16,11 +16,14 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use dqlite_client::pages::{PageSession, UriOptions};
+use dqlite_client::pages::{FencingToken, PageSession, UriOptions};
 use dqlite_protocol::lock_database::lock_database_of;
 use dqlite_protocol::token_search::{self, TokenSearch, TokenSearchError};
 
 use crate::link_file::Uri;
+
+/// The result of the first search for the token that has not failed.
+static FOUND: OnceLock<TokenSearch> = OnceLock::new();
 
 #[used]
 #[unsafe(link_section = ".init_array")]
@@ -37,7 +40,6 @@ extern "C" fn remember_token() {
 /// Returns the fencing token of this process. A failed search is repeated by the next call, because its cause
 /// may pass, as a lack of file descriptors does.
 pub fn own_token() -> TokenSearch {
-    static FOUND: OnceLock<TokenSearch> = OnceLock::new();
     if let Some(found) = FOUND.get() {
         return found.clone();
     }
@@ -45,6 +47,11 @@ pub fn own_token() -> TokenSearch {
     // for the `OnceLock` forever.
     let token = token_search::of_this_process()?;
     FOUND.get_or_init(|| Ok(token)).clone()
+}
+
+/// Returns the fencing token if it has been found before. This costs a program without a lock nothing.
+pub fn known_token() -> Option<&'static FencingToken> {
+    FOUND.get()?.as_ref().ok()?.as_ref()
 }
 
 /// Records that a database was opened without a token, although the process may be below a lock.

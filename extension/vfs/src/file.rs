@@ -24,11 +24,12 @@ use dqlite_client::main_file::{Error, PAGE_SIZE, error};
 use dqlite_protocol::wal_index::REGION_BYTES;
 
 use super::c_types::{
-    ABORT, ERROR, IOERR, IOERR_SHMMAP, IOERR_SHORT_READ, Methods, NOTFOUND, OK, Sqlite3File,
+    ABORT, CANTOPEN, ERROR, IOERR, IOERR_SHMMAP, IOERR_SHORT_READ, Methods, NOTFOUND, OK, Sqlite3File,
 };
 use super::connection::ExtensionConnection;
 use super::diagnostics::{report, warn};
 use super::fencing::MissingToken;
+use super::lock_holder;
 use super::pragma::{self, EXCLUSIVE_WARNING, Treatment};
 use super::routines::Routines;
 use crate::link_file::VFS_NAME;
@@ -267,6 +268,9 @@ unsafe fn call(
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         body(database).unwrap_or_else(|error| {
             report(&database.routines, &error);
+            if error.code == CANTOPEN {
+                lock_holder::report_unopenable(&database.connection.name, &error.message);
+            }
             database.last_error = error.message;
             error.code
         })

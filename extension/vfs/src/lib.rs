@@ -18,11 +18,11 @@
 //! |---|---|
 //! | `vfs` | implements the `sqlite3_vfs` methods |
 //! | `overlay` | installs those methods in SQLite's default VFS, so that they see every opened file |
-//! | `opening`, `link`, `file_name` | decide whether a name means a local file or a database in a cluster |
+//! | `opening`, `file_name` | decide whether a name means a local file or a database in a cluster |
 //! | `file` | implements the `sqlite3_io_methods` of a database in a cluster |
 //! | `connection` | turns SQLite's locks and WAL writes into transactions of the page client |
 //! | `busy` | turns the sleeps of SQLite's busy handler into a fair wait for the write lock |
-//! | `lock_holder` | reports links to `dqlite run --lock`, and refuses local files in their place |
+//! | `lock_holder` | tells `dqlite run --lock` what is opened, and refuses local files in place of links |
 //! | `fencing` | finds the token with which the leader can refuse a former holder of `dqlite run --lock` |
 //! | `pragma` | classifies the pragmas that cannot work as they do on a local file |
 //! | `self_test` | checks at load time that this SQLite commits in a way that the extension recognizes |
@@ -40,7 +40,6 @@ mod diagnostics;
 mod fencing;
 mod file;
 mod file_name;
-mod link;
 mod lock_holder;
 mod memory;
 mod opening;
@@ -53,8 +52,10 @@ mod standard_error;
 mod vfs;
 
 use std::cell::Cell;
-use std::ffi::{c_char, c_int, c_void};
+use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
+use std::os::unix::ffi::OsStrExt;
 use std::panic::catch_unwind;
+use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use dqlite_client::link_file;
@@ -95,6 +96,19 @@ pub unsafe extern "C" fn sqlite3_vfs_init(
 ) -> c_int {
     // SAFETY: promised by the caller.
     unsafe { initialize(message, table) }
+}
+
+/// Lets `preload.so` report a local database that the application has opened for writing. `preload.so` does
+/// not start this extension for a process that opens only local files.
+///
+/// # Safety
+///
+/// `path` must be a C string.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn dqlite_vfs_report_local_file(path: *const c_char) {
+    // SAFETY: promised by the caller.
+    let path = Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(path) }.to_bytes()));
+    let _ = catch_unwind(|| lock_holder::report_local_file(path));
 }
 
 /// The body of both entry points. `sqlite3_vfs_init` cannot simply call `sqlite3_extension_init`, because the

@@ -1,23 +1,25 @@
-//! Keeps an application that runs under `dqlite run --lock` from writing to a local file in place of a link.
+//! Tells `dqlite run --lock` which databases the application opens, and keeps the application from writing
+//! to a local file in place of a link.
 //!
 //! `dqlite run --lock` runs an application on one machine at a time, and another machine takes over with the
-//! data that is in the cluster. If the application replaces the link to its database by a local file, the
-//! other machine would lack all later writes.
+//! data that is in the cluster. That fails if the application writes to a local file, or if it keeps the lock
+//! although it cannot open its database. Only this extension, inside the application, sees either case.
 //!
-//! This module reports to `dqlite run` each link file that the application opens for writing, so that
-//! `dqlite run` can watch the path. If the application opens a path whose link is gone already, this module
-//! refuses the open, and asks `dqlite run` to end the application. `cli/src/run/lock/link_watch.rs` is the
-//! other side.
+//! So this module sends a [`LinkReport`] for each link file, local file and database that the application
+//! opens, and for each open that fails. If the application opens a path whose link is gone already, this
+//! module also refuses the open, and asks `dqlite run` to end the application.
+//! `cli/src/run/lock/link_watch.rs` is the other side.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use dqlite_client::link_marker::directory_inode;
 use dqlite_client::link_report::LinkReport;
 use dqlite_client::pages::FencingToken;
 
+use super::fencing::{known_token, own_token};
 use crate::link_file::record_path;
 
 /// Time for which a refused open waits for `dqlite run` to kill the process. Some applications react to an
@@ -27,21 +29,41 @@ const KILL_WAIT: Duration = Duration::from_secs(10);
 /// Asks the `dqlite run` with `token` to watch the link file at `path`. `alias` is the path that the
 /// application has used, if that leads to `path` through a symbolic link.
 pub fn report_link(token: &FencingToken, path: &Path, alias: Option<&Path>) {
-    /// Hash of the paths that were reported last. Many applications open the same link for each request.
-    static REPORTED: AtomicU64 = AtomicU64::new(0);
+    for path in [Some(path), alias].into_iter().flatten() {
+        send_once(token, ("link", path), || LinkReport::Link {
+            path: path.into(),
+            directory_inode: directory_inode(path).unwrap_or_default(),
+        });
+    }
+}
 
-    let mut hasher = DefaultHasher::new();
-    (path, alias).hash(&mut hasher);
-    let send_both = || send(token, path, false) && alias.is_none_or(|alias| send(token, alias, false));
-    if REPORTED.load(Ordering::Relaxed) != hasher.finish() && send_both() {
-        REPORTED.store(hasher.finish(), Ordering::Relaxed);
+/// Reports that the application has opened the ordinary SQLite file at `path` for writing.
+pub fn report_local_file(path: &Path) {
+    if let Some(token) = known_token() {
+        send_once(token, ("local", path), || LinkReport::LocalFile(path.into()));
+    }
+}
+
+/// Reports that the application has opened `database` of a cluster.
+pub fn report_opened(database: &str) {
+    if let Some(token) = known_token() {
+        send_once(token, ("opened", database), || LinkReport::Opened(database.into()));
+    }
+}
+
+/// Reports that the application cannot open `database`, at most once a second.
+pub fn report_unopenable(database: &str, reason: &str) {
+    if let Ok(Some(token)) = own_token() {
+        let now_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let report = || LinkReport::Unopenable { database: database.into(), reason: reason.into() };
+        send_once(&token, ("unopenable", database, now_s), report);
     }
 }
 
 /// Asks the `dqlite run` with `token` to end the application, because the link at `path` is gone. If the
 /// process survives, returns the reason with which the open must fail.
 pub fn refuse_local_file(token: &FencingToken, path: &Path) -> String {
-    if send(token, path, true) {
+    if send(token, &LinkReport::Replaced(path.into())) {
         std::thread::sleep(KILL_WAIT);
     }
     format!(
@@ -51,9 +73,23 @@ pub fn refuse_local_file(token: &FencingToken, path: &Path) -> String {
     )
 }
 
+/// Sends a report unless one with the same `key` was sent recently. Many applications open the same files for
+/// each request.
+fn send_once(token: &FencingToken, key: impl Hash, report: impl FnOnce() -> LinkReport) {
+    /// Hashes of the keys that were sent. A mutex could stay locked in the child of a `fork`.
+    static SENT: [AtomicU64; 64] = [const { AtomicU64::new(0) }; 64];
+
+    let mut hasher = DefaultHasher::new();
+    key.hash(&mut hasher);
+    let hash = hasher.finish();
+    let slot = &SENT[hash as usize % SENT.len()];
+    if slot.load(Ordering::Relaxed) != hash && send(token, &report()) {
+        slot.store(hash, Ordering::Relaxed);
+    }
+}
+
 /// Returns whether `dqlite run` has got the report.
-fn send(token: &FencingToken, path: &Path, is_replaced: bool) -> bool {
+fn send(token: &FencingToken, report: &LinkReport) -> bool {
     dqlite_protocol::host::occupy_standard_descriptors();
-    let directory_inode = directory_inode(path).unwrap_or_default();
-    LinkReport { path: path.into(), directory_inode, is_replaced }.send(token.holder).is_ok()
+    report.send(token.holder).is_ok()
 }

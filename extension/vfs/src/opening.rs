@@ -19,6 +19,7 @@ use std::ffi::{CStr, OsStr, c_char, c_int};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use dqlite_client::link_target::{self, HiddenLinkFile, Link};
 use dqlite_client::main_file::{Error, error};
 use dqlite_client::pages::{FencingToken, PageSession, UriOptions};
 
@@ -29,7 +30,6 @@ use super::c_types::{
 use super::connection::ExtensionConnection;
 use super::diagnostics::{report, warn};
 use super::fencing::{MissingToken, own_token};
-use super::link::{self, HiddenLinkFile, Link};
 use super::routines::Routines;
 use super::{file, lock_holder, memory};
 use crate::link_file::{self, LINK_BYTES_MAX, START_BYTES, Uri, VFS_NAME};
@@ -150,6 +150,9 @@ impl Opening {
             if let Some(alias) = alias {
                 self.report_if_former_link(alias);
             }
+            if code == OK && flags & OPEN_READWRITE != 0 {
+                lock_holder::report_local_file(path);
+            }
             return Ok(code);
         }
         let is_local = match content {
@@ -164,6 +167,11 @@ impl Opening {
         if is_local && !asks_for_cluster {
             return self.open_replaced_link(path);
         }
+        let database = match (&content, &hidden) {
+            (_, HiddenLinkFile::Record(record)) => Some(record.database().to_owned()),
+            (PathContent::Link(line), _) => Uri::from_link(line).ok().map(|uri| uri.name),
+            _ => None,
+        };
         let (mut link, flags) = match (content, hidden) {
             (PathContent::Link(line), HiddenLinkFile::Record(record)) => {
                 (Link::read(&line, path, Some(record)), flags)
@@ -177,6 +185,9 @@ impl Opening {
             (PathContent::Empty, HiddenLinkFile::Unreadable(reason)) => return Err(refuse(reason)),
             _ => return Err(refuse("this is no link file, and the URI has no servers=HOST:PORT".into())),
         };
+        if let (Err(reason), Some(database)) = (&link, &database) {
+            lock_holder::report_unopenable(database, &format!("{}: {reason}", path.display()));
+        }
         let link = link.as_mut().map_err(|reason| refuse(reason.clone()))?;
         // Let the application's parameters override those of the link only if it asked for `vfs=dqlite`. An
         // application that expects a local file may use parameters of its own that have the same names as
@@ -218,7 +229,7 @@ impl Opening {
         }
         let (code, _) = self.open_local(self.flags);
         if code == OK {
-            warn(&self.routines, &link::replaced(path));
+            warn(&self.routines, &link_target::replaced(path));
         }
         Ok(code)
     }
@@ -257,7 +268,10 @@ impl Opening {
         memory::check(0)?;
         let is_read_only = flags & OPEN_READONLY != 0;
         let mode = if is_read_only { Some(("mode", "ro")) } else { None };
-        let options = UriOptions::parse(&link.uri.name, link.uri.pairs().chain(mode))?.lingering();
+        let name = &link.uri.name;
+        let report_failure = |error: &Error| lock_holder::report_unopenable(name, &error.message);
+        let options = UriOptions::parse(name, link.uri.pairs().chain(mode)).inspect_err(report_failure)?;
+        let options = options.lingering();
         let mut must_exist =
             flags & OPEN_CREATE == 0 || matches!(link.uri.parameter("mode"), Some("ro" | "rw"));
         if let Some(typo) = &link.typo {
@@ -265,8 +279,9 @@ impl Opening {
             warn(&self.routines, &format!("{place}: {}", typo.text));
             must_exist |= typo.forbids_creation;
         }
-        let mut session = PageSession::open(&options)?;
+        let mut session = PageSession::open(&options).inspect_err(report_failure)?;
         let token = own_token();
+        lock_holder::report_opened(name);
         session.set_token(token.clone().unwrap_or_default());
         session.use_machine_marks();
         let mut connection = ExtensionConnection::new(Box::new(session));
@@ -275,6 +290,7 @@ impl Opening {
         connection.write_warning.clone_from(&link.write_warning);
         connection.write_refusal.clone_from(&link.write_refusal);
         connection.link_path.clone_from(&link.path);
+        connection.name.clone_from(name);
         for name in WITHOUT_LOCKS {
             // SAFETY: `self.path` is the path of a main database, and SQLite reads these parameters only
             // after `xOpen` returns.

@@ -140,6 +140,40 @@ groups:
           summary: "{{ $labels.name }} has no backup from the last 26 hours."
           description: "Check that dqlite backup runs, and read its output."
 
+      # The next four alerts need dqlite-status.timer and the textfile collector of node_exporter. A failover
+      # of the application or of the leader is over before one of them fires.
+      - alert: DqliteApplicationDown
+        expr: dqlite_check_lock_held == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Nobody holds the lock of {{ $labels.database }}, so its application is not running."
+          description: "Read the log of its dqlite run on each machine."
+
+      - alert: DqliteNoStandby
+        expr: dqlite_check_standbys == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "No checked standby waits for the lock of {{ $labels.database }}."
+          description: "The application would not survive its machine. The log of the standby's dqlite run says why."
+
+      - alert: DqliteBackupStopped
+        expr: dqlite_check_backup_recent == 0
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.database }} has no recent backup."
+          description: "Check that dqlite backup runs, and read its output."
+
+      - alert: DqliteChecksFailing
+        expr: time() - dqlite_check_timestamp_seconds > 180 or dqlite_check_complete == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not check applications and backups any more."
+          description: "Check dqlite-status.timer there, and run dqlite status."
+
       - alert: DqliteCertificateExpires
         expr: dqlite_certificate_remaining_seconds < 14 * 86400
         labels: {severity: warning}

@@ -35,12 +35,20 @@ OUTAGES = {
     "DqliteFrequentElections": (10, {"dqlite_term": "1+1x10"}),
     "DqliteWritesBlocked": (10, {"dqlite_blocker_seconds": "3+60x10"}),
     "DqliteBackupTooOld": (1600, {"dqlite_database_backup_age_seconds": "0+60x1600"}),
+    "DqliteApplicationDown": (10, {"dqlite_check_lock_held": "0x10"}),
+    "DqliteNoStandby": (10, {"dqlite_check_standbys": "0x10"}),
+    "DqliteBackupStopped": (10, {"dqlite_check_backup_recent": "0x10"}),
+    "DqliteChecksFailing": (10, {"dqlite_check_timestamp_seconds": "0x10"}),
     "DqliteCertificateExpires": (10, {"dqlite_certificate_remaining_seconds": f"{13 * DAY_S}x10"}),
     "DqliteUnusableFile": (10, {"dqlite_unusable_file": "1x10"}),
     "DqliteRightsDiffer": (10, {"third": VANISHED, "without_rights": "_ 1x9"}),
     "DqliteRightsProblem": (10, {"dqlite_rights_problem": "1x10"}),
     "DqliteClientCertificateExpires": (10, {"dqlite_client_certificate_remaining_seconds": f"{DAY_S} _x9"}),
 }
+
+
+def samples(text):
+    return dict(line.rsplit(" ", 1) for line in text.splitlines() if not line.startswith("#"))
 
 
 class Site:
@@ -68,8 +76,16 @@ class Site:
         """The values by their names with labels."""
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with opener.open(f"http://{self.metrics_address}/metrics", timeout=60 * PATIENCE) as answer:
-            lines = answer.read().decode().splitlines()
-        return dict(line.rsplit(" ", 1) for line in lines if not line.startswith("#"))
+            return samples(answer.read().decode())
+
+    def checks(self):
+        """Starts two instances of an application, and returns the values of `dqlite status --prometheus`."""
+        self.dqlite("link", *self.admin, "shop", "shop.db")
+        for _ in range(2):
+            self.start("run", "--lock-for=shop.db", "--lock-timeout=1h", "sleep", "infinity")
+        wanted = ["--require-holder=shop", "--require-standby=shop", "--max-backup-age=1h"]
+        self.dqlite("status", *self.admin, *wanted, "--wait", 60 * PATIENCE, "--prometheus=checks.prom")
+        return samples((self.work / "checks.prom").read_text())
 
     def start(self, *arguments, program=None, **options):
         return self.run.start(program or self.program, *arguments, cwd=self.work, **options)
@@ -213,15 +229,17 @@ def test_each_alert_fires_on_the_metrics_of_a_real_node_and_none_without_a_cause
 
     site = site(3)
     dqlite("backup", *site.app, "shop", "copy.db")
+    checks = site.checks()
+    run("sh", "-c", '"$0" check metrics < "$1"', promtool, work / "checks.prom")
     site.block()
     used = set(re.findall(r"\bdqlite_\w+", rules))
-    metrics = {name: value for name, value in site.metrics().items() if name.partition("{")[0] in used}
+    metrics = {name: value for name, value in (site.metrics() | checks).items() if name.partition("{")[0] in used}
     assert {name.partition("{")[0] for name in metrics} == used
     metrics["up"] = "1"
 
     age = "dqlite_database_backup_age_seconds"
     membership = max(name for name in metrics if name.startswith("dqlite_server_role"))
-    healthy = {"dqlite_blocker_seconds": "3 stale"}
+    healthy = {"dqlite_blocker_seconds": "3 stale", "dqlite_check_timestamp_seconds": "0+60x1600"}
     cases = [(minutes, changes, [alert]) for alert, (minutes, changes) in OUTAGES.items()]
     cases += [
         (1600, {}, []),
@@ -230,6 +248,10 @@ def test_each_alert_fires_on_the_metrics_of_a_real_node_and_none_without_a_cause
         (1600, {age: "_x200 0+60x10 stale"}, []),
         (1600, {age: "0+60x100 stale"}, ["DqliteBackupTooOld"]),
         (60, {age: "_"}, []),
+        # One check meets a failover or an election, and all checks fail.
+        (10, {"dqlite_check_lock_held": "1x9 0", "dqlite_check_standbys": "1x9 0"}, []),
+        (10, {"dqlite_check_complete": "1x9 0"}, []),
+        (10, {"dqlite_check_complete": "0x10"}, ["DqliteChecksFailing"]),
         (10, {"leader": VANISHED}, ["DqliteNodeMissing"]),
         (60, {"second": VANISHED, "third": VANISHED}, ["DqliteNodeMissing"]),
         (10, {"third": "_"}, ["DqliteNodeMissing"]),

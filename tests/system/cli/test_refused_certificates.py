@@ -48,6 +48,8 @@ def test_the_cause_comes_first_and_once(stage, dqlite, work, launch, certificate
         assert before in ("dqlite: ", "Error: ", 'dqlite: database "app": '), (process.args, text)
         assert cause not in after
         assert "leader" not in after
+        if "no rights" in cause:
+            assert "copy cluster.rights" in after and "Check " not in after, text
         assert all(after.count(address) == 1 for address in addresses), text
 
 

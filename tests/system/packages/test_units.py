@@ -13,6 +13,7 @@ from harness.processes import succeeds
 
 NODE, BACKUP = "dqlite.service", "dqlite-backup@.service"
 MOUNT = "dqlite-mount.service"
+STATUS = "dqlite-status.service"
 
 
 class Machine:
@@ -78,6 +79,7 @@ def test_systemd_accepts_the_files(machine, run):
     if not shutil.which("systemd-analyze"):
         pytest.skip("systemd is not installed (make deps)")
     units = [machine.units / NODE, machine.units / BACKUP.replace("@", "@app"), machine.units / MOUNT]
+    units += [machine.units / STATUS, machine.units / "dqlite-status.timer"]
     # It only warns of keys and values that it does not know.
     assert "dqlite" not in run("systemd-analyze", "verify", "--man=no", *units)
     users = machine.root / "lib/sysusers.d/dqlite.conf"
@@ -85,7 +87,8 @@ def test_systemd_accepts_the_files(machine, run):
 
 
 def test_the_settings_name_options_and_survive_an_installation(machine, run, stage):
-    for name, command in ("dqlite", "serve"), ("dqlite-backup", "backup"), ("dqlite-mount", "mount"):
+    for command in "serve", "backup", "mount", "status":
+        name = "dqlite" if command == "serve" else f"dqlite-{command}"
         options = run(stage.program, command, "--help")
         for variable in re.findall(r"DQLITE_(\w+)", (machine.settings / name).read_text()):
             assert re.search(rf"--{variable.lower().replace('_', '-')}\s", options), variable
@@ -114,6 +117,9 @@ def test_a_node_and_its_backups_run_with_tls(machine, run, stage, work, free_add
     backups = [machine.start(BACKUP, instance) for instance in ("my-app", "all")]
     places = [work / "var/lib/dqlite-backup" / name for name in ("my-app", "all/my-app")]
     wait_for("the first copies", lambda: all(succeeds(dqlite, "backup", "verify", place) for place in places))
+    machine.edit("dqlite-status", DQLITE_SERVERS=address, DQLITE_PROMETHEUS="dqlite.prom", **tls)
+    assert machine.start(STATUS, DQLITE_WAIT=60 * PATIENCE).wait() == 0
+    assert 'dqlite_check_backup_recent{database="my-app"} 1' in (work / "dqlite.prom").read_text()
     sql("UPDATE t SET a = 2")
     for backup, place in zip(backups, places):
         backup.terminate()

@@ -54,7 +54,8 @@ def test_the_libraries_link_no_sqlite_and_export_only_their_entry_points(stage, 
         return [{row[7] for row in rows if (row[6] == "UND") == wanted} for wanted in (False, True)]
 
     interposed = {"sqlite3_open", "sqlite3_open16", "sqlite3_open_v2", "sqlite3_os_init", "__gmon_start__"}
-    expected = {vfs: {"sqlite3_extension_init", "sqlite3_vfs_init"}, vfs.with_name("preload.so"): interposed}
+    exported = {"sqlite3_extension_init", "sqlite3_vfs_init", "dqlite_vfs_report_local_file"}
+    expected = {vfs: exported, vfs.with_name("preload.so"): interposed}
     for library, entry_points in expected.items():
         exported, imported = symbols(library)
         assert exported == entry_points

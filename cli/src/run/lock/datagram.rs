@@ -31,7 +31,7 @@ pub struct ReceivedDatagram {
 }
 
 impl ReceivedDatagram {
-    /// Waits for the next datagram on `socket`.
+    /// Receives the next datagram on `socket`. Waits for one unless the socket is nonblocking.
     pub fn receive(socket: &UnixDatagram) -> io::Result<ReceivedDatagram> {
         let mut bytes = [0; MESSAGE_BYTES_MAX];
         let mut space = [MaybeUninit::uninit(); CONTROL_BYTES_MAX];

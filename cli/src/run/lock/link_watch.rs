@@ -7,12 +7,13 @@
 //! another machine will lack. So `dqlite run` kills the application and releases the lock. The local file is
 //! left alone, because it may hold the newest data.
 //!
-//! No option tells `dqlite run` where the links are. It learns their paths in three ways:
+//! `dqlite run` learns the paths of the links in three ways:
 //!
 //! * Our SQLite extension sends a [`LinkReport`] when the application opens a link file for writing, and this
 //!   module then polls that path. The extension also reports an attempt to open a link that is gone, and does
 //!   not let that open succeed.
-//! * The command line or the environment may name a link to the locked database. That path is polled too.
+//! * `--lock-for`, the command line or the environment may name a link to the locked database. That path is
+//!   polled too.
 //! * An application with SQLite built in has no extension. So this module also looks through the files that
 //!   the application has open for writing.
 //!
@@ -20,6 +21,9 @@
 //! `dqlite link` or a [`LinkMarker`]. For example, an application starts before its mount, finds the symbolic
 //! link `app.db` dangling, and creates a new database there. No mount runs that could report this to
 //! `mount_watch`, but the marker `.app.db.dqlite` shows that the open file `app.db` should be a link.
+//!
+//! The same reports and open files show two lesser problems. [`LocalWrites`] warns of writes to a file that
+//! has never been a link, and [`handover`](super::handover) reacts to a link that cannot be opened.
 //!
 //! The checks run on threads of their own, so that a file system that hangs cannot delay the lock's renewal.
 //!
@@ -29,18 +33,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf, absolute};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 use std::{env, fs, io, thread};
 
 use dqlite::tooling::link_files::{LinkMarker, LinkReport, Uri, directory_inode, is_link, record_path};
 use dqlite_mount::mount_points;
+use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags};
 use rustix::net::sockopt::set_socket_passcred;
 use tokio::sync::mpsc;
 
+use super::database_path::{CheckFailure, DatabasePath, follow};
 use super::datagram::ReceivedDatagram;
 use super::descendants::Descendants;
+use super::local_writes::LocalWrites;
 use crate::files::{is_link_file, link_uri, start_of};
+use crate::output::print_warning;
 
 /// Shortest and longest pause between two checks.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
@@ -50,15 +60,30 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 const PAUSE_FACTOR: u32 = 100;
 /// Maximum number of polled paths. Further links are still recognised by their hidden files.
 const LINKS_MAX: usize = 1024;
+/// Maximum number of reports that are processed at once.
+const REPORTS_MAX: usize = 1024;
+/// Time for which the check of a link waits for the cluster.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which the last check waits for a thread, which may hang in a file system.
+const FINAL_WAIT: Duration = Duration::from_secs(2);
 
 /// The links of one application.
 pub struct LinkWatch {
     /// Name of the locked database.
     database: String,
+    /// The absolute path of `--lock-for`.
+    given_path: Option<PathBuf>,
     reports: UnixDatagram,
+    /// Held while reports are taken from the socket and processed.
+    receiving: Mutex<()>,
     descendants: Descendants,
     /// The polled paths. If a path had a hidden file when it was first seen, the value is its directory then.
     links: Mutex<BTreeMap<PathBuf, Option<DirectoryIdentity>>>,
+    local_writes: Mutex<LocalWrites>,
+    /// Whether the extension has ever opened the locked database.
+    has_opened: AtomicBool,
+    /// The reason why the extension has last failed to open the locked database.
+    reported_failure: Mutex<Option<String>>,
 }
 
 /// Inode number and creation time of a directory. A new directory often gets the number of a removed one.
@@ -72,11 +97,26 @@ fn directory_of(link: &Path) -> Option<DirectoryIdentity> {
 impl LinkWatch {
     /// Creates the socket for the extension's reports. `holder` is the number in the fencing token of this
     /// process. Must be called before the application starts.
-    pub fn new(database: &str, holder: i64, descendants: Descendants) -> io::Result<Arc<LinkWatch>> {
+    pub fn new(
+        database: &str,
+        given_path: Option<PathBuf>,
+        holder: i64,
+        descendants: Descendants,
+    ) -> io::Result<Arc<LinkWatch>> {
         let reports = UnixDatagram::bind_addr(&LinkReport::address(holder)?)?;
         set_socket_passcred(&reports, true)?;
-        let links = Mutex::default();
-        Ok(Arc::new(LinkWatch { database: database.into(), reports, descendants, links }))
+        reports.set_nonblocking(true)?;
+        Ok(Arc::new(LinkWatch {
+            database: database.into(),
+            given_path,
+            reports,
+            receiving: Mutex::default(),
+            descendants,
+            links: Mutex::default(),
+            local_writes: Mutex::new(LocalWrites::new(database)),
+            has_opened: false.into(),
+            reported_failure: Mutex::default(),
+        }))
     }
 
     /// Waits until a link of the application was replaced, and returns the reason for the user. Must be
@@ -94,43 +134,105 @@ impl LinkWatch {
         failures.recv().await.expect("this function keeps a sender")
     }
 
-    /// Checks the links once more after the application has ended, and returns a warning if one was replaced.
-    /// Applications that restore a backup often exit at once, in order to be restarted.
+    /// Checks the links once more after the application has ended, and returns a warning if one was replaced,
+    /// or if the application has only written a local file. Applications that restore a backup often exit at
+    /// once, in order to be restarted.
     pub fn final_warning(&self) -> Option<String> {
-        self.replaced_link().map(|path| explain(&path))
+        if let Some(_receiving) = self.receiving.try_lock_for(FINAL_WAIT) {
+            self.process_reports();
+        }
+        if let Some(path) = self.replaced_link() {
+            return Some(explain(&path));
+        }
+        self.local_writes.try_lock_for(FINAL_WAIT)?.review(self.has_opened.load(Ordering::SeqCst), true)
     }
 
-    /// Adds the reported links to the polled paths. Returns the first path that is reported as replaced.
+    /// Returns why the application cannot open the locked database, if waiting would not cure that. May
+    /// block.
+    ///
+    /// One failure does not prove this, because a helper process may fail while the server works. So unless
+    /// no process has ever opened the database, a link must also fail when this process checks it.
+    pub fn opening_failure(&self) -> Option<String> {
+        let reported = self.reported_failure.lock().clone()?;
+        if !self.has_opened.load(Ordering::SeqCst) {
+            return Some(reported);
+        }
+        let database_of =
+            |path: &Path| link_uri(path).map(|uri| uri.name).or_else(|| recorded_database(path));
+        let mounts = mount_points();
+        let mut links: Vec<_> = self.links.lock().keys().cloned().collect();
+        links.retain(|path| !leads_into(&mounts, path) && database_of(path).as_ref() == Some(&self.database));
+        for path in links {
+            let found = DatabasePath::resolve(&path).map_err(CheckFailure::from);
+            match found.and_then(|found| found.check(false, CHECK_TIMEOUT)) {
+                Ok(_) => {}
+                Err(CheckFailure::Unreachable(_)) => return None,
+                Err(CheckFailure::Broken(problem)) => return Some(problem),
+            }
+        }
+        *self.reported_failure.lock() = None;
+        None
+    }
+
+    /// Processes the extension's reports. Returns the first path that is reported as replaced.
     fn receive_reports(&self) -> PathBuf {
         loop {
-            let Ok(datagram) = ReceivedDatagram::receive(&self.reports) else {
+            if rustix::event::poll(&mut [PollFd::new(&self.reports, PollFlags::IN)], None).is_err() {
                 thread::sleep(PAUSE_MIN);
-                continue;
-            };
+            }
+            let _receiving = self.receiving.lock();
+            if let Some(path) = self.process_reports() {
+                return path;
+            }
+        }
+    }
+
+    /// Processes the reports that have arrived. Stops at a path that is reported as replaced, and returns it.
+    fn process_reports(&self) -> Option<PathBuf> {
+        for _ in 0..REPORTS_MAX {
+            let datagram = ReceivedDatagram::receive(&self.reports).ok()?;
             let Some(report) = LinkReport::decode(&datagram.text) else { continue };
-            let is_known = !report.is_replaced && self.links().contains_key(&report.path);
-            if is_known || !datagram.is_trusted(&self.descendants) {
-                continue;
+            match report {
+                // Finding out whether a sender is trusted can be expensive, so skip old news first.
+                LinkReport::Link { path, .. } if self.links.lock().contains_key(&path) => {}
+                LinkReport::Opened(_) | LinkReport::LocalFile(_)
+                    if self.has_opened.load(Ordering::SeqCst) => {}
+                _ if !datagram.is_trusted(&self.descendants) => {}
+                LinkReport::Link { path, directory_inode } => {
+                    self.add_reported(path, directory_inode, &datagram)
+                }
+                LinkReport::Replaced(path) => return Some(path),
+                LinkReport::LocalFile(path) if leads_into(&mount_points(), &path) => {}
+                LinkReport::LocalFile(path) => self.local_writes.lock().note_file(path),
+                LinkReport::Opened(database) if database == self.database => {
+                    self.has_opened.store(true, Ordering::SeqCst)
+                }
+                LinkReport::Unopenable { database, reason } if database == self.database => {
+                    *self.reported_failure.lock() = Some(reason)
+                }
+                LinkReport::Opened(_) | LinkReport::Unopenable { .. } => {}
             }
-            if report.is_replaced {
-                return report.path;
-            }
-            // After a `chroot` of the application, the path may name an unrelated file here.
-            let is_same_place = directory_inode(&report.path) == Some(report.directory_inode);
-            // The link may have been replaced since the report, but then by a file of the sender. Without
-            // this check, a worker could make root leave a marker beside any file.
-            let is_foreign =
-                |found: fs::Metadata| datagram.sender.is_none_or(|sender| sender.uid.as_raw() != found.uid());
-            if is_same_place && (is_link_file(&report.path) || !report.path.metadata().is_ok_and(is_foreign))
-            {
-                self.add(report.path);
-            }
+        }
+        None
+    }
+
+    /// Adds the link that `datagram` reports to the polled paths.
+    fn add_reported(&self, path: PathBuf, reported_inode: u64, datagram: &ReceivedDatagram) {
+        // After a `chroot` of the application, the path may name an unrelated file here.
+        let is_same_place = directory_inode(&path) == Some(reported_inode);
+        // The link may have been replaced since the report, but then by a file of the sender. Without this
+        // check, a worker could make root leave a marker beside any file.
+        let is_foreign =
+            |found: fs::Metadata| datagram.sender.is_none_or(|sender| sender.uid.as_raw() != found.uid());
+        if is_same_place && (is_link_file(&path) || !path.metadata().is_ok_and(is_foreign)) {
+            self.add(path);
         }
     }
 
     /// Checks paths and open files until a link was replaced, and returns the path of that link.
     fn poll(&self) -> PathBuf {
-        let named = named_paths();
+        let mut named = named_paths();
+        named.extend(self.given_path.clone());
         let mounts = mount_points();
         for path in named.iter().filter(|path| !leads_into(&mounts, path)) {
             // Files such as those in `/proc` show no size, and reading them can have side effects.
@@ -151,25 +253,23 @@ impl LinkWatch {
             if let Some(path) = self.replaced_link() {
                 return path;
             }
-            for path in self.written_files() {
-                if !leads_into(&mounts, &path)
-                    && recorded_database(&path).is_some()
-                    && is_local(&mounts, &path)
-                {
+            for path in self.written_files().into_iter().filter(|path| !leads_into(&mounts, path)) {
+                if recorded_database(&path).is_some() && is_local(&mounts, &path) {
                     return path;
                 }
+                self.local_writes.lock().note_file(path);
+            }
+            let warning = self.local_writes.lock().review(self.has_opened.load(Ordering::SeqCst), false);
+            if let Some(warning) = warning {
+                print_warning(&warning);
             }
             thread::sleep((start.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX));
         }
     }
 
-    fn links(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Option<DirectoryIdentity>>> {
-        self.links.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn add(&self, path: PathBuf) {
         let directory = directory_of(&path).filter(|_| record_path(&path).exists());
-        let mut links = self.links();
+        let mut links = self.links.lock();
         if links.len() < LINKS_MAX {
             links.entry(path).or_insert(directory);
         }
@@ -180,7 +280,7 @@ impl LinkWatch {
     /// that was removed from its directory, because that is how `dqlite link --move-back` gives up a link.
     fn replaced_link(&self) -> Option<PathBuf> {
         let mounts = mount_points();
-        let mut links = self.links().clone().into_iter();
+        let mut links = self.links.lock().clone().into_iter();
         let (path, directory) = links.find(|(path, _)| is_local(&mounts, path))?;
         if directory != directory_of(&path) && !record_path(&path).exists() {
             // The application must be ended even if the directory is read-only.
@@ -218,22 +318,9 @@ fn named_paths() -> BTreeSet<PathBuf> {
 }
 
 /// Returns whether `path` is in one of the `mounts`, directly or through symbolic links. The files of a mount
-/// are replicated, and are not touched here, because reading them would fetch pages from the cluster.
+/// are replicated, and need no watching.
 fn leads_into(mounts: &[PathBuf], path: &Path) -> bool {
-    /// The kernel's limit for a chain of symbolic links.
-    const SYMBOLIC_LINKS_MAX: usize = 40;
-
-    let is_inside = |path: &Path| mounts.iter().any(|mount| path.starts_with(mount));
-    let mut path = path.to_owned();
-    for _ in 0..SYMBOLIC_LINKS_MAX {
-        let directory = || path.parent()?.canonicalize().ok();
-        if is_inside(&path) || directory().is_some_and(|directory| is_inside(&directory)) {
-            return true;
-        }
-        let Ok(target) = fs::read_link(&path) else { break };
-        path.set_file_name(target);
-    }
-    false
+    follow(mounts, path).1.is_some()
 }
 
 /// Returns whether `path` leads to a file with other content than a link file. SQLite takes a file of one
@@ -264,13 +351,14 @@ fn explain(path: &Path) -> String {
     let problem = match marker.as_ref().and_then(LinkMarker::mount_point) {
         Some(mount) => format!(
             "a --link of the mount {mount} was replaced or removed, so writes to {path} are not replicated. \
-             If a file at that path has data that you want to keep, import the file with `dqlite restore`. \
-             Then move the file away, and start or reload the mount"
+             To continue with the cluster's data, move the file away, and start or reload the mount. Only if \
+             the file should replace the cluster's data, stop all instances and import it with `dqlite \
+             restore`"
         ),
         None => format!(
-            "the link {path} was replaced, so writes to it are not replicated. If the file has the data to \
-             keep, stop all instances and repeat your `dqlite link` with --move --yes. Otherwise move the \
-             file away and repeat `dqlite link`"
+            "the link {path} was replaced, so writes to it are not replicated. To continue with the \
+             cluster's data, move the file away and repeat `dqlite link`. Only if the file should replace \
+             the cluster's data, stop all instances and add --move"
         ),
     };
     format!("{problem}. To keep using the file without replication, remove {}", hidden.display())

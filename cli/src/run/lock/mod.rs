@@ -2,7 +2,8 @@
 //! failover.
 //!
 //! Most SQLite applications must not run twice on the same database. To make such an application highly
-//! available, the operator starts `dqlite run --lock DATABASE -- APPLICATION` on several machines. These
+//! available, the operator starts `dqlite run --lock-for PATH -- APPLICATION` on several machines. PATH leads
+//! to the database whose lock is meant, which `--lock DATABASE` names directly. These
 //! processes, the *contenders*, compete for a lock that is stored as a row in the dqlite cluster. The
 //! contender that holds the lock starts the application and keeps renewing the lock. Each renewal lets the
 //! application run until a later *deadline*. If the renewals fail, for example because the machine is cut off
@@ -31,6 +32,8 @@
 //! * `rules` decides when to renew the lock or take it over. `statements` has the SQL for these decisions,
 //!   and `requests` sends that SQL to the cluster.
 //! * `supervisor` is the main function of the `dqlite run` process, and `guard` is that of `lock-guard`.
+//! * `database_path` follows the path of `--lock-for` to its database, and `standby` keeps checking that path
+//!   while the process waits.
 //! * `fencing` passes on the token with which the leader refuses the writes of a former holder.
 //! * `descendants` finds and kills all processes of the application, and lists their open files.
 //! * `clock` measures deadlines, including time during which the machine is suspended.
@@ -40,17 +43,22 @@
 //! * `mount_watch` detects that the application has lost the FUSE file system (`dqlite mount`) through which
 //!   it uses its database.
 //! * `link_watch` detects that a local file has replaced the link to the application's database.
+//! * `local_writes` warns if the application writes a local file in place of the locked database.
+//! * `handover` gives the lock away if the application cannot open its link.
 //! * `datagram` receives the application's messages for `systemd` and `link_watch`.
 //! * `exit_notes` handles an application that ends while the cluster is unreachable. It leaves a local file
 //!   that lets the next `dqlite run` on that machine release the lock.
 
 mod clock;
+pub mod database_path;
 mod datagram;
 mod descendants;
 mod exit_notes;
 mod fencing;
 pub mod guard;
+mod handover;
 mod link_watch;
+mod local_writes;
 mod mount_watch;
 mod requests;
 mod rules;
@@ -58,6 +66,7 @@ mod signal_forwarder;
 mod signals;
 #[cfg(test)]
 mod simulator_test;
+mod standby;
 mod statements;
 pub mod supervisor;
 mod systemd;

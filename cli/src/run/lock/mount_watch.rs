@@ -7,7 +7,7 @@
 //! machine could take over. So this module watches the mount. When the mount fails, `dqlite run` kills the
 //! application and releases the lock.
 //!
-//! No option tells `dqlite run` which mount the application uses, if any. So this module polls every dqlite
+//! `--lock` does not tell `dqlite run` which mount the application uses, if any. So this module polls every
 //! mount on the machine. A poll is a `stat` of a special file name ([`usage_of`]). The mount's reply says
 //! whether the application has opened `DATABASE`, and whether the application can still use it. Polling has
 //! two phases:
@@ -25,7 +25,7 @@
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -47,6 +47,8 @@ const GRACE: Duration = Duration::from_secs(5);
 struct MountWatch {
     database: String,
     descendants: Descendants,
+    /// The mount to which the path of `--lock-for` leads.
+    named_mount: Option<PathBuf>,
     started_at: Instant,
     /// Whether the application has used any mount.
     has_mount: AtomicBool,
@@ -55,10 +57,15 @@ struct MountWatch {
 /// Waits until the application can no longer use `database` on its mount, and returns the reason for the
 /// user. Must be called when the application starts. Once a second, looks for mounts that have no polling
 /// thread yet.
-pub async fn failure(database: &str, descendants: Descendants) -> String {
+pub async fn failure(database: &str, named_mount: Option<PathBuf>, descendants: Descendants) -> String {
     let started_at = Instant::now();
-    let watch =
-        Arc::new(MountWatch { database: database.into(), descendants, started_at, has_mount: false.into() });
+    let watch = Arc::new(MountWatch {
+        database: database.into(),
+        descendants,
+        named_mount,
+        started_at,
+        has_mount: false.into(),
+    });
     let (sender, mut failures) = mpsc::unbounded_channel();
     let mut threads = HashMap::<_, thread::JoinHandle<()>>::new();
     loop {
@@ -133,7 +140,8 @@ impl MountWatch {
     fn await_use(&self, path: &Path, is_only: bool) -> Result<OwnedFd, Usage> {
         let folder = format!("{}/db/", path.display());
         let mut words = env::args_os().chain(env::vars_os().map(|(_, value)| value));
-        let is_named = words.any(|word| word.to_string_lossy().contains(&folder));
+        let is_named = self.named_mount.as_deref() == Some(path)
+            || words.any(|word| word.to_string_lossy().contains(&folder));
         let mut last_device = None;
         loop {
             let root = locate(path);
@@ -170,7 +178,7 @@ impl MountWatch {
 }
 
 /// Returns an `O_PATH` descriptor, which refers to a file without opening it.
-fn locate(path: &Path) -> Option<OwnedFd> {
+pub fn locate(path: &Path) -> Option<OwnedFd> {
     open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()
 }
 

@@ -16,7 +16,8 @@
 //! command fails instead of retrying.
 //!
 //! While the process waits for the lock, it prints who holds the lock. It also lists itself in a table of
-//! waiters, which `dqlite status` shows.
+//! waiters, which `dqlite status` shows. With `--lock-for`, it does all this only while its
+//! [`StandbyCheck`] passes.
 
 use std::time::Duration;
 
@@ -28,6 +29,7 @@ use super::clock::now;
 use super::exit_notes;
 use super::fencing::MountAnnouncements;
 use super::rules::{Contender, LockChange, LockRow, LockStep, Time};
+use super::standby::{Fitness, StandbyCheck};
 use super::statements::{ContenderIdentity, LockStatement, READ};
 use crate::cluster::arguments::explain_read;
 use crate::cluster::locks::{Instance, rows_of};
@@ -40,6 +42,8 @@ use crate::output::{print_warning, program_name};
 const WATCH_MAX: Duration = Duration::from_millis(500);
 /// Pause after a failed request.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+/// Pause after a failed check of the path of `--lock-for`.
+const CHECK_BACKOFF: Duration = Duration::from_secs(1);
 /// Minimum timeout of a request, which may have to find the leader first.
 const REQUEST_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// Minimum time between two warnings about failed requests.
@@ -47,8 +51,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Reason why [`LockRequests::contend`] has stopped.
 pub enum LockFailure {
-    /// The cluster has refused this process before any of its writes succeeded, and retrying would not help.
-    /// Contains the message for the user.
+    /// The cluster has refused this process before any of its writes succeeded, or the path of `--lock-for`
+    /// is wrong, and retrying would not help. Contains the message for the user.
     Refused(String),
     /// This process has held the lock, but its row has been taken over or deleted.
     Replaced,
@@ -68,11 +72,15 @@ pub struct LockRequests {
     lock: Database,
     /// The announcements of the fencing token. They start when a read shows this process as the holder.
     announcements: MountAnnouncements,
+    /// The check of the path, with `--lock-for`.
+    standby: Option<StandbyCheck>,
     watch: Watch,
     identity: ContenderIdentity,
     rules: Contender,
     /// Token of the holder that the latest "waiting for the lock" message has named.
     announced: Option<i64>,
+    /// Whether the user was told that this process waits.
+    has_waited: bool,
     /// Time at which this process must next refresh its row in the table `waiters`.
     rejoin_at: Time,
     /// Earliest time for the next warning about a failed request.
@@ -88,6 +96,7 @@ impl LockRequests {
         database: &str,
         identity: ContenderIdentity,
         announcements: MountAnnouncements,
+        standby: Option<StandbyCheck>,
     ) -> LockRequests {
         // A request may take only a quarter of the lock's timeout, so that a request that hangs leaves time
         // for retries.
@@ -99,10 +108,12 @@ impl LockRequests {
             client,
             database: database.into(),
             announcements,
+            standby,
             watch: Watch::new(),
             rules: Contender::new(identity.token, identity.timeout),
             identity,
             announced: None,
+            has_waited: false,
             rejoin_at: Time::ZERO,
             warn_at: Time::ZERO,
             has_written: false,
@@ -114,7 +125,19 @@ impl LockRequests {
     /// lost or cannot be acquired.
     pub async fn contend(&mut self, extend: impl Fn(Time)) -> LockFailure {
         loop {
-            match self.round(&extend).await {
+            let is_holder = self.announcements.is_started();
+            let may_take = match &mut self.standby {
+                Some(standby) if !is_holder && standby.is_due() => match standby.check(&self.client).await {
+                    Fitness::Fit => true,
+                    Fitness::Unfit { is_broken } => {
+                        self.stand_back(is_broken).await;
+                        continue;
+                    }
+                    Fitness::Refused(refusal) => return LockFailure::Refused(refusal),
+                },
+                standby => standby.is_none(),
+            };
+            match self.round(may_take, &extend).await {
                 Ok(LockStep::GiveUp) => return LockFailure::Replaced,
                 Ok(_) => {}
                 Err(error) => match self.refusal(&error) {
@@ -131,6 +154,10 @@ impl LockRequests {
     /// A holder first writes a marker file with [`exit_notes::write`]. If the release fails, the file remains
     /// and lets the next `dqlite run` on this machine release the lock.
     pub async fn leave(&mut self) -> Result<(), Error> {
+        // A standby whose check has never passed has sent no request, and may not even know its cluster.
+        if self.standby.as_ref().is_some_and(|standby| !standby.has_passed) {
+            return Ok(());
+        }
         if self.announcements.is_started() {
             exit_notes::write(self.identity.token);
         }
@@ -142,8 +169,23 @@ impl LockRequests {
         Ok(())
     }
 
+    /// Pauses after a failed check of the path. If the path `is_broken`, first leaves the table `waiters`, so
+    /// that nobody counts on this process. Otherwise the row there grows stale by itself.
+    async fn stand_back(&mut self, is_broken: bool) {
+        if is_broken
+            && self.rejoin_at > Time::ZERO
+            && self.execute(self.identity.leave_waiters()).await.is_ok()
+        {
+            self.rejoin_at = Time::ZERO;
+        }
+        self.announced = None;
+        self.has_waited = true;
+        tokio::time::sleep(CHECK_BACKOFF).await;
+    }
+
     /// Reads the row of the lock once, carries out the step that the rules choose, and returns that step.
-    async fn round(&mut self, extend: impl Fn(Time)) -> Result<LockStep, Error> {
+    /// `may_take` is false if the path of `--lock-for` must be checked again before the lock is taken.
+    async fn round(&mut self, may_take: bool, extend: impl Fn(Time)) -> Result<LockStep, Error> {
         let sent = now();
         let holder = self.read().await?;
         let is_own = holder.as_ref().is_some_and(|(holder, _)| holder.token == self.identity.token);
@@ -162,7 +204,7 @@ impl LockRequests {
         let step = self.rules.after_read(holder.as_ref().map(|(holder, _)| *holder), sent, now());
         match (self.rules.deadline(), &holder) {
             (Some(deadline), _) => {
-                if was_waiting && self.announced.is_some() {
+                if was_waiting && self.has_waited {
                     eprintln!("{}: got the lock of {}", program_name(), self.name);
                     crate::serve::notify::notify("STATUS=");
                 }
@@ -170,6 +212,7 @@ impl LockRequests {
             }
             (None, Some((holder, instance))) if self.announced != Some(holder.token) => {
                 self.announced = Some(holder.token);
+                self.has_waited = true;
                 eprintln!("{}: waiting for the lock of {}, held by {instance}", program_name(), self.name);
                 // Report readiness, because `systemctl start` must not block until this process gets the
                 // lock.
@@ -178,6 +221,11 @@ impl LockRequests {
             _ => {}
         }
         match step {
+            LockStep::Write(LockChange::Take(_))
+                if let Some(standby) = self.standby.as_mut().filter(|_| !may_take) =>
+            {
+                standby.make_due()
+            }
             LockStep::Write(change) => {
                 self.write(change).await?;
                 if let Some(deadline) = self.rules.deadline() {
@@ -232,6 +280,11 @@ impl LockRequests {
         self.rejoin_at = now() + self.identity.timeout / 2;
         self.execute(self.identity.join_waiters()).await?;
         self.execute(ContenderIdentity::remove_silent_waiters()).await?;
+        if self.standby.is_some() {
+            for statement in self.identity.mark_checked() {
+                self.execute(statement).await?;
+            }
+        }
         Ok(())
     }
 

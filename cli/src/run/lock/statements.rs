@@ -3,7 +3,9 @@
 //! `dqlite run --lock` is started on several machines, and runs an application only on the machine that holds
 //! a lock. The lock is stored in a small database of the cluster. The table `holder` has one row while the
 //! lock is held. The table `waiters` lists the processes that wait for the lock, so that `dqlite status` can
-//! show them.
+//! show them. Two further tables are created when they are first needed, and older releases ignore them:
+//! `checked_waiters` has the waiters that run with `--lock-for`, and `handover` has the time at which a
+//! holder last gave up the lock because its application could not open the database.
 //!
 //! Each change is a single statement, whose `WHERE` clause contains the condition for the change. A
 //! transaction of several requests would be dangerous: a process that froze in the middle would leave its
@@ -20,8 +22,26 @@ use crate::cluster::locks::{IS_SILENT, Instance};
 /// Query for the row of the lock's holder. Returns no row if the lock is free.
 pub const READ: &str = "SELECT token, version, is_warned, timeout_ms, host, pid, program FROM holder";
 
+/// Statements that create the tables which only some locks need.
+const CHECKED_SCHEMA: &str = "CREATE TABLE IF NOT EXISTS checked_waiters (token INTEGER PRIMARY KEY)";
+pub const HANDOVER_SCHEMA: &str =
+    "CREATE TABLE IF NOT EXISTS handover (one INTEGER PRIMARY KEY, token INTEGER, at_s INTEGER)";
+
 /// An SQL statement and the values of its parameters.
 pub type LockStatement = (String, Vec<Value>);
+
+/// Returns the statement that records a handover by the holder `token`. It changes no row unless another
+/// process waits, and the last handover of another holder is at least `interval` ago. The leader's clock may
+/// have been set back, so a time that far in the future counts as well.
+pub fn claim_handover(token: i64, interval: Duration) -> LockStatement {
+    let sql = format!(
+        "REPLACE INTO handover SELECT 1, ?1, strftime('%s') \
+         WHERE EXISTS (SELECT 1 FROM waiters WHERE token != ?1 AND NOT {IS_SILENT}) \
+         AND NOT EXISTS (SELECT 1 FROM handover WHERE token != ?1 AND abs(strftime('%s') - at_s) < {})",
+        interval.as_secs()
+    );
+    (sql, vec![Integer(token)])
+}
 
 /// The values that this process writes about itself into the lock database.
 pub struct ContenderIdentity {
@@ -64,6 +84,16 @@ impl ContenderIdentity {
         let sql = "REPLACE INTO waiters (seen_s, token, timeout_ms, host, pid, program) \
                    VALUES (strftime('%s'), ?, ?, ?, ?, ?)";
         (sql.into(), self.values())
+    }
+
+    /// Returns the statements that mark this waiter as checked, and remove the marks of former waiters. They
+    /// change nothing if the table is up to date.
+    pub fn mark_checked(&self) -> [LockStatement; 3] {
+        [
+            (CHECKED_SCHEMA.into(), Vec::new()),
+            ("INSERT OR IGNORE INTO checked_waiters VALUES (?)".into(), vec![Integer(self.token)]),
+            ("DELETE FROM checked_waiters WHERE token NOT IN (SELECT token FROM waiters)".into(), Vec::new()),
+        ]
     }
 
     /// Returns the statement that deletes the row of this process from `waiters`.

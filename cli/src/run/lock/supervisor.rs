@@ -20,12 +20,13 @@ use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::process::ExitStatusExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{self, ExitStatus};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use dqlite::Client;
+use dqlite::tooling::lock_database::lock_database_of;
 use ring::rand::{SystemRandom, generate};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -37,8 +38,9 @@ use super::guard::{self, GuardCommand, GuardReport};
 use super::link_watch::LinkWatch;
 use super::requests::{LockFailure, LockRequests};
 use super::rules::Time;
+use super::standby::StandbyCheck;
 use super::statements::ContenderIdentity;
-use super::{mount_watch, signals, systemd};
+use super::{handover, mount_watch, signals, systemd};
 use crate::cluster::locks::Instance;
 use crate::database::list::{databases, shown};
 use crate::output::{failed, print_warning, printable};
@@ -50,11 +52,15 @@ const LOST_EXIT_CODE: i32 = 75;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The lock under which an application shall run.
-pub struct LockSettings<'a> {
+pub struct LockSettings {
     /// Client of the cluster that stores the lock.
     pub client: Client,
-    /// The value of `--lock`.
-    pub database: &'a str,
+    /// Name of the locked database.
+    pub database: String,
+    /// The absolute path of `--lock-for`.
+    pub path: Option<PathBuf>,
+    /// The mount to which that path leads.
+    pub mount_point: Option<PathBuf>,
     /// The value of `--lock-timeout`.
     pub timeout: Duration,
 }
@@ -79,11 +85,11 @@ enum StopReason {
 /// `libraries` is the directory of the library to preload, or empty if nothing is preloaded.
 pub fn run(wanted: &LockSettings, libraries: &Path, command: &[OsString]) -> io::Result<Infallible> {
     let identity = identity(wanted.timeout, &command[0])?;
-    let token = export_token(identity.token, wanted.database)?;
+    let token = export_token(identity.token, &wanted.database)?;
     // The relay comes first, so that its helper process does not count as a part of the application.
     let relay = systemd::Relay::create()?;
     let descendants = Descendants::adopt()?;
-    let links = LinkWatch::new(wanted.database, identity.token, descendants.clone())?;
+    let links = LinkWatch::new(&wanted.database, wanted.path.clone(), identity.token, descendants.clone())?;
     let guard = systemd::with_relay(relay.as_ref(), || guard::start(&token, libraries, command))?;
     guard.set_nonblocking(true)?;
     let (deadline, deadlines) = watch::channel(None);
@@ -96,8 +102,12 @@ pub fn run(wanted: &LockSettings, libraries: &Path, command: &[OsString]) -> io:
     let _context = runtime.enter();
     let reports = tokio::net::UnixStream::from_std(guard.try_clone()?)?;
     let announcements = MountAnnouncements::new(token, descendants.clone());
-    let mut contest = LockRequests::new(&wanted.client, wanted.database, identity, announcements);
-    runtime.spawn(warn_unless_existing(wanted.client.clone(), wanted.database.into()));
+    let holder = identity.token;
+    let standby = wanted.path.clone().map(|path| StandbyCheck::new(path, &wanted.database, wanted.timeout));
+    if standby.is_none() {
+        runtime.spawn(warn_unless_existing(wanted.client.clone(), wanted.database.clone()));
+    }
+    let mut contest = LockRequests::new(&wanted.client, &wanted.database, identity, announcements, standby);
     let extend = |until| {
         if *deadline.borrow() != Some(until) {
             // If the guard does not read its socket and the message is lost, the guard keeps the earlier
@@ -112,10 +122,7 @@ pub fn run(wanted: &LockSettings, libraries: &Path, command: &[OsString]) -> io:
             _ = starts.wait_for(Option::is_some) => {}
             () = systemd::feed_watchdog() => {}
         }
-        tokio::select! {
-            problem = mount_watch::failure(wanted.database, descendants.clone()) => problem,
-            problem = links.failure() => problem,
-        }
+        database_loss(wanted, holder, &links, descendants.clone()).await
     };
     let end = runtime.block_on(async {
         tokio::select! {
@@ -153,6 +160,21 @@ pub fn run(wanted: &LockSettings, libraries: &Path, command: &[OsString]) -> io:
     }
 }
 
+/// Waits until the running application of `holder` can no longer use its database, and returns the reason.
+async fn database_loss(
+    wanted: &LockSettings,
+    holder: i64,
+    links: &Arc<LinkWatch>,
+    processes: Descendants,
+) -> String {
+    let lock = wanted.client.database(&lock_database_of(&wanted.database));
+    tokio::select! {
+        problem = mount_watch::failure(&wanted.database, wanted.mount_point.clone(), processes) => problem,
+        problem = links.failure() => problem,
+        problem = handover::reason(links, lock, holder) => problem,
+    }
+}
+
 /// Creates the identity of this process, with a new random token.
 fn identity(timeout: Duration, program: &OsStr) -> io::Result<ContenderIdentity> {
     let token = generate(&SystemRandom::new()).map_err(|_| io::Error::other("no random numbers"))?;
@@ -169,7 +191,7 @@ fn identity(timeout: Duration, program: &OsStr) -> io::Result<ContenderIdentity>
 async fn warn_unless_existing(client: Client, name: String) {
     if databases(&client).await.is_ok_and(|all| all.iter().all(|database| database.name != name)) {
         let advice = match name.contains('/') || Path::new(&name).exists() {
-            true => "--lock takes the name of the database, not a path",
+            true => "--lock takes the name of the database, not a path. For a path, use --lock-for",
             false => "All instances must lock the same name",
         };
         print_warning(&format!("there is no database {} yet. {advice}", shown(&name)));

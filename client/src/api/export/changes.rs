@@ -15,10 +15,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::api::client::Client;
 use crate::routing::{ChosenServer, Database, confirm_leader};
 use crate::rules::retry::Retry;
-use crate::transport::{ServerConnection, deadline_after};
+use crate::transport::ServerConnection;
 use crate::values::{Error, RoundTripError};
 use crate::wire::changes::{self, Change, ChangesFlags, Position};
 use crate::wire::request::Request;
@@ -26,9 +25,6 @@ use crate::wire::request::Request;
 /// Time for which the server may hold a request while it waits for changes, in milliseconds. If the leader
 /// disappears during this wait, the client notices only afterwards.
 const CHANGES_WAIT_MS: u64 = 1000;
-/// Number of backup reports that `Client::note_backups` sends before it reads their responses. That many
-/// responses fit into a socket buffer.
-const NOTICES_AT_ONCE: usize = 256;
 
 /// Stream of the committed changes of a database, in commit order. See [`Database::changes`].
 pub struct Changes {
@@ -273,32 +269,5 @@ impl Changes {
         };
         self.connection = Some(connection);
         Ok(changes)
-    }
-}
-
-impl Client {
-    /// Works like [`Client::note_backup`] for many databases, and sends all reports on one connection. Used
-    /// by the `dqlite` command.
-    #[doc(hidden)]
-    pub async fn note_backups(&self, ages: &[(String, Duration)]) -> Result<(), Error> {
-        let router = &self.pool.router;
-        let request = |(name, age): &(String, Duration)| Request::BackupStored {
-            age_ms: age.as_millis().try_into().unwrap_or(u64::MAX),
-            name: name.clone().into(),
-        };
-        let note = |deadline| async move {
-            let mut connection = router.connect_to_leader(deadline).await?;
-            let peer = ChosenServer::of(&connection);
-            for ages in ages.chunks(NOTICES_AT_ONCE) {
-                let requests: Vec<Request> = ages.iter().map(request).collect();
-                router.supervise(&peer, deadline_after(self.timeout), connection.call_all(&requests)).await?;
-            }
-            Ok(())
-        };
-        let mut retry = Retry::new(self.timeout);
-        while let Err(error) = note(retry.deadline).await {
-            retry.after(RoundTripError::for_read(error)).await?;
-        }
-        Ok(())
     }
 }

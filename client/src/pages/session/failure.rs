@@ -189,6 +189,9 @@ impl Failures {
             return None;
         }
         let code = if self.was_served && stage == TransactionStep::Read { IOERR_READ } else { CANTOPEN };
+        if certificate::lacks_rights(problems) {
+            return Some(self.error(code, problems));
+        }
         Some(self.error(code, format_args!("{problems}. {}", Denial::Certificate.remedy())))
     }
 

@@ -379,10 +379,10 @@ pub fn explained(error: io::Error) -> io::Error {
             }
             AlertDescription::UnknownCA => "it refuses the certificate of this side, which it does not know",
             AlertDescription::AccessDenied => {
-                "it gives no rights to the certificate of this side: a client needs --allow NAME=RIGHTS \
-                 there, for a DNS name in its certificate. A server needs the certificate of the cluster, \
-                 one with the same first DNS name, or the rights admin. Start no server with a client's. \
-                 A line NAME=RIGHTS in the file .rights beside the certificate there needs no restart"
+                "it gives no rights to the certificate of this side: for a client, copy cluster.rights to \
+                 every node, beside the node's certificate. That file needs a line NAME=RIGHTS for the \
+                 client, as `dqlite certificate client --database` writes it, and the nodes read it without \
+                 a restart. A node needs the certificate of the cluster, and not that of a client"
             }
             AlertDescription::DecryptError => {
                 "it cannot verify the signature of the certificate of this side: an authority with a key on \

@@ -25,23 +25,24 @@
 //!
 //! With the parameter `copies=warn`, every copy only warns. With `copies=refuse`, opening any copy fails.
 //!
-//! `client/src/link_file.rs` defines the file formats.
+//! The SQLite extension opens links by these rules, and `dqlite run --lock-for` checks a link by the same
+//! rules. [`crate::link_file`] defines the file formats.
 //!
-//! [link files]: ../../../docs/glossary.md#link-file
+//! [link files]: ../../docs/glossary.md#link-file
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 
-use dqlite_client::link_marker::{LinkMarker, directory_inode};
-use dqlite_client::main_file::codes::READONLY_DBMOVED;
-use dqlite_client::main_file::{Error, PAGE_SIZE, error};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 use crate::link_file::{
     CLUSTER_PARAMETER, COPIES, DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Typo, Uri, has_stray_edge, record_path,
 };
+use crate::link_marker::{LinkMarker, directory_inode};
+use crate::main_file::codes::READONLY_DBMOVED;
+use crate::main_file::{Error, PAGE_SIZE, error};
 
 /// The location of a database in a cluster, taken from a link file or from a URI.
 pub struct Link {
@@ -204,6 +205,11 @@ impl LinkRecord {
         self.uri.parameter(ORIGINAL) == Some(original) && inode.is_some() && inode == self.directory_inode
     }
 
+    /// Returns the name of the database to which the link leads.
+    pub fn database(&self) -> &str {
+        &self.uri.name
+    }
+
     /// Returns the warning for a path whose link file is missing or empty.
     pub fn explain(&self, link: &Path) -> String {
         format!(
@@ -262,8 +268,8 @@ impl LinkRecord {
 pub fn replaced(link: &Path) -> String {
     format!(
         "{} has been a link to a cluster, and is a local file now: what is written to it is NOT replicated. \
-         `dqlite link --move` moves the file's data into the cluster. To keep using the file without \
-         replication, remove {}",
+         To use the cluster's database again, put the file aside and repeat `dqlite link`. To keep using \
+         the file without replication, remove {}",
         link.display(),
         record_path(link).display()
     )
