@@ -31,6 +31,7 @@
 //!
 //! * `environment` reads options from environment variables. `option_warnings` and `unit_warnings` warn about
 //!   options that are probably mistakes. `extensions` implements `--extension`.
+//! * `client_settings` finds the cluster in `client.env` if no option or variable names one.
 //! * `output` prints text, tables and JSON.
 //! * `error` and `failure` represent and format errors. `foreign_messages` recognises errors of other
 //!   components by their text.
@@ -46,6 +47,7 @@ mod output;
 mod backup;
 mod bench;
 mod certificate;
+mod client_settings;
 mod cluster;
 mod completions;
 mod database;
@@ -78,6 +80,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
 use dqlite::tooling::BUILD_ID;
 use dqlite::tooling::data_directory::COMPATIBLE_VERSION;
 
+use client_settings::ClientSettings;
 use cluster::arguments::ClusterArguments;
 use cluster::{address_change, maintenance, members, status};
 use database::verb_or_name;
@@ -85,7 +88,8 @@ use datadir::{check, recover, repair};
 use environment::WithEnvironment;
 use import::load;
 use output::progress::{self, ProgressLine};
-use output::{CommandOutcome, printing, program_name};
+use output::{CommandOutcome, failed, printable, printing, program_name};
+use run::inherited;
 use run::lock::guard;
 
 /// Commands of the program. Its first argument names one; otherwise all arguments are for the SQL shell.
@@ -224,7 +228,8 @@ fn help(command: &clap::Command) -> String {
         "Run {program} COMMAND --help for a description of a command, with an example.\n\n\
          The exit status is 0 on success, 1 if the command failed or found a problem, and 2 if the\n\
          arguments are wrong or a data directory cannot be read.\n\n\
-         Every option can also come from the environment. For example, DQLITE_SERVERS sets --servers.\n\n\
+         Every option can also come from the environment. For example, DQLITE_SERVERS sets --servers.\n\
+         Without -s, -c and -k, client commands read these three from ~/.config/dqlite/client.env.\n\n\
          Arguments of the SQL shell:\n\
          {{positionals}}\n\n\
          Options of the SQL shell:\n\
@@ -267,13 +272,40 @@ fn definition_for(arguments: &mut [OsString]) -> WithEnvironment {
     environment::apply(definition(), arguments)
 }
 
+/// Works like [`definition_for`], but takes the cluster from a file if `arguments` need one and name none.
+/// Also returns the settings of that file.
+fn definition_with_cluster(
+    arguments: &mut [OsString],
+) -> anyhow::Result<(WithEnvironment, Option<ClientSettings>)> {
+    let plain = definition_for(arguments);
+    let Ok(matches) = plain.definition.clone().ignore_errors(true).try_get_matches_from(&*arguments) else {
+        return Ok((plain, None));
+    };
+    let Some(settings) = ClientSettings::find(&matches)? else { return Ok((plain, None)) };
+    // clap reads the variables while the definition is built. No child process may inherit them.
+    let variables = settings.variables();
+    inherited::set_variables(&variables);
+    let definition = definition_for(arguments).definition;
+    for (name, _) in variables {
+        inherited::remove_variable(name);
+    }
+    Ok((WithEnvironment { definition, variables: plain.variables }, Some(settings)))
+}
+
 fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().collect();
     if arguments.first().is_some_and(|name| name == guard::NAME) {
         return guard::main(&arguments[1..]);
     }
     let mut arguments = servers_first(arguments);
-    let WithEnvironment { definition, variables } = definition_for(&mut arguments);
+    let (WithEnvironment { definition, variables }, settings) = match definition_with_cluster(&mut arguments)
+    {
+        Ok(found) => found,
+        Err(problem) => {
+            failed(false, &printable(&error::render(&problem)));
+            return ExitCode::from(CommandOutcome::Unusable as u8);
+        }
+    };
     // The shell accepts any word as the name of a database, including a mistyped subcommand. `word` is the
     // first argument if it could be such a mistake.
     let word = arguments.get(1).map(|first| first.to_string_lossy().into_owned());
@@ -293,7 +325,19 @@ fn main() -> ExitCode {
         for sentence in option_warnings::warnings(&definition, &matches) {
             eprintln!("{}: {sentence}", program_name());
         }
-        run(&matches, word.is_some())
+        let print_origin =
+            |settings: &ClientSettings| eprintln!("{}: {}", program_name(), printable(&settings.origin()));
+        if let Some(settings) = settings.as_ref().filter(|settings| settings.is_destructive) {
+            print_origin(settings);
+        }
+        let outcome = run(&matches, word.is_some())?;
+        // The package installs the node's file on every machine, so the user may not expect its address.
+        if let Some(settings) =
+            settings.filter(|settings| settings.is_of_node() && outcome != CommandOutcome::Good)
+        {
+            print_origin(&settings);
+        }
+        Ok(outcome)
     });
     let outcome = done.unwrap_or_else(|error| {
         if let Some(problem) =

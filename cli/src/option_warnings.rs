@@ -146,12 +146,14 @@ fn has_shell_command(input: &str) -> bool {
     input.lines().any(|line| line.trim_start().starts_with('.'))
 }
 
-fn inspects_backup(given: &ArgMatches) -> bool {
+/// Returns whether `dqlite backup` is called as `backup list` or `backup verify`.
+pub fn inspects_backup(given: &ArgMatches) -> bool {
     backup::command::BackupArguments::from_arg_matches(given)
         .is_ok_and(|backup| backup.inspection().is_some())
 }
 
-fn restores_into_file(given: &ArgMatches) -> bool {
+/// Returns whether `dqlite restore` writes a local file.
+pub fn restores_into_file(given: &ArgMatches) -> bool {
     let restore = restore::operands::Operands::from_arg_matches(given);
     restore.is_ok_and(|restore| restore.writes_file(given.value_source("servers")))
 }

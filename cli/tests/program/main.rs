@@ -35,8 +35,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use support::*;
 
+/// Returns the program, which does not see the `client.env` of whoever runs the tests.
 fn program() -> Command {
-    Command::new(env!("CARGO_BIN_EXE_dqlite"))
+    let mut command = Command::new(env!("CARGO_BIN_EXE_dqlite"));
+    command.env("XDG_CONFIG_HOME", "/nonexistent");
+    command
 }
 
 /// Returns the variable that replaces the program's default timeout, which a busy machine can exceed.

@@ -283,12 +283,16 @@ def launch(work: Path, stage: Prefix, free_address: Callable[[], str]) -> Callab
 
 @pytest.fixture
 def dqlite(stage, work):
-    """dqlite(*arguments, code=0) runs the program in `work`, checks its exit code, and returns all output."""
+    """dqlite(*arguments, code=0) runs the program in `work`, checks its exit code, and returns all output.
+
+    Its client.env is that of `work`/config, and not that of whoever runs the tests.
+    """
 
     def call(*arguments, code=0, program=stage.program):
         done = subprocess.run(
             [program, *map(str, arguments)],
             cwd=work,
+            env=os.environ | {"XDG_CONFIG_HOME": str(work / "config")},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
