@@ -457,6 +457,13 @@ CAMPAIGNS = [
         needs="" if os.environ.get("VM_NEW") else "cowsql",
     ),
     Campaign(
+        "ansible",
+        "Set up, upgrade and repair a cluster with the Ansible role, in containers with systemd; needs root "
+        "(VM_NEW=, ANSIBLE_ONLY=, ANSIBLE_CORE=)",
+        "sh tests/deps.sh ansible && " + system("packages/ansible", only="$ANSIBLE_ONLY"),
+        needs="" if os.environ.get("VM_NEW") else "cowsql",
+    ),
+    Campaign(
         "kubernetes",
         "Run the Helm chart and the examples under a control plane; needs root (KUBERNETES_ONLY=)",
         "sh tests/deps.sh kubernetes && " + system("packages/kubernetes", only="$KUBERNETES_ONLY"),

@@ -10,6 +10,7 @@
 #   php, php-fpm   PHP with its SQLite modules. Debian's package of php-fpm starts a service
 #   etcd           etcd, beside which `make bench` measures
 #   vm             "deb", pytest, QEMU, Compose and a kubelet, for tests/system/packages/vm
+#   ansible        "deb", pytest, systemd-nspawn and MinIO, for tests/system/packages/ansible
 #   kubernetes     pytest, MinIO and the tools of tests/system/packages/kubernetes
 #   architectures  cross compilers and an emulator, for tests/architectures/run.sh
 #
@@ -203,7 +204,7 @@ download() {
 }
 
 usage() {
-    echo "usage: deps.sh [build|smoke|runner|all|deb|php|php-fpm|etcd|vm|kubernetes|architectures|download NAME]" >&2
+    echo "usage: deps.sh [build|smoke|runner|all|deb|php|php-fpm|etcd|vm|ansible|kubernetes|architectures|download NAME]" >&2
     exit 2
 }
 
@@ -216,6 +217,7 @@ smoke) packages="$BUILD_PACKAGES $SMOKE_PACKAGES" ;;
 build | etcd) packages=$BUILD_PACKAGES ;;
 deb) packages="$BUILD_PACKAGES build-essential debhelper git python3" ;;
 vm) packages="$BUILD_PACKAGES build-essential debhelper git python3-venv e2fsprogs mmdebstrap systemd qemu-system-x86" ;;
+ansible) packages="$BUILD_PACKAGES build-essential debhelper git iproute2 mmdebstrap python3-venv systemd-container" ;;
 kubernetes) packages="$BUILD_PACKAGES age buildah git iproute2 iptables mmdebstrap openssl python3-venv" ;;
 all | runner) packages="$BUILD_PACKAGES $TEST_PACKAGES cmake" ;;
 php) packages="$BUILD_PACKAGES php-cli php-sqlite3" ;;
@@ -244,7 +246,7 @@ vm)
     install_from_conda docker-compose docker-compose=5
     install_from_conda kubelet kubernetes-node=1.34
     ;;
-kubernetes)
+ansible | kubernetes)
     install_runner
     install_from_conda minio minio-server
     ;;

@@ -19,7 +19,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 const NOT_OURS: [&str; 3] = [".git", "build", "target"];
 
 /// Names of SQLite, the kernel, the C library and tools, which need not occur in our code.
-const FOREIGN: [&str; 16] = [
+const FOREIGN: [&str; 17] = [
     "ASAN_OPTIONS",
     "CLOCK_BOOTTIME",
     "ERROR_contentChecksum_invalid",
@@ -29,6 +29,7 @@ const FOREIGN: [&str; 16] = [
     "SQLITE_FCNTL_LOCKSTATE",
     "UV_THREADPOOL_SIZE",
     "_FORTIFY_SOURCE",
+    "ansible-playbook",
     "apt-mark",
     "dlclose",
     concat!("dqlite-ut", "ils"),
@@ -82,7 +83,7 @@ fn code_of(path: &str) -> Option<String> {
     let comments: &[&str] = match path.rsplit(['.', '/']).next()? {
         "rs" | "go" | "java" => &["//"],
         "c" | "h" => &["/*", "*", "//"],
-        "sh" | "py" | "toml" | "Makefile" | "rules" | "control" | "run" => &["#"],
+        "sh" | "py" | "toml" | "yml" | "Makefile" | "rules" | "control" | "run" => &["#"],
         "in" | "symbols" | "tsan" => &[],
         _ => return None,
     };

@@ -1,5 +1,6 @@
 """Checks of the source, of its dependencies, and of the crates that would be published."""
 
+import os
 import re
 import shutil
 
@@ -13,6 +14,15 @@ pytestmark = pytest.mark.busy
 def test_scripts(run, builds):
     builds.download("linters")
     run("sh", "tests/lint.sh")
+
+
+def test_the_ansible_role(run, python_with, work):
+    tools = python_with("ansible-core==2.19.15", "ansible-lint==26.11.0").parent
+    settings = {"PATH": f"{tools}:{os.environ['PATH']}", "ANSIBLE_HOME": work, "LC_ALL": "C.UTF-8"}
+    # A copy, because the linter leaves a cache beside the files.
+    copy = shutil.copytree(ROOT / "packaging/ansible", work / "ansible")
+    run("ansible-lint", "--offline", "--strict", "--profile=production", "--project-dir=.", cwd=copy, env=settings)
+    run("ansible-inventory", "-i", "inventory.example.yml", "--host", "db1", cwd=copy, env=settings)
 
 
 def test_dependencies_keep_the_rules(run, builds):

@@ -40,8 +40,8 @@ RELEASED_MEASUREMENTS = {
 }
 RELEASED_OTHERS = """all bench book check clean cowsql deb demo demo-c demo-django deps deps-build dist fix install
     install-cowsql install-strip install-systemd stage static-library static-program test"""
-LATER_NAMES = """bank coverage drivers elections forged-pages growth habits kubernetes large-chaos late-packets life
-    lock-chaos memory pages pauses portable served-chaos soak vanishing vm website demo-mount"""
+LATER_NAMES = """ansible bank coverage drivers elections forged-pages growth habits kubernetes large-chaos late-packets
+    life lock-chaos memory pages pauses portable served-chaos soak vanishing vm website demo-mount"""
 BY_NAME = [("campaign", RELEASED_CAMPAIGNS), ("bench", RELEASED_MEASUREMENTS)]
 # The settings that the Makefile itself puts into commands. Scripts read the others from their environment.
 SUBSTITUTED = {

@@ -1,0 +1,51 @@
+---
+# Describes one dqlite cluster with its applications and its backup. Copy this file, edit it, and run:
+#
+#     ansible-playbook -i production.yml /usr/share/dqlite/ansible/dqlite.yml -e dqlite_new_cluster=true
+#
+# Later runs leave out the last option. The manual's page "Production with Ansible" explains all settings.
+dqlite:
+  hosts:
+    # A machine with a zone runs a node. Machines that can fail together have the same number.
+    db1: {ansible_host: 10.0.0.1, dqlite_zone: 1}
+    db2: {ansible_host: 10.0.0.2, dqlite_zone: 2}
+    db3: {ansible_host: 10.0.0.3, dqlite_zone: 3}
+    web1: {ansible_host: 10.0.0.11}
+    web2: {ansible_host: 10.0.0.12}
+
+  vars:
+    # The account for SSH. It must be root, or be allowed to use sudo.
+    ansible_user: admin
+
+    # The directory on your machine with the packages dqlite-tools and dqlite-vfs.
+    dqlite_packages: ~/dqlite/build/deb
+    # The directory on your machine in which the first run creates the certificates and the backup's key.
+    dqlite_secrets: ~/dqlite-certs
+    # The nodes' metrics for Prometheus. This port has no authentication, so keep it within your network.
+    dqlite_node_settings: {DQLITE_METRICS: "0.0.0.0:9101"}
+
+    dqlite_backup:
+      # The machine that runs the backup. If the place is a directory, choose a machine that is no node.
+      machine: web2
+      # A directory on that machine, or s3://BUCKET/PREFIX.
+      place: /var/lib/dqlite-backup/all
+      # For S3:
+      # access_key_id: AKIAEXAMPLE
+      # secret_access_key: "{{ lookup('env', 'AWS_SECRET_ACCESS_KEY') }}"
+      # settings: {AWS_REGION: eu-central-1}
+
+    # The applications must be installed on their machines already.
+    dqlite_applications:
+      - name: shop
+        machines: [web1, web2]
+        user: www-data
+        directory: /srv/shop
+        # The path at which the application opens its SQLite database.
+        file: /srv/shop/db.sqlite3
+        # These commands run together on one of the machines.
+        processes:
+          - venv/bin/gunicorn --bind 0.0.0.0:8000 shop.wsgi
+          - venv/bin/python manage.py worker
+        # If the application has data already: the machine that has the file, and the units that use it.
+        # move_from: web1
+        # old_units: [shop.service, shop-worker.service]

@@ -1,0 +1,52 @@
+---
+# Values that follow from the inventory, and from what tasks/survey.yml has found.
+
+# The variables that an inventory may set.
+dqlite_settings: "{{ (lookup('file', role_path ~ '/meta/argument_specs.yml') | from_yaml).argument_specs.survey.options | list }}"
+
+# A relative path starts at the inventory.
+dqlite_secrets_path: "{{ [inventory_dir, dqlite_secrets | expanduser] | path_join | realpath }}"
+dqlite_packages_path: "{{ [inventory_dir, dqlite_packages | expanduser] | path_join | realpath }}"
+dqlite_client_env_path: "{{ [inventory_dir, dqlite_client_env | expanduser] | path_join }}"
+
+# The records of all machines, and the addresses of the nodes that stay and of those that are removed.
+dqlite_machines: "{{ groups.dqlite | map('extract', hostvars, 'dqlite_machine') | list }}"
+dqlite_nodes: "{{ dqlite_machines | selectattr('is_node') | rejectattr('is_removed') | list }}"
+dqlite_servers: "{{ dqlite_nodes | map(attribute='address') | sort | join(',') }}"
+dqlite_leaving: "{{ dqlite_machines | selectattr('is_node') | selectattr('is_removed') | map(attribute='address') | list }}"
+dqlite_staying: "{{ dqlite_machines | rejectattr('is_removed') | map(attribute='name') | list }}"
+# Whether any node has the data of a cluster.
+dqlite_cluster_exists: "{{ dqlite_machines | selectattr('is_node') | selectattr('has_data') | list | length > 0 }}"
+
+# The environment of dqlite on the operator's machine.
+dqlite_operator:
+  DQLITE_SERVERS: "{{ dqlite_servers }}"
+  DQLITE_CERT: "{{ dqlite_secrets_path }}/cluster.crt"
+  DQLITE_KEY: "{{ dqlite_secrets_path }}/cluster.key"
+
+# The applications that are not removed.
+dqlite_apps: "{{ dqlite_applications | reject('in', dqlite_applications | selectattr('removed', 'defined') | selectattr('removed') | list) | list }}"
+dqlite_application_names: "{{ dqlite_apps | map(attribute='name') | list }}"
+# The application with the name in the loop variable dqlite_name. Loops use names, because Ansible prints them.
+dqlite_app: "{{ dqlite_apps | selectattr('name', 'eq', dqlite_name) | first }}"
+dqlite_own_applications: >-
+  {{ dqlite_apps | selectattr('machines', 'contains', inventory_hostname) | map(attribute='name') | list
+     if inventory_hostname in dqlite_staying else [] }}
+dqlite_own_units: "{{ ['dqlite-app-'] | product(dqlite_own_applications, ['.service']) | map('join') | list }}"
+dqlite_secret_names: >-
+  {{ ['cluster.rights', 'backup-key.txt']
+     + (['cluster', 'backup'] + dqlite_application_names) | product(['.crt', '.key']) | map('join') | list }}
+# With --check, the secrets that a real run would create are missing, and cannot be copied.
+dqlite_pending_secrets: "{{ dqlite_secret_names | difference(dqlite_known_secrets) if ansible_check_mode else [] }}"
+dqlite_s3_credentials: |
+  [default]
+  aws_access_key_id = {{ dqlite_backup.access_key_id }}
+  aws_secret_access_key = {{ dqlite_backup.secret_access_key }}
+
+# The checks of dqlite status that the timer and the last step make. An application with one machine has no standby.
+dqlite_checks:
+  DQLITE_REQUIRE_HOLDER: "{{ dqlite_application_names | join(',') }}"
+  DQLITE_REQUIRE_STANDBY: >-
+    {{ dqlite_apps | map(attribute='machines') | map('intersect', dqlite_staying) | map('length')
+       | zip(dqlite_application_names) | selectattr(0, 'gt', 1) | map('last') | join(',') }}
+  DQLITE_MAX_BACKUP_AGE: 5m

@@ -1,0 +1,78 @@
+"""Debian 12 with systemd in containers, and the packages of this tree. Each test has new machines."""
+
+import hashlib
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from harness import BUILD, TARGET, downloaded
+
+HERE = Path(__file__).parent
+PACKAGES = ["dqlite-tools", "dqlite-vfs"]
+
+
+@pytest.fixture
+def image(run):
+    """The root file system, which is kept until the script changes."""
+    if os.geteuid() != 0 or not shutil.which("systemd-nspawn"):
+        pytest.skip("the machines need root rights and systemd-nspawn (sh tests/deps.sh ansible)")
+    digest = hashlib.sha256((HERE / "image.sh").read_bytes()).hexdigest()[:12]
+    return downloaded(f"ansible-{digest}", lambda folder: run("sh", HERE / "image.sh", folder)) / "root"
+
+
+@pytest.fixture
+def share(run, builds, work):
+    """The machines' /share. Its folder "first" has the packages, and "second" the same with a higher version."""
+    source = Path(os.environ.get("VM_NEW") or TARGET / "release")
+    packed = source if any(source.glob("*.deb")) else BUILD / "vm-new"
+
+    def pack(run):
+        shutil.rmtree(packed, ignore_errors=True)
+        run("sh", HERE.parent / "vm/pack.sh", source, packed)
+
+    if packed != source:
+        builds.once(packed.name, pack)
+    share = work / "share"
+    for name in "first", "second":
+        (share / name).mkdir(parents=True)
+    for package in PACKAGES:
+        (file,) = packed.glob(f"{package}_*.deb")
+        shutil.copy(file, share / "first")
+        run("dpkg-deb", "--raw-extract", file, work / package)
+        run("sed", "-i", "/^Version:/s/$/+second/", work / package / "DEBIAN/control")
+        run("dpkg-deb", "-Znone", "--build", work / package, share / "second")
+    shutil.copy(HERE / "shop.py", share)
+    return share
+
+
+def install_ansible(run, share, desk, version):
+    """Replaces Debian's ansible-core on the workstation."""
+    wheels = ["--python-version=3.11", "--only-binary=:all:", f"ansible-core=={version}"]
+    run(sys.executable, "-m", "pip", "install", "--quiet", "--target", share / "ansible", *wheels)
+    start = "PYTHONPATH=/share/ansible exec python3 -m ansible playbook"
+    desk.write("/usr/bin/ansible-playbook", f'#!/bin/sh\n{start} "$@"\n')
+    assert version in desk("ansible-playbook --version")
+
+
+@pytest.fixture
+def site(run, work, image, share):
+    """Three machines for nodes and two for the application, which runs on a plain file on web1."""
+    from harness.production import Site
+
+    site = Site(run, work, image, share)
+    try:
+        site.desk("apt-get install --yes /share/first/dqlite-tools_*.deb")
+        if version := os.environ.get("ANSIBLE_CORE"):
+            install_ansible(run, share, site.desk, version)
+        for zone in 1, 2, 3:
+            site.add(f"db{zone}", dqlite_zone=zone)
+        for name in "web1", "web2":
+            site.add(name)
+        site.start_old_application("web1")
+        site.shop |= {"machines": ["web1", "web2"], "move_from": "web1", "old_units": ["shop.service"]}
+        yield site
+    finally:
+        site.close()
