@@ -267,7 +267,7 @@ def test_the_commands_of_the_manual(serve, run, stage, work, dqlite):
     (work / "gunicorn").write_text('#!/bin/sh\nsqlite3 shop.db "CREATE TABLE started_$$ (a)"\n')
     (work / "gunicorn").chmod(0o755)
     page = blocks("Application failover", "docs/one-instance.md")
-    env = {"ALL": cluster.servers, "PATH": f"{work}:{stage.program.parent}:/usr/bin:/bin"}
+    env = {"PATH": f"{work}:{stage.program.parent}:/usr/bin:/bin"}
     run("sh", "-c", page["sh"], cwd=work, env=env)
     assert cluster.query("SELECT count(*) FROM sqlite_master", "shop") == [(1,)]
 

@@ -135,9 +135,9 @@ def test_a_user_stays_logged_in_through_the_drill(installed, serve, mount_host, 
         settings.write_text(machine.local(shared) + SETTINGS.format(*machine.addresses))
 
     def start(machine):
-        unit = machine.local(blocks("3. Start it under the lock", PAGE)["ini"]).replace("\\\n", " ")
+        unit = machine.local(blocks("3. Start it under the lock", PAGE)["ini"])
         keys = dict(re.findall(r"(?m)^(\w+)=(.*)", unit))
-        command = shlex.split(re.sub(r"/usr/bin/(.*? -s) \S+", rf"\1 {cluster.servers}", keys["ExecStart"]))
+        command = shlex.split(keys["ExecStart"].removeprefix("/usr/bin/"))
         env = {
             "PATH": f"{installed}:{stage.program.parent}:{os.environ['PATH']}",
             "DQLITE_LOCK_TIMEOUT": f"{4 * PATIENCE}s",
