@@ -99,6 +99,12 @@ def test_a_second_drain_does_not_give_the_vote_back_to_the_first_drained_server(
     def voters():
         return {address for address, (_, role) in cluster.roles().items() if role == VOTER}
 
+    def has_settled():
+        roles = [role for _, role in cluster.roles().values()]
+        return roles.count(VOTER) == 3 and roles.count(STANDBY) == 2
+
+    # Two nodes that join at once may both promote themselves, and the leader then demotes one of them.
+    wait_for("three voters and two stand-bys", has_settled)
     at_first = voters()
     first = min(at_first - {cluster.leader().address})
     dqlite("drain", "-s", cluster.servers, first)
