@@ -1,4 +1,4 @@
-#!/bin/sh
+# shellcheck shell=sh
 # check-units.sh UNIT[=PROCESS]...: fails, and prints the unit's last messages, unless each unit keeps its main process
 # for some seconds. With PROCESS, the unit has just been given work, and must still have that process after 10 s.
 set -eu

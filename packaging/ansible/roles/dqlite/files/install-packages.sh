@@ -1,4 +1,4 @@
-#!/bin/sh
+# shellcheck shell=sh
 # install-packages.sh CHECKSUM PACKAGE...: installs the packages, and then records their checksum. Packages that an
 # operator has built may differ although their version is the same.
 set -eu

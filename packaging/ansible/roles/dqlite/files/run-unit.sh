@@ -1,4 +1,4 @@
-#!/bin/sh
+# shellcheck shell=sh
 # run-unit.sh check|apply SECONDS UNIT FILE...: enables and starts a unit, and restarts it if one of the files has changed
 # since it started. Prints what it does, or with "check" what it would do. A restart may take SECONDS.
 #
