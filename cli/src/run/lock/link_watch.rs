@@ -22,8 +22,8 @@
 //! link `app.db` dangling, and creates a new database there. No mount runs that could report this to
 //! `mount_watch`, but the marker `.app.db.dqlite` shows that the open file `app.db` should be a link.
 //!
-//! The same reports and open files show two lesser problems. [`LocalWrites`] warns of writes to a file that
-//! has never been a link, and [`handover`](super::handover) reacts to a link that cannot be opened.
+//! This module also collects the evidence for two other checks. [`LocalWrites`] warns of writes to a file
+//! that has never been a link, and [`handover`](super::handover) reacts to a link that cannot be opened.
 //!
 //! The checks run on threads of their own, so that a file system that hangs cannot delay the lock's renewal.
 //!

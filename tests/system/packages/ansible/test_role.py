@@ -156,6 +156,8 @@ def test_slips_in_the_inventory_leave_the_application_running(site):
     ]:
         site.settings["dqlite_applications"] = [site.shop | slip]
         assert changes(site.refusal(reason)) == 0
+    site.settings["dqlite_applications"] = [site.shop | {"removed": "false"}]
+    assert changes(site.play()) == 0
     assert site.processes() == processes
 
     # A command that fails reaches only the standby, and one that works reaches both.

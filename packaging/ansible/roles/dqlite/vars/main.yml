@@ -24,8 +24,10 @@ dqlite_operator:
   DQLITE_CERT: "{{ dqlite_secrets_path }}/cluster.crt"
   DQLITE_KEY: "{{ dqlite_secrets_path }}/cluster.key"
 
-# The applications that are not removed.
-dqlite_apps: "{{ dqlite_applications | reject('in', dqlite_applications | selectattr('removed', 'defined') | selectattr('removed') | list) | list }}"
+# The applications that are not removed. The inventory may have the setting as text, such as "false".
+dqlite_apps: >-
+  {{ dqlite_applications | zip(dqlite_applications | map(attribute='removed', default='no') | map('bool'))
+     | rejectattr(1) | map('first') | list }}
 dqlite_application_names: "{{ dqlite_apps | map(attribute='name') | list }}"
 # The application with the name in the loop variable dqlite_name. Loops use names, because Ansible prints them.
 dqlite_app: "{{ dqlite_apps | selectattr('name', 'eq', dqlite_name) | first }}"
