@@ -32,12 +32,20 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 /// The subcommands that read `client.env`, besides the SQL shell. Those that run a node or an application are
 /// missing on purpose: they must not get the operator's key.
 const READERS: &str = "status describe add remove move assign transfer drain weight reconfigure \
-                       end-transaction database backup restore load bench";
+                       end-transaction database backup restore undo load bench";
 /// The subcommands that may read the node's settings. They change nothing.
 const NODE_READERS: [&str; 2] = ["status", "describe"];
 /// The subcommands that can destroy data.
-const DESTROYERS: [&str; 7] =
-    ["remove", "end-transaction", "restore", "load", "database copy", "database reset", "database drop"];
+const DESTROYERS: [&str; 8] = [
+    "remove",
+    "end-transaction",
+    "restore",
+    "undo",
+    "load",
+    "database copy",
+    "database reset",
+    "database drop",
+];
 
 /// The cluster that a file has selected.
 pub struct ClientSettings {

@@ -19,6 +19,11 @@ pub fn is_missing_table(message: &str) -> bool {
     message.starts_with("no such table")
 }
 
+/// Returns whether SQLite has refused a statement because a column is missing.
+pub fn is_missing_column(message: &str) -> bool {
+    message.starts_with("no such column")
+}
+
 /// Returns whether SQLite has refused to create a table because the table exists.
 pub fn is_existing_table(message: &str) -> bool {
     message.contains("already exists")

@@ -22,6 +22,7 @@
 //!   options that the other subcommands share.
 //! * `database`: lists, copies and deletes databases, and limits their size.
 //! * `backup`: makes backups. `restore`: replaces the content of a database from a file or a backup.
+//! * `undo`: reverts one mistake, with the help of a continuous backup.
 //! * `import`: the subcommand `load`, and the code with which `load` and `restore` copy data into a cluster.
 //! * `link`, `run` and `mount`: let unmodified SQLite applications use databases in a cluster.
 //! * `datadir`: the subcommands `check`, `repair` and `recover`, for the data directory of a stopped node.
@@ -69,6 +70,7 @@ mod run;
 mod serve;
 mod shell;
 mod sqlite_file;
+mod undo;
 mod unit_warnings;
 
 use std::ffi::OsString;
@@ -112,6 +114,7 @@ enum CliCommand {
     EndTransaction(cluster::blockers::EndTransaction),
     Backup(backup::command::BackupArguments),
     Restore(restore::RestoreArguments),
+    Undo(undo::UndoArguments),
     Load(load::LoadArguments),
     Bench(bench::BenchArguments),
     Link(link::create::LinkArguments),
@@ -155,7 +158,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "end-transaction",
         ],
     ),
-    ("Databases", &["database", "backup", "restore", "load", "bench"]),
+    ("Databases", &["database", "backup", "restore", "undo", "load", "bench"]),
     ("SQLite programs", &["link", "run", "mount"]),
     ("Data directories of stopped nodes", &["check", "repair", "recover"]),
     ("This program", &["completions"]),
@@ -257,12 +260,15 @@ fn servers_first(mut arguments: Vec<OsString>) -> Vec<OsString> {
 /// Returns the clap definition with which to parse `arguments`, connected to the environment variables. May
 /// reorder `arguments`.
 ///
-/// `database` is a subcommand, but can also be the name of a database. If a line begins with `database`, has
-/// no verb such as `list`, and is valid for the SQL shell, then the shell's definition is returned.
+/// `database` and `undo` are subcommands, but can also be names of databases. If a line begins with one of
+/// them and is valid for the SQL shell, then the shell's definition is returned, unless `database` has a verb
+/// such as `list`. A complete `undo` has options that the shell lacks.
 fn definition_for(arguments: &mut [OsString]) -> WithEnvironment {
-    if arguments.get(1).is_some_and(|word| word == verb_or_name::COMMAND) {
+    if let Some(word) =
+        arguments.get(1).filter(|word| **word == verb_or_name::COMMAND || **word == undo::COMMAND)
+    {
         let shell = shell::ShellArguments::augment_args(clap::Command::new("dqlite"));
-        if !verb_or_name::put_verb_first(&shell, arguments) {
+        if word == undo::COMMAND || !verb_or_name::put_verb_first(&shell, arguments) {
             let shell = environment::apply(shell, arguments);
             if shell.definition.clone().try_get_matches_from(&*arguments).is_ok() {
                 return shell;
@@ -327,7 +333,9 @@ fn main() -> ExitCode {
         }
         let print_origin =
             |settings: &ClientSettings| eprintln!("{}: {}", program_name(), printable(&settings.origin()));
-        if let Some(settings) = settings.as_ref().filter(|settings| settings.is_destructive) {
+        if let Some(settings) =
+            settings.as_ref().filter(|settings| settings.is_destructive && matches.subcommand().is_some())
+        {
             print_origin(settings);
         }
         let outcome = run(&matches, word.is_some())?;
@@ -373,7 +381,7 @@ fn wants_json(given: &ArgMatches) -> bool {
 fn activity(name: &str, given: &ArgMatches) -> Option<&'static str> {
     match name {
         "backup" if given.contains_id("continuous") => None,
-        "backup" | "restore" | "load" | "link" | "database" => Some("working"),
+        "backup" | "restore" | "undo" | "load" | "link" | "database" => Some("working"),
         "check" | "repair" | "recover" => Some("reading the data directory"),
         "add" | "remove" | "move" | "assign" | "transfer" | "drain" => Some("waiting for the cluster"),
         _ => None,
@@ -414,6 +422,7 @@ fn run(matches: &ArgMatches, is_name_first: bool) -> Result<CommandOutcome, clap
         CliCommand::Restore(arguments) => {
             opening_sqlite_files(|| restore::run(arguments, given.value_source("servers")))
         }
+        CliCommand::Undo(arguments) => opening_sqlite_files(|| undo::run(&arguments)),
         CliCommand::Load(arguments) => opening_sqlite_files(|| load::run(arguments)),
         CliCommand::Bench(arguments) => bench::run(&arguments),
         CliCommand::Link(arguments) => opening_sqlite_files(|| arguments.run()),
@@ -486,8 +495,12 @@ fn takes_servers(name: &str) -> Option<bool> {
 
 /// Returns all subcommands with their edit distance from `word`, the closest first. The distance counts
 /// wrong, missing, extra and swapped letters.
+///
+/// `undo` is left out. Releases without that command open a database with a similar name, such as `fundo`,
+/// without a question, and scripts rely on that.
 fn commands_by_distance(word: &str) -> Vec<(usize, &'static str)> {
-    let names = GROUPS.iter().flat_map(|(_, names)| names.iter().copied());
+    let names =
+        GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).filter(|name| *name != undo::COMMAND);
     let mut commands: Vec<_> = names.map(|name| (strsim::osa_distance(word, name), name)).collect();
     commands.sort_unstable();
     commands

@@ -34,6 +34,10 @@ const ALWAYS_USED: &[(&str, &str)] = &[
     ("database drop", "CLUSTER force yes json"),
     ("backup", "continuous all encryption-key json"),
     ("restore", "from-file from-backup to-database to-file all at index encryption-key extension yes json"),
+    (
+        "undo",
+        "CLUSTER from-backup was-true index since until dry-run print-sql encryption-key extension yes json",
+    ),
     ("load", "CLUSTER conflicts duplicates sql extension json"),
     ("bench", "CLUSTER clients seconds size json"),
     ("link", "CLUSTER move move-back yes json"),

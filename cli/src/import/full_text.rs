@@ -73,7 +73,7 @@ fn is_stale(index: &SchemaObject, objects: &[SchemaObject], changes: &LoadEffect
 
 /// Returns the [`key`] of the content table, if `sql` creates an FTS4 or FTS5 table with a non-empty option
 /// `content`.
-fn content(sql: &str) -> Option<String> {
+pub fn content(sql: &str) -> Option<String> {
     let tokens = tokens(sql);
     let is_module = |three: &[String]| three[0] == "using" && ["fts4", "fts5"].contains(&&*three[1]);
     let arguments = &tokens[tokens.windows(3).position(is_module)?..];

@@ -30,14 +30,14 @@ pub mod compare;
 pub mod ddl;
 pub mod exact_reads;
 mod existing_tables;
-mod fingerprint;
-mod full_text;
+pub mod fingerprint;
+pub mod full_text;
 pub mod load;
 pub mod pages;
 mod plan;
 pub mod rows;
 pub mod schema;
 pub mod source;
-mod tokens;
+pub mod tokens;
 
 pub use pages::{HeaderPage, ImportOptions, may_have_c_server};

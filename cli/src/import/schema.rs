@@ -73,6 +73,7 @@ const ROWID_NAMES: [&str; 3] = ["rowid", "_rowid_", "oid"];
 pub const COLUMNS_MAX: usize = 2000;
 
 /// A table, index, view or trigger, as listed in `sqlite_master`.
+#[derive(Clone)]
 pub struct SchemaObject {
     pub kind: String,
     pub name: String,

@@ -313,7 +313,8 @@ impl SourceFile {
 }
 
 impl SourceTable {
-    fn read(
+    /// Reads the columns of the table `object`. `is_tree` says that it is an R*Tree.
+    pub fn read(
         db: &Connection,
         object: &SchemaObject,
         mut kind: SourceTableKind,

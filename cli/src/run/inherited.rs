@@ -7,7 +7,7 @@
 //! module therefore records that state in an ELF constructor, which runs before the runtime. [`exec`] and
 //! [`spawn`] restore the state just before the application starts.
 //!
-//! This is the only file of the `dqlite` command that may use `unsafe`. So it also wraps the other unsafe
+//! This is the only file of `dqlite run` that may use `unsafe`. So it also wraps the other unsafe
 //! calls that `dqlite run` needs: forking, changing the environment, and signal functions that `rustix`
 //! lacks.
 

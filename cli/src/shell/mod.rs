@@ -132,7 +132,8 @@ pub fn run(
             return CommandOutcome::Unusable;
         }
     };
-    if arguments.sql.is_none() {
+    // A database named `undo` opens without a remark, as in the releases that lack that command.
+    if arguments.sql.is_none() && (is_terminal || arguments.database != crate::undo::COMMAND) {
         print_subcommand_hint(&arguments, takes_servers);
     }
     let result = match &arguments.sql {
@@ -165,6 +166,12 @@ pub fn run(
 fn print_subcommand_hint(arguments: &ShellArguments, takes_servers: fn(&str) -> Option<bool>) {
     let name = &arguments.database;
     let advice = match takes_servers(name) {
+        Some(true) if name == crate::undo::COMMAND => {
+            format!(
+                "is: {}",
+                arguments.cluster.command(name, "DATABASE --from-backup PLACE --was-true QUERY")
+            )
+        }
         Some(true) => format!("is: {}", arguments.cluster.command(name, "...")),
         Some(false) => format!("takes no -s: {} {name} --help", crate::output::program_name()),
         None => return,

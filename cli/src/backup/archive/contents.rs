@@ -411,7 +411,7 @@ impl BackupContents {
     }
 
     /// Returns the size of the base backup or change file `name` in bytes, or 0 if it is not listed.
-    pub(super) fn file_size(&self, name: &str) -> u64 {
+    pub fn file_size(&self, name: &str) -> u64 {
         self.file(name).map_or(0, |file| file.size)
     }
 

@@ -574,7 +574,7 @@ impl Archive {
     }
 
     /// Returns a function that reports an error as corruption of the file `name`.
-    pub(super) fn damaged(&self, name: &str) -> impl Fn(io::Error) -> Unreadable + use<> {
+    pub fn damaged(&self, name: &str) -> impl Fn(io::Error) -> Unreadable + use<> {
         let place = self.destination.shown(name);
         move |error| Unreadable::Damaged(anyhow!(error).context(format!("{place} is damaged")))
     }

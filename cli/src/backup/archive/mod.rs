@@ -84,6 +84,7 @@
 //! | `listing`, `fetch` | list only the files that a command needs; download change files in parallel |
 //! | `contents` | computes from the file names which states can be restored |
 //! | `replay`, `verify` | restore a state; check all files |
+//! | `commits` | opens the files for `dqlite undo`, which reads each commit |
 //! | `digest` | computes a checksum of the database that can be compared with the servers' checksum |
 //! | `retention` | removes old files |
 //! | `retention_record` | the file `.retention` |
@@ -94,6 +95,7 @@
 //! | `backup_id` | detects encrypted files that belong to a different backup |
 
 mod backup_id;
+mod commits;
 mod contents;
 mod data_files;
 mod destination;
@@ -119,7 +121,7 @@ pub use contents::{
 };
 pub use data_files::ChangeFileWriter;
 pub use destination::WriteOptions;
-pub use digest::{DigestChange, RunningDigest};
+pub use digest::{DatabasePage, DigestChange, PAGE_SIZE, RunningDigest};
 pub use errors::{Unreadable, is_full_disk};
 pub use files::{Archive, BaseBackupSource, PreparedBaseBackup};
 pub use merge::{MergeMemory, MergeOutcome, MergePass};

@@ -78,6 +78,12 @@ impl HeaderPage {
         header
     }
 
+    /// Returns a copy of this page for a transaction that a local SQLite has made on a copy of the database.
+    /// `before` is the database's current page 1. The schema cookie stays as the transaction has left it.
+    pub fn committed_after(&self, before: &HeaderPage) -> HeaderPage {
+        self.following(before, 1, self.size()).with(&[(SCHEMA_COOKIE, self.get(SCHEMA_COOKIE))])
+    }
+
     /// Returns the page 1 for the commit that replaces a database by this file. `before` is the database's
     /// current page 1.
     ///

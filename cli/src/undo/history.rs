@@ -1,0 +1,398 @@
+//! Replays the history of a database into a [`Mirror`], from a base backup up to the present.
+//!
+//! The commits come from the continuous backup, and after its end from the leader's Raft log. So a mistake
+//! can be undone before the backup has stored it, and the mirror ends as an exact copy of the live database.
+//! The digests of the mirror and of the live database must then be equal, which proves that the backup
+//! belongs to this database.
+//!
+//! Where commits are missing, the replay reads the next base backup or downloads the live database, and
+//! passes the whole difference on as one step of the kind [`StepKind::Gap`]. A damaged file is treated like a
+//! missing one.
+
+use std::io;
+use std::ops::ControlFlow;
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Context, Result, anyhow, bail};
+use dqlite::tooling::page_copy::Version;
+use dqlite::{Cause, Change, Changes, Client, Database, DumpPiece, Error, Position};
+use tokio::runtime::Runtime;
+
+use super::pages::{Mirror, Step, StepKind};
+use crate::backup::archive::{
+    Archive, BackupContents, ChangeFileRange, PAGE_SIZE, Point, RestoreTarget, RunningDigest, Unreadable,
+};
+use crate::backup::time::milliseconds;
+use crate::cluster::arguments::{explained_read, runtime};
+use crate::error::{followed_by, render};
+use crate::foreign_messages::is_missing_table;
+use crate::output::progress::ProgressLine;
+use crate::output::{print_warning, program_name};
+
+/// Maximum number of attempts to download the live database.
+const ATTEMPTS_MAX: u32 = 5;
+/// Pause before a leader is asked again that has not applied all committed entries yet.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// A reader of the history.
+pub trait Observer {
+    /// Is called before the pages of the commit `index` are written.
+    fn before_commit(&mut self, _mirror: &mut Mirror, _index: u64) -> Result<()> {
+        Ok(())
+    }
+
+    /// Is called after each step, when `mirror` has the new state. `Break` ends the replay.
+    fn after_step(&mut self, mirror: &mut Mirror, step: &Step) -> Result<ControlFlow<()>>;
+}
+
+/// The two sources of a database's history.
+pub struct History<'a> {
+    archive: &'a Archive,
+    contents: BackupContents,
+    client: &'a Client,
+    pub db: Database,
+    runtime: &'static Runtime,
+    timeout: Duration,
+}
+
+/// A replay in progress.
+pub struct HistoryReplay<'a> {
+    history: &'a History<'a>,
+    pub mirror: Mirror,
+    /// The point up to which the mirror has all commits.
+    reached: Point,
+    /// Whether a file has turned out to be damaged, so that only a full copy can continue the replay.
+    is_interrupted: bool,
+}
+
+impl<'a> History<'a> {
+    /// Lists the backup, and checks that it belongs to the cluster of `client`.
+    pub fn open(archive: &'a Archive, client: &'a Client, timeout: Duration) -> Result<History<'a>> {
+        let db = client.database(archive.database());
+        let history =
+            History { archive, contents: archive.contents()?, client, db, runtime: runtime()?, timeout };
+        if let Some(cluster) = archive.cluster()? {
+            client.keep_to(cluster).map_err(|error| history.explain(error))?;
+        }
+        // Fail now, and not after a long search, if the cluster cannot be reached.
+        history.live_version(0)?;
+        Ok(history)
+    }
+
+    fn explain(&self, error: Error) -> anyhow::Error {
+        match error {
+            Error::NotCommitted(Cause::OtherCluster(sign)) => self.other_history(&sign),
+            error => explained_read(error),
+        }
+    }
+
+    fn other_history(&self, sign: &str) -> anyhow::Error {
+        anyhow!(
+            "{} is the backup of another database than {} in this cluster: {sign}. Check that -s and \
+             --from-backup name the right cluster and its backup",
+            self.archive.location(),
+            self.db.name()
+        )
+    }
+
+    /// Returns the digest of the live database, and the index since which it has that digest. Waits until
+    /// the leader has applied the index `known`, which may take a moment after an election.
+    fn live_version(&self, known: u64) -> Result<Version> {
+        let begun = Instant::now();
+        loop {
+            let reading = async {
+                let mut newest = None;
+                for row in
+                    self.client.status_of(&self.client.leader().await?.address, "dqlite_digests").await?
+                {
+                    if row.get::<String>("database")? == self.db.name() {
+                        let period = (
+                            row.get::<u64>("last_index")?,
+                            row.get("first_index")?,
+                            row.get::<String>("digest")?,
+                        );
+                        newest = newest.max(Some(period));
+                    }
+                }
+                Ok(newest)
+            };
+            let is_late = begun.elapsed() >= self.timeout;
+            match self.runtime.block_on(reading) {
+                Ok(Some((last, index, digest))) if last >= known => {
+                    return Ok(Version { index, digest: u64::from_str_radix(&digest, 16)? });
+                }
+                Ok(Some(_)) if is_late => {
+                    return Err(self.other_history("the cluster's log ends before the backup"));
+                }
+                Ok(None) => bail!(
+                    "the cluster has no database {}. To bring a dropped database back, use `{} restore`",
+                    self.db.name(),
+                    program_name()
+                ),
+                Err(Error::Sql(refusal)) if is_missing_table(&refusal.message) => {
+                    bail!(
+                        "an undo is not possible while the leader runs C dqlite. Move the leadership with `transfer`"
+                    )
+                }
+                Ok(Some(_)) => {}
+                Err(Error::NotCommitted(Cause::Connection(_))) if !is_late => {}
+                Err(error) => return Err(self.explain(error)),
+            }
+            std::thread::sleep(PAUSE);
+        }
+    }
+
+    /// Starts a replay at the newest readable base backup that is not after `start`. If there is none, starts
+    /// as early as possible.
+    pub fn begin(&'a self, start: RestoreTarget) -> Result<HistoryReplay<'a>> {
+        let copies = &self.contents.base_backups;
+        let count =
+            copies.iter().rposition(|copy| start.includes(copy.index(), copy.time_ms)).map_or(0, |at| at + 1);
+        let mut mirror = Mirror::new()?;
+        for copy in copies[..count].iter().rev().chain(&copies[count..]) {
+            if self.load(&mut mirror, *copy)?.is_some() {
+                return Ok(HistoryReplay { history: self, mirror, reached: *copy, is_interrupted: false });
+            }
+        }
+        let location = self.archive.location();
+        bail!(
+            "{location} has no base backup that can be read. See: {} backup verify {location}",
+            program_name()
+        )
+    }
+
+    /// Gives `mirror` the state of the base backup `copy`. Returns `None` if that file is damaged.
+    fn load(&self, mirror: &mut Mirror, copy: Point) -> Result<Option<Step>> {
+        let mut count = 0;
+        let read = self.archive.read_base_backup(copy, |chunk| {
+            mirror.replace(count, chunk)?;
+            count += (chunk.len() / PAGE_SIZE) as u32;
+            Ok(())
+        });
+        let Some(digest) = unless_damaged(read)? else { return Ok(None) };
+        Ok(Some(mirror.end_replacement(digest, copy.index(), copy.time_ms)?))
+    }
+}
+
+/// Turns the error for a damaged file into a warning.
+fn unless_damaged<T>(result: Result<T, Unreadable>) -> Result<Option<T>> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(Unreadable::Damaged(problem)) => {
+            print_warning(&format!("{}. Its part of the history counts as a gap", render(&problem)));
+            Ok(None)
+        }
+        Err(Unreadable::Failed(problem)) => Err(problem),
+    }
+}
+
+impl HistoryReplay<'_> {
+    /// Replays everything up to the present, unless `observer` ends the replay earlier. `activity` names the
+    /// work in the progress line.
+    pub fn run(&mut self, observer: &mut dyn Observer, activity: &str) -> Result<()> {
+        let History { contents, .. } = self.history;
+        let mut progress = ProgressLine::if_slow(activity);
+        loop {
+            let plan = contents.follow(self.reached, RestoreTarget::Index(u64::MAX));
+            match unless_damaged(self.apply_files(&plan.change_files, observer, &mut progress))? {
+                Some(ControlFlow::Break(())) => return Ok(()),
+                Some(ControlFlow::Continue(())) => self.reached = plan.end,
+                None => self.is_interrupted = true,
+            }
+            let Some(step) = self.jump_to_base_backup()? else { break };
+            if observer.after_step(&mut self.mirror, &step)?.is_break() {
+                return Ok(());
+            }
+        }
+        drop(progress);
+        self.catch_up(observer)
+    }
+
+    fn apply_files(
+        &mut self,
+        change_files: &[ChangeFileRange],
+        observer: &mut dyn Observer,
+        progress: &mut ProgressLine,
+    ) -> Result<ControlFlow<()>, Unreadable> {
+        let History { archive, contents, .. } = self.history;
+        let size_of = |change_file: &ChangeFileRange| contents.file_size(&change_file.name());
+        let total = change_files.iter().map(size_of).sum();
+        let mut done = 0;
+        let unwritable = |error: io::Error| Unreadable::Failed(error.into());
+        let mut page = [0; PAGE_SIZE];
+        for fetched in archive.read_change_files(contents, change_files) {
+            let name = fetched.change_file.name();
+            let damaged = archive.damaged(&name);
+            let mut reader = fetched.reader?;
+            while let Some(head) = reader.change().map_err(&damaged)? {
+                // Change files may overlap.
+                let is_new = head.index > self.mirror.index.max(self.reached.index());
+                if is_new {
+                    observer.before_commit(&mut self.mirror, head.index).map_err(Unreadable::Failed)?;
+                }
+                for number in head.numbers {
+                    reader.page(&mut page).map_err(&damaged)?;
+                    if is_new {
+                        self.mirror.write(number, &page).map_err(unwritable)?;
+                    }
+                }
+                if is_new {
+                    let step = self.mirror.end_commit(head.index, head.time_ms).map_err(unwritable)?;
+                    if observer.after_step(&mut self.mirror, &step).map_err(Unreadable::Failed)?.is_break() {
+                        return Ok(ControlFlow::Break(()));
+                    }
+                }
+            }
+            let recorded = reader.finish().map_err(&damaged)?;
+            if recorded.zip(self.mirror.digest()).is_some_and(|(recorded, own)| recorded != own) {
+                // The observer has seen states that never existed, so this cannot count as a gap.
+                let problem =
+                    damaged(io::Error::other("it does not continue the history of the files before it"));
+                return Err(Unreadable::Failed(followed_by(
+                    problem,
+                    "Check the backup with `backup verify`",
+                )));
+            }
+            done += size_of(&fetched.change_file);
+            progress.update(done, total);
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    /// Continues with the next readable base backup, if there is one.
+    fn jump_to_base_backup(&mut self) -> Result<Option<Step>> {
+        let contents = &self.history.contents;
+        let reached = self.mirror.index.max(self.reached.index());
+        for copy in contents.base_backups.iter().filter(|copy| copy.index() > reached) {
+            self.is_interrupted = true;
+            if let Some(step) = self.history.load(&mut self.mirror, *copy)? {
+                return Ok(Some(self.end_gap(step, *copy)));
+            }
+        }
+        Ok(None)
+    }
+
+    fn end_gap(&mut self, mut step: Step, end: Point) -> Step {
+        if self.reached.index() >= step.previous_index {
+            step.previous_index = self.reached.index();
+            step.previous_time_ms = self.reached.time_ms;
+        }
+        if self.history.contents.has_deletion_between(step.previous_index, step.index) {
+            step.kind = StepKind::Deletion;
+        }
+        self.reached = end;
+        self.is_interrupted = false;
+        step
+    }
+
+    /// Replays the commits that the cluster has made since the last call.
+    pub fn catch_up(&mut self, observer: &mut dyn Observer) -> Result<()> {
+        let version = self.history.live_version(self.reached.index())?;
+        self.follow_log(version, false, observer)
+    }
+
+    /// Replays the commits up to `version`, which the caller has got together with the write lock.
+    pub fn catch_up_locked(&mut self, version: Version, observer: &mut dyn Observer) -> Result<()> {
+        self.follow_log(version, true, observer)
+    }
+
+    /// With `is_locked`, stops as soon as the digests are equal. The index of such a version may belong to
+    /// another database, and the leader would make the request for it wait.
+    fn follow_log(&mut self, version: Version, is_locked: bool, observer: &mut dyn Observer) -> Result<()> {
+        let History { db, runtime, .. } = self.history;
+        let has_digest = |mirror: &Mirror| mirror.digest() == Some(version.digest);
+        let mut changes = db.changes(self.reached.position).spooling(tempfile::tempfile);
+        while !self.is_interrupted
+            && self.reached.index() < version.index
+            && !(is_locked && has_digest(&self.mirror))
+        {
+            match runtime.block_on(changes.next()) {
+                Ok(Some(change)) if change.position.index > version.index => break,
+                Ok(Some(change)) => {
+                    observer.before_commit(&mut self.mirror, change.position.index)?;
+                    let step = self.apply_change(&change, &mut changes)?;
+                    self.reached = Point { position: change.position, time_ms: step.time_ms };
+                    if observer.after_step(&mut self.mirror, &step)?.is_break() {
+                        return Ok(());
+                    }
+                }
+                Ok(None) => self.reached.position = changes.position(),
+                Err(error) if error.is_position_unknown() && has_digest(&self.mirror) => break,
+                Err(error) if error.is_position_unknown() => self.is_interrupted = true,
+                Err(error) => return Err(self.history.explain(error)),
+            }
+        }
+        if self.is_interrupted {
+            let step = self.jump_to_live_database()?;
+            return observer.after_step(&mut self.mirror, &step).map(drop);
+        }
+        if !has_digest(&self.mirror) {
+            let sign = format!("their contents differ at index {}", version.index.max(self.reached.index()));
+            return Err(self.history.other_history(&sign));
+        }
+        Ok(())
+    }
+
+    fn apply_change(&mut self, change: &Change, changes: &mut Changes) -> Result<Step> {
+        let mut spooled = [0; PAGE_SIZE];
+        for (number, content) in &change.pages {
+            if content.is_empty() {
+                changes.read_spooled(&mut spooled)?;
+            }
+            self.mirror.write(*number, content.first_chunk().unwrap_or(&spooled))?;
+        }
+        Ok(self.mirror.end_commit(change.position.index, milliseconds(change.time))?)
+    }
+
+    /// Downloads the live database. No digest can prove that it continues the backup, so the cluster must
+    /// have the id that the backup has recorded.
+    fn jump_to_live_database(&mut self) -> Result<Step> {
+        let History { archive, client, runtime, .. } = self.history;
+        if archive.has_diverged()
+            || archive.cluster()?.is_none_or(|cluster| client.cluster() != Some(cluster))
+        {
+            return Err(self
+                .history
+                .other_history("nothing shows that the cluster continues the backup's history"));
+        }
+        let mut attempt = 1;
+        let (position, digest) = loop {
+            match runtime.block_on(self.download())? {
+                Ok(downloaded) => break downloaded,
+                Err(Error::NotCommitted(_)) if attempt < ATTEMPTS_MAX => attempt += 1,
+                Err(error) => return Err(self.history.explain(error)),
+            }
+        };
+        let end = Point { position, time_ms: milliseconds(SystemTime::now()) };
+        let step = self.mirror.end_replacement(digest, end.index(), end.time_ms)?;
+        Ok(self.end_gap(step, end))
+    }
+
+    /// Makes one attempt to download the live database. The inner error is that of the cluster.
+    async fn download(&mut self) -> Result<Result<(Position, RunningDigest), Error>> {
+        let db = &self.history.db;
+        let mut progress = ProgressLine::if_slow(&format!("copying {}", db.name()));
+        let mut dump = match db.dump().await {
+            Ok(dump) => dump,
+            Err(error) => return Ok(Err(error)),
+        };
+        let position = dump.position().context("the leader runs C dqlite")?;
+        let mut digest = RunningDigest::default();
+        let mut received = Vec::new();
+        loop {
+            match dump.next().await {
+                Ok(Some(DumpPiece::Database(bytes))) => received.extend_from_slice(&bytes),
+                Ok(Some(DumpPiece::Wal(_))) => {}
+                Ok(None) => return Ok(Ok((position, digest))),
+                Err(error) => return Ok(Err(error)),
+            }
+            let (pages, rest) = received.as_chunks::<PAGE_SIZE>();
+            self.mirror.replace((digest.size() / PAGE_SIZE as u64) as u32, pages.as_flattened())?;
+            for page in pages {
+                digest.push(page);
+            }
+            received = rest.to_vec();
+            progress.update(digest.size(), dump.size());
+        }
+    }
+}

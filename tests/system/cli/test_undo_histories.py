@@ -1,0 +1,134 @@
+"""`dqlite undo` on random schemas and histories. The module `undo_histories` describes the oracle."""
+
+import json
+import random
+import sqlite3
+import subprocess
+import time
+from collections import Counter
+from contextlib import closing
+
+import pytest
+
+from cluster import PATIENCE_S
+from undo_histories import History, content
+
+
+class Trial:
+    """One history, played in a database of its own."""
+
+    def __init__(self, cluster, dqlite, work, seed):
+        self.cluster, self.dqlite, self.work = cluster, dqlite, work
+        self.history = History(seed)
+        self.random = random.Random(seed)
+        self.name = f"seed{seed}"
+        self.play(self.history.earlier[:1])
+        self.back_up()
+        first = self.play(self.history.earlier[1:]) + 1
+        last = self.play(self.history.mistake)
+        # What the backup lacks must come from the log of the leader.
+        count = self.random.randint(0, len(self.history.later))
+        self.play(self.history.later[:count])
+        if self.random.random() < 0.7:
+            self.back_up()
+        self.play(self.history.later[count:])
+        self.arguments = ["undo", "-s", cluster.servers, self.name, "--from-backup", f"{self.name}.backup"]
+        self.arguments += ["--index", f"{first}-{last}"]
+
+    def play(self, transactions):
+        def on_one_connection(client):
+            client.exec("PRAGMA foreign_keys = ON")
+            for sql in transactions:
+                client.exec(sql)
+            return client.query("SELECT commit_index FROM dqlite_status")[0][0]
+
+        return self.cluster.on_leader(on_one_connection, database=self.name)
+
+    def back_up(self):
+        self.dqlite("backup", "-s", self.cluster.servers, "--all", f"{self.name}.backup")
+
+    def stored(self):
+        """The content of the database in the cluster, after all of SQLite's checks."""
+        self.dqlite("backup", "-s", self.cluster.servers, self.name, "copy.db")
+        with closing(sqlite3.connect(self.work / "copy.db")) as db:
+            assert db.execute("PRAGMA foreign_key_check").fetchall() == []
+            for (index,) in db.execute("SELECT name FROM sqlite_master WHERE name GLOB 'f?'").fetchall():
+                db.execute(f"INSERT INTO {index} ({index}, rank) VALUES ('integrity-check', 1)")
+            for oracle in self.history.actual, self.history.clean:
+                for name, least in sequences(oracle).items():
+                    assert oracle is self.history.clean and not self.is_undone(db) or sequences(db)[name] >= least
+            return content(db)
+
+    def is_undone(self, db):
+        return not self.history.conflict and content(db) == content(self.history.clean)
+
+    def undo(self, code):
+        return json.loads(self.dqlite(*self.arguments, "--yes", "--json", code=code))["result"]
+
+    def drop(self):
+        self.dqlite("database", "drop", "-s", self.cluster.servers, self.name, "--yes")
+
+
+def sequences(db):
+    has_table = db.execute("SELECT 1 FROM sqlite_master WHERE name = 'sqlite_sequence'").fetchone()
+    return dict(db.execute("SELECT name, seq FROM sqlite_sequence")) if has_table else {}
+
+
+@pytest.mark.takes(15)
+def test_an_undo_gives_the_history_without_the_mistake_or_changes_nothing(serve, dqlite, work, setting, seed):
+    cluster = serve(1)
+    outcomes = Counter()
+    for number in range(seed(), seed() + setting("UNDO_SEEDS", 12, long=150, campaign=2000)):
+        print(f"SEED={number} UNDO_SEEDS=1")
+        trial = Trial(cluster, dqlite, work, number)
+        history = trial.history
+        outcomes[history.conflict or "none"] += 1
+        if history.conflict:
+            assert trial.undo(code=1) in ("conflicts", "already_undone"), history.conflict
+            assert trial.stored() == content(history.actual)
+        else:
+            script = dqlite(*trial.arguments, "--print-sql")
+            assert trial.undo(code=0) == "done"
+            assert trial.undo(code=1) in ("conflicts", "already_undone")
+            assert trial.stored() == content(history.clean)
+            history.actual.executescript(script)
+            assert content(history.actual) == content(history.clean)
+        trial.drop()
+    print(f"undo: {outcomes.total()} histories, with these conflicts: {dict(outcomes)}")
+
+
+@pytest.mark.long
+def test_an_undo_is_all_or_nothing_if_the_leader_or_the_command_is_killed(serve, dqlite, work, stage, setting, seed):
+    cluster = serve(3, quick_elections=True)
+    cluster.allow_elections()
+    outcomes = Counter()
+    number = seed()
+    while outcomes.total() < setting("UNDO_KILLS", 10, campaign=300):
+        number += 1
+        if History(number).conflict:
+            continue
+        print(f"SEED={number - 1} UNDO_KILLS=1")
+        trial = Trial(cluster, dqlite, work, number)
+        begun = time.monotonic()
+        dqlite(*trial.arguments, "--dry-run")
+        duration = time.monotonic() - begun
+        leader = cluster.leader()
+        command = subprocess.Popen([stage.program, *trial.arguments, "--yes"], cwd=work, stdout=subprocess.DEVNULL)
+        time.sleep(trial.random.uniform(0.5, 1.5) * duration)
+        victim = trial.random.choice(["leader", "command"])
+        (leader if victim == "leader" else command).kill()
+        code = command.wait(PATIENCE_S)
+        if victim == "leader":
+            leader.start()
+            cluster.wait_for_voters(3)
+        # This waits for a commit that the killed command has already sent.
+        cluster.exec_repeatable("BEGIN IMMEDIATE; ROLLBACK", trial.name)
+        found = trial.stored()
+        is_undone = found == content(trial.history.clean)
+        assert is_undone or (code != 0 and found == content(trial.history.actual))
+        assert code == 0 or victim == "command", "a failover must not make the undo fail"
+        trial.undo(code=1 if is_undone else 0)
+        assert trial.stored() == content(trial.history.clean)
+        outcomes[victim, is_undone] += 1
+        trial.drop()
+    print(f"undo: {outcomes.total()} kills; victim and whether the undo was committed: {dict(outcomes)}")
