@@ -63,6 +63,12 @@ const UNUSED_OPTION_RULES: &[UnusedOptionRule] = &[
         reason: "it needs --continuous",
     },
     UnusedOptionRule {
+        command: "restore",
+        unused: &["quick"],
+        applies: |given| given.contains_id("at") || given.contains_id("index"),
+        reason: "a state of a continuous backup is restored even if its indexes do not match their tables",
+    },
+    UnusedOptionRule {
         command: "backup",
         unused: &["part-size"],
         applies: |given| text(given, "continuous").is_some_and(|place| !place.starts_with("s3://")),

@@ -28,9 +28,9 @@ use crate::backup::partial::{JournalMode, PartialFile, in_tmpdir};
 use crate::backup::{age_report, signals};
 use crate::cluster::arguments::{explain_read, explained_read, runtime};
 use crate::error::Reword;
-use crate::output::print_json;
 use crate::output::progress::{ProgressLine, megabytes};
-use crate::sqlite_file::CheckedFile;
+use crate::output::{print_json, print_warning};
+use crate::sqlite_file::{CheckedFile, Strictness};
 
 /// Maximum number of attempts to download a database. Each attempt may wait for a new leader.
 const ATTEMPTS_MAX: u32 = 5;
@@ -71,10 +71,14 @@ pub fn run(
     let received = encrypting.as_ref().map_or(&partial, |(plain, _)| plain);
     let position = copy(&db.with_read_mode(mode), received, !json);
     let position = if key.is_some() { position.map_err(in_tmpdir)? } else { position? };
+    let strictness = Strictness::of_option(is_quick);
     let (size, verdict) = match encrypting {
-        Some((plain, key)) => complete_encrypted(&plain, key, partial, is_quick)?,
-        None => partial.complete(is_quick, !json)?,
+        Some((plain, key)) => complete_encrypted(&plain, key, partial, strictness)?,
+        None => partial.complete(strictness, !json)?,
     };
+    if let Some(note) = verdict.fault_note("the copy") {
+        print_warning(&note);
+    }
     runtime()?.block_on(age_report::report_copy(client, database, mode, begun));
     let unchecked = verdict.unchecked;
     let file = file.to_string_lossy().into_owned();
@@ -107,11 +111,11 @@ fn complete_encrypted(
     plain: &PartialFile,
     key: &EncryptionKey,
     mut partial: PartialFile,
-    is_quick: bool,
+    strictness: Strictness,
 ) -> Result<(u64, CheckedFile)> {
     let _checking = ProgressLine::if_slow("checking the copy");
     let verdict =
-        plain.check(JournalMode::Delete, is_quick).reword(|problem| format!("the copy {problem}"))?;
+        plain.check(JournalMode::Delete, strictness).reword(|problem| format!("the copy {problem}"))?;
     let mut store = || {
         let mut from = BufReader::with_capacity(1 << 16, File::open(&plain.path)?);
         let mut out = key.encrypt(&partial.file)?;

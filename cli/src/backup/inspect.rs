@@ -26,7 +26,7 @@ use crate::error::{Reword, render};
 use crate::output::progress::{ProgressLine, counted, megabytes};
 use crate::output::table::aligned;
 use crate::output::{CommandOutcome, print_json, printable};
-use crate::sqlite_file::{CheckedFile, unchecked_note};
+use crate::sqlite_file::{CheckedFile, Strictness, unchecked_note};
 
 /// Number of databases in a bucket that `list` examines concurrently.
 const LISTED_AT_ONCE: usize = 16;
@@ -306,7 +306,7 @@ fn check_newest(archive: &Archive, contents: &BackupContents, is_quick: bool) ->
     let partial = PartialFile::temporary()?.unlink()?;
     archive.restore(contents, RestoreTarget::Index(index), &partial.file).map_err(in_tmpdir)?;
     let _progress = ProgressLine::if_slow(&format!("checking the state of index {index}"));
-    let checked = partial.check(JournalMode::Delete, is_quick);
+    let checked = partial.check(JournalMode::Delete, Strictness::of_option(is_quick));
     checked.reword(|problem| format!("the state of index {index} {problem}"))
 }
 

@@ -29,8 +29,9 @@ pub use crate::backup::unlinked_file::JournalMode;
 use crate::backup::unlinked_file::{UnlinkedDatabase, set_journal_mode};
 use crate::error::{Reword, followed_by};
 use crate::files::{beside, create, is_link_file, remove, remove_side_files};
+use crate::open_files::{check_no_wal_user, check_replaceable};
 use crate::output::progress::ProgressLine;
-use crate::sqlite_file::{CheckedFile, FileReading, check, with_safe_schema};
+use crate::sqlite_file::{CheckedFile, FileReading, Strictness, check, with_safe_schema};
 
 /// Maximum number of symbolic links that are followed, the same as in Linux.
 const LINKS_MAX: u32 = 40;
@@ -180,20 +181,9 @@ impl PartialFile {
     }
 
     /// Works like [`PartialFile::create`] without calling [`resolve`], so `target` may be a link file. Fails
-    /// if `target` has a non-empty WAL or rollback journal, which may hold transactions of the old file.
+    /// if another process is using `target` in a way that would corrupt its replacement.
     pub fn in_place_of(target: &Path) -> Result<PartialFile> {
-        for suffix in ["-wal", "-journal"] {
-            let other = beside(target, suffix);
-            if fs::metadata(&other).is_ok_and(|found| found.len() > 0) {
-                let other = other.display();
-                let target = target.display();
-                bail!(
-                    "{other} belongs to the old {target}, which a program may still be using. Do not \
-                     delete either file, because transactions could be lost. Instead, name another file for \
-                     the copy"
-                );
-            }
-        }
+        check_replaceable(target)?;
         PartialFile::beside(target)
     }
 
@@ -252,11 +242,11 @@ impl PartialFile {
     /// Merges the WAL into the file, sets the journal mode, and lets SQLite check the result. As with
     /// [`check`], the text of an error has no subject, as in "is damaged: …", and the caller puts a name for
     /// the file in front.
-    pub fn check(&self, mode: JournalMode, is_quick: bool) -> Result<CheckedFile> {
-        with_safe_schema(&self.path, || self.merge_and_check(mode, is_quick))
+    pub fn check(&self, mode: JournalMode, strictness: Strictness) -> Result<CheckedFile> {
+        with_safe_schema(&self.path, || self.merge_and_check(mode, strictness))
     }
 
-    fn merge_and_check(&self, mode: JournalMode, is_quick: bool) -> Result<CheckedFile> {
+    fn merge_and_check(&self, mode: JournalMode, strictness: Strictness) -> Result<CheckedFile> {
         let failed = |error: rusqlite::Error| match error.sqlite_error_code() {
             Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
                 anyhow!(error).context("is damaged")
@@ -266,7 +256,7 @@ impl PartialFile {
         if let Some(db) = self.take_reader()? {
             // This pragma fails if the file is truncated.
             db.query_row("PRAGMA schema_version", [], |_| Ok(())).map_err(failed)?;
-            let verdict = check(&db, is_quick, FileReading::Mapped)?;
+            let verdict = check(&db, strictness, FileReading::Mapped)?;
             set_journal_mode(&self.file, mode).context("cannot be checked")?;
             return Ok(verdict);
         }
@@ -275,7 +265,7 @@ impl PartialFile {
         }
         check(
             &self.connect(OpenFlags::SQLITE_OPEN_READ_WRITE).map_err(failed)?,
-            is_quick,
+            strictness,
             FileReading::Mapped,
         )
     }
@@ -309,13 +299,13 @@ impl PartialFile {
 
     /// Checks the finished file, and gives it its final name. Returns the size of the file and the result of
     /// the check. A file that fails the check is kept under its temporary name.
-    pub fn complete(mut self, is_quick: bool, shows_progress: bool) -> Result<(u64, CheckedFile)> {
+    pub fn complete(mut self, strictness: Strictness, shows_progress: bool) -> Result<(u64, CheckedFile)> {
         let progress = ProgressLine::new(&format!("checking {}", self.path.display()), shows_progress);
         // Let the disk write the file while SQLite checks it.
         let unwritable = format!("cannot write {}", self.shown());
         let mut sync = BackgroundSync::default();
         let syncing = self.file.metadata().and_then(|found| sync.note_written(&self.file, found.len()));
-        let verdict = self.check(JournalMode::Delete, is_quick);
+        let verdict = self.check(JournalMode::Delete, strictness);
         syncing.and_then(|()| sync.finish()).context(unwritable)?;
         drop(progress);
         let verdict = verdict.reword(|problem| {
@@ -329,6 +319,7 @@ impl PartialFile {
     /// Gives the file and its WAL their final names without merging or checking them. Replaces an older file
     /// and its WAL.
     pub fn rename_with_wal(&mut self) -> io::Result<()> {
+        check_no_wal_user(&self.target)?;
         // Remove the WAL of the older file, which SQLite would apply to the new file.
         remove_side_files(&self.target);
         let wal = beside(&self.path, "-wal");
@@ -337,12 +328,19 @@ impl PartialFile {
             remove(&self.target);
             fs::rename(wal, beside(&self.target, "-wal"))?;
         }
-        self.rename().map(drop)
+        self.file.sync_all()?;
+        self.take_final_name().map(drop)
     }
 
     /// Syncs the file, and durably renames it to its final name. Returns the size of the file.
     pub fn rename(&mut self) -> io::Result<u64> {
         self.file.sync_all()?;
+        // A program may have opened the old file during the copy.
+        check_replaceable(&self.target)?;
+        self.take_final_name()
+    }
+
+    fn take_final_name(&mut self) -> io::Result<u64> {
         fs::rename(&self.path, &self.target)?;
         self.is_kept = true;
         let directory = self.target.parent().filter(|directory| !directory.as_os_str().is_empty());

@@ -19,8 +19,8 @@ use crate::backup::signals;
 use crate::backup::time::{self, utc};
 use crate::error::reworded;
 use crate::output::consent::{self, Consent};
-use crate::output::{CommandOutcome, print_json};
-use crate::sqlite_file::{CheckedFile, unchecked_note};
+use crate::output::{CommandOutcome, print_json, print_warning};
+use crate::sqlite_file::{Strictness, unchecked_note};
 
 /// Options that name a state of a continuous backup.
 #[derive(clap::Args)]
@@ -137,7 +137,11 @@ pub fn run(
     let restored = archive.restore(&contents, target, &partial.file)?;
     restored.print_deletion_hint();
     let RestoredState { index, time_ms, digest, known_ms, .. } = restored;
-    let (size, CheckedFile { unchecked, .. }) = partial.complete(false, !consent.json)?;
+    let (size, verdict) = partial.complete(Strictness::Lenient, !consent.json)?;
+    if let Some(note) = verdict.fault_note("the state") {
+        print_warning(&note);
+    }
+    let unchecked = verdict.unchecked;
     let file = file.display().to_string();
     let time = utc(time_ms);
     let known = utc(known_ms);

@@ -116,6 +116,7 @@ mod tests {
 
     use super::*;
     use crate::backup::partial::PartialFile;
+    use crate::sqlite_file::Strictness;
 
     #[test]
     fn a_write_ahead_log_is_merged_as_sqlite_does_it() {
@@ -137,7 +138,7 @@ mod tests {
                     for piece in read("db-wal").chunks(10_000) {
                         partial.append(&DumpPiece::Wal(piece.to_vec().into())).unwrap();
                     }
-                    partial.check(JournalMode::Wal, false).unwrap();
+                    partial.check(JournalMode::Wal, Strictness::Strict).unwrap();
                     std::fs::read(&partial.path).unwrap()
                 },
             );

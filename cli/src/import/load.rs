@@ -46,11 +46,11 @@ use dqlite::tooling::page_copy::PAGE_SIZE;
 use dqlite::tooling::rights::Right;
 use dqlite::{Client, Database, Error, Transaction, params};
 use rusqlite::ffi;
-use serde::Serialize;
 
 use super::ddl::{self, about, begin};
 use super::existing_tables::{self, RowIds};
 use super::full_text::{self, LoadEffects};
+use super::load_report::{self, LoadOutput};
 use super::pages::{ImportOptions, PageImport, PageImportOutcome, with_reason};
 use super::plan::{self, LoadPlan, TableProgress};
 use super::rows::{InsertBatch, Inserter};
@@ -111,6 +111,10 @@ const BATCH_SIZES: (usize, usize) = (32 << 10, 4 << 20);
 /// some of the rows, the command stops before changing anything, and asks you to choose how to treat those
 /// rows with --conflicts or --duplicates.
 ///
+/// The command reports for each table how many rows it has added, how many were equal to an existing row, and
+/// how many differed from an existing row. It also names the triggers that the new rows can fire. To revert a
+/// wrong DELETE or UPDATE, use `dqlite undo` and not a load.
+///
 /// Example: dqlite load -s 10.0.0.1:9001 shop orders.db
 #[derive(clap::Args)]
 pub struct LoadArguments {
@@ -149,21 +153,6 @@ enum Conflicts {
     Replace,
 }
 
-/// The result of a load, which is also the output of `load --json`.
-#[derive(Serialize, Default)]
-struct LoadOutput {
-    database: String,
-    file: String,
-    tables: u64,
-    /// Number of rows that the user's tables have in the file.
-    rows: u64,
-    /// Number of the file's rows that were not added, because the table had an equal row or a constraint
-    /// rejected the row.
-    skipped: u64,
-    /// Messages for the user about what was not copied or needs checking.
-    notes: Vec<String>,
-}
-
 /// Runs `dqlite load`, and prints its result or its error.
 pub fn run(arguments: LoadArguments) -> CommandOutcome {
     let LoadArguments { cluster, database, file, conflicts, duplicates, import_options, extensions, json } =
@@ -184,20 +173,7 @@ pub fn run(arguments: LoadArguments) -> CommandOutcome {
     });
     match loaded {
         Ok(loaded) if json => print_json(&loaded),
-        Ok(LoadOutput { database, file, tables, rows, skipped, notes }) => {
-            println!(
-                "{file} was loaded into {database}: {} in {}",
-                counted(rows, "row"),
-                counted(tables, "table")
-            );
-            if skipped > 0 {
-                println!("Not added because of an equal row or a conflict: {}", counted(skipped, "row"));
-                println!("Added: {}", counted(rows.saturating_sub(skipped), "row"));
-            }
-            for note in notes {
-                eprintln!("{note}");
-            }
-        }
+        Ok(loaded) => loaded.print(),
         Err(problem) => return failed(json, &render(&problem)),
     }
     CommandOutcome::Good
@@ -239,8 +215,8 @@ struct TableLoader<'a> {
 #[derive(Default)]
 struct Compared {
     differences: Vec<String>,
-    /// Number of the file's rows that are missing because `--conflicts skip` left them out.
-    conflicts: u64,
+    /// For each table, the number of the file's rows that are missing because `--conflicts skip` left them out.
+    conflicts: Vec<(String, u64)>,
     notes: Vec<String>,
 }
 
@@ -288,10 +264,11 @@ impl Load {
         for table in self.source.user_tables() {
             loaded.tables += 1;
             if matches!(table.kind, SourceTableKind::Ordinary | SourceTableKind::Virtual(VirtualRows::Own)) {
-                loaded.rows += self.source.count_rows(table);
+                let rows = self.source.count_rows(table);
+                loaded.note_rows(&table.name, rows);
+                loaded.note_equal(&table.name, if was_there { rows } else { 0 });
             }
         }
-        loaded.skipped = if was_there { loaded.rows } else { 0 };
         if let Err(error) = missing_parents(self.source.missing_parents()) {
             loaded.notes.push(format!("As in the file: {}", render(&error)));
         }
@@ -321,11 +298,20 @@ impl Load {
             }
         })?;
         let steps = async {
+            for table in source.user_tables() {
+                loaded.tables += 1;
+                if matches!(
+                    table.kind,
+                    SourceTableKind::Ordinary | SourceTableKind::Virtual(VirtualRows::Own)
+                ) {
+                    loaded.note_rows(&table.name, source.fingerprint(table)?.rows);
+                }
+            }
             let mut pace = LoadPace { progress: self.progress("loading"), sent: 0, shortest: Duration::MAX };
             for table in &source.tables {
                 if let Some(step) = plan.step(table) {
                     let route = self.table_loader(table, step).await?;
-                    loaded.skipped += self.add_rows(&plan, &route, step, &mut pace).await?;
+                    self.add_rows(&plan, &route, step, &mut pace, &mut loaded).await?;
                     if route.is_renumbered.get() && source.tables.iter().any(SourceTable::is_virtual) {
                         let text = "have other row ids than in the file: check what refers to them";
                         loaded.notes.push(format!("Loaded rows of {} {text}", table.name));
@@ -333,6 +319,9 @@ impl Load {
                 }
             }
             drop(pace);
+            // The load creates its own triggers only in its last transaction.
+            let objects = self.read(async |reader| Ok(exact_reads::objects(reader).await?)).await?;
+            loaded.note_triggers(&objects);
             let _progress = self.progress("comparing");
             // The checks run before `finish` drops `dqlite_load`, so that a load that is interrupted here can
             // resume.
@@ -356,13 +345,9 @@ impl Load {
         if !stale.is_empty() {
             return Err(anyhow!("the rows were loaded, but {}", compare::listed(&stale)).into());
         }
-        for table in source.user_tables() {
-            loaded.tables += 1;
-            if matches!(table.kind, SourceTableKind::Ordinary | SourceTableKind::Virtual(VirtualRows::Own)) {
-                loaded.rows += source.fingerprint(table)?.rows;
-            }
+        for (table, rows) in compared.conflicts {
+            loaded.note_different(&table, rows, false);
         }
-        loaded.skipped += compared.conflicts;
         loaded.notes.extend(compared.notes);
         match checked {
             Err(SqlWorkError::Other(error)) if is_copy => {
@@ -493,19 +478,28 @@ impl Load {
     }
 
     /// Inserts the rows of a table that earlier runs have not finished, one batch in each transaction.
-    /// Returns the number of rows that were skipped because the table has an equal row.
+    /// Enters the numbers of equal and of replaced rows into `loaded`.
     async fn add_rows(
         &self,
         plan: &LoadPlan,
         route: &TableLoader<'_>,
         step: TableProgress,
         pace: &mut LoadPace,
-    ) -> Result<u64, SqlWorkError> {
+        loaded: &mut LoadOutput,
+    ) -> Result<(), SqlWorkError> {
         let TableLoader { table, inserter, row_ids, .. } = route;
         let mut presence = Vec::new();
         if !step.is_new && !plan.duplicates && !self.duplicates {
             let find = async |reader: &mut Transaction| compare::presence(reader, &self.source, table).await;
             presence = self.read(find).await?;
+        }
+        loaded.note_equal(&table.name, count(presence.get(step.rows as usize..).unwrap_or_default(), true));
+        if !step.is_new && self.conflicts == Conflicts::Replace {
+            let find =
+                async |reader: &mut Transaction| load_report::taken_keys(reader, &self.source, table).await;
+            let taken = self.read(find).await?.into_iter().enumerate().skip(step.rows as usize);
+            let replaced = taken.filter(|(row, is_taken)| *is_taken && presence.get(*row) != Some(&true));
+            loaded.note_different(&table.name, replaced.count() as u64, true);
         }
         let mut statement = self.source.rows(table, *row_ids != RowIds::Omitted, step.rows)?;
         let mut rows = statement.query([]).map_err(unreadable)?;
@@ -520,7 +514,7 @@ impl Load {
             let batch =
                 InsertBatch::read(&mut rows, inserter.columns, size, is_wanted).map_err(unreadable)?;
             if batch.count == 0 {
-                return Ok(count(presence.get(step.rows as usize..).unwrap_or_default(), true));
+                return Ok(());
             }
             let rows = done as i64..next as i64;
             let insert = async |may_be_done| self.insert(plan, route, &batch, &rows, may_be_done).await;
@@ -600,7 +594,7 @@ impl Load {
                 Some(_) => match count(&compare::presence(reader, source, table).await?, false) {
                     0 => {}
                     missing if self.conflicts == Conflicts::Skip => {
-                        compared.conflicts += missing;
+                        compared.conflicts.push((table.name.clone(), missing));
                         compared.notes.extend(self.wrong_parent_note(reader, table).await?);
                     }
                     missing => {

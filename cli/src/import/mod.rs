@@ -16,6 +16,7 @@
 //! # Submodules
 //!
 //! * [`load`] runs `dqlite load`, and [`plan`] records its progress, so that an interrupted load can resume.
+//!   [`load_report`] prints its result.
 //! * [`existing_tables`] inspects the tables to which a load adds rows, and [`full_text`] rebuilds their
 //!   full-text indexes.
 //! * [`source`] opens, checks and reads the file. [`schema`] and [`tokens`] analyse its schema.
@@ -33,6 +34,7 @@ mod existing_tables;
 pub mod fingerprint;
 pub mod full_text;
 pub mod load;
+mod load_report;
 pub mod pages;
 mod plan;
 pub mod rows;

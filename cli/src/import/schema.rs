@@ -116,6 +116,7 @@ pub fn key(name: &str) -> String {
 }
 
 /// A column of a table, as `PRAGMA table_xinfo` reports it.
+#[derive(Clone)]
 pub struct Column {
     pub name: String,
     pub declared_type: String,

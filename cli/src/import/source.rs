@@ -34,7 +34,7 @@ use crate::failure::SqlWorkError;
 use crate::files::is_link_file;
 use crate::output::progress::ProgressLine;
 use crate::quoting::identifier;
-use crate::sqlite_file::{CheckedFile, FileReading, check, may_defer_check};
+use crate::sqlite_file::{CheckedFile, FileReading, Strictness, check, may_defer_check};
 
 /// An open SQLite file that has a sound structure. All reads see the same committed state, whatever
 /// other processes write.
@@ -59,6 +59,7 @@ pub struct SourceFile {
     pub page_count: u32,
     /// The result of the integrity check, once the file has passed that check.
     verdict: OnceCell<CheckedFile>,
+    strictness: Strictness,
     is_schema_utf8: bool,
 }
 
@@ -93,24 +94,35 @@ impl SourceFile {
     /// (a text file that names a database in a cluster). Also fails if the file stays locked for five
     /// seconds, or has a hot journal, which a read-only connection cannot roll back.
     pub fn open(path: &Path, shows_progress: bool) -> Result<SourceFile> {
-        SourceFile::open_as(path, &path.to_string_lossy(), shows_progress)
+        SourceFile::open_as(path, &path.to_string_lossy(), Strictness::Strict, shows_progress)
     }
 
-    /// Like [`SourceFile::open`], but messages call the file `name`.
-    pub fn open_as(path: &Path, name: &str, shows_progress: bool) -> Result<SourceFile> {
-        SourceFile::open_with(path, name, None, shows_progress)
+    /// Like [`SourceFile::open`], but messages call the file `name`, and the check may be lenient.
+    pub fn open_as(
+        path: &Path,
+        name: &str,
+        strictness: Strictness,
+        shows_progress: bool,
+    ) -> Result<SourceFile> {
+        SourceFile::open_with(path, name, None, strictness, shows_progress)
     }
 
     /// Like [`SourceFile::open_as`], for a temporary file, which may already be unlinked.
-    pub fn of(file: &PartialFile, name: &str, shows_progress: bool) -> Result<SourceFile> {
+    pub fn of(
+        file: &PartialFile,
+        name: &str,
+        strictness: Strictness,
+        shows_progress: bool,
+    ) -> Result<SourceFile> {
         let reader = file.take_reader().reword(|problem| format!("{name} {problem}"))?;
-        SourceFile::open_with(&file.path, name, reader, shows_progress)
+        SourceFile::open_with(&file.path, name, reader, strictness, shows_progress)
     }
 
     fn open_with(
         path: &Path,
         name: &str,
         reader: Option<Connection>,
+        strictness: Strictness,
         shows_progress: bool,
     ) -> Result<SourceFile> {
         if is_link_file(path) {
@@ -124,11 +136,16 @@ impl SourceFile {
             bail!("{name} is encrypted: {remedy}");
         }
         let _progress = ProgressLine::new(&format!("checking {name}"), shows_progress);
-        let (db, verdict) = connect(path, reader).with_context(|| name.to_owned())?;
-        SourceFile::read(db, name, verdict).map_err(unreadable).with_context(|| name.to_owned())
+        let (db, verdict) = connect(path, reader, strictness).with_context(|| name.to_owned())?;
+        SourceFile::read(db, name, strictness, verdict).map_err(unreadable).with_context(|| name.to_owned())
     }
 
-    fn read(db: Connection, name: &str, verdict: Option<CheckedFile>) -> rusqlite::Result<SourceFile> {
+    fn read(
+        db: Connection,
+        name: &str,
+        strictness: Strictness,
+        verdict: Option<CheckedFile>,
+    ) -> rusqlite::Result<SourceFile> {
         let mut is_schema_utf8 = true;
         let objects = all(&db, OBJECTS, [], |row| {
             let mut text = |column| -> rusqlite::Result<String> {
@@ -181,6 +198,7 @@ impl SourceFile {
             page_size,
             page_count,
             verdict: verdict.map(OnceCell::from).unwrap_or_default(),
+            strictness,
             is_schema_utf8,
         })
     }
@@ -196,7 +214,7 @@ impl SourceFile {
         if let Some(verdict) = self.verdict.get() {
             return Ok(verdict);
         }
-        let verdict = check(&self.db, false, FileReading::Mapped)
+        let verdict = check(&self.db, self.strictness, FileReading::Mapped)
             .reword(|problem| format!("{}: the file {problem}", self.name))?;
         Ok(self.verdict.get_or_init(|| verdict))
     }
@@ -352,6 +370,18 @@ impl SourceTable {
         })
     }
 
+    /// Returns this table with only the columns in `names`.
+    pub fn with_columns(&self, names: &[String]) -> SourceTable {
+        SourceTable {
+            name: self.name.clone(),
+            sql: self.sql.clone(),
+            kind: SourceTableKind::Ordinary,
+            columns: self.columns.iter().filter(|column| names.contains(&column.name)).cloned().collect(),
+            rowid: None,
+            fingerprint: OnceCell::new(),
+        }
+    }
+
     fn without_columns(object: &SchemaObject) -> SourceTable {
         let SchemaObject { name, sql, is_virtual, .. } = object;
         SourceTable {
@@ -384,7 +414,11 @@ impl SourceTable {
 /// Opens the file read-only, begins a read transaction, and checks the file's integrity. If `reader` is
 /// given, that connection is used instead of a new connection. Returns no verdict if the full check is
 /// deferred.
-fn connect(path: &Path, reader: Option<Connection>) -> Result<(Connection, Option<CheckedFile>)> {
+fn connect(
+    path: &Path,
+    reader: Option<Connection>,
+    strictness: Strictness,
+) -> Result<(Connection, Option<CheckedFile>)> {
     const NO_STREAM: &str = "SQLite cannot read a pipe, a device or standard input. Save it as a file first";
     match std::fs::metadata(path) {
         Err(_) if path == Path::new("-") => bail!(NO_STREAM),
@@ -406,10 +440,11 @@ fn connect(path: &Path, reader: Option<Connection>) -> Result<(Connection, Optio
     db.execute_batch("BEGIN").map_err(explain_first_read)?;
     // BEGIN takes no lock. This first read takes the shared lock, and waits up to five seconds for it.
     db.query_row("PRAGMA schema_version", [], |_| Ok(())).map_err(explain_first_read)?;
-    if may_defer_check(&db) {
+    if strictness != Strictness::Quick && may_defer_check(&db) {
         return Ok((db, None));
     }
-    let verdict = check(&db, false, FileReading::Cached).reword(|problem| format!("the file {problem}"))?;
+    let verdict =
+        check(&db, strictness, FileReading::Cached).reword(|problem| format!("the file {problem}"))?;
     Ok((db, Some(verdict)))
 }
 

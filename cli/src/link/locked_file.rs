@@ -14,7 +14,7 @@
 //!   `/proc` did not show, for example in another container, may still have that file open. That process then
 //!   gets the error "file is not a database", instead of committing to a file that nobody will read again.
 
-use std::fs::{self, File, Metadata, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, anyhow, bail};
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 
-use crate::output::printable;
+use crate::open_files::{holder, is_same};
 
 /// Text that overwrites the start of the SQLite header after the file has been unlinked.
 const MOVED: &[u8] = b"This database was moved into a cluster of dqlite.\n";
@@ -113,34 +113,10 @@ fn check_alone(path: &Path, file: &File) -> Result<()> {
              Remove those hard links, or replace them with symbolic links"
         );
     }
-    match holder(path, &open) {
+    // SQLite's locks are not enough, because a connection with a rollback journal holds no lock between
+    // transactions.
+    match holder(path, &open, |_| true) {
         Some(process) => Err(anyhow!("{process} has {shown} open. Stop it first")),
         None => Ok(()),
     }
-}
-
-fn is_same(one: &Metadata, other: &Metadata) -> bool {
-    (one.dev(), one.ino()) == (other.dev(), other.ino())
-}
-
-/// Looks in `/proc` for another process that has the file open, and describes that process for a message.
-/// SQLite's locks are not enough to find it, because a connection with a rollback journal holds no lock
-/// between transactions.
-fn holder(path: &Path, file: &Metadata) -> Option<String> {
-    let own = fs::read_link("/proc/self").ok()?;
-    // Compare the file name first, because `stat` on a file of an unreachable network share would hang.
-    let leads_to_file = |descriptor: PathBuf| {
-        fs::read_link(&descriptor).is_ok_and(|target| target.file_name() == path.file_name())
-            && descriptor.metadata().is_ok_and(|found| is_same(&found, file))
-    };
-    for process in fs::read_dir("/proc").ok()?.flatten() {
-        let id = process.file_name();
-        let Some(number) = id.to_str().and_then(|id| id.parse::<u32>().ok()) else { continue };
-        let Ok(descriptors) = fs::read_dir(process.path().join("fd")) else { continue };
-        if id != own && descriptors.flatten().map(|descriptor| descriptor.path()).any(leads_to_file) {
-            let name = fs::read_to_string(process.path().join("comm")).unwrap_or_default();
-            return Some(format!("the process {number} ({})", printable(name.trim_end())));
-        }
-    }
-    None
 }

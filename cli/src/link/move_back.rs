@@ -49,9 +49,10 @@ use crate::cluster::arguments::{ClusterArguments, explained_read, runtime};
 use crate::error::{Reword, followed_by};
 use crate::files::{DATABASE_START, remove_side_files};
 use crate::import::HeaderPage;
+use crate::output::print_warning;
 use crate::output::progress::{ProgressLine, counted, megabytes};
 use crate::output::{print_json, printable, program_name};
-use crate::sqlite_file::unchecked_note;
+use crate::sqlite_file::{Strictness, unchecked_note};
 
 /// How long to wait for other connections to the database to close. A page client keeps its sockets open for
 /// [`LINGER`] after the application has closed the database.
@@ -153,8 +154,12 @@ impl MoveBack<'_> {
             copy(&db, &partial, !self.json).map_err(stays)?;
         }
         let _progress = ProgressLine::if_slow("checking the copy");
-        let verdict = partial.check(JournalMode::Wal, false);
-        result.unchecked = verdict.reword(|problem| format!("the copy {problem}")).map_err(stays)?.unchecked;
+        let verdict = partial.check(JournalMode::Wal, Strictness::Lenient);
+        let verdict = verdict.reword(|problem| format!("the copy {problem}")).map_err(stays)?;
+        if let Some(note) = verdict.fault_note("the database") {
+            print_warning(&note);
+        }
+        result.unchecked = verdict.unchecked;
         if !header.is_empty() && digest(&partial.file).map_err(unwritable)? != before.version.digest {
             return Err(changed());
         }

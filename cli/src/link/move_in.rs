@@ -37,6 +37,7 @@ use crate::import::source::SourceFile;
 use crate::interruption::{Leftover, uninterrupted};
 use crate::output::progress::ProgressLine;
 use crate::restore::{ExistingContent, RestoreDestination};
+use crate::sqlite_file::Strictness;
 
 /// Suffix of the name of the local copy that is kept beside the link file.
 const KEPT: &str = ".before-dqlite";
@@ -172,7 +173,8 @@ impl MoveIn<'_> {
     /// Uploads `copy`, the local copy that no other process uses, into the database. Returns messages about
     /// what was not copied or not checked.
     fn restore(&self, database: &str, copy: &Path) -> Result<Vec<String>> {
-        let source = SourceFile::open_as(copy, &self.path.to_string_lossy(), self.shows_progress)?;
+        let source =
+            SourceFile::open_as(copy, &self.path.to_string_lossy(), Strictness::Strict, self.shows_progress)?;
         let destination = RestoreDestination::new(self.cluster, database)?;
         let has_content = destination.content(&source)?.is_some();
         if has_content {

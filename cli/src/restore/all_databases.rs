@@ -36,7 +36,7 @@ use crate::import::source::SourceFile;
 use crate::output::consent::{self, Consent};
 use crate::output::progress::{counted, megabytes};
 use crate::output::{CommandOutcome, print_json, printable, program_name};
-use crate::sqlite_file::large_stack_thread;
+use crate::sqlite_file::{Strictness, large_stack_thread};
 
 /// Number of databases that are restored in parallel. The restore of a small database mostly waits for
 /// replies, so parallelism pays off.
@@ -243,7 +243,8 @@ impl AllDatabases<'_> {
         if is_deleted {
             return Ok(RestoreStatus::Absent { reason: format!("it was deleted by index {index}") });
         }
-        let source = SourceFile::of(&file, &format!("the state of index {index}"), false)?;
+        let source =
+            SourceFile::of(&file, &format!("the state of index {index}"), Strictness::Lenient, false)?;
         if source.objects.is_empty() {
             return Ok(RestoreStatus::Absent { reason: "it had no tables".into() });
         }

@@ -30,6 +30,7 @@ use crate::import::source::SourceFile;
 use crate::output::consent::{self, Consent};
 use crate::output::progress::{ProgressLine, counted, megabytes};
 use crate::output::{CommandOutcome, failed, print_json, printable};
+use crate::sqlite_file::Strictness;
 
 /// Size in bytes of the buffer through which a decrypted file is written.
 const BUFFER_SIZE: usize = 1 << 20;
@@ -74,6 +75,11 @@ pub struct RestoreArguments {
     encryption: KeyArgument,
     #[command(flatten)]
     extensions: ExtensionArguments,
+    /// Check the source file with SQLite's PRAGMA quick_check instead of PRAGMA integrity_check, and so accept
+    /// a file whose indexes do not match their tables. A continuous backup is restored without this option,
+    /// with a warning
+    #[arg(long)]
+    quick: bool,
     /// Overwrite an existing database or file without asking for confirmation
     #[arg(long)]
     yes: bool,
@@ -130,12 +136,13 @@ fn restore_file(
     database: &str,
 ) -> CommandOutcome {
     let name = file.to_string_lossy();
+    let strictness = Strictness::of_option(arguments.quick);
     let restored = match key {
         Some(key) => decrypt(file, key).and_then(|plain| {
-            let source = SourceFile::of(&plain, &name, !arguments.json)?;
+            let source = SourceFile::of(&plain, &name, strictness, !arguments.json)?;
             restore(arguments, &source, &plain.path, &name, database)
         }),
-        None => SourceFile::open(file, !arguments.json)
+        None => SourceFile::open_as(file, &name, strictness, !arguments.json)
             .and_then(|source| restore(arguments, &source, file, &name, database)),
     };
     match restored {

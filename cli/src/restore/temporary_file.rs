@@ -20,6 +20,7 @@ use crate::import::source::SourceFile;
 use crate::output::consent::{self, Consent};
 use crate::output::printable;
 use crate::output::progress::{counted, megabytes};
+use crate::sqlite_file::Strictness;
 
 /// The parameters for restoring a temporary file into a database.
 pub struct TemporaryFileRestore<'a> {
@@ -61,7 +62,7 @@ impl TemporaryFileRestore<'_> {
         let path = &file.path;
         let TemporaryFileRestore { cluster, database, origin, import_options, .. } = *self;
         let shows_progress = !self.consent.json;
-        let source = SourceFile::of(file, origin, shows_progress)?;
+        let source = SourceFile::of(file, origin, Strictness::Lenient, shows_progress)?;
         if source.objects.is_empty() {
             bail!("{origin} has no tables, as after `database reset` or `drop`. Nothing was changed");
         }

@@ -57,8 +57,9 @@ fn create(path: &Path, settings: &str) -> Vec<usize> {
 /// Checks a file as `backup` and as `restore` do. Neither may change it.
 fn verdicts(path: &Path) -> [Result<CheckedFile>; 2] {
     let before = fs::read(path).unwrap();
-    let verdicts = [OpenFlags::SQLITE_OPEN_READ_WRITE, OpenFlags::SQLITE_OPEN_READ_ONLY]
-        .map(|flags| check(&Connection::open_with_flags(path, flags).unwrap(), false, FileReading::Mapped));
+    let verdicts = [OpenFlags::SQLITE_OPEN_READ_WRITE, OpenFlags::SQLITE_OPEN_READ_ONLY].map(|flags| {
+        check(&Connection::open_with_flags(path, flags).unwrap(), Strictness::Strict, FileReading::Mapped)
+    });
     assert!(fs::read(path).unwrap() == before);
     verdicts
 }
@@ -134,11 +135,11 @@ fn false_reports_about_a_table_without_rowid_are_dropped_and_hide_no_true_ones()
                INSERT INTO t VALUES (1, 1, 1), (2, 2, 2), (3, 3, 3), (4, 4, 4);
                INSERT INTO u SELECT * FROM t";
     open().execute_batch(sql).unwrap();
-    assert_eq!(check(&open(), false, FileReading::Cached).unwrap().unchecked, None);
+    assert_eq!(check(&open(), Strictness::Strict, FileReading::Cached).unwrap().unchecked, None);
     let sql =
         "PRAGMA writable_schema = ON; UPDATE sqlite_master SET sql = replace(sql, '(x)', '(x NOT NULL)')";
     open().execute_batch(sql).unwrap();
-    let problems = render(&check(&open(), false, FileReading::Cached).err().unwrap());
+    let problems = render(&check(&open(), Strictness::Strict, FileReading::Cached).err().unwrap());
     let mut problems: Vec<_> = problems.strip_prefix("is damaged: ").unwrap().split("; ").collect();
     problems.sort();
     assert_eq!(problems, ["NULL value in a.x", "NULL value in z.x"]);

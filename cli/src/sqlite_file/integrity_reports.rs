@@ -13,17 +13,20 @@
 //!
 //! In the first two cases, the file is accepted, and the command tells the user that the index could not be
 //! checked. In the third case, this module searches the column with a query, and ignores the report if there
-//! is no such value. Every other report counts as damage.
+//! is no such value. Every other report counts as damage, unless the check is
+//! [lenient](Strictness::Lenient) and the report is not about the structure of the pages.
 
 use std::collections::{BTreeSet, HashSet};
 
 use rusqlite::{Connection, ErrorCode, OptionalExtension};
 
-use super::FileCheckError;
+use super::{FileCheckError, Strictness};
 use crate::quoting::identifier;
 
 /// Maximum number of problems that the error for a damaged file lists.
-const PROBLEMS_SHOWN: usize = 3;
+pub const PROBLEMS_SHOWN: usize = 3;
+/// The start of the one report in which SQLite lists all malformed pages.
+const STRUCTURE_REPORT: &str = "*** in database";
 
 /// The parts of a file that a pragma could not check, in a run that has found no damage.
 #[derive(Default)]
@@ -31,6 +34,8 @@ pub struct PragmaFindings {
     /// SQLite's error if the pragma could not run, because SQLite lacks a function, a collation or a module
     /// of the application.
     pub missing: Option<String>,
+    /// The reports that a lenient check has let pass.
+    pub faults: Vec<String>,
     /// Indexes with computed keys for which the local SQLite computes other keys than the file has. The
     /// application may have overridden a built-in function. Releases of SQLite also differ, for example in
     /// the digits of a number that is converted to text.
@@ -52,13 +57,25 @@ impl PragmaFindings {
     }
 }
 
-/// Runs `pragma` for the whole database, or only for `table`, whose name must be quoted for SQL. Fails with
-/// [`FileCheckError::Damaged`] if any report is not a known false alarm.
-pub fn run(db: &Connection, pragma: &str, table: Option<&str>) -> Result<PragmaFindings, FileCheckError> {
+/// Checks the whole database, or only `table`, whose name must be quoted for SQL. Fails if any report is not
+/// a known false alarm, and `strictness` does not let it pass.
+pub fn run(
+    db: &Connection,
+    strictness: Strictness,
+    table: Option<&str>,
+) -> Result<PragmaFindings, FileCheckError> {
     let mut findings = PragmaFindings::default();
+    let pragma = if strictness == Strictness::Quick { "quick_check" } else { "integrity_check" };
     match problems(db, pragma, table, &mut findings) {
         Ok(problems) if problems.is_empty() => {}
-        Ok(problems) => return Err(FileCheckError::Damaged(problems.join("; "))),
+        // SQLite checks the structure first, so no limit on the number of reports can hide this one.
+        Ok(problems) if problems.iter().any(|problem| problem.starts_with(STRUCTURE_REPORT)) => {
+            return Err(FileCheckError::Damaged(problems.join("; ")));
+        }
+        Ok(problems) if strictness == Strictness::Strict => {
+            return Err(FileCheckError::Inconsistent(problems.join("; ")));
+        }
+        Ok(problems) => findings.faults = problems,
         Err(error) if error.sqlite_error_code() == Some(ErrorCode::Unknown) => {
             findings.missing = Some(error.to_string());
         }

@@ -33,6 +33,7 @@ use crate::foreign_messages;
 use crate::output::printable;
 use crate::quoting::{identifier, text};
 use definitions::Definition;
+use integrity_reports::PROBLEMS_SHOWN;
 pub use memory::FileReading;
 pub use stack::{large_stack_thread, with_large_stack, with_safe_schema};
 pub use structure::back_up;
@@ -48,6 +49,38 @@ pub struct CheckedFile {
     pub unchecked: Option<String>,
     /// The reason why the local SQLite cannot read the whole file with SQL, or `None` if it can.
     pub unreadable: Option<String>,
+    /// SQLite's first reports about indexes and rows that a lenient check has let pass.
+    pub faults: Option<String>,
+}
+
+impl CheckedFile {
+    /// Formats [`CheckedFile::faults`] as a warning that starts with `subject`, such as "The file".
+    pub fn fault_note(&self, subject: &str) -> Option<String> {
+        let faults = self.faults.as_ref()?;
+        Some(format!(
+            "{subject} fails PRAGMA integrity_check, although all its rows can be read: {faults}. If the check \
+             also fails in your application, correct the rows and run REINDEX there"
+        ))
+    }
+}
+
+/// How a check treats a file whose pages are sound, but whose indexes or constraints disagree with its rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Strictness {
+    /// Such a file counts as damaged.
+    Strict,
+    /// Such a file passes with [`CheckedFile::faults`]. This is for an exact copy of a cluster's database,
+    /// whose owner needs the copy most of all before a repair.
+    Lenient,
+    /// Works like `Lenient`, but does not compare the indexes with their tables.
+    Quick,
+}
+
+impl Strictness {
+    /// Returns the strictness for a command with the option `--quick`.
+    pub fn of_option(is_quick: bool) -> Strictness {
+        if is_quick { Strictness::Quick } else { Strictness::Strict }
+    }
 }
 
 /// Reason why a file does not pass the check. The message continues a sentence that starts with the file's
@@ -56,6 +89,9 @@ pub struct CheckedFile {
 enum FileCheckError {
     #[error("is damaged: {0}")]
     Damaged(String),
+    /// Only a strict check fails in this way.
+    #[error("is damaged: {0}. All its rows can be read, so `backup --quick` and `restore --quick` accept it")]
+    Inconsistent(String),
     /// The check itself has failed, for example for lack of disk space. The file may be intact.
     #[error("cannot be checked: {0}")]
     Failed(String),
@@ -85,12 +121,12 @@ pub fn unchecked_note(subject: &str, unchecked: &str) -> String {
 /// Checks the whole database of `db`. The connection must not have `writable_schema` on. Afterwards, it can
 /// read every object that the local SQLite understands.
 ///
-/// With `is_quick`, indexes are not compared with their tables. A row that violates a CHECK constraint does
-/// not count as damage, because SQLite stores such rows under `PRAGMA ignore_check_constraints`.
+/// A row that violates a CHECK constraint does not count as damage, because SQLite stores such rows under
+/// `PRAGMA ignore_check_constraints`.
 ///
 /// The text of an error continues a sentence about the file: "is damaged: ..." or "cannot be checked: ...".
-pub fn check(db: &Connection, is_quick: bool, reading: FileReading) -> Result<CheckedFile> {
-    let verdict = examine(db, if is_quick { "quick_check" } else { "integrity_check" }, reading)?;
+pub fn check(db: &Connection, strictness: Strictness, reading: FileReading) -> Result<CheckedFile> {
+    let verdict = examine(db, strictness, reading)?;
     // A failure only keeps the memory until the connection is closed.
     let _ = memory::release(db);
     Ok(verdict)
@@ -107,13 +143,18 @@ pub fn may_defer_check(db: &Connection) -> bool {
         && holds("PRAGMA quick_check(1)")
 }
 
-fn examine(db: &Connection, pragma: &str, reading: FileReading) -> Result<CheckedFile, FileCheckError> {
+fn examine(
+    db: &Connection,
+    strictness: Strictness,
+    reading: FileReading,
+) -> Result<CheckedFile, FileCheckError> {
     db.execute_batch("PRAGMA ignore_check_constraints = ON")?;
     let refusal = read_schema(db)?;
     memory::enlarge(db, reading)?;
     let definitions = definitions::read(db)?;
     let mut unchecked = Vec::new();
     let mut unreadable = None;
+    let mut faults = Vec::new();
     let mut unknown = Vec::new();
     if let Some(refusal) = &refusal {
         unknown = definitions::unknown(&definitions, refusal)?;
@@ -123,13 +164,14 @@ fn examine(db: &Connection, pragma: &str, reading: FileReading) -> Result<Checke
     let incomplete: Vec<&Definition> =
         unknown.iter().map(|(definition, _)| *definition).filter(|unknown| unknown.has_pages()).collect();
     if !incomplete.is_empty() {
-        unchecked.extend(check_tables(db, pragma, &definitions, &incomplete)?);
+        unchecked.extend(check_tables(db, strictness, &definitions, &incomplete, &mut faults)?);
         check_structure(db, false)?;
     } else {
-        let findings = integrity_reports::run(db, pragma, None)?;
+        let findings = integrity_reports::run(db, strictness, None)?;
         unchecked.extend(findings.unchecked_indexes());
+        faults.extend(findings.faults);
         if let Some(missing) = findings.missing {
-            unchecked.extend(check_tables(db, pragma, &definitions, &[])?);
+            unchecked.extend(check_tables(db, strictness, &definitions, &[], &mut faults)?);
             check_structure(db, true)?;
             if unchecked.is_empty() {
                 unchecked.push(missing.clone());
@@ -146,7 +188,9 @@ fn examine(db: &Connection, pragma: &str, reading: FileReading) -> Result<Checke
             unchecked.push(table.with_reason(&error.to_string()));
         }
     }
-    Ok(CheckedFile { unchecked: listed(unchecked), unreadable })
+    faults.truncate(PROBLEMS_SHOWN);
+    let faults = (!faults.is_empty()).then(|| printable(&faults.join("; ")));
+    Ok(CheckedFile { unchecked: listed(unchecked), unreadable, faults })
 }
 
 /// Makes SQLite load the schema. If SQLite rejects a definition, returns the error message, and turns on
@@ -167,16 +211,17 @@ pub fn is_refused_schema(message: &str) -> bool {
     message.starts_with("malformed database schema")
 }
 
-/// Runs `pragma` separately for each ordinary table. Returns the tables and indexes that could not be
-/// checked, each with the reason.
+/// Checks each ordinary table separately. Returns the tables and indexes that could not be checked, each with
+/// the reason, and adds the reports that a lenient check lets pass to `faults`.
 ///
 /// `incomplete` has the tables and indexes whose definitions SQLite has rejected. The tables to which they
 /// belong are skipped, and are not in the result.
 fn check_tables(
     db: &Connection,
-    pragma: &str,
+    strictness: Strictness,
     definitions: &[Definition],
     incomplete: &[&Definition],
+    faults: &mut Vec<String>,
 ) -> Result<Vec<String>, FileCheckError> {
     let mut unchecked = Vec::new();
     for table in definitions.iter().filter(|table| table.kind == "table" && table.has_pages()) {
@@ -188,8 +233,9 @@ fn check_tables(
             unchecked.push(table.with_reason("SQLite cannot check it separately from the other tables"));
             continue;
         }
-        let findings = integrity_reports::run(db, pragma, Some(&text(&table.name)))?;
+        let findings = integrity_reports::run(db, strictness, Some(&text(&table.name)))?;
         unchecked.extend(findings.unchecked_indexes());
+        faults.extend(findings.faults);
         if let Some(missing) = findings.missing {
             unchecked.push(table.with_reason(&missing));
         }
@@ -206,7 +252,7 @@ fn check_structure(db: &Connection, knows_all_trees: bool) -> Result<(), FileChe
     // Only the application knows the order that its collations define. Neither the quick check nor a table
     // scan needs that order, but SQLite refuses to start unless a collation with the name exists.
     db.collation_needed(any_order)?;
-    if knows_all_trees && integrity_reports::run(db, "quick_check", None)?.missing.is_none() {
+    if knows_all_trees && integrity_reports::run(db, Strictness::Quick, None)?.missing.is_none() {
         return Ok(());
     }
     structure::check(db)

@@ -23,7 +23,7 @@
 use rusqlite::backup::{Backup, StepResult};
 use rusqlite::{Connection, MAIN_DB, ffi};
 
-use super::{FileCheckError, integrity_reports};
+use super::{FileCheckError, Strictness, integrity_reports};
 
 /// Statements that redeclare every b-tree as an index of the dummy table `dqlite check`.
 ///
@@ -58,7 +58,7 @@ pub fn check(db: &Connection) -> Result<(), FileCheckError> {
 fn check_in_place(db: &Connection) -> Result<(), FileCheckError> {
     let transaction = db.unchecked_transaction()?;
     db.execute_batch(DECLARE_DUMMY_INDEXES)?;
-    if let Some(problem) = integrity_reports::run(db, "quick_check", None)?.missing {
+    if let Some(problem) = integrity_reports::run(db, Strictness::Quick, None)?.missing {
         return Err(FileCheckError::Failed(problem));
     }
     Ok(transaction.rollback()?)

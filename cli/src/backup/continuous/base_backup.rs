@@ -30,7 +30,7 @@ use crate::backup::partial::{JournalMode, PartialFile};
 use crate::backup::time::milliseconds;
 use crate::error::Reword;
 use crate::output::progress::ProgressLine;
-use crate::sqlite_file::CheckedFile;
+use crate::sqlite_file::{CheckedFile, Strictness};
 
 /// A database larger than this many bytes is copied only while holding [`LARGE_TURN`].
 const LARGE_SIZE: u64 = 32 << 20;
@@ -146,6 +146,9 @@ fn receive(
     let point = latest.context("a continuous backup is not possible while the leader runs C dqlite")?;
     let (verdict, prepared) = check_and_compress(&context.archive, &partial, point)?;
     drop(partial);
+    if let Some(note) = verdict.fault_note("The database") {
+        context.print_event(0, "inconsistent", &note);
+    }
     if !is_approved(point) {
         let (approval, approved) = channel();
         let _ = reports.send(BaseBackupReport::Received(point, approval));
@@ -167,7 +170,9 @@ fn check_and_compress(
         let compress = || archive.prepare_base_backup(&source, point);
         let compressing =
             std::thread::Builder::new().spawn_scoped(scope, compress).context("cannot start a thread")?;
-        let verdict = partial.check(JournalMode::Wal, false).reword(|problem| format!("the copy {problem}"));
+        let verdict = partial
+            .check(JournalMode::Wal, Strictness::Lenient)
+            .reword(|problem| format!("the copy {problem}"));
         let prepared = compressing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         Ok((verdict?, prepared))
     })

@@ -167,9 +167,10 @@ impl PageImport<'_> {
     pub async fn run(&self, progress: &mut ProgressLine) -> Result<PageImportOutcome> {
         let mut outcome = self.upload(progress).await?;
         let _checking = ProgressLine::if_slow("checking the indexes");
-        let unchecked = self.source.verdict()?.unchecked.as_ref();
+        let verdict = self.source.verdict()?;
         if let PageImportOutcome::Done { notes, .. } = &mut outcome {
-            notes.extend(unchecked.map(|unchecked| unchecked_note("The file", unchecked)));
+            notes.extend(verdict.unchecked.as_ref().map(|unchecked| unchecked_note("The file", unchecked)));
+            notes.extend(verdict.fault_note("The content"));
         }
         Ok(outcome)
     }
