@@ -298,6 +298,13 @@ CAMPAIGNS = [
         system("cli/test_backup_and_restore.py::test_continuous_backup"),
         [Round({"CONTINUOUS_SECONDS": 20, "CONTINUOUS_RESTORES": 2}, faults=r"(\d+) x ")],
     ),
+    Campaign(
+        "undo-histories",
+        "Undo a mistake in random histories, also with kills of the leader and the command (UNDO_SEEDS=, "
+        "UNDO_KILLS=)",
+        system("cli/test_undo_histories.py"),
+        [Round({"UNDO_SEEDS": 20, "UNDO_KILLS": 4}, runs=r"^undo: (\d+) ", faults=r"^undo: (\d+) kills")],
+    ),
     # Comparisons with plain SQLite.
     Campaign(
         "sqllogictest",
@@ -516,6 +523,7 @@ MEASUREMENTS = [
         "Import, restarts, backup, restore, joins and VACUUM of 1 GB in disk mode (LARGE_MB=, LARGE_NODES=, "
         "LARGE_FILE=, LARGE_MINUTES=, BENCH_ONLY=, BASE_PREFIX=)",
     ),
+    table("undo", "An undo beside a restore, at 1 GB with a day of history (LARGE_MB=, UNDO_COMMITS=)"),
     Campaign(
         "failover",
         "How long writes stop when the leader is lost, beside C: half an hour (FAILOVER_ROUNDS=, FAILOVER_CASES=)",

@@ -10,9 +10,9 @@ set -eu
 cd "$(dirname "$0")/../.."
 
 case ${1:-} in
-bank | habits | leader | website | growth | pages | memory | large) ;;
+bank | habits | leader | website | growth | pages | memory | large | undo) ;;
 *)
-    echo "usage: measure.sh bank|habits|leader|website|growth|pages|memory|large" >&2
+    echo "usage: measure.sh bank|habits|leader|website|growth|pages|memory|large|undo" >&2
     exit 2
     ;;
 esac
@@ -46,7 +46,7 @@ website)
 esac
 missing=$(sh tests/system/support/namespaces.sh)
 case $1 in
-pages | memory | large)
+pages | memory | large | undo)
     set -- "$python" -B "benches/load/$1.py"
     ;;
 *)

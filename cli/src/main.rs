@@ -38,7 +38,8 @@
 //!   components by their text.
 //! * `interruption` deletes incomplete files and tells the user how to continue when a subcommand stops
 //!   halfway, for example after Ctrl-C.
-//! * `files`, `open_files` and `sqlite_file` handle local SQLite files. `quoting` writes names and values as SQL.
+//! * `files`, `open_files` and `sqlite_file` handle local SQLite files. `quoting` writes names and values as
+//!   SQL.
 
 // This module must come first. It redefines `println!` and the related macros, and a macro is visible only in
 // the modules that are declared after it.

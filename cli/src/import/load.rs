@@ -215,7 +215,8 @@ struct TableLoader<'a> {
 #[derive(Default)]
 struct Compared {
     differences: Vec<String>,
-    /// For each table, the number of the file's rows that are missing because `--conflicts skip` left them out.
+    /// For each table, the number of the file's rows that are missing because `--conflicts skip` left them
+    /// out.
     conflicts: Vec<(String, u64)>,
     notes: Vec<String>,
 }

@@ -75,9 +75,9 @@ pub struct RestoreArguments {
     encryption: KeyArgument,
     #[command(flatten)]
     extensions: ExtensionArguments,
-    /// Check the source file with SQLite's PRAGMA quick_check instead of PRAGMA integrity_check, and so accept
-    /// a file whose indexes do not match their tables. A continuous backup is restored without this option,
-    /// with a warning
+    /// Check the source file with SQLite's PRAGMA quick_check instead of PRAGMA integrity_check, and so
+    /// accept a file whose indexes do not match their tables. A continuous backup is restored without this
+    /// option, with a warning
     #[arg(long)]
     quick: bool,
     /// Overwrite an existing database or file without asking for confirmation

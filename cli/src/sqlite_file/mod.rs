@@ -58,8 +58,8 @@ impl CheckedFile {
     pub fn fault_note(&self, subject: &str) -> Option<String> {
         let faults = self.faults.as_ref()?;
         Some(format!(
-            "{subject} fails PRAGMA integrity_check, although all its rows can be read: {faults}. If the check \
-             also fails in your application, correct the rows and run REINDEX there"
+            "{subject} fails PRAGMA integrity_check, although all its rows can be read: {faults}. If the \
+             check also fails in your application, correct the rows and run REINDEX there"
         ))
     }
 }

@@ -159,7 +159,9 @@ impl UndoArguments {
         if let Some((query, found)) = query.zip(found) {
             query.refuse_if_true(replay.mirror.pages(), found.index)?;
             if found.is_sampled {
-                notes.push("The query reads many pages, so it was not run after every commit. It may have turned false at other times too".into());
+                let note = "The query reads many pages, so it was not run after every commit. It may have \
+                    turned false at other times too";
+                notes.push(note.into());
             }
         }
         let plan = UndoPlan::of(&review, notes)?;
@@ -254,7 +256,8 @@ impl UndoArguments {
             count => (
                 "conflicts",
                 format!(
-                    "nothing was changed, because of {}. To get the undo as SQL that you can edit, use --print-sql",
+                    "nothing was changed, because of {}. To get the undo as SQL that you can edit, use \
+                     --print-sql",
                     counted(count, "conflict")
                 ),
             ),

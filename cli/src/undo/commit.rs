@@ -69,14 +69,14 @@ pub fn commit(db: &Database, replay: &mut HistoryReplay, review: &mut Review) ->
             Err(CommitError::Conflict) => {}
             Err(CommitError::Unreadable(error)) => return Err(error).reword(unchanged),
             Err(CommitError::Client(Error::Unknown(cause))) => bail!(
-                "it is unknown whether the undo was committed: {cause}. Run the same command again, which never \
-                 reverts a mistake twice"
+                "it is unknown whether the undo was committed: {cause}. Run the same command again, which \
+                 never reverts a mistake twice"
             ),
             Err(CommitError::Client(error)) => return Err(explained(error)),
         }
     }
     bail!(
-        "the undo has lost the write lock {ATTEMPTS_MAX} times, so nothing was changed. Stop the application, \
-         and run the command again"
+        "the undo has lost the write lock {ATTEMPTS_MAX} times, so nothing was changed. Stop the \
+         application, and run the command again"
     )
 }

@@ -131,7 +131,8 @@ impl<'a> History<'a> {
                 ),
                 Err(Error::Sql(refusal)) if is_missing_table(&refusal.message) => {
                     bail!(
-                        "an undo is not possible while the leader runs C dqlite. Move the leadership with `transfer`"
+                        "an undo is not possible while the leader runs C dqlite. Move the leadership with \
+                         `transfer`"
                     )
                 }
                 Ok(Some(_)) => {}

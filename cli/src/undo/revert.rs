@@ -147,7 +147,8 @@ fn sequence_statements(mistake: &Mistake, catalog: &Catalog) -> Vec<String> {
         statements
             .push(format!("UPDATE sqlite_sequence SET seq = {value} WHERE name = {name} AND seq < {value}"));
         statements.push(format!(
-            "INSERT INTO sqlite_sequence SELECT {name}, {value} WHERE {name} NOT IN (SELECT name FROM sqlite_sequence)"
+            "INSERT INTO sqlite_sequence SELECT {name}, {value} \
+             WHERE {name} NOT IN (SELECT name FROM sqlite_sequence)"
         ));
     }
     statements

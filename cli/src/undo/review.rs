@@ -172,7 +172,8 @@ impl Review {
     pub fn alternative(&self) -> String {
         let index = self.commits.first().map_or(*self.range.start(), |commit| commit.index) - 1;
         format!(
-            "To get the state before the mistake, use `restore --index {index}`, and copy what you need from there"
+            "To get the state before the mistake, use `restore --index {index}`, and copy what you need \
+             from there"
         )
     }
 
@@ -194,7 +195,8 @@ impl Review {
             .reword(|problem| format!("the mistake cannot be reverted: {problem}. {}", self.alternative()))?;
         if mistake.is_empty() {
             bail!(
-                "there is nothing to revert, because no row has changed. To find the right commit, use --was-true"
+                "there is nothing to revert, because no row has changed. To find the right commit, use \
+                 --was-true"
             );
         }
         self.followed = related_tables(&mistake)?;

@@ -56,7 +56,11 @@ class Trial:
                 db.execute(f"INSERT INTO {index} ({index}, rank) VALUES ('integrity-check', 1)")
             for oracle in self.history.actual, self.history.clean:
                 for name, least in sequences(oracle).items():
-                    assert oracle is self.history.clean and not self.is_undone(db) or sequences(db)[name] >= least
+                    assert (
+                        oracle is self.history.clean
+                        and not self.is_undone(db)
+                        or sequences(db)[name] >= least
+                    )
             return content(db)
 
     def is_undone(self, db):
@@ -66,7 +70,8 @@ class Trial:
         return json.loads(self.dqlite(*self.arguments, "--yes", "--json", code=code))["result"]
 
     def drop(self):
-        self.dqlite("database", "drop", "-s", self.cluster.servers, self.name, "--yes")
+        # A new leader may not know yet that no node runs C dqlite.
+        self.dqlite("database", "drop", "-s", self.cluster.servers, self.name, "--yes", "--force")
 
 
 def sequences(db):
@@ -98,7 +103,9 @@ def test_an_undo_gives_the_history_without_the_mistake_or_changes_nothing(serve,
 
 
 @pytest.mark.long
-def test_an_undo_is_all_or_nothing_if_the_leader_or_the_command_is_killed(serve, dqlite, work, stage, setting, seed):
+def test_an_undo_is_all_or_nothing_if_the_leader_or_the_command_is_killed(
+    serve, dqlite, work, stage, setting, seed
+):
     cluster = serve(3, quick_elections=True)
     cluster.allow_elections()
     outcomes = Counter()
@@ -113,7 +120,9 @@ def test_an_undo_is_all_or_nothing_if_the_leader_or_the_command_is_killed(serve,
         dqlite(*trial.arguments, "--dry-run")
         duration = time.monotonic() - begun
         leader = cluster.leader()
-        command = subprocess.Popen([stage.program, *trial.arguments, "--yes"], cwd=work, stdout=subprocess.DEVNULL)
+        command = subprocess.Popen(
+            [stage.program, *trial.arguments, "--yes"], cwd=work, stdout=subprocess.DEVNULL
+        )
         time.sleep(trial.random.uniform(0.5, 1.5) * duration)
         victim = trial.random.choice(["leader", "command"])
         (leader if victim == "leader" else command).kill()

@@ -53,41 +53,49 @@ def test_a_size_limit(shop):
 
 
 def test_a_mistake_is_found_and_undone(shop, run, stage, work):
-    def stored():
-        (database,) = json.loads(shop.dqlite("backup", "list", "--json", "shop-backup"))["databases"]
-        return database["ranges"][0]
-
     def commit(sql):
         shop.dqlite("shop", sql)
-        return json.loads(shop.dqlite("backup", "--json", "shop", "copy.db"))["index"]
+        return int(shop.dqlite("shop", "SELECT commit_index FROM dqlite_status"))
 
-    def ada_by_index(commands):
-        return commands.replace("--at", "--index").replace("id < 3", "customer = 'ada'")
+    def follow(heading, mistake=0):
+        def edit(commands):
+            commands = re.sub(r"\b47\d\d\b", lambda index: str(int(index[0]) - 4711 + mistake), commands)
+            return commands if "--print-sql" in commands else commands.replace("undo -s", "undo --yes -s")
+
+        return shop.follow("undo.md", heading, edit)
+
+    def orders():
+        return shop.dqlite("shop", ORDERS).split()
 
     following = "backup", "-s", shop.cluster.servers, "shop", "--continuous", "shop-backup", "--store-every=100ms"
     run.start(stage.program, *following, cwd=work)
     wait_for("the first copy", lambda: list(work.glob("shop-backup/copy-*.lz4")))
-    commit("INSERT INTO orders (customer) VALUES ('cyd')")
-    shop.dqlite("other", "CREATE TABLE t (a)")
-    mistake = commit("DELETE FROM orders WHERE customer <> 'cyd'")
-    commit("UPDATE orders SET customer = 'dan'")
-    last = commit("INSERT INTO orders (customer) VALUES ('eve')")
-    wait_for("the changes", lambda: stored()["last"]["index"] >= last)
-    found = shop.follow("backup.md", "Find the last good state", GOOD=stored()["first"]["index"], BAD=last)
-    good = int(re.findall(r"Index (\d+) is good", found)[0])
-    assert good == mistake - 1
-    with pytest.raises(pytest.fail.Exception, match="exit code 1"):
-        shop.follow("backup.md", "Find the last good state", GOOD=mistake, BAD=last)
+    commit("INSERT INTO orders VALUES (17, 'cyd')")
+    first = commit("DELETE FROM orders WHERE id > 2")
+    commit("UPDATE orders SET customer = 'dan' WHERE id = 2")
+    assert f"Reverted commit {first} of shop" in follow("Find and revert the mistake")
+    expected = ["1|ada", "2|dan", "3|ada", "17|cyd"]
+    assert orders() == expected
+    follow("Revert several commits", [commit(f"DELETE FROM orders WHERE id = {id}") for id in (1, 2, 3)][-1])
+    assert orders() == expected
 
-    shop.dqlite("shop", "INSERT INTO orders VALUES (3, 'newer')")
-    with pytest.raises(pytest.fail.Exception, match="exit code 1"):
-        shop.follow("everyday.md", "Undo a DELETE", ada_by_index, BEFORE=good)
-    assert shop.dqlite("shop", ORDERS).split() == ["3|newer", "4|dan", "5|eve"]
-    shop.dqlite("shop", "DELETE FROM orders WHERE id = 3")
-    shop.follow("everyday.md", "Undo a DELETE", ada_by_index, BEFORE=good)
-    assert shop.dqlite("shop", ORDERS).split() == ["1|ada", "3|ada", "4|dan", "5|eve"]
-    assert shop.names() == ["other", "shop"]
-    shop.follow("backup.md", "All deleted rows", GOOD=good)
-    assert shop.dqlite("shop", ORDERS).split() == ["1|ada", "2|bob", "3|ada", "4|dan", "5|eve"]
-    shop.follow("backup.md", "The whole database", GOOD=good)
-    assert shop.dqlite("shop", ORDERS).split() == ["1|ada", "2|bob", "3|ada", "4|cyd"]
+    mistake = commit("DELETE FROM orders WHERE id = 17")
+    last = commit("INSERT INTO orders VALUES (17, 'eve')")
+    follow("If there are conflicts", mistake)
+    script = (work / "undo.sql").read_text()
+    with pytest.raises(subprocess.CalledProcessError):
+        shop.dqlite("shop", ".read undo.sql")
+    (work / "undo.sql").write_text(re.sub(r"(?m)^CONFLICT.*\n", "", script).replace("(17,", "(18,"))
+    shop.dqlite("shop", ".read undo.sql")
+    assert orders() == [*expected[:3], "17|eve", "18|cyd"]
+
+    def stored():
+        (database,) = json.loads(shop.dqlite("backup", "list", "--json", "shop-backup"))["databases"]
+        return database["ranges"][0]["last"]["index"]
+
+    wait_for("the changes", lambda: stored() >= last)
+    follow("What an undo cannot revert", first)
+    before = ["1|ada", "2|bob", "3|ada", "17|cyd"]
+    assert run("sqlite3", work / "before.db", ORDERS).split() == before
+    follow("Reset the whole database", first)
+    assert orders() == before

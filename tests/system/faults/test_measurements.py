@@ -33,3 +33,11 @@ def test_the_table_of_a_large_database_has_all_jobs_and_checks(script, work):
     assert len(re.findall(r"(?m)^\| [^|]*: seconds \| \d", output)) == 8
     assert "`integrity_check` of the restored file: ok" in output
     assert "digests: equal on 3 nodes" in output
+
+
+@pytest.mark.long
+@pytest.mark.takes(10)
+def test_the_table_of_an_undo_has_all_jobs(script, work):
+    settings = {"BENCH_ONLY": ".", "BENCH_DIR": work, "LARGE_MB": 10, "UNDO_COMMITS": 200}
+    output = script("benches/load/measure.sh", "undo", **settings)
+    assert len(re.findall(r"(?m)^\| [^|]+ \| \d", output)) == 4

@@ -78,14 +78,12 @@ refused "does not permit" dqlite database drop -s "$ALL" -c shop.crt -k shop.key
 job "Back it up"
 backup=$!
 wait_for backup_has "tea jam oil"
-# The times of a backup are exact to about two seconds.
-sleep 3
-BEFORE=$(date -u "+%F %T")
-sleep 3
 shop shop.db "DELETE FROM orders WHERE id < 3; INSERT INTO orders (item) VALUES ('salt'); UPDATE orders SET item = 'olives' WHERE id = 3"
 wait_for backup_has "olives salt"
+# There is no terminal at which to confirm.
+sed -i 's/dqlite undo/& --yes/' "jobs/Undo a DELETE"
 job "Undo a DELETE"
-expect "the orders of $BEFORE and the newer ones" "$(shop shop.db)" "tea jam olives salt"
+expect "the deleted orders and the newer ones" "$(shop shop.db)" "tea jam olives salt"
 
 mkfifo input
 exec 3<> input

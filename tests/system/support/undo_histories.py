@@ -69,7 +69,9 @@ def effect(changes: Difference) -> Counter:
 
 def content(db: sqlite3.Connection) -> dict[str, list[str]]:
     """The schema, all rows, and what the full-text indexes find."""
-    listed = "SELECT name, type, sql FROM sqlite_master WHERE name NOT GLOB 'sqlite_*' AND name NOT GLOB 'f?_*'"
+    listed = (
+        "SELECT name, type, sql FROM sqlite_master WHERE name NOT GLOB 'sqlite_*' AND name NOT GLOB 'f?_*'"
+    )
     objects = db.execute(listed).fetchall()
     found = {"schema": sorted(map(repr, objects))}
     for name, kind, sql in objects:
@@ -114,8 +116,18 @@ class History:
             table = Table(name, kind, choose(parents) if parents and chance(0.8) else None, chance(0.4))
             unique = "UNIQUE" + choose(["", " ON CONFLICT REPLACE"]) if table.has_unique else ""
             action = choose(["CASCADE", "SET NULL", "NO ACTION"])
-            reference = table.parent and f"REFERENCES {table.parent.name} ON DELETE {action} ON UPDATE CASCADE"
-            columns = ["uid INTEGER", "a", "b TEXT", "big", f"u {unique}", f"p {reference or ''}", KINDS[kind][1]]
+            reference = (
+                table.parent and f"REFERENCES {table.parent.name} ON DELETE {action} ON UPDATE CASCADE"
+            )
+            columns = [
+                "uid INTEGER",
+                "a",
+                "b TEXT",
+                "big",
+                f"u {unique}",
+                f"p {reference or ''}",
+                KINDS[kind][1],
+            ]
             if chance(0.4):
                 columns.append(f"g AS (typeof(a) || b) {choose(['VIRTUAL', 'STORED'])}")
             self.random.shuffle(columns)
@@ -124,7 +136,9 @@ class History:
                 schema.append(f"CREATE INDEX i{number} ON {name} ({choose(['p', 'b, a', 'length(b)'])})")
             if chance(0.5):
                 event = choose(["INSERT", "DELETE", "UPDATE OF a"])
-                schema.append(f"CREATE TRIGGER a{number} AFTER {event} ON {name} BEGIN {self.audit(name)}; END")
+                schema.append(
+                    f"CREATE TRIGGER a{number} AFTER {event} ON {name} BEGIN {self.audit(name)}; END"
+                )
             # REPLACE deletes rows without running triggers, and VACUUM may change rowids that are no key.
             if kind in ("rowid", "autoincrement") and "REPLACE" not in unique and chance(0.6):
                 schema += self.full_text_index(name, f"f{number}")
@@ -187,10 +201,14 @@ class History:
             return self.existing(table, column)
         if column == "k":
             long = choose(["", "", "w" * 1500])
-            return {"text": f"'Key{fresh}{long}'", "composite": f"'{fresh}{long}'"}.get(table.kind, str(fresh))
+            return {"text": f"'Key{fresh}{long}'", "composite": f"'{fresh}{long}'"}.get(
+                table.kind, str(fresh)
+            )
         if column == "big":
             # Values of one length make SQLite overwrite only the last overflow page.
-            return choose(["NULL", "NULL", f"hex(zeroblob(200)) || {fresh}", f"hex(zeroblob(5000)) || {fresh % 10}"])
+            return choose(
+                ["NULL", "NULL", f"hex(zeroblob(200)) || {fresh}", f"hex(zeroblob(5000)) || {fresh % 10}"]
+            )
         return {
             "a": choose(VALUES),
             "b": f"'{choose(WORDS)} {choose(WORDS)}'",
@@ -249,7 +267,10 @@ class History:
 
     def make_mistake(self) -> None:
         parents = {table.parent.name for table in self.tables if table.parent}
-        indexed = {f"t{name[1]}" for (name,) in self.clean.execute("SELECT name FROM sqlite_master WHERE name GLOB 'f?'")}
+        indexed = {
+            f"t{name[1]}"
+            for (name,) in self.clean.execute("SELECT name FROM sqlite_master WHERE name GLOB 'f?'")
+        }
         droppable = sorted({table.name for table in self.tables} - parents - indexed)
         while True:
             self.mistake = [self.transaction(is_wide=True) for _ in range(self.random.choice([1, 1, 1, 3]))]
@@ -275,7 +296,13 @@ class History:
                 return "key"
             if before and after and not new:
                 return "deleted"
-            if before and after and old and new and changed_columns(before, after) & changed_columns(old, new):
+            if (
+                before
+                and after
+                and old
+                and new
+                and changed_columns(before, after) & changed_columns(old, new)
+            ):
                 return "value"
             if after and not before and old and new:
                 return "changed"
@@ -288,7 +315,9 @@ class History:
         for (name, key), (before, after) in self.changes.items():
             rows = reverted.setdefault(name, {})
             if before and after:
-                rows[key] = rows.get(key, {}) | {column: before[column] for column in changed_columns(before, after)}
+                rows[key] = rows.get(key, {}) | {
+                    column: before[column] for column in changed_columns(before, after)
+                }
             elif before:
                 rows[key] = before
             else:

@@ -52,8 +52,10 @@ impl ForeignKey {
         let sql = "SELECT f.id, f.\"table\", c.name, c.type, p.name, p.type,
                 (SELECT k.coll FROM pragma_index_list(f.\"table\") i, pragma_index_xinfo(i.name) k
                  WHERE i.\"unique\" AND NOT i.partial AND k.key AND k.cid = p.cid ORDER BY i.origin = 'c')
-            FROM pragma_foreign_key_list(?1) f JOIN pragma_table_xinfo(?1) c ON c.name = f.\"from\" COLLATE NOCASE
-            LEFT JOIN pragma_table_xinfo(f.\"table\") p ON ifnull(p.name = f.\"to\" COLLATE NOCASE, p.pk = f.seq + 1)
+            FROM pragma_foreign_key_list(?1) f
+            JOIN pragma_table_xinfo(?1) c ON c.name = f.\"from\" COLLATE NOCASE
+            LEFT JOIN pragma_table_xinfo(f.\"table\") p
+                ON ifnull(p.name = f.\"to\" COLLATE NOCASE, p.pk = f.seq + 1)
             ORDER BY f.id, f.seq";
         type ColumnPair = (u32, String, String, String, Option<String>, Option<String>, Option<String>);
         let pairs: Vec<ColumnPair> = all(db, sql, [child], |row| row.try_into())?;
@@ -139,7 +141,8 @@ impl ForeignKey {
             None => column(at),
         };
         format!(
-            "SELECT {}, count(*) FROM main.{} c WHERE ({}) IN (SELECT * FROM temp.{values}) AND {} GROUP BY {}",
+            "SELECT {}, count(*) FROM main.{} c WHERE ({}) IN (SELECT * FROM temp.{values}) AND {} \
+             GROUP BY {}",
             self.list(column, ", "),
             identifier(&self.child),
             self.list(compared, ", "),

@@ -67,20 +67,24 @@ impl Ledger {
         }
         self.find_wanted_rows(table, new_db, true)?;
         self.db.execute_batch(
-            "CREATE TABLE copies AS SELECT is_new, hash, row_id, count(*) OVER (PARTITION BY is_new, hash) AS total,
+            "CREATE TABLE copies AS SELECT is_new, hash, row_id,
+                count(*) OVER (PARTITION BY is_new, hash) AS total,
                 row_number() OVER (PARTITION BY is_new, hash ORDER BY row_id) AS copy FROM found;
-             CREATE INDEX by_rowid ON copies (is_new, row_id); CREATE INDEX by_copy ON copies (is_new, hash, copy)",
+             CREATE INDEX by_rowid ON copies (is_new, row_id);
+             CREATE INDEX by_copy ON copies (is_new, hash, copy)",
         )?;
         self.each(number, &EXISTING, |change| {
             if change.obstacle.is_some() {
                 return Ok(());
             }
             let sql = "SELECT new.row_id FROM copies old, copies new WHERE old.is_new = 0 AND old.row_id = ? \
-                AND new.is_new = 1 AND new.hash = old.hash AND new.copy = old.copy AND new.total >= old.total";
+                AND new.is_new = 1 AND new.hash = old.hash AND new.copy = old.copy \
+                AND new.total >= old.total";
             match self.db.prepare_cached(sql)?.query_row([&change.key[0]], |row| row.get(0)).optional()? {
                 Some(rowid) => {
                     let key = encode(&[StoredValue::Integer(rowid)]);
-                    self.db.prepare_cached("UPDATE change SET key = ? WHERE id = ?")?.execute(params![key, change.id])?;
+                    let sql = "UPDATE change SET key = ? WHERE id = ?";
+                    self.db.prepare_cached(sql)?.execute(params![key, change.id])?;
                     Ok(())
                 }
                 None => {

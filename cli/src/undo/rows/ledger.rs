@@ -9,10 +9,11 @@ use rusqlite::{Connection, Params, params};
 use crate::import::fingerprint::row_hash;
 use crate::undo::value::{StoredRow, StoredValue, decode, encode};
 
-/// `tab` numbers the table, and `key` is the row's current key. The row of a keyless table has a `hash` of its
-/// content, and no `key` if the mistake has deleted it. `merged` is the row that an update will store.
+/// `tab` numbers the table, and `key` is the row's current key. The row of a keyless table has a `hash` of
+/// its content, and no `key` if the mistake has deleted it. `merged` is the row that an update will store.
 const SCHEMA: &str = "PRAGMA journal_mode = OFF; PRAGMA cache_size = -16000; BEGIN;
-    CREATE TABLE change (id INTEGER PRIMARY KEY, tab, action, key, hash, obstacle, is_reverted, before, after);
+    CREATE TABLE change (
+        id INTEGER PRIMARY KEY, tab, action, key, hash, obstacle, is_reverted, before, after);
     CREATE INDEX by_action ON change (tab, action);
     CREATE INDEX by_key ON change (tab, key);
     CREATE INDEX deleted_by_hash ON change (tab, hash) WHERE key IS NULL AND obstacle IS NULL;

@@ -138,8 +138,8 @@ impl Mistake {
                 return Ok(());
             }
             TableRole::Unsupported => bail!(
-                "it has changed the virtual table {name}, which is no R*Tree and no full-text table that this \
-                 program can open"
+                "it has changed the virtual table {name}, which is no R*Tree and no full-text table that \
+                 this program can open"
             ),
         }
         let mut table = Table::read(old_db, &self.before.catalog, object)?;

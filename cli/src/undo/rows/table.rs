@@ -83,9 +83,11 @@ impl Table {
     fn primary_key(&self, db: &Connection) -> Result<Vec<KeyColumn>> {
         // A table WITHOUT ROWID stores its key first. Any other table stores its columns in their declared
         // order, except for virtual generated columns.
-        let indexed = "SELECT k.name, k.coll, CASE WHEN EXISTS (SELECT 1 FROM pragma_index_info(?1)) THEN k.seqno \
-            ELSE (SELECT count(*) FROM pragma_table_xinfo(?1) c WHERE c.cid < k.cid AND c.hidden <> 2) END \
-            FROM pragma_index_list(?1) i, pragma_index_xinfo(i.name) k WHERE i.origin = 'pk' AND k.key ORDER BY k.seqno";
+        let indexed = "SELECT k.name, k.coll,
+                CASE WHEN EXISTS (SELECT 1 FROM pragma_index_info(?1)) THEN k.seqno
+                ELSE (SELECT count(*) FROM pragma_table_xinfo(?1) c WHERE c.cid < k.cid AND c.hidden <> 2) END
+            FROM pragma_index_list(?1) i, pragma_index_xinfo(i.name) k
+            WHERE i.origin = 'pk' AND k.key ORDER BY k.seqno";
         let mut found = all(db, indexed, [&self.name], |row| {
             Ok((row.get::<_, String>(0)?, Some((row.get(1)?, row.get::<_, u32>(2)? as usize))))
         })?;
@@ -156,7 +158,8 @@ impl Table {
         &row[usize::from(self.has_rowid)..]
     }
 
-    /// Returns the condition that selects one row. `value` gives the SQL for the key's values, counted from 1.
+    /// Returns the condition that selects one row. `value` gives the SQL for each value of the key. The
+    /// first value has the number 1.
     pub fn condition(&self, value: impl Fn(usize) -> String) -> String {
         let term = |(number, KeyColumn { position, stored }): (usize, &KeyColumn)| {
             let collation = stored.as_ref().map(|(name, _)| format!(" COLLATE {}", identifier(name)));
