@@ -37,3 +37,5 @@ pub mod signals;
 mod storage;
 pub mod time;
 mod unlinked_file;
+
+pub use storage::temporary;

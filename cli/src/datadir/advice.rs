@@ -8,20 +8,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::output::{printable, program_name};
+use crate::output::{printable, program_name, shell_quote};
 
 /// Prints a suggested shell command on an indented line that starts with `$`.
 pub fn print_command(command: &str) {
     println!("       $ {}", printable(command));
-}
-
-/// Quotes `text`, if necessary, so that a POSIX shell reads it as one literal word.
-pub fn shell_quote(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-:@,".contains(c);
-    match !text.is_empty() && text.chars().all(is_plain) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
-    }
 }
 
 /// Quotes `path`, if necessary, so that a POSIX shell reads it as one literal word.

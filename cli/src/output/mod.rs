@@ -96,3 +96,12 @@ pub fn announce(json: bool, event: &str, text: &str, details: &impl Serialize) {
     }
     if json { print_json(&Event { event, text, details }) } else { println!("{text}") }
 }
+
+/// Quotes `text`, if necessary, so that a POSIX shell reads it as one literal word.
+pub fn shell_quote(text: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-:@,".contains(c);
+    match !text.is_empty() && text.chars().all(is_plain) {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}

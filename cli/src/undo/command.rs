@@ -7,7 +7,7 @@ use clap::ArgGroup;
 use serde::Serialize;
 
 use super::commit::{CommitOutcome, commit};
-use super::history::History;
+use super::history::{History, HistoryReplay};
 use super::report::{ConflictList, UndoPlan};
 use super::revert::Draft;
 use super::review::{LOOKBACK, Review};
@@ -30,6 +30,9 @@ use crate::output::{CommandOutcome, failed, print_json, printable};
 const USAGE: &str =
     "dqlite undo [OPTIONS] -s <ADDRESS,...> <DATABASE> --from-backup <PLACE> --was-true <QUERY>
        dqlite undo [OPTIONS] -s <ADDRESS,...> <DATABASE> --from-backup <PLACE> --index <INDEX[-INDEX]>";
+
+const SAMPLED: &str = "The query reads many pages, so it was not run after every commit. It may have turned \
+    false at other times too";
 
 /// Reverts one mistake, such as a wrong DELETE, and keeps all other changes
 ///
@@ -62,8 +65,8 @@ pub struct UndoArguments {
     /// Revert the commit with this log index, or all commits in a range such as 4711-4720
     #[arg(long, value_name = "INDEX[-INDEX]", group = "mistake", value_parser = index_range)]
     index: Option<RangeInclusive<u64>>,
-    /// Search only the commits since this time, which is written as for `dqlite restore --at`. By default,
-    /// the search reads the whole backup
+    /// Search only the commits since this time, which is written as for `dqlite restore --at`. Commit times
+    /// are accurate to two seconds, so the search has that margin. By default, it reads the whole backup
     #[arg(long, value_name = "TIME", conflicts_with = "index", value_parser = time::parse)]
     since: Option<u64>,
     /// Search only the commits up to this time
@@ -135,34 +138,31 @@ impl UndoArguments {
     fn undo(&self) -> Result<CommandOutcome> {
         let UndoArguments { cluster, database, consent, .. } = self;
         refuse_link_as_database(database)?;
-        if self.since.zip(self.until).is_some_and(|(since, until)| since > until) {
-            bail!("--since must be earlier than --until");
-        }
         self.extensions.load()?;
+        let query = self.was_true.as_deref().map(|sql| SearchQuery::new(sql, self.since, self.until));
+        let query = query.transpose()?;
         let archive = self.open_backup()?;
         let client = cluster.client()?;
         let history = History::open(&archive, &client, cluster.timeout())?;
-        let query = self.was_true.as_deref().map(|sql| SearchQuery {
-            sql,
-            since_ms: self.since,
-            until_ms: self.until,
-        });
         let found = query.as_ref().map(|query| query.find(&history)).transpose()?;
         let range = found.as_ref().map(|found| found.index..=found.index).or(self.index.clone());
         let range = range.expect("clap demands --was-true or --index");
 
         let mut replay = history.begin(RestoreTarget::Index(range.start().saturating_sub(LOOKBACK)))?;
-        let mut review = Review::new(range.clone(), &replay.mirror)?;
+        let mut review = Review::new(range.clone(), &replay.mirror, history.restore_advice())?;
         replay.run(&mut review, "checking the commits")?;
         review.end_range(None)?;
+        // One digit too many must not revert all later work.
+        if *range.end() > replay.mirror.index.max(history.last_index()?) {
+            bail!("the range ends in the future. The last commit is {}", replay.mirror.index);
+        }
+        let is_true_again = query.map_or(Ok(false), |query| query.is_true_in(replay.mirror.pages()))?;
         let mut notes = Vec::new();
-        if let Some((query, found)) = query.zip(found) {
-            query.refuse_if_true(replay.mirror.pages(), found.index)?;
-            if found.is_sampled {
-                let note = "The query reads many pages, so it was not run after every commit. It may have \
-                    turned false at other times too";
-                notes.push(note.into());
-            }
+        if found.is_some_and(|found| found.is_sampled) {
+            notes.push(SAMPLED.into());
+        }
+        if is_true_again {
+            notes.push("The query is true again now".into());
         }
         let plan = UndoPlan::of(&review, notes)?;
         let mistake = review.mistake();
@@ -171,17 +171,29 @@ impl UndoArguments {
         }
 
         // With --yes, the attempt under the write lock finds the same conflicts as a trial.
-        if !consent.yes || self.dry_run || self.print_sql || mistake.has_conflict()? || mistake.is_undone()? {
+        let commits_at_once = consent.yes && !self.dry_run && !self.print_sql && !is_true_again;
+        if !commits_at_once || mistake.has_conflict()? || mistake.is_undone()? {
             let draft = Draft::new(mistake, &replay.mirror).reword(|problem| {
                 format!("the mistake cannot be reverted: {problem}. {}", review.alternative())
             })?;
             if self.print_sql && !mistake.is_undone()? {
                 script::print(&plan.subject(), mistake, &draft, &replay.mirror)?;
+                if let count @ 1.. = ConflictList::of(mistake, &draft)?.conflict_count {
+                    eprintln!("The script has {}. Edit it before you run it", counted(count, "conflict"));
+                }
                 return Ok(CommandOutcome::Good);
             }
             if let Some(outcome) = self.report_obstacles(&plan, mistake, &draft)? {
                 return Ok(outcome);
             }
+        }
+        if is_true_again {
+            bail!(
+                "nothing was changed, because later commits have made the query true again. To revert {} \
+                 anyway, use --index {}",
+                plan.subject(),
+                range.start()
+            );
         }
         if self.dry_run || consent.json && !consent.yes {
             self.report(
@@ -193,21 +205,32 @@ impl UndoArguments {
             return Ok(if self.dry_run { CommandOutcome::Good } else { CommandOutcome::Bad });
         }
         runtime()?.block_on(warn_of_holders(&client, &[database]));
+        self.ask_and_commit(&plan, &history, &mut replay, &mut review)
+    }
+
+    fn ask_and_commit(
+        &self,
+        plan: &UndoPlan,
+        history: &History,
+        replay: &mut HistoryReplay,
+        review: &mut Review,
+    ) -> Result<CommandOutcome> {
+        let UndoArguments { database, consent, .. } = self;
         if !consent::is_given(consent, &format!("Revert {} of {}?", plan.subject(), printable(database))) {
             return Ok(CommandOutcome::Bad);
         }
-        match commit(&history.db, &mut replay, &mut review)? {
+        match commit(&history.db, replay, review)? {
             CommitOutcome::Committed(index) => {
                 let text = format!(
                     "Reverted {} of {}. The undo is commit {index}",
                     plan.subject(),
                     printable(database)
                 );
-                self.report(&plan, "done", Some(index), &text);
+                self.report(plan, "done", Some(index), &text);
                 Ok(CommandOutcome::Good)
             }
             CommitOutcome::Obstructed(draft) => {
-                Ok(self.report_obstacles(&plan, review.mistake(), &draft)?.unwrap_or(CommandOutcome::Bad))
+                Ok(self.report_obstacles(plan, review.mistake(), &draft)?.unwrap_or(CommandOutcome::Bad))
             }
         }
     }
@@ -219,9 +242,7 @@ impl UndoArguments {
         match (archives.iter().find(|(name, _)| name == database), &archives[..]) {
             (Some((_, open)), _) => open(),
             (None, [(other, _)]) => {
-                bail!(
-                    "{from_backup} is the backup of another database, {other}. Name the backup of {database}"
-                )
+                bail!("{from_backup} is the backup of another database: {other}, not {database}")
             }
             (None, _) => {
                 bail!("{from_backup} has no backup of {database}. `backup list` shows its databases")
@@ -250,7 +271,11 @@ impl UndoArguments {
         let (result, error) = match conflicts.conflict_count {
             _ if is_undone => (
                 "already_undone",
-                format!("later commits have already reverted {}. Nothing was changed", plan.subject()),
+                format!(
+                    "later commits have already reverted {}, so nothing was changed. If the mistake has been \
+                     repeated since, undo the repetition",
+                    plan.subject()
+                ),
             ),
             0 => return Ok(None),
             count => (

@@ -27,7 +27,7 @@ use crate::cluster::arguments::{explained_read, runtime};
 use crate::error::{followed_by, render};
 use crate::foreign_messages::is_missing_table;
 use crate::output::progress::ProgressLine;
-use crate::output::{print_warning, program_name};
+use crate::output::{print_warning, program_name, shell_quote};
 
 /// Maximum number of attempts to download the live database.
 const ATTEMPTS_MAX: u32 = 5;
@@ -55,6 +55,20 @@ pub struct History<'a> {
     timeout: Duration,
 }
 
+/// The advice for a mistake that cannot be reverted.
+pub struct RestoreAdvice {
+    /// The start of the command that restores from the backup.
+    command: String,
+}
+
+impl RestoreAdvice {
+    /// Tells how to get the last state before the commit `index`.
+    pub fn before(&self, index: u64) -> String {
+        let command = format!("{} --index {} --to-file before.db", self.command, index - 1);
+        format!("Restore the earlier state, and copy what you need from there: {command}")
+    }
+}
+
 /// A replay in progress.
 pub struct HistoryReplay<'a> {
     history: &'a History<'a>,
@@ -75,8 +89,18 @@ impl<'a> History<'a> {
             client.keep_to(cluster).map_err(|error| history.explain(error))?;
         }
         // Fail now, and not after a long search, if the cluster cannot be reached.
-        history.live_version(0)?;
+        history.last_index()?;
         Ok(history)
+    }
+
+    pub fn restore_advice(&self) -> RestoreAdvice {
+        let place = shell_quote(self.archive.location());
+        RestoreAdvice { command: format!("{} restore --from-backup {place}", program_name()) }
+    }
+
+    /// Returns the last log index that the leader has applied.
+    pub fn last_index(&self) -> Result<u64> {
+        Ok(self.live_version(0)?.1)
     }
 
     fn explain(&self, error: Error) -> anyhow::Error {
@@ -95,9 +119,10 @@ impl<'a> History<'a> {
         )
     }
 
-    /// Returns the digest of the live database, and the index since which it has that digest. Waits until
-    /// the leader has applied the index `known`, which may take a moment after an election.
-    fn live_version(&self, known: u64) -> Result<Version> {
+    /// Returns the digest of the live database with the index since which it has that digest, and the last
+    /// index that the leader has applied. Waits until that is at least `known`, which may take a moment after
+    /// an election.
+    fn live_version(&self, known: u64) -> Result<(Version, u64)> {
         let begun = Instant::now();
         loop {
             let reading = async {
@@ -119,7 +144,7 @@ impl<'a> History<'a> {
             let is_late = begun.elapsed() >= self.timeout;
             match self.runtime.block_on(reading) {
                 Ok(Some((last, index, digest))) if last >= known => {
-                    return Ok(Version { index, digest: u64::from_str_radix(&digest, 16)? });
+                    return Ok((Version { index, digest: u64::from_str_radix(&digest, 16)? }, last));
                 }
                 Ok(Some(_)) if is_late => {
                     return Err(self.other_history("the cluster's log ends before the backup"));
@@ -288,7 +313,7 @@ impl HistoryReplay<'_> {
 
     /// Replays the commits that the cluster has made since the last call.
     pub fn catch_up(&mut self, observer: &mut dyn Observer) -> Result<()> {
-        let version = self.history.live_version(self.reached.index())?;
+        let (version, _) = self.history.live_version(self.reached.index())?;
         self.follow_log(version, false, observer)
     }
 

@@ -126,10 +126,10 @@ impl UndoPlan {
         Ok(UndoPlan { commits: review.commits.clone(), tables, neighbours: review.neighbours.clone(), notes })
     }
 
-    /// Names the reverted commits, as in "commit 7" or "the commits 7 to 9".
+    /// Names the reverted commits, as in "commit 7" or "commits 7 to 9".
     pub fn subject(&self) -> String {
         match &self.commits[..] {
-            [first, .., last] => format!("the commits {} to {}", first.index, last.index),
+            [first, .., last] => format!("commits {} to {}", first.index, last.index),
             commits => format!("commit {}", commits[0].index),
         }
     }
@@ -138,7 +138,7 @@ impl UndoPlan {
         match &self.commits[..] {
             [commit] => println!("The mistake is commit {}, made at {} UTC.", commit.index, commit.time),
             commits => {
-                println!("All of these {} will be reverted:", counted(commits.len() as u64, "commit"));
+                println!("All {} in the range will be reverted:", counted(commits.len() as u64, "commit"));
                 print_commits(commits);
             }
         }

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use anyhow::{Result, anyhow, bail};
 use serde::Serialize;
 
-use super::history::Observer;
+use super::history::{Observer, RestoreAdvice};
 use super::pages::{Layer, Mirror, PageConnection, Pages, Step, StepKind, TreeIndex};
 use super::rows::foreign_keys::ForeignKey;
 use super::rows::{Action, Catalog, Mistake, StateDifference, StateOfMistake, Table, TableRole};
@@ -36,7 +36,6 @@ const COUNTED_PAGES_MAX: usize = 256;
 pub struct CommitSummary {
     pub index: u64,
     pub time: String,
-    #[serde(skip)]
     time_ms: u64,
     pub changes_schema: bool,
     pub tables: Vec<TableSummary>,
@@ -131,16 +130,18 @@ pub struct Review {
     pub commits: Vec<CommitSummary>,
     /// The commits near the mistake. Once the mistake is known, only those that have changed related tables.
     pub neighbours: Vec<CommitSummary>,
-    /// The tables to follow after the mistake. Related tables are followed while neighbours are wanted.
+    /// While neighbours are wanted, the tables that are related to the mistake. After that, the mistake's own
+    /// tables, and no others are followed.
     followed: BTreeSet<String>,
     wants_neighbours: bool,
     /// The index of the last commit before the range.
     last_before: Option<u64>,
+    advice: RestoreAdvice,
 }
 
 impl Review {
     /// Prepares the review of `range`, for a replay that begins with `mirror`.
-    pub fn new(range: RangeInclusive<u64>, mirror: &Mirror) -> Result<Review> {
+    pub fn new(range: RangeInclusive<u64>, mirror: &Mirror, advice: RestoreAdvice) -> Result<Review> {
         if *range.start() <= mirror.index {
             bail!(
                 "the backup has no state before index {}, because it begins with index {} at {} UTC. \
@@ -159,6 +160,7 @@ impl Review {
             followed: BTreeSet::new(),
             wants_neighbours: true,
             last_before: None,
+            advice,
         })
     }
 
@@ -170,11 +172,7 @@ impl Review {
 
     /// Returns the advice for a mistake that cannot be reverted.
     pub fn alternative(&self) -> String {
-        let index = self.commits.first().map_or(*self.range.start(), |commit| commit.index) - 1;
-        format!(
-            "To get the state before the mistake, use `restore --index {index}`, and copy what you need \
-             from there"
-        )
+        self.advice.before(self.commits.first().map_or(*self.range.start(), |commit| commit.index))
     }
 
     /// Records the mistake, if that has not happened yet. `next` is the index of the step that has just been
@@ -231,22 +229,21 @@ impl Review {
         let overlaps = step.previous_index < *self.range.end() && step.index >= *self.range.start();
         match step.kind {
             StepKind::Deletion if step.index >= *self.range.start() => bail!(
-                "the database was dropped by index {}, which an undo cannot revert or look past. To bring it \
-                 back, use `restore --index {}`",
+                "the database was dropped by index {}, which an undo cannot revert or look past. {}",
                 step.index,
-                step.previous_index.min(self.range.start() - 1)
+                self.advice.before((step.previous_index + 1).min(*self.range.start()))
             ),
             StepKind::Gap if overlaps && !step.pages.is_empty() => bail!(
-                "the commits after index {0} and up to {1} lie in a gap of the backup. To get the last state \
-                 before the gap, use `restore --index {0}`, and copy the rows from there",
+                "the commits after index {} and up to {} lie in a gap of the backup. {}",
                 step.previous_index,
-                step.index
+                step.index,
+                self.advice.before(step.previous_index + 1)
             ),
             _ => Ok(()),
         }
     }
 
-    /// After the mistake, stops following the related tables once no further commit can be a neighbour.
+    /// After the mistake, stops following other tables once no further commit can be a neighbour.
     fn check_distance(&mut self, step: &Step) {
         let (Phase::After(mistake), Some(last), true) =
             (&self.phase, self.commits.last(), self.wants_neighbours)
@@ -290,7 +287,7 @@ impl Observer for Review {
             tracker.roots = tracker.catalog.roots.clone();
             tracker.tables.clear();
         }
-        if matches!(self.phase, Phase::After(_)) {
+        if !self.wants_neighbours {
             tracker.narrow(&self.followed);
         }
         let new = mirror.pages();

@@ -15,14 +15,14 @@ use std::io;
 use std::ops::ControlFlow;
 use std::rc::Rc;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, bail};
 use rusqlite::Connection;
 
 use super::history::{History, Observer};
 use super::pages::{Layer, LayerMark, Mirror, PageConnection, Pages, Step, StepKind};
 use super::value::StoredValue;
 use crate::backup::archive::{DatabasePage, RestoreTarget};
-use crate::backup::time::utc;
+use crate::backup::time::{now_ms, utc};
 use crate::foreign_messages::{is_missing_column, is_missing_table};
 
 /// The initial budget, in page reads. It suffices for thousands of scans of a small table.
@@ -33,12 +33,15 @@ const BUDGET_PER_COMMIT: i64 = 8;
 const BUDGET_PER_PAGE: i64 = 2;
 /// The search ends when the query has turned false this many times.
 const TURNS_MAX: usize = 10;
+/// The search extends the given times by this many milliseconds, because commit times are only that accurate.
+/// The backup and the leader can report slightly different times for the same commit.
+const TIME_MARGIN_MS: u64 = 2000;
 
 /// The query of `--was-true`, and the times between which the mistake was made.
 pub struct SearchQuery<'a> {
-    pub sql: &'a str,
-    pub since_ms: Option<u64>,
-    pub until_ms: Option<u64>,
+    sql: &'a str,
+    since_ms: Option<u64>,
+    until_ms: Option<u64>,
 }
 
 /// The commit at which the query turned false.
@@ -104,7 +107,8 @@ impl RecordedPages {
 /// The result of the query in one state.
 enum QueryResult {
     True,
-    False,
+    /// Has the value of the query.
+    False(StoredValue),
     /// The state lacks a table or column of the query. That counts as false.
     Inapplicable(String),
 }
@@ -120,8 +124,8 @@ fn evaluate(db: &Connection, sql: &str) -> Result<QueryResult> {
     };
     match first_value() {
         Ok(Some(value)) => {
-            let is_true = db.prepare_cached("SELECT 1 WHERE ?")?.exists([value])?;
-            Ok(if is_true { QueryResult::True } else { QueryResult::False })
+            let is_true = db.prepare_cached("SELECT 1 WHERE ?")?.exists([&value])?;
+            Ok(if is_true { QueryResult::True } else { QueryResult::False(value) })
         }
         Ok(None) => {
             bail!("--was-true needs a query with one column, such as SELECT count(*) FROM t WHERE id = 17")
@@ -139,21 +143,31 @@ fn evaluate(db: &Connection, sql: &str) -> Result<QueryResult> {
     }
 }
 
-impl SearchQuery<'_> {
-    /// Fails if the query is true in `pages`, the live state. `index` is the commit at which it turned false.
-    pub fn refuse_if_true(&self, pages: Rc<dyn Pages>, index: u64) -> Result<()> {
-        if self.is_true_in(pages)? { Err(true_again(index)) } else { Ok(()) }
+impl<'a> SearchQuery<'a> {
+    pub fn new(sql: &'a str, since_ms: Option<u64>, until_ms: Option<u64>) -> Result<Self> {
+        if since_ms.zip(until_ms).is_some_and(|(since_ms, until_ms)| since_ms > until_ms) {
+            bail!("--since must be earlier than --until");
+        }
+        let since_ms = since_ms.map(|time_ms| time_ms.saturating_sub(TIME_MARGIN_MS));
+        if since_ms.is_some_and(|since_ms| since_ms > now_ms()) {
+            bail!("--since is not in the past. A time without an offset is in UTC");
+        }
+        // Report a syntax error before the backup is read.
+        evaluate(&Connection::open_in_memory()?, sql)?;
+        let until_ms = until_ms.map(|time_ms| time_ms.saturating_add(TIME_MARGIN_MS));
+        Ok(SearchQuery { sql, since_ms, until_ms })
     }
 
-    fn is_true_in(&self, pages: Rc<dyn Pages>) -> Result<bool> {
+    pub fn is_true_in(&self, pages: Rc<dyn Pages>) -> Result<bool> {
         Ok(matches!(evaluate(&*PageConnection::reader(pages)?, self.sql)?, QueryResult::True))
     }
 
     /// Searches the history. Fails unless exactly one commit has made the query false.
     pub fn find(&self, history: &History) -> Result<FoundCommit> {
-        // Report a syntax error before the base backup is read.
-        evaluate(&Connection::open_in_memory()?, self.sql)?;
         let mut replay = history.begin(RestoreTarget::Time(self.since_ms.unwrap_or(0)))?;
+        if self.until_ms.is_some_and(|until_ms| until_ms < replay.mirror.time_ms) {
+            bail!("the backup begins at {} UTC, which is after --until", utc(replay.mirror.time_ms));
+        }
         let pages = replay.mirror.pages();
         let mut search = Search {
             query: self,
@@ -170,6 +184,7 @@ impl SearchQuery<'_> {
             was_true: false,
             inapplicable: None,
             has_applied: false,
+            false_text: None,
             is_outdated: false,
             is_sampled: false,
             past: None,
@@ -181,7 +196,7 @@ impl SearchQuery<'_> {
         if search.is_outdated {
             search.examine(&mut replay.mirror)?;
         }
-        search.conclude()
+        search.conclude(history)
     }
 
     fn covers(&self, step: &StepSpan) -> bool {
@@ -189,13 +204,6 @@ impl SearchQuery<'_> {
         self.since_ms.is_none_or(|since_ms| since_ms <= step.time_ms)
             && self.until_ms.is_none_or(|until_ms| earliest_ms <= until_ms)
     }
-}
-
-fn true_again(index: u64) -> anyhow::Error {
-    anyhow!(
-        "the query turned false at commit {index}, but is true again now. The mistake may have been undone \
-         already. To examine that commit, use --index {index} --dry-run"
-    )
 }
 
 struct Search<'a> {
@@ -212,6 +220,8 @@ struct Search<'a> {
     /// The last error for a missing table or column, and whether the query has ever run without one.
     inapplicable: Option<String>,
     has_applied: bool,
+    /// A text that the query has returned. Users expect a text to be true, but in SQL it rarely is.
+    false_text: Option<StoredValue>,
     /// Whether a step since the last run may have changed the result.
     is_outdated: bool,
     is_sampled: bool,
@@ -258,9 +268,11 @@ impl Search<'_> {
         self.is_true = matches!(result, QueryResult::True);
         self.was_true |= self.is_true;
         self.is_outdated = false;
+        self.has_applied |= !matches!(result, QueryResult::Inapplicable(_));
         match result {
             QueryResult::Inapplicable(message) => self.inapplicable = Some(message),
-            QueryResult::True | QueryResult::False => self.has_applied = true,
+            QueryResult::False(text @ StoredValue::Text(_)) => self.false_text = Some(text),
+            QueryResult::True | QueryResult::False(_) => {}
         }
         if !self.is_true && !self.unexamined.is_empty() {
             let turn = self.bisect()?;
@@ -287,7 +299,7 @@ impl Search<'_> {
         Ok(self.unexamined[last].0)
     }
 
-    fn conclude(self) -> Result<FoundCommit> {
+    fn conclude(self, history: &History) -> Result<FoundCommit> {
         let SearchQuery { since_ms, until_ms, .. } = self.query;
         let is_narrowed = since_ms.is_some() || until_ms.is_some();
         let advice = if is_narrowed { "Check the query, --since and --until" } else { "Check the query" };
@@ -297,20 +309,23 @@ impl Search<'_> {
                 bail!("the query is still true. Give a query that the mistake has made false")
             }
             ([], _) if self.was_true => bail!("the query did not turn false in the given time. {advice}"),
+            ([], _) if let Some(text) = &self.false_text => bail!(
+                "the query was not true in any state. It has returned the text {}, which SQL counts as \
+                 false. Select count(*) instead",
+                text.shown()
+            ),
             ([], _) => bail!(
                 "the query was not true in any {}state since {} UTC. {advice}{}",
                 if self.is_sampled { "examined " } else { "" },
                 utc(self.first_time_ms),
                 if self.is_sampled { ". A query that uses an index runs after every commit" } else { "" }
             ),
-            ([turn], _) if self.is_true && until_ms.is_none() => Err(true_again(turn.index)),
             ([turn], _) if turn.kind == StepKind::Gap => bail!(
                 "the query turned false in a gap of the backup, between {} UTC and {} UTC, whose commits are \
-                 unknown. To get the last state before the gap, use `restore --index {}`, and copy the rows \
-                 from there",
+                 unknown. {}",
                 utc(turn.previous_time_ms),
                 utc(turn.time_ms),
-                turn.previous_index
+                history.restore_advice().before(turn.previous_index + 1)
             ),
             ([turn], _) => Ok(FoundCommit { index: turn.index, is_sampled: self.is_sampled }),
             (turns, _) => {

@@ -5,7 +5,7 @@ import os
 import subprocess
 import threading
 import time
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -72,10 +72,13 @@ def test_a_delete_is_reverted_with_its_side_effects_and_only_once(shop):
     earlier = shop.commit("DELETE FROM bill WHERE id = 3")
     mistake = shop.commit("DELETE FROM project WHERE name = 'trip'")
     shop.commit("INSERT INTO log VALUES ('unrelated')")
-    later = shop.commit("UPDATE person SET note = 'kept' WHERE id = 1")
+    later = shop.commit(
+        "BEGIN; UPDATE person SET note = 'kept' WHERE id = 1; UPDATE log SET deed = 'edited' WHERE rowid = 3; END"
+    )
     plan = json.loads(shop.undo("--was-true", TRIP, "--dry-run", "--json"))
     assert [commit["index"] for commit in plan["commits"]] == [mistake]
     assert [commit["index"] for commit in plan["neighbours"]] == [earlier, later]
+    assert [table["name"] for table in plan["neighbours"][1]["tables"]] == ["log", "person"]
     counts = {table["name"]: [table["insert"], table["delete"], table["update"]] for table in plan["tables"]}
     assert counts == {"project": [1, 0, 0], "person": [0, 0, 2]}
     assert "--yes" in shop.undo("--was-true", TRIP, code=1)
@@ -85,8 +88,8 @@ def test_a_delete_is_reverted_with_its_side_effects_and_only_once(shop):
     assert "insert id = 1, name = 'trip'" in output and "project from NULL to 1" in output
     assert shop.rows("SELECT * FROM person") == [(1, 1, "kept"), (2, 1, None), (3, 2, None)]
     assert shop.rows("SELECT id FROM bill") == [(1,), (2,)]
-    assert shop.rows("SELECT deed FROM log") == [("created",), ("created",), ("unrelated",)]
-    assert "true again" in shop.refusal("--was-true", TRIP)
+    assert shop.rows("SELECT deed FROM log") == [("created",), ("created",), ("edited",)]
+    assert "already reverted" in shop.refusal("--was-true", TRIP)
     # The database now looks as it did after the mistake, but this deletion was made on purpose.
     again = shop.commit("DELETE FROM project WHERE name = 'trip'")
     assert "already reverted" in shop.refusal("--index", mistake)
@@ -95,20 +98,19 @@ def test_a_delete_is_reverted_with_its_side_effects_and_only_once(shop):
 
 
 def test_a_search_that_finds_no_single_mistake_says_why(shop):
-    def moment():
-        time.sleep(0.6)
-        now = datetime.now(UTC).isoformat(timespec="milliseconds")
-        time.sleep(0.6)
-        return now
+    def moment(seconds):
+        return (between + timedelta(seconds=seconds)).isoformat(timespec="milliseconds")
 
     first = shop.commit("DELETE FROM project WHERE id = 2")
     shop.commit("INSERT INTO project VALUES (2, 'again')")
-    between = moment()
+    time.sleep(0.6)
+    between = datetime.now(UTC)
+    time.sleep(0.6)
     second = shop.commit("DELETE FROM project WHERE id = 2")
     for query, reason in {
         TRIP: "still true",
         "SELECT count(*) FROM project WHERE id = 9": "not true in any state",
-        "SELECT 'text'": "not true in any state",
+        "SELECT name FROM project": "which SQL counts as false",
         "SELECT count(*) FROM projcet": "no such table: projcet",
         "SELECT count(*) FORM project": "syntax error",
         "SELECT * FROM project WHERE id = 2": "one column",
@@ -117,14 +119,31 @@ def test_a_search_that_finds_no_single_mistake_says_why(shop):
     }.items():
         assert reason in shop.refusal("--was-true", query), query
     query = "-- Any value but 0 is true.\nSELECT id / 4.0 FROM project WHERE id = 2;"
+    # The search adds a margin of two seconds to each time.
+    assert "more than once" in shop.refusal("--was-true", query, "--since", moment(0))
     assert f"The mistake is commit {second}," in shop.undo(
-        "--was-true", query, "--since", between, "--dry-run"
+        "--was-true", query, "--since", moment(2), "--dry-run"
     )
-    output = shop.undo("--was-true", query, "--until", between, "--dry-run", code=1)
+    assert "not in the past" in shop.refusal("--was-true", query, "--since", moment(3600))
+    assert "after --until" in shop.refusal("--was-true", query, "--until", moment(-3600))
+    output = shop.undo("--was-true", query, "--until", moment(-2), "--dry-run", code=1)
     assert f"The mistake is commit {first}," in output and "given its key to another row" in output
     assert f"The last commit is {second}" in shop.refusal("--index", second + 5)
+    assert "ends in the future" in shop.refusal("--index", f"{first}-{second}0")
     assert "no state before" in shop.refusal("--index", 1)
     assert "lower index" in shop.undo("--index", "9-8", code=2)
+
+
+def test_a_query_that_is_true_again_leads_to_the_conflict_or_to_the_index(shop, monkeypatch):
+    mistake = shop.commit("DELETE FROM project WHERE id = 2")
+    shop.commit("INSERT INTO project (name) VALUES ('new')")
+    assert "given its key" in shop.refusal("--was-true", "SELECT count(*) FROM project WHERE id = 2")
+    assert "has 1 conflict" in shop.undo("--index", mistake, "--print-sql")
+    mistake = shop.commit("DELETE FROM bill")
+    shop.commit("INSERT INTO bill (payer) VALUES (1)")
+    assert f"anyway, use --index {mistake}" in shop.refusal("--was-true", "SELECT count(*) FROM bill")
+    monkeypatch.setenv("TMPDIR", "/missing")
+    assert "Set TMPDIR" in shop.refusal("--index", mistake)
 
 
 def test_a_query_that_scans_a_large_table_still_finds_the_exact_commit(shop):
@@ -150,6 +169,11 @@ CONFLICTS = {
         "DELETE FROM bill",
         "DELETE FROM person WHERE id = 3; INSERT INTO person (project) VALUES (1)",
         "restored rows would refer to it",
+    ),
+    "a counter that is back at its old value": (
+        "UPDATE person SET project = project + 1 WHERE id < 3",
+        "UPDATE person SET project = project - 1 WHERE id = 1",
+        "set project to 1, after the mistake had changed it from 1 to 2",
     ),
     "a unique value": (
         "DELETE FROM project WHERE id = 1",
@@ -183,7 +207,7 @@ CONFLICTS = {
     ),
     "ALTER TABLE": ("ALTER TABLE bill ADD COLUMN amount", "", "altered the table bill"),
     "DROP TRIGGER": ("DROP TRIGGER created", "", "dropped the trigger created"),
-    "user_version": ("PRAGMA user_version = 5", "", "restore --index {before}"),
+    "user_version": ("PRAGMA user_version = 5", "", "restore --from-backup all/shop --index {before} --to-file"),
     "VACUUM": ("VACUUM", "", "nothing to revert"),
 }
 

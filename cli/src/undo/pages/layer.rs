@@ -15,6 +15,7 @@ use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 
 use crate::backup::archive::{DatabasePage, PAGE_SIZE};
+use crate::backup::temporary;
 
 /// One state of a database. Page numbers start at 1.
 pub trait Pages {
@@ -62,7 +63,7 @@ impl Layer {
             size: Cell::new(base.size()),
             largest_size: Cell::new(base.size()),
             base,
-            file: tempfile::tempfile()?,
+            file: tempfile::tempfile().map_err(temporary::unwritable)?,
             numbers: RefCell::default(),
             positions: RefCell::default(),
         })

@@ -14,6 +14,7 @@ use std::rc::{Rc, Weak};
 
 use super::layer::{Layer, Pages, offset_of};
 use crate::backup::archive::{DatabasePage, DigestChange, PAGE_SIZE, RunningDigest};
+use crate::backup::temporary;
 
 /// Offsets of the schema cookie, `user_version` and `application_id` in the database header.
 const SCHEMA_FIELDS: [usize; 3] = [40, 60, 68];
@@ -80,7 +81,10 @@ impl Mirror {
     /// Creates an empty mirror. Its first step must be a replacement.
     pub fn new() -> io::Result<Mirror> {
         Ok(Mirror {
-            file: Rc::new(MirrorFile { file: tempfile::tempfile()?, size: Cell::new(0) }),
+            file: Rc::new(MirrorFile {
+                file: tempfile::tempfile().map_err(temporary::unwritable)?,
+                size: Cell::new(0),
+            }),
             snapshots: Vec::new(),
             digest: RunningDigest::default(),
             index: 0,

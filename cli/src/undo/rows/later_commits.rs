@@ -52,10 +52,15 @@ pub fn judge(
                 let is_reverted = columns().next().is_none() && now[0] == change.before[0];
                 return if is_reverted { obstacle("changed it back", true) } else { None };
             };
-            if columns().all(|column| now[column] == change.before[column]) {
-                return obstacle("changed it back", true);
-            }
-            obstacle(&format!("set {} to {}", table.columns[column], now[column].shown()), false)
+            // A counter that the mistake has lowered may be back at its old value for another reason. So the
+            // text has all three values, from which the operator can work out the right one.
+            let [before, after, now_shown] =
+                [&change.before[..], &change.after, now].map(|row| row[column].shown());
+            let name = &table.columns[column];
+            let deed = format!(
+                "set {name} to {now_shown}, after the mistake had changed it from {before} to {after}"
+            );
+            obstacle(&deed, columns().all(|column| now[column] == change.before[column]))
         }
     }
 }
