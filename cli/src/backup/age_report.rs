@@ -18,6 +18,7 @@ use dqlite::{Client, Error, ReadMode, Role};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
+use crate::backup::time::is_future;
 use crate::cluster::arguments::{ANSWER_TIMEOUT, explain_read};
 use crate::output::print_warning;
 
@@ -83,13 +84,15 @@ impl Notices {
 }
 
 /// Returns a future that reports the ages of backups. `stored` has the name of each database, and the time up
-/// to which all its commits are stored, in milliseconds since 1970.
+/// to which all its commits are stored, in milliseconds since 1970. A time in the future is left out, because
+/// the age is then unknown.
 pub fn report_stored<'a>(
     client: &Client,
     stored: impl IntoIterator<Item = (&'a str, u64)>,
 ) -> Pin<Box<dyn Future<Output = Result<(), Error>> + Send>> {
     let age = |ms| (SystemTime::UNIX_EPOCH + Duration::from_millis(ms)).elapsed().unwrap_or_default();
-    let ages: Vec<_> = stored.into_iter().map(|(name, time_ms)| (name.to_owned(), age(time_ms))).collect();
+    let stored = stored.into_iter().filter(|(_, time_ms)| !is_future(*time_ms));
+    let ages: Vec<_> = stored.map(|(name, time_ms)| (name.to_owned(), age(time_ms))).collect();
     Box::pin(notify_all(client.clone(), ages))
 }
 

@@ -19,6 +19,8 @@ pub const DAY_MS: u64 = 86_400_000;
 /// The value of the time `now`. It is later than every state, so it selects the newest state whatever the
 /// servers' clocks say.
 pub const NEWEST: u64 = u64::MAX;
+/// Two clocks that differ by at most this many milliseconds count as agreeing.
+const CLOCK_TOLERANCE_MS: u64 = 5000;
 /// The Julian day numbers from the start of 1970 to the end of 9999. SQLite also accepts such numbers as
 /// times.
 const JULIAN_DAYS: std::ops::Range<f64> = 2_440_587.5..5_373_484.5;
@@ -28,6 +30,21 @@ const EXPECTED: &str = "expected a time as in \"2027-01-31 14:05:00\" (UTC) or 2
 /// Converts `time` to milliseconds since 1970.
 pub fn milliseconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
+
+/// Returns the time of this machine's clock, in milliseconds since 1970.
+pub fn now_ms() -> u64 {
+    milliseconds(SystemTime::now())
+}
+
+/// Returns whether `time_ms` is later than `other_ms` by more than two correct clocks can differ.
+pub fn is_clearly_after(time_ms: u64, other_ms: u64) -> bool {
+    time_ms > other_ms.saturating_add(CLOCK_TOLERANCE_MS)
+}
+
+/// Returns whether `time_ms` is in the future. For a recorded time, this means that a clock is or was wrong.
+pub fn is_future(time_ms: u64) -> bool {
+    is_clearly_after(time_ms, now_ms())
 }
 
 /// Formats a time in UTC, in a form that [`parse`] accepts.

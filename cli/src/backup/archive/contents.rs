@@ -30,7 +30,7 @@ use anyhow::{Result, anyhow, bail};
 use dqlite::Position;
 
 use crate::backup::storage::StorageEntry;
-use crate::backup::time::utc;
+use crate::backup::time::{now_ms, utc};
 
 /// A position in the cluster's Raft log, together with a time at which that position was the newest. Points
 /// mark where the files of a backup start and end.
@@ -121,6 +121,9 @@ pub struct BackupContents {
     pub files: Vec<StorageEntry>,
     /// Whether only the change files for one restore were listed.
     pub(super) is_excerpt: bool,
+    /// When the listing was parsed, in milliseconds since 1970. No file can have a later time, unless a clock
+    /// is wrong.
+    pub(super) listed_ms: u64,
 }
 
 /// The files from which a state is restored: a base backup, and the change files to apply to it, in order.
@@ -298,7 +301,7 @@ fn numbers_of<const N: usize>(name: &str, begin: &str, end: &str) -> Option<[u64
 impl BackupContents {
     /// Parses a directory listing. Ignores files whose names contain no point.
     pub fn of(entries: Vec<StorageEntry>) -> BackupContents {
-        let mut contents = BackupContents::default();
+        let mut contents = BackupContents { listed_ms: now_ms(), ..BackupContents::default() };
         for entry in entries {
             if let Some([index, term, time_ms]) = numbers_of(&entry.name, "copy-", ".db.lz4") {
                 contents.base_backups.push(Point::new(index, term, time_ms));
@@ -333,7 +336,8 @@ impl BackupContents {
         spans
     }
 
-    fn points(&self) -> impl Iterator<Item = Point> {
+    /// Returns the points of all base backups and change files, in no particular order.
+    pub(super) fn points(&self) -> impl Iterator<Item = Point> {
         self.change_files.iter().map(|change_file| change_file.end).chain(self.base_backups.iter().copied())
     }
 
@@ -377,20 +381,21 @@ impl BackupContents {
             }
             if change_file.end.index() == end.index() {
                 // This file adds no transaction, but it shows until when the state stayed the same.
-                end.time_ms = end.time_ms.max(change_file.end.time_ms);
+                end.time_ms = self.later_ms(end.time_ms, change_file.end.time_ms);
             } else if change_file.end.index() > end.index() {
                 if !target.is_after(end) {
                     break;
                 }
                 change_files.pop_if(|shorter| change_file.covers(*shorter));
                 change_files.push(*change_file);
-                end = Point { time_ms: end.time_ms.max(change_file.end.time_ms), ..change_file.end };
+                end =
+                    Point { time_ms: self.later_ms(end.time_ms, change_file.end.time_ms), ..change_file.end };
             }
         }
         if let Some(IdleProgress { change_file: quiet, .. }) = self.progress
             && (quiet.after..=quiet.end.index()).contains(&end.index())
         {
-            end = Point { time_ms: end.time_ms.max(quiet.end.time_ms), ..quiet.end };
+            end = Point { time_ms: self.later_ms(end.time_ms, quiet.end.time_ms), ..quiet.end };
         }
         RestorePlan { base_backup: copy, change_files, end }
     }
@@ -416,9 +421,9 @@ impl BackupContents {
     }
 
     /// Returns when the file `name`, which ends at `end`, was last written. Returns the time of `end` if the
-    /// storage reports no later time.
+    /// storage reports no later time, unless the time of `end` is in the future.
     pub(super) fn written_ms(&self, name: &str, end: Point) -> u64 {
-        self.file(name).map_or(0, |file| file.modified_ms).max(end.time_ms)
+        self.later_ms(self.file(name).map_or(0, |file| file.modified_ms), end.time_ms)
     }
 
     /// Returns the ranges in which every state can be restored, oldest first.
@@ -426,7 +431,7 @@ impl BackupContents {
         let mut ranges: Vec<RestorableRange> = Vec::new();
         for copy in &self.base_backups {
             match ranges.last_mut().filter(|range| copy.index() <= range.last.index()) {
-                Some(range) => range.last.time_ms = range.last.time_ms.max(copy.time_ms),
+                Some(range) => range.last.time_ms = self.later_ms(range.last.time_ms, copy.time_ms),
                 None => ranges.push(RestorableRange {
                     first: *copy,
                     last: self.follow(*copy, RestoreTarget::Index(u64::MAX)).end,
@@ -468,8 +473,7 @@ impl BackupContents {
     /// backup, or an index after the end of the backup. Also fails for a time inside a span without known
     /// commit times.
     pub fn plan(&self, target: RestoreTarget) -> Result<RestorePlan> {
-        let is_early = |copy: &&Point| target.includes(copy.index(), copy.time_ms);
-        let Some(copy) = self.base_backups.iter().rev().find(is_early) else {
+        let Some(copy) = self.base_backup_for(target) else {
             return Err(match (self.base_backups.first(), self.change_files.is_empty()) {
                 (Some(oldest), _) => anyhow!("the backup begins later, with {oldest}"),
                 (None, true) => anyhow!("the backup has no complete base backup yet"),
@@ -481,13 +485,14 @@ impl BackupContents {
                 }
             });
         };
+        // The times of the transactions that the base backup contains do not matter.
+        let mut spans = self.untimed().into_iter().filter(|span| copy.index() < span.last.index());
         if let RestoreTarget::Time(time_ms) = target
-            && let Some(span) =
-                self.untimed().iter().find(|span| span.after.time_ms < time_ms && time_ms < span.last.time_ms)
+            && let Some(span) = spans.find(|span| span.after.time_ms < time_ms && time_ms < span.last.time_ms)
         {
             bail!("the backup has {span}");
         }
-        let plan = self.follow(*copy, target);
+        let plan = self.follow(copy, target);
         let end = plan.end;
         if target.is_at_or_before(end) {
             return Ok(plan);
@@ -512,11 +517,12 @@ impl BackupContents {
     /// Returns the oldest base backup that is needed to restore every state since `since_ms`. Returns `None`
     /// if there is no base backup, or if all are newer than that time and so must be kept.
     pub fn oldest_needed(&self, since_ms: u64) -> Option<Point> {
-        let by_time = self.base_backups.iter().rfind(|copy| copy.time_ms <= since_ms).copied();
+        let by_time = self.base_backups.iter().rfind(|copy| self.has_expired(**copy, since_ms)).copied();
         // If the database was deleted before `since_ms`, its states up to the deletion have all expired, and
         // the next base backup is the oldest one needed. This does not hold if change files continue past the
         // deletion, because the later states are then restored from an earlier base backup.
-        let is_end = |deletion: &&Point| deletion.time_ms <= since_ms && !self.leads_through(**deletion);
+        let is_end =
+            |deletion: &&Point| self.has_expired(**deletion, since_ms) && !self.leads_through(**deletion);
         let next_copy =
             |end: &Point| self.base_backups.iter().find(|copy| copy.order() > end.order()).copied();
         self.deletions.iter().filter(is_end).filter_map(next_copy).chain(by_time).max_by_key(Point::order)
@@ -526,7 +532,7 @@ impl BackupContents {
     /// more files can be removed.
     pub fn next_outdating_ms(&self, since_ms: u64) -> Option<u64> {
         let points = self.base_backups.iter().skip(1).copied().chain(self.deletion());
-        points.map(|point| point.time_ms).filter(|time_ms| *time_ms > since_ms).min()
+        points.map(|point| self.age_origin_ms(point)).filter(|time_ms| *time_ms > since_ms).min()
     }
 
     /// Returns the names of the files that can be removed if `oldest` is the oldest base backup to keep, and
@@ -541,7 +547,7 @@ impl BackupContents {
             .change_files
             .iter()
             .filter(|change_file| change_file.end.order() <= (oldest.index(), since_ms));
-        let spans = self.untimed.iter().filter(|span| span.last.time_ms <= oldest.time_ms);
+        let spans = self.untimed.iter().filter(|span| span.last.index() <= oldest.index());
         let deletions = self.deletions.iter().filter(|deletion| deletion.order() < oldest.order());
         let names = copies
             .map(|copy| copy.base_backup_name())

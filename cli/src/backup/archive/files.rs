@@ -27,6 +27,7 @@ use super::digest::{DatabasePage, PAGE_SIZE, RunningDigest};
 use super::errors::{Unreadable, at};
 use super::idle_progress::{SINGLE_NOTE, SetProgress};
 use super::naming::{CLOSED, CLUSTER, CREATED, DATABASE, DIVERGED, RETENTION};
+use super::timeline::DatedIndex;
 use crate::backup::background_sync::BackgroundSync;
 use crate::backup::encryption::{EncryptingSink, Plaintext};
 use crate::backup::partial::PartialFile;
@@ -379,10 +380,13 @@ impl Archive {
         // Whether a deleted database exists again can depend on any change file.
         if let Some(BackupContents { base_backups: copies, deletions, .. }) = listed()
             && deletions.is_empty()
+            && copies.is_sorted_by_key(|copy| copy.time_ms)
             && let Some(nearest) = copies.iter().rposition(|copy| target.includes(copy.index(), copy.time_ms))
         {
             let first = nearest.checked_sub(1).map_or(0, |previous| copies[previous].index());
-            let last = copies.get(nearest + 1).map_or(u64::MAX, |next| next.index());
+            // The time of the next base backup may be too late, so a target time can lie behind that one.
+            let beyond = if matches!(target, RestoreTarget::Time(_)) { 2 } else { 1 };
+            let last = copies.get(nearest + beyond).map_or(u64::MAX, |next| next.index());
             place.listing.load_change_files(&*place.storage, first..=last).map_err(at(self.location()))?;
             // The file that spans the base backup may start before `first`. So accept the excerpt only if it
             // reaches the target or gets past the base backup.
@@ -500,12 +504,18 @@ impl Archive {
             self.destination.check_texts()?;
             return Ok(Some(format!("it was deleted by {deletion}")));
         }
-        if contents.base_backups.first().is_some_and(|copy| target.includes(copy.index(), copy.time_ms)) {
+        if contents.base_backup_for(target).is_some() {
             return Ok(None);
         }
         let created = self.destination.text(CREATED)?.and_then(|text| Point::parse(text.trim()));
+        let is_credible = |point: &Point| {
+            let created = DatedIndex { index: point.index(), time_ms: point.time_ms };
+            matches!(target, RestoreTarget::Index(_))
+                || !contents.may_be_postdated(DatedIndex::default(), created)
+        };
         Ok(created
             .filter(|point| target.is_at_or_before(*point))
+            .filter(is_credible)
             .map(|point| format!("it was created after {point}")))
     }
 

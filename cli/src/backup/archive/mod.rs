@@ -83,6 +83,7 @@
 //! | `data_files` | the byte format of base backups and change files |
 //! | `listing`, `fetch` | list only the files that a command needs; download change files in parallel |
 //! | `contents` | computes from the file names which states can be restored |
+//! | `timeline` | copes with times that come from a wrong clock |
 //! | `replay`, `verify` | restore a state; check all files |
 //! | `commits` | opens the files for `dqlite undo`, which reads each commit |
 //! | `digest` | computes a checksum of the database that can be compared with the servers' checksum |
@@ -114,6 +115,7 @@ mod replay;
 mod retention;
 mod retention_record;
 mod set;
+mod timeline;
 mod verify;
 
 pub use contents::{
@@ -130,3 +132,4 @@ pub use renewal::RenewalTimes;
 pub use replay::{RestoredState, StoredState};
 pub use retention_record::{Retention, RetentionOrigin, RetentionRecord, retention_at};
 pub use set::{DatabaseSet, DatabaseSubdirectory, Opener, archives, open_one};
+pub use timeline::DatedIndex;

@@ -76,7 +76,12 @@ impl Archive {
         };
 
         let state = tempfile::tempfile().reword(in_tmpdir)?;
-        self.restore(&contents, RestoreTarget::Index(end.index()), &state).reword(in_tmpdir)?;
+        let restored =
+            self.restore(&contents, RestoreTarget::Index(end.index()), &state).reword(in_tmpdir)?;
+        // The times in the names may come from a clock that was behind. The leader's clock must agree.
+        if restored.time_ms > since_ms || !contents.has_expired(end, since_ms) {
+            return Ok(0);
+        }
         let stash = stash_of(self.location(), former)?;
         temporary::create_private(&stash.0).reword(in_tmpdir)?;
         let compress = move |copy: &File| self.compress(&BaseBackupSource::new(&state)?, copy, end);

@@ -28,16 +28,21 @@ use std::thread;
 use anyhow::{Result, anyhow};
 
 use super::contents::{BackupContents, ChangeFileRange, Point, RestorePlan, RestoreTarget};
-use super::data_files::{BaseBackupReader, ChangeFileWriter};
+use super::data_files::{BaseBackupReader, ChangeFileReader, ChangeFileWriter};
 use super::digest::{DatabasePage, DigestChange, PAGE_SIZE, RunningDigest};
 use super::errors::{Unreadable, at};
 use super::fetch::{ChangeFileFetcher, FetchedChangeFile};
 use super::files::Archive;
+use super::timeline::DatedIndex;
+use crate::backup::time::{NEWEST, is_clearly_after};
 use crate::error::render;
+use crate::output::print_warning;
 use crate::output::progress::ProgressLine;
 
 /// Maximum number of corrupt files that a restore tries to do without.
 const FALLBACKS_MAX: usize = 3;
+/// Maximum number of empty change files that a restore by time looks past for the next transaction.
+const EMPTY_FILES_MAX: usize = 4;
 /// Maximum number of decompressed chunks of a base backup that wait to be written.
 const QUEUED_CHUNKS_MAX: usize = 16;
 
@@ -82,6 +87,8 @@ pub struct StoredState {
     /// Whether a new base backup would add nothing: no transaction follows the stored base backup, and each
     /// identity of the encryption key can read that file.
     pub is_base_backup_current: bool,
+    /// The base backup or the transaction after it that has the latest time.
+    pub latest: DatedIndex,
 }
 
 /// A replay in progress. It always computes the digest, and can also write the database to a file.
@@ -90,8 +97,10 @@ pub(super) struct Replay<'a> {
     /// Log index up to which all transactions have been applied to `digest`.
     pub reached: u64,
     pub digest: RunningDigest,
-    /// Whether a transaction has been applied.
-    has_changed: bool,
+    /// The applied transaction with the latest time, if any has been applied.
+    latest: Option<DatedIndex>,
+    /// The first transaction that is not part of the requested state, once it has been seen.
+    left_out: Option<DatedIndex>,
     /// The change file that was read last.
     last_change_file: Option<ChangeFileRange>,
     /// The output file and the requested state. Becomes `None` at the first transaction that is not part of
@@ -120,8 +129,13 @@ impl Archive {
         loop {
             let (unreadable, change_file) = match Replay::begin(self, plan.base_backup, Some((file, target)))
             {
-                Ok(mut replay) => match replay.apply_all(&usable, &plan.change_files) {
-                    Ok(()) => return Ok(RestoredState { known_ms: end.time_ms, ..replay.written }),
+                Ok(mut replay) => match replay.reach_target(&usable, &plan, target) {
+                    Ok(()) => {
+                        if replay.has_doubtful_time(&usable, end, target) {
+                            print_warning(&doubtful_time(self.database(), replay.written.index));
+                        }
+                        return Ok(RestoredState { known_ms: end.time_ms, ..replay.written });
+                    }
                     Err(unreadable) => (unreadable, replay.last_change_file),
                 },
                 Err(unreadable) => (unreadable, None),
@@ -152,6 +166,14 @@ impl Archive {
         }
     }
 
+    /// Returns the first transaction in `change_file`, or `None` if the file is empty.
+    fn first_transaction(&self, change_file: ChangeFileRange) -> Result<Option<DatedIndex>> {
+        let name = change_file.name();
+        let head =
+            ChangeFileReader::new(self.decrypt(&name, self.open_stored(&name))?, change_file).change()?;
+        Ok(head.map(|head| DatedIndex { index: head.index, time_ms: head.time_ms }))
+    }
+
     /// Reads the files of `plan`, and describes the state at their end. Writes nothing.
     pub fn read_state(
         &self,
@@ -168,11 +190,22 @@ impl Archive {
         let digest = reader.check().map_err(self.damaged(&name))?;
         let mut replay = Replay::resume(self, plan.base_backup.index(), digest);
         replay.apply_all(contents, &plan.change_files)?;
+        let copy = DatedIndex { index: plan.base_backup.index(), time_ms: plan.base_backup.time_ms };
         Ok(StoredState {
             digest: replay.digest,
-            is_base_backup_current: has_current_key && !replay.has_changed,
+            is_base_backup_current: has_current_key && replay.latest.is_none(),
+            latest: copy.or_later(replay.latest.unwrap_or_default()),
         })
     }
+}
+
+/// Returns the warning that the state at `index` may not be the state of the requested time.
+fn doubtful_time(database: &str, index: u64) -> String {
+    format!(
+        "the backup of {database} has contradictory times near index {index}, because a clock is or was \
+         wrong. The restored state may be older or newer than the requested time. Check its rows, or select \
+         the state with --index"
+    )
 }
 
 /// Replaces the content of `file` with the chunks that `next` returns, up to the first empty chunk. A second
@@ -230,12 +263,54 @@ impl<'a> Replay<'a> {
             archive,
             reached: index,
             digest,
-            has_changed: false,
+            latest: None,
+            left_out: None,
             last_change_file: None,
             out: None,
             written,
             copies,
         }
+    }
+
+    /// Applies the files of `plan`. For a target time, also applies the following files for as long as they
+    /// start with a transaction of that time or before. Such files exist if the time in the name of the last
+    /// planned file is too late.
+    fn reach_target(
+        &mut self,
+        contents: &BackupContents,
+        plan: &RestorePlan,
+        target: RestoreTarget,
+    ) -> Result<(), Unreadable> {
+        self.apply_all(contents, &plan.change_files)?;
+        let RestoreTarget::Time(wanted_ms) = target else { return Ok(()) };
+        let mut empty_files = 0;
+        let rest = contents.follow(Point::new(self.reached, 0, 0), RestoreTarget::Index(u64::MAX));
+        for change_file in &rest.change_files {
+            if self.left_out.is_some() || empty_files == EMPTY_FILES_MAX {
+                break;
+            }
+            // An unreadable file is no error here, because its name says that the state does not need it.
+            let Ok(first) = self.archive.first_transaction(*change_file) else { break };
+            match first {
+                None => empty_files += 1,
+                Some(first) if first.time_ms > wanted_ms => self.left_out = Some(first),
+                Some(first) if is_clearly_after(self.written.time_ms, first.time_ms) => break,
+                Some(_) => self.apply_all(contents, &[*change_file])?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the written state may not be that of a target time. `end` is the end of the plan.
+    fn has_doubtful_time(&self, contents: &BackupContents, end: Point, target: RestoreTarget) -> bool {
+        let RestoreTarget::Time(wanted_ms) = target else { return false };
+        if wanted_ms == NEWEST {
+            return false;
+        }
+        let last = DatedIndex { index: self.written.index, time_ms: self.written.time_ms };
+        let next = self.left_out.unwrap_or(DatedIndex { index: end.index() + 1, time_ms: end.time_ms });
+        next.time_ms > wanted_ms && contents.may_be_postdated(last, next)
+            || contents.may_be_backdated(last, wanted_ms)
     }
 
     /// Applies `change_files`, which are consecutive change files of `contents`.
@@ -288,7 +363,10 @@ impl<'a> Replay<'a> {
                 continue;
             }
             self.reach(head.index - 1)?;
-            self.out = self.out.filter(|(_, target)| target.includes(head.index, head.time_ms));
+            let dated = DatedIndex { index: head.index, time_ms: head.time_ms };
+            if self.out.take_if(|(_, target)| !target.includes(head.index, head.time_ms)).is_some() {
+                self.left_out = Some(dated);
+            }
             let mut step = DigestChange::new(head.index);
             let mut size = self.digest.size();
             for number in head.numbers {
@@ -302,7 +380,7 @@ impl<'a> Replay<'a> {
             }
             self.digest.apply(&step);
             self.reached = head.index;
-            self.has_changed = true;
+            self.latest = Some(self.latest.unwrap_or_default().or_later(dated));
             if let Some((file, _)) = self.out {
                 if size != self.digest.size() {
                     file.set_len(self.digest.size()).map_err(unwritable)?;

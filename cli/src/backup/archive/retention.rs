@@ -50,6 +50,20 @@ impl Archive {
         Ok(0)
     }
 
+    /// Works like [`Archive::prune`] after the base backup `copy` has been stored. If there are base backups
+    /// of the same state with a later time, removes those instead. That time comes from a wrong clock, and
+    /// would make readers prefer those files to `copy`.
+    pub fn prune_after(&self, copy: Point, since_ms: u64) -> Result<usize> {
+        let contents = self.contents()?;
+        let mut twins = contents.base_backups.clone();
+        twins.retain(|twin| twin.position == copy.position && twin.time_ms > copy.time_ms);
+        let mut names = Vec::from_iter(twins.into_iter().map(Point::base_backup_name));
+        if let Some(oldest) = contents.oldest_needed(since_ms).filter(|_| names.is_empty()) {
+            names = contents.outdated(oldest, since_ms);
+        }
+        self.remove_all(&names)
+    }
+
     /// Removes all states of a deleted database, and returns the number of removed files. The record of the
     /// deletion stays.
     pub fn remove_states(&self, contents: &BackupContents) -> Result<usize> {

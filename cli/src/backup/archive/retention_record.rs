@@ -12,6 +12,7 @@
 //! with the subdirectory of a database. A backup of all databases has one record, in its top directory. A
 //! subdirectory has a record only if it has been written as the backup of a single database.
 
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::time::Duration;
 
@@ -146,33 +147,33 @@ impl RetentionRecord<'_> {
         self.0.remove(RETENTION)
     }
 
-    /// Returns the time of the oldest state of any database in the backup, in milliseconds since 1970.
-    pub fn oldest_state_ms(&self) -> Result<Option<u64>> {
+    /// Returns the times of the base backups of all databases in the backup, in milliseconds since 1970.
+    pub fn base_backup_times(&self) -> Result<BTreeSet<u64>> {
         let place = self.0;
         if !place.has(DATABASES) {
-            return if place.has_states { oldest_base_backup_ms(place) } else { Ok(None) };
+            return if place.has_states { times_in(place) } else { Ok(BTreeSet::new()) };
         }
         // The list of databases is not enough. In a bucket, a new backup of all databases also continues the
         // backups of single databases that it finds below its prefix.
-        let mut times_ms = Vec::new();
+        let mut times_ms = BTreeSet::new();
         for name in place.storage.folders().map_err(at(&place.location))? {
             if !name.is_empty() && !name.starts_with('.') {
-                times_ms.extend(oldest_base_backup_ms(&place.folder(&name))?);
+                times_ms.extend(times_in(&place.folder(&name))?);
             }
         }
-        Ok(times_ms.into_iter().min())
+        Ok(times_ms)
     }
 }
 
-/// Returns the time of the oldest base backup in `place`. Uses only the names of the files, so that a
+/// Returns the times of the base backups in `place`. Uses only the names of the files, so that a
 /// database whose backup cannot be opened at the moment counts too.
-fn oldest_base_backup_ms(place: &BackupDestination) -> Result<Option<u64>> {
+fn times_in(place: &BackupDestination) -> Result<BTreeSet<u64>> {
     let listed = ListingCache::default().load(&*place.storage, ListingScope::Identity);
     let mut entries = listed.map_err(at(&place.location))?;
     for entry in &mut entries {
         entry.name.truncate(entry.name.trim_end_matches(AGE).len());
     }
-    Ok(BackupContents::of(entries).base_backups.iter().map(|copy| copy.time_ms).min())
+    Ok(BackupContents::of(entries).base_backups.iter().map(|copy| copy.time_ms).collect())
 }
 
 #[cfg(test)]

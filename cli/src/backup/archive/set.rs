@@ -239,7 +239,8 @@ impl DatabaseSubdirectory {
     ///
     /// Returns `None` if the backup must be opened: if its files do not lead up to `progress`, if a metadata
     /// file is missing, if the backup has diverged from the cluster, if the database was deleted, if an
-    /// [`Archive::rebase`] was interrupted, or if the subdirectory has a retention period of its own.
+    /// [`Archive::rebase`] was interrupted, if the newest state has a time in the future, or if the
+    /// subdirectory has a retention period of its own.
     pub fn check_listing(&self, progress: IdleProgress) -> Option<(BackupContents, u64)> {
         let entries = self.place.list().ok()?;
         let has = |name| entries.iter().any(|entry| entry.name == name);
@@ -252,6 +253,10 @@ impl DatabaseSubdirectory {
         let newest = contents.newest()?.index();
         let copy = contents.plan(RestoreTarget::Index(newest)).ok()?.base_backup;
         let is_reached = progress.continues(&contents) && newest <= progress.change_file.end.index();
+        let is_postdated = |point: Point| point.index() >= copy.index() && contents.is_future(point.time_ms);
+        if contents.points().any(is_postdated) {
+            return None;
+        }
         let is_busy = contents.deletion().is_some() || has_stash(self.location(), &contents);
         (is_in_order && is_reached && !is_busy).then_some((contents, copy.time_ms.max(checked_ms)))
     }

@@ -17,17 +17,17 @@
 //! already gone. There are then no earlier transactions to store.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::time::SystemTime;
 
 use anyhow::{Context as _, Result, anyhow};
 use dqlite::Dump;
 use parking_lot::Mutex;
 
-use super::context::{BackupSettings, Context};
+use super::clock;
+use super::context::Context;
 use crate::backup::archive::{Archive, BaseBackupSource, Point, PreparedBaseBackup, RunningDigest};
 use crate::backup::copy::copy_on;
 use crate::backup::partial::{JournalMode, PartialFile};
-use crate::backup::time::milliseconds;
+use crate::backup::time::now_ms;
 use crate::error::Reword;
 use crate::output::progress::ProgressLine;
 use crate::sqlite_file::{CheckedFile, Strictness};
@@ -122,8 +122,9 @@ fn make(
         !is_postponed
     };
     match receive(context, reports, may_begin, is_approved) {
-        Ok(received) => store(&context.archive, received, context.settings)
-            .map_or_else(BaseBackupReport::NotStored, BaseBackupReport::Stored),
+        Ok(received) => {
+            store(context, received).map_or_else(BaseBackupReport::NotStored, BaseBackupReport::Stored)
+        }
         Err(_) if is_postponed => BaseBackupReport::Postponed,
         Err(problem) => BaseBackupReport::NotReceived(problem),
     }
@@ -137,8 +138,9 @@ fn receive(
 ) -> Result<ReceivedBaseBackup> {
     let partial = context.archive.begin_base_backup()?;
     let mut latest = None;
+    let leader_ms = clock::leader_ahead_ms(context);
     let begun = |dump: &Dump| {
-        latest = dump.position().map(|position| Point { position, time_ms: milliseconds(SystemTime::now()) });
+        latest = dump.position().map(|position| Point { position, time_ms: now_ms().max(leader_ms) });
         may_begin(dump.size())
             && latest.is_none_or(|point| reports.send(BaseBackupReport::Begun(point)).is_ok())
     };
@@ -178,12 +180,10 @@ fn check_and_compress(
     })
 }
 
-fn store(
-    archive: &Archive,
-    received: ReceivedBaseBackup,
-    settings: BackupSettings,
-) -> Result<StoredBaseBackup> {
+fn store(context: &Context, received: ReceivedBaseBackup) -> Result<StoredBaseBackup> {
+    let archive = &context.archive;
     let ReceivedBaseBackup { prepared, point, unchecked } = received;
     let digest = archive.add_base_backup(prepared?)?;
-    Ok(StoredBaseBackup { point, digest, unchecked, removed: archive.prune(settings.kept_since_ms()) })
+    let removed = archive.prune_after(point, clock::kept_since_ms(context, point.index()));
+    Ok(StoredBaseBackup { point, digest, unchecked, removed })
 }

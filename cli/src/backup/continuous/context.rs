@@ -75,7 +75,8 @@ impl BackupSettings {
         self.keep.as_millis().try_into().unwrap_or(u64::MAX)
     }
 
-    /// Returns the time at which the retention period currently starts, in milliseconds since 1970.
+    /// Returns the time at which the retention period currently starts, in milliseconds since 1970. This
+    /// trusts the clock of this machine, so pruning must use `clock::kept_since_ms` instead.
     pub fn kept_since_ms(&self) -> u64 {
         milliseconds(SystemTime::now()).saturating_sub(self.keep_ms())
     }

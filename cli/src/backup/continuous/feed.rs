@@ -16,7 +16,7 @@
 //! transactions of each changed database are then fetched over a separate connection.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::anyhow;
 use bytes::Bytes;
@@ -27,7 +27,7 @@ use tokio::time::sleep;
 use super::history::LeaderStatus;
 use super::mailboxes::{Feed, later};
 use crate::backup::archive::Point;
-use crate::backup::time::milliseconds;
+use crate::backup::time::{milliseconds, now_ms};
 use crate::cluster::arguments::{explain_read, explained_read};
 
 /// Time for which the leader may hold a request while it waits for a transaction. Also the polling interval
@@ -163,16 +163,17 @@ fn deliver(feed: &Feed, changes: Vec<Change>, databases: Vec<Bytes>, position: P
     let mut feed = feed.lock();
     let Some(mut point) = feed.point else { return };
     if changes.is_empty() && !has_backlog {
-        point.time_ms = point.time_ms.max(milliseconds(SystemTime::now()));
+        point = later(point, Point { time_ms: now_ms(), ..point });
         feed.pauses += 1;
     }
     for (change, database) in changes.into_iter().zip(databases) {
         let mut next = Point { position: change.position, time_ms: milliseconds(change.time) };
         // The leader's time for this transaction may be later than the real commit. Using that time would
         // wrongly claim that no other database has changed until then.
-        if !feed.leader.knows_time(next, point.time_ms) {
-            next.time_ms = point.time_ms;
-        }
+        next.time_ms = match feed.leader.knows_time(next, point.time_ms) {
+            true => feed.leader.complete_until_ms(next, point.time_ms),
+            false => point.time_ms,
+        };
         if !is_lock_database(&database) {
             feed.deliver(String::from_utf8_lossy(&database).into_owned(), point, change);
         }

@@ -18,7 +18,7 @@
 //! During its download, the transactions 101 to 900 arrive. Once the base backup is stored, these
 //! transactions become the first change file.
 //!
-//! After that, a new base backup is taken in three cases:
+//! After that, a new base backup is taken in four cases:
 //!
 //! * The interval `--copy-every` has passed, and the database has had a transaction since the last base
 //!   backup. Transactions continue to be stored meanwhile.
@@ -26,6 +26,8 @@
 //!   file and the new base backup then cannot be restored.
 //! * The newest state cannot be restored, because one of the backup's files is missing or corrupt. Further
 //!   change files would be useless without a new base backup.
+//! * The newest base backup or a transaction after it has a time in the future, and the clocks agree again. A
+//!   restore by time could not get past that time without a new base backup.
 //!
 //! [digest]: ../../../../docs/glossary.md#digest
 
@@ -37,6 +39,7 @@ use anyhow::{Context as _, Result, anyhow};
 use dqlite::tooling::clusters::ClusterId;
 
 use super::base_backup::{self, BaseBackupReport, StoredBaseBackup};
+use super::clock;
 use super::context::Context;
 use super::history::LeaderStatus;
 use super::mailboxes::VerifiedIdle;
@@ -44,9 +47,9 @@ use super::maintenance::Maintenance;
 use super::pruning::{self, Pruner};
 use super::stream::{BackupFault, ChangeStream, ReceiveOutcome, classify_error, exists};
 use crate::backup::age_report::Notices;
-use crate::backup::archive::{Point, RestoreTarget, StoredState, Unreadable, is_full_disk};
+use crate::backup::archive::{DatedIndex, Point, RestoreTarget, StoredState, Unreadable, is_full_disk};
 use crate::backup::signals;
-use crate::backup::time::milliseconds;
+use crate::backup::time::{is_future, milliseconds, now_ms};
 use crate::error::render;
 use crate::output::printable;
 use crate::output::progress::megabytes;
@@ -72,6 +75,10 @@ pub struct DatabaseFollower {
     /// An index at which the database has the state of the newest base backup. `None` if that base backup is
     /// known to be outdated or damaged.
     copied_index: Option<u64>,
+    /// The newest base backup, or the transaction after it that has the latest time.
+    latest: DatedIndex,
+    /// When a time in the future last led to a base backup.
+    redated_at: Option<Instant>,
     maintenance: Maintenance,
     phase: FollowerPhase,
     /// Whether an earlier run found that the cluster's history contradicts the backup. The backup then
@@ -172,6 +179,8 @@ impl DatabaseFollower {
             copy: None,
             next_copy_at: SystemTime::UNIX_EPOCH,
             copied_index: None,
+            latest: DatedIndex::default(),
+            redated_at: None,
             maintenance: Maintenance::new(&context),
             phase: FollowerPhase::Following,
             has_diverged: context.archive.has_diverged(),
@@ -191,8 +200,7 @@ impl DatabaseFollower {
         match contents.plan(RestoreTarget::Index(newest.index())) {
             Ok(plan) => {
                 let copied_at = SystemTime::UNIX_EPOCH + Duration::from_millis(plan.base_backup.time_ms);
-                follower.next_copy_at =
-                    copied_at.min(SystemTime::now()) + follower.context.settings.copy_every;
+                follower.next_copy_at = copied_at + follower.context.settings.copy_every;
                 follower.maintenance.schedule(follower.next_copy_at, true);
                 let progress = contents.progress;
                 let (sender, digest) = channel();
@@ -301,7 +309,8 @@ impl DatabaseFollower {
 
     /// Returns whether a base backup is due at `now`.
     pub fn is_copy_due(&self, now: SystemTime) -> bool {
-        now >= self.next_copy_at && !self.is_unchanged()
+        let longest_ms = self.context.settings.copy_every_ms().max(COPY_RETRY.as_millis() as u64);
+        clock::is_due(milliseconds(self.next_copy_at), longest_ms, milliseconds(now)) && !self.is_unchanged()
     }
 
     /// Returns whether the newest base backup has the state after the last received transaction.
@@ -345,14 +354,33 @@ impl DatabaseFollower {
     fn attend_maintenance(&mut self) -> Result<bool> {
         self.note_stored_files();
         if self.maintenance.collect()? {
-            self.copied_index = None;
-            self.next_copy_at = SystemTime::UNIX_EPOCH;
+            self.demand_copy();
         }
         let is_running = self.maintenance.is_running();
         if is_running && (self.wants_copy() || self.pruner.is_wanted || self.pruner.has_missed_full_disk()) {
             self.maintenance.pause();
         }
         Ok(is_running)
+    }
+
+    /// Makes a base backup due at once, even if the database is unchanged.
+    fn demand_copy(&mut self) {
+        self.copied_index = None;
+        self.next_copy_at = SystemTime::UNIX_EPOCH;
+    }
+
+    /// Demands a base backup if the newest state depends on a time in the future, and the clocks agree.
+    fn attend_times(&mut self) {
+        let Some(stream) = self.stream.as_mut().filter(|stream| stream.is_proven()) else { return };
+        self.latest = self.latest.or_later(std::mem::take(&mut stream.latest));
+        let may_act = self.copy.is_none() && self.redated_at.is_none_or(|at| at.elapsed() >= COPY_RETRY);
+        if may_act && is_future(self.latest.time_ms) && clock::is_confirmed(&self.context) {
+            self.redated_at = Some(Instant::now());
+            let text = "The backup has times in the future, from a clock that was wrong. It takes a new \
+                base backup, from which restores by time are exact again";
+            self.print_event("warning", text);
+            self.demand_copy();
+        }
     }
 
     fn wants_copy(&self) -> bool {
@@ -457,10 +485,9 @@ impl DatabaseFollower {
             self.print_event(event, &format!("{reason}. The backup continues with a new base backup"));
         }
         self.newest = self.stored();
-        self.copied_index = None;
         self.stream = None;
         self.phase = FollowerPhase::Following;
-        self.next_copy_at = SystemTime::UNIX_EPOCH;
+        self.demand_copy();
         Ok(())
     }
 
@@ -473,6 +500,7 @@ impl DatabaseFollower {
         match (read, &mut self.stream) {
             (Ok(state), Some(stream)) => {
                 self.copied_index = state.is_base_backup_current.then_some(stream.stored.index());
+                self.latest = state.latest;
                 Ok(stream.history.begin_with(state.digest)?)
             }
             (Ok(_), None) => Ok(()),
@@ -518,7 +546,8 @@ impl DatabaseFollower {
             stream.store(&self.context)?;
         }
         if let Some(point) = self.stored() {
-            self.context.archive.add_deletion(point)?;
+            let disputed_ms = self.stream.as_ref().map_or(0, |stream| stream.disputed_ms);
+            self.context.archive.add_deletion(Point { time_ms: point.time_ms.max(disputed_ms), ..point })?;
         }
         Ok(())
     }
@@ -535,8 +564,8 @@ impl DatabaseFollower {
         let is_own_cluster = self.cluster.is_some() && self.cluster == self.context.client.cluster();
         match self.newest {
             Some(Point { position, .. }) if is_own_cluster && archive.contents()?.deletion().is_none() => {
-                let now_ms = milliseconds(SystemTime::now());
-                archive.add_deletion(Point::new(position.index + 1, position.term, now_ms))
+                let time_ms = clock::leader_ahead_ms(&self.context).max(now_ms());
+                archive.add_deletion(Point::new(position.index + 1, position.term, time_ms))
             }
             _ => Ok(()),
         }
@@ -564,6 +593,7 @@ impl DatabaseFollower {
             self.pruner.is_wanted = true;
             self.print_event("continued", &continued(self.context.archive.location(), index));
         }
+        self.attend_times();
         Ok(())
     }
 
@@ -740,6 +770,8 @@ impl DatabaseFollower {
         let Some(stream) = &mut self.stream else { return Ok(()) };
         self.next_copy_at = SystemTime::now() + self.context.settings.copy_every;
         self.copied_index = Some(point.index());
+        let copied = DatedIndex { index: point.index(), time_ms: point.time_ms };
+        self.latest = if self.latest.index <= copied.index { copied } else { copied.or_later(self.latest) };
         self.maintenance.schedule(self.next_copy_at, has_older_files);
         if stream.history.digest().is_none() {
             stream.history.begin_with(digest)?;

@@ -47,7 +47,7 @@ use dqlite::tooling::lock_database::is_lock_database;
 use dqlite::{Change, Changes, Client, Error, Row};
 
 use crate::backup::archive::{DigestChange, Point, RunningDigest};
-use crate::backup::time::milliseconds;
+use crate::backup::time::{is_future, milliseconds, now_ms};
 
 /// Time after its start during which a server is assumed to be applying its old log entries again.
 const REPLAY_MS: u64 = 60_000;
@@ -166,10 +166,9 @@ impl HistoryVerifier {
 pub struct LeaderStatus {
     pub address: String,
     pub term: u64,
-    /// When the leader started, and when this status was received, in milliseconds since 1970 by the local
-    /// clock.
-    started_ms: u64,
+    /// When this status was received, in milliseconds since 1970 by the local clock.
     pub asked_ms: u64,
+    pub uptime_ms: u64,
     pub applied_index: u64,
     pub last_index: u64,
     /// Index of the leader's snapshot. The leader's log has all entries after this index.
@@ -187,8 +186,8 @@ impl LeaderStatus {
         let term = index("term")?;
         let snapshot_index = index("snapshot_index")?;
         let asked_ms = milliseconds(SystemTime::now());
-        let started_ms = asked_ms.saturating_sub(index("uptime_ms")?);
-        Ok(LeaderStatus { address, term, started_ms, asked_ms, applied_index, last_index, snapshot_index })
+        let uptime_ms = index("uptime_ms")?;
+        Ok(LeaderStatus { address, term, asked_ms, uptime_ms, applied_index, last_index, snapshot_index })
     }
 
     /// Returns a log index that includes every commit acknowledged so far. Before release 0.1.2, a leader's
@@ -214,11 +213,24 @@ impl LeaderStatus {
         let is_inherited = transaction.position.term < self.term;
         // The server may have applied the entry again after a restart. The term does not reveal this if the
         // server was always alone, because such a server keeps its term when it restarts.
-        let is_replayed = earliest_ms < self.started_ms
-            && time_ms < self.started_ms + REPLAY_MS
-            && index <= self.last_index;
+        let started_ms = self.asked_ms.saturating_sub(self.uptime_ms);
+        let is_replayed =
+            earliest_ms < started_ms && time_ms < started_ms + REPLAY_MS && index <= self.last_index;
         let is_forgotten = index + TIMED_ENTRIES < self.last_index && time_ms + TIMED_MS < self.asked_ms;
         !(is_inherited || is_replayed || is_forgotten)
+    }
+
+    /// Returns the time up to which a backup is complete once it has `transaction`, if it was complete up to
+    /// `earlier_ms` before. That is the time of the transaction, unless the leader's clock is ahead. In that
+    /// case, only a transaction that is newer than this status shows that the backup has caught up.
+    pub fn complete_until_ms(&self, transaction: Point, earlier_ms: u64) -> u64 {
+        if !is_future(transaction.time_ms) {
+            transaction.time_ms
+        } else if transaction.index() > self.last_index {
+            now_ms()
+        } else {
+            earlier_ms
+        }
     }
 
     /// Returns the claim that a stream at the position of `changes` must satisfy, or `None` if the leader has
@@ -350,7 +362,7 @@ mod tests {
         let leader = LeaderStatus {
             address: String::new(),
             term: 3,
-            started_ms: 1_000_000,
+            uptime_ms: 8_000_000,
             asked_ms: 9_000_000,
             applied_index: 9000,
             last_index: 9000,

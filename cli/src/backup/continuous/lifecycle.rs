@@ -26,7 +26,7 @@ use super::context::Context;
 use super::follower::{COPY_RETRY, DatabaseFollower, FollowerExit, TurnInstructions, stopped};
 use super::mailboxes::VerifiedIdle;
 use super::stream::{BackupFault, classify_error, exists};
-use super::{base_backup, maintenance, pruning};
+use super::{base_backup, clock, maintenance, pruning};
 use crate::backup::archive::{BackupContents, Point};
 use crate::backup::signals;
 use crate::backup::time::{milliseconds, utc};
@@ -277,18 +277,24 @@ fn describe(context: &Context, contents: &BackupContents) -> String {
 /// Returns the time at which to prune again, in milliseconds since 1970.
 fn prune_deleted(context: &Context, stored_index: u64) -> Result<Option<u64>> {
     let archive = &context.archive;
-    let since_ms = context.settings.kept_since_ms();
+    let own_since_ms = context.settings.kept_since_ms();
+    let since_ms = clock::kept_since_ms(context, stored_index);
     let contents = archive.contents()?;
     let removed = match contents.deletion() {
-        Some(deletion) if deletion.time_ms <= since_ms => archive.remove_states(&contents),
+        Some(deletion) if contents.has_expired(deletion, since_ms) => archive.remove_states(&contents),
         _ => {
             let renewed = maintenance::renew_deleted(context, &contents, stored_index);
             archive.prune_checked(since_ms).and_then(|count| renewed.map(|()| count))
         }
     };
+    let retry_ms = milliseconds(SystemTime::now()) + PRUNE_RETRY_MS;
     let next_ms = match removed {
-        Ok(_) => contents.next_outdating_ms(since_ms).map(|ms| ms.saturating_add(context.settings.keep_ms())),
-        Err(_) => Some(milliseconds(SystemTime::now()) + PRUNE_RETRY_MS),
+        Ok(_) => contents.next_outdating_ms(since_ms).map(|time_ms| match time_ms <= own_since_ms {
+            // Only the leader's clock has kept these files.
+            true => retry_ms,
+            false => time_ms.saturating_add(context.settings.keep_ms()),
+        }),
+        Err(_) => Some(retry_ms),
     };
     pruning::print_result(context, stored_index, removed);
     Ok(next_ms)

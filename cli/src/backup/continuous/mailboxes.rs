@@ -41,7 +41,7 @@ use parking_lot::Mutex;
 
 use super::history::{DigestRange, LeaderStatus};
 use crate::backup::archive::{IdleProgress, Point};
-use crate::backup::time::milliseconds;
+use crate::backup::time::{is_future, milliseconds};
 
 /// Maximum number of pages in all mailboxes together, which is 128 MiB. Above half of this number, all
 /// backups store their transactions without the usual delay.
@@ -310,8 +310,9 @@ impl Mailboxes {
         let Some(Mail { after, change, .. }) = next else { return since };
         let commit =
             |change: &Change| Point { position: change.position, time_ms: milliseconds(change.time) };
-        let timed =
-            change.as_ref().map(commit).filter(|commit| self.leader.knows_time(*commit, after.time_ms));
+        let is_timed =
+            |commit: &Point| self.leader.knows_time(*commit, after.time_ms) && !is_future(commit.time_ms);
+        let timed = change.as_ref().map(commit).filter(is_timed);
         let time_ms = timed.map_or(after.time_ms, |commit| commit.time_ms.saturating_sub(1));
         later(since, Point { time_ms, ..*after })
     }
@@ -336,11 +337,14 @@ impl Mailboxes {
     }
 }
 
-/// Returns `next`, unless its index is before that of `point`. The returned time is never before the time of
-/// `point`: the clocks of two leaders may differ, but the times in a backup must not go backwards.
+/// Returns `next`, unless its index is before that of `point`. The returned time is not before the time of
+/// `point`: the clocks of two leaders may differ, but the times in a backup should not go backwards. The
+/// exception is a time in the future, which would otherwise stick to all later points.
 pub fn later(point: Point, next: Point) -> Point {
     if next.index() < point.index() {
         point
+    } else if is_future(point.time_ms) {
+        next
     } else {
         Point { time_ms: point.time_ms.max(next.time_ms), ..next }
     }

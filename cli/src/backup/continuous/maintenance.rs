@@ -20,12 +20,12 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context as _, Result, anyhow};
 
 use super::context::Context;
-use super::pruning;
+use super::{clock, pruning};
 use crate::backup::archive::{
     BackupContents, MergeMemory, MergeOutcome, MergePass, MergeTimes, RenewalTimes, RestoreTarget, Unreadable,
 };
 use crate::backup::signals;
-use crate::backup::time::milliseconds;
+use crate::backup::time::{milliseconds, now_ms};
 use crate::error::render;
 use crate::output::progress::counted;
 
@@ -44,7 +44,9 @@ pub struct Maintenance {
     times: MergeTimes,
     /// The times at which the next pass and the next idle check are due, in milliseconds since 1970.
     due_ms: u64,
-    check_due_ms: u64,
+    check_due_ms: Option<u64>,
+    /// The time between two idle checks, in milliseconds.
+    check_every_ms: u64,
     /// When the backup was opened, which includes reading the files of its newest state.
     opened_ms: u64,
     /// The number of change files that the stream had stored at the last look, and the end of the merge
@@ -62,10 +64,6 @@ struct PassInstructions {
     checks_newest_state: bool,
 }
 
-fn now_ms() -> u64 {
-    milliseconds(SystemTime::now())
-}
-
 impl Maintenance {
     /// Creates the state for a backup that has just been opened. No pass is due yet.
     pub fn new(context: &Context) -> Maintenance {
@@ -75,7 +73,8 @@ impl Maintenance {
             memory: MergeMemory::default(),
             times: MergeTimes::new(context.settings.copy_every),
             due_ms: u64::MAX,
-            check_due_ms: u64::MAX,
+            check_due_ms: None,
+            check_every_ms: context.settings.copy_every_ms().max(PAUSE_MS),
             opened_ms: now_ms(),
             stored_files: 0,
             window_end_ms: 0,
@@ -85,7 +84,7 @@ impl Maintenance {
     /// Schedules the idle check for the time at which the next base backup is due. If the backup has files
     /// from before, also makes a pass due at once.
     pub fn schedule(&mut self, next_copy_at: SystemTime, has_older_files: bool) {
-        self.check_due_ms = milliseconds(next_copy_at);
+        self.check_due_ms = Some(milliseconds(next_copy_at));
         if has_older_files {
             self.due_ms = 0;
         }
@@ -104,7 +103,11 @@ impl Maintenance {
 
     /// Returns whether a pass should start at `now`.
     pub fn is_due(&self, now: SystemTime) -> bool {
-        !self.is_running() && self.due_ms.min(self.check_due_ms) <= milliseconds(now)
+        !self.is_running() && (self.due_ms <= milliseconds(now) || self.is_check_due(milliseconds(now)))
+    }
+
+    fn is_check_due(&self, now_ms: u64) -> bool {
+        self.check_due_ms.is_some_and(|due_ms| clock::is_due(due_ms, self.check_every_ms, now_ms))
     }
 
     /// Returns whether a pass has been started and not yet collected.
@@ -120,12 +123,12 @@ impl Maintenance {
     /// Starts a pass. `is_unchanged` says that the database has had no transaction since its newest base
     /// backup.
     pub fn start(&mut self, context: &Context, stored_index: u64, is_unchanged: bool) -> Result<()> {
-        let is_check_due = self.check_due_ms <= now_ms();
+        let is_check_due = self.is_check_due(now_ms());
         let is_idle_check = is_check_due && is_unchanged;
-        let checks_newest_state = is_idle_check && self.opened_ms < self.check_due_ms;
+        let checks_newest_state = is_idle_check && Some(self.opened_ms) < self.check_due_ms;
         let instructions = PassInstructions { stored_index, is_idle_check, checks_newest_state };
         if is_check_due {
-            self.check_due_ms = now_ms().saturating_add(context.settings.copy_every_ms().max(PAUSE_MS));
+            self.check_due_ms = Some(now_ms().saturating_add(self.check_every_ms));
         }
         self.due_ms = u64::MAX;
         self.must_pause = Arc::default();

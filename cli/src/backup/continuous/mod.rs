@@ -20,6 +20,7 @@
 //! | `base_backup` | takes a base backup in a background thread |
 //! | `pruning` | removes old files in a background thread |
 //! | `retention_choice` | chooses the retention period from `--keep` and from what the backup has stored |
+//! | `clock` | compares the clock of this machine with the leader's |
 //! | `context` | settings, clients and progress messages that these modules share |
 //!
 //! With `--all`, four more modules run the loops above for many databases:
@@ -32,6 +33,7 @@
 //! | `mailboxes` | buffers those transactions until their database gets a thread |
 
 mod base_backup;
+mod clock;
 mod context;
 mod feed;
 mod follower;

@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use parking_lot::{Mutex, MutexGuard};
 
+use super::clock;
 use super::context::Context;
 use crate::backup::archive::is_full_disk;
 use crate::backup::signals;
@@ -78,7 +79,7 @@ pub fn print_result(context: &Context, stored_index: u64, removed: Result<usize>
 /// and the expired transactions after it with one later base backup. The rebase builds that base backup in
 /// `TMPDIR`, and then removes old files to make room for it. Change files that have been merged go first.
 pub fn prune(context: &Context, stored_index: u64, is_disk_full: bool) -> usize {
-    let since_ms = context.settings.kept_since_ms();
+    let since_ms = clock::kept_since_ms(context, stored_index);
     let count = print_result(context, stored_index, context.archive.prune_checked(since_ms));
     if !is_disk_full {
         return count;

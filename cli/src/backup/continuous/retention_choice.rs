@@ -14,6 +14,9 @@
 //! An inferred period is stored too. Otherwise a daily cron job would infer 150 days today and 151 days
 //! tomorrow, and would never prune.
 //!
+//! No period is inferred while a base backup has a time in the future. This machine's clock may be behind, so
+//! that the history looks younger than it is.
+//!
 //! A damaged record is not replaced by an inferred period. The record may have said six months in a backup
 //! that is only ten days old, and the damage would then cut the retention to ten days.
 //!
@@ -21,14 +24,14 @@
 //! For example, the command line of a test cluster, with `--keep 1h`, is run on the destination of the
 //! production cluster by mistake. That run is refused, and must not make the next run prune to one hour.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 
 use super::context::BackupSettings;
 use crate::backup::archive::{Archive, Retention, RetentionOrigin, RetentionRecord};
 use crate::backup::encryption::describe;
-use crate::backup::time::{DAY_MS, in_words, milliseconds, utc};
+use crate::backup::time::{DAY_MS, in_words, is_future, now_ms, utc};
 use crate::error::render;
 use crate::output::print_warning;
 
@@ -105,7 +108,9 @@ fn choose(given: Option<Duration>, record: &RetentionRecord) -> Result<Retention
         let update = match stored {
             Ok(Some(stored)) if stored == retention => RecordUpdate::Unnecessary,
             Ok(Some(stored)) if stored.period <= period => RecordUpdate::AtOnce,
-            Ok(None) if matches!(record.oldest_state_ms(), Ok(None)) => RecordUpdate::AtOnce,
+            Ok(None) if record.base_backup_times().is_ok_and(|times| times.is_empty()) => {
+                RecordUpdate::AtOnce
+            }
             _ => RecordUpdate::OnceClusterIsRecognised,
         };
         return Ok(RetentionChoice { retention, reason, update });
@@ -117,14 +122,18 @@ fn choose(given: Option<Duration>, record: &RetentionRecord) -> Result<Retention
         };
         return Ok(RetentionChoice { retention, reason: reason.into(), update: RecordUpdate::Unnecessary });
     }
-    let Some(oldest_ms) = record.oldest_state_ms()? else {
+    let times_ms = record.base_backup_times()?;
+    if let Some(newest_ms) = times_ms.last().filter(|newest_ms| is_future(**newest_ms)) {
+        bail!("none is stored, and a base backup of {} UTC suggests that a clock is wrong", utc(*newest_ms));
+    }
+    let Some(&oldest_ms) = times_ms.first() else {
         return Ok(RetentionChoice {
             retention: Retention { period: DEFAULT_KEEP, origin: RetentionOrigin::Default },
             reason: "the default. --keep changes it".into(),
             update: RecordUpdate::AtOnce,
         });
     };
-    let period = inferred_period(oldest_ms, milliseconds(SystemTime::now()));
+    let period = inferred_period(oldest_ms, now_ms());
     Ok(RetentionChoice {
         retention: Retention { period, origin: RetentionOrigin::Inferred },
         reason: format!(

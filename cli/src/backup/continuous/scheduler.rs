@@ -434,7 +434,8 @@ impl BackupScheduler<'_> {
         });
         let usual_delay = self.settings.store_every.saturating_sub(self.plan_period());
         let delay = if self.is_ending || feed.is_crowded() { Duration::ZERO } else { usual_delay };
-        Some(PlanningInputs { now: SystemTime::now(), index: feed.index(), delay })
+        let copy_every_ms = self.settings.copy_every_ms();
+        Some(PlanningInputs { now: SystemTime::now(), index: feed.index(), delay, copy_every_ms })
     }
 
     fn queue_turns(&mut self, outlook: &PlanningInputs) {

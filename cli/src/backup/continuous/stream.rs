@@ -28,11 +28,12 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context as _, Result, anyhow};
 use dqlite::{Cause, Change, Changes, Error, Position};
 
+use super::clock;
 use super::context::{Context, has_tables};
 use super::history::{DigestRange, HistoryVerifier, LeaderDigest, LeaderStatus, Mismatch};
 use super::mailboxes::{MailboxStep, VerifiedIdle, later};
-use crate::backup::archive::{ChangeFileRange, ChangeFileWriter, IdleProgress, Point, Untimed};
-use crate::backup::time::milliseconds;
+use crate::backup::archive::{ChangeFileRange, ChangeFileWriter, DatedIndex, IdleProgress, Point, Untimed};
+use crate::backup::time::{is_clearly_after, is_future, milliseconds, now_ms};
 use crate::cluster::arguments::explain_read;
 use crate::error::render;
 
@@ -104,6 +105,11 @@ pub struct ChangeStream {
     pub stored: Point,
     /// The index of the last transaction received, or 0 if there was none.
     pub last_change: u64,
+    /// The received transaction with the latest time.
+    pub latest: DatedIndex,
+    /// If the clocks disagreed about the last transaction, the time by which both say that it was committed.
+    /// Otherwise 0.
+    pub disputed_ms: u64,
     /// Number of change files with transactions that this stream has stored.
     pub stored_files: u64,
     /// The change file that is being written, and when it was started.
@@ -146,6 +152,8 @@ impl ChangeStream {
             end: point,
             stored: point,
             last_change: 0,
+            latest: DatedIndex::default(),
+            disputed_ms: 0,
             stored_files: 0,
             change_file: None,
             quiet: None,
@@ -296,9 +304,13 @@ impl ChangeStream {
         position: Position,
         time: SystemTime,
     ) -> Result<ReceiveOutcome, BackupFault> {
-        let end = later(self.end, Point { position, time_ms: milliseconds(time) });
+        let reported = Point { position, time_ms: milliseconds(time) };
+        let complete_until = |leader: &LeaderStatus| leader.complete_until_ms(reported, self.end.time_ms);
+        let time_ms = self.leader.as_ref().map_or(reported.time_ms, complete_until);
+        let end = later(self.end, Point { position, time_ms });
         self.note_timing(change, end.time_ms);
         if let Some(change) = change {
+            let commit_ms = self.date_commit(context, change, end.time_ms);
             self.last_change = change.position.index;
             let (change_file, _) = match &mut self.change_file {
                 Some(change_file) => change_file,
@@ -306,7 +318,7 @@ impl ChangeStream {
                     none.insert((context.archive.begin_change_file(self.stored.index())?, Instant::now()))
                 }
             };
-            let step = change_file.add(change, end.time_ms, |page| {
+            let step = change_file.add(change, commit_ms, |page| {
                 self.changes.as_mut().ok_or(ErrorKind::NotFound)?.read_spooled(page)
             });
             self.history.add(step.with_context(|| change_file.path.display().to_string())?)?;
@@ -314,6 +326,23 @@ impl ChangeStream {
         self.end = end;
         self.history.reach(end.index())?;
         Ok(if change.is_some() { ReceiveOutcome::Change } else { ReceiveOutcome::Nothing })
+    }
+
+    /// Returns the time to store for `change`, after which the stream has the time `end_ms`.
+    ///
+    /// If the clocks disagree, this is the leader's time as it is. Adjusting it would turn a wrong time of
+    /// either clock into one that looks right, and a restore could no longer notice the contradiction.
+    fn date_commit(&mut self, context: &Context, change: &Change, end_ms: u64) -> u64 {
+        let leader_ms = milliseconds(change.time);
+        clock::note_commit(leader_ms);
+        let is_disputed = is_future(leader_ms) || is_clearly_after(end_ms, leader_ms);
+        if is_disputed {
+            clock::warn(context, self.stored.index(), leader_ms, "A restore by time may be inexact");
+        }
+        self.disputed_ms = if is_disputed { leader_ms.max(now_ms()) } else { 0 };
+        let time_ms = if is_disputed { leader_ms } else { end_ms };
+        self.latest = self.latest.or_later(DatedIndex { index: change.position.index, time_ms });
+        time_ms
     }
 
     /// Extends the current span with unknown commit times by `change`, or ends the span if the time of
@@ -326,7 +355,7 @@ impl ChangeStream {
         let last = change.map(|change| Point { position: change.position, time_ms });
         self.untimed = last.filter(is_untimed).map(|last| Untimed { after, last });
         let Some(span) = self.untimed else { return };
-        if time_ms - after.time_ms > UNTIMED_TOLERANCE_MS {
+        if time_ms.saturating_sub(after.time_ms) > UNTIMED_TOLERANCE_MS {
             self.untimed_in_change_file.pop_if(|shorter| shorter.after == after);
             self.untimed_in_change_file.push(span);
         }

@@ -15,6 +15,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
+use super::clock;
 use super::context::BackupSettings;
 use super::lifecycle::Backup;
 use super::mailboxes::VerifiedIdle;
@@ -77,6 +78,8 @@ pub struct PlanningInputs {
     pub index: u64,
     /// How long received transactions may wait before a turn stores them.
     pub delay: Duration,
+    /// The interval between two base backups, in milliseconds.
+    pub copy_every_ms: u64,
 }
 
 /// The scheduler's record of one database.
@@ -162,9 +165,10 @@ impl BackupTask {
                 Some(if self.changed_at.is_some() { TurnReason::Store } else { TurnReason::Upkeep })
             }
             BackupTaskState::Dormant(_) if self.changed_at.is_some() => Some(TurnReason::Store),
-            BackupTaskState::Dormant(due_ms) => (*due_ms <= milliseconds(outlook.now)
-                || pruning::has_met_full_disk())
-            .then_some(TurnReason::Upkeep),
+            BackupTaskState::Dormant(due_ms) => {
+                let is_due = clock::is_due(*due_ms, outlook.copy_every_ms, milliseconds(outlook.now));
+                (is_due || pruning::has_met_full_disk()).then_some(TurnReason::Upkeep)
+            }
             BackupTaskState::Resting(_) if self.must_store(outlook) => Some(TurnReason::Store),
             BackupTaskState::Resting(_) => self.slow_need(outlook),
         }
