@@ -92,7 +92,13 @@ impl Client {
     /// Returns a handle of the database with this name. This sends no request, and the database does not need
     /// to exist yet.
     pub fn database(&self, name: &str) -> Database {
-        Database { pool: self.pool.clone(), name: name.into(), timeout: self.timeout, max_staleness_ms: None }
+        Database {
+            pool: self.pool.clone(),
+            name: name.into(),
+            timeout: self.timeout,
+            max_staleness_ms: None,
+            dumps_without_tables: false,
+        }
     }
 }
 

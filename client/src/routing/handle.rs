@@ -28,6 +28,8 @@ pub struct Database {
     pub(crate) timeout: Duration,
     /// Maximum staleness of follower reads in milliseconds, or `None` if the leader executes everything.
     pub(crate) max_staleness_ms: Option<u64>,
+    /// Whether [`Database::dump`] accepts a database that exists but has no tables.
+    pub(crate) dumps_without_tables: bool,
 }
 
 impl Database {

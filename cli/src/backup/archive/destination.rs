@@ -85,8 +85,8 @@ pub struct BackupDestination {
     /// Names of all files except base backups and change files. Listed when the destination is opened, and
     /// then updated as this writer adds and removes files.
     names: Mutex<BTreeSet<String>>,
-    /// Contents of those [`LONG_LIVED`] files that were read or written, so that [`BackupDestination::renew`]
-    /// can rewrite them.
+    /// Contents of those [`LONG_LIVED`] files that were read or written, so that
+    /// [`BackupDestination::renew_texts`] can rewrite them.
     long_lived: Mutex<BTreeMap<String, String>>,
     /// New content for the file [`RETENTION`], until [`BackupDestination::flush_retention`] stores it.
     pub(super) unstored_retention: Mutex<Option<String>>,
@@ -253,10 +253,16 @@ impl BackupDestination {
         Ok(())
     }
 
-    /// Rewrites all [`LONG_LIVED`] files if `is_due` is set. Otherwise rewrites only those that have
-    /// disappeared from a directory, and does nothing in a bucket. Also stores a changed retention period.
+    /// Works like [`BackupDestination::renew_texts`], and also stores a changed retention period. The caller
+    /// must have recognised the cluster.
     pub fn renew(&self, is_due: bool) -> Result<()> {
         self.flush_retention()?;
+        self.renew_texts(is_due)
+    }
+
+    /// Rewrites all [`LONG_LIVED`] files if `is_due` is set. Otherwise rewrites only those that have
+    /// disappeared from a directory, and does nothing in a bucket.
+    pub fn renew_texts(&self, is_due: bool) -> Result<()> {
         let is_lost = |name: &str| self.notes().is_none() && !self.path(&self.stored(name)).exists();
         let long_lived = self.long_lived.lock().clone();
         for (name, text) in &long_lived {

@@ -66,7 +66,7 @@ impl DigestChange {
 }
 
 /// The digest of a database, in a form that can be updated as the database changes.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub struct RunningDigest {
     /// The term that each page contributes to `sum`, starting with page 1.
     parts: Vec<u64>,

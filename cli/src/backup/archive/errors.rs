@@ -1,18 +1,22 @@
 //! Defines the errors that the readers and the writer of a continuous backup share.
 //!
-//! Two causes of a failure need their own reaction. If a file is damaged, a restore tries other files, and
-//! the writer takes a new base backup ([`Unreadable`]). If the disk is full, the writer prunes old files
-//! ([`is_full_disk`]).
+//! Two causes of a failure need their own reaction. If a file is damaged, or the storage refuses to return
+//! it, a restore tries other files, and the writer takes a new base backup ([`Unreadable`]). If the disk is
+//! full, the writer prunes old files ([`is_full_disk`]).
 
 use std::fmt::Display;
 use std::io;
 
 use anyhow::anyhow;
+use rustix::io::Errno;
+
+use crate::backup::storage::ARCHIVED;
 
 /// The reason why a state could not be reconstructed.
 #[derive(Debug)]
 pub enum Unreadable {
-    /// A file of the backup is missing or corrupt. The message names the file.
+    /// A file of the backup is missing or corrupt, or the storage refuses this file although it returns
+    /// others. The message names the file.
     Damaged(anyhow::Error),
     /// The backup may be intact, but the storage could not be read or the output could not be written.
     Failed(anyhow::Error),
@@ -36,10 +40,23 @@ pub fn is_full_disk(problem: &anyhow::Error) -> bool {
     causes.any(|cause| matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
 }
 
+/// Returns whether `error` says that the storage will not return a file that it has: the object is archived,
+/// access is denied, or the disk cannot read the file.
+pub fn is_refusal(error: &io::Error) -> bool {
+    [ARCHIVED, io::ErrorKind::PermissionDenied].contains(&error.kind())
+        || Errno::from_io_error(error) == Some(Errno::IO)
+}
+
+impl Unreadable {
+    /// Returns whether the storage has refused one file. See [`is_refusal`].
+    pub fn is_refused(&self) -> bool {
+        let Unreadable::Damaged(problem) = self else { return false };
+        problem.chain().filter_map(|link| link.downcast_ref::<io::Error>()).any(is_refusal)
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use rustix::io::Errno;
-
     use super::*;
     use crate::backup::storage::temporary;
     use crate::error::followed_by;

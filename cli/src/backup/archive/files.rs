@@ -24,14 +24,14 @@ use super::contents::{BackupContents, ChangeFileRange, IdleProgress, Point, Rest
 use super::data_files::{BaseBackupReader, ChangeFileReader, ChangeFileWriter, encoder};
 use super::destination::{BackupDestination, WriteOptions};
 use super::digest::{DatabasePage, PAGE_SIZE, RunningDigest};
-use super::errors::{Unreadable, at};
+use super::errors::{Unreadable, at, is_refusal};
 use super::idle_progress::{SINGLE_NOTE, SetProgress};
-use super::naming::{CLOSED, CLUSTER, CREATED, DATABASE, DIVERGED, RETENTION};
+use super::naming::{CLOSED, CLUSTER, CREATED, DATABASE, DIVERGED, FORMAT, RETENTION};
 use super::timeline::DatedIndex;
 use crate::backup::background_sync::BackgroundSync;
 use crate::backup::encryption::{EncryptingSink, Plaintext};
 use crate::backup::partial::PartialFile;
-use crate::backup::storage::{LOCK, StorageEntry, temporary};
+use crate::backup::storage::{ARCHIVED, LOCK, StorageEntry, temporary};
 use crate::files::{create, remove};
 use crate::output::print_warning;
 use crate::output::progress::ProgressLine;
@@ -217,7 +217,7 @@ impl Archive {
     /// Rewrites the long-lived metadata files, so that none is older than the newest base backup. A lifecycle
     /// rule of a bucket could otherwise expire them.
     pub fn renew(&self) -> Result<()> {
-        self.destination.renew(true)
+        self.destination.renew_texts(true)
     }
 
     /// Fails if another writer has taken over the destination. Sends no request to S3 as long as the lease is
@@ -567,12 +567,22 @@ impl Archive {
         self.destination.storage.open(&self.destination.stored(name))
     }
 
-    /// Classifies an error of [`Archive::open_stored`].
+    /// Classifies an error of [`Archive::open_stored`]. A refusal counts as damage only if it concerns this
+    /// one file. If the storage refuses everything, neither other files nor a new base backup would help.
     pub(super) fn unopened(&self, name: &str, error: io::Error) -> Unreadable {
         let place = self.destination.shown(name);
         match error.kind() {
             ErrorKind::NotFound => Unreadable::Damaged(anyhow!("{place} is missing")),
+            _ if is_refusal(&error) && self.is_storage_readable() => Unreadable::Damaged(at(&place)(error)),
             _ => Unreadable::Failed(at(&place)(error)),
+        }
+    }
+
+    /// Returns whether the storage permits reading, by trying a small file.
+    fn is_storage_readable(&self) -> bool {
+        match self.open_stored(FORMAT).and_then(io::read_to_string) {
+            Ok(_) => true,
+            Err(error) => [ErrorKind::NotFound, ARCHIVED].contains(&error.kind()),
         }
     }
 

@@ -13,6 +13,10 @@
 //! 2. Read the temporary file back, and store it as `changes-100-130`.
 //! 3. After a *grace period* of an hour, read `changes-100-130` from the storage, and remove the sources.
 //!
+//! Downloads from a bucket cost money, so a running writer downloads each source once, and nothing else. It
+//! keeps the digest from one merge to the next, also past a base backup. And step 3 does not read a file that
+//! this writer has uploaded, because the bucket has verified the checksum of the upload.
+//!
 //! # Why this is safe
 //!
 //! * **Crash.** Change files may overlap, so the backup is valid after each step and after each removal. The
@@ -48,9 +52,11 @@ const FREE_SPACE_FACTOR: u64 = 4;
 /// The state that the writer of a backup keeps from one [`MergePass`] to the next.
 #[derive(Default)]
 pub struct MergeMemory {
-    /// The index at which the last merge ended, and the digest there. The next merge continues from this
+    /// The index that the last merge has reached, and the digest there. The next merge continues from this
     /// state, and so need not read a base backup.
     replayed: Option<(u64, RunningDigest)>,
+    /// The names of the merged files that this writer has uploaded, until their sources are removed.
+    uploaded: BTreeSet<String>,
     /// The indexes of base backups after which a file is corrupt. The change files from there to the next
     /// base backup are not merged.
     damaged_after: BTreeSet<u64>,
@@ -65,12 +71,23 @@ pub struct MergeOutcome {
     pub sources: usize,
     pub merged: usize,
     pub removed: usize,
-    /// An error for each corrupt file that was found.
+    /// An error for each corrupt file that was found, except for `newest_damage`.
     pub damage: Vec<anyhow::Error>,
-    /// Whether the newest state depends on one of the corrupt files.
-    pub needs_base_backup: bool,
+    /// The error for a corrupt file on which the newest state depends, so that a base backup is needed.
+    pub newest_damage: Option<anyhow::Error>,
     /// The time at which more work is due, in milliseconds since 1970.
     pub due_ms: Option<u64>,
+}
+
+impl MergeOutcome {
+    /// Records a corrupt file. `is_current` says that the newest state depends on the file.
+    pub fn note_damage(&mut self, problem: anyhow::Error, is_current: bool) {
+        if is_current && self.newest_damage.is_none() {
+            self.newest_damage = Some(problem);
+        } else {
+            self.damage.push(problem);
+        }
+    }
 }
 
 /// One pass over the listing of a backup. Nothing else may prune the backup meanwhile.
@@ -92,6 +109,7 @@ impl MergePass<'_> {
     /// Removal comes first, so that a storage that refuses removals does not get ever more duplicates.
     pub fn run(&mut self, is_unchanged: bool) -> Result<()> {
         let mut duplicate_size = 0;
+        self.memory.uploaded.retain(|name| self.contents.file_size(name) > 0);
         for file in covering_files(&self.contents.change_files) {
             if !file.may_replace_covered() || self.memory.unproven.contains(&file.change_file.name()) {
                 continue;
@@ -116,7 +134,14 @@ impl MergePass<'_> {
     }
 
     fn remove_sources(&mut self, file: &CoveringFile) -> Result<()> {
-        let is_handled = match self.archive.remove_covered(file) {
+        let name = file.change_file.name();
+        let removed = if self.memory.uploaded.remove(&name) {
+            self.archive.remove_all_covered(file)
+        } else {
+            let _turn = self.archive.await_large_turn(self.contents.file_size(&name));
+            self.archive.remove_covered(file)
+        };
+        let is_handled = match removed {
             Ok(count) => {
                 self.outcome.removed += count;
                 count > 0
@@ -130,7 +155,7 @@ impl MergePass<'_> {
             }
         };
         if !is_handled {
-            self.memory.unproven.insert(file.change_file.name());
+            self.memory.unproven.insert(name);
         }
         Ok(())
     }
@@ -146,7 +171,7 @@ impl MergePass<'_> {
             let Some(copy) = self.base_backup_of(group.merged) else { continue };
             let is_worthwhile = saved_files[&Some(copy.index())] >= SAVED_FILES_MIN
                 || self.contents.file_size(&copy.base_backup_name()) <= SMALL_BASE_BACKUP_SIZE
-                || self.can_resume(copy, group.merged);
+                || self.resumption(copy, group.merged).is_some();
             if !is_worthwhile {
                 continue;
             }
@@ -175,9 +200,26 @@ impl MergePass<'_> {
         self.contents.base_backups.iter().rfind(|copy| copy.index() <= change_file.after).copied()
     }
 
-    /// Returns whether the last merge ended between the base backup `copy` and the start of `merged`.
-    fn can_resume(&self, copy: Point, merged: ChangeFileRange) -> bool {
-        self.memory.replayed.as_ref().is_some_and(|(index, _)| (copy.index()..=merged.after).contains(index))
+    /// Returns the change files that lead from the index `start` to the start of `merged`, or `None` if there
+    /// is a gap.
+    fn preceding(&self, start: u64, merged: ChangeFileRange) -> Option<Vec<ChangeFileRange>> {
+        let mut files = Vec::new();
+        if start < merged.after {
+            files = self
+                .contents
+                .follow(Point::new(start, 0, 0), RestoreTarget::Index(merged.after))
+                .change_files;
+        }
+        (start <= merged.after && leads(start, &files, merged.after)).then_some(files)
+    }
+
+    /// Returns the change files that lead from the remembered digest to the start of `merged`. Returns `None`
+    /// if there are none, or if it is cheaper to start from the base backup `copy`.
+    fn resumption(&self, copy: Point, merged: ChangeFileRange) -> Option<Vec<ChangeFileRange>> {
+        let files = self.preceding(self.memory.replayed.as_ref()?.0, merged)?;
+        let detour = files.iter().filter(|file| file.end.index() <= copy.index());
+        let detour_size: u64 = detour.map(|file| self.contents.file_size(&file.name())).sum();
+        (detour_size <= self.contents.file_size(&copy.base_backup_name())).then_some(files)
     }
 
     /// Merges `sources` into the file `merged`. Returns false if a gap or a corrupt file prevents that.
@@ -186,7 +228,14 @@ impl MergePass<'_> {
         if self.memory.damaged_after.contains(&copy.index()) {
             return Ok(false);
         }
-        match self.write_merged(copy, sources, merged) {
+        let resumption = self.resumption(copy, merged);
+        let passes_copy = resumption.iter().flatten().any(|file| file.after < copy.index());
+        let mut written = self.write_merged(copy, resumption, sources, merged);
+        if passes_copy && matches!(written, Err(Unreadable::Damaged(_))) {
+            // The corrupt file may be before the base backup, where it does not concern these sources.
+            written = self.write_merged(copy, None, sources, merged);
+        }
+        match written {
             Ok(true) => {
                 self.outcome.sources += sources.len();
                 self.outcome.merged += 1;
@@ -197,34 +246,40 @@ impl MergePass<'_> {
             Err(Unreadable::Failed(problem)) => Err(problem),
             Err(Unreadable::Damaged(problem)) => {
                 self.memory.damaged_after.insert(copy.index());
-                self.outcome.damage.push(problem);
-                self.outcome.needs_base_backup |= self.contents.base_backups.last() == Some(&copy);
+                self.outcome.note_damage(problem, self.contents.base_backups.last() == Some(&copy));
                 Ok(false)
             }
         }
     }
 
+    /// Writes and stores `merged`. Starts from the remembered digest if `resumption` has the files that lead
+    /// from there to the sources, and otherwise from the base backup `copy`.
     fn write_merged(
         &mut self,
         copy: Point,
+        resumption: Option<Vec<ChangeFileRange>>,
         sources: &[ChangeFileRange],
         merged: ChangeFileRange,
     ) -> Result<bool, Unreadable> {
         let archive = self.archive;
-        let can_resume = self.can_resume(copy, merged);
-        let resumed = self.memory.replayed.take().filter(|_| can_resume);
-        let start = resumed.as_ref().map_or(copy.index(), |(index, _)| *index);
-        let mut preceding = Vec::new();
-        if start < merged.after {
-            let target = RestoreTarget::Index(merged.after);
-            preceding = self.contents.follow(Point::new(start, 0, 0), target).change_files;
-        }
-        if !leads(start, &preceding, merged.after) || !leads(merged.after, sources, merged.end.index()) {
+        let is_resumed = resumption.is_some();
+        let preceding = resumption.or_else(|| self.preceding(copy.index(), merged));
+        let Some(preceding) = preceding.filter(|_| leads(merged.after, sources, merged.end.index())) else {
             return Ok(false);
-        }
-        let mut replay = match resumed {
-            Some((index, digest)) => Replay::resume(archive, index, digest),
-            None => Replay::begin(archive, copy, None)?,
+        };
+        let size_of = |files: &[ChangeFileRange]| -> u64 {
+            files.iter().map(|file| self.contents.file_size(&file.name())).sum()
+        };
+        let copy_size = if is_resumed { 0 } else { self.contents.file_size(&copy.base_backup_name()) };
+        let _turn = archive.await_large_turn(copy_size.max(size_of(&preceding)).max(2 * size_of(sources)));
+        // Work on a copy of the digest, so that a failure does not make the next attempt read a base backup.
+        let mut replay = match self.memory.replayed.as_ref().filter(|_| is_resumed) {
+            Some((index, digest)) => Replay::resume(archive, *index, digest.clone()),
+            None => {
+                let replay = Replay::begin(archive, copy, None)?;
+                self.memory.replayed = Some((replay.reached, replay.digest.clone()));
+                replay
+            }
         };
         replay.apply_all(self.contents, &preceding)?;
         let path = archive.path("merged.partial");
@@ -242,6 +297,9 @@ impl MergePass<'_> {
         }
         archive.store_change_file(writer, merged.end, replay.digest.sum()).map_err(Unreadable::Failed)?;
         self.memory.replayed = Some((replay.reached, replay.digest));
+        if archive.is_in_bucket() {
+            self.memory.uploaded.insert(merged.name());
+        }
         Ok(true)
     }
 }
@@ -281,7 +339,7 @@ impl Archive {
     /// Removes the files that `file` covers, if `file` is intact and ends with the same state as the last of
     /// them. Returns the number of removed files.
     fn remove_covered(&self, file: &CoveringFile) -> Result<usize, Unreadable> {
-        let Some((last, others)) = file.covered.split_last() else { return Ok(0) };
+        let Some(last) = file.covered.last() else { return Ok(0) };
         let read = |change_file: ChangeFileRange| {
             let name = change_file.name();
             match self.open_stored(&name) {
@@ -303,9 +361,15 @@ impl Archive {
         if expected.is_some() && digest != expected {
             return Ok(0);
         }
+        self.remove_all_covered(file)
+    }
+
+    /// Removes the files that `file` covers, without a check. Returns their number.
+    fn remove_all_covered(&self, file: &CoveringFile) -> Result<usize, Unreadable> {
+        let Some((last, others)) = file.covered.split_last() else { return Ok(0) };
         let names = Vec::from_iter(others.iter().map(|change_file| change_file.name()));
         self.destination.remove_in_parallel(&names).map_err(Unreadable::Failed)?;
-        // This file goes last, because the next writer needs it for the check above after a crash.
+        // This file goes last, because the next writer needs it for its check after a crash.
         self.remove_change_file(*last).map_err(Unreadable::Failed)?;
         Ok(file.covered.len())
     }

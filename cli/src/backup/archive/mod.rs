@@ -91,6 +91,7 @@
 //! | `retention_record` | the file `.retention` |
 //! | `merge_plan`, `merge` | choose small change files, and merge them into larger ones |
 //! | `renewal` | uploads old files again before a lifecycle rule of the bucket expires them |
+//! | `large_turn` | limits the temporary space that all databases use together |
 //! | `rebase` | frees space on a full disk, by merging old change files into a new base backup |
 //! | `idle_progress` | the files `.progress` and `.idle` |
 //! | `backup_id` | detects encrypted files that belong to a different backup |
@@ -105,6 +106,7 @@ mod errors;
 mod fetch;
 mod files;
 mod idle_progress;
+mod large_turn;
 mod listing;
 mod merge;
 mod merge_plan;
@@ -126,6 +128,7 @@ pub use destination::WriteOptions;
 pub use digest::{DatabasePage, DigestChange, PAGE_SIZE, RunningDigest};
 pub use errors::{Unreadable, is_full_disk};
 pub use files::{Archive, BaseBackupSource, PreparedBaseBackup};
+pub use large_turn::{LARGE_SIZE, LARGE_TURN};
 pub use merge::{MergeMemory, MergeOutcome, MergePass};
 pub use merge_plan::MergeTimes;
 pub use renewal::RenewalTimes;

@@ -44,6 +44,8 @@ pub struct AgingFile {
     change_file: Option<ChangeFileRange>,
     /// Whether the newest state depends on the file.
     pub is_current: bool,
+    /// Size in bytes.
+    size: u64,
 }
 
 impl BackupContents {
@@ -77,7 +79,8 @@ impl BackupContents {
             for (name, point, change_file) in files.chain([(copy.base_backup_name(), *copy, None)]) {
                 let written_ms = self.written_ms(&name, point);
                 if written_ms <= times.written_by_ms && written_ms.saturating_add(safe_ms) < last_state_ms {
-                    aging.push(AgingFile { name, change_file, is_current: next.is_none() });
+                    let size = self.file_size(&name);
+                    aging.push(AgingFile { name, change_file, is_current: next.is_none(), size });
                 }
             }
         }
@@ -87,7 +90,9 @@ impl BackupContents {
 
 impl Archive {
     /// Downloads and checks a file, and stores the same bytes again.
-    pub fn renew_file(&self, AgingFile { name, change_file, .. }: &AgingFile) -> Result<(), Unreadable> {
+    pub fn renew_file(&self, aging: &AgingFile) -> Result<(), Unreadable> {
+        let AgingFile { name, change_file, size, .. } = aging;
+        let _turn = self.await_large_turn(2 * size);
         let mut file = self.open_stored(name).map_err(|error| self.unopened(name, error))?;
         let plaintext = self.decrypt(name, file.try_clone())?;
         let checked = match change_file {

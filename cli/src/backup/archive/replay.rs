@@ -180,6 +180,7 @@ impl Archive {
         contents: &BackupContents,
         plan: &RestorePlan,
     ) -> Result<StoredState, Unreadable> {
+        let _turn = self.await_large_turn(contents.size_of(plan));
         let name = plan.base_backup.base_backup_name();
         let file = self.open_stored(&name).map_err(|error| self.unopened(&name, error))?;
         let has_current_key = match self.destination.key.filter(|key| key.has_several()) {

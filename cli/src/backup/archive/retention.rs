@@ -43,7 +43,7 @@ impl Archive {
         let contents = self.contents()?;
         let Some(needed) = contents.oldest_needed(since_ms) else { return Ok(0) };
         for oldest in contents.base_backups.iter().rev().filter(|copy| copy.order() <= needed.order()) {
-            if contents.base_backups.first() == Some(oldest) || self.is_sound(*oldest)? {
+            if contents.base_backups.first() == Some(oldest) || self.is_sound(&contents, *oldest)? {
                 return self.remove_all(&contents.outdated(*oldest, since_ms));
             }
         }
@@ -70,7 +70,8 @@ impl Archive {
         self.remove_all(&contents.all_states())
     }
 
-    fn is_sound(&self, copy: Point) -> Result<bool> {
+    fn is_sound(&self, contents: &BackupContents, copy: Point) -> Result<bool> {
+        let _turn = self.await_large_turn(contents.file_size(&copy.base_backup_name()));
         match Replay::begin(self, copy, None) {
             Ok(_) => Ok(true),
             Err(Unreadable::Damaged(_)) => Ok(false),

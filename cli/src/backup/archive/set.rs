@@ -289,12 +289,13 @@ impl DatabaseSet {
     }
 
     /// Rewrites the long-lived metadata files of the set if `is_due` is set. Otherwise rewrites only those
-    /// that have disappeared from a directory.
-    pub fn renew(&self, is_due: bool) -> Result<()> {
+    /// that have disappeared from a directory. Once the cluster `is_recognised`, also stores a changed
+    /// retention period.
+    pub fn renew(&self, is_due: bool, is_recognised: bool) -> Result<()> {
         if is_due {
             self.place.upgrade()?;
         }
-        self.place.renew(is_due)
+        if is_recognised { self.place.renew(is_due) } else { self.place.renew_texts(is_due) }
     }
 
     /// Returns whether `database` is in the list of databases.

@@ -20,24 +20,18 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 
 use anyhow::{Context as _, Result, anyhow};
 use dqlite::Dump;
-use parking_lot::Mutex;
 
 use super::clock;
 use super::context::Context;
-use crate::backup::archive::{Archive, BaseBackupSource, Point, PreparedBaseBackup, RunningDigest};
+use crate::backup::archive::{
+    Archive, BaseBackupSource, LARGE_SIZE, LARGE_TURN, Point, PreparedBaseBackup, RunningDigest,
+};
 use crate::backup::copy::copy_on;
 use crate::backup::partial::{JournalMode, PartialFile};
 use crate::backup::time::now_ms;
 use crate::error::Reword;
 use crate::output::progress::ProgressLine;
 use crate::sqlite_file::{CheckedFile, Strictness};
-
-/// A database larger than this many bytes is copied only while holding [`LARGE_TURN`].
-const LARGE_SIZE: u64 = 32 << 20;
-
-/// Allows only one large base backup at a time. In a backup of all databases, several at once would need
-/// temporary space and bandwidth for all of them.
-static LARGE_TURN: Mutex<()> = Mutex::new(());
 
 /// A progress report from the thread that takes a base backup. Every report except `Begun` and `Received` is
 /// the last.
@@ -50,7 +44,7 @@ pub enum BaseBackupReport {
     Received(Point, Sender<()>),
     /// The base backup is stored.
     Stored(StoredBaseBackup),
-    /// The database is large, and a large base backup of another database is running. Try again later.
+    /// The database is large, and another database holds [`LARGE_TURN`]. Try again later.
     Postponed,
     /// The download or the check has failed, or the caller has discarded the base backup.
     NotReceived(anyhow::Error),
@@ -101,7 +95,7 @@ pub fn await_running(context: &Context) {
     drop(context.copying.lock());
 }
 
-/// Returns whether a large base backup is running, so that another one would be postponed.
+/// Returns whether a database holds [`LARGE_TURN`], so that a large base backup would be postponed.
 pub fn is_large_one_running() -> bool {
     LARGE_TURN.is_locked()
 }

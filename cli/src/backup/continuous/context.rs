@@ -29,7 +29,7 @@ use crate::output::{FailureJson, announce, printable};
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Error code with which a server refuses to dump a database that does not exist or has no tables.
-const NO_SUCH_DATABASE: i32 = 1002;
+pub const NO_SUCH_DATABASE: i32 = 1002;
 /// Range of an SQLite file that holds the start of the b-tree header of the schema table: from the page type
 /// to the number of cells.
 const SCHEMA_PAGE_HEADER: std::ops::Range<usize> = 100..105;
@@ -118,7 +118,7 @@ pub struct Context {
     pub archive: Arc<Archive>,
     /// Client with the short timeout [`BackupSettings::answer_timeout`].
     pub client: Client,
-    /// Handle of the database, with the command's own timeout.
+    /// Handle of the database, with the command's own timeout. Its dump works without tables too.
     pub db: Database,
     pub runtime: Handle,
     /// The buffered transactions of all databases, if this database is part of a backup of all.
@@ -133,7 +133,7 @@ impl Context {
         Context {
             settings,
             client: client.with_timeout(settings.answer_timeout),
-            db: client.database(archive.database()),
+            db: client.database(archive.database()).dumping_without_tables(),
             archive: Arc::new(archive),
             runtime: runtime.clone(),
             feed: None,
@@ -153,7 +153,8 @@ impl Context {
     }
 }
 
-/// Asks the leader whether `database` exists and has a table. A database without tables cannot be backed up.
+/// Asks the leader whether `database` exists and has a table. A backup waits for the first table before
+/// it takes up a new database, because a client creates an empty database by merely mistyping a name.
 pub async fn has_tables(client: &Client, database: &str) -> Result<bool, Error> {
     let mut dump = match client.database(database).dump().await {
         Err(Error::Sql(refusal)) if refusal.code == NO_SUCH_DATABASE => return Ok(false),

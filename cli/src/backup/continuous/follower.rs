@@ -24,14 +24,13 @@
 //!   backup. Transactions continue to be stored meanwhile.
 //! * The cluster no longer has the log entries that the backup needs next. The states between the last change
 //!   file and the new base backup then cannot be restored.
-//! * The newest state cannot be restored, because one of the backup's files is missing or corrupt. Further
-//!   change files would be useless without a new base backup.
+//! * The newest state cannot be restored, because one of the backup's files is missing, corrupt or
+//!   unreadable. Further change files would be useless without a new base backup.
 //! * The newest base backup or a transaction after it has a time in the future, and the clocks agree again. A
 //!   restore by time could not get past that time without a new base backup.
 //!
 //! [digest]: ../../../../docs/glossary.md#digest
 
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -39,13 +38,13 @@ use anyhow::{Context as _, Result, anyhow};
 use dqlite::tooling::clusters::ClusterId;
 
 use super::base_backup::{self, BaseBackupReport, StoredBaseBackup};
-use super::clock;
 use super::context::Context;
 use super::history::LeaderStatus;
 use super::mailboxes::VerifiedIdle;
-use super::maintenance::Maintenance;
+use super::maintenance::{self, Maintenance};
 use super::pruning::{self, Pruner};
-use super::stream::{BackupFault, ChangeStream, ReceiveOutcome, classify_error, exists};
+use super::stream::{BackupFault, ChangeStream, ReceiveOutcome, classify_error, exists, is_missing};
+use super::{clock, replacement};
 use crate::backup::age_report::Notices;
 use crate::backup::archive::{DatedIndex, Point, RestoreTarget, StoredState, Unreadable, is_full_disk};
 use crate::backup::signals;
@@ -87,7 +86,10 @@ pub struct DatabaseFollower {
     has_diverged: bool,
     /// The cluster id that is recorded in the backup.
     cluster: Option<ClusterId>,
+    /// Whether the cluster did not respond to the last request.
     is_waiting: bool,
+    /// Whether a file that the newest state needs cannot be read, and no base backup has replaced it yet.
+    pub is_damaged: bool,
     goal: Goal,
     pub pruner: Pruner,
     /// Whether the database is known to have existed. If not, a missing database means that the user mistyped
@@ -186,6 +188,7 @@ impl DatabaseFollower {
             has_diverged: context.archive.has_diverged(),
             cluster: context.archive.cluster()?,
             is_waiting: false,
+            is_damaged: false,
             goal: Goal::Endless,
             pruner: Pruner::new(),
             has_existed: context.settings.is_all || contents.newest().or(contents.deletion()).is_some(),
@@ -204,8 +207,11 @@ impl DatabaseFollower {
                 follower.maintenance.schedule(follower.next_copy_at, true);
                 let progress = contents.progress;
                 let (sender, digest) = channel();
-                let archive = Arc::clone(&follower.context.archive);
-                let read = move || sender.send(archive.read_state(&contents, &plan));
+                let context = follower.context.clone();
+                let read = move || {
+                    let state = context.archive.read_state(&contents, &plan);
+                    sender.send(state.map_err(|why| replacement::unless_futile(&context, &contents, why)))
+                };
                 std::thread::Builder::new().spawn(read).context("cannot start a thread")?;
                 let stream = follower.stream.insert(ChangeStream::new(newest));
                 if let Some(progress) = progress {
@@ -280,6 +286,9 @@ impl DatabaseFollower {
                 self.close(None, false)?;
                 return Ok(FollowerExit::Signal);
             }
+            if is_silent && may_maintain && self.start_maintenance()? {
+                may_maintain = false;
+            }
             if is_silent || matches!(news, Some(ReceiveOutcome::Nothing)) {
                 // Poll quickly at first, because most turns take only milliseconds.
                 std::thread::sleep((begun.elapsed() / 8).clamp(Duration::from_millis(1), PAUSE));
@@ -287,8 +296,21 @@ impl DatabaseFollower {
         }
     }
 
+    /// Runs a pass of maintenance in the calling thread while the cluster does not respond. Returns the time
+    /// at which more work is due, in milliseconds since 1970.
+    pub fn maintain_offline(&mut self) -> Option<u64> {
+        let result = maintenance::run_offline(&self.context, self.stored_index());
+        if result.newest_state.is_err() {
+            self.note_damage();
+        }
+        result.due_ms
+    }
+
+    /// Reports the age of the backup to the cluster, unless the newest state cannot be restored.
     fn notify(&self, notices: &mut Notices) {
-        if let Some(time_ms) = self.stream.as_ref().and_then(ChangeStream::complete_until_ms) {
+        if !self.is_damaged
+            && let Some(time_ms) = self.stream.as_ref().and_then(ChangeStream::complete_until_ms)
+        {
             let Context { client, runtime, db, .. } = &self.context;
             notices.send_if_due(client, runtime, [(db.name(), time_ms)]);
         }
@@ -325,12 +347,18 @@ impl DatabaseFollower {
             || self.maintenance.is_running()
     }
 
-    /// Returns whether a pass of maintenance is due at `now`. As with pruning, the cluster must have proved
-    /// to have the backup's history.
+    /// Returns whether a pass of maintenance is due at `now`. A cluster that responds must first prove to
+    /// have the backup's history.
     pub fn is_maintenance_due(&self, now: SystemTime) -> bool {
-        self.maintenance.is_due(now)
-            && self.phase == FollowerPhase::Following
-            && self.stream.as_ref().is_some_and(|stream| stream.is_proven() && !stream.is_deleted())
+        let is_following = self.phase == FollowerPhase::Following
+            && self.stream.as_ref().is_some_and(ChangeStream::is_proven);
+        self.maintenance.is_due(now) && !self.has_deletion() && (is_following || self.is_offline())
+    }
+
+    /// Returns whether the backup gets nothing from the cluster, which is silent or has not given a base
+    /// backup that is needed.
+    fn is_offline(&self) -> bool {
+        self.is_waiting || self.stream.is_none()
     }
 
     /// Starts a pass of maintenance and returns true, if a pass is due and nothing else is.
@@ -339,7 +367,7 @@ impl DatabaseFollower {
         if is_busy || !self.is_maintenance_due(SystemTime::now()) {
             return Ok(false);
         }
-        self.maintenance.start(&self.context, self.stored_index(), self.is_unchanged())?;
+        self.maintenance.start(&self.context, self.stored_index(), self.is_unchanged(), self.is_offline())?;
         Ok(true)
     }
 
@@ -354,7 +382,7 @@ impl DatabaseFollower {
     fn attend_maintenance(&mut self) -> Result<bool> {
         self.note_stored_files();
         if self.maintenance.collect()? {
-            self.demand_copy();
+            self.note_damage();
         }
         let is_running = self.maintenance.is_running();
         if is_running && (self.wants_copy() || self.pruner.is_wanted || self.pruner.has_missed_full_disk()) {
@@ -367,6 +395,11 @@ impl DatabaseFollower {
     fn demand_copy(&mut self) {
         self.copied_index = None;
         self.next_copy_at = SystemTime::UNIX_EPOCH;
+    }
+
+    fn note_damage(&mut self) {
+        self.is_damaged = true;
+        self.demand_copy();
     }
 
     /// Demands a base backup if the newest state depends on a time in the future, and the clocks agree.
@@ -485,6 +518,7 @@ impl DatabaseFollower {
             self.print_event(event, &format!("{reason}. The backup continues with a new base backup"));
         }
         self.newest = self.stored();
+        self.is_damaged |= event == "damaged";
         self.stream = None;
         self.phase = FollowerPhase::Following;
         self.demand_copy();
@@ -516,11 +550,11 @@ impl DatabaseFollower {
         let news = stream.receive(&self.context)?;
         match &news {
             ReceiveOutcome::Change | ReceiveOutcome::Nothing => self.note_answer()?,
-            ReceiveOutcome::Silence(reason) if !self.is_waiting && self.context.feed.is_none() => {
-                self.is_waiting = true;
-                self.print_event("waiting", &format!("Waiting for the cluster: {reason}"));
+            ReceiveOutcome::Silence(reason) => {
+                if !std::mem::replace(&mut self.is_waiting, true) && self.context.feed.is_none() {
+                    self.print_event("waiting", &format!("Waiting for the cluster: {reason}"));
+                }
             }
-            ReceiveOutcome::Silence(_) => {}
             ReceiveOutcome::Lost => self.note_loss()?,
         }
         if let Some(stream) = &mut self.stream {
@@ -574,7 +608,7 @@ impl DatabaseFollower {
     /// Handles a response of the cluster. Once the cluster is proved to have the backup's history, approves a
     /// waiting base backup, records the cluster id, and reports that the backup continues.
     fn note_answer(&mut self) -> Result<(), BackupFault> {
-        if std::mem::take(&mut self.is_waiting) {
+        if std::mem::take(&mut self.is_waiting) && self.context.feed.is_none() {
             self.print_event("answering", "The cluster answers again");
         }
         let Some(stream) = self.stream.as_mut().filter(|stream| stream.is_proven()) else { return Ok(()) };
@@ -715,7 +749,7 @@ impl DatabaseFollower {
         self.next_copy_at = SystemTime::now() + COPY_RETRY;
         if is_needed {
             self.stream = None;
-            if self.has_existed && exists(&self.context)? == Some(false) {
+            if self.has_existed && is_missing(&self.context)? {
                 return Ok(self.note_absence()?);
             }
             // Retry later only if the backup already has data, which shows that the cluster has worked
@@ -770,6 +804,7 @@ impl DatabaseFollower {
         let Some(stream) = &mut self.stream else { return Ok(()) };
         self.next_copy_at = SystemTime::now() + self.context.settings.copy_every;
         self.copied_index = Some(point.index());
+        self.is_damaged = false;
         let copied = DatedIndex { index: point.index(), time_ms: point.time_ms };
         self.latest = if self.latest.index <= copied.index { copied } else { copied.or_later(self.latest) };
         self.maintenance.schedule(self.next_copy_at, has_older_files);

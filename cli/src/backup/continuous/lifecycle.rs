@@ -52,6 +52,15 @@ pub enum BackupExit {
     Removed,
 }
 
+/// The findings of [`Backup::maintain_offline`].
+#[derive(Default)]
+pub struct OfflineOutcome {
+    /// The time at which more work is due, in milliseconds since 1970.
+    pub due_ms: Option<u64>,
+    /// Whether the newest state cannot be restored.
+    pub is_damaged: bool,
+}
+
 /// The open backup of one database.
 pub struct Backup {
     context: Context,
@@ -106,6 +115,30 @@ impl Backup {
         self.context.archive.release();
         self.context.archive.rest();
         closed
+    }
+
+    /// Returns whether the newest state is known to be unrestorable.
+    pub fn is_damaged(&self) -> bool {
+        self.follower.as_ref().is_some_and(|follower| follower.is_damaged)
+    }
+
+    /// Merges and renews the files of the backup while the cluster does not respond. Returns the backup if it
+    /// was open before, and so stays open.
+    pub fn maintain_offline(mut self: Box<Self>) -> Result<(Option<Box<Backup>>, OfflineOutcome)> {
+        let archive = Arc::clone(&self.context.archive);
+        let Some(follower) = &mut self.follower else {
+            let result = maintenance::run_offline(&self.context, 0);
+            archive.release();
+            archive.rest();
+            return Ok((
+                None,
+                OfflineOutcome { due_ms: result.due_ms, is_damaged: result.newest_state.is_err() },
+            ));
+        };
+        archive.resume()?;
+        let outcome = OfflineOutcome { due_ms: follower.maintain_offline(), is_damaged: follower.is_damaged };
+        archive.rest();
+        Ok((Some(self), outcome))
     }
 
     /// Converts a fault into the error for the user. If the cluster has a different history, also records

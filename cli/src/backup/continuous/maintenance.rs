@@ -7,6 +7,9 @@
 //! * An unchanged database gets no periodic base backup. The *idle check* takes over the side effects of that
 //!   base backup: it prunes, rewrites the metadata files, and makes sure that the newest state is intact.
 //!
+//! Merging and renewing need only the stored files, so they go on while the cluster is down, when the backup
+//! matters most. Pruning waits until the cluster has proved to have the backup's history.
+//!
 //! The backup keeps storing new transactions during a pass. But a pass never overlaps with a base backup or
 //! with other pruning, which could remove the files that the pass reads. Those two have priority, and ask the
 //! pass to pause. A pass also pauses by itself after about a minute. So a backlog of a million files neither
@@ -20,7 +23,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context as _, Result, anyhow};
 
 use super::context::Context;
-use super::{clock, pruning};
+use super::{clock, pruning, replacement};
 use crate::backup::archive::{
     BackupContents, MergeMemory, MergeOutcome, MergePass, MergeTimes, RenewalTimes, RestoreTarget, Unreadable,
 };
@@ -38,7 +41,7 @@ const PAUSE_MS: u64 = 200;
 
 /// Starts and tracks the thread that maintains the backup of one database.
 pub struct Maintenance {
-    thread: Option<JoinHandle<(MergeMemory, MergeOutcome)>>,
+    thread: Option<JoinHandle<(MergeMemory, PassResult)>>,
     must_pause: Arc<AtomicBool>,
     memory: MergeMemory,
     times: MergeTimes,
@@ -59,9 +62,21 @@ pub struct Maintenance {
 #[derive(Clone, Copy)]
 struct PassInstructions {
     stored_index: u64,
+    /// Whether the pass must keep the newest state alive, because no base backup is going to replace it.
     is_idle_check: bool,
+    /// Whether the database has had no transaction since its newest base backup.
+    is_unchanged: bool,
+    may_prune: bool,
     /// Whether the idle check must examine the files of the newest state.
     checks_newest_state: bool,
+}
+
+/// The result of one pass.
+pub struct PassResult {
+    /// The time at which more work is due, in milliseconds since 1970.
+    pub due_ms: Option<u64>,
+    /// An error if the pass has found that the newest state cannot be restored.
+    pub newest_state: Result<(), Unreadable>,
 }
 
 impl Maintenance {
@@ -121,12 +136,24 @@ impl Maintenance {
     }
 
     /// Starts a pass. `is_unchanged` says that the database has had no transaction since its newest base
-    /// backup.
-    pub fn start(&mut self, context: &Context, stored_index: u64, is_unchanged: bool) -> Result<()> {
+    /// backup. `is_offline` says that the cluster does not respond.
+    pub fn start(
+        &mut self,
+        context: &Context,
+        stored_index: u64,
+        is_unchanged: bool,
+        is_offline: bool,
+    ) -> Result<()> {
         let is_check_due = self.is_check_due(now_ms());
-        let is_idle_check = is_check_due && is_unchanged;
+        let is_idle_check = is_check_due && (is_unchanged || is_offline);
         let checks_newest_state = is_idle_check && Some(self.opened_ms) < self.check_due_ms;
-        let instructions = PassInstructions { stored_index, is_idle_check, checks_newest_state };
+        let instructions = PassInstructions {
+            stored_index,
+            is_idle_check,
+            is_unchanged,
+            may_prune: !is_offline,
+            checks_newest_state,
+        };
         if is_check_due {
             self.check_due_ms = Some(now_ms().saturating_add(self.check_every_ms));
         }
@@ -136,31 +163,26 @@ impl Maintenance {
         let mut memory = std::mem::take(&mut self.memory);
         let context = context.clone();
         let thread = std::thread::Builder::new().spawn(move || {
-            let mut outcome = MergeOutcome::default();
-            let result = run_pass(&context, instructions, &must_pause, &mut memory, &mut outcome);
-            context.archive.forget_listing();
-            print_outcome(&context, stored_index, &outcome);
-            if let Err(problem) = result {
-                pruning::note_if_disk_is_full(&problem);
-                let text = format!("Old files cannot be merged or renewed: {}", render(&problem));
-                context.print_event(stored_index, "prune_failed", &text);
-                outcome.due_ms = Some(now_ms() + MergeTimes::new(context.settings.copy_every).window_ms);
-            }
-            (memory, outcome)
+            let result = run_and_report(&context, instructions, &must_pause, &mut memory);
+            (memory, result)
         });
         self.thread = Some(thread.context("cannot start a thread")?);
         Ok(())
     }
 
     /// Takes the result of a finished pass. Returns true if the pass has found that the newest state is
-    /// damaged, so that a base backup is needed.
+    /// damaged, so that a base backup is needed. Fails if a base backup would not help.
     pub fn collect(&mut self) -> Result<bool> {
         let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) else { return Ok(false) };
-        let (memory, outcome) =
+        let (memory, result) =
             thread.join().map_err(|_| anyhow!("the thread that merges files has ended"))?;
         self.memory = memory;
-        self.due_ms = self.due_ms.min(outcome.due_ms.unwrap_or(u64::MAX)).max(now_ms() + PAUSE_MS);
-        Ok(outcome.needs_base_backup)
+        self.due_ms = self.due_ms.min(result.due_ms.unwrap_or(u64::MAX)).max(now_ms() + PAUSE_MS);
+        match result.newest_state {
+            Ok(()) => Ok(false),
+            Err(Unreadable::Damaged(_)) => Ok(true),
+            Err(Unreadable::Failed(problem)) => Err(problem),
+        }
     }
 }
 
@@ -174,6 +196,46 @@ impl Drop for Maintenance {
     }
 }
 
+/// Runs a pass in the calling thread while the cluster does not respond, for a backup of all databases.
+pub fn run_offline(context: &Context, stored_index: u64) -> PassResult {
+    let instructions = PassInstructions {
+        stored_index,
+        // A directory has no lifecycle rules, and its check is left to the next run that reaches the cluster.
+        is_idle_check: context.archive.is_in_bucket(),
+        is_unchanged: false,
+        may_prune: false,
+        checks_newest_state: false,
+    };
+    run_and_report(context, instructions, &AtomicBool::new(false), &mut MergeMemory::default())
+}
+
+/// Runs a pass, and prints its events.
+fn run_and_report(
+    context: &Context,
+    instructions: PassInstructions,
+    must_pause: &AtomicBool,
+    memory: &mut MergeMemory,
+) -> PassResult {
+    let mut outcome = MergeOutcome::default();
+    let result = run_pass(context, instructions, must_pause, memory, &mut outcome);
+    context.archive.forget_listing();
+    print_outcome(context, instructions.stored_index, &outcome);
+    if let Err(problem) = result {
+        pruning::note_if_disk_is_full(&problem);
+        let text = format!("Old files cannot be merged or renewed: {}", render(&problem));
+        context.print_event(instructions.stored_index, "prune_failed", &text);
+        outcome.due_ms = Some(now_ms() + MergeTimes::new(context.settings.copy_every).window_ms);
+    }
+    let newest_state = match outcome.newest_damage {
+        Some(problem) => {
+            let contents = context.archive.contents().unwrap_or_default();
+            Err(replacement::unless_futile(context, &contents, Unreadable::Damaged(problem)))
+        }
+        None => Ok(()),
+    };
+    PassResult { due_ms: outcome.due_ms, newest_state }
+}
+
 fn run_pass(
     context: &Context,
     instructions: PassInstructions,
@@ -185,7 +247,7 @@ fn run_pass(
     if instructions.checks_newest_state {
         archive.forget_listing();
     }
-    if instructions.is_idle_check {
+    if instructions.is_idle_check && instructions.may_prune {
         pruning::prune(context, instructions.stored_index, false);
     }
     let begun = Instant::now();
@@ -200,11 +262,15 @@ fn run_pass(
     let age_ms =
         if settings.keep == super::KEEP_ALL { settings.copy_every_ms() } else { settings.keep_ms() / 2 };
     let written_by_ms = now_ms().saturating_sub(age_ms);
-    let last_state_ms = if instructions.is_idle_check { u64::MAX } else { now_ms() };
+    let last_state_ms = match contents.deletion() {
+        Some(deletion) => deletion.time_ms,
+        None if instructions.is_idle_check => u64::MAX,
+        None => now_ms(),
+    };
     // Renewing and merging each get `time_max`, so that a backlog of one does not hold up the other.
     let begun = Instant::now();
     let must_pause = || is_interrupted() || begun.elapsed() >= time_max;
-    // A file that cannot be renewed, such as an archived one, is no reason to stop merging.
+    // A file that cannot be renewed is no reason to stop merging.
     let renewed = renew_files(context, contents, written_by_ms, last_state_ms, &must_pause, outcome);
     if is_interrupted() {
         outcome.due_ms = Some(0);
@@ -212,7 +278,7 @@ fn run_pass(
     }
     if must_pause() {
         outcome.due_ms = Some(0);
-    } else if instructions.is_idle_check && renewed.is_ok() && !outcome.needs_base_backup {
+    } else if instructions.is_idle_check && renewed.is_ok() && outcome.newest_damage.is_none() {
         // The modification time of these files also tells the next run that this check is complete.
         archive.renew()?;
     }
@@ -220,7 +286,7 @@ fn run_pass(
     let begun = Instant::now();
     let must_pause = &|| is_interrupted() || begun.elapsed() >= time_max;
     let mut pass = MergePass { archive, contents, times, now_ms: now_ms(), memory, outcome, must_pause };
-    pass.run(instructions.is_idle_check).and(renewed)
+    pass.run(instructions.is_idle_check && instructions.is_unchanged).and(renewed)
 }
 
 /// Checks that the files of the newest state exist. In a directory, also reads them. The files of a bucket
@@ -273,16 +339,13 @@ fn note_damage(result: Result<(), Unreadable>, is_current: bool, outcome: &mut M
     match result {
         Ok(()) => {}
         Err(Unreadable::Failed(problem)) => return Err(problem),
-        Err(Unreadable::Damaged(problem)) => {
-            outcome.damage.push(problem);
-            outcome.needs_base_backup |= is_current;
-        }
+        Err(Unreadable::Damaged(problem)) => outcome.note_damage(problem, is_current),
     }
     Ok(())
 }
 
 fn print_outcome(context: &Context, stored_index: u64, outcome: &MergeOutcome) {
-    for problem in &outcome.damage {
+    for problem in outcome.newest_damage.iter().chain(&outcome.damage) {
         context.print_event(stored_index, "damaged", &render(problem));
     }
     pruning::print_result(context, stored_index, Ok(outcome.removed));

@@ -18,6 +18,7 @@
 //! | `history` | checks that the cluster's data is a continuation of the data in the backup |
 //! | `maintenance` | merges change files, and looks after unchanged databases, in a background thread |
 //! | `base_backup` | takes a base backup in a background thread |
+//! | `replacement` | limits the base backups that replace unreadable files |
 //! | `pruning` | removes old files in a background thread |
 //! | `retention_choice` | chooses the retention period from `--keep` and from what the backup has stored |
 //! | `clock` | compares the clock of this machine with the leader's |
@@ -42,6 +43,7 @@ mod lifecycle;
 mod mailboxes;
 mod maintenance;
 mod pruning;
+mod replacement;
 mod retention_choice;
 mod scheduler;
 mod stream;

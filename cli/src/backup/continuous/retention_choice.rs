@@ -155,8 +155,9 @@ fn inferred_period(oldest_ms: u64, now_ms: u64) -> Duration {
 ///
 /// The subdirectory has a record of its own if it has been written as the backup of a single database. A
 /// longer period in that record applies until `--keep` is given. Any other such record is removed, so that a
-/// later run on the subdirectory alone does not prune what the backup of all databases has kept.
-pub fn for_subdirectory(settings: BackupSettings, archive: &Archive) -> BackupSettings {
+/// later run on the subdirectory alone does not prune what the backup of all databases has kept. That
+/// happens only once the cluster `is_recognised`.
+pub fn for_subdirectory(settings: BackupSettings, archive: &Archive, is_recognised: bool) -> BackupSettings {
     let record = archive.retention();
     let database = Some(archive.database());
     if !record.exists() || settings.keep == KEEP_ALL {
@@ -176,7 +177,7 @@ pub fn for_subdirectory(settings: BackupSettings, archive: &Archive) -> BackupSe
             Err(problem) => return without_pruning(settings, database, &problem),
         }
     }
-    if let Err(problem) = record.remove() {
+    if is_recognised && let Err(problem) = record.remove() {
         let text = format!("An outdated retention cannot be removed: {}", render(&problem));
         warn(&settings, database, "prune_failed", &text);
     }

@@ -19,6 +19,9 @@
 //! minutes. Slow turns may occupy at most half of the [`TURNS_MAX`] threads. So a few large or failing
 //! databases cannot delay the transactions of all other databases.
 //!
+//! While the cluster does not respond, the databases get only turns that need no cluster: they store what has
+//! been received, and merge and renew their files.
+//!
 //! An idle database gets no new files, so a restore could not tell whether nothing was committed or whether
 //! the backup had stopped. Every few seconds, the scheduler therefore stores one record for all idle
 //! databases, which says up to which Raft log index they are unchanged.
@@ -28,21 +31,22 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, bail};
 use dqlite::Client;
 use tokio::runtime::Handle;
 
 use super::context::{BackupSettings, Context, has_tables};
 use super::follower::{TurnInstructions, continued, stopped};
 use super::history::LeaderStatus;
-use super::lifecycle::{Backup, BackupExit};
+use super::lifecycle::{Backup, BackupExit, OfflineOutcome};
 use super::mailboxes::{Feed, VerifiedIdle};
 use super::stream::CHANGE_FILE_ENTRIES;
-use super::task::{BackupTask, BackupTaskState, PlanningInputs, TurnReason};
+use super::task::{BackupHealth, BackupTask, BackupTaskState, PlanningInputs, TurnReason};
 use super::{base_backup, feed, pruning, retention_choice};
 use crate::backup::age_report::{self, Notices};
 use crate::backup::archive::{DatabaseSet, Point};
 use crate::backup::signals;
+use crate::backup::time::now_ms;
 use crate::cluster::arguments::explained_read;
 use crate::error::render;
 use crate::output::printable;
@@ -64,11 +68,15 @@ const CLOSING_TIME: Duration = Duration::from_secs(3);
 /// Maximum time for which the backup of a new database waits for the feed to reach the transaction that
 /// created the database.
 const BACKLOG_WAIT: Duration = Duration::from_secs(5);
+/// Time after which a failed [`TurnReason::Offline`] is retried, in milliseconds.
+const OFFLINE_RETRY_MS: u64 = 60_000;
 
 /// The message that a thread sends to the scheduler when it ends.
 enum ThreadExit {
     /// A turn of the named database has ended, and has left its backup in this state.
     Turn(String, BackupTaskState),
+    /// A [`TurnReason::Offline`] has ended in the same way, with these findings.
+    Offline(String, BackupTaskState, OfflineOutcome),
     /// The feed has failed permanently with this error.
     Feed(anyhow::Error),
 }
@@ -232,6 +240,14 @@ impl BackupScheduler<'_> {
             return Err(fault);
         }
         self.first_failure()?;
+        if let Some((name, _)) = self.tasks.iter().find(|(_, task)| task.health == BackupHealth::Damaged)
+            && !signals::is_stopping()
+        {
+            bail!(
+                "the newest state of {} cannot be restored until a new base backup succeeds",
+                printable(name)
+            );
+        }
         match (self.feed.lock().silence.take(), lagging) {
             _ if signals::is_stopping() => Ok(()),
             (Some(silence), _) => Err(anyhow!(silence)),
@@ -339,10 +355,18 @@ impl BackupScheduler<'_> {
         self.tell_silence();
         let outlook = self.read_feed();
         self.planned_at = Instant::now();
-        let Some(outlook) = outlook else { return Ok(()) };
+        let Some(outlook) = outlook else {
+            if self.is_waiting {
+                self.renew()?;
+            }
+            self.queues = Default::default();
+            self.queue_offline_turns();
+            return Ok(());
+        };
         self.is_plan_outdated = false;
         self.renew()?;
         self.queue_turns(&outlook);
+        self.queue_offline_turns();
         let (noted_at, noted_index) = self.noted;
         if noted_at.elapsed() >= PROGRESS_PERIOD || outlook.index >= noted_index + CHANGE_FILE_ENTRIES {
             self.note_progress()?;
@@ -362,7 +386,7 @@ impl BackupScheduler<'_> {
         if is_due {
             self.renewed_at = Some(Instant::now());
         }
-        unless_disk_is_full(self.set.renew(is_due)).map(drop)
+        unless_disk_is_full(self.set.renew(is_due, self.point.is_some())).map(drop)
     }
 
     fn tell_silence(&mut self) {
@@ -464,6 +488,17 @@ impl BackupScheduler<'_> {
         self.queues = [quick, slow];
     }
 
+    fn queue_offline_turns(&mut self) {
+        if !self.is_waiting || self.fault.is_some() || signals::is_stopping() {
+            return;
+        }
+        for (name, task) in &self.tasks {
+            if self.set.has(name) && task.needs_offline_turn(&self.settings) {
+                self.queues[1].push_back((TurnReason::Offline, name.clone()));
+            }
+        }
+    }
+
     fn begin_turns(&mut self) -> Result<()> {
         while self.running.len() < TURNS_MAX {
             let slow_turns = self.running.values().filter(|need| need.is_slow()).count();
@@ -474,11 +509,46 @@ impl BackupScheduler<'_> {
             let Some((need, name)) = next.or_else(|| quick.pop_front()) else { break };
             let is_blocked = need == TurnReason::LargeCopy
                 && (base_backup::is_large_one_running() || self.running.values().any(|other| *other == need));
-            if !is_blocked {
+            if need == TurnReason::Offline {
+                self.begin_offline_turn(name)?;
+            } else if !is_blocked {
                 self.begin_turn(need, name)?;
             }
         }
         Ok(())
+    }
+
+    /// Starts a turn that merges and renews files. The turn receives nothing, so the task keeps its record of
+    /// waiting transactions.
+    fn begin_offline_turn(&mut self, name: String) -> Result<()> {
+        let is_planned = |task: &&mut BackupTask| task.rested_at <= self.planned_at;
+        let Some(task) = self.tasks.get_mut(&name).filter(is_planned) else { return Ok(()) };
+        if !self.is_waiting || self.running.contains_key(&name) {
+            return Ok(());
+        }
+        let state = std::mem::replace(&mut task.state, BackupTaskState::Running);
+        let open = self.opener(name.clone(), None);
+        let work = move || {
+            let (backup, former) = match state {
+                BackupTaskState::Resting(backup) => (backup, BackupTaskState::Closed),
+                former => (open()?, former),
+            };
+            let (backup, outcome) = backup.maintain_offline()?;
+            Ok((backup.map_or(former, BackupTaskState::Resting), outcome))
+        };
+        self.running.insert(name.clone(), TurnReason::Offline);
+        let sender = self.sender.clone();
+        spawn(move || {
+            let ended =
+                catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| Err(anyhow!("its thread has ended")));
+            let (state, outcome) = ended.unwrap_or_else(|problem| {
+                (
+                    failed(render(&problem)),
+                    OfflineOutcome { due_ms: Some(now_ms() + OFFLINE_RETRY_MS), is_damaged: false },
+                )
+            });
+            let _ = sender.send(ThreadExit::Offline(name, state, outcome));
+        })
     }
 
     fn begin_turn(&mut self, need: TurnReason, name: String) -> Result<()> {
@@ -496,6 +566,7 @@ impl BackupScheduler<'_> {
         let turn =
             TurnInstructions { goal: self.feed.lock().index(), idle: task.idle, may_copy, absent_since };
         let is_complete = !self.is_waiting;
+        let is_damaged = task.health == BackupHealth::Damaged;
         let absent_until = if is_probe { None } else { task.absent_until.take() };
         let work: Box<dyn FnOnce() -> BackupTaskState + Send> = match state {
             BackupTaskState::Resting(backup) if need == TurnReason::Close => Box::new(move || {
@@ -506,7 +577,7 @@ impl BackupScheduler<'_> {
                 Box::new(self.probe(name.clone(), prune_at_ms))
             }
             _ if is_probe => Box::new(self.probe(name.clone(), None)),
-            BackupTaskState::Closed if need == TurnReason::Upkeep => {
+            BackupTaskState::Closed if need == TurnReason::Upkeep && !is_damaged => {
                 Box::new(self.glance(name.clone(), turn))
             }
             _ => Box::new(self.open(name.clone(), turn, absent_until)),
@@ -522,8 +593,8 @@ impl BackupScheduler<'_> {
         })
     }
 
-    /// Returns the job of checking whether a database has a table. A database without tables cannot be
-    /// copied, so its backup does not start yet.
+    /// Returns the job of checking whether a database has a table. The backup of a new database starts
+    /// with its first table.
     fn probe(
         &self,
         name: String,
@@ -571,6 +642,16 @@ impl BackupScheduler<'_> {
         turn: TurnInstructions,
         absent_until: Option<Point>,
     ) -> impl FnOnce() -> BackupTaskState + Send + use<> {
+        let open = self.opener(name, absent_until);
+        move || state_after(open().and_then(|backup| backup.run(Some(turn))))
+    }
+
+    /// Returns a function that opens the backup of a database for writing.
+    fn opener(
+        &self,
+        name: String,
+        absent_until: Option<Point>,
+    ) -> impl FnOnce() -> Result<Box<Backup>> + Send + use<> {
         let folder = self.set.folder(&name);
         let client = self.client.clone();
         let runtime = self.runtime.clone();
@@ -587,13 +668,12 @@ impl BackupScheduler<'_> {
             if let Err(problem) = &opened {
                 pruning::note_if_disk_is_full(problem);
             }
-            state_after(opened.and_then(|archive| {
-                let settings = retention_choice::for_subdirectory(settings, &archive);
-                Backup::new(Context {
-                    feed: Some(feed),
-                    ..Context::new(&client, &runtime, settings, archive)
-                })
-                .run(Some(turn))
+            let archive = opened?;
+            let is_recognised = feed.lock().epoch > 0;
+            let settings = retention_choice::for_subdirectory(settings, &archive, is_recognised);
+            Ok(Backup::new(Context {
+                feed: Some(feed),
+                ..Context::new(&client, &runtime, settings, archive)
             }))
         }
     }
@@ -612,9 +692,28 @@ impl BackupScheduler<'_> {
                 self.is_plan_outdated |= matches!(need, Some(TurnReason::Probe | TurnReason::LargeCopy));
                 self.set_state(&name, state, need);
             }
+            Ok(ThreadExit::Offline(name, state, outcome)) => self.note_offline_turn(&name, state, outcome),
             Err(_) => {}
         }
         Ok(())
+    }
+
+    fn note_offline_turn(&mut self, name: &str, mut state: BackupTaskState, outcome: OfflineOutcome) {
+        let need = self.running.remove(name);
+        if outcome.is_damaged && matches!(state, BackupTaskState::Dormant(_)) {
+            state = BackupTaskState::Closed;
+        }
+        let Some(task) = self.tasks.get_mut(name) else { return };
+        let idle = task.idle;
+        self.set_state(name, state, need);
+        let Some(task) = self.tasks.get_mut(name) else { return };
+        // The open backup has not heard of the idle time since its last ordinary turn.
+        task.idle = idle;
+        let periodic_ms = now_ms().saturating_add(self.settings.copy_every_ms());
+        task.offline_due_ms = (!self.is_ending).then(|| periodic_ms.min(outcome.due_ms.unwrap_or(u64::MAX)));
+        if outcome.is_damaged {
+            task.health = BackupHealth::Damaged;
+        }
     }
 
     /// Sets the state of a database. If the state is the result of a turn, `need` is the reason for that
@@ -623,6 +722,12 @@ impl BackupScheduler<'_> {
         let Some(task) = self.tasks.get_mut(name) else { return };
         task.state = state;
         task.rested_at = Instant::now();
+        task.health = match &task.state {
+            BackupTaskState::Resting(backup) if backup.is_damaged() => BackupHealth::Damaged,
+            BackupTaskState::Resting(_) | BackupTaskState::Dormant(_) => BackupHealth::Sound,
+            BackupTaskState::Closed => task.health,
+            _ => BackupHealth::Unknown,
+        };
         match &task.state {
             BackupTaskState::Resting(backup) => {
                 task.idle = backup.follower.as_ref().and_then(|follower| follower.idle());
@@ -680,7 +785,10 @@ impl BackupScheduler<'_> {
         let listed = limits.min_by_key(|limit| limit.as_ref().map(Point::order)).flatten();
         unless_disk_is_full(self.set.store_progress(point, listed, &all.collect()))?;
         let time = |task: &BackupTask| {
-            task.idle.filter(|idle| idle.epoch > 0).map(|idle| idle.progress.change_file.end.time_ms)
+            let is_restorable = task.health == BackupHealth::Sound;
+            task.idle
+                .filter(|idle| idle.epoch > 0 && is_restorable)
+                .map(|idle| idle.progress.change_file.end.time_ms)
         };
         let times = self.tasks.iter().filter_map(|(name, task)| Some((name.as_str(), time(task)?)));
         if self.is_ending && self.running.is_empty() && !self.is_waiting {

@@ -29,7 +29,7 @@ use anyhow::{Context as _, Result, anyhow};
 use dqlite::{Cause, Change, Changes, Error, Position};
 
 use super::clock;
-use super::context::{Context, has_tables};
+use super::context::{Context, NO_SUCH_DATABASE, has_tables};
 use super::history::{DigestRange, HistoryVerifier, LeaderDigest, LeaderStatus, Mismatch};
 use super::mailboxes::{MailboxStep, VerifiedIdle, later};
 use crate::backup::archive::{ChangeFileRange, ChangeFileWriter, DatedIndex, IdleProgress, Point, Untimed};
@@ -510,6 +510,15 @@ pub fn exists(context: &Context) -> Result<Option<bool>, BackupFault> {
     match context.runtime.block_on(has_tables(&context.client, context.db.name())) {
         Ok(exists) => Ok(Some(exists)),
         Err(error) => classify_error(&error).map(|_| None),
+    }
+}
+
+/// Returns whether the leader says that the database does not exist. A database without tables does exist.
+pub fn is_missing(context: &Context) -> Result<bool, BackupFault> {
+    match context.runtime.block_on(context.db.with_timeout(context.settings.answer_timeout).dump()) {
+        Ok(_) => Ok(false),
+        Err(Error::Sql(refusal)) if refusal.code == NO_SUCH_DATABASE => Ok(true),
+        Err(error) => classify_error(&error).map(|_| false),
     }
 }
 

@@ -22,7 +22,7 @@ use super::mailboxes::VerifiedIdle;
 use super::pruning;
 use super::stream::CHANGE_FILE_ENTRIES;
 use crate::backup::archive::{DatabaseSubdirectory, IdleProgress, MergeTimes, Point};
-use crate::backup::time::milliseconds;
+use crate::backup::time::{milliseconds, now_ms};
 
 /// Time after which the failed backup of a database is retried.
 const RETRY: Duration = Duration::from_secs(60);
@@ -67,6 +67,8 @@ pub enum TurnReason {
     /// Routine work is due: a periodic base backup, merging, pruning, a retry after a failure, or the first
     /// check after the command started.
     Upkeep,
+    /// The cluster does not respond, and the stored files are due to be merged and renewed without it.
+    Offline,
     /// The command is ending, and the backup must be closed.
     Close,
 }
@@ -103,6 +105,20 @@ pub struct BackupTask {
     /// For a new database, a point up to which it had no tables. The turn that creates its subdirectory takes
     /// this value, and records it there.
     pub absent_until: Option<Point>,
+    pub health: BackupHealth,
+    /// While the cluster does not respond, the time of the next [`TurnReason::Offline`] in milliseconds since
+    /// 1970. `None` if the command is ending and the database has had that turn.
+    pub offline_due_ms: Option<u64>,
+}
+
+/// The result of the last look at the files that the newest state of a database needs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum BackupHealth {
+    /// This run has not looked yet, or the last turn has failed.
+    Unknown,
+    /// Nothing was found wrong. Only such a backup has its age reported to the cluster.
+    Sound,
+    Damaged,
 }
 
 impl BackupTaskState {
@@ -130,7 +146,7 @@ impl TurnReason {
     /// Returns whether a turn for this reason may take long. Such turns are less urgent, and get only some of
     /// the threads.
     pub fn is_slow(self) -> bool {
-        matches!(self, TurnReason::Begin | TurnReason::LargeCopy | TurnReason::Upkeep)
+        matches!(self, TurnReason::Begin | TurnReason::LargeCopy | TurnReason::Upkeep | TurnReason::Offline)
     }
 }
 
@@ -146,6 +162,8 @@ impl BackupTask {
             is_urgent: false,
             is_finished: false,
             absent_until: None,
+            health: BackupHealth::Unknown,
+            offline_due_ms: Some(0),
         }
     }
 
@@ -172,6 +190,21 @@ impl BackupTask {
             BackupTaskState::Resting(_) if self.must_store(outlook) => Some(TurnReason::Store),
             BackupTaskState::Resting(_) => self.slow_need(outlook),
         }
+    }
+
+    /// Returns whether the database needs a [`TurnReason::Offline`], given that the cluster does not respond.
+    pub fn needs_offline_turn(&self, settings: &BackupSettings) -> bool {
+        let has_files = matches!(
+            self.state,
+            BackupTaskState::Closed
+                | BackupTaskState::Dormant(_)
+                | BackupTaskState::Resting(_)
+                | BackupTaskState::Failed(..)
+        );
+        has_files
+            && self
+                .offline_due_ms
+                .is_some_and(|due_ms| clock::is_due(due_ms, settings.copy_every_ms(), now_ms()))
     }
 
     /// Returns the reason why an open backup needs a slow turn, regardless of whether it also has

@@ -74,6 +74,10 @@ impl Storage for DirectoryStorage {
                 }
                 // A running backup has renamed or removed the file since the directory was read.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
+                // One file on a bad part of the disk must not hide the others. Opening it reports the error.
+                Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => {
+                    entries.push(StorageEntry { name, size: 0, modified_ms: 0 });
+                }
                 Err(error) => return Err(error),
             }
         }

@@ -84,6 +84,13 @@ impl Database {
         }
     }
 
+    /// Returns a handle whose [`Database::dump`] also works if the database has lost all its tables. Used by
+    /// the `dqlite` command.
+    #[doc(hidden)]
+    pub fn dumping_without_tables(self) -> Database {
+        Database { dumps_without_tables: true, ..self }
+    }
+
     /// Returns a connection to a server whose copy of the database is recent enough for a dump.
     ///
     /// A C dqlite server sends its copy even if that copy is stale. So the client first runs a query, which
@@ -108,6 +115,10 @@ impl Database {
             }
             tables => tables?.is_empty(),
         };
+        if is_empty && self.dumps_without_tables {
+            // On a connection that has not opened the database, the leader itself refuses a missing one.
+            return PooledConnection::for_copy(self, deadline).await;
+        }
         if is_empty {
             let text = "the database does not exist, or has no tables";
             return Err(RoundTripError::Refused(SqlError::new(
