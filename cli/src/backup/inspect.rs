@@ -9,7 +9,6 @@
 //! Both commands take no lock and change nothing in the backup, so they can run while the backup is being
 //! written.
 
-use std::collections::HashMap;
 use std::thread;
 
 use anyhow::{Context, Result, anyhow};
@@ -187,6 +186,9 @@ pub fn run(
     let mut databases = Vec::new();
     while archives.len() > 0 {
         for report in examine_together(archives.by_ref().take(at_once), depth, !json) {
+            if !report.problems.is_empty() && has_left(location, key, &report.database) {
+                continue;
+            }
             if !json {
                 report.print();
             }
@@ -212,6 +214,12 @@ pub fn run(
     Ok(if is_sound { CommandOutcome::Good } else { CommandOutcome::Bad })
 }
 
+/// Returns whether a running backup of all databases has meanwhile removed `database`, whose last states have
+/// expired.
+fn has_left(location: &str, key: Option<&'static EncryptionKey>, database: &str) -> bool {
+    archive::archives(location, key, false).is_ok_and(|all| all.iter().all(|(name, _)| name != database))
+}
+
 fn examine_together(
     archives: impl Iterator<Item = (String, Opener)>,
     depth: Depth,
@@ -233,9 +241,25 @@ fn examine_together(
 }
 
 fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<DatabaseReport> {
-    let contents = archive.contents()?;
-    let sizes: HashMap<&str, u64> = contents.files.iter().map(|file| (&*file.name, file.size)).collect();
-    let size_of = |name: &str| sizes.get(name).copied().unwrap_or(0);
+    let mut contents = archive.contents()?;
+    let mut problems = Vec::new();
+    let mut unchecked = None;
+    if let Depth::Verify { is_quick } = depth {
+        problems = read_all(archive, &contents, shows_progress)?;
+        // Leave out the states that a running backup has pruned meanwhile.
+        archive.forget_listing();
+        let current = archive.contents()?;
+        if current.base_backups.first() != contents.base_backups.first() {
+            contents = current;
+        }
+        if problems.is_empty() {
+            match check_newest(archive, &contents, is_quick) {
+                Ok(verdict) => unchecked = verdict.unchecked,
+                Err(problem) => problems.push(render(&problem)),
+            }
+        }
+    }
+    let size_of = |name: &str| contents.file_size(name);
     let range = |RestorableRange { first, last }| {
         let is_inside = |point: Point| (first.index()..=last.index()).contains(&point.index());
         let copies =
@@ -262,14 +286,19 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Data
         file: archive.stored_name(&copy.base_backup_name()),
     };
     let retention = archive.retention().read();
-    let mut report = DatabaseReport {
+    if let Err(problem) = &retention
+        && depth != Depth::List
+    {
+        problems.push(render(problem));
+    }
+    Ok(DatabaseReport {
         database: archive.database().into(),
         location: Some(archive.location().into()),
         format: Some(archive.version()),
         encrypted: Some(archive.is_encrypted()),
         cluster_id: archive.cluster().ok().flatten().map(|cluster| cluster.to_string()),
         retention: Some(RetentionInfo::of(&retention)),
-        size: sizes.values().sum(),
+        size: contents.files.iter().map(|file| file.size).sum(),
         diverged: archive.has_diverged(),
         deleted: contents.deletion().map(PointInfo::from),
         ranges: contents.restorable_ranges().into_iter().map(range).collect(),
@@ -277,27 +306,20 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Data
         untimed: contents.untimed().into_iter().map(Span::from).collect(),
         copies: contents.base_backups.iter().map(copy).collect(),
         pieces: contents.change_files.len(),
-        ..DatabaseReport::default()
-    };
-    if let Depth::Verify { is_quick } = depth {
-        let mut progress = ProgressLine::new(&format!("reading {}", archive.location()), shows_progress);
-        let mut done = 0;
-        report.problems = archive.verify(&contents, |name| {
-            done += size_of(name);
-            progress.update(done, report.size);
-        })?;
-        drop(progress);
-        if report.problems.is_empty() {
-            match check_newest(archive, &contents, is_quick) {
-                Ok(verdict) => report.unchecked = verdict.unchecked,
-                Err(problem) => report.problems.push(render(&problem)),
-            }
-        }
-        if let Err(problem) = &retention {
-            report.problems.push(render(problem));
-        }
-    }
-    Ok(report)
+        problems,
+        unchecked,
+    })
+}
+
+/// Reads every file of `contents`, and returns a message for each problem.
+fn read_all(archive: &Archive, contents: &BackupContents, shows_progress: bool) -> Result<Vec<String>> {
+    let mut progress = ProgressLine::new(&format!("reading {}", archive.location()), shows_progress);
+    let total = contents.files.iter().map(|file| file.size).sum();
+    let mut done = 0;
+    archive.verify(contents, |name| {
+        done += contents.file_size(name);
+        progress.update(done, total);
+    })
 }
 
 /// Restores the newest state into a temporary file, and lets SQLite check that file.

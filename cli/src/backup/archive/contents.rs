@@ -548,12 +548,17 @@ impl BackupContents {
             .iter()
             .filter(|change_file| change_file.end.order() <= (oldest.index(), since_ms));
         let spans = self.untimed.iter().filter(|span| span.last.index() <= oldest.index());
-        let deletions = self.deletions.iter().filter(|deletion| deletion.order() < oldest.order());
+        let mut deletions = Vec::from_iter(self.deletions.iter().filter(|end| end.order() < oldest.order()));
+        // While the retention period starts before `oldest`, a restore of all databases needs the last of
+        // these records to know that the database did not exist then.
+        if since_ms < oldest.time_ms {
+            deletions.pop();
+        }
         let names = copies
             .map(|copy| copy.base_backup_name())
             .chain(change_files.map(|change_file| change_file.name()));
         let names = names.chain(spans.map(|span| span.name()));
-        names.chain(deletions.map(|deletion| deletion.deletion_name())).collect()
+        names.chain(deletions.into_iter().map(|deletion| deletion.deletion_name())).collect()
     }
 
     /// Returns the names of the files to remove when all states of a deleted database have expired: every

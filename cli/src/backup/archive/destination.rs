@@ -77,6 +77,9 @@ pub struct BackupDestination {
     pub version: u32,
     /// Whether the destination had a base backup, a change file or a record of a deletion when it was opened.
     pub has_states: bool,
+    /// Whether the destination is open for reading, and a writer has taken a lease there. That writer has not
+    /// used the file [`SET_NOTE_FILE`] of an enclosing backup.
+    pub(super) was_leased: bool,
     /// Whether the destination was opened as a subdirectory of a backup of all databases.
     pub is_in_set: bool,
     /// The notes in the lease of the enclosing backup of all databases, if this process writes that backup to
@@ -149,6 +152,7 @@ impl BackupDestination {
             database: String::new(),
             version: 1,
             has_states: false,
+            was_leased: false,
             is_in_set: false,
             set_notes: None,
             names: Mutex::default(),
@@ -176,7 +180,9 @@ impl BackupDestination {
 
     /// Opens the destination for reading. Takes no lock.
     pub fn read(mut self) -> Result<BackupDestination> {
-        self.look(ListingScope::WithoutChangeFiles)?;
+        let entries = self.look(ListingScope::WithoutChangeFiles)?;
+        self.was_leased =
+            self.storage.is_remote() && entries.iter().any(|entry| entry.name == LOCK && entry.size > 0);
         Ok(self)
     }
 

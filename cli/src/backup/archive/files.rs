@@ -31,7 +31,7 @@ use super::timeline::DatedIndex;
 use crate::backup::background_sync::BackgroundSync;
 use crate::backup::encryption::{EncryptingSink, Plaintext};
 use crate::backup::partial::PartialFile;
-use crate::backup::storage::{ARCHIVED, LOCK, StorageEntry, temporary};
+use crate::backup::storage::{ARCHIVED, StorageEntry, temporary};
 use crate::files::{create, remove};
 use crate::output::print_warning;
 use crate::output::progress::ProgressLine;
@@ -116,8 +116,7 @@ impl Archive {
         let is_closed = place.text(CLOSED).is_ok_and(|text| text.is_some_and(|text| text != IN_SET));
         let note = match set {
             Some(set) => set.of(&place.database),
-            None if place.has(LOCK) => SetProgress::read(&place).of(&place.database),
-            None => None,
+            None => SetProgress::read(&place).of(&place.database),
         };
         Ok(Archive { destination: place, is_closed, note })
     }

@@ -26,6 +26,9 @@
 //! and each other database is unchanged from its index in the table to 900. When there are more than
 //! [`NOTED_MAX`] exceptions, the backup stores a new table, and the note becomes short again.
 //!
+//! In a bucket, the note is not a file, but a part of the lease. A backup can be copied between a bucket and
+//! a directory, so a reader looks in both places, and takes the note that reaches further.
+//!
 //! Losing either part loses no transaction. The backup of an idle database then merely appears to end with
 //! its last file.
 
@@ -38,7 +41,7 @@ use serde::{Deserialize, Serialize};
 use super::contents::{ChangeFileRange, IdleProgress, Point};
 use super::destination::BackupDestination;
 use super::errors::at;
-use super::naming::IDLE;
+use super::naming::{DATABASES, IDLE};
 use crate::backup::storage::{SET_NOTE, SET_NOTE_FILE};
 use crate::backup::time::milliseconds;
 
@@ -84,6 +87,18 @@ fn numbers(point: Point) -> Numbers {
     [point.index(), point.position.term, point.time_ms]
 }
 
+/// Reads the note from its file, in `place` or in the enclosing backup of all databases.
+fn read_note_file(place: &BackupDestination) -> Option<String> {
+    let name = if place.has(SET_NOTE_FILE) {
+        SET_NOTE_FILE.into()
+    } else if place.has(DATABASES) || place.is_in_set || place.was_leased {
+        return None;
+    } else {
+        format!("../{SET_NOTE_FILE}")
+    };
+    place.decode(SET_NOTE_FILE, place.storage.open(&name).ok()?).ok()
+}
+
 impl SetProgress {
     /// Reads the record. `place` is the top directory of a backup of all databases, or the backup of one
     /// database, which may be a subdirectory of the former. Parts that cannot be read count as empty.
@@ -96,8 +111,9 @@ impl SetProgress {
     pub(super) fn with_notes(place: &BackupDestination, mut single: BTreeMap<String, String>) -> SetProgress {
         let parse = |text: String| serde_json::from_str(&text).ok();
         let decode = |name, note: String| place.decode(name, note.as_bytes()).ok();
-        let note = single.remove(SET_NOTE).and_then(|note| decode(SET_NOTE_FILE, note));
-        let note: IdleRecord = note.and_then(parse).unwrap_or_default();
+        let leased = single.remove(SET_NOTE).and_then(|note| decode(SET_NOTE_FILE, note));
+        let notes = [read_note_file(place), leased].into_iter().flatten().filter_map(parse);
+        let note = notes.max_by_key(|note: &IdleRecord| note.end).unwrap_or_default();
         let single = single.into_iter().filter_map(|(name, note)| Some((name, decode(SINGLE_NOTE, note)?)));
         let name = format!("../{}", place.stored(IDLE));
         let of_set = || place.decode(IDLE, place.storage.open(&name).ok()?).ok();
@@ -187,7 +203,6 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::backup::archive::naming::DATABASES;
 
     #[test]
     fn a_short_note_moves_all_idle_databases_on_but_only_those_of_its_own_table() {

@@ -13,7 +13,7 @@ use crate::backup::archive::destination::BackupDestination;
 use crate::backup::archive::digest::PAGE_SIZE;
 use crate::backup::archive::{BaseBackupSource, RenewalTimes, WriteOptions, open_one};
 use crate::backup::encryption::EncryptionKey;
-use crate::backup::storage::{ListedRange, Notes, Storage, StorageEntry, WriterLock};
+use crate::backup::storage::{ARCHIVED, ListedRange, Notes, Storage, StorageEntry, WriterLock};
 use crate::error::render;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -32,6 +32,10 @@ struct BucketState {
     /// Number of additions and removals after which all further ones fail, as if the writer had crashed.
     changes_left: Option<usize>,
     work: PathBuf,
+    /// The names of the objects that were downloaded.
+    downloads: Vec<String>,
+    /// The objects whose names start with this text are refused with this kind of error.
+    refused: Option<(String, io::ErrorKind)>,
 }
 
 impl MemoryBucket {
@@ -100,6 +104,10 @@ impl Storage for MemoryBucket {
     fn open(&self, name: &str) -> io::Result<File> {
         let mut state = self.0.lock();
         state.requests += 1;
+        if let Some((_, kind)) = state.refused.as_ref().filter(|(start, _)| name.starts_with(start)) {
+            return Err((*kind).into());
+        }
+        state.downloads.push(name.into());
         let mut file = tempfile::tempfile()?;
         file.write_all(&state.objects.get(name).ok_or(io::ErrorKind::NotFound)?.0)?;
         file.rewind()?;
@@ -143,10 +151,18 @@ fn digest_at(index: u64) -> u64 {
 
 /// Runs a pass as a writer that has just started.
 fn pass(archive: &Archive, now_ms: u64, must_pause: bool) -> Result<MergeOutcome> {
+    pass_with(&mut MergeMemory::default(), archive, now_ms, must_pause)
+}
+
+fn pass_with(
+    memory: &mut MergeMemory,
+    archive: &Archive,
+    now_ms: u64,
+    must_pause: bool,
+) -> Result<MergeOutcome> {
     let mut outcome = MergeOutcome::default();
     archive.forget_listing();
     let contents = &archive.contents()?;
-    let memory = &mut MergeMemory::default();
     let must_pause = &|| must_pause;
     MergePass { archive, contents, times: times(), now_ms, memory, outcome: &mut outcome, must_pause }
         .run(false)?;
@@ -307,6 +323,108 @@ fn a_file_of_another_history_replaces_nothing() {
     backup.add_change_file(range(1, 4), digest_at(99));
     assert_eq!(backup.pass(DAY_MS).unwrap().removed, 0);
     assert_restores(&backup.reader(), 1..=4);
+}
+
+#[test]
+fn a_running_writer_downloads_one_base_backup_and_each_source_once_despite_a_gap_and_a_failure() {
+    let backup = TestBackup::new(None, 1, 5);
+    backup.writer.remove_change_file(range(1, 2)).unwrap();
+    backup.add_copy(5);
+    let memory = &mut MergeMemory::default();
+    for (day, first) in (1..).zip([5, 7, 9]) {
+        if first == 9 {
+            backup.add_copy(first);
+        }
+        for after in [first, first + 1] {
+            backup.add_change_file(range(after, after + 1), digest_at(after + 1));
+        }
+        if first == 5 {
+            backup.bucket.0.lock().changes_left = Some(0);
+            assert!(pass_with(memory, &backup.writer, DAY_MS, false).is_err());
+            backup.bucket.0.lock().changes_left = None;
+            backup.bucket.0.lock().downloads.retain(|name| name.starts_with("copy-"));
+        }
+        backup.bucket.0.lock().now_ms = day * DAY_MS;
+        assert_eq!(pass_with(memory, &backup.writer, day * DAY_MS, false).unwrap().merged, 1);
+        if first == 5 {
+            assert_eq!(pass_with(memory, &backup.writer, DAY_MS + HOUR_MS, false).unwrap().removed, 2);
+        }
+    }
+    let downloads = backup.bucket.0.lock().downloads.clone();
+    let copies = Vec::from_iter(downloads.iter().filter(|name| name.starts_with("copy-")));
+    assert_eq!(copies, [&point(5).base_backup_name()]);
+    for after in 5..11 {
+        assert_eq!(downloads.iter().filter(|name| **name == range(after, after + 1).name()).count(), 1);
+    }
+    assert_restores(&backup.reader(), 5..=11);
+}
+
+#[test]
+fn a_refused_file_counts_as_damaged_unless_the_storage_refuses_everything() {
+    for kind in [ARCHIVED, io::ErrorKind::PermissionDenied] {
+        let backup = TestBackup::new(None, 1, 7);
+        backup.add_copy(5);
+        let reader = backup.reader();
+        backup.bucket.0.lock().refused = Some((point(5).base_backup_name(), kind));
+        assert_restores(&reader, 5..=7);
+        assert_eq!(backup.writer.prune_checked(u64::MAX).unwrap(), 0);
+        assert!(backup.pass(DAY_MS).unwrap().newest_damage.is_some());
+        backup.bucket.0.lock().refused = Some((String::new(), io::ErrorKind::PermissionDenied));
+        assert!(matches!(Replay::begin(&reader, point(5), None), Err(Unreadable::Failed(_))));
+    }
+}
+
+#[test]
+fn files_that_are_pruned_during_a_verification_are_no_damage() {
+    for pruned_after in 0..4 {
+        let backup = TestBackup::new(None, 1, 7);
+        backup.add_copy(3);
+        backup.add_copy(5);
+        let reader = backup.reader();
+        let mut read_files = 0;
+        let prune = |_: &str| {
+            if read_files == pruned_after {
+                backup.writer.prune(point(5).time_ms).unwrap();
+            }
+            read_files += 1;
+        };
+        assert_eq!(reader.verify(&reader.contents().unwrap(), prune).unwrap(), [""; 0]);
+    }
+    let backup = TestBackup::new(None, 1, 7);
+    backup.add_copy(5);
+    let reader = backup.reader();
+    backup.writer.prune(point(5).time_ms).unwrap();
+    backup.writer.remove_change_file(range(5, 6)).unwrap();
+    assert_eq!(reader.verify(&reader.contents().unwrap(), |_| ()).unwrap().len(), 1, "this file was needed");
+}
+
+#[test]
+fn a_restore_by_time_gets_past_a_file_whose_name_has_too_late_a_time() {
+    let backup = TestBackup::new(None, 1, 2);
+    backup.add_change_file(range(2, 3), digest_at(3));
+    let idle = backup.writer.begin_change_file(3).unwrap();
+    backup.writer.store_change_file(idle, Point::new(3, 1, 8 * HOUR_MS), digest_at(3)).unwrap();
+    (3..6).for_each(|after| backup.add_change_file(range(after, after + 1), digest_at(after + 1)));
+    assert_restores(&backup.reader(), 1..=6);
+}
+
+#[test]
+fn a_backdated_base_backup_neither_expires_nor_hides_the_states_before_it() {
+    let mut contents = BackupContents::of(Vec::new());
+    let on_day = |index, day| Point::new(index, 1, day * DAY_MS);
+    contents.base_backups = vec![on_day(10, 400), on_day(20, 401), on_day(30, 37), on_day(40, 403)];
+    let oldest = |day| contents.oldest_needed(day * DAY_MS).map(Point::index);
+    assert_eq!([oldest(399), oldest(400), oldest(403)], [None, Some(10), Some(40)]);
+    assert_eq!(contents.plan(RestoreTarget::Time(400 * DAY_MS)).unwrap().base_backup.index(), 10);
+}
+
+#[test]
+fn the_record_of_a_deletion_stays_until_the_next_base_backup_has_expired() {
+    let mut contents = BackupContents::of(Vec::new());
+    contents.deletions.push(point(10));
+    contents.base_backups.push(point(50));
+    assert_eq!(contents.outdated(point(50), point(49).time_ms), [""; 0]);
+    assert_eq!(contents.outdated(point(50), point(50).time_ms), [point(10).deletion_name()]);
 }
 
 #[test]

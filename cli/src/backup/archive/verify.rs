@@ -15,18 +15,52 @@
 //! The replay resumes at the next intact base backup. For the change files in between, only the checksums of
 //! each file are verified.
 //!
+//! The backup may be running, and prune its oldest files after they have been listed. So a file that cannot
+//! be read is a problem only if a new listing still needs it.
+//!
 //! [digest]: ../../../../docs/glossary.md#digest
 
 use std::collections::BTreeMap;
 
 use anyhow::Result;
 
-use super::contents::BackupContents;
+use super::contents::{BackupContents, Point};
 use super::errors::Unreadable;
 use super::fetch::{ChangeFileFetcher, FetchedChangeFile};
 use super::files::Archive;
 use super::replay::Replay;
 use crate::error::render;
+
+/// Finds out whether a running backup has pruned a listed file.
+struct PruningWatch<'a> {
+    archive: &'a Archive,
+    listed: &'a BackupContents,
+    /// The newest listing that was made because a file could not be read.
+    current: Option<BackupContents>,
+}
+
+impl PruningWatch<'_> {
+    /// Returns whether the file `name`, which ends at `end`, has been pruned. One new listing usually explains
+    /// many missing files.
+    fn has_removed(&mut self, name: &str, end: Point) -> Result<bool> {
+        let is_pruned = |current: &BackupContents| {
+            let is_gone = current.files.iter().all(|file| file.name != name);
+            is_gone
+                && match current.base_backups.first() {
+                    Some(oldest) => {
+                        end.index() <= oldest.index() && Some(oldest) != self.listed.base_backups.first()
+                    }
+                    // All states of a deleted database expire together.
+                    None => self.listed.deletion().is_some(),
+                }
+        };
+        if !self.current.as_ref().is_some_and(is_pruned) {
+            self.archive.forget_listing();
+            self.current = Some(self.archive.contents()?);
+        }
+        Ok(self.current.as_ref().is_some_and(is_pruned))
+    }
+}
 
 impl Archive {
     /// Reads every file, and returns a message for each problem found. Calls `read` with the name of each
@@ -34,9 +68,12 @@ impl Archive {
     /// completed.
     pub fn verify(&self, contents: &BackupContents, mut read: impl FnMut(&str)) -> Result<Vec<String>> {
         let mut problems = Vec::from_iter(self.destination.check_texts().err().as_ref().map(render));
-        let mut note = |unreadable| match unreadable {
+        let mut pruned = PruningWatch { archive: self, listed: contents, current: None };
+        let mut note = |unreadable, name: &str, end: Point| match unreadable {
             Unreadable::Damaged(problem) => {
-                problems.push(render(&problem));
+                if !pruned.has_removed(name, end)? {
+                    problems.push(render(&problem));
+                }
                 Ok(())
             }
             Unreadable::Failed(problem) => Err(problem),
@@ -52,7 +89,7 @@ impl Archive {
                     digests.insert(copy.order(), (replay.digest.sum(), copy.base_backup_name()));
                     oldest.get_or_insert(replay);
                 }
-                Err(unreadable) => note(unreadable)?,
+                Err(unreadable) => note(unreadable, &copy.base_backup_name(), *copy)?,
             }
             read(&copy.base_backup_name());
         }
@@ -65,10 +102,13 @@ impl Archive {
                 let copy = sound
                     .iter()
                     .find(|copy| (change_file.after..=change_file.end.index()).contains(&copy.index()));
-                replay = match oldest.take_if(|_| copy == sound.first()) {
-                    Some(oldest) => Some(oldest),
-                    None => copy.map(|copy| Replay::begin(self, *copy, None)).transpose()?,
-                };
+                replay = oldest.take_if(|_| copy == sound.first());
+                if let Some(copy) = copy.filter(|_| replay.is_none()) {
+                    match Replay::begin(self, *copy, None) {
+                        Ok(begun) => replay = Some(begun),
+                        Err(unreadable) => note(unreadable, &copy.base_backup_name(), *copy)?,
+                    }
+                }
                 if let Some(replay) = &mut replay {
                     replay.copies = digests.clone().split_off(&(replay.reached, 0));
                 }
@@ -79,7 +119,7 @@ impl Archive {
             };
             if let Err(unreadable) = checked {
                 replay = None;
-                note(unreadable)?;
+                note(unreadable, &change_file.name(), change_file.end)?;
             }
             read(&change_file.name());
         }

@@ -17,7 +17,8 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock, statvfs};
 use rustix::io::Errno;
 
-use super::interface::{LOCK, Notes, SET_NOTE, SET_NOTE_FILE, Storage, StorageEntry, WriterLock};
+use super::interface::{LOCK, Notes, Storage, StorageEntry, WriterLock};
+use super::s3::notes_in_lease;
 use crate::backup::time::milliseconds;
 use crate::files::create;
 
@@ -58,8 +59,7 @@ impl Storage for DirectoryStorage {
     }
 
     fn notes(&self) -> BTreeMap<String, String> {
-        let read = |directory| fs::read_to_string(self.0.join(directory).join(SET_NOTE_FILE)).ok();
-        read(".").or_else(|| read("..")).map(|note| (SET_NOTE.into(), note)).into_iter().collect()
+        notes_in_lease(|name| fs::read_to_string(self.0.join(name)).ok())
     }
 
     fn list(&self) -> io::Result<Vec<StorageEntry>> {

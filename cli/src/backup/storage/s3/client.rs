@@ -68,6 +68,14 @@ impl<'a> S3Request<'a> {
     }
 }
 
+/// The server's response to a PUT request.
+pub struct StoredObject {
+    /// The ETag of the object.
+    pub tag: String,
+    /// The id of the new version, if the bucket has versioning.
+    pub version: Option<String>,
+}
+
 /// The place from which the body of a request is read.
 pub enum BodySource<'a> {
     Memory(&'a [u8]),
@@ -230,14 +238,20 @@ impl S3Client {
     /// transient failure, because a gateway can also reply with the status 200 without having stored
     /// anything.
     pub fn put(&self, request: &S3Request) -> Result<String, S3Failure> {
+        Ok(self.put_version(request)?.tag)
+    }
+
+    /// Works like [`S3Client::put`], and also returns the id of the new version.
+    pub fn put_version(&self, request: &S3Request) -> Result<StoredObject, S3Failure> {
         let answer = self.send(request)?;
         let tag = header(&answer, "etag");
+        let version = header(&answer, "x-amz-version-id");
         let kind = header(&answer, "content-type").unwrap_or_default();
         let page = text(answer)?;
         if let Some(tag) = tag
             && (page.is_empty() || !kind.starts_with("text/html"))
         {
-            return Ok(tag);
+            return Ok(StoredObject { tag, version });
         }
         let page = super::responses::shown(&page);
         let text = format!("the answer does not confirm that {} is stored: {page}", request.name);

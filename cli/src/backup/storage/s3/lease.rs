@@ -33,6 +33,13 @@
 //! these short records ([`Notes`]) are stored inside the lease object. The renewal is then the only request
 //! that an idle backup sends.
 //!
+//! # Buckets with versioning
+//!
+//! Such a bucket keeps each renewal as a version, about 8,500 a day. Some servers refuse to write an object
+//! that has 10,000 versions, which would stop the backup. Renewing less often is not possible, because other
+//! processes take over after 12 seconds. So after each write, the writer deletes the version that it wrote
+//! before. It never deletes the current version, and gives up for good if the server refuses.
+//!
 //! # Servers without conditional writes
 //!
 //! Some S3 servers reject or ignore conditional writes. With such a server, the writer reads the lease object
@@ -52,7 +59,7 @@ use ring::rand::{SystemRandom, generate};
 use serde::{Deserialize, Serialize};
 use ureq::http::Method;
 
-use super::client::{BodySource, RequestBody, S3Client, S3Request, header, text, with_retries};
+use super::client::{BodySource, RequestBody, S3Client, S3Request, StoredObject, header, text, with_retries};
 use super::responses::{S3Failure, shown};
 use crate::backup::signals;
 use crate::backup::storage::interface::{LOCK, Notes, SET_NOTE, WriterLock};
@@ -132,6 +139,10 @@ struct WriterLeaseState {
     has_refused: bool,
     /// The object as this process last wrote it, if that write succeeded.
     written: Option<LeaseObject>,
+    /// The id of the version that this process last wrote, if the bucket has versioning.
+    version: Option<String>,
+    /// Whether replaced versions are deleted. Becomes false if the server does not allow that.
+    removes_versions: bool,
     notes: Notes,
 }
 
@@ -167,6 +178,8 @@ pub fn acquire(
         has_conditions: true,
         has_refused: false,
         written: None,
+        version: None,
+        removes_versions: true,
         notes: Arc::clone(&notes),
     };
     holder.take(waiting)?;
@@ -206,11 +219,17 @@ fn read_of_set(client: &S3Client) -> io::Result<Option<LeaseObject>> {
     with_retries(|| read(client, &format!("../{LOCK}")))
 }
 
-/// Reads the notes from the lease. For a subdirectory of a backup of all databases, reads the notes of that
-/// backup's lease.
-pub fn read_notes(client: &S3Client) -> Option<BTreeMap<String, String>> {
-    let own = with_retries(|| read(client, LOCK)).ok()??.record();
-    Some(if own.in_set { read_of_set(client).ok()??.record().notes } else { own.notes })
+/// Works like [`notes_in_lease`] for a bucket.
+pub fn read_notes(client: &S3Client) -> BTreeMap<String, String> {
+    notes_in_lease(|name| Some(with_retries(|| read(client, name)).ok()??.content))
+}
+
+/// Returns the notes in the lease. For a subdirectory of a backup of all databases, returns the notes of that
+/// backup's lease. `read` returns the content of the file with the given name.
+pub fn notes_in_lease(read: impl Fn(&str) -> Option<String>) -> BTreeMap<String, String> {
+    let record = |name: &str| LeaseObject { content: read(name).unwrap_or_default(), tag: None }.record();
+    let own = record(LOCK);
+    if own.in_set { record(&format!("../{LOCK}")).notes } else { own.notes }
 }
 
 fn describe(record: &LeaseRecord) -> String {
@@ -323,14 +342,35 @@ impl WriterLeaseState {
         }
     }
 
-    fn put(&self, content: &str, condition: Option<(&'static str, String)>) -> Result<String, S3Failure> {
+    fn put(
+        &self,
+        content: &str,
+        condition: Option<(&'static str, String)>,
+    ) -> Result<StoredObject, S3Failure> {
         let content = RequestBody::new(BodySource::Memory(content.as_bytes()))?;
         let mut request = S3Request::new(Method::PUT, LOCK);
         request.content = Some(&content);
         if self.has_conditions {
             request.headers.extend(condition);
         }
-        self.client.put(&request)
+        self.client.put_version(&request)
+    }
+
+    /// Takes note of the `version` that was just written, and deletes the version before it.
+    fn replace_version(&mut self, version: Option<String>) {
+        // In a bucket with suspended versioning, every write has the id "null".
+        let version = version.filter(|version| version != "null");
+        let replaced = std::mem::replace(&mut self.version, version);
+        let is_obsolete =
+            |replaced: &String| self.version.as_ref().is_some_and(|current| current != replaced);
+        let Some(replaced) = replaced.filter(is_obsolete).filter(|_| self.removes_versions) else { return };
+        let mut request = S3Request::new(Method::DELETE, LOCK);
+        request.query.push(("versionId", replaced.clone()));
+        self.removes_versions = match self.client.send(&request) {
+            Ok(answer) => header(&answer, "x-amz-version-id") == Some(replaced),
+            Err(S3Failure::Transient(_)) => true,
+            Err(S3Failure::Permanent(_)) => false,
+        };
     }
 
     /// Writes the record on the condition that the object is still `found`, where `None` means that there is
@@ -348,9 +388,10 @@ impl WriterLeaseState {
             Some(found) => found.tag.clone().map(|tag| ("if-match", tag)),
         };
         let error = match self.put(&content, condition) {
-            Ok(tag) => {
+            Ok(StoredObject { tag, version }) => {
                 self.written = Some(LeaseObject { content, tag: Some(tag) });
                 self.renewed_at = begun;
+                self.replace_version(version);
                 return Ok(true);
             }
             Err(S3Failure::Permanent(error)) if self.has_conditions => error,

@@ -43,6 +43,7 @@ use crate::error::into_io;
 use crate::files::remove;
 use crate::output::progress::ProgressLine;
 use client::{S3Client, S3Request, header, with_retries};
+pub use lease::notes_in_lease;
 use responses::{S3Failure, S3Listing};
 pub use upload::{PART_SIZE, PART_SIZE_MAX, PART_SIZE_MIN};
 
@@ -129,7 +130,7 @@ impl Storage for Bucket {
     }
 
     fn notes(&self) -> BTreeMap<String, String> {
-        lease::read_notes(&self.client).unwrap_or_default()
+        lease::read_notes(&self.client)
     }
 
     fn list(&self) -> io::Result<Vec<StorageEntry>> {
