@@ -294,9 +294,18 @@ CAMPAIGNS = [
     ),
     Campaign(
         "continuous-backup",
-        "Restore a continuous backup that was taken through faults (CONTINUOUS_SECONDS=, CONTINUOUS_RESTORES=)",
-        system("cli/test_backup_and_restore.py::test_continuous_backup"),
-        [Round({"CONTINUOUS_SECONDS": 20, "CONTINUOUS_RESTORES": 2}, faults=r"(\d+) x ")],
+        "Restore a continuous backup that was taken through faults, wrong clocks, unreadable files and "
+        "emptied databases (CONTINUOUS_SECONDS=, CONTINUOUS_RESTORES=, CONTINUOUS_ACCIDENTS=)",
+        system(
+            "cli/test_backup_and_restore.py::test_continuous_backup",
+            "cli/test_backup_accidents.py::test_a_backup_survives_random_accidents",
+        ),
+        [
+            Round(
+                {"CONTINUOUS_SECONDS": 20, "CONTINUOUS_RESTORES": 2, "CONTINUOUS_ACCIDENTS": 3},
+                faults=r"(\d+) x ",
+            )
+        ],
     ),
     Campaign(
         "undo-histories",

@@ -5,22 +5,11 @@ import json
 import pytest
 
 from cluster import PATIENCE_S, wait_for
+from harness.accidents import Machine
 from harness.backups import start_bucket
 from logs import whole_lines
 
 DAY_MS = 86_400_000
-SHIFTED_CLOCK = r"""
-#include <stdlib.h>
-#include <sys/syscall.h>
-#include <time.h>
-#include <unistd.h>
-
-int clock_gettime(clockid_t clock, struct timespec *now) {
-    int result = syscall(SYS_clock_gettime, clock, now);
-    if (clock == CLOCK_REALTIME) now->tv_sec -= 86400L * atol(getenv("DAYS_AGO"));
-    return result;
-}
-"""
 long = pytest.mark.long
 both_kinds = pytest.mark.parametrize("what", ["--all", pytest.param("app", marks=long)], ids=["all", "one"])
 
@@ -30,9 +19,12 @@ def backup(request, launch, dqlite, run, stage, work, monkeypatch):
     if request.param == "encrypted":
         run("age-keygen", "-o", work / "key")
         monkeypatch.setenv("DQLITE_ENCRYPTION_KEY", str(work / "key"))
-    (work / "clock.c").write_text(SHIFTED_CLOCK)
-    run("cc", "-shared", "-fPIC", "-o", work / "clock.so", work / "clock.c")
-    servers = "-s", launch().address
+    machine = Machine(run, work, "both")
+    node = launch()
+    node.kill()
+    node.enter += machine.enter
+    node.launch()
+    servers = "-s", node.address
     dqlite(*servers, "app", "CREATE TABLE t (v)")
 
     class Backup:
@@ -42,7 +34,8 @@ def backup(request, launch, dqlite, run, stage, work, monkeypatch):
         def update(self, what, *options, days_ago=0, folder="", program=stage.program):
             """Commits a row, and runs the backup until it has taken a base backup and pruned. Returns its output."""
             dqlite(*servers, "app", "INSERT INTO t VALUES (1)")
-            env = {"LD_PRELOAD": work / "clock.so", "DAYS_AGO": days_ago}
+            machine.set_clock(-days_ago * DAY_MS // 1000)
+            env = machine.env
             command = program, "backup", *servers, *options, *([] if days_ago else ["--copy-every=1ms"]), what
             if what == "--all":
                 return run(*command, self.place, cwd=work, env=env)

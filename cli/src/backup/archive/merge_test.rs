@@ -331,32 +331,29 @@ fn a_running_writer_downloads_one_base_backup_and_each_source_once_despite_a_gap
     backup.writer.remove_change_file(range(1, 2)).unwrap();
     backup.add_copy(5);
     let memory = &mut MergeMemory::default();
-    for (day, first) in (1..).zip([5, 7, 9]) {
-        if first == 9 {
-            backup.add_copy(first);
-        }
-        for after in [first, first + 1] {
-            backup.add_change_file(range(after, after + 1), digest_at(after + 1));
-        }
-        if first == 5 {
+    // Each pair of files ends in a window of its own.
+    let pairs =
+        [[range(5, 6), range(6, 7)], [range(7, 200), range(200, 201)], [range(201, 400), range(400, 401)]];
+    for (day, pair) in (1..).zip(pairs) {
+        pair.iter().for_each(|source| backup.add_change_file(*source, digest_at(source.end.index())));
+        if day == 1 {
             backup.bucket.0.lock().changes_left = Some(0);
             assert!(pass_with(memory, &backup.writer, DAY_MS, false).is_err());
             backup.bucket.0.lock().changes_left = None;
             backup.bucket.0.lock().downloads.retain(|name| name.starts_with("copy-"));
+        } else if day == 3 {
+            backup.add_copy(201);
         }
         backup.bucket.0.lock().now_ms = day * DAY_MS;
-        assert_eq!(pass_with(memory, &backup.writer, day * DAY_MS, false).unwrap().merged, 1);
-        if first == 5 {
-            assert_eq!(pass_with(memory, &backup.writer, DAY_MS + HOUR_MS, false).unwrap().removed, 2);
-        }
+        let outcome = pass_with(memory, &backup.writer, day * DAY_MS, false).unwrap();
+        assert_eq!((outcome.merged, outcome.removed), (1, if day == 1 { 0 } else { 2 }));
     }
-    let downloads = backup.bucket.0.lock().downloads.clone();
-    let copies = Vec::from_iter(downloads.iter().filter(|name| name.starts_with("copy-")));
-    assert_eq!(copies, [&point(5).base_backup_name()]);
-    for after in 5..11 {
-        assert_eq!(downloads.iter().filter(|name| **name == range(after, after + 1).name()).count(), 1);
-    }
-    assert_restores(&backup.reader(), 5..=11);
+    let mut downloads = backup.bucket.0.lock().downloads.clone();
+    downloads.retain(|name| name.ends_with(".lz4"));
+    downloads.sort();
+    let sources = pairs.as_flattened().iter().map(|source| source.name());
+    assert_eq!(downloads, Vec::from_iter(sources.chain([point(5).base_backup_name()])));
+    assert_restores(&backup.reader(), [5, 7, 200, 401]);
 }
 
 #[test]
@@ -368,6 +365,7 @@ fn a_refused_file_counts_as_damaged_unless_the_storage_refuses_everything() {
         backup.bucket.0.lock().refused = Some((point(5).base_backup_name(), kind));
         assert_restores(&reader, 5..=7);
         assert_eq!(backup.writer.prune_checked(u64::MAX).unwrap(), 0);
+        backup.writer.remove_change_file(range(1, 2)).unwrap();
         assert!(backup.pass(DAY_MS).unwrap().newest_damage.is_some());
         backup.bucket.0.lock().refused = Some((String::new(), io::ErrorKind::PermissionDenied));
         assert!(matches!(Replay::begin(&reader, point(5), None), Err(Unreadable::Failed(_))));

@@ -108,6 +108,8 @@ pub(super) struct Replay<'a> {
     out: Option<(&'a File, RestoreTarget)>,
     /// The state that the output file currently has.
     written: RestoredState,
+    /// The latest time of any transaction that has been written to the output file.
+    written_latest_ms: u64,
     /// Digests and file names of base backups, by index and time. When the replay passes one of these base
     /// backups, the digests must be equal. Only [`Archive::verify`] fills this map.
     pub copies: BTreeMap<(u64, u64), (u64, String)>,
@@ -269,6 +271,7 @@ impl<'a> Replay<'a> {
             last_change_file: None,
             out: None,
             written,
+            written_latest_ms: 0,
             copies,
         }
     }
@@ -311,7 +314,7 @@ impl<'a> Replay<'a> {
         let last = DatedIndex { index: self.written.index, time_ms: self.written.time_ms };
         let next = self.left_out.unwrap_or(DatedIndex { index: end.index() + 1, time_ms: end.time_ms });
         next.time_ms > wanted_ms && contents.may_be_postdated(last, next)
-            || contents.may_be_backdated(last, wanted_ms)
+            || contents.may_be_backdated(last, self.written_latest_ms, wanted_ms)
     }
 
     /// Applies `change_files`, which are consecutive change files of `contents`.
@@ -391,6 +394,7 @@ impl<'a> Replay<'a> {
                 let digest = self.digest.sum();
                 let is_deleted = self.digest.reported().is_none();
                 self.written = RestoredState { index, time_ms, digest, known_ms: time_ms, is_deleted };
+                self.written_latest_ms = self.written_latest_ms.max(time_ms);
             }
         }
         let recorded = reader.finish().map_err(&damaged)?;

@@ -93,13 +93,16 @@ impl BackupContents {
     }
 
     /// Returns whether the time of `last` is contradicted, so that a state which ends with `last` may have
-    /// commits from after `wanted_ms`.
-    pub(super) fn may_be_backdated(&self, last: DatedIndex, wanted_ms: u64) -> bool {
-        let earlier_ms = self.latest_ms(|earlier| earlier.index() < last.index);
-        let confirms = |later: Point| {
-            later.index() >= last.index && earlier_ms < later.time_ms && later.time_ms <= wanted_ms
-        };
-        let mut points = self.points().chain(self.progress.map(|progress| progress.change_file.end));
-        is_clearly_after(earlier_ms, last.time_ms) && !points.any(confirms)
+    /// commits from after `wanted_ms`. `applied_ms` is the latest time of any transaction in the state.
+    pub(super) fn may_be_backdated(&self, last: DatedIndex, applied_ms: u64, wanted_ms: u64) -> bool {
+        let earlier_ms = self.latest_ms(|earlier| earlier.index() < last.index).max(applied_ms);
+        // The file that contains `last` proves nothing, because its time may stem from before `last`.
+        let ranges = self.change_files.iter().copied().chain(self.progress.map(|idle| idle.change_file));
+        let ends = ranges.filter(|range| range.after >= last.index).map(|range| range.end);
+        let copies = self.base_backups.iter().copied().filter(|copy| copy.index() >= last.index);
+        let is_confirmed = ends
+            .chain(copies)
+            .any(|later| is_clearly_after(later.time_ms, earlier_ms) && later.time_ms <= wanted_ms);
+        is_clearly_after(earlier_ms, last.time_ms) && !is_confirmed
     }
 }

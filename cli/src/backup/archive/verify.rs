@@ -40,8 +40,8 @@ struct PruningWatch<'a> {
 }
 
 impl PruningWatch<'_> {
-    /// Returns whether the file `name`, which ends at `end`, has been pruned. One new listing usually explains
-    /// many missing files.
+    /// Returns whether the file `name`, which ends at `end`, has been pruned. One new listing usually
+    /// explains many missing files.
     fn has_removed(&mut self, name: &str, end: Point) -> Result<bool> {
         let is_pruned = |current: &BackupContents| {
             let is_gone = current.files.iter().all(|file| file.name != name);

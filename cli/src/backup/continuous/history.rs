@@ -47,7 +47,7 @@ use dqlite::tooling::lock_database::is_lock_database;
 use dqlite::{Change, Changes, Client, Error, Row};
 
 use crate::backup::archive::{DigestChange, Point, RunningDigest};
-use crate::backup::time::{is_future, milliseconds, now_ms};
+use crate::backup::time::{is_clearly_after, is_future, milliseconds, now_ms};
 
 /// Time after its start during which a server is assumed to be applying its old log entries again.
 const REPLAY_MS: u64 = 60_000;
@@ -221,15 +221,15 @@ impl LeaderStatus {
     }
 
     /// Returns the time up to which a backup is complete once it has `transaction`, if it was complete up to
-    /// `earlier_ms` before. That is the time of the transaction, unless the leader's clock is ahead. In that
-    /// case, only a transaction that is newer than this status shows that the backup has caught up.
+    /// `earlier_ms` before. That is the time of the transaction, unless the clocks disagree. In that case,
+    /// only a transaction that is newer than this status shows that the backup has caught up.
     pub fn complete_until_ms(&self, transaction: Point, earlier_ms: u64) -> u64 {
-        if !is_future(transaction.time_ms) {
+        if !is_future(transaction.time_ms) && !is_clearly_after(earlier_ms, transaction.time_ms) {
             transaction.time_ms
         } else if transaction.index() > self.last_index {
             now_ms()
         } else {
-            earlier_ms
+            earlier_ms.min(transaction.time_ms)
         }
     }
 

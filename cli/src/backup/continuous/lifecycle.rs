@@ -29,7 +29,7 @@ use super::stream::{BackupFault, classify_error, exists};
 use super::{base_backup, clock, maintenance, pruning};
 use crate::backup::archive::{BackupContents, Point};
 use crate::backup::signals;
-use crate::backup::time::{milliseconds, utc};
+use crate::backup::time::{DAY_MS, milliseconds, now_ms, utc};
 use crate::error::{render, reworded};
 
 /// Interval at which the cluster is asked whether a deleted database exists again.
@@ -38,6 +38,9 @@ const LOOK_PERIOD: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(100);
 /// Time after which pruning is retried if the storage has refused to remove files.
 const PRUNE_RETRY_MS: u64 = 3_600_000;
+/// Longest time for which a deleted database waits until it is pruned again. With this limit, a timer that
+/// was set by a clock far ahead can be recognised.
+pub const PRUNE_WAIT_MAX_MS: u64 = 30 * DAY_MS;
 
 /// The reason why [`Backup::run`] has returned without an error. A backup of a single database returns only
 /// `Stopped`.
@@ -263,7 +266,7 @@ fn await_creation(context: &Context) -> Result<Option<BackupExit>, BackupFault> 
                         context.print_event(index, "failed", text);
                     }
                 }
-                if prune_at_ms.is_some_and(|due_ms| due_ms <= milliseconds(SystemTime::now())) {
+                if prune_at_ms.is_some_and(|due_ms| clock::is_due(due_ms, PRUNE_WAIT_MAX_MS, now_ms())) {
                     prune_at_ms = prune_deleted(context, index)?;
                     context.archive.retention().flush()?;
                 }
@@ -330,5 +333,5 @@ fn prune_deleted(context: &Context, stored_index: u64) -> Result<Option<u64>> {
         Err(_) => Some(retry_ms),
     };
     pruning::print_result(context, stored_index, removed);
-    Ok(next_ms)
+    Ok(next_ms.map(|time_ms| time_ms.min(now_ms() + PRUNE_WAIT_MAX_MS)))
 }

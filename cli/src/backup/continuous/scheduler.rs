@@ -39,7 +39,7 @@ use super::context::{BackupSettings, Context, has_tables};
 use super::follower::{TurnInstructions, continued, stopped};
 use super::history::LeaderStatus;
 use super::lifecycle::{Backup, BackupExit, OfflineOutcome};
-use super::mailboxes::{Feed, VerifiedIdle};
+use super::mailboxes::{Feed, VerifiedIdle, later};
 use super::stream::CHANGE_FILE_ENTRIES;
 use super::task::{BackupHealth, BackupTask, BackupTaskState, PlanningInputs, TurnReason};
 use super::{base_backup, feed, pruning, retention_choice};
@@ -284,10 +284,15 @@ impl BackupScheduler<'_> {
     /// stops responding. Returns the index that the feed has reached.
     fn await_feed(&mut self) -> Result<u64> {
         let pauses = self.feed.lock().pauses;
+        let begun_ms = now_ms();
         let mut goal = None;
         loop {
-            let feed = self.feed.lock();
+            let mut feed = self.feed.lock();
             let is_reached = feed.epoch > 0 && goal.is_some_and(|goal| feed.index() >= goal);
+            if is_reached {
+                // The feed's time may be that of an old transaction, or come from a wrong clock.
+                feed.point = feed.point.map(|point| later(point, Point { time_ms: begun_ms, ..point }));
+            }
             if is_reached || feed.pauses >= pauses + 2 || feed.silence.is_some() {
                 return Ok(feed.index());
             }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use super::clock;
 use super::context::BackupSettings;
-use super::lifecycle::Backup;
+use super::lifecycle::{Backup, PRUNE_WAIT_MAX_MS};
 use super::mailboxes::VerifiedIdle;
 use super::pruning;
 use super::stream::CHANGE_FILE_ENTRIES;
@@ -173,7 +173,8 @@ impl BackupTask {
             BackupTaskState::Unlisted | BackupTaskState::Removed | BackupTaskState::Running => None,
             BackupTaskState::Absent(_) if self.last_change != self.seen => Some(TurnReason::Probe),
             BackupTaskState::Absent(prune_at_ms) => {
-                ((*prune_at_ms)? <= milliseconds(outlook.now)).then_some(TurnReason::Upkeep)
+                clock::is_due((*prune_at_ms)?, PRUNE_WAIT_MAX_MS, milliseconds(outlook.now))
+                    .then_some(TurnReason::Upkeep)
             }
             BackupTaskState::Failed(_, failed_at) => {
                 (failed_at.elapsed() >= RETRY).then_some(TurnReason::Upkeep)

@@ -71,8 +71,8 @@ pub trait Storage: Send + Sync {
     fn folder(&self, name: &str) -> Box<dyn Storage>;
 
     /// Reads the notes in the lease of the last writer. A directory has a lease if it is a copy of a bucket.
-    /// For a subdirectory of a backup of all databases, these may be the notes of that backup. An error counts
-    /// as no notes, because a backup is valid without them.
+    /// For a subdirectory of a backup of all databases, these may be the notes of that backup. An error
+    /// counts as no notes, because a backup is valid without them.
     fn notes(&self) -> BTreeMap<String, String>;
 
     /// Lists the files. The listing of a directory also includes its subdirectories.

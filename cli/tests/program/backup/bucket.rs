@@ -257,6 +257,25 @@ fn small_files_that_a_lifecycle_rule_takes_are_not_needed_and_are_renewed() {
 }
 
 #[test]
+fn a_writer_deletes_its_old_versions_of_the_lease_if_it_may() {
+    let node = with_value("a");
+    for (is_allowed, versions) in [(true, 1), (false, 2)] {
+        let mock = Mock::start(None);
+        mock.state.lock().lease_versions = Some(Vec::new());
+        mock.hook(move |request, _| {
+            (!is_allowed && request.query.contains_key("versionId"))
+                .then(|| Answer::error(403, "AccessDenied"))
+        });
+        let sandbox = machine(&mock);
+        let output = sandbox.follow(&node, PLACE, &[]).after("copied").stop();
+        assert!(!output.contains("AccessDenied"), "{output}");
+        let left = mock.state.lock().lease_versions.take().unwrap().len();
+        assert_eq!(left.min(2), versions);
+        assert!(is_allowed || mock.count(|request| request.query.contains_key("versionId")) == 1);
+    }
+}
+
+#[test]
 fn a_server_without_conditional_writes_gets_a_backup_and_a_warning() {
     let mock = Mock::start(None);
     mock.hook(|request, _| {

@@ -57,6 +57,8 @@ pub struct State {
     parts: BTreeMap<u32, Vec<u8>>,
     pub seen: Vec<Request>,
     pub ignores_conditions: bool,
+    /// If the bucket has versioning, the ids of the versions of the lease. The last one is the current one.
+    pub lease_versions: Option<Vec<String>>,
     hook: Option<Hook>,
 }
 
@@ -174,7 +176,11 @@ impl State {
             "PUT" if request.header("content-md5") != checksum() => Answer::error(400, "InvalidRequest"),
             "PUT" if is_unmet && !self.ignores_conditions => Answer::error(412, "PreconditionFailed"),
             "PUT" => {
-                let answer = Answer::new(200, "").with("etag", tag(&content));
+                let mut answer = Answer::new(200, "").with("etag", tag(&content));
+                if let Some(versions) = self.lease_versions.as_mut().filter(|_| key.ends_with("/writer")) {
+                    versions.push(self.seen.len().to_string());
+                    answer = answer.with("x-amz-version-id", self.seen.len().to_string());
+                }
                 match query.get("partNumber") {
                     Some(number) => self.parts.insert(number.parse().unwrap(), content),
                     None => self.objects.insert(key, content),
@@ -194,6 +200,12 @@ impl State {
                     200,
                     "<CompleteMultipartUploadResult><Key>k</Key></CompleteMultipartUploadResult>",
                 )
+            }
+            "DELETE" if query.contains_key("versionId") => {
+                let versions = self.lease_versions.as_mut().unwrap();
+                assert_ne!(versions.last(), Some(&query["versionId"]));
+                versions.retain(|version| *version != query["versionId"]);
+                Answer::new(204, "").with("x-amz-version-id", &query["versionId"])
             }
             _ => {
                 self.objects.remove(&key);
