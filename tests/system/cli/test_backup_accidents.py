@@ -157,7 +157,8 @@ class Scene:
         self.advance(10 * MINUTE)
         if restarts:
             self.stop()
-        self.machines[machine].set_clock(self.shift_s + error_s)
+        for name in self.machines if machine == "both" else [machine]:
+            self.machines[name].set_clock(self.shift_s + error_s)
         self.commit()
         if restarts:
             self.stop()
@@ -247,6 +248,42 @@ def test_a_wrong_clock_destroys_and_hides_nothing(scene, machine):
         scene.calm()
     scene.check()
     assert scene.events()["warning"]
+
+
+@scenes("cron-bucket", "one-directory", "all-directory")
+@pytest.mark.parametrize("error_s", [8 * HOUR, -YEAR])
+def test_a_wrong_clock_that_backup_and_leader_share_hides_nothing(scene, error_s):
+    scene.commit()
+    scene.calm()
+    scene.wrong_clock("both", error_s)
+    scene.check()
+
+
+@scenes("cron-directory")
+def test_a_database_that_was_created_under_a_wrong_clock_is_not_left_out(scene, launch):
+    scene.commit()
+    scene.machines["backup"].set_clock(YEAR)
+    scene.update()
+    scene.sql("CREATE TABLE t (v)", "new")
+    scene.update()
+    scene.advance(20 * MINUTE)
+    restore = "restore", "-s", launch().address, "--all", "--from-backup=place", "--yes"
+    code, output = scene.call(*restore, f"--at=@{int(scene.now())}")
+    assert code == 1 and "left out" not in output, output
+    scene.commit()
+    code, output = scene.call(*restore, f"--at=@{int(scene.now()) + 1}")
+    assert code == 0 and "Restored 2 databases" in output, output
+
+
+@scenes("one-bucket", "all-bucket")
+def test_a_changed_database_is_renewed_after_its_cluster_is_lost(scene):
+    scene.options = ["--keep=30d", "--timeout=500ms"]
+    scene.commit()
+    scene.node.kill()
+    wait_for("the loss", lambda: scene.events()["waiting"])
+    scene.advance(20 * DAY)
+    needed = [key for key in scene.bucket.objects if "/copy-" in key or ".retention" in key]
+    wait_for("the renewal", lambda: all(scene.bucket.written[key] > scene.now() - DAY for key in needed))
 
 
 @scenes("cron-directory", "one-bucket")

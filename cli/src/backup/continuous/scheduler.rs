@@ -42,7 +42,7 @@ use super::lifecycle::{Backup, BackupExit, OfflineOutcome};
 use super::mailboxes::{Feed, VerifiedIdle, later};
 use super::stream::CHANGE_FILE_ENTRIES;
 use super::task::{BackupHealth, BackupTask, BackupTaskState, PlanningInputs, TurnReason};
-use super::{base_backup, feed, pruning, retention_choice};
+use super::{base_backup, clock, feed, pruning, retention_choice};
 use crate::backup::age_report::{self, Notices};
 use crate::backup::archive::{DatabaseSet, Point};
 use crate::backup::signals;
@@ -105,8 +105,8 @@ struct BackupScheduler<'a> {
     /// When the progress of the idle databases was last stored, and the log index that was stored.
     noted: (Instant, u64),
     notices: Notices,
-    /// When the long-lived metadata files of the backup were last rewritten.
-    renewed_at: Option<Instant>,
+    /// When the long-lived metadata files of the backup must be rewritten, in milliseconds since 1970.
+    renewal_due_ms: u64,
     /// The error that has stopped the feed. The transactions that the feed has already received are still
     /// stored.
     fault: Option<anyhow::Error>,
@@ -158,7 +158,7 @@ pub fn run(
         point: None,
         noted: (Instant::now(), 0),
         notices: Notices::default(),
-        renewed_at: None,
+        renewal_due_ms: 0,
         fault: None,
         is_waiting: false,
         is_once: once.is_some(),
@@ -387,9 +387,9 @@ impl BackupScheduler<'_> {
     /// lifecycle rule does not expire them. The first call always rewrites them, because their age is
     /// unknown.
     fn renew(&mut self) -> Result<()> {
-        let is_due = self.renewed_at.is_none_or(|at| at.elapsed() >= self.settings.copy_every);
+        let is_due = clock::is_due(self.renewal_due_ms, self.settings.copy_every_ms(), now_ms());
         if is_due {
-            self.renewed_at = Some(Instant::now());
+            self.renewal_due_ms = now_ms().saturating_add(self.settings.copy_every_ms());
         }
         unless_disk_is_full(self.set.renew(is_due, self.point.is_some())).map(drop)
     }
