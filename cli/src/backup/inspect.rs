@@ -24,7 +24,7 @@ use crate::backup::time::{in_words, utc};
 use crate::error::{Reword, render};
 use crate::output::progress::{ProgressLine, counted, megabytes};
 use crate::output::table::aligned;
-use crate::output::{CommandOutcome, print_json, printable};
+use crate::output::{CommandOutcome, print_json, print_warning, printable};
 use crate::sqlite_file::{CheckedFile, Strictness, unchecked_note};
 
 /// Number of databases in a bucket that `list` examines concurrently.
@@ -254,7 +254,14 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Data
         }
         if problems.is_empty() {
             match check_newest(archive, &contents, is_quick) {
-                Ok(verdict) => unchecked = verdict.unchecked,
+                Ok(verdict) => {
+                    if let Some(note) =
+                        verdict.fault_note(&format!("The newest state of {}", archive.database()))
+                    {
+                        print_warning(&note);
+                    }
+                    unchecked = verdict.unchecked;
+                }
                 Err(problem) => problems.push(render(&problem)),
             }
         }

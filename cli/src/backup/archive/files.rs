@@ -14,7 +14,7 @@
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::clusters::ClusterId;
@@ -99,6 +99,7 @@ impl Archive {
         let location = &place.location;
         match place.text(DATABASE)? {
             Some(database) => place.database = database,
+            None if Path::new(location).is_file() => bail!("{location} is a file, not a continuous backup"),
             None if place.is_empty() => {
                 bail!("{location} is no continuous backup: nothing is there. Check the name");
             }
