@@ -165,8 +165,9 @@ class Scene:
         self.advance(0)
 
     def unreadable(self, reason):
-        self.advance(20 * MINUTE)
         self.stop()
+        # A backup of all databases reads the files of an idle database only when its base backup is due.
+        self.advance(20 * MINUTE)
         self.refuse(self.listed()["copies"][-1]["file"], reason)
         before = self.events()
         self.commit()
@@ -181,9 +182,15 @@ class Scene:
         self.stop()
         self.update()
 
+    def await_exact_times(self):
+        """Waits until a restore by time gives the newest state, as it must once the backup has healed."""
+        moment, _, rows = self.states[-1]
+        wait_for("exact times", lambda: self.restore(f"--at=@{int(moment)}")[0] == rows)
+
     def check(self):
         """No state is lost, and none is wrong without a word. The state after the accidents is exact."""
         self.calm()
+        self.await_exact_times()
         self.calm()
         self.advance(10 * MINUTE)
         self.commit()
@@ -194,7 +201,8 @@ class Scene:
             assert found == rows or "contradictory times" in output or "no times for" in output, output
         moment, _, rows = self.states[-2]
         assert self.restore(f"--at=@{int(moment)}")[0] == rows
-        assert self.call("backup", "verify", self.place)[0] == 0
+        code, output = self.call("backup", "verify", self.place)
+        assert code == 0, output
         assert not {"failed", "copy_failed", "prune_failed"} & set(self.events())
 
     def has_age(self):
@@ -248,6 +256,17 @@ def test_a_wrong_clock_destroys_and_hides_nothing(scene, machine):
         scene.calm()
     scene.check()
     assert scene.events()["warning"]
+
+
+@scenes("cron-directory", "one-bucket", "all-bucket")
+def test_a_commit_with_a_future_time_leads_to_a_base_backup_once_the_clocks_agree(scene):
+    scene.options = ["--copy-every=1y"]
+    scene.commit()
+    for copies in 2, 3:
+        scene.wrong_clock("leader", 8 * HOUR)
+        scene.calm()
+        scene.await_exact_times()
+        assert len(scene.listed()["copies"]) == copies
 
 
 @scenes("cron-bucket", "one-directory", "all-directory")

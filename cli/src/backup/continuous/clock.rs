@@ -32,7 +32,7 @@ use crate::backup::time::{DAY_MS, is_clearly_after, is_future, milliseconds, now
 
 /// A reading confirms this machine's clock if it differs by at most this many milliseconds.
 const CONFIRMING_MS: u64 = 60_000;
-/// Minimum time between two inquiries, unless this machine's clock is set.
+/// Minimum time between two inquiries, unless there are signs that a clock has been set.
 const INQUIRY_PERIOD: Duration = Duration::from_secs(5);
 /// Maximum number of requests with which an inquiry searches the log for a transaction.
 const SEARCHES_MAX: usize = 16;
@@ -85,8 +85,14 @@ impl ClockInquiry {
     /// Returns current readings. If the leader does not respond, the earlier readings stay valid.
     fn current(context: &Context) -> ClockInquiry {
         let mut inquiry = INQUIRY.lock();
+        let is_ahead = |reading: ClockReading| is_future(reading.current_ms());
+        let was_ahead = inquiry.commit.is_some_and(is_ahead);
+        let received = *RECEIVED.lock();
         let is_recent = |ended: ClockReading| {
-            ended.taken_at.elapsed() < INQUIRY_PERIOD && !differ(ended.current_ms(), now_ms())
+            let is_own_set = differ(ended.current_ms(), now_ms());
+            let is_leaders_set =
+                received.is_some_and(|news| news.taken_at > ended.taken_at && is_ahead(news) != was_ahead);
+            ended.taken_at.elapsed() < INQUIRY_PERIOD && !is_own_set && !is_leaders_set
         };
         if !inquiry.ended.is_some_and(is_recent) {
             let _ = context.runtime.block_on(inquiry.repeat(&context.client, context.db.name()));

@@ -76,8 +76,6 @@ pub struct DatabaseFollower {
     copied_index: Option<u64>,
     /// The newest base backup, or the transaction after it that has the latest time.
     latest: DatedIndex,
-    /// When a time in the future last led to a base backup.
-    redated_at: Option<Instant>,
     maintenance: Maintenance,
     phase: FollowerPhase,
     /// Whether an earlier run found that the cluster's history contradicts the backup. The backup then
@@ -182,7 +180,6 @@ impl DatabaseFollower {
             next_copy_at: SystemTime::UNIX_EPOCH,
             copied_index: None,
             latest: DatedIndex::default(),
-            redated_at: None,
             maintenance: Maintenance::new(&context),
             phase: FollowerPhase::Following,
             has_diverged: context.archive.has_diverged(),
@@ -406,9 +403,9 @@ impl DatabaseFollower {
     fn attend_times(&mut self) {
         let Some(stream) = self.stream.as_mut().filter(|stream| stream.is_proven()) else { return };
         self.latest = self.latest.or_later(std::mem::take(&mut stream.latest));
-        let may_act = self.copy.is_none() && self.redated_at.is_none_or(|at| at.elapsed() >= COPY_RETRY);
-        if may_act && is_future(self.latest.time_ms) && clock::is_confirmed(&self.context) {
-            self.redated_at = Some(Instant::now());
+        if self.copy.is_none() && is_future(self.latest.time_ms) && clock::is_confirmed(&self.context) {
+            // The base backup stays due until it succeeds, so it is demanded only once.
+            self.latest = DatedIndex::default();
             let text = "The backup has times in the future, from a clock that was wrong. It takes a new \
                 base backup, from which restores by time are exact again";
             self.print_event("warning", text);
