@@ -153,6 +153,9 @@ class Request(BaseHTTPRequestHandler):
 
     def do_PUT(self) -> None:
         content = self.rfile.read(int(self.headers["content-length"]))
+        # A process that exits during an upload stores nothing.
+        if len(content) < int(self.headers["content-length"]):
+            return
         old = self.bucket.objects.get(self.key())
         is_unwanted = "if-none-match" in self.headers and old is not None
         if is_unwanted or self.headers.get("if-match") not in {None, tag_of(old or b"")}:
