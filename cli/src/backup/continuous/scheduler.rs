@@ -531,6 +531,9 @@ impl BackupScheduler<'_> {
         if !self.is_waiting || self.running.contains_key(&name) {
             return Ok(());
         }
+        // The interval counts from the start of the turn, because the turn judges the files by that time.
+        task.offline_due_ms =
+            (!self.is_ending).then(|| now_ms().saturating_add(self.settings.copy_every_ms()));
         let state = std::mem::replace(&mut task.state, BackupTaskState::Running);
         let open = self.opener(name.clone(), None);
         let work = move || {
@@ -714,8 +717,8 @@ impl BackupScheduler<'_> {
         let Some(task) = self.tasks.get_mut(name) else { return };
         // The open backup has not heard of the idle time since its last ordinary turn.
         task.idle = idle;
-        let periodic_ms = now_ms().saturating_add(self.settings.copy_every_ms());
-        task.offline_due_ms = (!self.is_ending).then(|| periodic_ms.min(outcome.due_ms.unwrap_or(u64::MAX)));
+        task.offline_due_ms =
+            task.offline_due_ms.map(|due_ms| due_ms.min(outcome.due_ms.unwrap_or(u64::MAX)));
         if outcome.is_damaged {
             task.health = BackupHealth::Damaged;
         }
