@@ -350,8 +350,8 @@ def test_an_idle_cluster_is_pruned_although_its_last_transaction_is_older_than_t
 
 
 @scenes("cron-directory", "one-directory", "all-bucket")
-def test_future_times_of_the_last_release_are_healed_and_that_release_continues(scene, last_release):
-    old = last_release().program
+def test_future_times_of_release_0_3_are_healed_and_that_release_continues(scene, last_release):
+    old = last_release("f72369be").program
     scene.options = ["--keep=2y"]
     scene.writer = old
     scene.commit()
