@@ -140,7 +140,9 @@ fn false_reports_about_a_table_without_rowid_are_dropped_and_hide_no_true_ones()
         "PRAGMA writable_schema = ON; UPDATE sqlite_master SET sql = replace(sql, '(x)', '(x NOT NULL)')";
     open().execute_batch(sql).unwrap();
     let problems = render(&check(&open(), Strictness::Strict, FileReading::Cached).err().unwrap());
-    let mut problems: Vec<_> = problems.strip_prefix("is damaged: ").unwrap().split("; ").collect();
+    let (problems, advice) = problems.strip_prefix("is damaged: ").unwrap().split_once(". ").unwrap();
+    assert!(advice.contains("--quick"));
+    let mut problems: Vec<_> = problems.split("; ").collect();
     problems.sort();
     assert_eq!(problems, ["NULL value in a.x", "NULL value in z.x"]);
 }

@@ -207,7 +207,11 @@ CONFLICTS = {
     ),
     "ALTER TABLE": ("ALTER TABLE bill ADD COLUMN amount", "", "altered the table bill"),
     "DROP TRIGGER": ("DROP TRIGGER created", "", "dropped the trigger created"),
-    "user_version": ("PRAGMA user_version = 5", "", "restore --from-backup all/shop --index {before} --to-file"),
+    "user_version": (
+        "PRAGMA user_version = 5",
+        "",
+        "restore --from-backup all/shop --index {before} --to-file",
+    ),
     "VACUUM": ("VACUUM", "", "nothing to revert"),
 }
 

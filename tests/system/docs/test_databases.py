@@ -1,4 +1,4 @@
-"""The commands of docs/databases.md, and those that undo a mistake, as they stand there."""
+"""The commands of docs/databases.md and docs/undo.md, as they stand there."""
 
 import json
 import os
