@@ -56,9 +56,10 @@ def test_an_index_that_needs_the_application_is_reported_as_unchecked(dqlite, se
     assert "Not checked: table t" in dqlite("restore", *servers, "--from-file", file, "--to-database", "app")
 
 
-def test_a_copy_that_fails_its_check_is_not_stored(dqlite, servers, work):
+def test_a_copy_with_malformed_pages_is_not_stored(dqlite, servers, work):
     dqlite(*servers, "app", "CREATE TABLE t AS SELECT 1 AS a, 2 AS b; CREATE INDEX i ON t (a)")
-    dqlite(*servers, "app", redefinition(WRONG_INDEX))
+    # The page of the index then belongs to nothing.
+    dqlite(*servers, "app", "PRAGMA writable_schema = ON; DELETE FROM sqlite_master WHERE name = 'i'")
     assert "the copy is damaged" in dqlite("backup", *servers, "app", "--continuous", "place", code=1)
     assert list((work / "place").glob("copy*")) == []
 

@@ -10,10 +10,10 @@ import pytest
 from harness import CARGO
 
 SHIPPED = ["dqlite", "dqlite-cli", "dqlite-preload", "dqlite-vfs"]
-# A sentence from the terms of each: Apache, MIT, BSD, ISC and Unicode.
+# A sentence from the terms of each: Apache, MIT, BSD, ISC, Unicode and zlib.
 TERMS = (
     "Grant of Copyright License|Permission is hereby granted|Redistribution and use in source"
-    "|Permission to use, copy, modify"
+    "|Permission to use, copy, modify|Permission is granted to anyone to use this software"
 )
 
 
