@@ -7,7 +7,8 @@
 //! * The change counter is new in each transaction, so that SQLite drops its page cache. The pages may
 //!   therefore change between two transactions.
 //!
-//! There is no journal, so a connection that has written cannot roll back. Its pages must be discarded.
+//! The VFS keeps no journal, so SQLite cannot roll a transaction back. After a failed transaction, the caller
+//! must discard the written pages.
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_int, c_void};
