@@ -5,6 +5,8 @@
 //! * `SIM_RUNS=1000` runs that many seeds, beginning with `SIM_FIRST`, on `SIM_THREADS` threads.
 //! * `SIM_SECONDS=60` sets how long faults occur in each run, in simulated time.
 //! * `SIM_ONCE=1` runs each seed only once, and `SIM_TWICE=5` all but the first five.
+//! * `SIM_CONDITIONS_RUNS=1000` runs that many seeds of `world::conditions`, beginning with `SIM_FIRST`. A
+//!   single seed prints its trace.
 //!
 //! `make check ALL=1` and `make sim-long` build an optimised simulator, with the settings in
 //! `optimised.toml`. A seed gives the same run there if both builds have the feature `planted-bugs`, or

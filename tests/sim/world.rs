@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
 mod checks;
 mod clients;
+mod conditions;
 mod faults;
 mod losses;
 mod network;
@@ -116,6 +117,8 @@ struct Node {
     full_until: u64,
     /// Time until which the disk completes no write.
     stuck_until: u64,
+    /// Duration of each sync, if the disk is slower than those of the settings.
+    slow_sync_us: Option<u64>,
     /// Loss of data from which the server has not recovered.
     loss: Option<Loss>,
     /// Whether the server has recovered from a loss.

@@ -7,7 +7,7 @@ use dqlite::internals::config::{ELECTION_TIMEOUT_MS, HEARTBEAT_TIMEOUT_MS, QUICK
 
 /// Way in which a leader goes silent. No connection ends.
 #[derive(Debug, Clone, Copy)]
-enum Outage {
+pub(super) enum Outage {
     Stopped,
     CutOff,
     CannotSend,
@@ -19,7 +19,7 @@ const ALL: [Outage; 4] = [Outage::Stopped, Outage::CutOff, Outage::CannotSend, O
 impl World {
     /// Creates a world with a leader and two clients. `quick` says for each server whether it has quick
     /// failover.
-    fn without_faults(seed: u64, quick: &[bool]) -> World {
+    pub(super) fn without_faults(seed: u64, quick: &[bool]) -> World {
         let mut random = Random::new(seed);
         let settings = Settings {
             nodes: quick.len(),
@@ -45,7 +45,7 @@ impl World {
     }
 
     /// Lets so many milliseconds pass without random faults.
-    fn pass(&mut self, duration_ms: u64) {
+    pub(super) fn pass(&mut self, duration_ms: u64) {
         let end = self.now + duration_ms * 1000;
         while self.events.peek().is_some_and(|next| next.0.0 <= end) {
             match self.next_event() {
@@ -64,7 +64,7 @@ impl World {
     }
 
     /// Returns the milliseconds until a leader after the first `leaders` executes transactions.
-    fn await_leader_after(&mut self, leaders: u64) -> u64 {
+    pub(super) fn await_leader_after(&mut self, leaders: u64) -> u64 {
         let begin = self.now;
         let is_ready = |world: &World| world.nodes[world.leader_hint].raft().unwrap().is_ready_to_execute();
         while self.summary.leaders == leaders || !is_ready(self) {
@@ -74,7 +74,7 @@ impl World {
         (self.now - begin) / 1000
     }
 
-    fn silence_leader(&mut self, how: Outage, duration_ms: u64) {
+    pub(super) fn silence_leader(&mut self, how: Outage, duration_ms: u64) {
         let leader = self.leader_hint;
         let until = self.now + duration_ms * 1000;
         if matches!(how, Outage::Stopped) {

@@ -182,19 +182,19 @@ impl World {
         }
     }
 
-    fn probe_with(&mut self, operation: Operation, node: usize) -> usize {
+    pub(super) fn probe_with(&mut self, operation: Operation, node: usize) -> usize {
         let number = self.history.invoke(self.now, operation);
         self.ask(usize::MAX, number, node);
         self.go_on(node);
         number
     }
 
-    fn probe_ended(&self, probe: Option<usize>, wanted: fn(Outcome) -> bool) -> bool {
+    pub(super) fn probe_ended(&self, probe: Option<usize>, wanted: fn(Outcome) -> bool) -> bool {
         probe.and_then(|number| self.history.outcome(number)).is_some_and(wanted)
     }
 
     /// Returns the leader of the highest term among the remaining servers.
-    fn leader(&self) -> Option<(usize, RaftStatus<'_>)> {
+    pub(super) fn leader(&self) -> Option<(usize, RaftStatus<'_>)> {
         let status = |node: usize| self.nodes[node].raft().map(Raft::status);
         let left = (0..self.nodes.len()).filter(|node| !self.nodes[*node].is_lost());
         let all = left.filter_map(|node| Some((node, status(node)?)));

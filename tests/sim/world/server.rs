@@ -240,6 +240,7 @@ impl Node {
             paused_until: 0,
             full_until: 0,
             stuck_until: 0,
+            slow_sync_us: None,
             loss: None,
             had_loss: false,
             saved: None,

@@ -31,6 +31,7 @@ impl World {
         if self.random.permille(5) {
             delay *= 20;
         }
+        delay = self.nodes[node].slow_sync_us.unwrap_or(delay);
         delay = delay.max(self.nodes[node].stuck_until.saturating_sub(self.now));
         let life = self.nodes[node].life;
         self.schedule(delay, Event::Synced { node, life });
