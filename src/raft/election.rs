@@ -16,12 +16,24 @@
 //! If the connection from the leader closes, the leader has probably failed, so a follower does not wait for
 //! the election timeout of several seconds. But the follower cannot vote at once either. With each
 //! acknowledgement it has promised not to vote for about 170 ms, and the leader relies on that promise to
-//! answer reads without contacting other servers (see [`lease`](super::lease)). So the follower campaigns,
-//! and grants votes, as soon as that promise has expired. If the campaign fails, the follower repeats it a
-//! few times with similarly short timeouts.
+//! answer reads without contacting other servers (see [`lease`](super::lease)). So the follower grants votes
+//! as soon as that promise has expired. It campaigns about 170 ms after the connection has closed, which
+//! gives a healthy leader time to reconnect. If the campaign fails, the follower repeats it a few times with
+//! similarly short timeouts.
 //!
 //! This is safe even if the leader is still alive. No promise is broken, and the followers that still hear
 //! from the leader refuse their votes.
+//!
+//! # Elections on slow disks
+//!
+//! A vote is sent only once it is durable, which can take longer than those short timeouts. A candidate that
+//! gave up meanwhile would start term after term, each with more disk writes. But the servers that have
+//! granted its pre-vote are known to be alive. So the candidate stays in its term, and only repeats its
+//! request, until all of them have replied or an election timeout has passed.
+//!
+//! For example, S3 grants its pre-vote to S2 at 0 ms, and each disk needs 200 ms for a write. S2 stores its
+//! own vote for term 5, and asks S3 at 200 ms. The timer of S2 fires at 300 ms, so S2 asks again. The vote of
+//! S3 arrives at 400 ms, and S2 leads in term 5.
 //!
 //! # Compatibility
 //!
@@ -98,6 +110,10 @@ pub struct CandidateState {
     votes: BTreeSet<ServerId>,
     /// Disk request that stores the candidate's vote for itself. That vote counts only once it is durable.
     own_vote: Option<Seq>,
+    /// Servers that have granted their pre-vote, and have not replied to the request for their vote yet.
+    awaited: BTreeSet<ServerId>,
+    /// Time at which the current phase began.
+    since: Time,
     /// Number of further campaigns that use a short timeout, because the connection from the leader has
     /// closed.
     fast_campaigns_left: u8,
@@ -151,12 +167,11 @@ impl Raft {
         self.restart_timer();
     }
 
-    /// Restarts the election timer with a short random timeout, for use after the connection from the leader
-    /// has closed.
+    /// Makes the election timer fire once after a short random timeout, for use after the connection from the
+    /// leader has closed. The ordinary timeout applies again when this server votes or hears from a leader.
     fn draw_fast_timer(&mut self) {
         let base = self.options.vote_window_ms();
-        self.timer.timeout_ms = base + self.rng.below(base);
-        self.restart_timer();
+        self.timer.fires_at = Time(self.now.0 + base + self.rng.below(base));
     }
 
     fn restart_timer(&mut self) {
@@ -182,20 +197,25 @@ impl Raft {
         !(self.has(RaftDefect::NoLeaseSupport) || lost && self.has(RaftDefect::ConnectionLostIsDeath))
     }
 
-    /// Handles the closing of the connection from the leader `id`. The leader may still be alive and hold a
-    /// lease, so this only brings the campaign forward, and never to before the end of the vote window.
-    ///
-    /// The proof in [`lease`](super::lease) relies only on the vote window, so this is safe whatever closed
-    /// the connection. [`quick_failover`](super::quick_failover) treats a leader that falls silent in the
-    /// same way.
+    /// Handles the closing of the connection from the leader `id`. The leader may reconnect, for example if a
+    /// proxy has closed the connection, so the campaign waits for the length of a vote window.
     pub(super) fn connection_lost(&mut self, id: ServerId) {
+        self.suspect_leader(id, Time(self.now.0 + self.options.vote_window_ms()));
+    }
+
+    /// Suspects that the leader `id` has failed, and campaigns soon after `earliest`. The leader may still be
+    /// alive and hold a lease, so the campaign never begins before the end of the vote window.
+    ///
+    /// The proof in [`lease`](super::lease) relies only on the vote window, so this is safe whatever has
+    /// caused the suspicion.
+    pub(super) fn suspect_leader(&mut self, id: ServerId, earliest: Time) {
         let StateData::Follower(follower) = &mut self.state else { return };
         if follower.leader.as_ref().is_none_or(|leader| leader.id != id) {
             return;
         }
         follower.connection_lost = true;
         follower.silence = None;
-        self.bring_campaign_forward();
+        self.bring_campaign_forward(earliest);
         if self.has(RaftDefect::ConnectionLostIsDeath) {
             self.timer.fires_at = self.now;
         }
@@ -227,12 +247,12 @@ impl Raft {
             }
             _ => return,
         }
-        self.bring_campaign_forward();
+        self.bring_campaign_forward(self.now);
     }
 
-    fn bring_campaign_forward(&mut self) {
+    fn bring_campaign_forward(&mut self, earliest: Time) {
         // The random delay avoids split votes between servers that lost their leader at the same moment.
-        let window_end = self.vote_window_end().max(self.now);
+        let window_end = self.vote_window_end().max(earliest);
         let delay_ms = self.rng.below(self.options.lease_ms() / 2 + 1);
         self.timer.fires_at = self.timer.fires_at.min(Time(window_end.0 + delay_ms));
     }
@@ -252,16 +272,22 @@ impl Raft {
             StateData::Follower(_) => 0,
             StateData::Candidate(candidate) => candidate.fast_campaigns_left.saturating_sub(1),
         };
-        // A candidate advertises only durable entries, so it postpones the campaign until its whole log is
-        // durable. It also waits while a snapshot is being installed, because the log is about to be
-        // replaced.
-        let writing = self.persistence.persisted_index() < self.log.last_index();
+        // A candidate advertises only durable entries, and its requests wait for its term and vote. So it
+        // postpones the campaign until all of that is durable. It also waits while a snapshot is being
+        // installed, because the log is about to be replaced.
+        let writing = self.persistence.persisted_index() < self.log.last_index()
+            || self.persistence.metadata_in_flight().is_some();
         if writing || self.installation.is_some() || self.term >= TERM_MAX {
             if fast_campaigns_left > 0 {
                 self.draw_fast_timer()
             } else {
                 self.draw_timer()
             }
+            return;
+        }
+        if self.awaits_votes() {
+            self.draw_fast_timer();
+            self.request_votes(CampaignPhase::Vote, false, out);
             return;
         }
         let has_vote_timed_out =
@@ -281,6 +307,12 @@ impl Raft {
         let sole_voter = self.configurations.current().is_sole_voter(self.options.id);
         let phase = if sole_voter { CampaignPhase::Vote } else { CampaignPhase::PreVote };
         self.campaign(phase, false, fast_campaigns_left, out);
+    }
+
+    /// Whether this server is a candidate whose votes may still be on their way to the disks of its voters.
+    fn awaits_votes(&self) -> bool {
+        let StateData::Candidate(candidate) = &self.state else { return false };
+        !candidate.awaited.is_empty() && self.now.0 < candidate.since.0 + self.options.election_timeout_ms
     }
 
     // ---- states ----
@@ -319,16 +351,29 @@ impl Raft {
         }
         let mut own_vote = None;
         let mut votes = BTreeSet::new();
+        let mut awaited = BTreeSet::new();
         match phase {
             CampaignPhase::PreVote => {
                 votes.insert(self.options.id);
             }
             CampaignPhase::Vote => {
+                if let StateData::Candidate(before) = &mut self.state {
+                    awaited = std::mem::take(&mut before.votes);
+                    awaited.remove(&self.options.id);
+                }
                 own_vote = Some(self.set_term_and_vote(self.term.next(), Some(self.options.id), out));
             }
         }
-        self.state = StateData::Candidate(CandidateState { phase, votes, own_vote, fast_campaigns_left });
+        let since = self.now;
+        let candidate = CandidateState { phase, votes, own_vote, awaited, since, fast_campaigns_left };
+        self.state = StateData::Candidate(candidate);
         self.report_role(out);
+        self.request_votes(phase, disrupt_leader, out);
+    }
+
+    /// Asks all other voters for their vote or pre-vote. The requests wait until this server's own vote is
+    /// durable.
+    fn request_votes(&self, phase: CampaignPhase, disrupt_leader: bool, out: &mut Outputs) {
         let last_index = self.persistence.persisted_index();
         let request = RequestVote {
             term: if phase == CampaignPhase::PreVote { self.term.next() } else { self.term },
@@ -341,6 +386,7 @@ impl Raft {
             asks_log_end: None,
             roll_call: None,
         };
+        let own_vote = self.persistence.metadata_in_flight();
         let others = self.configurations.current().voters().filter(|voter| voter.id != self.options.id);
         for ConfiguredServer { id, address, .. } in others {
             self.send(*id, address, Message::RequestVote(request.clone()), own_vote, out);
@@ -539,7 +585,10 @@ impl Raft {
             return;
         }
         let has_voted = term == self.term && self.voted_for.is_some_and(|voted_for| voted_for != candidate);
-        let has_vote = pre_vote || !has_voted || self.has(RaftDefect::VoteTwice);
+        // While this server's vote is being written, that election is still open. A pre-vote would only help
+        // a rival to split the votes, or to depose the winner.
+        let is_voting = self.voted_for.is_some() && self.persistence.metadata_in_flight().is_some();
+        let has_vote = if pre_vote { !is_voting } else { !has_voted || self.has(RaftDefect::VoteTwice) };
         // While a snapshot is being installed, the log does not show which entries this server has.
         let may_vote =
             self.may_vote(&request) && self.installation.is_none() && !self.wrongly_refuses_votes();
@@ -646,6 +695,12 @@ impl Raft {
             return;
         }
         let answers_this = result.pre_vote.is_none_or(|pre_vote| pre_vote == asks_pre_vote);
+        if answers_this {
+            candidate.awaited.remove(&from.id);
+        } else if !asks_pre_vote && result.granted && result.term == asked {
+            // This pre-vote was not needed for the quorum, but the server's vote may be.
+            candidate.awaited.insert(from.id);
+        }
         if result.granted && result.term == asked && answers_this {
             candidate.votes.insert(from.id);
             self.count_votes(out);

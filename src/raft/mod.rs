@@ -332,7 +332,7 @@ impl Raft {
                 self.evict_unapplied();
                 self.receive(from, message, out);
             }
-            Input::PeerUnreachable { id } => self.peer_unreachable(id),
+            Input::PeerUnreachable { id } => self.peer_unreachable(id, out),
             Input::Contact { id } => self.contact(id),
             Input::ConnectionLost { leader } => self.connection_lost(leader),
             Input::CampaignEarly => self.campaign_soon(),

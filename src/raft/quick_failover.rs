@@ -18,8 +18,8 @@
 //!   expect the next message soon. During very large writes the leader may be too busy for that pace, so it
 //!   leaves quick mode and clears the flag.
 //! * **A follower** starts the short timeout after each message with that flag. The end of the timeout is its
-//!   *silence deadline*. If the deadline passes without another message, the follower acts as if the
-//!   connection from the leader had closed: it campaigns soon, and grants votes to other candidates.
+//!   *silence deadline*. If the deadline passes without another message, the follower suspects that the
+//!   leader has failed: it campaigns soon, and grants votes to other candidates.
 //! * **A leader that can send but not receive** commits nothing, and yet its heartbeats would keep the
 //!   followers from electing another leader. So if no quorum has replied for a third of the short timeout,
 //!   the leader stops sending, which lets the silence deadlines expire. If no quorum has replied for the
@@ -227,8 +227,8 @@ impl Raft {
         }
     }
 
-    /// Checks the silence deadline of a follower. If the deadline has expired, treats the connection from the
-    /// leader as closed.
+    /// Checks the silence deadline of a follower. If the deadline has expired, suspects that the leader has
+    /// failed.
     pub(super) fn silence_tick(&mut self) {
         let heartbeat_ms = self.fast_heartbeat_ms();
         let StateData::Follower(follower) = &mut self.state else { return };
@@ -246,7 +246,7 @@ impl Raft {
         let id = leader.id;
         self.silence_history.expired =
             Some(ExpiredSilence { leader: Some(id), term: self.term, since: silence.since });
-        self.connection_lost(id);
+        self.suspect_leader(id, self.now);
     }
 
     // ---- leader ----

@@ -247,10 +247,15 @@ impl Raft {
         progress.loss_notice = (!progress.lacks_stamps).then_some(notice);
     }
 
-    pub(super) fn peer_unreachable(&mut self, id: ServerId) {
+    /// Handles the loss of messages to the server `id`. If the connection to a voter has closed, that voter
+    /// is about to campaign. So it gets a heartbeat at once, which goes out on the next connection.
+    pub(super) fn peer_unreachable(&mut self, id: ServerId, out: &mut Outputs) {
         let StateData::Leader(leader) = &mut self.state else { return };
-        if let Some(progress) = leader.progress.get_mut(&id) {
-            progress.connection_lost(self.now, self.options.heartbeat_timeout_ms);
+        let Some(progress) = leader.progress.get_mut(&id) else { return };
+        let was_following = progress.mode == ReplicationMode::Pipeline;
+        progress.connection_lost(self.now, self.options.heartbeat_timeout_ms);
+        if was_following && self.configurations.current().is_voter(id) {
+            self.replicate_to(id, true, out);
         }
     }
 
