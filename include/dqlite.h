@@ -862,6 +862,10 @@ int dqlite_node_start(struct dqlite_node *n);
  * timeout. Any thread may call dqlite_node_stop, even while dqlite_node_handover is blocking. If several
  * threads call it at once, one of them stops the node.
  *
+ * If another voter has just left, and the remaining voters need this node for their quorum, the node first
+ * goes on serving for up to 2 seconds. When all members are stopped together, each can then finish its last
+ * transaction.
+ *
  * Returns:
  *
  * - DQLITE_OK on success.

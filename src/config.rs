@@ -221,6 +221,9 @@ pub const INBOUND_CONNECTIONS_MAX: usize = 256;
 pub const INBOUND_PER_SERVER_MAX: usize = 4;
 /// Longest delay between attempts to connect to another server, in milliseconds.
 pub const PEER_RECONNECT_MAX_MS: u64 = 1000;
+/// Longest delay between two calls of the connect function with which a voter looks for the bootstrap node,
+/// in milliseconds. The grace period of that node must be longer: see `node::membership::split_brain`.
+pub const KEPT_RECONNECT_MAX_MS: u64 = 550;
 /// Time after its start, in milliseconds, at which a `dqlite_server` campaigns if it has no leader. A running
 /// leader has reconnected by then. With a shorter delay, followers that restart together would depose that
 /// leader.

@@ -722,6 +722,10 @@ pub unsafe extern "C" fn dqlite_node_start(n: *mut NodeHandle) -> c_int {
 /// timeout. Any thread may call dqlite_node_stop, even while dqlite_node_handover is blocking. If several
 /// threads call it at once, one of them stops the node.
 ///
+/// If another voter has just left, and the remaining voters need this node for their quorum, the node first
+/// goes on serving for up to 2 seconds. When all members are stopped together, each can then finish its last
+/// transaction.
+///
 /// Returns:
 ///
 /// - DQLITE_OK on success.
@@ -744,7 +748,7 @@ pub unsafe extern "C" fn dqlite_node_start(n: *mut NodeHandle) -> c_int {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_stop(n: *mut NodeHandle) -> c_int {
     // SAFETY: the module's contract for handles.
-    unsafe { set(n, RawNode::stop) }
+    unsafe { set(n, RawNode::stop_jointly) }
 }
 
 /// Hands the node's responsibilities to other servers, in preparation for dqlite_node_stop. If the node is

@@ -10,6 +10,7 @@
 //! |---|---|
 //! | [`listen`] | binds the listening socket and accepts connections |
 //! | [`peer`], `outbox` | connect to other servers, and queue and send Raft messages to them |
+//! | [`reconnect`] | decides how soon a server that has closed its connection is dialled again |
 //! | [`receive`] | reads Raft messages from a connection that another server has opened |
 //! | [`difference`] | carries a snapshot transfer that sends only the pages that a follower lacks |
 //! | [`client_socket`] | wraps a client's socket so that it can be busy-polled |
@@ -27,5 +28,6 @@ pub mod listen;
 mod outbox;
 pub mod peer;
 pub mod receive;
+pub mod reconnect;
 
 pub use dqlite_protocol::net::*;

@@ -33,6 +33,7 @@
 //!
 //! The delay doubles after each failure. A server that is not ready accepts connections and then closes them,
 //! so merely connecting does not reset the delay. Only a connection that has lasted 1 s resets it to 20 ms.
+//! If the other side has closed the connection, [`reconnect`](super::reconnect) may prolong the delay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -54,9 +55,10 @@ use super::connect::{Connect, ConnectError};
 use super::difference::{DifferenceResponder, answer_all};
 use super::framed::TryRead;
 use super::outbox::{Difference, Outbox, Pushed, SnapshotCompletion, WriteBatch};
+use super::reconnect::{ClosedConnections, DECISION_DELAY, LAST_STOP_IN_PROCESS};
 use super::stream::{Detached, Stream};
 use crate::cluster_id::record::IdRecord;
-use crate::config::{CONTACT_PERIOD_MS, PEER_RECONNECT_MAX_MS, PEERS_MAX};
+use crate::config::{CONTACT_PERIOD_MS, KEPT_RECONNECT_MAX_MS, PEER_RECONNECT_MAX_MS, PEERS_MAX};
 use crate::raft::input::PeerIdentity;
 use crate::raft::message::{InstallSnapshot, Message};
 use crate::raft::types::ServerId;
@@ -71,8 +73,8 @@ const PEER_RECONNECT_MIN_MS: u64 = 20;
 /// this many milliseconds ago.
 const PEER_RECENT_MS: u64 = 5000;
 
-/// Delay between attempts to open the connection of [`Peers::keep`] while nothing listens at its address. The
-/// startup grace period of a bootstrap node is several times as long.
+/// Delay between attempts to open the connection of [`Peers::keep`] without a connect function, while its
+/// machine refuses connections. The startup grace period of a bootstrap node is several times as long.
 const KEPT_RECONNECT: Duration = Duration::from_millis(50);
 
 /// How long a server must be silent before its host name is looked up again, and also the pause between two
@@ -135,6 +137,9 @@ struct PeersShared {
     events: PeerEventCallback,
     /// The server whose connection is kept open. See [`Peers::keep`].
     kept: watch::Sender<Option<PeerIdentity>>,
+    closed: Mutex<ClosedConnections>,
+    /// [`LAST_STOP_IN_PROCESS`], except in a test.
+    last_stop: &'static Mutex<Option<Instant>>,
 }
 
 /// The reason why there is currently no connection to a server, in words for the operator.
@@ -193,7 +198,9 @@ impl Peers {
     pub fn new(own: &PeerIdentity, connect: Connect, runtime: Handle, events: PeerEventCallback) -> Peers {
         let greeting = Mutex::new(greeting(own, None));
         let kept = watch::Sender::default();
-        let shared = Arc::new(PeersShared { greeting, connect, connecting: runtime.clone(), events, kept });
+        let connecting = runtime.clone();
+        let (closed, last_stop) = (Mutex::default(), &LAST_STOP_IN_PROCESS);
+        let shared = Arc::new(PeersShared { greeting, connect, connecting, events, kept, closed, last_stop });
         Peers {
             outgoing: BTreeMap::new(),
             members: BTreeSet::new(),
@@ -291,7 +298,8 @@ impl Peers {
     ///
     /// Voters do this for the bootstrap node. If that node loses its data directory, it bootstraps a second
     /// cluster at its next start. The kept connection is reopened within [`KEPT_RECONNECT`] after the node
-    /// begins to listen, so the node learns of its real cluster before it serves clients. See
+    /// begins to listen, or within [`KEPT_RECONNECT_MAX_MS`] through a connect function. So the node learns
+    /// of its real cluster before it serves clients. See
     /// `node::membership::split_brain`.
     pub fn keep(&mut self, server: Option<PeerIdentity>) {
         self.shared.kept.send_replace(server);
@@ -306,10 +314,17 @@ impl Peers {
         }
     }
 
-    /// Closes the connections on which a long message is in progress. Must be called when this server stops
-    /// being the leader. The receiver takes each arriving part of such a message as a sign of life from its
-    /// leader, and so would not start an election.
-    pub fn abandon_long_messages(&mut self) {
+    /// Sets whether this server is the leader. Must be called after each change of its Raft state.
+    pub fn set_leading(&mut self, is_leading: bool) {
+        self.shared.closed.lock().is_leading = is_leading;
+        if !is_leading {
+            self.abandon_long_messages();
+        }
+    }
+
+    /// Closes the connections on which a long message is in progress. The receiver takes each arriving part
+    /// of such a message as a sign of life from its leader, and so would not start an election.
+    fn abandon_long_messages(&mut self) {
         self.outgoing.retain(|_, peer| !peer.outbox.is_stalled.load(Ordering::Relaxed));
         self.open_kept();
     }
@@ -429,7 +444,6 @@ impl PeerTask {
         let mut delay = shortest;
         loop {
             self.wanted().await;
-            let begin = Instant::now();
             let (connected, error) = match self.open().await {
                 Ok(stream) => {
                     *self.problem.lock() = None;
@@ -454,23 +468,42 @@ impl PeerTask {
                 (self.shared.events)(PeerEvent::Unreachable { id: self.to });
             }
             let is_kept = self.is(&self.shared.kept.borrow());
-            let pause = if is_kept { self.pause_if_kept(&error, begin.elapsed()) } else { None };
-            if let Some(pause) = pause {
-                tokio::time::sleep(pause.min(longest)).await;
-                delay = shortest;
-                continue;
+            match (self.shared.connect.is_built_in(), error) {
+                // A refused connection is cheap, unlike a call of the connect function, which may prepare TLS
+                // under a lock of the host application.
+                (true, PeerError::Connect(ConnectError::Io(error)))
+                    if is_kept && error.kind() == io::ErrorKind::ConnectionRefused =>
+                {
+                    tokio::time::sleep(KEPT_RECONNECT).await;
+                    delay = shortest;
+                    continue;
+                }
+                (false, PeerError::Closed) => self.wait_after_close(delay).await,
+                (false, _) if is_kept => {
+                    tokio::time::sleep(delay.min(Duration::from_millis(KEPT_RECONNECT_MAX_MS))).await;
+                }
+                _ => tokio::time::sleep(delay).await,
             }
-            tokio::time::sleep(delay).await;
             delay = longest.min(delay * 2);
-            // If the other server has closed the connection, also wait until that server sends something, for
-            // at most 1 s. The server is probably stopping, while a proxy in front of it (for TLS or HTTP)
-            // may still accept connections. An application that uses go-dqlite, Canonical's Go library,
-            // panics on such a connection. Skip this wait for the kept connection over plain TCP, where no
-            // proxy is involved.
-            let is_plain = matches!(self.shared.connect, Connect::Tcp | Connect::TcpWithNames);
-            if matches!(error, PeerError::Closed) && !(is_kept && is_plain) {
-                let _ = tokio::time::timeout(longest, self.heard.notified()).await;
-            }
+        }
+    }
+
+    /// Waits for `delay`, and then for as long as the server that has closed the connection may be stopping.
+    /// See [`reconnect`](super::reconnect).
+    async fn wait_after_close(&self, delay: Duration) {
+        let closed_at = Instant::now();
+        self.shared.closed.lock().note(self.to, closed_at);
+        // Messages that arrive during this delay may have been sent before the stop.
+        tokio::time::sleep(delay).await;
+        let is_reload = async {
+            tokio::time::sleep_until((closed_at + DECISION_DELAY).into()).await;
+            let last_stop = *self.shared.last_stop.lock();
+            self.shared.closed.lock().is_proxy_reload(self.to, last_stop)
+        };
+        tokio::select! {
+            () = self.heard.notified() => {}
+            true = is_reload => {}
+            () = tokio::time::sleep(Duration::from_millis(PEER_RECONNECT_MAX_MS)) => {}
         }
     }
 
@@ -485,20 +518,6 @@ impl PeerTask {
         tokio::select! {
             () = self.outbox.wanted(Duration::from_millis(PEER_RECENT_MS)) => {}
             _ = async { kept.wait_for(|kept| self.is(kept)).await.is_ok() } => {}
-        }
-    }
-
-    /// Returns the delay after a failed attempt to open the connection of [`Peers::keep`], or `None` for the
-    /// usual backoff.
-    ///
-    /// A refused connection is cheap, and is retried quickly. The application's connect function does not
-    /// report why it failed, so there the delay is ten times the duration of the attempt.
-    fn pause_if_kept(&self, error: &PeerError, took: Duration) -> Option<Duration> {
-        let PeerError::Connect(ConnectError::Io(error)) = error else { return None };
-        match error.kind() {
-            io::ErrorKind::ConnectionRefused => Some(KEPT_RECONNECT),
-            _ if self.shared.connect.is_built_in() => None,
-            _ => Some(KEPT_RECONNECT.max(took * 10)),
         }
     }
 

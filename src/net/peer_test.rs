@@ -264,7 +264,7 @@ async fn a_server_that_leads_no_more_ends_its_long_messages_and_no_others() {
         }
     })
     .await;
-    peers.abandon_long_messages();
+    peers.set_leading(false);
     assert!(matches!(two.receive(1).await.1, ReceiveEnd::ClosedInMessage | ReceiveEnd::Failed(_)));
     peers.send(ServerId(3), &address, message(2));
     assert_eq!(three.receive(2).await.0, [message(1), message(2)]);
@@ -280,6 +280,30 @@ async fn a_peer_that_writes_is_cut_off() {
     assert_eq!(soon(events.recv()).await, Some(UNREACHABLE));
     let ended = accepted.receive(9).await.1;
     assert!(matches!(ended, ReceiveEnd::Closed | ReceiveEnd::Failed(_)), "{ended}");
+}
+
+/// Returns a connect function for TCP, which records the time of each call.
+fn connect_function(calls: Arc<Mutex<Vec<Instant>>>) -> Connect {
+    Connect::Custom(Arc::new(move |address: &str| {
+        calls.lock().push(Instant::now());
+        Ok(std::net::TcpStream::connect(address)?.into())
+    }))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connect_function_looks_for_the_bootstrap_node_less_than_twice_a_second() {
+    let calls = Arc::<Mutex<Vec<Instant>>>::default();
+    let (mut peers, _events) = peers(connect_function(calls.clone()));
+    let bound = BoundSocket::bind(&"127.0.0.1:0".parse().unwrap()).unwrap();
+    peers.keep(Some(PeerIdentity { id: TWO, address: bound.address().to_string() }));
+    soon(async {
+        while calls.lock().len() < 7 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    })
+    .await;
+    let calls = calls.lock();
+    assert!(calls[6] - calls[5] > Duration::from_millis(500), "{calls:?}");
 }
 
 /// Accepts the next connection to a server that sends messages all the time.
@@ -298,7 +322,7 @@ async fn accept_during_contact(peers: &Peers, other: &Other) -> Stream {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_closes_is_asked_again_when_it_calls_but_less_and_less_often() {
-    let (mut peers, _events) = peers(Connect::Tcp);
+    let (mut peers, _events) = peers(connect_function(Arc::default()));
     let other = Other::new();
     peers.send(TWO, &other.address, message(1));
     let start = Instant::now();
@@ -311,8 +335,9 @@ async fn a_server_that_closes_is_asked_again_when_it_calls_but_less_and_less_oft
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_closes_is_reported_and_left_alone_for_a_while() {
-    let (mut peers, mut events) = peers(Connect::Tcp);
+async fn a_server_that_closes_is_reported_and_left_alone_for_a_while_by_a_connect_function() {
+    let (mut peers, mut events) = peers(connect_function(Arc::default()));
+    peers.set_leading(true);
     let other = Other::new();
     peers.send(TWO, &other.address, message(1));
     let accepted = other.accept().await;
@@ -321,6 +346,22 @@ async fn a_server_that_closes_is_reported_and_left_alone_for_a_while() {
     assert_eq!(soon(events.recv()).await, Some(PeerEvent::Unreachable { id: TWO }));
     other.accept().await;
     assert!(start.elapsed() >= Duration::from_millis(PEER_RECONNECT_MAX_MS - 10), "{:?}", start.elapsed());
+}
+
+#[tokio::test]
+async fn a_leader_with_a_connect_function_reconnects_soon_if_all_connections_close_at_once() {
+    // Other tests stop nodes in this process.
+    static NO_STOP: Mutex<Option<Instant>> = Mutex::new(None);
+    let (mut peers, _events) = peers(connect_function(Arc::default()));
+    Arc::get_mut(&mut peers.shared).unwrap().last_stop = &NO_STOP;
+    peers.set_leading(true);
+    let (two, three) = (Other::new(), Other::new());
+    peers.send(TWO, &two.address, message(1));
+    peers.send(ServerId(3), &three.address, message(1));
+    drop((two.accept().await, three.accept().await));
+    let start = Instant::now();
+    let _open = (two.accept().await, three.accept().await);
+    assert!(start.elapsed() < Duration::from_millis(PEER_RECONNECT_MAX_MS), "{:?}", start.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

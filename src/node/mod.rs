@@ -21,6 +21,7 @@
 //! | `preloading`, `page_cache` | fill the databases during that load; keep their pages across a clean stop |
 //! | `foreign_log` | moves an old log aside if none of its Raft configurations lists this server |
 //! | `running`, `stopping`, `threads` | start and stop the threads and background tasks |
+//! | `joint_stop` | delays a stop briefly if all members are being stopped together |
 //! | `shared` | bundles the handles that the background tasks need |
 //! | `replica` | drives the Raft core and carries out its outputs, without doing I/O itself |
 //! | `raft_thread` | runs `replica` with the real disk, sockets and databases |
@@ -82,6 +83,7 @@ pub mod follower_reads;
 mod foreign_log;
 mod healing;
 mod id;
+mod joint_stop;
 mod loading;
 pub mod membership;
 mod memory;
@@ -843,6 +845,16 @@ impl RawNode {
                 Err(Error::misuse("the node is not running"))
             }
         }
+    }
+
+    /// Like [`RawNode::stop`], but first goes on serving for up to 2 s if the other members are being stopped
+    /// too, and need this node to finish their last transactions.
+    pub fn stop_jointly(&self) -> Result<(), Error> {
+        self.check_process()?;
+        if let LifecycleStage::Running(running) = &mut self.lifecycle.lock().stage {
+            running.await_other_members();
+        }
+        self.stop()
     }
 
     fn before_start(&self, change: impl FnOnce(&mut NodeSettings) -> Result<(), Error>) -> Result<(), Error> {

@@ -16,6 +16,7 @@
 
 use super::fault::FailStop;
 use super::follower_reads::ReadIndexTask;
+use super::joint_stop::ConnectedServers;
 use super::loading::{LoadedDirectory, Loading, listen};
 use super::membership::Membership;
 use super::membership::address_changes::AddressChangeTask;
@@ -55,6 +56,7 @@ use crate::net::handshakes::{Handshake, Handshakes};
 use crate::net::http;
 use crate::net::listen::{BoundSocket, DescriptorHeadroom, ListeningSocket};
 use crate::net::peer::Peers;
+use crate::net::reconnect::LAST_STOP_IN_PROCESS;
 use crate::net::tls::Tls;
 use crate::raft::{Configuration, PeerIdentity, Raft, RaftOptions};
 use crate::store::{self, LoadedState, LockedDirectory, Store};
@@ -88,6 +90,7 @@ pub struct NodeThreads {
     statements: StatementsGuard,
     resources: Arc<Resources>,
     handover: Arc<Handover>,
+    connected: Arc<ConnectedServers>,
     observer: Observer,
     warnings: Vec<Warning>,
     shutdown: Shutdown,
@@ -157,7 +160,7 @@ impl NodeThreads {
         let (mut driver, spools) =
             start_store(node, settings, &shared, &clients, directory, &loaded, queues)?;
         let keep_until = adopt_databases(node, &shared, &clients, &mut driver, applier, databases);
-        let raft = start_raft(driver, loaded, settings.clone(), &shared)?;
+        let (raft, connected) = start_raft(driver, loaded, settings.clone(), &shared)?;
         let observer = Observer::new(&shared);
         let warnings = log_warnings(&shared.membership, stored, warning);
         watch_cluster(node, settings, &clients, &shared, id_file, metrics.is_some());
@@ -185,15 +188,15 @@ impl NodeThreads {
         let accepting = begin_accepting(&clients, listener, gateway, settings.tls.clone());
         let shutdown =
             Shutdown { accepting, stop_raft, raft, spare_thread, clients: clients.into_runtime(), fence };
-        let stop_timeout = settings.stop_timeout;
         Ok(NodeThreads {
             statements,
             resources,
             handover,
+            connected,
             observer,
             warnings,
             shutdown,
-            stop_timeout,
+            stop_timeout: settings.stop_timeout,
             keep_until,
         })
     }
@@ -217,6 +220,17 @@ impl NodeThreads {
         end
     }
 
+    /// Goes on serving while the other members of a [joint stop](super::joint_stop) need this node. The time
+    /// counts toward the timeout of [`NodeThreads::stop`].
+    pub fn await_other_members(&mut self) {
+        // The node must stop even if this step panics, as `Instant::now` does when the system clock fails.
+        self.shutdown.fence.guard("of the caller", || {
+            let begin = Instant::now();
+            self.connected.await_other_members(&self.handover.shared.membership);
+            self.stop_timeout = self.stop_timeout.saturating_sub(begin.elapsed());
+        });
+    }
+
     /// Gives page clients up to a third of the stop timeout to finish their write transactions, and then
     /// stops the node. See [`Shutdown`].
     pub fn stop(self) -> Result<(), Error> {
@@ -225,6 +239,7 @@ impl NodeThreads {
         // The node must stop even if this step panics, as `Instant::now` does when the system clock fails.
         self.shutdown.fence.guard("of the caller", || {
             let begin = Instant::now();
+            *LAST_STOP_IN_PROCESS.lock() = Some(begin);
             // The last quarter of the time is left for the threads to end.
             self.keep_until.get_or_init(|| begin + timeout / 4 * 3);
             pause = Some(self.resources.leadership.page_locks.drain_blocking(timeout / 3));
@@ -520,13 +535,15 @@ fn start_store(
     Ok((Driver::new(core, ports, sources, resources, shared.fence.clone(), lease_mark), spools))
 }
 
-/// Starts the Raft thread, and waits until the Raft core has started with the loaded state.
+/// Starts the Raft thread, and waits until the Raft core has started with the loaded state. Also returns the
+/// thread's record of the connected servers.
 fn start_raft(
     driver: Driver,
     loaded: LoadedState<Snapshot>,
     settings: NodeSettings,
     shared: &NodeHandles,
-) -> Result<JoinHandle<()>, Error> {
+) -> Result<(JoinHandle<()>, Arc<ConnectedServers>), Error> {
+    let connected = driver.connected_servers();
     let fence = shared.fence.clone();
     let leadership = shared.resources.leadership.clone();
     let (ready, started) = oneshot::channel();
@@ -537,7 +554,7 @@ fn start_raft(
     });
     let thread = thread.map_err(|e| Error::failed(format!("cannot start the raft thread: {e}")))?;
     match started.blocking_recv() {
-        Ok(Ok(())) => Ok(thread),
+        Ok(Ok(())) => Ok((thread, connected)),
         failure => {
             let _ = thread.join();
             let fault = || Error::failed(shared.fence.reason().unwrap_or("the raft thread ended".into()));

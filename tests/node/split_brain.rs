@@ -157,3 +157,23 @@ fn a_connection_stops_a_bootstrap_node_only_if_its_server_has_a_cluster_with_tha
     assert!(is_written(&single) && is_written(&single));
     single.raw().stop().unwrap();
 }
+
+/// Voters call a connect function only about twice a second, so the grace period must be longer.
+#[test]
+fn an_emptied_bootstrap_node_with_a_connect_function_acknowledges_nothing_after_a_long_absence() {
+    fn connect(address: &str) -> Option<std::os::fd::OwnedFd> {
+        Some(std::net::TcpStream::connect(address).ok()?.into())
+    }
+    let builder = Cluster::builder().with(|raw| raw.set_connect_func(Some(Box::new(connect))));
+    let mut cluster = builder.start(&[VOTER, VOTER]);
+    cluster.transfer(0, 1);
+    cluster.on_leader(|leader| leader.assign(1, SPARE));
+    // The two absences differ by half of the time between two calls.
+    for absence_ms in [2000, 2275] {
+        cluster[0].stop();
+        cluster[0].lose_disk();
+        std::thread::sleep(Duration::from_millis(absence_ms));
+        cluster[0].start();
+        assert!(!is_written(&cluster[0]));
+    }
+}

@@ -53,7 +53,7 @@ use super::Membership;
 use super::admissions::{ConnectingServer, is_placeholder};
 use super::probe::Probe;
 use crate::cluster_id::record::IdRecord;
-use crate::config::{BOOTSTRAP_IDS, PEER_RECONNECT_MAX_MS};
+use crate::config::{BOOTSTRAP_IDS, KEPT_RECONNECT_MAX_MS, PEER_RECONNECT_MAX_MS};
 use crate::net::connect::Connect;
 use crate::node::raft_thread::inbound::Inbound;
 use crate::raft::{Configuration, PeerIdentity, ServerId};
@@ -66,6 +66,9 @@ const GRACE_PERIOD: Duration = Duration::from_millis(400);
 /// Grace period of a bootstrap node that has data. It is shorter, because a single-server cluster pays it at
 /// every start.
 const SHORT_GRACE_PERIOD: Duration = Duration::from_millis(150);
+/// Grace period of a bootstrap node with a connect function, with or without data. The other voters call that
+/// function less often, because a call can be expensive.
+const CONNECT_FUNCTION_GRACE_PERIOD: Duration = Duration::from_millis(KEPT_RECONNECT_MAX_MS + 250);
 /// Longest time by which the grace period is extended while a server has not replied yet.
 const GRACE_EXTENSION_MAX: Duration = Duration::from_secs(3);
 
@@ -131,7 +134,8 @@ pub fn check_marker(directory: &Path) -> Result<(), String> {
 /// of all members bootstrap through `member::bootstrap` instead, which relies on neither.
 ///
 /// The grace period lasts 400 ms while the node has written nothing (1.4 s with TLS), and 150 ms otherwise.
-/// Voters that run C dqlite or an early 0.1.0 reconnect only once a second, so they may miss it.
+/// With a connect function it lasts 800 ms. Voters that run C dqlite or an early 0.1.0 reconnect only once a
+/// second, so they may miss it.
 ///
 /// By the time that a voter of the real cluster connects, new servers may already have joined the wrong
 /// cluster. So the check does not end when the cluster grows. A leader also asks each connecting server that
@@ -182,9 +186,10 @@ impl SplitBrainCheck {
             return;
         }
         let duration = match self.connect {
+            // After a TLS connection was closed, voters up to release 0.3.0 wait before they reconnect.
+            Connect::Tls(..) if !has_written => GRACE_PERIOD + Duration::from_millis(PEER_RECONNECT_MAX_MS),
+            _ if !self.connect.is_built_in() => CONNECT_FUNCTION_GRACE_PERIOD,
             _ if has_written => SHORT_GRACE_PERIOD,
-            // After a TLS connection was closed, the other servers back off before they reconnect.
-            Connect::Tls(..) => GRACE_PERIOD + Duration::from_millis(PEER_RECONNECT_MAX_MS),
             _ => GRACE_PERIOD,
         };
         self.grace_period_end = Some(Instant::now() + duration);

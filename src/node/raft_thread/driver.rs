@@ -26,6 +26,7 @@ use crate::db::{DatabaseRegistry, Resources, Snapshot, clock_ms};
 use crate::net::peer::PeerEvent;
 use crate::node::fault::FailStop;
 use crate::node::follower_reads::Publisher;
+use crate::node::joint_stop::ConnectedServers;
 use crate::node::membership::admissions::{AddressAdmission, Participation};
 use crate::node::membership::agreement::ClusterOrigin;
 use crate::node::membership::split_brain::{SplitBrainCheck, SplitBrainFinding};
@@ -151,6 +152,11 @@ impl Driver {
         self.replica = Replica::new(self.unstarted_core.clone(), applier);
         self.preloaded = preloaded;
         self.cache_saver = cache_saver;
+    }
+
+    /// Returns the handle through which other threads see which servers are connected.
+    pub fn connected_servers(&self) -> Arc<ConnectedServers> {
+        self.sources.receivers.connected.clone()
     }
 
     /// Makes the store soon check the files that the start has not read.

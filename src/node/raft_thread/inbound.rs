@@ -35,6 +35,7 @@ use crate::config::{INBOUND_CONNECTIONS_MAX, INBOUND_MESSAGES_MAX, INBOUND_PER_S
 use crate::db::check_command;
 use crate::net::receive::{NotTaken, ReceiveEnd, SpoolSource, receive};
 use crate::net::stream::Detached;
+use crate::node::joint_stop::ConnectedServers;
 use crate::node::membership::Membership;
 use crate::node::membership::admissions::ConnectingServer;
 use crate::raft::message::Message;
@@ -168,6 +169,8 @@ impl LargeMessages {
 pub struct Receivers {
     membership: Arc<Membership>,
     open: BTreeMap<ConnectionNumber, OpenInbound>,
+    /// The servers of `open`, for other threads.
+    pub connected: Arc<ConnectedServers>,
     count: ConnectionNumber,
     large: Arc<LargeMessages>,
     /// Snapshots that are arriving. They are tracked apart from `large`, because they go to a file and take
@@ -185,6 +188,7 @@ impl Receivers {
         Receivers {
             membership,
             open: BTreeMap::new(),
+            connected: Arc::default(),
             count: 0,
             large: Arc::default(),
             snapshots: Arc::default(),
@@ -203,6 +207,7 @@ impl Receivers {
         self.count += 1;
         let (keep_open, closing) = oneshot::channel();
         self.open.insert(self.count, OpenInbound { peer, _keep_open: keep_open });
+        self.publish_connected();
         let connection = InboundTask {
             number: self.count,
             membership: self.membership.clone(),
@@ -264,6 +269,7 @@ impl Receivers {
     /// Forgets a connection that has closed. Returns true if its server has no admitted connection left.
     pub fn remove(&mut self, number: ConnectionNumber, peer: &PeerIdentity) -> bool {
         self.open.remove(&number);
+        self.publish_connected();
         if self.open.values().all(|open| open.peer != *peer) {
             self.membership.admissions.decide(|decisions| decisions.revoke_unverified(peer));
         }
@@ -285,6 +291,11 @@ impl Receivers {
     /// Aborts the tasks of all connections.
     pub fn abort(&mut self) {
         self.tasks.abort_all();
+        self.connected.clear();
+    }
+
+    fn publish_connected(&self) {
+        self.connected.set(self.open.values().map(|open| open.peer.id).collect(), &self.membership);
     }
 }
 

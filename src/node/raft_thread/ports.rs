@@ -297,9 +297,8 @@ impl Ports<Applier> for NodePorts {
                 self.membership.set_leader(leader.clone());
                 if *state == ServerState::Leader {
                     self.membership.set_leading_term(*term);
-                } else {
-                    self.peers.abandon_long_messages();
                 }
+                self.peers.set_leading(*state == ServerState::Leader);
             }
             Output::ConfigurationChanged { configuration } => {
                 self.store.note_configuration(replica.core().newest_configuration());
