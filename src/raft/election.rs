@@ -272,11 +272,14 @@ impl Raft {
             StateData::Follower(_) => 0,
             StateData::Candidate(candidate) => candidate.fast_campaigns_left.saturating_sub(1),
         };
-        // A candidate advertises only durable entries, and its requests wait for its term and vote. So it
-        // postpones the campaign until all of that is durable. It also waits while a snapshot is being
-        // installed, because the log is about to be replaced.
-        let writing = self.persistence.persisted_index() < self.log.last_index()
-            || self.persistence.metadata_in_flight().is_some();
+        // A candidate advertises only durable entries, so it postpones the campaign until its whole log is
+        // durable. It does not give up an election before its own vote is durable, because no request has
+        // left yet. It also waits while a snapshot is being installed, because the log is about to be
+        // replaced.
+        let own_vote =
+            if let StateData::Candidate(candidate) = &self.state { candidate.own_vote } else { None };
+        let is_storing_own_vote = own_vote.is_some_and(|seq| !self.persistence.is_durable(seq));
+        let writing = self.persistence.persisted_index() < self.log.last_index() || is_storing_own_vote;
         if writing || self.installation.is_some() || self.term >= TERM_MAX {
             if fast_campaigns_left > 0 {
                 self.draw_fast_timer()
