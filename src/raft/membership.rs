@@ -269,8 +269,8 @@ impl Raft {
     }
 
     /// Validates the requested target of a transfer. Without a requested target, chooses the voter with the
-    /// most complete log, preferring voters that are replicating normally, have no amnesia and are not
-    /// loading.
+    /// most complete log, preferring voters that are replicating normally, have disk space, have no amnesia
+    /// and are not loading.
     fn transfer_target(&self, to: Option<ServerId>) -> Result<ServerId, RaftRefusal> {
         let leader = if self.read_leases.has_transfer() { None } else { self.accepting_leader() };
         let leader = leader.ok_or(RaftRefusal::NotLeader)?;
@@ -285,6 +285,7 @@ impl Raft {
                     let progress = leader.progress.get(&id)?;
                     let is_fit = progress.mode == ReplicationMode::Pipeline
                         && !progress.has_amnesia
+                        && !progress.is_space_low
                         && !progress.is_loading;
                     Some((is_fit, progress.match_index, progress.answered_stamp))
                 };
