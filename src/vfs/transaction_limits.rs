@@ -156,15 +156,21 @@ impl TransactionLimits {
         }
     }
 
+    /// Returns the free space on the disk of the data directory, or `None` if it is unknown. Makes a system
+    /// call.
+    pub fn free_bytes(&self) -> Option<u64> {
+        let directory = self.directory.lock().clone()?;
+        let disk = rustix::fs::statvfs(directory).ok().filter(|disk| disk.f_blocks > 0)?;
+        Some(disk.f_bavail.saturating_mul(disk.f_frsize))
+    }
+
     /// Returns the number of pages in the largest transaction for which the disk has room, or `None` if the
     /// free space is unknown. With `needs_scratch`, the pages need room in the scratch file as well as in the
     /// log. Makes a system call.
     ///
     /// A transaction that is too large for a single log entry must also leave room for the next snapshot.
     pub fn room_pages(&self, needs_scratch: bool) -> Option<u64> {
-        let directory = self.directory.lock().clone()?;
-        let disk = rustix::fs::statvfs(directory).ok().filter(|disk| disk.f_blocks > 0)?;
-        let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+        let free_bytes = self.free_bytes()?;
         let copies = 1 + u64::from(needs_scratch);
         let pages =
             |reserve_bytes, copies| free_bytes.saturating_sub(reserve_bytes) / (copies * PAGE_LOG_BYTES);
