@@ -9,7 +9,9 @@
 //! So [`Resources::pause_writers`] holds new transactions back, and waits for the open transactions to end.
 //! If they end within [`PAUSE_MAX`], the caller transfers the leadership. The requests that were held back
 //! are then refused with `NOT_LEADER` before they have changed anything, and their clients repeat them on the
-//! new leader. Otherwise the pause ends, and the clients have only noticed a delay.
+//! new leader. Otherwise the pause ends, and the clients have only had a short delay. The delay must be short
+//! because it hits all databases, and some writes have a deadline: `dqlite run --lock` kills its program if
+//! the lock cannot be renewed, which may take as little as a second.
 //!
 //! [`SqlTransactions`] counts and holds back the transactions of SQL clients. `replication::page_locks` does
 //! the same for clients that send pages.
@@ -17,8 +19,9 @@
 //! # Transactions that have not written yet
 //!
 //! After a plain `BEGIN`, nobody knows whether the transaction will write. Most such transactions write at
-//! once, but a transaction that only reads may stay open for hours. So the pause waits [`READER_WAIT`] for
-//! them, and then goes ahead.
+//! once, but a transaction that only reads may stay open for hours. So the pause passes over those that have
+//! not written for [`READER_WAIT`], and waits for the others. That time passes before the pause starts, and
+//! so delays nobody.
 //!
 //! # Example
 //!
@@ -37,8 +40,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 /// The longest time for which new transactions are held back while older transactions are still open.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// How long a pause waits for transactions that have not written yet.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// The time after which a transaction that has not written is taken for a reader.
 const READER_WAIT: Duration = Duration::from_millis(500);
 /// The interval at which a pause checks whether the open transactions have ended.
 const CHECK_PERIOD: Duration = Duration::from_millis(1);
@@ -58,8 +61,10 @@ enum AdmissionPhase {
 #[derive(Debug, Default)]
 struct TransactionCounts {
     phase: AdmissionPhase,
-    /// The number of [`CountedTransaction`]s.
-    open: usize,
+    /// The number of attempts to pause the writers so far.
+    attempt: u64,
+    /// The number of [`CountedTransaction`]s that have begun since the start of the latest attempt.
+    recent: usize,
     /// The number of [`CountedTransaction`]s that write.
     writing: usize,
 }
@@ -75,6 +80,8 @@ pub(super) struct SqlTransactions {
 /// transaction. So a request with several transactions counts as one, and is never cut in two.
 pub(super) struct CountedTransaction {
     all: Arc<SqlTransactions>,
+    /// The value of [`TransactionCounts::attempt`] when the transaction began.
+    attempt: u64,
     writes: bool,
 }
 
@@ -91,9 +98,11 @@ impl SqlTransactions {
             AdmissionPhase::Draining if counted.is_some() => {}
             AdmissionPhase::Draining | AdmissionPhase::Closed => return false,
         }
-        counts.open += usize::from(counted.is_none());
+        counts.recent += usize::from(counted.is_none());
         counts.writing += usize::from(writes);
-        counted.get_or_insert_with(|| CountedTransaction { all: self.clone(), writes }).writes = writes;
+        let attempt = counts.attempt;
+        counted.get_or_insert_with(|| CountedTransaction { all: self.clone(), attempt, writes }).writes =
+            writes;
         true
     }
 
@@ -107,11 +116,18 @@ impl SqlTransactions {
         }
     }
 
-    /// Checks whether no open transaction writes, or with `awaits_readers` whether no transaction is open at
-    /// all. If so, holds all further writes back and returns true.
-    fn try_close(&self, awaits_readers: bool) -> bool {
+    /// Starts an attempt to pause the writers. The transactions that are open now no longer count as recent.
+    fn begin_attempt(&self) {
         let mut counts = self.counts.lock();
-        let is_quiet = if awaits_readers { counts.open == 0 } else { counts.writing == 0 };
+        counts.attempt += 1;
+        counts.recent = 0;
+    }
+
+    /// Checks whether no open transaction writes or is recent. If so, holds all further writes back and returns
+    /// true.
+    fn try_close(&self) -> bool {
+        let mut counts = self.counts.lock();
+        let is_quiet = counts.writing == 0 && counts.recent == 0;
         if is_quiet {
             counts.phase = AdmissionPhase::Closed;
         }
@@ -122,7 +138,7 @@ impl SqlTransactions {
 impl Drop for CountedTransaction {
     fn drop(&mut self) {
         let mut counts = self.all.counts.lock();
-        counts.open -= 1;
+        counts.recent -= usize::from(self.attempt == counts.attempt);
         counts.writing -= usize::from(self.writes);
     }
 }
@@ -156,12 +172,14 @@ impl Resources {
     /// Holds new transactions back, and waits until no write transaction is open. Returns `None`, and ends
     /// the pause, if that takes longer than [`PAUSE_MAX`]. Only one task of a node may use this function.
     pub async fn pause_writers(&self) -> Option<WriterPause> {
+        self.sql_transactions.begin_attempt();
+        sleep(READER_WAIT).await;
         let page_locks = &self.leadership.page_locks;
         let pause = WriterPause { sql: self.sql_transactions.clone(), _pages: page_locks.pause() };
         pause.sql.counts.lock().phase = AdmissionPhase::Draining;
         let begin = Instant::now();
         while begin.elapsed() < PAUSE_MAX {
-            if page_locks.are_released() && pause.sql.try_close(begin.elapsed() < READER_WAIT) {
+            if page_locks.are_released() && pause.sql.try_close() {
                 return Some(pause);
             }
             sleep(CHECK_PERIOD).await;
@@ -193,20 +211,43 @@ mod tests {
         let resources = resources();
         let sql = &resources.sql_transactions;
         let mut begun = None;
-        assert!(sql.try_admit(&mut begun, false));
         let begin = Instant::now();
         let client = async {
             sleep(READER_WAIT / 2).await;
+            assert!(sql.try_admit(&mut begun, false));
+            sleep(READER_WAIT / 2 + PAUSE_MAX / 4).await;
             assert!(!sql.try_admit(&mut None, false) && !sql.try_admit(&mut None, true));
             assert!(sql.try_admit(&mut begun, true));
-            sleep(READER_WAIT).await;
+            sleep(PAUSE_MAX / 4).await;
             begun = None;
         };
         let (pause, ()) = tokio::join!(resources.pause_writers(), client);
-        assert!(pause.is_some() && begin.elapsed() >= READER_WAIT * 3 / 2);
+        assert!(pause.is_some() && begin.elapsed() >= READER_WAIT + PAUSE_MAX / 2);
         assert!(!sql.try_admit(&mut None, true));
         drop(pause);
         assert!(sql.try_admit(&mut None, true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_transaction_makes_a_pause_fail_before_other_writers_have_waited_long() {
+        for writes in [true, false] {
+            let resources = resources();
+            let sql = &resources.sql_transactions;
+            let mut long = None;
+            let other_writer = async {
+                sleep(CHECK_PERIOD).await;
+                assert!(sql.try_admit(&mut long, writes));
+                while sql.try_admit(&mut None, true) {
+                    sleep(CHECK_PERIOD).await;
+                }
+                let held_since = Instant::now();
+                sql.resumed().await;
+                held_since.elapsed()
+            };
+            let pausing = async { resources.pause_writers().await.is_some() };
+            let (has_paused, delay) = tokio::join!(pausing, other_writer);
+            assert!(!has_paused && delay < Duration::from_millis(300), "{has_paused} {delay:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
