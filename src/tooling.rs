@@ -43,7 +43,7 @@ pub mod clusters {
     pub use crate::client::cluster_choice::{
         ClusterGroup, Electorate, ServerClaim, clusters, entries, server_in, weight,
     };
-    pub use crate::cluster_id::{ClusterId, guess};
+    pub use crate::cluster_id::{ClusterId, ClusterMatch, compare, guess};
     pub use crate::member::WAITS;
 }
 
@@ -132,9 +132,9 @@ pub mod rights {
 
 /// Rules by which the leader assigns the roles of voter, stand-by and spare.
 pub mod role_management {
-    pub use crate::node::roles::exchange::is_withdrawn;
+    pub use crate::node::roles::exchange::SelfReport;
     pub use crate::node::roles::rules::{
-        CheckedServer, RoleChange, RoleMetadata, Targets, next_change, successors,
+        CheckedServer, Fitness, RoleChange, RoleMetadata, Targets, next_change, next_leaders, successors,
     };
 }
 

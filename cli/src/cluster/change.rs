@@ -30,7 +30,7 @@ use tokio::time::sleep;
 use crate::cluster::arguments::{ClusterArguments, explain, find, role_name, runtime};
 use crate::cluster::json::{ServerJson, list_json};
 use crate::cluster::loading::ServerLoading;
-use crate::cluster::readiness::unready_voters;
+use crate::cluster::readiness;
 use crate::cluster::status::voters;
 use crate::cluster::survey::{ClusterSurvey, SurveyedMember};
 use crate::error::{render, reworded};
@@ -323,36 +323,24 @@ impl ClusterChange<'_> {
         }
     }
 
-    /// Returns the ids of the responding servers that are expected to stop, for example after an earlier
-    /// drain. Such a server should be the last choice for any duty.
-    pub async fn withdrawn_servers(&self, survey: &ClusterSurvey) -> Vec<u64> {
-        let mut withdrawn = Vec::new();
-        for member in survey.members.iter().filter(|member| member.view().is_some()) {
-            // C dqlite and release 0.2.0 refuse the request, and do not remember a drain anyway.
-            let report = self.limited_client().role_report(&member.server.address).await;
-            if report.is_ok_and(|files| roles::is_withdrawn(&files)) {
-                withdrawn.push(member.server.id);
-            }
-        }
-        withdrawn
+    /// Returns the state of each member of the survey, for the rules of role management.
+    pub async fn fitness(&self, survey: &ClusterSurvey) -> Vec<roles::Fitness> {
+        readiness::fitness(&self.limited_client(), survey).await
     }
 
     /// Transfers the leadership from the server `from` to another voter. Tries the responding voters in turn,
     /// those that are ready and have a low weight first, and succeeds as soon as any other server leads.
     pub async fn lead_elsewhere(&self, survey: &ClusterSurvey, from: &Server) -> Result<()> {
-        let others = survey.members.iter().filter(|member| member.server.id != from.id && member.is_voter());
-        let mut others: Vec<_> =
-            others.filter_map(|other| Some((other, other.view()?.metadata.weight))).collect();
-        if others.len() > 1 {
-            let unready = unready_voters(&self.limited_client(), survey).await;
-            let withdrawn = self.withdrawn_servers(survey).await;
-            others.sort_by_key(|(other, weight)| {
-                let is_unready = unready.iter().any(|voter| voter.address == other.server.address);
-                (is_unready, withdrawn.contains(&other.server.id), *weight)
-            });
-        }
+        // A single candidate needs no ranking.
+        let others = survey.members.iter().filter(|member| member.server.id != from.id);
+        let fitness = match voters(others) {
+            (0 | 1, _) => vec![roles::Fitness::default(); survey.members.len()],
+            _ => self.fitness(survey).await,
+        };
+        let ranked = roles::next_leaders(&for_role_management(survey), &fitness, ServerId(from.id));
         let mut problem = anyhow!("no other voter answers. Start or add one first");
-        for (other, _) in others {
+        for (id, _) in ranked {
+            let Some(other) = survey.members.iter().find(|member| member.server.id == id.0) else { continue };
             match self.lead(&other.server).await {
                 Ok(()) => return Ok(()),
                 Err(why) => problem = why,

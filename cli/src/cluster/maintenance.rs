@@ -16,7 +16,7 @@
 //! S1, S2 and S3 are voters, S1 leads, and S4 is a stand-by, which replicates the log but does not vote.
 //! Draining S1 takes these steps:
 //!
-//! 1. Check that S2 and S3 have caught up with the log and are able to vote.
+//! 1. Check that S2 and S3 have caught up with the log, have disk space, and are able to vote.
 //! 2. Give S1 the highest weight. There will briefly be four voters in step 4, and a leader that manages
 //!    roles may then demote one of them. Because of the high weight, that leader would demote S1. This
 //!    weight also tells S1 that it is drained, so that the leader does not give it its duties back.
@@ -276,25 +276,22 @@ fn too_few(survey: &ClusterSurvey, server: &Server) -> anyhow::Error {
 }
 
 /// Promotes a server to voter in place of `server`, and returns it. Tries the candidates in the order that
-/// automatic role management prefers, but those that are loading their data or expected to stop last.
-/// Returns `None` if no promotion succeeds.
+/// automatic role management prefers. Leaves out those with a full disk, because `server` would then seem
+/// to be replaced although the cluster tolerates no further failure. Returns `None` if no promotion succeeds.
 async fn promote_successor(
     change: &ClusterChange<'_>,
     survey: &ClusterSurvey,
     server: &Server,
 ) -> Option<Server> {
     let members = for_role_management(survey);
-    let withdrawn = change.withdrawn_servers(survey).await;
-    let mut candidates = successors(&members, ServerId(server.id), Role::Voter.into());
-    let mut loading = Vec::new();
-    for member in survey.members.iter().filter(|member| candidates.contains(&ServerId(member.server.id))) {
-        if change.loading(&member.server).await.is_some() {
-            loading.push(member.server.id);
+    let fitness = change.fitness(survey).await;
+    for id in successors(&members, &fitness, ServerId(server.id), Role::Voter.into()) {
+        let Some(position) = members.iter().position(|member| member.id == id) else { continue };
+        let other = &survey.members[position];
+        if fitness[position].has_full_disk {
+            eprintln!("{}", printable(&format!("{} gets no vote: its disk is full.", other.server.address)));
+            continue;
         }
-    }
-    candidates.sort_by_key(|id| (withdrawn.contains(&id.0), loading.contains(&id.0)));
-    for id in candidates {
-        let Some(other) = survey.members.iter().find(|member| member.server.id == id.0) else { continue };
         match change.assign(&other.server, Role::Voter, true).await {
             Ok(()) => return Some(other.server.clone()),
             // Print the error, and try the next candidate.

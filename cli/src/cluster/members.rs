@@ -18,6 +18,7 @@
 //!   down. It shows the plan, and carries it out after confirmation.
 
 use anyhow::{Context, Result, anyhow, bail};
+use dqlite::tooling::clusters::{ClusterMatch, compare};
 use dqlite::tooling::role_management::{RoleChange, Targets, next_change};
 use dqlite::{Role, Server};
 use tokio::time::sleep;
@@ -140,7 +141,7 @@ impl Add {
     async fn add(&self, change: &ClusterChange<'_>) -> Result<()> {
         let Add { id, address, role, .. } = self;
         refuse_wildcard(address)?;
-        let (survey, _) = change.survey().await?;
+        let (survey, leader) = change.survey().await?;
         for SurveyedMember { server, .. } in &survey.members {
             let known = format!("{} is in the cluster already, as server {}", server.address, server.id);
             if server.id == *id && server.address == *address {
@@ -157,7 +158,8 @@ impl Add {
         })?;
         let is_member =
             |server: &Server| survey.members.iter().any(|member| member.server.address == server.address);
-        if !view.servers.is_empty() && !view.servers.iter().any(is_member) {
+        let knows_only_strangers = !view.servers.is_empty() && !view.servers.iter().any(is_member);
+        if knows_only_strangers && !is_former_member(change, &leader, address).await {
             bail!(
                 "{address} belongs to another cluster. {} To add it here, stop it, rename its directory, \
                  which may be the only copy of that data, and start it with an empty data directory and an \
@@ -191,6 +193,14 @@ impl Add {
             })),
         }
     }
+}
+
+/// Whether the cluster ids show that the node at `address` has belonged to the cluster of `leader`, also before
+/// a recovery. Such a node need not know any of today's members, whose addresses may all have changed since.
+async fn is_former_member(change: &ClusterChange<'_>, leader: &Server, address: &str) -> bool {
+    let node = change.client.lineage_of(address).await;
+    let cluster = change.client.lineage_of(&leader.address).await;
+    compare(node.map(|node| node.id), cluster.as_ref()) == ClusterMatch::Same
 }
 
 impl Remove {
@@ -318,10 +328,11 @@ async fn reconfigure(change: &ClusterChange<'_>, targets: Targets, consent: &Con
     let (survey, leader) = change.survey().await?;
     let leader = dqlite::tooling::data_directory::ServerId(leader.id);
     let mut members = for_role_management(&survey);
+    let fitness = change.fitness(&survey).await;
     let mut plan = Vec::new();
     // Each server changes its role at most twice, which bounds the length of the plan.
     while plan.len() < 2 * members.len()
-        && let Some(next) = next_change(&members, targets, leader)
+        && let Some(next) = next_change(&members, &fitness, targets, leader)
     {
         for member in &mut members {
             if member.id == next.id {

@@ -1,15 +1,18 @@
 //! Finds voters that respond to requests, but on which the cluster cannot rely for its quorum.
 //!
 //! Before an operator stops a server, the remaining voters must be able to commit and to elect a leader. A
-//! voter can respond and still be unable to help, for two reasons:
+//! voter can respond and still be unable to help, for three reasons:
 //!
 //! * The voter is far behind the leader's log, so it cannot acknowledge new entries yet.
+//! * The voter's disk is full.
 //! * The voter was restarted with an empty or damaged data directory. It may have forgotten its earlier votes
 //!   and log entries, so it refuses to vote until a leader has brought it up to date.
 //!
-//! [`unready_voters`] finds both kinds of voter, by asking each voter whether it is ready, and by asking the
+//! [`unready_voters`] finds all these voters, by asking each voter whether it is ready, and by asking the
 //! leader how far each voter lags. `dqlite status` reports these voters as problems. `dqlite drain`, which
 //! prepares a server for shutdown, refuses to proceed while any other voter is in this state.
+//!
+//! [`fitness`] collects the same facts about all servers, for the choice of a successor or of a new leader.
 //!
 //! [`lost_majority`] detects a worse case: so many voters have lost their data that the intact voters are not
 //! a majority. Unless the servers can agree on the most complete log by themselves, the operator must then
@@ -17,7 +20,8 @@
 
 use std::time::{Duration, Instant};
 
-use dqlite::{Client, Row};
+use dqlite::tooling::role_management::{Fitness, SelfReport};
+use dqlite::{Client, Role, Row};
 use tokio::time::sleep;
 
 use crate::cluster::status_tables::{self, FetchedTable};
@@ -42,12 +46,45 @@ pub struct Unready {
 /// Returns the responding voters that are not ready. Returns nothing if the cluster has no leader, because no
 /// voter can be ready then, and callers report the missing leader instead.
 pub async fn unready_voters(client: &Client, survey: &ClusterSurvey) -> Vec<Unready> {
+    unready_among(client, survey, SurveyedMember::is_voter).await
+}
+
+/// Returns the state of each member of the survey, as the rules of role management need it to rank the
+/// members. A server that runs C dqlite reports nothing, and is judged by the leader's view of its log.
+pub async fn fitness(client: &Client, survey: &ClusterSurvey) -> Vec<Fitness> {
+    let unready = unready_among(client, survey, |member| member.server.role != Role::Spare).await;
+    let online = survey.members.iter().filter(|member| member.view().is_some());
+    let statuses = online.map(|member| member.server.address.clone()).collect();
+    let statuses = status_tables::collect(client, statuses, "status").await;
+    let mut all = Vec::new();
+    for SurveyedMember { server, .. } in &survey.members {
+        let Some(status) = statuses.iter().find(|status| status.address == server.address) else {
+            all.push(Fitness::default());
+            continue;
+        };
+        // C dqlite and release 0.2.0 refuse the request, and do not remember a drain anyway.
+        let files = client.role_report(&server.address).await.unwrap_or_default();
+        let report = SelfReport::decode(&files).unwrap_or(SelfReport::ASSUMED);
+        let is_ready = unready.iter().all(|other| other.address != server.address);
+        let reported = report.fitness(Fitness { is_ready, ..Fitness::default() });
+        // Release 0.2.0 shows a full disk only in its table.
+        all.push(Fitness { has_full_disk: status_tables::has_full_disk(status), ..reported });
+    }
+    all
+}
+
+/// Returns the responding members that satisfy `is_asked` and are not ready.
+async fn unready_among(
+    client: &Client,
+    survey: &ClusterSurvey,
+    is_asked: fn(&SurveyedMember) -> bool,
+) -> Vec<Unready> {
     let Some(leader) = &survey.leader else { return Vec::new() };
-    let voters = survey.members.iter().filter(|member| member.is_voter() && member.view().is_some());
-    let voters: Vec<String> = voters.map(|member| member.server.address.clone()).collect();
+    let asked = survey.members.iter().filter(|member| is_asked(member) && member.view().is_some());
+    let asked: Vec<String> = asked.map(|member| member.server.address.clone()).collect();
     let begun = Instant::now();
     loop {
-        let own = status_tables::collect(client, voters.clone(), "status").await;
+        let own = status_tables::collect(client, asked.clone(), "status").await;
         let servers = status_tables::collect(client, vec![leader.address.clone()], "servers").await;
         let unready: Vec<Unready> = own.iter().filter_map(|report| judge(report, &servers)).collect();
         if unready.is_empty() || begun.elapsed() > MAX_WAIT {
@@ -66,7 +103,9 @@ fn judge(status: &FetchedTable, servers: &[FetchedTable]) -> Option<Unready> {
     let address = &status.address;
     let is_own = |row: &&Row| row.get::<String>("address").is_ok_and(|listed| listed == *address);
     let listed = servers.iter().filter_map(|report| report.rows.as_ref().ok()).flatten().find(is_own);
-    let reason = status_tables::text_of(status, "not_ready").or_else(|| lag(listed?))?;
+    let full_disk = status_tables::has_full_disk(status).then(|| "its disk is full".to_owned());
+    let reason =
+        full_disk.or_else(|| status_tables::text_of(status, "not_ready")).or_else(|| lag(listed?))?;
     Some(Unready { address: address.clone(), text: format!("{address} is not ready: {reason}") })
 }
 

@@ -17,7 +17,7 @@
 //! With `--table NAME`, the command skips the diagnosis. It fetches the SQL table `NAME` from each server,
 //! and prints the rows.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -61,8 +61,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// --require-holder and --max-backup-age.
 ///
 /// The command exits with status 1 if replication has a problem: there is no leader, a node is unreachable, a
-/// voter is missing data or cannot vote, committed transactions were lost, or the nodes disagree about the
-/// state of the cluster.
+/// node's disk is full, a voter is missing data or cannot vote, committed transactions were lost, or the
+/// nodes disagree about the state of the cluster.
 ///
 /// Problems outside replication also cause exit status 1: a transaction is blocking other writers, clients
 /// use more memory than a node allows, or a node cannot reload a TLS file that has changed. The same goes for
@@ -108,6 +108,8 @@ struct StatusDetails {
     lags: HashMap<u64, u64>,
     /// Progress of each server that is loading its data, by its address.
     loading: HashMap<String, ServerLoading>,
+    /// Addresses of the servers whose disks are full.
+    full_disks: HashSet<String>,
     /// The id with which each server's node runs, by its address.
     node_ids: HashMap<String, String>,
     /// The servers' explanations of why there is no leader. Empty if there is a leader.
@@ -132,7 +134,7 @@ impl StatusDetails {
         for member in survey.members.iter().filter(|member| member.view().is_some()) {
             let address = &member.server.address;
             let Some(loading) = ServerLoading::find(address, statuses, servers) else { continue };
-            if member.server.role == Role::Spare {
+            if member.server.role == Role::Spare && !self.full_disks.contains(address) {
                 self.warnings.push(format!("{address} is loading: {loading}."));
             }
             self.loading.insert(address.clone(), loading);
@@ -226,6 +228,8 @@ async fn diagnose(arguments: &StatusArguments, client: &Client) -> Result<Diagno
         StatusDetails { versions: status_tables::texts_of(&tables, "version"), ..StatusDetails::default() };
     details.builds = status_tables::texts_of(&tables, "build");
     details.ids = ClusterIds::of(&tables);
+    let full = tables.iter().filter(|table| status_tables::has_full_disk(table));
+    details.full_disks = full.map(|table| table.address.clone()).collect();
     details.warnings.extend(status_tables::different_extensions(&tables));
     details.warnings.extend(failure_domains::warning(client, &survey).await);
     let certificate = arguments.cluster.tls.files().map(|(certificate, _)| certificate);
@@ -395,6 +399,8 @@ fn problems(
              others. If they are lost for good: {} recover --help",
             crate::output::program_name()
         ));
+    } else if survey.leader.is_none() && online - full_voters(survey, details) < needed {
+        problems.push("There is no leader, and too few voters have disk space to form a quorum.".into());
     } else if survey.leader.is_none() {
         problems.push(
             "There is no leader, although enough voters answer. An election takes some seconds: ask again. \
@@ -435,6 +441,25 @@ fn problems(
     problems
 }
 
+/// Counts the responding voters whose disks are full.
+fn full_voters(survey: &ClusterSurvey, details: &StatusDetails) -> usize {
+    voters(survey.members.iter().filter(|member| details.full_disks.contains(&member.server.address))).0
+}
+
+/// Returns the problem and the advice for a server whose disk is full.
+fn full_disk_problem(server: &Server, leader: Option<&Server>) -> String {
+    let consequence = match server.role {
+        _ if leader.is_some_and(|leader| leader.id == server.id) => "It is the leader, so writes fail",
+        Role::Voter => "Writes fail unless a quorum of the voters has space",
+        Role::Standby | Role::Spare => "It cannot replace a voter that fails",
+    };
+    format!(
+        "{} has a full disk. {consequence}. Enlarge the disk of its data directory or delete other files \
+         there, but never delete log segments or snapshots. The node then continues without a restart.",
+        server.address
+    )
+}
+
 /// Returns the consequences and the advice for a survey that has found several clusters.
 fn split_advice(survey: &ClusterSurvey) -> String {
     if survey.clusters[1..].iter().all(|cluster| cluster.is_left_out) {
@@ -469,6 +494,10 @@ fn problem(
     };
     if let Some(foreign) = &member.foreign {
         return Some(foreign_problem(foreign));
+    }
+    // A server with a full disk falls behind, and so may also seem to be loading or to disagree.
+    if details.full_disks.contains(address) {
+        return Some(full_disk_problem(&member.server, leader));
     }
     // The leader sends nothing to spares, so a spare's view of the cluster may be outdated without harm.
     if *role == Role::Spare {
@@ -576,6 +605,7 @@ struct ServerStatusJson<'a> {
     member: MemberJson<'a>,
     lag: Option<u64>,
     loading: Option<&'a ServerLoading>,
+    disk_full: bool,
     same_data: Option<bool>,
     version: Option<&'a String>,
     build: Option<&'a String>,
@@ -600,6 +630,7 @@ fn as_json<'a>(
         },
         lag: details.lags.get(&server.id).copied(),
         loading: details.loading.get(&server.address),
+        disk_full: details.full_disks.contains(&server.address),
         same_data: details.comparison.is_same.get(&server.address).copied(),
         version: details.versions.get(&server.address),
         build: details.builds.get(&server.address),

@@ -128,6 +128,11 @@ pub fn is_set(report: &FetchedTable, column: &str) -> Option<bool> {
     report.rows.as_ref().ok()?.first()?.get::<i64>(column).ok().map(|number| number != 0)
 }
 
+/// Returns whether a `dqlite_status` table says that the server's disk is full.
+pub fn has_full_disk(report: &FetchedTable) -> bool {
+    is_set(report, "disk_full").unwrap_or(false)
+}
+
 /// Returns a problem for each server that has set aside committed log entries because a later leader lacked
 /// them. `reports` are the `dqlite_status` tables.
 pub fn lost_commits(reports: &[FetchedTable]) -> Vec<String> {

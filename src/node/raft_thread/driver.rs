@@ -594,8 +594,8 @@ impl Driver {
             InboundEvent::Closed(number, peer, problem) => {
                 let leader = peer.id;
                 if let Some(problem) = problem {
-                    self.sources.receivers.warn_unusable(&peer, &problem);
-                    self.ports.watcher.refused(leader, problem);
+                    self.sources.receivers.warn_unusable(&peer, &problem.to_string());
+                    self.ports.watcher.closed_unusable(leader, &problem);
                 }
                 match self.sources.receivers.remove(number, &peer) {
                     true => {

@@ -85,8 +85,8 @@ pub enum InboundEvent {
     Part(ServerId),
     /// A server offers a catch-up by difference.
     Offer(DifferenceOffer),
-    /// A connection has closed. If the cause was an unusable message, the text describes the problem.
-    Closed(ConnectionNumber, PeerIdentity, Option<String>),
+    /// A connection has closed. If the cause was an unusable message, the last field says which.
+    Closed(ConnectionNumber, PeerIdentity, Option<ReceiveEnd>),
     /// The [admissions](crate::node::membership::admissions) have changed.
     Admissions,
 }
@@ -359,7 +359,7 @@ async fn receive_all(inbound: Inbound, connection: InboundTask) {
     tracing::debug!(peer = %peer.id, %ended, "connection of another server ended");
     let is_problem =
         matches!(&ended, ReceiveEnd::NotStored { .. } | ReceiveEnd::Malformed(_) | ReceiveEnd::Refused(_));
-    let problem = is_problem.then(|| ended.to_string());
+    let problem = is_problem.then_some(ended);
     // Sending fails only after the node has stopped.
     let _ = received_by.send(InboundEvent::Closed(number, peer, problem)).await;
 }

@@ -17,6 +17,7 @@
 //! | `journal`, `events` | keep the recent events; describe Raft and disk events in words |
 //! | `elections`, `explanation` | record votes; explain why there is no leader |
 //! | `readiness` | decides whether the node is ready to serve |
+//! | `full_disk` | decides whether the node's disk counts as full |
 //! | `progress`, `backlog`, `metered` | show how far a start or a catch-up is; count its bytes |
 //! | `endpoint` | answers HTTP health checks while the directory is being loaded |
 //! | `sessions`, `slow` | list the client connections; report slow requests |
@@ -36,6 +37,7 @@ mod endpoint;
 mod events;
 mod explanation;
 pub mod failure_domains;
+mod full_disk;
 mod journal;
 mod loss_alarm;
 pub mod metered;
@@ -98,6 +100,8 @@ pub struct NodeRecords {
     view: Mutex<Arc<RaftView>>,
     polled_cluster: Mutex<Option<Arc<PolledCluster>>>,
     leaving_since: Mutex<Option<Instant>>,
+    /// Time at which the leader's snapshot last did not fit on the disk, unless a later snapshot has fitted.
+    snapshot_refused_at: Mutex<Option<Instant>>,
 }
 
 impl NodeRecords {

@@ -374,7 +374,7 @@ fn status(sources: &ReportSources) -> Vec<TableCell> {
         view.commit_index.0.max(applied).into(),
         view.applied_index.0.max(applied).into(),
         view.snapshot_index.0.into(),
-        sources.disk_space.is_low().into(),
+        sources.records.is_disk_full(&sources.disk_space, sources.registry.vfs()).into(),
         fault.into(),
         milliseconds(sources.started.elapsed()),
         env!("CARGO_PKG_VERSION").into(),

@@ -24,10 +24,12 @@ use super::progress::{ByteMeter, LoadPhase};
 use super::{NodeRecords, RaftView, RepairState, events, loss_alarm};
 use crate::config::{PEERS_MAX, PROBLEM_SIZE_MAX};
 use crate::net::peer::Peers;
+use crate::net::receive::ReceiveEnd;
 use crate::node::session::log_reader::LogSource;
 use crate::raft::message::Message;
 use crate::raft::{CatchUp, ConfiguredServer, Output, PeerIdentity, Raft, Replication, ServerId, Time};
 use crate::store;
+use std::io::ErrorKind;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -175,6 +177,19 @@ impl Watcher {
         }
     }
 
+    /// Records that a connection of the server `from` has ended with a message that cannot be used.
+    pub fn closed_unusable(&mut self, from: ServerId, end: &ReceiveEnd) {
+        if let ReceiveEnd::NotStored { error, .. } = end {
+            if matches!(
+                error.kind(),
+                ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge
+            ) {
+                self.records.note_snapshot_fit(false);
+            }
+        }
+        self.refused(from, end.to_string());
+    }
+
     /// Updates the view and the journal for one output of the Raft core.
     #[inline]
     pub fn observe(&mut self, core: &Raft, output: &Output) {
@@ -218,6 +233,10 @@ impl Watcher {
                 self.view.is_disk_full = true
             }
             store::StoreEvent::SpaceBack => self.view.is_disk_full = false,
+            store::StoreEvent::SnapshotInstallFailed { error: store::Error::NoSpace(_), .. } => {
+                self.records.note_snapshot_fit(false)
+            }
+            store::StoreEvent::SnapshotInstalled { .. } => self.records.note_snapshot_fit(true),
             store::StoreEvent::Damaged { reason, is_replaced } => {
                 self.records.note_damage(reason.clone(), *is_replaced)
             }

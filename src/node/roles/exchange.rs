@@ -18,6 +18,7 @@
 //! `is_leaving`, and 16 is `is_loading`.
 
 use super::history::RoleHistory;
+use super::rules::Fitness;
 use crate::codec::Reader;
 use crate::config::{HANDOVER_WAIT_MS, OPERATOR_HOLD_MS};
 use crate::db::clock_ms;
@@ -48,6 +49,8 @@ pub struct SelfReport {
     pub is_leaving: bool,
     /// Whether the server is reading or receiving a large amount of data.
     pub is_loading: bool,
+    /// Whether the server's disk is full. No flag says this, but it follows from `is_usable` and `is_leaving`.
+    pub has_full_disk: bool,
     /// Time since the node's start, which reveals a restart between two health checks.
     pub uptime_ms: u64,
 }
@@ -60,13 +63,20 @@ impl SelfReport {
         is_withdrawn: false,
         is_leaving: false,
         is_loading: false,
+        has_full_disk: false,
         uptime_ms: u64::MAX,
     };
-}
 
-/// Whether the entries of a response to ROLES say that the server is expected to stop.
-pub fn is_withdrawn(files: &[(Bytes, Bytes)]) -> bool {
-    RoleExchange::default().accept(files).is_some_and(|report| report.is_withdrawn)
+    /// Returns the report in the entries of a response to ROLES, or `None` if the response is malformed.
+    pub fn decode(files: &[(Bytes, Bytes)]) -> Option<SelfReport> {
+        RoleExchange::default().accept(files)
+    }
+
+    /// Returns the part of a server's [`Fitness`] that the server knows best, and takes the rest from `rest`.
+    pub fn fitness(&self, rest: Fitness) -> Fitness {
+        let SelfReport { is_withdrawn, is_leaving, is_loading, has_full_disk, .. } = *self;
+        Fitness { is_withdrawn, is_leaving, is_loading, has_full_disk, ..rest }
+    }
 }
 
 /// Times of the events of this node's current run, on the clock of [`clock_ms`].
@@ -124,7 +134,7 @@ impl RoleExchange {
     }
 
     /// Returns this node's report. `weight` is the node's current weight.
-    pub fn report(&self, records: &NodeRecords, has_disk_space: bool, weight: u64) -> SelfReport {
+    pub fn report(&self, records: &NodeRecords, has_full_disk: bool, weight: u64) -> SelfReport {
         let is_up_to_date = records.why_not_ready().is_none();
         let is_loading = records.loading().is_some();
         let own = self.own.lock();
@@ -135,7 +145,8 @@ impl RoleExchange {
         SelfReport {
             is_up_to_date,
             is_loading,
-            is_usable: has_disk_space && !is_handing_over,
+            has_full_disk,
+            is_usable: !has_full_disk && !is_handing_over,
             is_withdrawn: is_drained || is_within(own.handed_over, OPERATOR_HOLD_MS),
             is_leaving: is_handing_over || is_drained && weight == DRAIN_WEIGHT,
             uptime_ms: now_ms.saturating_sub(own.started),
@@ -174,6 +185,7 @@ impl RoleExchange {
             is_withdrawn: flags & 4 != 0,
             is_leaving: flags & 8 != 0,
             is_loading: flags & 16 != 0,
+            has_full_disk: flags & (2 | 8) == 0,
             uptime_ms,
         })
     }

@@ -18,12 +18,13 @@
 //! to S2. Then S1 asks S2 to make S4 a voter, and finally to make S1 a spare. When S1 stops, the cluster
 //! still has three running voters.
 //!
-//! The leadership is transferred first, so that clients need not wait for the other steps. If roles are
-//! managed, the leadership goes to the voter with the lowest weight that is up to date.
+//! The leadership is transferred first, so that clients need not wait for the other steps. It goes to a voter
+//! that is up to date and has disk space. If roles are managed, the lowest weight decides among such voters.
 //!
-//! A handover has a fixed time limit, because a host application that stops slowly may be killed. So a server
-//! that is still loading its data gets neither the leadership nor the role. With large databases, a stand-by
-//! is also preferred to any spare, which could not receive the data in time.
+//! The successor is chosen by the same ranking as the replacement of a failed voter ([`rules`]). But a
+//! handover has a fixed time limit, because a host application that stops slowly may be killed. So a server
+//! that is still loading its data gets neither the leadership nor the role, and a server with a full disk
+//! does not get the role.
 //!
 //! If there is no successor, the stopping server keeps its role. Roles persist across restarts, so giving up
 //! the role would leave the cluster short of a voter or stand-by even after the server is back.
@@ -31,7 +32,7 @@
 
 use super::health::{ExaminedServer, HealthChecker, server};
 use super::manager::RoleSettings;
-use super::rules::{self, Fitness};
+use super::rules::{self, CheckedServer, Fitness, Standing};
 use crate::config::{
     CHANGE_RETRY_MS, HANDOVER_TIMEOUT_MS, LEADER_ANSWER_TIMEOUT_MS, SERVER_ANSWER_TIMEOUT_MS,
 };
@@ -54,8 +55,6 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 /// The part of a handover's time in which it does not wait for another server's data. This time is left for
 /// the remaining steps.
 const LAST_STEPS: Duration = Duration::from_secs(3);
-/// Size of the databases, in pages, above which a spare may not receive them during a handover: 128 MiB.
-const QUICK_COPY_PAGES_MAX: u64 = 32_768;
 /// Interval at which the other voters are checked while all of them are loading.
 const LOADING_CHECK_PERIOD: Duration = Duration::from_millis(250);
 
@@ -137,7 +136,7 @@ impl Handover {
                 sleep(LOADING_CHECK_PERIOD).await;
                 voters = self.check_quorum(&servers).await?;
             }
-            let preferred = if is_managed { self.next_leader(&voters) } else { None };
+            let preferred = self.next_leader(&voters, is_managed);
             if preferred.is_none() || self.transfer(preferred, deadline).await.is_err() {
                 self.transfer(None, deadline).await?;
             }
@@ -202,16 +201,23 @@ impl Handover {
         others().next().is_some() && others().all(|voter| voter.report.is_loading)
     }
 
-    /// Returns which of the `voters` should lead next, or `None` to leave the choice to Raft.
-    fn next_leader(&self, voters: &[ExaminedServer]) -> Option<ServerId> {
+    /// Converts the result of a health check to the input of the rules.
+    fn assess(&self, servers: &[ExaminedServer]) -> (Vec<CheckedServer>, Vec<Fitness>) {
         let view = self.shared.records.view();
-        let assess = |voter: &ExaminedServer| {
-            let is_ready = voter.is_ready(&view, clock_ms());
-            let is_withdrawn = voter.report.is_withdrawn;
-            (voter.checked.clone(), Fitness { is_ready, is_withdrawn, ..Fitness::default() })
-        };
-        let (members, fitness): (Vec<_>, Vec<_>) = voters.iter().map(assess).unzip();
-        rules::next_leader(&members, &fitness, self.id)
+        let now_ms = clock_ms();
+        let fitness = |server: &ExaminedServer| server.fitness(&view, now_ms, Fitness::default());
+        servers.iter().map(|server| (server.checked.clone(), fitness(server))).unzip()
+    }
+
+    /// Returns which of the `voters` should lead next. Weights count only if roles are managed. Returns `None`
+    /// if all voters are equally good or none is up to date. Raft then chooses the most complete log.
+    fn next_leader(&self, voters: &[ExaminedServer], is_managed: bool) -> Option<ServerId> {
+        let (members, fitness) = self.assess(voters);
+        let ranked = rules::next_leaders(&members, &fitness, self.id);
+        let &(id, best) = ranked.first()?;
+        let &(_, worst) = ranked.last()?;
+        let is_better = if is_managed { best < worst } else { best.0 < worst.0 };
+        (is_better && best.0 < Standing::Late).then_some(id)
     }
 
     /// Waits until page clients have finished their write transactions, and then transfers the leadership to
@@ -254,8 +260,7 @@ impl Handover {
     }
 
     /// Promotes another server to `role`, and returns its id. Tries the candidates in the order of
-    /// [`rules::successors`], except that servers which are expected to stop too come last, and that
-    /// spares follow the stand-bys if the databases are large.
+    /// [`rules::successors`].
     async fn promote_successor(
         &self,
         servers: &[ConfiguredServer],
@@ -269,25 +274,19 @@ impl Handover {
             return Err(keeps("the other servers did not answer in time".into()));
         };
         let examined = polled.map_err(|shortage| keeps(shortage.to_string()))?;
-        let members: Vec<_> = examined.iter().map(|server| server.checked.clone()).collect();
-        let ranked = rules::successors(&members, self.id, role);
-        let mut successors: Vec<_> =
-            ranked.iter().filter_map(|id| examined.iter().find(|server| server.checked.id == *id)).collect();
-        let databases = self.shared.resources.registry.vfs().databases();
-        let pages: u64 = databases.iter().map(|database| u64::from(database.committed_pages().0)).sum();
-        successors.sort_by_key(|server| {
-            (
-                server.report.is_withdrawn,
-                server.checked.role == RaftRole::Spare && pages > QUICK_COPY_PAGES_MAX,
-            )
-        });
+        let (members, fitness) = self.assess(&examined);
+        let ranked = rules::successors(&members, &fitness, self.id, role);
         let mut why = match servers.len() {
             1 => "it is the only server of its cluster".to_owned(),
             _ => "no other server is online and has a lower role".to_owned(),
         };
-        for successor in successors {
-            let id = successor.checked.id;
-            if successor.report.is_loading {
+        for id in ranked {
+            let Some(position) = members.iter().position(|member| member.id == id) else { continue };
+            if fitness[position].has_full_disk {
+                why = format!("the disk of server {id} is full");
+                continue;
+            }
+            if fitness[position].is_loading {
                 why = format!("server {id} is still loading its data");
                 continue;
             }

@@ -8,11 +8,12 @@
 //! Every second, the task checks which servers are online ([`super::health`]), computes the next role change
 //! ([`super::rules`]), and asks the Raft thread to commit that change. A promotion can take minutes while
 //! the server catches up. So the task keeps checking the servers meanwhile, and makes a new plan if a server
-//! fails or returns, or if somebody else changes the configuration.
+//! fails, returns or becomes ready, or if somebody else changes the configuration.
 //!
 //! When the targets are met, the task *rebalances*: it moves votes to other failure domains and to servers
-//! with a lower weight, and the leadership to the voter with the lowest weight. [`super::history`] limits how
-//! often that happens, and the leadership moves only while no write transaction is open.
+//! with a lower weight, and the leadership to the voter with the lowest weight. It also moves both away from
+//! a server whose disk is full. [`super::history`] limits how often that happens. For a lower weight, the
+//! leadership moves only while no write transaction is open.
 //!
 //! # Example
 //!
@@ -29,7 +30,7 @@ use super::exchange::RoleExchange;
 use super::health::{ExaminedServer, HealthChecker};
 use super::history::{EventTopic, ReadyTimes};
 use super::rules::{self, CheckedServer, Fitness, RoleChange, RoleStep, Targets};
-use crate::config::{BACKOFF_WAIT_MAX_MS, ROLE_MANAGEMENT_PERIOD_MS, SERVER_ANSWER_TIMEOUT_MS};
+use crate::config::{ROLE_MANAGEMENT_PERIOD_MS, SERVER_ANSWER_TIMEOUT_MS};
 use crate::db::{OpenWriters, clock_ms};
 use crate::node::raft_thread::admin_requests::AdminRequestError;
 use crate::node::replica::AdminAction;
@@ -44,7 +45,10 @@ use tokio::time::{Instant, sleep};
 const PERIOD: Duration = Duration::from_millis(ROLE_MANAGEMENT_PERIOD_MS);
 /// Time between the first attempt to pause the writers that has failed, and the next attempt. Each attempt
 /// delays all writers, so the time doubles with each further failure.
-const PAUSE_RETRY: Duration = Duration::from_secs(10);
+const PAUSE_RETRY: Duration = Duration::from_secs(2);
+/// Longest time between two such attempts. If long transactions follow each other closely, only an attempt near
+/// the end of one succeeds, so the attempts must not become rare.
+const PAUSE_RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// The task's observations since this node became the leader.
 #[derive(Default)]
@@ -164,7 +168,21 @@ impl RoleManagement {
         time_limit: Duration,
     ) -> Option<Vec<ExaminedServer>> {
         let examined = self.poller.examine(servers, Some(&self.settings.exchange), time_limit).await;
-        examined.inspect_err(|error| tracing::warn!(%error, "role management cannot check the servers")).ok()
+        let mut examined = examined
+            .inspect_err(|error| tracing::warn!(%error, "role management cannot check the servers"))
+            .ok()?;
+        // This server does not send itself a report.
+        let own_id = self.shared.membership.own_id();
+        if let Some(own) = examined.iter_mut().find(|server| server.checked.id == own_id) {
+            own.report.has_full_disk = self.has_full_disk();
+            own.report.is_usable = !own.report.has_full_disk;
+        }
+        Some(examined)
+    }
+
+    fn has_full_disk(&self) -> bool {
+        let resources = &self.shared.resources;
+        self.shared.records.is_disk_full(&resources.disk_space, resources.registry.vfs())
     }
 
     /// Checks the servers, and makes the necessary role changes one after the other. Returns early if
@@ -184,6 +202,7 @@ impl RoleManagement {
         // rest of this call.
         let mut unfit = Vec::new();
         let mut has_changed = false;
+        let mut promoted = Vec::new();
         for _ in 0..2 * servers.len() {
             if checked_at.elapsed() > PERIOD {
                 if self.examine_again(&mut servers, time_limit).await.is_none() {
@@ -197,7 +216,12 @@ impl RoleManagement {
             if !is_leading || !configured.iter().map(|server| (server.id, server.role)).eq(roles) {
                 return;
             }
-            let (members, fitness) = self.assess(&servers, &unfit, &mut seen.ready);
+            let (members, mut fitness) = self.assess(&servers, &unfit, &mut seen.ready);
+            // Raft completes a promotion only when the server has the log, but the health check is older. A
+            // new voter that seemed late would be demoted in place of the voter that it should replace.
+            for (member, fitness) in members.iter().zip(&mut fitness) {
+                fitness.is_ready |= promoted.contains(&member.id);
+            }
             let own = self.shared.membership.own_id();
             let change = match rules::next_step(&members, &fitness, self.settings.targets(), own) {
                 Some(RoleStep::Required(change)) => change,
@@ -223,6 +247,9 @@ impl RoleManagement {
             };
             match assigned {
                 Ok(()) => {
+                    if change.role == RaftRole::Voter {
+                        promoted.push(change.id);
+                    }
                     for server in servers.iter_mut().filter(|server| server.checked.id == change.id) {
                         // A spare that has become a stand-by does not have the log yet.
                         server.report.is_up_to_date &= server.checked.role != RaftRole::Spare;
@@ -236,16 +263,22 @@ impl RoleManagement {
     }
 
     /// Waits until the configuration differs from `configured`, or a health check finds other servers online
-    /// than `examined` has.
+    /// or ready than `examined` has.
     async fn until_outdated(&self, configured: &[ConfiguredServer], examined: &[ExaminedServer]) {
-        let is_online = |server: &ExaminedServer| server.checked.online.is_some();
+        let states = |servers: &[ExaminedServer]| -> Vec<(bool, bool)> {
+            let view = self.shared.records.view();
+            let state =
+                |one: &ExaminedServer| (one.checked.online.is_some(), one.is_ready(&view, clock_ms()));
+            servers.iter().map(state).collect()
+        };
+        let before = states(examined);
         loop {
             sleep(PERIOD).await;
             if self.shared.membership.servers() != configured {
                 return;
             }
             let fresh = self.examine(configured, Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS)).await;
-            if fresh.is_some_and(|fresh| !fresh.iter().map(is_online).eq(examined.iter().map(is_online))) {
+            if fresh.is_some_and(|fresh| states(&fresh) != before) {
                 return;
             }
         }
@@ -276,16 +309,10 @@ impl RoleManagement {
         let servers = servers.iter().filter(|server| !unfit.contains(&server.checked.id));
         let ready_now = servers.clone().filter(|server| server.is_ready(&view, now_ms));
         ready.observe(ready_now.map(|server| server.checked.id), now_ms);
-        let assess = |ExaminedServer { checked, report }: &ExaminedServer| {
+        let assess = |server: &ExaminedServer| {
+            let ExaminedServer { checked, report } = server;
             let ready_ms = ready.ready_ms(checked.id, now_ms).map(|seen_ms| seen_ms.min(report.uptime_ms));
-            let allowed = history.fitness(checked.id, ready_ms, now_ms);
-            let fitness = Fitness {
-                is_withdrawn: report.is_withdrawn,
-                is_leaving: report.is_leaving,
-                is_loading: report.is_loading,
-                ..allowed
-            };
-            (checked.clone(), fitness)
+            (checked.clone(), server.fitness(&view, now_ms, history.fitness(checked.id, ready_ms, now_ms)))
         };
         servers.map(assess).unzip()
     }
@@ -317,6 +344,11 @@ impl RoleManagement {
         seen: &mut LeaderObservations,
     ) {
         let resources = &self.shared.resources;
+        if self.has_full_disk() {
+            // This move is no optimisation, so an open transaction cannot postpone it.
+            let _pause = resources.pause_writers().await;
+            return self.transfer(id, "because the disk of this server is full").await;
+        }
         let writers = seen.writers.insert(resources.open_writers());
         if earlier_writers.is_none_or(|earlier| earlier.overlaps(writers))
             || seen.failed_pause.is_some_and(|(at, wait)| at.elapsed() < wait)
@@ -334,13 +366,17 @@ impl RoleManagement {
         let Some(_pause) = resources.pause_writers().await else {
             tracing::info!(%id, "leadership not transferred yet: a write transaction is still open");
             let wait = seen.failed_pause.map_or(PAUSE_RETRY, |(_, earlier)| 2 * earlier);
-            seen.failed_pause = Some((Instant::now(), wait.min(Duration::from_millis(BACKOFF_WAIT_MAX_MS))));
+            seen.failed_pause = Some((Instant::now(), wait.min(PAUSE_RETRY_MAX)));
             return;
         };
+        self.transfer(id, "which has a lower weight").await;
+    }
+
+    async fn transfer(&self, id: ServerId, reason: &str) {
         self.note_move(id, EventTopic::Leadership);
         match self.shared.orders.execute(AdminAction::Transfer(Some(id))).await {
             Ok(()) => {
-                let text = format!("the leadership was transferred to server {id}, which has a lower weight");
+                let text = format!("the leadership was transferred to server {id}, {reason}");
                 self.shared.records.journal.info(text);
             }
             Err(refusal) => tracing::info!(%id, %refusal, "leadership not transferred"),

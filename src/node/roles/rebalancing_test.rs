@@ -9,6 +9,7 @@ const FIT: Fitness = Fitness {
     is_withdrawn: false,
     is_leaving: false,
     is_loading: false,
+    has_full_disk: false,
     may_stand_by: true,
     may_vote_for_spread: true,
     may_vote_for_weight: true,
@@ -16,6 +17,8 @@ const FIT: Fitness = Fitness {
     may_lead_as_second_choice: true,
     is_chosen_leader: false,
 };
+const LOADING: Fitness = Fitness { is_ready: false, is_loading: true, ..FIT };
+const FULL: Fitness = Fitness { is_ready: false, has_full_disk: true, ..FIT };
 const THREE: Targets = Targets { voters: 3, standbys: 3 };
 
 /// Returns online servers with the ids 0, 1, ..., from their roles, failure domains and weights.
@@ -208,16 +211,68 @@ fn a_replaced_voter_is_demoted_before_a_second_voter_is_replaced() {
     members[1].online = None;
     members[2].online = None;
     let targets = Targets { voters: 5, standbys: 0 };
-    assert_eq!(next_change(&members, targets, ServerId(0)), Some(change(1, Spare)));
+    assert_eq!(next_change(&members, &[FIT; 7], targets, ServerId(0)), Some(change(1, Spare)));
 }
 
 #[test]
-fn the_next_leader_is_the_lightest_ready_voter_unless_all_are_equal() {
+fn the_next_leader_is_the_lightest_voter_that_is_ready() {
     let members = cluster(&[(Voter, 0, 0), (Voter, 0, 9), (Voter, 0, 5), (Standby, 0, 0)]);
-    let next = |members, third| next_leader(members, &[FIT, FIT, third, FIT], ServerId(0));
-    assert_eq!(next(&members, FIT), Some(ServerId(2)));
-    assert_eq!(next(&members, Fitness::default()), Some(ServerId(1)));
-    assert_eq!(next(&members, Fitness { is_withdrawn: true, ..FIT }), Some(ServerId(1)));
-    let equal = cluster(&[(Voter, 0, 0), (Voter, 0, 5), (Voter, 0, 5), (Standby, 0, 0)]);
-    assert_eq!(next(&equal, FIT), None);
+    let order = |third| -> Vec<u64> {
+        next_leaders(&members, &[FIT, FIT, third, FIT], ServerId(0)).iter().map(|(id, _)| id.0).collect()
+    };
+    assert_eq!(order(FIT), [2, 1]);
+    for unfit in [Fitness::default(), LOADING, FULL, Fitness { is_withdrawn: true, ..FIT }] {
+        assert_eq!(order(unfit), [1, 2], "{unfit:?}");
+    }
+}
+
+#[test]
+fn a_ready_stand_by_gets_a_vote_before_a_better_placed_server_which_gets_it_once_it_is_ready() {
+    for (role, unfit) in
+        [(Standby, LOADING), (Standby, FULL), (Standby, Fitness::default()), (Spare, LOADING)]
+    {
+        let mut members =
+            cluster(&[(Voter, 1, 0), (Voter, 2, 0), (Voter, 3, 0), (role, 3, 0), (Standby, 1, 9)]);
+        let fitness = [FIT, FIT, FIT, unfit, FIT];
+        assert_eq!(successors(&members, &fitness, ServerId(2), Voter), [ServerId(4), ServerId(3)]);
+        members[2].online = None;
+        let mut steps = Vec::new();
+        for fitness in [fitness, [FIT; 5]] {
+            while let Some(step) = next_step(&members, &fitness, THREE, ServerId(0)) {
+                let (RoleStep::Required(change) | RoleStep::Rebalance(change)) = step else {
+                    panic!("{step:?}")
+                };
+                let before = std::mem::replace(&mut members[change.id.0 as usize].role, change.role);
+                if before == Voter || change.role == Voter {
+                    steps.push((change.id.0, change.role));
+                }
+                assert!(steps.len() <= 4, "{steps:?}");
+            }
+        }
+        assert_eq!(steps, [(4, Voter), (2, Spare), (3, Voter), (4, Standby)], "{role:?} {unfit:?}");
+    }
+}
+
+#[test]
+fn a_voter_with_a_full_disk_is_replaced_even_if_it_is_alone_in_its_domain() {
+    let mut members = cluster(&[(Voter, 1, 0), (Voter, 2, 0), (Voter, 3, 0), (Standby, 1, 9)]);
+    for unfit in [FULL, LOADING, Fitness { may_vote_for_spread: false, ..FIT }] {
+        assert_eq!(next_step(&members, &[FIT, FIT, FULL, unfit], THREE, ServerId(0)), None);
+    }
+    assert_eq!(first_step(&members, 2, FULL), Some(RoleStep::Rebalance(change(3, Voter))));
+    members[3].role = Voter;
+    assert_eq!(first_step(&members, 2, FULL), Some(RoleStep::Required(change(2, Standby))));
+    members[2].role = Standby;
+    assert_eq!(first_step(&members, 2, FULL), None);
+}
+
+#[test]
+fn a_leader_with_a_full_disk_gives_way_to_a_heavier_voter_that_is_ready() {
+    let members = cluster(&[(Voter, 0, 0), (Voter, 0, 5), (Voter, 0, 9)]);
+    let chosen = Fitness { is_chosen_leader: true, ..FULL };
+    let step = |second, third| next_step(&members, &[chosen, second, third], THREE, ServerId(0));
+    assert_eq!(step(FIT, FIT), Some(RoleStep::Transfer(ServerId(1))));
+    assert_eq!(step(FULL, FIT), Some(RoleStep::Transfer(ServerId(2))));
+    assert_eq!(step(FULL, LOADING), None);
+    assert_eq!(next_step(&members, &[FULL, FIT, FIT], THREE, ServerId(1)), None, "the leadership returns");
 }

@@ -5,8 +5,8 @@
 //! *spare* (does neither). The operator sets a target number of voters and of stand-bys. [`next_change`]
 //! compares these targets with the current roles and with the result of a health check, and returns one
 //! change at a time. [`next_step`] adds the moves that improve the placement when the targets are met.
-//! [`successors`] and [`next_leader`] choose who replaces a server that is about to stop. All are pure
-//! functions.
+//! [`successors`] and [`next_leaders`] choose who replaces a server that is about to stop, in a handover and
+//! in `dqlite drain`. All are pure functions, and all rank the servers in the same way.
 //!
 //! # Planning the roles
 //!
@@ -22,19 +22,21 @@
 //! Servers that are likely to fail together get the same *failure domain*. Preferred servers get a lower
 //! *weight*. Candidates for a role are compared by these criteria, in this order:
 //!
-//! 1. A server that is in service is better than a server that an operator is about to stop.
+//! 1. The server that can do the job sooner is better ([`Standing`]). A stand-by that is up to date comes
+//!    before a spare, which must first receive all data. Servers that are loading or have a full disk come
+//!    after both.
 //! 2. The server whose failure domain has fewer other servers in that role is better.
 //! 3. The server with the lower weight is better.
-//! 4. The server with the higher current role (voter, then stand-by, then spare) is better, because a spare
-//!    must first receive the log. Among stand-bys, a server that is not loading its data is better.
+//! 4. The server with the higher current role (voter, then stand-by, then spare) is better.
 //! 5. The server that comes earlier in the configuration is better.
 //!
 //! The plan is carried out one change at a time. Promotions to voter come first, and each is followed by the
 //! demotion of the offline voter that it replaces.
 //!
 //! For example, the target is three voters. S1, S2 and S3 are voters in the failure domains 1, 2 and 3, and
-//! S3 fails. S4 is a stand-by in domain 1, and S5 is a spare in domain 3. S5 is promoted although it lacks
-//! the log, because no online voter shares its domain. After that, S3 is demoted.
+//! S3 fails. S4 is an up-to-date stand-by in domain 1, and S5 is a stand-by in domain 3 that needs another
+//! hour to load the data. S4 is promoted and S3 is demoted, so that the cluster survives a second failure
+//! during that hour. When S5 is ready, rebalancing gives it the vote.
 //!
 //! # Rebalancing
 //!
@@ -42,24 +44,27 @@
 //! the voters, and the loss of that domain stops the cluster. So when the plan has nothing left to do,
 //! [`next_step`] looks for one of these moves, in this order:
 //!
-//! 1. A server replaces a voter whose domain has at least two voters more than the server's own domain.
-//! 2. A server replaces a voter with a higher weight, if the voters are then spread as evenly as before.
-//! 3. A spare replaces a stand-by whose domain has at least two stand-bys more than the spare's own domain.
-//! 4. The leadership goes to the voter with the lowest weight, if that is lower than the leader's weight.
-//! 5. Rule 2 applies to the leader itself, whose replacement gets both a vote and the leadership.
+//! 1. A leader whose disk is full passes the leadership to a ready voter, because it must refuse all writes.
+//! 2. A server replaces a voter whose disk is full.
+//! 3. A server replaces a voter whose domain has at least two voters more than the server's own domain.
+//! 4. A server replaces a voter with a higher weight, if the voters are then spread as evenly as before.
+//! 5. A spare replaces a stand-by whose domain has at least two stand-bys more than the spare's own domain.
+//! 6. The leadership goes to the voter with the lowest weight, if that is lower than the leader's weight.
+//! 7. Rule 4 applies to the leader itself, whose replacement gets both a vote and the leadership.
 //!
 //! A replacement is only a promotion. The cluster then has one voter or stand-by too many, and the plan
-//! demotes the worst one. Every replacement thus makes the spread more even, or keeps the spread and lowers
-//! the sum of the weights, so the moves come to an end. At that end, every domain that still has a server
-//! without a vote has at most one voter fewer than the fullest domain. So no placement has fewer voters in
-//! its fullest domain, and if any placement survives the loss of each domain, this placement does too.
+//! demotes the worst one. Every replacement thus leaves fewer voters with a full disk, or makes the spread
+//! more even, or keeps the spread and lowers the sum of the weights, so the moves come to an end. At that
+//! end, every domain that still has a ready server without a vote has at most one voter fewer than the
+//! fullest domain. So no placement has fewer voters in its fullest domain, and if any placement survives the
+//! loss of each domain, this placement does too.
 //!
 //! For example, S1, S2 and S3 are voters in domain 1, and S4 and S5 are stand-bys in the domains 2 and 3. S4
 //! is promoted, and S3 demoted. Then S5 is promoted, and S2 demoted.
 //!
 //! These moves are optional, so they must not reduce the number of failures that the cluster tolerates. The
-//! receiving server must have been ready for some time ([`Fitness`]), and a role moves only while all its
-//! holders are ready.
+//! receiving server must have been ready for some time ([`Fitness`]), so nothing moves when all disks fill up
+//! together. For a better spread or a lower weight, a role moves only while all its holders are ready.
 //!
 //! # Keeping an offline voter
 //!
@@ -128,9 +133,11 @@ pub struct Fitness {
     pub is_leaving: bool,
     /// Whether the server is reading or receiving a large amount of data.
     pub is_loading: bool,
+    /// Whether the server's disk is full.
+    pub has_full_disk: bool,
     /// Whether the server may replace a stand-by.
     pub may_stand_by: bool,
-    /// Whether the server may replace a voter in order to spread the voters.
+    /// Whether the server may replace a voter in order to spread the voters, or a voter with a full disk.
     pub may_vote_for_spread: bool,
     /// Whether the server may replace a voter that has a higher weight.
     pub may_vote_for_weight: bool,
@@ -142,6 +149,43 @@ pub struct Fitness {
     pub may_lead_as_second_choice: bool,
     /// Whether an operator has recently made the server the leader, so that its weight does not matter.
     pub is_chosen_leader: bool,
+}
+
+/// The state of an online server, as the first criterion for a vote or the leadership. The best comes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Standing {
+    /// The server has the data and could take over at once.
+    Ready,
+    /// The server is a spare, and must first receive the data. A spare keeps this standing while it loads.
+    /// Otherwise the leader would turn to the next spare, and would end up sending the data to all of them.
+    Spare,
+    /// The server is expected to stop.
+    Withdrawn,
+    /// The server is loading its data, or is behind the leader's log.
+    Late,
+    /// The server's disk is full.
+    Full,
+    /// The server is passing its duties on.
+    Leaving,
+}
+
+impl Standing {
+    /// Returns the standing of a server that has `role` now.
+    pub fn of(role: RaftRole, fitness: Fitness) -> Standing {
+        if fitness.is_leaving {
+            Standing::Leaving
+        } else if fitness.has_full_disk {
+            Standing::Full
+        } else if !fitness.is_ready && role != RaftRole::Spare {
+            Standing::Late
+        } else if fitness.is_withdrawn {
+            Standing::Withdrawn
+        } else if role == RaftRole::Spare {
+            Standing::Spare
+        } else {
+            Standing::Ready
+        }
+    }
 }
 
 /// The next action of role management.
@@ -166,13 +210,16 @@ pub fn next_step(
     leader: ServerId,
 ) -> Option<RoleStep> {
     let placement = Placement { members, fitness, leader: position_with_quorum(members, leader)? };
-    if let Some(change) = required_change(members, fitness, targets, leader) {
+    if let Some(change) = required_change(RolePlan::new(members, fitness), targets, leader) {
         if !placement.drops_needed_standby(change) {
             return Some(RoleStep::Required(change));
         }
     }
     let promote = |position: usize, role| RoleStep::Rebalance(RoleChange { id: members[position].id, role });
-    if let Some(position) = placement.better_voter() {
+    if let Some(position) = placement.leader_with_space() {
+        return Some(RoleStep::Transfer(members[position].id));
+    }
+    if let Some(position) = placement.voter_with_space().or_else(|| placement.better_voter()) {
         return Some(promote(position, RaftRole::Voter));
     }
     if let Some(position) = placement.better_standby() {
@@ -181,27 +228,36 @@ pub fn next_step(
     placement.better_leader()
 }
 
-/// Returns the voter to which the leader `leaving` should transfer the leadership before it stops: the ready
-/// voter with the lowest weight, preferably one that is not expected to stop too. Returns `None` if no voter
-/// is ready or all are equally good. Raft then chooses the voter with the most complete log.
-pub fn next_leader(members: &[CheckedServer], fitness: &[Fitness], leaving: ServerId) -> Option<ServerId> {
+/// Returns the online voters that can take over from the leader `leaving`, by their standing and then by their
+/// weight. Returns each voter with that rank, so that the caller can tell which voters are equally good.
+pub fn next_leaders(
+    members: &[CheckedServer],
+    fitness: &[Fitness],
+    leaving: ServerId,
+) -> Vec<(ServerId, (Standing, u64))> {
     let mut voters = Vec::new();
     for (member, fitness) in members.iter().zip(fitness) {
-        if let Some(metadata) = member.online.filter(|_| member.role == RaftRole::Voter) {
-            if member.id != leaving {
-                voters.push((member.id, fitness.is_ready, (fitness.is_withdrawn, metadata.weight)));
+        if let Some(metadata) = member.online {
+            if member.role == RaftRole::Voter && member.id != leaving {
+                voters.push((member.id, (Standing::of(member.role, *fitness), metadata.weight)));
             }
         }
     }
-    let (id, _, best) = voters.iter().filter(|(_, is_ready, _)| *is_ready).min_by_key(|(_, _, rank)| rank)?;
-    voters.iter().any(|(_, _, rank)| rank != best).then_some(*id)
+    voters.sort_by_key(|(_, rank)| *rank);
+    voters
 }
 
 /// Returns the next change that `leader` should make to meet the targets, or `None` if no change is needed or
-/// safe.
-pub fn next_change(members: &[CheckedServer], targets: Targets, leader: ServerId) -> Option<RoleChange> {
+/// safe. This is for `dqlite reconfigure`. No rebalancing follows that command, so it waits for a spare's
+/// data if the spare is better placed than a stand-by.
+pub fn next_change(
+    members: &[CheckedServer],
+    fitness: &[Fitness],
+    targets: Targets,
+    leader: ServerId,
+) -> Option<RoleChange> {
     position_with_quorum(members, leader)?;
-    required_change(members, &[], targets, leader)
+    required_change(RolePlan { waits_for_spares: true, ..RolePlan::new(members, fitness) }, targets, leader)
 }
 
 /// Returns the position of `leader` if it is a voter, and a majority of the voters is online.
@@ -216,29 +272,28 @@ fn count_voters(members: &[CheckedServer]) -> usize {
     members.iter().filter(|member| member.role == RaftRole::Voter).count()
 }
 
-fn required_change(
-    members: &[CheckedServer],
-    fitness: &[Fitness],
-    targets: Targets,
-    leader: ServerId,
-) -> Option<RoleChange> {
-    let planned = plan(members, fitness, targets, leader);
+fn required_change(plan: RolePlan<'_>, targets: Targets, leader: ServerId) -> Option<RoleChange> {
+    let RolePlan { members, fitness, .. } = plan;
+    let planned = plan.complete(targets, leader);
     let has_surplus = count_voters(members) > targets.voters;
     let changes = (0..members.len()).filter(|&position| members[position].role != planned[position]);
-    // The promotion of a server that is loading takes long, and must not delay another promotion.
+    // The promotion of a server that lacks data takes long, and must not delay another promotion.
     let next = changes.min_by_key(|&position| {
-        (urgency(&members[position], planned[position], has_surplus), is_loading(fitness, position))
+        let member = &members[position];
+        let standing = Standing::of(member.role, fitness[position]);
+        (urgency(member, planned[position], has_surplus), standing, fitness[position].is_loading)
     })?;
     Some(RoleChange { id: members[next].id, role: planned[next] })
 }
 
-fn is_loading(fitness: &[Fitness], position: usize) -> bool {
-    fitness.get(position).is_some_and(|fitness| fitness.is_loading)
-}
-
 /// Returns the online servers that can take over `role` from the server `leaving`, best first.
-pub fn successors(members: &[CheckedServer], leaving: ServerId, role: RaftRole) -> Vec<ServerId> {
-    let mut plan = RolePlan::new(members, &[]);
+pub fn successors(
+    members: &[CheckedServer],
+    fitness: &[Fitness],
+    leaving: ServerId,
+    role: RaftRole,
+) -> Vec<ServerId> {
+    let mut plan = RolePlan::new(members, fitness);
     for (planned, member) in plan.roles.iter_mut().zip(members) {
         if member.id == leaving {
             *planned = RaftRole::Spare;
@@ -271,22 +326,12 @@ fn urgency(member: &CheckedServer, planned: RaftRole, has_surplus: bool) -> u8 {
     }
 }
 
-/// Returns the role that each server should finally have, in the order of `members`.
-fn plan(members: &[CheckedServer], fitness: &[Fitness], targets: Targets, leader: ServerId) -> Vec<RaftRole> {
-    let mut plan = RolePlan::new(members, fitness);
-    for (role, target) in [(RaftRole::Voter, targets.voters), (RaftRole::Standby, targets.standbys)] {
-        plan.grow(role, target);
-        plan.shrink(role, target, leader);
-    }
-    plan.keep_odd(targets.voters);
-    plan.roles
-}
-
 /// Role plan under construction. `roles[i]` is the planned role of `members[i]`.
 struct RolePlan<'a> {
     members: &'a [CheckedServer],
-    /// The fitness of each member. Empty if that is unknown.
     fitness: &'a [Fitness],
+    /// Whether a spare is as good a candidate for a vote as a stand-by that is ready.
+    waits_for_spares: bool,
     roles: Vec<RaftRole>,
 }
 
@@ -294,7 +339,17 @@ impl RolePlan<'_> {
     /// Creates a plan in which offline servers are spares, and online servers keep their roles.
     fn new<'a>(members: &'a [CheckedServer], fitness: &'a [Fitness]) -> RolePlan<'a> {
         let role = |member: &CheckedServer| member.online.map_or(RaftRole::Spare, |_| member.role);
-        RolePlan { members, fitness, roles: members.iter().map(role).collect() }
+        RolePlan { members, fitness, waits_for_spares: false, roles: members.iter().map(role).collect() }
+    }
+
+    /// Returns the role that each server should finally have, in the order of the members.
+    fn complete(mut self, targets: Targets, leader: ServerId) -> Vec<RaftRole> {
+        for (role, target) in [(RaftRole::Voter, targets.voters), (RaftRole::Standby, targets.standbys)] {
+            self.grow(role, target);
+            self.shrink(role, target, leader);
+        }
+        self.keep_odd(targets.voters);
+        self.roles
     }
 
     fn holders(&self, role: RaftRole) -> impl Iterator<Item = usize> {
@@ -315,19 +370,24 @@ impl RolePlan<'_> {
 
     /// Returns the rank for `role` of the member at `position`, by the criteria in the module documentation.
     /// A lower rank is better.
-    fn rank(&self, position: usize, role: RaftRole) -> (bool, usize, u64, u8, bool, usize) {
+    fn rank(&self, position: usize, role: RaftRole) -> (Standing, usize, u64, u8, bool, usize) {
         let metadata = |position: usize| self.members[position].online.unwrap_or_default();
         let RoleMetadata { failure_domain, weight } = metadata(position);
         let near = self.holders(role).filter(|&other| metadata(other).failure_domain == failure_domain);
         let current = self.members[position].role;
         // A drained server is a voter again only if the operator or a failure required that, so the server
         // may keep that vote.
-        let will_stop = self
-            .fitness
-            .get(position)
-            .is_some_and(|fitness| fitness.is_leaving || fitness.is_withdrawn && current != RaftRole::Voter);
-        let is_late = current == RaftRole::Standby && is_loading(self.fitness, position);
-        (will_stop, near.count(), weight, current.steps_below_voter(), is_late, position)
+        let mut fitness = self.fitness[position];
+        fitness.is_withdrawn &= current != RaftRole::Voter;
+        // Every new stand-by must load the data. If that counted against it, a spare that was promoted for a
+        // better spread would be demoted again at once.
+        fitness.is_ready |= role == RaftRole::Standby;
+        let standing = match Standing::of(current, fitness) {
+            Standing::Spare if role == RaftRole::Standby || self.waits_for_spares => Standing::Ready,
+            standing => standing,
+        };
+        let is_late = current == RaftRole::Standby && fitness.is_loading;
+        (standing, near.count(), weight, current.steps_below_voter(), is_late, position)
     }
 
     fn grow(&mut self, role: RaftRole, target: usize) {
@@ -420,6 +480,30 @@ impl Placement<'_> {
         candidates.filter(|&position| improves(position)).min_by_key(|&position| {
             (self.in_domain(position, role), self.metadata(position).weight, steps(position))
         })
+    }
+
+    /// Returns the voter that should lead because the leader's disk is full. That voter is subject to the
+    /// backoff, but an operator's earlier choice of a leader only delays the move.
+    fn leader_with_space(&self) -> Option<usize> {
+        if !self.fitness[self.leader].has_full_disk {
+            return None;
+        }
+        let may_lead =
+            |voter: usize| self.fitness[voter].may_lead || self.fitness[voter].may_lead_as_second_choice;
+        let voters = self.available().filter(|&position| self.members[position].role == RaftRole::Voter);
+        voters.filter(|&voter| may_lead(voter)).min_by_key(|&voter| self.metadata(voter).weight)
+    }
+
+    /// Returns a server that should replace a voter whose disk is full, other than the leader. The demotion
+    /// that follows hits that voter, because of its standing.
+    fn voter_with_space(&self) -> Option<usize> {
+        let is_full = |voter: usize| voter != self.leader && self.fitness[voter].has_full_disk;
+        let full = self.holders(RaftRole::Voter).find(|&voter| is_full(voter))?;
+        let ranked = successors(self.members, self.fitness, self.members[full].id, RaftRole::Voter);
+        let may_vote = |position: &usize| self.fitness[*position].may_vote_for_spread;
+        ranked
+            .into_iter()
+            .find_map(|id| self.available().filter(may_vote).find(|&one| self.members[one].id == id))
     }
 
     /// Returns a server that should replace a voter other than the leader.

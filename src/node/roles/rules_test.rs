@@ -21,6 +21,16 @@ fn targets(voters: usize, standbys: usize) -> Targets {
     Targets { voters, standbys }
 }
 
+/// Returns the fitness of `members` if all are ready.
+fn ready(members: &[CheckedServer]) -> Vec<Fitness> {
+    vec![Fitness { is_ready: true, ..Fitness::default() }; members.len()]
+}
+
+/// Returns the next change if all `members` are ready.
+fn next_change(members: &[CheckedServer], targets: Targets, leader: ServerId) -> Option<RoleChange> {
+    super::next_change(members, &ready(members), targets, leader)
+}
+
 /// Makes changes until none is left, and returns them.
 fn changes(members: &[CheckedServer], targets: Targets) -> Vec<(u64, RaftRole)> {
     let mut members = members.to_vec();
@@ -263,12 +273,12 @@ fn successors_are_online_have_less_than_the_role_and_come_best_first() {
         offline(6, Standby),
     ];
     let of = |leaving, role| -> Vec<u64> {
-        successors(&members, ServerId(leaving), role).into_iter().map(|id| id.0).collect()
+        successors(&members, &ready(&members), ServerId(leaving), role).into_iter().map(|id| id.0).collect()
     };
-    // The domain of the server that leaves counts as free.
-    assert_eq!(of(1, Voter), [5, 4, 3]);
-    assert_eq!(of(2, Voter), [3, 4, 5]);
+    // A stand-by comes before the spares. The domain of the server that leaves counts as free.
+    assert_eq!(of(1, Voter), [4, 5, 3]);
+    assert_eq!(of(2, Voter), [4, 3, 5]);
     assert_eq!(of(4, Standby), [3, 5]);
     assert_eq!(of(3, Spare).len(), 0);
-    assert_eq!(successors(&members[..1], LEADER, Voter), []);
+    assert_eq!(successors(&members[..1], &ready(&members), LEADER, Voter), []);
 }

@@ -136,9 +136,11 @@ impl GatewaySession {
     /// Executes ROLES: merges the sender's `history`, and replies with this node's history and readiness.
     pub(super) fn exchange_roles(&mut self, history: Bytes) {
         let exchange = &self.gateway.roles.exchange;
-        let has_disk_space = !self.gateway.resources.disk_space.is_low();
+        let resources = &self.gateway.resources;
+        let has_full_disk =
+            self.gateway.records.is_disk_full(&resources.disk_space, resources.registry.vfs());
         let weight = self.gateway.metadata.lock().weight;
-        let report = exchange.report(&self.gateway.records, has_disk_space, weight);
+        let report = exchange.report(&self.gateway.records, has_full_disk, weight);
         exchange.answer(history, report, &mut self.out);
     }
 
