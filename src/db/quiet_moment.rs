@@ -123,8 +123,8 @@ impl SqlTransactions {
         counts.recent = 0;
     }
 
-    /// Checks whether no open transaction writes or is recent. If so, holds all further writes back and returns
-    /// true.
+    /// Checks whether no open transaction writes or is recent. If so, holds all further writes back and
+    /// returns true.
     fn try_close(&self) -> bool {
         let mut counts = self.counts.lock();
         let is_quiet = counts.writing == 0 && counts.recent == 0;
