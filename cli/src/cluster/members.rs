@@ -195,8 +195,9 @@ impl Add {
     }
 }
 
-/// Whether the cluster ids show that the node at `address` has belonged to the cluster of `leader`, also before
-/// a recovery. Such a node need not know any of today's members, whose addresses may all have changed since.
+/// Whether the cluster ids show that the node at `address` has belonged to the cluster of `leader`, also
+/// before a recovery. Such a node need not know any of today's members, whose addresses may all have changed
+/// since.
 async fn is_former_member(change: &ClusterChange<'_>, leader: &Server, address: &str) -> bool {
     let node = change.client.lineage_of(address).await;
     let cluster = change.client.lineage_of(&leader.address).await;

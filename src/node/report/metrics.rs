@@ -85,7 +85,7 @@ const METRICS: [Metrics; 7] = [
             ("dqlite_commit_index", Number("commit_index"), "Newest entry known to be committed."),
             ("dqlite_applied_index", Number("applied_index"), "Newest entry in the databases."),
             ("dqlite_snapshot_index", Number("snapshot_index"), "Newest entry in a snapshot."),
-            ("dqlite_disk_full", Number("disk_full"), "Whether writes are refused because the disk is full."),
+            ("dqlite_disk_full", Number("disk_full"), "Whether the disk of the data directory is full."),
             ("dqlite_fault", IsSet("fault"), "Whether this node has stopped working."),
             ("dqlite_not_ready", IsSet("not_ready"), "Whether the cluster cannot count on this server."),
             ("dqlite_lost_commits", IsSet("lost_commits"), "Whether it keeps commits that a leader lacked."),

@@ -49,7 +49,8 @@ pub struct SelfReport {
     pub is_leaving: bool,
     /// Whether the server is reading or receiving a large amount of data.
     pub is_loading: bool,
-    /// Whether the server's disk is full. No flag says this, but it follows from `is_usable` and `is_leaving`.
+    /// Whether the server's disk is full. No flag says this, but it follows from `is_usable` and
+    /// `is_leaving`.
     pub has_full_disk: bool,
     /// Time since the node's start, which reveals a restart between two health checks.
     pub uptime_ms: u64,

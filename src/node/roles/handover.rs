@@ -209,8 +209,8 @@ impl Handover {
         servers.iter().map(|server| (server.checked.clone(), fitness(server))).unzip()
     }
 
-    /// Returns which of the `voters` should lead next. Weights count only if roles are managed. Returns `None`
-    /// if all voters are equally good or none is up to date. Raft then chooses the most complete log.
+    /// Returns which of the `voters` should lead next. Weights count only if roles are managed. Returns
+    /// `None` if all voters are equally good or none is up to date. Raft then chooses the most complete log.
     fn next_leader(&self, voters: &[ExaminedServer], is_managed: bool) -> Option<ServerId> {
         let (members, fitness) = self.assess(voters);
         let ranked = rules::next_leaders(&members, &fitness, self.id);

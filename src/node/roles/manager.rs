@@ -8,7 +8,7 @@
 //! Every second, the task checks which servers are online ([`super::health`]), computes the next role change
 //! ([`super::rules`]), and asks the Raft thread to commit that change. A promotion can take minutes while
 //! the server catches up. So the task keeps checking the servers meanwhile, and makes a new plan if a server
-//! fails, returns or becomes ready, or if somebody else changes the configuration.
+//! fails or returns, if a stand-by becomes ready or late, or if somebody else changes the configuration.
 //!
 //! When the targets are met, the task *rebalances*: it moves votes to other failure domains and to servers
 //! with a lower weight, and the leadership to the voter with the lowest weight. It also moves both away from
@@ -46,8 +46,8 @@ const PERIOD: Duration = Duration::from_millis(ROLE_MANAGEMENT_PERIOD_MS);
 /// Time between the first attempt to pause the writers that has failed, and the next attempt. Each attempt
 /// delays all writers, so the time doubles with each further failure.
 const PAUSE_RETRY: Duration = Duration::from_secs(2);
-/// Longest time between two such attempts. If long transactions follow each other closely, only an attempt near
-/// the end of one succeeds, so the attempts must not become rare.
+/// Longest time between two such attempts. If long transactions follow each other closely, only an attempt
+/// near the end of one succeeds, so the attempts must not become rare.
 const PAUSE_RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// The task's observations since this node became the leader.
@@ -263,12 +263,14 @@ impl RoleManagement {
     }
 
     /// Waits until the configuration differs from `configured`, or a health check finds other servers online
-    /// or ready than `examined` has.
+    /// or other stand-bys ready than `examined` has.
     async fn until_outdated(&self, configured: &[ConfiguredServer], examined: &[ExaminedServer]) {
         let states = |servers: &[ExaminedServer]| -> Vec<(bool, bool)> {
             let view = self.shared.records.view();
-            let state =
-                |one: &ExaminedServer| (one.checked.online.is_some(), one.is_ready(&view, clock_ms()));
+            let state = |one: &ExaminedServer| {
+                let is_standby = one.checked.role == RaftRole::Standby;
+                (one.checked.online.is_some(), is_standby && one.is_ready(&view, clock_ms()))
+            };
             servers.iter().map(state).collect()
         };
         let before = states(examined);

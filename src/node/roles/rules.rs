@@ -228,8 +228,9 @@ pub fn next_step(
     placement.better_leader()
 }
 
-/// Returns the online voters that can take over from the leader `leaving`, by their standing and then by their
-/// weight. Returns each voter with that rank, so that the caller can tell which voters are equally good.
+/// Returns the online voters that can take over from the leader `leaving`, by their standing and then by
+/// their weight. Returns each voter with that rank, so that the caller can tell which voters are equally
+/// good.
 pub fn next_leaders(
     members: &[CheckedServer],
     fitness: &[Fitness],
