@@ -1,0 +1,170 @@
+"""`dqlite status` names a full disk, and votes and the leadership go to the nodes that have space."""
+
+import contextlib
+import json
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from cluster import PATIENCE_S, SPARE, STANDBY, STEADY_MS, VOTER, wait_for
+from harness.served import ServedCluster
+
+pytestmark = pytest.mark.inside("small_disks")
+BY_HAND = "--no-role-management"
+DISK_BYTES = 96 << 20
+
+
+@pytest.fixture
+def form(run, work, stage, free_address):
+    """form(3, *options) starts a cluster in which each node has a small disk of its own."""
+
+    def start(count, *options):
+        cluster.timing_options = [f"--network-latency={STEADY_MS}ms"]
+        for number in range(1, count + 1):
+            directory = Path(cluster.directory, f"node{number}")
+            directory.mkdir()
+            run("mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", directory)
+            cluster.serve(stage.program, options)
+        cluster.keep_term()
+        return cluster
+
+    with ServedCluster(work, free_address) as cluster:
+        yield start
+
+
+@pytest.fixture
+def await_status(stage):
+    """await_status(cluster, *full) waits until the only problems are the disks of these nodes."""
+
+    def wait(cluster, *full):
+        def report():
+            command = [stage.program, "status", "-s", cluster.servers, "--json"]
+            done = subprocess.run(command, capture_output=True, timeout=PATIENCE_S, check=False)
+            found = json.loads(done.stdout)
+            causes = [problem.split(". ")[0] for problem in found["problems"]]
+            if causes != [f"{node.address} has a full disk" for node in full]:
+                return None
+            assert done.returncode == (1 if full else 0)
+            flagged = [server["address"] for server in found["servers"] if server["disk_full"]]
+            assert flagged == [node.address for node in full]
+            return found
+
+        return wait_for(f"a status with {len(full)} full disks", report, pause_s=0.2)
+
+    return wait
+
+
+@contextlib.contextmanager
+def filled(node, left=0):
+    """Lets another program take all but `left` bytes of the node's disk."""
+    assert shutil.disk_usage(node.directory).total == DISK_BYTES, (
+        "this is not the disk that the test has mounted"
+    )
+    # The node may take space at the same time, for example for a spare segment.
+    with open(node.directory / "ballast", "wb", buffering=0) as ballast, contextlib.suppress(OSError):
+        while shutil.disk_usage(node.directory).free > left:
+            ballast.write(bytes(1 << 16))
+    yield
+    (node.directory / "ballast").unlink()
+
+
+def assign(cluster, node, role):
+    cluster.on_leader(lambda client: client.assign(node.id, role))
+
+
+def role_of(cluster, node):
+    return cluster.roles().get(node.address, (0, None))[1]
+
+
+def write_megabytes(cluster, count):
+    cluster.exec("CREATE TABLE IF NOT EXISTS t (v)")
+    for _ in range(count):
+        cluster.exec("INSERT INTO t VALUES (randomblob(1000000))")
+
+
+def test_a_full_disk_is_a_problem_in_every_role_until_there_is_room(form, await_status, dqlite):
+    cluster = form(2, BY_HAND)
+    leader, other = cluster.members
+    for role in SPARE, STANDBY, VOTER:
+        if role_of(cluster, other) != role:
+            assign(cluster, other, role)
+        with filled(other):
+            await_status(cluster, other)
+        await_status(cluster)
+    with filled(leader):
+        await_status(cluster, leader)
+        text = dqlite("status", "-s", cluster.servers, code=1)
+        assert "It is the leader, so writes fail" in text and "never delete log segments" in text
+    await_status(cluster)
+
+
+@pytest.mark.long
+def test_a_voter_that_has_run_out_of_log_space_is_not_called_late(form, await_status, dqlite):
+    cluster = form(3)
+    cluster.wait_for_voters(3)
+    _, second, third = cluster.members
+    with filled(third, left=1 << 20):
+        write_megabytes(cluster, 30)
+        found = await_status(cluster, third)
+        assert found["servers"][2]["lag"] > 0
+        assert "its disk is full" in dqlite("drain", "-s", cluster.servers, second.address, code=1)
+    await_status(cluster)
+
+
+@pytest.mark.long
+def test_a_scratch_file_that_cannot_grow_is_a_full_disk(form, await_status):
+    cluster = form(1, "--disk-mode")
+    [node] = cluster.members
+    # This many pages stay in memory anyway.
+    write_megabytes(cluster, 18)
+    wait_for("the spare segments", lambda: len(list(node.directory.glob("open-*"))) == 3)
+    # The scratch file leaves the last 16 MiB to the log.
+    with filled(node, left=15 << 20):
+        write_megabytes(cluster, 7)
+        await_status(cluster, node)
+        assert "no space for more log" not in node.log.read_text()
+    await_status(cluster)
+
+
+@pytest.mark.long
+def test_a_snapshot_that_does_not_fit_is_a_full_disk(form, await_status):
+    cluster = form(2, BY_HAND, "--snapshot-threshold", 4, "--snapshot-trailing", 4)
+    other = cluster.members[1]
+    write_megabytes(cluster, 20)
+    wait_for("a snapshot", lambda: cluster.query("SELECT snapshot_index > 12 FROM dqlite_status") == [(1,)])
+    with filled(other, left=6 << 20):
+        assign(cluster, other, STANDBY)
+        await_status(cluster, other)
+    await_status(cluster)
+
+
+@pytest.mark.parametrize("way", ["stop", "drain"])
+def test_a_vote_is_handed_to_the_stand_by_that_has_space(way, form, await_status, dqlite):
+    cluster = form(5, BY_HAND)
+    _, leaving, _, full, roomy = cluster.members
+    for node, role in zip(cluster.members[1:], [VOTER, VOTER, STANDBY, STANDBY], strict=True):
+        assign(cluster, node, role)
+    dqlite("weight", "-s", cluster.servers, roomy.address, 9)
+    with filled(full):
+        await_status(cluster, full)
+        if way == "stop":
+            leaving.stop()
+        else:
+            dqlite("drain", "-s", cluster.servers, leaving.address)
+        assert [role_of(cluster, node) for node in (full, roomy)] == [STANDBY, VOTER]
+
+
+@pytest.mark.long
+def test_a_leader_with_a_full_disk_loses_the_leadership_and_its_vote(form, await_status):
+    cluster = form(4)
+    cluster.wait_for_voters(3)
+    cluster.allow_elections()
+    first = cluster.members[0]
+    await_status(cluster)
+    assert cluster.leader() is first
+    with filled(first):
+        wait_for("the demotion", lambda: role_of(cluster, first) == STANDBY, seconds=2 * PATIENCE_S)
+        write_megabytes(cluster, 1)
+        await_status(cluster, first)
