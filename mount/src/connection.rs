@@ -857,7 +857,9 @@ impl MountConnection {
         }
         self.look_for_own_tables(bytes);
         let is_open_frame = !self.wal.is_committed(offset);
-        let commit = self.wal.write(offset, bytes).map_err(|cause| self.unsent_error(cause))?;
+        let written = self.wal.write(offset, bytes);
+        self.saved.add_moved_frames(&self.wal);
+        let commit = written.map_err(|cause| self.unsent_error(cause))?;
         if is_open_frame {
             self.saved.add_to_frames(&self.wal, offset, bytes);
         }

@@ -778,6 +778,35 @@ fn an_exclusive_lock_that_is_taken_back_frees_the_cluster() {
 }
 
 #[test]
+fn a_transaction_returns_to_memory_if_the_disk_refuses_a_write() {
+    use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
+    for (order, overwrites) in ORDERS.into_iter().flat_map(|order| [(order, false), (order, true)]) {
+        let mut sqlite = Sqlite::open(order);
+        sqlite.records[1] = memfd_create("spill", MemfdFlags::ALLOW_SEALING).unwrap();
+        sqlite.hand_over();
+        sqlite.begin_write();
+        for _ in 0..MEMORY_FRAMES {
+            sqlite.write(2, 21, 0).unwrap();
+        }
+        sqlite.write(3, 31, 0).unwrap();
+        let savepoint = sqlite.writer;
+        sqlite.write(4, 41, 0).unwrap();
+        assert_eq!(sqlite.connection.wal.spilled_frames().len(), 2);
+
+        fcntl_add_seals(&sqlite.records[1], SealFlags::WRITE).unwrap();
+        sqlite.crashes = Crashes::BeforeEachAnswer;
+        if overwrites {
+            sqlite.writer = savepoint;
+        }
+        sqlite.write(4, 42, 0).unwrap();
+        assert!(sqlite.connection.wal.spilled_frames().is_empty());
+        assert_eq!(sqlite.read_frame(MEMORY_FRAMES), Ok(31));
+        sqlite.write(5, 51, 5).unwrap();
+        assert_eq!(sqlite.pages(), [10, 21, 31, 42, 51]);
+    }
+}
+
+#[test]
 fn a_transaction_that_spills_to_disk_outlives_a_crash_at_each_call() {
     for (order, hides_version) in ORDERS.into_iter().zip([false, true]) {
         let mut sqlite = Sqlite::open(order);

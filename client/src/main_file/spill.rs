@@ -30,6 +30,9 @@ use crate::pages::temporary_file::{self, GuardedFile};
 pub const FRAME_HEADER_BYTES: usize = 24;
 const GROUP_FRAMES: usize = PAGE_SIZE / FRAME_HEADER_BYTES;
 const GROUP_BYTES: u64 = ((1 + GROUP_FRAMES) * PAGE_SIZE) as u64;
+/// Space that a transaction tries to leave in the temporary directory. SQLite sorts and keeps statement
+/// journals there, and unlike our frames, these files cannot move to memory when the directory is full.
+const SPACE_LEFT: u64 = 64 << 20;
 
 /// Byte array on disk for one transaction at a time. No read or write crosses a multiple of 4096 bytes.
 pub trait SpillStorage: Send {
@@ -42,6 +45,11 @@ pub trait SpillStorage: Send {
     fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
     /// Returns whether the storage takes memory after all, as a file on tmpfs does.
     fn is_in_memory(&self) -> bool;
+    /// Returns the number of bytes by which the storage can still grow, if that is known.
+    fn free_bytes(&self) -> Option<u64>;
+    /// Returns how many copies of each frame are in memory if a transaction of this size does without the
+    /// storage, or `None` if it cannot do without.
+    fn copies_in_memory(&self, transaction_bytes: u64) -> Option<u64>;
     /// Reports that the WAL has dropped the stored frames.
     fn end(&mut self);
 }
@@ -71,6 +79,14 @@ impl SpillStorage for PrivateSpillFile {
 
     fn is_in_memory(&self) -> bool {
         self.descriptor().is_ok_and(temporary_file::is_in_memory)
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        temporary_file::free_bytes(self.descriptor().ok()?)
+    }
+
+    fn copies_in_memory(&self, _: u64) -> Option<u64> {
+        Some(1)
     }
 
     fn end(&mut self) {
@@ -113,6 +129,25 @@ impl SpilledFrames {
         }
         self.frames.end += 1;
         Ok(true)
+    }
+
+    /// Returns whether the frames should leave the storage before it is full.
+    pub(super) fn is_short_of_space(&self) -> bool {
+        // Moving frames out of a tmpfs needs memory for a second copy of them, which may be lacking later.
+        let own_bytes = if self.storage.is_in_memory() { offset_of(self.frames.len(), 0) } else { 0 };
+        self.storage.free_bytes().is_some_and(|free| free < SPACE_LEFT.max(own_bytes))
+    }
+
+    /// Reads a whole frame into `buffer`. SQLite may not have written all of the last frame yet, and the
+    /// missing part of `buffer` then keeps its content.
+    pub(super) fn read_back(&self, frame: usize, buffer: &mut [u8]) -> io::Result<()> {
+        for (offset, part) in pieces(frame - self.frames.start, 0, buffer.len()) {
+            match self.storage.read(offset, &mut buffer[part]) {
+                Err(cause) if cause.kind() == ErrorKind::UnexpectedEof && frame + 1 == self.frames.end => {}
+                result => result?,
+            }
+        }
+        Ok(())
     }
 
     /// Drops the frames from position `end` of the WAL on.
@@ -181,7 +216,8 @@ fn write_error(cause: io::Error) -> Error {
     let problem = format!("cannot write the temporary file of a large transaction: {cause}");
     match cause.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => {
-            error(FULL, format!("{problem}. Make room, or set SQLITE_TMPDIR to a directory on a larger disk"))
+            let advice = "Make room, or set SQLITE_TMPDIR to a directory on a larger disk";
+            error(FULL, format!("{problem}. The transaction does not fit into memory either. {advice}"))
         }
         _ => error(IOERR_WRITE, problem),
     }

@@ -27,8 +27,12 @@
 //!
 //! One transaction can be larger than memory too. So only its first 8 MiB are in memory, and its later frames
 //! *spill* to a temporary file ([`super::spill`]). For example, if a transaction begins at frame 10 and has
-//! 5000 frames, the frames 10 to 2057 are in memory, and 2058 to 5009 are on disk. If no temporary file can
-//! be created, all frames stay in memory.
+//! 5000 frames, the frames 10 to 2057 are in memory, and 2058 to 5009 are on disk.
+//!
+//! The temporary directory may be missing or small. If no file can be created, the frames stay in memory. If
+//! a write to the file fails, or the directory is nearly full, all frames return to memory and the file is
+//! freed. Either way, spilling is tried again 4 MiB later. So a transaction fails only if it fits neither
+//! into the directory nor into four fifths of the free memory.
 
 use std::ops::Range;
 
@@ -68,6 +72,14 @@ struct BufferedFrame {
 }
 
 impl BufferedFrame {
+    /// Creates a frame of zeros. Returns `None` if there is no memory, where `Box::new` would abort.
+    fn try_new(last_part_end: usize) -> Option<BufferedFrame> {
+        let mut bytes = Vec::new();
+        bytes.try_reserve_exact(FRAME_BYTES).ok()?;
+        bytes.extend_from_slice(&[0; FRAME_BYTES]);
+        Some(BufferedFrame { bytes: bytes.try_into().ok()?, last_part_end })
+    }
+
     fn number(&self) -> u32 {
         word(&*self.bytes, 0)
     }
@@ -179,6 +191,11 @@ impl ConnectionWal {
     /// Returns whether frames of a committed transaction are on disk.
     pub fn has_spilled_commit(&self) -> bool {
         !self.spilled.frames.is_empty() && self.spilled.frames.start < self.committed.len()
+    }
+
+    /// Returns the content of the frame at this position of the WAL, if it is in memory.
+    pub fn frame_in_memory(&self, frame: usize) -> Option<&[u8; FRAME_BYTES]> {
+        self.in_memory(frame).map(|frame| &*frame.bytes)
     }
 
     fn open_on_disk(&self) -> usize {
@@ -296,7 +313,10 @@ impl ConnectionWal {
             return Ok(frame.bytes.first_chunk().copied().filter(|_| is_complete));
         }
         let frame = self.committed.len() + position;
-        self.spilled.write(frame, part.start, bytes)?;
+        if let Err(failure) = self.spilled.write(frame, part.start, bytes) {
+            self.move_to_memory().ok_or(failure)?;
+            return self.write_open_frame(position, part, bytes);
+        }
         // SQLite writes the parts of all frames in the same order.
         if self.open.last().is_none_or(|earlier| part.end != earlier.last_part_end) {
             return Ok(None);
@@ -350,12 +370,47 @@ impl ConnectionWal {
                 little memory";
             return Err(error(FULL, text));
         }
-        if (is_spilling || must_look) && !self.has_committed && self.spilled.append(self.frames())? {
-            return Ok(());
+        if (is_spilling || must_look) && !self.has_committed {
+            match self.spilled.append(self.frames()) {
+                Ok(true) => {
+                    if must_look && self.spilled.is_short_of_space() {
+                        // Without memory, the frames stay where they are and use up the remaining space.
+                        let _ = self.move_to_memory();
+                    }
+                    return Ok(());
+                }
+                Err(failure) if is_spilling => self.move_to_memory().ok_or(failure)?,
+                Ok(false) | Err(_) => {}
+            }
         }
         let last_part_end = if part.start == 0 { FRAME_BYTES } else { FRAME_HEADER_BYTES };
         self.open.push(BufferedFrame { bytes: Box::new([0; FRAME_BYTES]), last_part_end });
         Ok(())
+    }
+
+    /// Moves all open frames that are on disk to memory, and frees the temporary file. Returns `None`, and
+    /// changes nothing, if the frames cannot be read or if there is too little memory.
+    fn move_to_memory(&mut self) -> Option<()> {
+        let frames = self.spilled.frames.clone();
+        let transaction_bytes = self.open_frames() as u64 * FRAME_BYTES as u64;
+        let copies = self.spilled.storage.copies_in_memory(transaction_bytes)?;
+        let moved_bytes = copies * frames.len() as u64 * FRAME_BYTES as u64;
+        // A quarter of the transaction's size must stay free, as for any transaction in memory.
+        if !system_memory::has_room(moved_bytes + transaction_bytes / 4) {
+            return None;
+        }
+        let last_part_end = self.open.last()?.last_part_end;
+        let mut moved = Vec::new();
+        moved.try_reserve_exact(frames.len()).ok()?;
+        self.open.try_reserve(frames.len()).ok()?;
+        for position in frames {
+            let mut frame = BufferedFrame::try_new(last_part_end)?;
+            self.spilled.read_back(position, &mut *frame.bytes).ok()?;
+            moved.push(frame);
+        }
+        self.open.append(&mut moved);
+        self.spilled.truncate(0);
+        Some(())
     }
 
     /// Handles a write to a committed frame. Such a write is allowed only right after a commit and only to

@@ -59,6 +59,12 @@ pub fn is_in_memory(file: impl AsFd) -> bool {
     fs::fstatfs(file).is_ok_and(|found| found.f_type == TMPFS_MAGIC)
 }
 
+/// Returns the free space in the file system of a file, in bytes, unless that file system reports no sizes.
+pub fn free_bytes(file: impl AsFd) -> Option<u64> {
+    let found = fs::fstatvfs(file).ok().filter(|found| found.f_blocks > 0)?;
+    Some(found.f_bavail.saturating_mul(found.f_frsize))
+}
+
 /// Writes all `bytes` at `offset`. Beyond `ulimit -f`, fails without the signal that would end the process.
 pub fn write_at(file: impl AsFd, mut offset: u64, mut bytes: &[u8]) -> io::Result<()> {
     if soft_limit(Resource::FSIZE).is_some_and(|limit| offset + bytes.len() as u64 > limit) {

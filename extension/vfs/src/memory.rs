@@ -79,7 +79,7 @@ pub fn check(bytes: usize) -> Result<(), Error> {
     if has_room(bytes) {
         return Ok(());
     }
-    let problem = "the program has no memory left: raise its limit. Without a writable temporary directory, \
+    let problem = "the program has no memory left: raise its limit. Without room in a temporary directory, \
         a transaction keeps all pages that it has written in memory: split it, or set SQLITE_TMPDIR";
     Err(error(IOERR_NOMEM, problem))
 }

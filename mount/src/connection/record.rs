@@ -57,6 +57,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::state::{FileUsage, SqliteFileState};
+use crate::log;
 use crate::records::{Inherited, MappedRecord, RecordStream, SpillStream, StreamName};
 
 /// Everything that the next worker needs to continue a connection, apart from the WAL frames. The encoding
@@ -161,6 +162,27 @@ impl SavedConnection {
         if let Some(start) = self.offset_of(frame, &wal.spilled_frames()) {
             self.frames.write(start + offset % FRAME_BYTES as u64, bytes);
         }
+    }
+
+    /// Saves the open frames that the WAL has just moved from the disk back to memory, if there are any. The
+    /// frames on disk are freed afterwards, so the next worker finds all frames in one of the two places.
+    pub(super) fn add_moved_frames(&mut self, wal: &ConnectionWal) {
+        if !wal.spilled_frames().is_empty() {
+            return;
+        }
+        let Some(first) = self.spill.first_frame().filter(|first| *first >= wal.committed_frames()) else {
+            return;
+        };
+        log::say_once(
+            "a large transaction stays in memory, because the temporary directory has too little room: make \
+             room, or restart the mount with another directory in SQLITE_TMPDIR",
+        );
+        for frame in first..wal.frames() {
+            if let (Some(start), Some(bytes)) = (self.offset_of(frame, &(0..0)), wal.frame_in_memory(frame)) {
+                self.frames.write(start, bytes);
+            }
+        }
+        self.spill.free();
     }
 
     /// Returns where `self.frames` has the frame at this position of the WAL, if it has that frame.

@@ -27,6 +27,7 @@ use std::sync::Arc;
 
 use dqlite_client::main_file::spill::SpillStorage;
 use dqlite_client::pages::temporary_file;
+use dqlite_protocol::resource_limits::{Resource, soft_limit};
 use parking_lot::Mutex;
 
 use super::cells::MountRecords;
@@ -65,6 +66,12 @@ impl SpillStream {
         }
         let first = table.word(FIRST_FRAME_WORD) as usize;
         if first >= open.start { first..open.end } else { first..table.word(COMMITTED_END_WORD) as usize }
+    }
+
+    /// Returns the position of the first frame on disk, unless the storage is free.
+    pub fn first_frame(&self) -> Option<usize> {
+        let table = self.0.lock();
+        (!table.extents.is_empty()).then(|| table.word(FIRST_FRAME_WORD) as usize)
     }
 
     /// Saves where the frames on disk end. Must be called before a record says that they are committed.
@@ -149,6 +156,16 @@ impl SpillStorage for SpillStream {
 
     fn is_in_memory(&self) -> bool {
         self.0.lock().records.spill.descriptor().is_ok_and(temporary_file::is_in_memory)
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        temporary_file::free_bytes(self.0.lock().records.spill.descriptor().ok()?)
+    }
+
+    /// The WAL has one copy, and the connection's record has another for the next worker. The records
+    /// are in a file too, which must stay well below `ulimit -f`, because their writes cannot fail.
+    fn copies_in_memory(&self, transaction_bytes: u64) -> Option<u64> {
+        soft_limit(Resource::FSIZE).is_none_or(|limit| 2 * transaction_bytes < limit).then_some(2)
     }
 
     /// Does nothing, because the next worker would need the frames until the connection's record is saved.

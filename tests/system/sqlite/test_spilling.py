@@ -13,9 +13,8 @@ import pytest
 from failed_requests_proxy import Proxy, frame
 from test_mount_restarts import unread_bytes
 
-from cluster import Refused, Work, wait_for
+from cluster import Work, wait_for
 
-FULL = 13
 MB = 1 << 20
 INTACT_ROWS = "SELECT count(*) FROM t WHERE n = substr(text, -9) + 0"
 WAYS = ["link", "mount"]
@@ -113,16 +112,66 @@ def test_pages_on_disk_are_read_overwritten_and_rolled_back(machine, way, lockin
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_full_temporary_disk_fails_only_the_transaction(machine, way):
-    machine.host.output("mount", "-o", "remount,size=2m", machine.disk)
+def test_a_small_temporary_disk_is_left_to_sqlite(machine, way):
+    machine.host.output("mount", "-o", "remount,size=16m", machine.disk)
     db = machine.connect(way)
-    # The first transaction fills the disk during its commit, and the second one earlier.
-    for megabytes in 11, 20:
-        with pytest.raises(Refused) as caught:
-            db.exec(insert(megabytes))
-        assert (caught.value.code, db.query(INTACT_ROWS), machine.disk_bytes()) == (FULL, [(1,)], 0)
-    db.exec(insert(9))
-    assert machine.rows() == 2251
+    db.exec("BEGIN")
+    db.exec(insert(18))
+    assert machine.disk_bytes() == 0
+    # The sort needs a temporary file of 10 MB.
+    db.exec("CREATE INDEX i ON t (text) WHERE n <= 2500")
+    db.exec("COMMIT")
+    assert machine.rows() == 4501
+
+
+@pytest.mark.parametrize("locking", ["NORMAL", pytest.param("EXCLUSIVE", marks=pytest.mark.long)])
+@pytest.mark.parametrize("way", ["link", pytest.param("mount", marks=pytest.mark.long)])
+def test_a_transaction_goes_on_in_memory_when_the_temporary_disk_fills(machine, way, locking):
+    db = machine.connect(way)
+    db.query(f"PRAGMA locking_mode = {locking}")
+    db.exec("PRAGMA temp_store = MEMORY")
+    for end in "ROLLBACK", "COMMIT":
+        machine.host.output("mount", "-o", "remount,size=200m", machine.disk)
+        for sql in ["BEGIN", insert(11), "UPDATE t SET n = -n", "SAVEPOINT s"]:
+            db.exec(sql)
+        assert machine.disk_bytes() > MB
+        machine.host.output("mount", "-o", f"remount,size={machine.disk_bytes()}", machine.disk)
+        db.exec("UPDATE t SET n = 7")
+        db.exec(insert(4))
+        assert machine.disk_bytes() == 0
+        if way == "mount":
+            machine.mount.kill_worker()
+        for sql in ["ROLLBACK TO s", "UPDATE t SET n = -n", end]:
+            db.exec(sql)
+    db.exec("VACUUM")
+    assert (db.query(INTACT_ROWS), machine.rows(), machine.disk_bytes()) == ([(2751,)], 2751, 0)
+
+
+def test_a_transaction_goes_on_in_memory_at_the_file_size_limit(machine):
+    machine.python(f"""
+        import resource, signal
+        signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (3_000_001, 3_000_001))
+        db.execute({insert(9)!r})
+        db.execute("COMMIT")""")
+    assert machine.rows() == 5250
+
+
+def test_a_transaction_fails_if_it_fits_neither_the_temporary_disk_nor_memory(machine):
+    output = machine.python(f"""
+        import resource
+        db.execute({insert(50)!r})
+        size = int(open("/proc/self/statm").read().split()[0]) * resource.getpagesize()
+        resource.setrlimit(resource.RLIMIT_AS, (size + 10_000_000, -1))
+        resource.setrlimit(resource.RLIMIT_FSIZE, (20_000_000, 20_000_000))
+        try:
+            db.execute({insert(4)!r})
+        except sqlite3.OperationalError as error:
+            print(error.sqlite_errorname)
+        db.rollback()
+        db.execute("INSERT INTO t VALUES (1, '1')")""")
+    assert "SQLITE_FULL" in output
+    assert machine.rows() == 1
 
 
 @pytest.mark.parametrize(("way", "victim"), [("link", "program"), ("mount", "program"), ("mount", "mount")])
