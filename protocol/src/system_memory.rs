@@ -122,6 +122,11 @@ pub fn has_room(size_bytes: u64) -> bool {
     free_bytes(true).is_none_or(|free| size_bytes <= free)
 }
 
+/// Returns the free memory in bytes, or a cautious guess if it is unknown or addresses have only 32 bits.
+pub fn usable_bytes() -> u64 {
+    free_bytes(false).filter(|_| usize::BITS > 32).unwrap_or(FALLBACK_BYTES_MAX)
+}
+
 fn free_bytes(counts_swap: bool) -> Option<u64> {
     let own_bytes = read_bytes("/proc/self/status", "VmRSS:")?;
     let swap_bytes = read_bytes("/proc/meminfo", "SwapFree:").filter(|_| counts_swap).unwrap_or(0);

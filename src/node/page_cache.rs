@@ -3,7 +3,8 @@
 //! Rebuilding the scratch file from the snapshot and the log takes about a minute for 10 GB. Most restarts
 //! are planned, so a clean stop saves what the next start needs to use the same file again: the *[page
 //! cache]*. The snapshot and the log remain the only durable copy of the data. Whenever anything here fails
-//! or takes too long, the file is removed, and the next start rebuilds it.
+//! or takes too long, the next start rebuilds the file. The useless file is then removed, except on a full
+//! disk, where it keeps other programs from taking the space that the next start needs.
 //!
 //! | file | part |
 //! |---|---|
@@ -23,7 +24,7 @@ use crate::config::{FIRST_SCRUB_DELAY, FIRST_SCRUB_PAUSE, PAGE_SIZE};
 use crate::db::{self, LogCommand, Snapshot};
 use crate::raft::{EntryKind, Index, Term};
 use crate::store::{self, LogOutline, PAGE_CACHE, PageCacheFile, PageIndex};
-use crate::vfs::{LostPages, PageStore};
+use crate::vfs::{LostPages, PageStore, lacks_space};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, mpsc};
@@ -68,9 +69,12 @@ impl PageCacheSaver {
         if let Some(time_left) = deadline.checked_duration_since(Instant::now()) {
             threads::run_with_timeout("dqlite/keep", time_left, save);
         }
-        saved.try_recv().map_err(|_| io::Error::other("the disk did not store the pages in time"))??;
-        self.file.keep();
-        Ok(())
+        let saved =
+            saved.try_recv().map_err(|_| io::Error::other("the disk did not store the pages in time"))?;
+        if saved.as_ref().err().is_none_or(lacks_space) {
+            self.file.keep();
+        }
+        saved
     }
 }
 

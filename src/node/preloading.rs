@@ -64,6 +64,7 @@ impl Preloading<'_> {
         directory: &mut LockedDirectory,
     ) -> Result<(LoadedState<Snapshot>, StartingDatabases), store::Error> {
         let (page_file, cached) = self.open_pages(directory)?;
+        self.vfs.page_store().begin_loading();
         let (mut loaded, reached) = match &cached {
             Some(cached) => {
                 let shortcut = LoadShortcut::Outline(&cached.outline);

@@ -144,6 +144,7 @@ impl NodeThreads {
         if foreign.is_some() {
             databases.discard(fsm);
         }
+        node.vfs.page_store().end_loading(loaded.log.next_index().0);
         network_warnings::watch(&node.address, settings.tls.clone(), &directory, &clients, records.clone());
         let id_file = directory.id_file();
         let membership = membership(node, foreign.is_none().then_some(&id_file))?;

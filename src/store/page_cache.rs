@@ -101,7 +101,7 @@ impl PageCacheFile {
         self.writer.clone()
     }
 
-    /// Leaves the file for the next start, because its index has been written.
+    /// Leaves the file for the next start, which uses it only if its index has been written.
     pub fn keep(mut self) {
         self.is_kept = true;
     }

@@ -77,6 +77,7 @@ mod planted;
 mod registration;
 mod scratch;
 mod scratch_index;
+mod scratch_overflow;
 mod scratch_repair;
 mod staged;
 mod transaction_limits;
@@ -96,6 +97,7 @@ pub use pages::{
 pub use planted::DatabaseDefect;
 pub use scratch::{PageStore, VfsPage};
 pub use scratch_index::{ScratchIndexReader, ScratchIndexWriter};
+pub use scratch_overflow::lacks_space;
 pub use scratch_repair::LostPages;
 pub use staged::StagedPages;
 pub use transaction_limits::{FollowerSupport, Limit, TransactionLimits};

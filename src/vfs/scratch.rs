@@ -22,7 +22,8 @@
 //! the file at once.
 //!
 //! A slow disk must not let pages pile up in memory. So while 64 MiB are waiting to be written, a leader
-//! delays new transactions, and a follower delays applying them: see [`VfsDatabase::has_room`].
+//! delays new transactions, and a follower delays applying them: see [`VfsDatabase::has_room`]. Only a
+//! [start on a full disk](super::scratch_overflow) may exceed that limit.
 //!
 //! # Why the file is not mapped
 //!
@@ -50,6 +51,7 @@ use crate::config::{
 use super::database::{DatabaseState, VfsDatabase};
 use super::digest::hash;
 use super::pages::{PageNumber, PageRef, page_from, zeros};
+use super::scratch_overflow::StartOverflow;
 use super::scratch_repair::ScratchRepairs;
 use super::{Vfs, VfsFault};
 
@@ -58,7 +60,7 @@ use super::{Vfs, VfsFault};
 const SCRATCH_PAGES_KEPT: usize = 4096;
 /// When this many pages (64 MiB) are waiting to be moved to the scratch file, new transactions must wait. A
 /// single transaction may exceed the limit.
-const SCRATCH_PAGES_WAITING_MAX: usize = 16_384;
+pub(super) const SCRATCH_PAGES_WAITING_MAX: usize = 16_384;
 /// The largest number of adjacent slots (256 KiB) that one system call writes.
 const WRITE_PAGES_MAX: usize = 64;
 /// The value in [`ScratchSlots::hashes`] for a slot without a page.
@@ -186,10 +188,11 @@ pub struct ScratchFile {
     /// this lock, which is taken before `slots`, and never by the Raft thread.
     pub(super) is_sealed: RwLock<bool>,
     pub(super) repairs: ScratchRepairs,
+    pub(super) overflow: StartOverflow,
     /// The number of pages in all main files that are in memory and could be moved to this file.
-    movable: AtomicUsize,
+    pub(super) movable: AtomicUsize,
     /// Whether the last attempt to move pages has failed.
-    has_failed: AtomicBool,
+    pub(super) has_failed: AtomicBool,
     /// Signals that there are pages to move, or that the space of many free slots can be returned to the file
     /// system.
     pub(super) work: Notify,
@@ -213,6 +216,7 @@ impl ScratchFile {
             slots: Mutex::default(),
             is_sealed: RwLock::new(false),
             repairs: ScratchRepairs::default(),
+            overflow: StartOverflow::default(),
             movable: AtomicUsize::new(0),
             has_failed: AtomicBool::new(false),
             work: Notify::new(),
@@ -319,8 +323,12 @@ pub struct PageStore(pub(super) Option<Arc<ScratchFile>>);
 
 impl PageStore {
     /// In disk mode, moves `pages` to the scratch file, which may block on the disk. Otherwise does nothing.
+    /// During a start on a full disk, pages may [stay in memory](super::scratch_overflow).
     pub fn take(&self, pages: &mut [VfsPage]) -> io::Result<()> {
-        self.0.as_ref().map_or(Ok(()), |file| file.take(pages))
+        let Some(file) = &self.0 else { return Ok(()) };
+        file.take(pages).or_else(|error| {
+            file.overflow_snapshot(pages.iter().filter_map(VfsPage::in_memory).count(), error)
+        })
     }
 
     /// Like [`take`](PageStore::take), for pages with their numbers. Page 1 stays in memory.
@@ -407,6 +415,14 @@ impl DatabaseState {
             movable.file.movable.load(Ordering::Relaxed) < SCRATCH_PAGES_WAITING_MAX
                 && ((self.committed - movable.frames) as usize) < SCRATCH_PAGES_WAITING_MAX
         })
+    }
+
+    /// Like [`DatabaseState::has_room`], for applying the committed log entry `index`.
+    pub(super) fn has_room_for_entry(&self, index: u64) -> bool {
+        self.has_room()
+            || self.movable.as_ref().is_some_and(|movable| {
+                movable.file.lets_overflow(index, (self.committed - movable.frames) as usize)
+            })
     }
 
     /// Asks for a call of [`Vfs::move_pages`] if too many pages are in memory. `threshold` is the database's

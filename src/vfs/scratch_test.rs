@@ -104,6 +104,37 @@ fn a_database_waits_while_too_many_of_its_frames_are_in_memory() {
 }
 
 #[test]
+fn on_a_full_disk_only_what_a_start_has_loaded_overflows_and_only_up_to_a_limit() {
+    let vfs = Vfs::register(1).unwrap();
+    vfs.use_file(File::options().read(true).write(true).open("/dev/full").unwrap());
+    let store = vfs.page_store();
+    let take = |count| store.take(&mut vec![VfsPage::new(filled(1)); count]);
+    assert!(take(1).is_err());
+    store.begin_loading();
+    store.0.as_ref().unwrap().overflow.pages_max.store(10, Ordering::Relaxed);
+    assert!(take(5).is_ok() && is_woken(&vfs));
+    store.end_loading(8);
+    assert!(take(1).is_err(), "a snapshot from the leader does not overflow");
+
+    let database = vfs.create_database("test.db").unwrap();
+    let apply = |index| {
+        vfs.set_index(index);
+        database.append(&[(2, filled(2))])
+    };
+    write(&database, 2..=SCRATCH_PAGES_WAITING_MAX + 1, 1);
+    assert_eq!(apply(7), Err(Error::Busy), "a disk that is merely slow is waited for");
+    assert!(vfs.move_pages().is_err());
+    assert_eq!((apply(8), apply(7)), (Err(Error::Busy), Ok(())));
+    assert!(!database.has_room());
+    write(&database, 2..=SCRATCH_PAGES_WAITING_MAX + 11, 1);
+    assert_eq!(apply(7), Err(Error::Busy));
+
+    store.begin_loading();
+    store.0.as_ref().unwrap().overflow.pages_max.store(10, Ordering::Relaxed);
+    assert!(take(5).is_ok() && take(1).is_err());
+}
+
+#[test]
 fn all_pages_of_a_restored_image_but_the_first_can_leave_memory() {
     let (vfs, _, database) = on_disk(1);
     vfs.create_database("empty.db").unwrap();

@@ -100,11 +100,12 @@ impl StagedPages {
         self.0.lock().get(name).map(|staged| staged.first_index)
     }
 
-    /// Returns whether few enough staged pages are waiting for the scratch file that another piece may be
-    /// added. Always true outside disk mode.
-    pub fn has_room(&self, store: &PageStore) -> bool {
+    /// Returns whether few enough staged pages are waiting for the scratch file that the piece in the log
+    /// entry `index` may be added. Always true outside disk mode.
+    pub fn has_room(&self, store: &PageStore, index: u64) -> bool {
         let waiting: usize = self.0.lock().values().map(|staged| staged.pages.len() - staged.moved).sum();
-        !store.is_on_disk() || waiting < STAGED_PAGES_WAITING_MAX
+        waiting < STAGED_PAGES_WAITING_MAX
+            || store.0.as_ref().is_none_or(|file| file.lets_overflow(index, waiting))
     }
 
     /// Moves a limited number of each database's staged pages to `store`. The lock is not held during the

@@ -277,7 +277,8 @@ impl VfsDatabase {
     /// transaction or speculative transactions, or while too many pages are waiting for the scratch file.
     pub fn append_with(&self, take_pages: impl FnOnce() -> Vec<(PageNumber, VfsPage)>) -> Result<(), Error> {
         let mut state = self.state.write();
-        if !state.write_is_free() || !state.pipeline.is_empty() || !state.has_room() {
+        let has_room = state.has_room_for_entry(self.index.load(Ordering::Relaxed));
+        if !state.write_is_free() || !state.pipeline.is_empty() || !has_room {
             return Err(Error::Busy);
         }
         if state.is_deleted() {

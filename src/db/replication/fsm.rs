@@ -104,7 +104,7 @@ impl Fsm {
                 frames.database
             }
             LogCommand::Piece(offset, frames) => {
-                if offset > 0 && !vfs.staged().has_room(&vfs.page_store()) {
+                if offset > 0 && !vfs.staged().has_room(&vfs.page_store(), vfs.index()) {
                     return Err(FsmError::of(&frames.database, vfs::Error::Busy));
                 }
                 self.stage(&frames.database, offset, pages_of(&frames));
