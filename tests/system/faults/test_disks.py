@@ -3,10 +3,11 @@
 import contextlib
 import shutil
 import subprocess
+from pathlib import Path
 
 import pytest
 
-from cluster import wait_for
+from cluster import Refused, wait_for
 from harness import PATIENCE
 from harness.served import Server
 
@@ -74,3 +75,62 @@ def test_a_small_disk_gets_each_snapshot_that_fits(work, stage, free_address, dq
     assert large_snapshots() == before
     (disk / "foreign").unlink()
     wait_for("the overdue snapshot, without a further write", lambda: large_snapshots() - before)
+
+
+@pytest.mark.inside("small_disks")
+@pytest.mark.parametrize(
+    ("count", "megabytes", "source"),
+    [
+        (1, 30, "snapshot"),
+        pytest.param(1, 90, "log", marks=pytest.mark.long),
+        pytest.param(3, 90, "log", marks=pytest.mark.long),
+    ],
+)
+def test_a_node_in_disk_mode_starts_on_a_full_disk(serve, run, work, dqlite, count, megabytes, source):
+    disk = work / "disk"
+    disk.mkdir()
+    run("mount", "-t", "tmpfs", "-o", "size=400m", "tmpfs", disk)
+    threshold = 4 if source == "snapshot" else 10000
+    cluster = serve(count, "--disk-mode", "--snapshot-threshold", threshold, quick_elections=True)
+    node = cluster.members[-1]
+    node.stop()
+    node.directory = Path(shutil.move(node.directory, disk))
+    node.start()
+    wait_for("a leader", cluster.find_leader)
+    pages = node.directory / "page-cache"
+    cluster.exec("CREATE TABLE t (v)", "app")
+    for _ in range(megabytes):
+        cluster.exec("INSERT INTO t VALUES (printf('%1000000d', 7))", "app")
+
+    def has_all_rows():
+        query = "SELECT count(*) FROM t WHERE v = printf('%1000000d', 7)"
+        return dqlite("-s", node.address, "--max-age", "any", "app", query).strip() == str(megabytes)
+
+    def can_write():
+        with contextlib.suppress(OSError, Refused, AssertionError):
+            cluster.exec("INSERT INTO t VALUES ('')", "app")
+            return True
+
+    wait_for("the rows", has_all_rows)
+    wait_for("a snapshot", lambda: source == "log" or list(node.directory.glob("snapshot-*.meta")))
+    for end in node.stop, node.kill:
+        fill_up(disk)
+        end()
+        # The file is left behind to keep its space, but a start must also cope without that space.
+        pages.unlink()
+        fill_up(disk)
+        node.start()
+        wait_for("the rows", has_all_rows)
+    run("mount", "-o", "remount,size=800m", disk)
+    # The newest 16 MiB, and the WAL, stay in memory.
+    wait_for("pages on the disk", lambda: pages.stat().st_size > megabytes * 10**6 - 24 * MIB)
+    wait_for("a write", can_write)
+    assert has_all_rows()
+
+
+def fill_up(disk):
+    """Another program takes all free space."""
+    assert disk.is_mount()
+    with open(disk / "ballast", "ab", buffering=0) as ballast, contextlib.suppress(OSError):
+        while True:
+            ballast.write(bytes(MIB))
