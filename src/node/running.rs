@@ -144,7 +144,6 @@ impl NodeThreads {
         if foreign.is_some() {
             databases.discard(fsm);
         }
-        node.vfs.page_store().end_loading(loaded.log.next_index().0);
         network_warnings::watch(&node.address, settings.tls.clone(), &directory, &clients, records.clone());
         let id_file = directory.id_file();
         let membership = membership(node, foreign.is_none().then_some(&id_file))?;
@@ -160,7 +159,7 @@ impl NodeThreads {
             Queues { requests: requests_in, orders: orders_in, log: log_in, incoming, foreign, stop };
         let (mut driver, spools) =
             start_store(node, settings, &shared, &clients, directory, &loaded, queues)?;
-        let keep_until = adopt_databases(node, &shared, &clients, &mut driver, applier, databases);
+        let keep_until = adopt_databases(node, &shared, &clients, &mut driver, applier, databases, &loaded);
         let (raft, connected) = start_raft(driver, loaded, settings.clone(), &shared)?;
         let observer = Observer::new(&shared);
         let warnings = log_warnings(&shared.membership, stored, warning);
@@ -278,9 +277,11 @@ fn adopt_databases(
     driver: &mut Driver,
     applier: Applier,
     databases: StartingDatabases,
+    loaded: &LoadedState<Snapshot>,
 ) -> Arc<OnceLock<Instant>> {
     let StartingDatabases { preloaded, page_file, is_from_cache } = databases;
     let pages = node.vfs.page_store();
+    pages.end_loading(loaded.log.next_index().0);
     page_cache::enable_repairs(&pages, node.directory.path().to_owned(), &shared.records);
     if is_from_cache {
         driver.scrub_early();
