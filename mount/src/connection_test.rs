@@ -155,9 +155,13 @@ impl PageSource for Client {
     }
 }
 
-fn saved_in([records, spill]: &[OwnedFd; 2]) -> SavedConnection {
+fn saved_in(files: &[OwnedFd; 2]) -> SavedConnection {
+    open_records(files).0
+}
+
+fn open_records([records, spill]: &[OwnedFd; 2]) -> (SavedConnection, Arc<MountRecords>) {
     let records = MountRecords::with_spill_file(records, Some(spill)).unwrap();
-    SavedConnection::open(2, &mut Inherited::take(&records).unwrap()).unwrap()
+    (SavedConnection::open(2, &mut Inherited::take(&records).unwrap()).unwrap(), records)
 }
 
 /// Moments at which the worker ends.
@@ -184,6 +188,8 @@ struct Sqlite {
     /// The file of the records, and the spill file.
     records: [OwnedFd; 2],
     crashes: Crashes,
+    /// Whether each worker erases the storage that it frees, as a real worker does.
+    erases: bool,
 }
 
 impl Sqlite {
@@ -203,6 +209,7 @@ impl Sqlite {
             last_change: None,
             records,
             crashes: Crashes::Never,
+            erases: false,
         }
     }
 
@@ -317,7 +324,13 @@ impl Sqlite {
         self.connection.save();
         let mut client = Client(self.cluster.clone());
         client.end();
-        self.connection = MountConnection::resume(Box::new(client), saved_in(&self.records));
+        let (saved, records) = open_records(&self.records);
+        let old = std::mem::replace(&mut self.connection, MountConnection::resume(Box::new(client), saved));
+        if self.erases {
+            records.own();
+            // A killed worker runs no destructors.
+            std::mem::forget(old);
+        }
     }
 
     /// Gives the connection to another process as a worker of 0.1.2 does.
@@ -783,6 +796,7 @@ fn a_transaction_returns_to_memory_if_the_disk_refuses_a_write() {
     for (order, overwrites) in ORDERS.into_iter().flat_map(|order| [(order, false), (order, true)]) {
         let mut sqlite = Sqlite::open(order);
         sqlite.records[1] = memfd_create("spill", MemfdFlags::ALLOW_SEALING).unwrap();
+        sqlite.erases = true;
         sqlite.hand_over();
         sqlite.begin_write();
         for _ in 0..MEMORY_FRAMES {
