@@ -17,6 +17,7 @@
 //! A *slot* is the position of a frame in the storage. A mount's worker passes its storage on to workers of
 //! later releases, so a change of this layout needs a new version of the mount's records.
 
+use std::cell::RefCell;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
@@ -33,6 +34,7 @@ const GROUP_BYTES: u64 = ((1 + GROUP_FRAMES) * PAGE_SIZE) as u64;
 /// Space that a transaction tries to leave in the temporary directory. SQLite sorts and keeps statement
 /// journals there, and unlike our frames, these files cannot move to memory when the directory is full.
 const SPACE_LEFT: u64 = 64 << 20;
+const READ_AHEAD_BYTES_MAX: usize = 256 << 10;
 
 /// Byte array on disk for one transaction at a time. No read or write crosses a multiple of 4096 bytes.
 pub trait SpillStorage: Send {
@@ -55,26 +57,84 @@ pub trait SpillStorage: Send {
 }
 
 /// Storage in a file that only this process holds.
-struct PrivateSpillFile(Option<GuardedFile>);
+///
+/// SQLite writes each frame in two parts, and each access to a [`GuardedFile`] takes three or four system
+/// calls, because the application may have closed the descriptor. Unbuffered, a page would cost 14 system
+/// calls from its write to its commit. So this type has two buffers, which together take about 1 MB:
+///
+/// * The newest group of frames is in memory, and goes to the file with one write when the next group begins.
+///   If that write fails, the group stays readable, so that the transaction can continue in memory.
+/// * A commit mostly reads the pages in the order in which they were written. While reads follow each other,
+///   each access to the file reads twice as far ahead as the previous one.
+#[derive(Default)]
+struct PrivateSpillFile {
+    file: Option<GuardedFile>,
+    /// Length of the file, which is also the offset of `newest_group`.
+    file_bytes: u64,
+    newest_group: Vec<u8>,
+    read_ahead: RefCell<SpillReadAhead>,
+}
+
+/// A copy of the part of the file that was read last.
+#[derive(Default)]
+struct SpillReadAhead {
+    offset: u64,
+    bytes: Vec<u8>,
+}
 
 impl PrivateSpillFile {
     fn descriptor(&self) -> io::Result<BorrowedFd<'_>> {
-        self.0.as_ref().ok_or(ErrorKind::NotFound)?.descriptor()
+        self.file.as_ref().ok_or(ErrorKind::NotFound)?.descriptor()
+    }
+
+    fn read_file(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let ahead = &mut *self.read_ahead.borrow_mut();
+        let end = ahead.offset + ahead.bytes.len() as u64;
+        if offset < ahead.offset || offset + buffer.len() as u64 > end {
+            // Consecutive pages are one block apart where a group begins with its headers.
+            let is_sequential = (end..=end + PAGE_SIZE as u64).contains(&offset);
+            let wanted = if is_sequential { (2 * ahead.bytes.len()).min(READ_AHEAD_BYTES_MAX) } else { 0 };
+            let length = (wanted as u64).min(self.file_bytes - offset) as usize;
+            let descriptor = self.descriptor()?;
+            ahead.offset = offset;
+            ahead.bytes.resize(length.max(buffer.len()), 0);
+            if let Err(error) = temporary_file::read_at(descriptor, offset, &mut ahead.bytes) {
+                ahead.bytes.clear();
+                return Err(error);
+            }
+        }
+        buffer.copy_from_slice(&ahead.bytes[(offset - ahead.offset) as usize..][..buffer.len()]);
+        Ok(())
     }
 }
 
 impl SpillStorage for PrivateSpillFile {
     fn begin(&mut self, _: usize) -> bool {
-        self.0 = GuardedFile::create();
-        self.0.is_some()
+        *self = PrivateSpillFile { file: GuardedFile::create(), ..PrivateSpillFile::default() };
+        self.file.is_some()
     }
 
     fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        temporary_file::write_at(self.descriptor()?, offset, bytes)
+        if offset < self.file_bytes {
+            self.read_ahead.get_mut().bytes.clear();
+            return temporary_file::write_at(self.descriptor()?, offset, bytes);
+        }
+        if self.newest_group.is_empty() {
+            self.newest_group = vec![0; GROUP_BYTES as usize];
+        }
+        while offset >= self.file_bytes + GROUP_BYTES {
+            temporary_file::write_at(self.descriptor()?, self.file_bytes, &self.newest_group)?;
+            self.file_bytes += GROUP_BYTES;
+        }
+        self.newest_group[(offset - self.file_bytes) as usize..][..bytes.len()].copy_from_slice(bytes);
+        Ok(())
     }
 
     fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        temporary_file::read_at(self.descriptor()?, offset, buffer)
+        let Some(start) = offset.checked_sub(self.file_bytes) else { return self.read_file(offset, buffer) };
+        let bytes = self.newest_group.get(start as usize..start as usize + buffer.len());
+        buffer.copy_from_slice(bytes.ok_or(ErrorKind::UnexpectedEof)?);
+        Ok(())
     }
 
     fn is_in_memory(&self) -> bool {
@@ -90,8 +150,9 @@ impl SpillStorage for PrivateSpillFile {
     }
 
     fn end(&mut self) {
-        if let Some(file) = self.0.take() {
+        if let Some(file) = self.file.take() {
             file.close();
+            *self = PrivateSpillFile::default();
         }
     }
 }
@@ -106,7 +167,7 @@ pub struct SpilledFrames {
 
 impl Default for SpilledFrames {
     fn default() -> SpilledFrames {
-        SpilledFrames { storage: Box::new(PrivateSpillFile(None)), frames: 0..0 }
+        SpilledFrames { storage: Box::new(PrivateSpillFile::default()), frames: 0..0 }
     }
 }
 
@@ -225,4 +286,34 @@ fn write_error(cause: io::Error) -> Error {
 
 fn read_error(cause: io::Error) -> Error {
     error(IOERR_READ, format!("cannot read the temporary file of a large transaction: {cause}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_in_any_order_see_the_latest_writes() {
+        const BLOCKS: usize = 3 * GROUP_BYTES as usize / PAGE_SIZE + 9;
+        let mut storage = PrivateSpillFile::default();
+        // The second round uses the same storage for another transaction.
+        for round in 0..2 {
+            assert!(storage.begin(0));
+            let mut blocks: Vec<u8> = (0..BLOCKS).map(|block| (block % 251) as u8 + round).collect();
+            for (block, byte) in blocks.iter().enumerate() {
+                storage.write((block * PAGE_SIZE) as u64, &[*byte; PAGE_SIZE]).unwrap();
+            }
+            let mut page = [0; PAGE_SIZE];
+            for block in (0..BLOCKS).chain((0..BLOCKS).rev()).chain((0..BLOCKS).step_by(2)) {
+                storage.read((block * PAGE_SIZE) as u64, &mut page).unwrap();
+                assert!(page == [blocks[block]; PAGE_SIZE], "block {block}");
+                // The next block has probably been read ahead.
+                if block % 100 == 0 {
+                    blocks[block + 1] ^= 0xff;
+                    storage.write(((block + 1) * PAGE_SIZE) as u64, &[blocks[block + 1]; PAGE_SIZE]).unwrap();
+                }
+            }
+            storage.end();
+        }
+    }
 }
