@@ -6,6 +6,9 @@ statements, the same network and no TLS. Each of our clients is a process of loa
 All ways take turns in each round, and after each turn the books must balance. A share compares a way with
 PostgreSQL at its default isolation in the same round. Requests are those that our leader got from the clients.
 
+The drivers for Go and Python run all their clients in one process (go/bank/main.go, bank_client.py). They
+send the four writes as one text, which cannot return rows, and then read the balance with a second request.
+
     BENCH_ROUNDS   3
     BENCH_SECONDS  1.7, the measured time of a turn, after a warm-up of 0.3 s
     BENCH_ONLY     matches titles such as "link, 16 clients, 0.5 ms". The base of their shares is measured too
@@ -63,13 +66,22 @@ STATEMENTS = "SQL client, a request for each statement"
 BATCH = "SQL client, one request"
 LINK = "link"
 MOUNT = "mount"
+GO = "go-dqlite, one text"
+PYTHON = "dqlite-client for Python, one text"
+# The commands of the drivers' load generators. measure.sh builds the one for Go, if there is a Go.
+DRIVERS = {
+    GO: [WORK / "load-go"],
+    PYTHON: [Path("build/venv/bin/python"), Path("benches/load/bank_client.py")],
+}
 # Our ways, with the share that each should have in the setting JUDGED.
 GOALS = {STATEMENTS: ">= 0.3", BATCH: ">= 3", LINK: ">= 0.6", MOUNT: ">= 0.45"}
-WAYS = [*GOALS, *SCRIPTS]
+WAYS = [STATEMENTS, BATCH, *DRIVERS, LINK, MOUNT, *SCRIPTS]
 # Row titles for docs/performance.md, where each row must be understandable by itself.
 PAGE_TITLES = {
     STATEMENTS: "dqlite SQL client, a request for each statement",
     BATCH: "dqlite SQL client, one request for the whole transaction",
+    GO: "Go driver, one request for all writes and one for the select",
+    PYTHON: "Python driver, one request for all writes and one for the select",
     LINK: "SQLite program on a dqlite link file",
     MOUNT: "SQLite program on a dqlite mount",
     "PostgreSQL, the same but serializable": "PostgreSQL (serializable), a request for each statement",
@@ -146,6 +158,8 @@ class Banks:
         return Turn(rate)
 
     def job(self, way: str, clients: int) -> Job:
+        if way in DRIVERS:
+            return Job(DRIVERS[way], self.cluster.servers, "text-bank", clients)
         if way in (STATEMENTS, BATCH):
             return sql_client(self.cluster).doing(
                 "batched-bank" if way == BATCH else "deferred-bank", clients=clients
@@ -200,6 +214,8 @@ def banks_on(network: Any, has_mount: bool) -> Iterator[Banks]:
 def possible_ways() -> list[str]:
     has_batches = hasattr(ctypes.CDLL(f"{PREFIX}/lib/libdqlite.so.0"), "dqlite_client_commit")
     obstacles = {MOUNT: mounts.obstacle(), BATCH: None if has_batches else "this release does not have it"}
+    for way, command in DRIVERS.items():
+        obstacles[way] = None if command[0].exists() else "the driver is missing (make deps)"
     for way, obstacle in obstacles.items():
         if obstacle:
             print(f"{way}: skipped: {obstacle}", file=sys.stderr)

@@ -44,6 +44,12 @@ website)
     $python -m pip -q --disable-pip-version-check install -r examples/django/requirements.txt
     ;;
 esac
+if [ "$1" = bank ] && sh tests/system/support/go_modules.sh >&2; then
+    . tests/system/support/go_env.sh
+    mkdir "$WORK/go"
+    cp benches/load/go/bank/main.go tests/system/support/go-app/go.* "$WORK/go"
+    go build -C "$WORK/go" -tags nosqlite3 -o "$WORK/load-go"
+fi
 missing=$(sh tests/system/support/namespaces.sh)
 case $1 in
 pages | memory | large | undo)

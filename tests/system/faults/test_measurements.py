@@ -10,7 +10,7 @@ import pytest
 @pytest.mark.parametrize(
     ("table", "only", "rows"),
     [
-        ("bank", "16 clients, 0.5 ms", 7),
+        ("bank", "16 clients, 0.5 ms", 9),
         ("habits", "each request|idleness|new process", 9),
         ("growth", "new server|VACUUM", 4),
         ("pages", "wire|follower", 5),
