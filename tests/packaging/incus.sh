@@ -3,16 +3,18 @@
 # `make deb`, and with both (incus.py). Prints how long the same work takes with either library.
 # INCUS_SUITES names the Debians. The default is Debian 13, with Incus 6, and unstable, with Incus 7.
 # The procedures of Incus's guide run first. With HOST_PROCEDURES, nothing else runs (see run_procedures.py),
-# and the library comes from build/stage, so no package is needed.
+# and the library comes from build/stage, so no package is needed. The same holds for INCUS_STOPS, which only
+# counts slow stops of the whole cluster (see joint_stops.py). INCUS_PREFIX replaces build/stage for both.
 set -eu
 cd "$(dirname "$0")/../.."
 NAME=incus
 WORK=$PWD/build/incus
 . tests/packaging/system.sh
 
-if [ -n "${HOST_PROCEDURES:-}" ]; then
+prefix=${INCUS_PREFIX:-build/stage}
+if [ -n "${HOST_PROCEDURES:-}${INCUS_STOPS:-}" ]; then
     package=""
-    [ -e build/stage/lib/libcowsql.so.0 ] || skip "no libcowsql.so.0 in build/stage (make stage)"
+    [ -e "$prefix/lib/libcowsql.so.0" ] || skip "no libcowsql.so.0 in $prefix (make stage)"
 else
     set -- build/deb/libcowsql0_*.deb
     [ -e "$1" ] || skip "no packages in build/deb (make deb)"
@@ -28,9 +30,13 @@ for suite in ${INCUS_SUITES:-trixie sid}; do
         dpkg-deb -x "$package" "$ROOT/ours/package"
         cp -a "$ROOT"/ours/package/usr/lib/*/libcowsql.so.0* "$ROOT/ours/"
     else
-        cp build/stage/lib/libcowsql.so.0 "$ROOT/ours/"
+        cp "$prefix/lib/libcowsql.so.0" "$ROOT/ours/"
     fi
     dpkg-query "--admindir=$ROOT/var/lib/dpkg" -W incus-base libcowsql0 libraft0 | sed "s/^/$NAME: /"
+    if [ -n "${INCUS_STOPS:-}" ]; then
+        run_scenario tests/packaging/joint_stops.py
+        continue
+    fi
     run_scenario tests/packaging/run_procedures.py
     [ -z "$package" ] || run_scenario tests/packaging/incus.py
 done
