@@ -461,9 +461,9 @@ CAMPAIGNS = [
     Campaign(
         "incus",
         "Run clusters of Incus with this library, with cowsql and with both, and follow Incus's guide "
-        "(INCUS_SUITES=, HOST_PROCEDURES=, HOST_LIBRARIES=, HOST_JOBS=)",
+        "(INCUS_SUITES=, HOST_PROCEDURES=, HOST_LIBRARIES=, HOST_JOBS=, INCUS_STOPS=)",
         "sh tests/packaging/incus.sh",
-        needs="deps stage" if os.environ.get("HOST_PROCEDURES") else "deb",
+        needs="deps stage" if os.environ.get("HOST_PROCEDURES") or os.environ.get("INCUS_STOPS") else "deb",
     ),
     Campaign(
         "vm",
