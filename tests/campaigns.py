@@ -202,7 +202,8 @@ CAMPAIGNS = [
     Campaign(
         "life",
         "Run 2,000 random lives of clusters and 200 of deployments (LIVES=, MINUTES= for each, LIFE_WORKERS=, "
-        "LIFE_RELEASED=, LIFE_KIND=placements for role management only)",
+        "LIFE_RELEASED=, LIFE_KIND=placements for role management only, or conditions for more slow and full "
+        "machines)",
         system("faults/test_life.py"),
         [life_round("life", "test_lives", 4), life_round("life-deployments", "test_deployments", 2)],
     ),

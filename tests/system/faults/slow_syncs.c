@@ -1,4 +1,7 @@
-/* Preloaded by test_needless_elections.py: each sync takes 2 s more while the file SLOW_SYNCS exists. */
+/*
+ * Preloaded into a node: each sync takes longer while the file SLOW_SYNCS exists. The size of the file is the
+ * delay in milliseconds. An empty file stands for 2 s.
+ */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <linux/filter.h>
@@ -6,6 +9,7 @@
 #include <stddef.h>
 #include <stdlib.h>
 #include <sys/prctl.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -26,8 +30,9 @@ __attribute__((constructor)) static void refuse_pwritev2(void)
 static int slowly(long call, int file)
 {
     const char *path = getenv("SLOW_SYNCS");
-    if (path != NULL && access(path, F_OK) == 0)
-        sleep(2);
+    struct stat delay;
+    if (path != NULL && stat(path, &delay) == 0)
+        usleep(1000 * (delay.st_size > 0 ? (useconds_t)delay.st_size : 2000));
     return (int)syscall(call, file);
 }
 

@@ -8,6 +8,7 @@ import threading
 import time
 from functools import partial
 
+import recovery
 from catalogue import all_followers_vote, has_followers, is_bare_with_followers, require, step
 from damage import KINDS, WAYS, Damage
 from full_disk import fill
@@ -70,6 +71,7 @@ def damage_followers(world, source, victims):
     for victim in victims:
         victim.end(source.choice(ENDS))
         damage_at_rest(world, victim, source)
+    recovery.expect_write(world)
     write_small(world, source)
     for victim in victims:
         strict = {"MEMBER_NO_AUTO_RECOVERY": "1", "DQLITE_NO_AUTO_RECOVERY": "1"}
@@ -238,11 +240,13 @@ def kept_full(world, machine):
             fill(machine.mount)
 
     fill(machine.mount)
+    world.full.add(machine)
     thread = threading.Thread(target=take, daemon=True)
     thread.start()
     yield
     is_over.set()
     thread.join()
+    world.full.remove(machine)
     (machine.mount / "foreign").unlink()
 
 

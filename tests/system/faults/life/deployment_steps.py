@@ -4,6 +4,7 @@ import contextlib
 import signal
 import time
 
+import recovery
 from catalogue import is_deployed, require, step
 from deployment import LOCK_TIMEOUT_S, SHOP
 from machine import RELEASED
@@ -121,7 +122,7 @@ def lose_leaders(world, source):
         leader = world.leader()
         world.await_event("inside")
         leader.end("kill")
-        world.leader()
+        recovery.expect_write(world)
         leader.start()
         world.await_applications()
 

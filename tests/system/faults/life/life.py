@@ -2,13 +2,16 @@
 
     life.py DIRECTORY KIND FIRST_SEED COUNT MINUTES WORKERS
 
-KIND is "clusters" (world.py), "placements" (only the clusters with role management) or "deployments"
+KIND is "clusters" (world.py), "placements" (only the clusters with role management), "conditions" (clusters
+in which half of the steps are from condition_steps.py), "short" (a few fixed lives) or "deployments"
 (deployment.py). No life begins after MINUTES. A seed gives a profile and a list of steps (plans.py), which
 mix what users and operators do with accidents. The rules are:
 
 * A node that serves has every acknowledged commit, or has said what it lost. `check` predicts a start.
 * No start or command deletes the only copy of a commit, and `repair` keeps all that is intact.
 * Once the faults end, a cluster with an intact majority serves again without a person.
+* Recovery: a healthy majority commits and replaces failed voters in time, and nodes restart (recovery.py).
+* Truth: `dqlite status` exits with 0 only if writes work, and its problems name the real cause (truth.py).
 * With role management, votes and leadership converge to the best zones and weights (placement.py).
 * At the end of its life, a cluster loses a whole zone. It must commit, and have every acknowledged commit.
 * A start from the page cache of disk mode gives the same databases as a start without it (page_cache.py).
@@ -34,7 +37,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from plans import STEPS_PER_LIFE, names_of, plan
+from plans import SHORT, STEPS_PER_LIFE, names_of, plan
 
 from cluster import PATIENCE
 
@@ -42,8 +45,8 @@ HERE = Path(__file__).parent
 NAMESPACES = HERE.parents[1] / "support/namespaces.sh"
 # The steps, and the end of the life.
 ALL_NUMBERS = range(STEPS_PER_LIFE + 1)
-# Only a hang reaches this limit of a life.
-LIFE_LIMIT_S = 900 * PATIENCE
+# Only a hang reaches this limit of a life, which is multiplied by the life's patience.
+LIFE_LIMIT_S = 900
 # Each step must have acted once it was due so often. One may find no file to damage, for instance.
 TURNS_TO_ACT = 3
 
@@ -52,10 +55,13 @@ def play(directory, kind, seed, numbers):
     """Returns the outcome of a life. The logs of a failure stay in a folder that is named by the seed."""
     folder = Path(tempfile.mkdtemp(prefix=f"{seed}.", dir=directory))
     arguments = [folder, kind, str(seed), ",".join(map(str, numbers))]
+    patience = PATIENCE * plan(kind, seed)[0].slowness()
     command = [
+        "env",
+        f"CHECK_PATIENCE={patience}",
         "timeout",
         "--signal=KILL",
-        str(LIFE_LIMIT_S),
+        str(LIFE_LIMIT_S * patience),
         "sh",
         NAMESPACES,
         sys.executable,
@@ -101,7 +107,8 @@ def describe(kind, seed, kept):
 
 def never_acted(kind, lives, counts):
     names = names_of(kind)
-    return [name for name in names if not counts[name]] if lives >= TURNS_TO_ACT * len(names) else []
+    enough = len(SHORT) if kind == "short" else TURNS_TO_ACT * len(names)
+    return [name for name in names if not counts[name]] if lives >= enough else []
 
 
 def main(directory, kind, first, count, minutes, workers):

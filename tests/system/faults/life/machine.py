@@ -11,19 +11,21 @@ from pathlib import Path
 
 from disk_faults import LoopDisk
 
-from cluster import LIBRARIES, OURS, PATIENCE_S, C, wait_for, with_library
+from cluster import LIBRARIES, OURS, PATIENCE, PATIENCE_S, C, wait_for, with_library
 from logs import whole_lines
 from network import host
 
 # The last release, as a third library beside ours and C.
 RELEASED = "released"
-LATENCY_MS = 20
+LATENCY_MS = 20 * PATIENCE
 CLOSED = r"\d{16}-\d{16}"
 SNAPSHOT = r"snapshot-\d+-\d+-\d+"
 PAGE_CACHE = "page-cache"
 PAGE_INDEX = "page-index"
 # A node writes the position of its last commit within this time.
 POSITION_DELAY_S = 1.2
+# The file whose size tells slow_syncs.c the delay.
+SLOW_SYNCS = "slow-syncs"
 
 
 def program_of(library):
@@ -64,7 +66,10 @@ class Machine:
         self.log = root / f"node{number}.log"
         self.process, self.library, self.log_start = None, OURS, 0
         self.environment = {"MEMBER_MACHINE_OFF": "none"} if profile.dials_in_turn else {}
+        if profile.sync_ms:
+            self.environment["SLOW_SYNCS"] = str(root / SLOW_SYNCS)
         self.join = []
+        self.has_run = False
         self.has_disk_mode = profile.has_disk_mode
         # Whether the log may not reach the older snapshot, because this library did not write both.
         self.may_lack_fallback = False
@@ -79,7 +84,8 @@ class Machine:
     def command(self, library):
         profile = self.profile
         if not profile.is_served or library == C:
-            settings = [LATENCY_MS, *(profile.snapshots or (0, 0)), "lz4" if profile.compresses else "raw"]
+            latency_ms = 0 if profile.has_default_timing else LATENCY_MS
+            settings = [latency_ms, *(profile.snapshots or (0, 0)), "lz4" if profile.compresses else "raw"]
             return with_library(
                 library, os.environ["MEMBER"], self.id, self.address, self.directory, *settings
             )
@@ -89,7 +95,7 @@ class Machine:
             command += ["--transaction-timeout", "60s"]
         else:
             command += ["--voters", profile.voters] if profile.voters else ["--no-role-management"]
-            command += ["--network-latency", LATENCY_MS]
+            command += [] if profile.has_default_timing else ["--network-latency", LATENCY_MS]
         command += ["--failure-domain", self.zone, "--weight", self.weight]
         if profile.snapshots:
             command += [
@@ -103,6 +109,10 @@ class Machine:
 
     def launch(self, library=OURS, **environment):
         environment |= self.environment
+        if self.profile.sync_ms:
+            environment["LD_PRELOAD"] = (
+                f"{os.environ['SLOW_SYNCS_LIBRARY']} {environment.get('LD_PRELOAD', '')}"
+            )
         if self.has_disk_mode and library != C:
             environment |= {"MEMBER_DISK_MODE": "1", "DQLITE_DISK_MODE": "1"}
         self.library = library
@@ -118,13 +128,14 @@ class Machine:
                 stderr=log,
             )
 
+    def is_ready(self):
+        return bool(re.search("^ready$| is ready at ", self.said(), re.MULTILINE))
+
     def has_started(self, seconds=PATIENCE_S):
         """Waits until the node runs or has ended."""
 
         def is_decided():
-            return self.process.poll() is not None or re.search(
-                "^ready$| is ready at ", self.said(), re.MULTILINE
-            )
+            return self.process.poll() is not None or self.is_ready()
 
         wait_for(f"the start of node {self.number}", is_decided, seconds)
         if self.process.poll() is not None:
@@ -133,7 +144,9 @@ class Machine:
 
     def start(self, library=OURS, **environment):
         self.launch(library, **environment)
-        assert self.has_started(), f"a node does not start with {library}: {self.said()}"
+        what = "Recovery, a node that ran does not start again" if self.has_run else "a node does not start"
+        assert self.has_started(), f"{what} with {library}: {self.said()}"
+        self.has_run = True
 
     def said(self):
         """Returns the whole lines that the node has printed since its start."""
@@ -174,7 +187,8 @@ class Machine:
             self.knows_end = False
         else:
             self.kill()
-            self.knows_end = self.library == OURS and time.monotonic() > last_write_at + POSITION_DELAY_S
+            delay_s = POSITION_DELAY_S + 4 * self.profile.sync_ms / 1000
+            self.knows_end = self.library == OURS and time.monotonic() > last_write_at + delay_s
 
     def sync(self):
         """Keeps a later power cut from undoing what the test has done to the files."""
@@ -185,10 +199,16 @@ class Machine:
         return dqlite("check", self.directory)[1]
 
     def status(self):
-        """Returns the row of this node in its table `dqlite_status`."""
+        """Returns the row of this node in its table `dqlite_status`, or `None` if it does not answer."""
         servers = dqlite("status", "-s", self.address, *self.tls_options, "--table", "status")[1]
+        if "error" in servers:
+            return None
         rows = [row for server in servers for row in server.get("rows") or []]
         return next((row for row in rows if row["address"] == self.address), None)
+
+    def says_full(self):
+        """Whether the node refuses writes for lack of space."""
+        return bool((self.status() or {}).get("disk_full"))
 
     def files(self, pattern):
         return sorted(

@@ -3,6 +3,7 @@
 import contextlib
 import time
 
+import recovery
 from catalogue import is_managed, step
 from steps import ENDS, write_small
 
@@ -26,9 +27,12 @@ def lose_zone(world, source):
                 fault.enter_context(world.cut_off(victim.number))
             else:
                 victim.end(how)
+        recovery.expect_write(world)
         world.verify()
         write_small(world, source)
-        time.sleep(source.choice([0, 2, 7]))
+        if pause_s := source.choice([0, 2, 7]):
+            world.judge()
+            time.sleep(pause_s)
     for victim in victims:
         if not victim.running():
             victim.start()
@@ -39,6 +43,7 @@ def restart_in_turn(world, source):
     """Follows the rolling restart of the manual."""
     for machine in source.sample(world.machines, len(world.machines)):
         machine.end("stop")
+        recovery.expect_write(world)
         world.write("one", [(1, 10)])
         machine.start()
         world.await_sound_status()

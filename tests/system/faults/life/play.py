@@ -50,6 +50,7 @@ def play(folder, kind, seed, numbers):
     name, number = "form", -1
     try:
         world.form()
+        world.slow_down()
         for number in numbers:
             name = [*names, "end"][number]
             print(f"step {number}: {name}", flush=True)

@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import time
 
+import truth
 from catalogue import has_followers, is_bare, is_bare_with_followers, require, step
 from commits import DATABASES
 from full_disk import fill
@@ -26,7 +27,8 @@ def write_small(world, source):
     rows = [
         (source.randint(1, 5), source.choice([10, 10, 6000])) for _ in range(source.choice([1, 5, 40, 70]))
     ]
-    world.write(source.choice(DATABASES), rows)
+    # On a slow disk, the commits get four seconds.
+    world.write(source.choice(DATABASES), rows[: 4000 // max(world.profile.sync_ms, 1)])
 
 
 @step(5)
@@ -34,7 +36,7 @@ def write_large(world, source):
     world.write(source.choice(DATABASES[:2]), [(0, LARGE)])
 
 
-@step(0.5, lambda profile: profile.size == 1 and not profile.snapshots)
+@step(0.5, lambda profile: profile.size == 1 and not profile.snapshots and not profile.sync_ms)
 def write_many(world, source):
     """Writes more entries between two snapshots than the default trailing log has."""
     world.on_leader(
@@ -105,8 +107,8 @@ def restart(world, source):
     else:
         end()
     if world.running():
+        world.judge()
         world.verify()
-        assert world.status()["result"] != "sound", "status is quiet although a node is down"
         world.expect_alert("DqliteNodeDown")
         source.choice([write_small, write_large])(world, source)
     report = victims[0].check()
@@ -133,6 +135,7 @@ def cut_off_a_node(world, source):
             fault.enter_context(world.cut_off(victim.number))
 
         world.attempt("two", sql, timeout_s=2, meanwhile=cut)
+        world.judge()
         world.verify()
         write_small(world, source)
     world.verify_on([victim])
@@ -145,6 +148,7 @@ def fill_disks(world, source):
     for victim in victims:
         victim.may_lack_fallback = True
         fill(victim.mount)
+    world.full.update(victims)
     rows = [(0, LARGE)] if source.random() < 0.5 else [(1, 6000)]
     error = world.attempt("two", world.history.statements("two", rows), timeout_s=1)
     if "no space left in the data directory" in str(error):
@@ -154,8 +158,10 @@ def fill_disks(world, source):
         # alert says that all writes have stopped.
         use_up_segments(world, slot=1)
         world.expect_alert("DqliteDiskFull")
+        truth.expect_true_status(world)
     for victim in victims:
         (victim.mount / "foreign").unlink()
+    world.full.clear()
     world.verify()
     world.write("one", [(1, 10)])
 

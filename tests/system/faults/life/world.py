@@ -8,8 +8,10 @@ import sqlite3
 import subprocess
 import time
 
+import recovery
+import truth
 from commits import DATABASES, History, content_of, read, read_marker
-from machine import Machine, dqlite, program_of
+from machine import SLOW_SYNCS, Machine, dqlite, program_of
 
 from cluster import BUSY, NOT_LEADER, OURS, PATIENCE_S, VOTER, C, Client, Refused, wait_for, word
 from logs import whole_lines
@@ -43,6 +45,8 @@ class World:
         self.may_be_full = profile.has_small_disks
         # Whether a node cannot know that nothing was lost. All writes must be there nevertheless.
         self.may_warn_of_loss = False
+        # The running nodes whose disks the present step has filled, and those that it keeps loading.
+        self.full, self.loading = set(), set()
 
     def create_machines(self):
         for number in range(1, self.profile.size + 1):
@@ -70,8 +74,23 @@ class World:
             self.add(machine)
         self.start_backup()
 
+    def slow_down(self):
+        """Makes the syncs as slow as the profile says."""
+        if sync_ms := self.profile.sync_ms:
+            (self.root / SLOW_SYNCS).write_bytes(bytes(sync_ms))
+            begin = time.monotonic()
+            recovery.expect_write(self)
+            assert time.monotonic() - begin > sync_ms / 1000, "the test cannot slow down syncs"
+
+    def judge(self):
+        """Applies Recovery and Truth, during a fault that leaves a majority of the voters healthy."""
+        recovery.expect_write(self)
+        recovery.expect_replacement(self)
+        truth.expect_true_status(self)
+
     def settle(self):
         """Checks, after a step, that all is well again and that `dqlite status` says so."""
+        recovery.expect_write(self)
         self.verify()
         for database in self.databases():
             verdict = self.on_leader(lambda client: client.query("PRAGMA integrity_check"), database)
@@ -84,15 +103,19 @@ class World:
 
         def is_sound():
             report = self.status()
-            may_warn = self.history.has_losses or self.may_warn_of_loss
-            problems[:] = [text for text in report["problems"] if not (may_warn and SAYS_LOSS in text)]
+            problems[:] = self.problems_of(report)
             if self.profile.size > 1:
                 problems.extend(
                     f"{each['address']} differs" for each in report["servers"] if not each["same_data"]
                 )
             return not problems
 
-        wait_for(lambda: f"a sound status with equal digests: {problems}", is_sound, pause_s=0.2)
+        wait_for(lambda: f"Truth, a sound status with equal digests: {problems}", is_sound, pause_s=0.2)
+
+    def problems_of(self, report):
+        """Returns the problems in a status, without the losses that an earlier step has caused."""
+        may_warn = self.history.has_losses or self.may_warn_of_loss
+        return [text for text in report["problems"] if not (may_warn and SAYS_LOSS in text)]
 
     def end(self, source):
         self.end_backup()
@@ -106,6 +129,7 @@ class World:
         suspend_all(victim.process.pid for victim in victims)
         for victim in victims:
             victim.kill()
+        self.judge()
         self.verify()
         self.write("one", [(1, 10)])
         self.verify()
@@ -139,7 +163,10 @@ class World:
         return DATABASES
 
     def status(self):
-        return dqlite("status", "-s", self.servers(), *self.machines[0].tls_options)[1]
+        code, report = dqlite("status", "-s", self.servers(), *self.machines[0].tls_options)
+        is_sound = report.get("problems") == []
+        assert (code == 0) == is_sound, f"Truth, the exit status contradicts the report: {code} {report}"
+        return report
 
     def excuse_overtaken_links(self):
         """Notes the transactions that a leader of the last release has failed, if this world has links."""
@@ -163,6 +190,9 @@ class World:
 
     def reachable(self):
         return [each for each in self.running() if (CLIENTS, each.number) not in self.switch.treatments]
+
+    def healthy(self):
+        return [each for each in self.reachable() if each not in self.full | self.loading]
 
     def find_leader(self):
         for machine in self.reachable():
@@ -227,6 +257,21 @@ class World:
         self.history.acknowledge()
         return None
 
+    def probe(self, sql, database="one", timeout_s=PATIENCE_S):
+        """Sends a write that the history does not depend on, once. Returns the error, if there is one."""
+        try:
+            if not (leader := self.find_leader()):
+                raise ConnectionError("no leader")
+            with Client(leader.address, timeout_s, self.tls) as client:
+                client.open(database)
+                client.exec(sql)
+        except (OSError, Refused) as error:
+            self.allow_retry(error)
+            return error
+        finally:
+            self.last_write_at = time.monotonic()
+        return None
+
     def write(self, database, rows):
         """Commits rows. An election may interrupt that, and a disk may be full for a moment."""
         errors = []
@@ -283,6 +328,7 @@ class World:
         machine.sync()
         machine.join = [other.address for other in self.running()]
         machine.may_lack_fallback = True
+        machine.has_run = False
         self.last_id += 1
         machine.id = self.last_id
         machine.start()
