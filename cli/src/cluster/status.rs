@@ -517,15 +517,20 @@ fn problem(
              another id than {id}."
         ));
     }
-    if view.servers != list {
-        return Some(format!("{address} has another list of servers: {}.", differences(&view.servers, list)));
-    }
-    match (&view.leader, leader) {
-        (_, None) => None,
-        (Some(named), Some(leader)) if named.id == leader.id => None,
-        (None, Some(_)) if *role != Role::Voter => None,
-        (Some(named), Some(_)) => Some(format!("{address} believes that {} leads.", named.address)),
-        (None, Some(leader)) => Some(format!("{address} does not know that {} leads.", leader.address)),
+    let disagreement = match (&view.leader, leader) {
+        _ if view.servers != list => {
+            format!("has another list of servers: {}", differences(&view.servers, list))
+        }
+        (_, None) => return None,
+        (Some(named), Some(leader)) if named.id == leader.id => return None,
+        (None, Some(_)) if *role != Role::Voter => return None,
+        (Some(named), Some(_)) => format!("believes that {} leads", named.address),
+        (None, Some(leader)) => format!("does not know that {} leads", leader.address),
+    };
+    // A server that is behind has not yet received the newest configuration, so name that cause first.
+    match details.lags.get(id) {
+        Some(lag @ 1..) => Some(format!("{address} lacks {lag} entries, and {disagreement}.")),
+        _ => Some(format!("{address} {disagreement}.")),
     }
 }
 
