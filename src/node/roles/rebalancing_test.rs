@@ -274,5 +274,8 @@ fn a_leader_with_a_full_disk_gives_way_to_a_heavier_voter_that_is_ready() {
     assert_eq!(step(FIT, FIT), Some(RoleStep::Transfer(ServerId(1))));
     assert_eq!(step(FULL, FIT), Some(RoleStep::Transfer(ServerId(2))));
     assert_eq!(step(FULL, LOADING), None);
+    let in_backoff = Fitness { may_lead: false, may_lead_as_second_choice: false, ..FIT };
+    assert_eq!(step(in_backoff, FULL), Some(RoleStep::Transfer(ServerId(1))));
+    assert_eq!(step(in_backoff, FIT), Some(RoleStep::Transfer(ServerId(2))));
     assert_eq!(next_step(&members, &[FULL, FIT, FIT], THREE, ServerId(1)), None, "the leadership returns");
 }

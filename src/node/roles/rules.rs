@@ -63,8 +63,8 @@
 //! is promoted, and S3 demoted. Then S5 is promoted, and S2 demoted.
 //!
 //! These moves are optional, so they must not reduce the number of failures that the cluster tolerates. The
-//! receiving server must have been ready for some time ([`Fitness`]), so nothing moves when all disks fill up
-//! together. For a better spread or a lower weight, a role moves only while all its holders are ready.
+//! receiving server must have been ready for some time ([`Fitness`]), except that a full leader does not
+//! wait. For a better spread or a lower weight, a role moves only while all its holders are ready.
 //!
 //! # Keeping an offline voter
 //!
@@ -483,16 +483,14 @@ impl Placement<'_> {
         })
     }
 
-    /// Returns the voter that should lead because the leader's disk is full. That voter is subject to the
-    /// backoff, but an operator's earlier choice of a leader only delays the move.
+    /// Returns the voter that should lead because the leader's disk is full. All writes fail meanwhile, so
+    /// the backoff delays nothing here, and only makes the next attempt go to another voter.
     fn leader_with_space(&self) -> Option<usize> {
         if !self.fitness[self.leader].has_full_disk {
             return None;
         }
-        let may_lead =
-            |voter: usize| self.fitness[voter].may_lead || self.fitness[voter].may_lead_as_second_choice;
         let voters = self.available().filter(|&position| self.members[position].role == RaftRole::Voter);
-        voters.filter(|&voter| may_lead(voter)).min_by_key(|&voter| self.metadata(voter).weight)
+        voters.min_by_key(|&voter| (!self.fitness[voter].may_lead, self.metadata(voter).weight))
     }
 
     /// Returns a server that should replace a voter whose disk is full, other than the leader. The demotion

@@ -7,7 +7,7 @@ room on its disk and is not loading.
 2. If a ready stand-by exists, a failed voter is replaced within `limit_s` after that write.
 3. A node that ran can start again (`Machine.start`, and `expect_start` for a full disk).
 
-The first rule has the exception that the manual states: a leader whose own disk is full refuses writes.
+The first rule has one exception: without role management, a leader whose own disk is full refuses writes.
 """
 
 import time
@@ -39,7 +39,8 @@ def expect_write(world):
 
     def has_written():
         errors[:] = [world.probe(world.history.marker(), timeout_s=seconds)]
-        is_excused = isinstance(errors[0], Refused) and LEADER_IS_FULL in errors[0].text
+        is_full = isinstance(errors[0], Refused) and LEADER_IS_FULL in errors[0].text
+        is_excused = is_full and not world.profile.voters
         return not errors[0] or (is_excused and world.find_leader() in world.full)
 
     wait_for(lambda: f"Recovery, a write on a healthy majority: {errors[0]}", has_written, seconds, 0.05)
