@@ -159,6 +159,15 @@ CAMPAIGNS = [
         defaults={"SIM_DB_RUNS": 20_000},
     ),
     Campaign(
+        "sim-conditions",
+        "Simulate 200,000 failovers on slow, full and absent machines (SIM_CONDITIONS_RUNS=, SIM_FIRST=)",
+        simulator("world::conditions::a_healthy_leader_stays_and_a_failed_one_is_soon_replaced"),
+        [counted_round("SIM_CONDITIONS_RUNS", 500)],
+        needs="",
+        seed="SIM_FIRST",
+        defaults={"SIM_CONDITIONS_RUNS": 200_000},
+    ),
+    Campaign(
         "sim-clusters",
         "Simulate clusters whose addresses and volumes are mixed up (SIM_CLUSTERS_RUNS=)",
         simulator("clusters::nothing_reaches_another_cluster_and_no_cluster_gets_two_ids"),
@@ -509,7 +518,7 @@ MEASUREMENTS = [
     ),
     table(
         "bank",
-        "The transaction of pgbench beside Debian's PostgreSQL: four minutes (BENCH_ONLY=, BENCH_PREFIX=)",
+        "The transaction of pgbench beside Debian's PostgreSQL: five minutes (BENCH_ONLY=, BENCH_PREFIX=)",
     ),
     table(
         "habits",

@@ -1,16 +1,17 @@
 //! Keeps a quorum available for a moment when all members of a cluster are stopped together.
 //!
 //! A host application such as Incus runs one last transaction before it stops its node. If three such daemons
-//! are stopped at once, the first stop causes an election, and the second stop ends the quorum. The third
-//! daemon may have been told "not leader" during that election, and repeats its transaction a second later.
-//! It would then find no leader, and wait for timeouts of half a minute.
+//! are stopped at once, the second stop ends the quorum. The third daemon may have been told "not leader"
+//! while the leadership moved, and repeats its transaction a second later. It would then find no leader, and
+//! wait for timeouts of up to half a minute.
 //!
 //! So `dqlite_node_stop` lets a voter go on serving if another voter has left within the last 2 s, and the
 //! voters that are still connected need this one for their quorum. For example, S1 stops at 0 ms, and S2 is
 //! told to stop at 300 ms. S2 serves until 2000 ms, and the daemon of S3 finishes its transaction at 1200 ms.
 //!
 //! No other stop is delayed: neither that of the first or the last running member, nor one during a rolling
-//! restart, in which the voter that had left is connected again.
+//! restart, in which the voter that had left is connected again. If two voters stop within milliseconds of
+//! each other, neither sees the other leave, and the third daemon still has to wait.
 
 use super::membership::Membership;
 use crate::raft::{Configuration, ServerId};

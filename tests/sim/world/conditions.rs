@@ -137,7 +137,7 @@ fn run(seed: u64, is_traced: bool) -> (u64, u64) {
 }
 
 #[test]
-fn machines_that_half_work_keep_a_healthy_leader_and_soon_replace_a_failed_one() {
+fn a_healthy_leader_stays_and_a_failed_one_is_soon_replaced() {
     let first = crate::number("SIM_FIRST", 1);
     let runs = crate::number("SIM_CONDITIONS_RUNS", 60);
     let results: Vec<(u64, u64)> = (first..first + runs).map(|seed| run(seed, runs == 1)).collect();
