@@ -4,7 +4,7 @@
 //! before anything is modified. A [`DirectoryInspection`] classifies every file and then performs a dry run
 //! of the code that loads the directory at startup. The dry run reports the resulting log, snapshot and
 //! configuration, and the repairs that a real start would make. The inspection blocks the caller's thread. As
-//! at a start, a temporary second thread reads half of a long log.
+//! at a start, a temporary second thread decompresses a large snapshot, and reads half of a long log.
 //!
 //! If the lock file `dqlite-lock` exists, the inspection holds the lock, and fails if a node is using the
 //! directory. A missing lock file is not created. In that case it is unknown whether a node is running,

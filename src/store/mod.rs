@@ -41,7 +41,7 @@
 //! | opening and locking the directory | `directory`, `syscall_check` |
 //! | file names and formats | `file_table`, `file_names`, `segment`, `snapshot`, `metadata`, `crc` |
 //! | small auxiliary files | `position_files`, `id_file`, `lease_mark` |
-//! | loading at startup | `load`, `load_closed`, `load_losses`, `placement`, `foreign_log` |
+//! | loading at startup | `load`, `load_closed`, `load_losses`, `placement`, `foreign_log`, `read_ahead` |
 //! | restarting in disk mode without reading the data | `page_cache`, `outline` |
 //! | keeping files that leave the log | `set_aside`, `aside_assessment` |
 //! | writing the log | `queue`, `writer`, `segment_pool`, `write_rate`, `aligned_buffer` |
@@ -105,6 +105,7 @@ mod page_cache;
 mod placement;
 mod position_files;
 mod queue;
+mod read_ahead;
 mod read_back;
 mod recover;
 mod recover_rejoin;

@@ -53,6 +53,7 @@ use super::crc::crc;
 use super::error::{Error, is_shortage};
 use super::file_names::SnapshotName;
 use super::fs::{Fs, IfFileExists, ReadAt, WritableFile, temporary_path};
+use super::read_ahead::read_ahead;
 use crate::codec::{Reader, Truncated};
 use crate::config::{
     CONFIGURATION_SIZE_MAX, SNAPSHOT_RESERVE_FROM, SNAPSHOT_SPACE_LEFT, SNAPSHOT_SYNC_BYTES,
@@ -79,6 +80,8 @@ const LZ4_RATIO_MAX: u64 = 255;
 const LZ4_HEAD_SIZE: u64 = 14;
 /// Size of one read from a snapshot file, in bytes.
 const READ_SIZE: usize = 64 << 10;
+/// Content of at least this many bytes is read on a second thread.
+const READ_AHEAD_FROM: u64 = 4 << 20;
 /// Size of one write to a snapshot file, in bytes. This is kept small because a write of the log may have to
 /// wait for one such write.
 const WRITE_SIZE: usize = 128 << 10;
@@ -207,7 +210,9 @@ pub(super) fn read<T>(
         true => reason,
         false => format!("read {name}: {reason}"),
     };
-    let result = read(&mut content).map_err(named)?;
+    let is_large = snapshot.content.size >= READ_AHEAD_FROM;
+    let result = if is_large { read_ahead(&mut content, read) } else { read(&mut content) };
+    let result = result.map_err(named)?;
     Ok((snapshot, result))
 }
 

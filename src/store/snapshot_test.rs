@@ -245,3 +245,23 @@ fn a_durable_file_leaves_the_page_cache_unless_it_is_read_soon() {
         assert_eq!(*evicted.lock(), expected);
     }
 }
+
+#[test]
+fn a_large_snapshot_is_checked_to_its_last_byte_although_another_thread_reads_it() {
+    let content = content(READ_AHEAD_FROM as usize);
+    for compression in [Compression::Lz4, Compression::Off] {
+        let dir = written(compression, &content);
+        let read_all = || {
+            let mut bytes = Vec::new();
+            read(&Disk, dir.path(), NAME, |from| from.read_to_end(&mut bytes).map_err(|e| e.to_string()))?;
+            Ok::<_, String>(bytes)
+        };
+        assert!(read_all().unwrap() == content.0);
+        let path = dir.path().join(NAME.to_string());
+        let mut stored = fs::read(&path).unwrap();
+        *stored.last_mut().unwrap() ^= 1;
+        fs::write(&path, stored).unwrap();
+        let error = read_all().map(drop).unwrap_err();
+        assert!(error.contains(&NAME.to_string()) && error.to_lowercase().contains("checksum"), "{error}");
+    }
+}
