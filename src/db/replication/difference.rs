@@ -82,7 +82,7 @@
 //!
 //! [catch-up by difference]: ../../../docs/glossary.md#catch-up-by-difference
 
-use super::snapshot::{HEAD_SIZE, Snapshot, SnapshotError, database_head, head};
+use super::snapshot::{HEAD_SIZE, STORED_PAGES, Snapshot, SnapshotError, database_head, head};
 use crate::codec::{Reader, Truncated, Writer};
 use crate::config::{DATABASE_NAME_MAX, PAGE_SIZE};
 use crate::db::DatabaseRegistry;
@@ -101,9 +101,6 @@ const BATCH_LENGTH: usize = 256;
 /// The number of batches that may be requested and not yet answered. That many requests fit into a socket's
 /// buffers, so the two sides can never deadlock by both waiting to write.
 const BATCHES_AHEAD: usize = 8;
-/// The number of received pages that move to the disk together in disk mode. If more memory were freed at
-/// once, the allocator would return it to the system, and the next pages would cause page faults.
-const STORED_PAGES: usize = 32;
 /// The size of a page's *fingerprint*, in bytes: the prefix of its hash that decides whether the page is
 /// sent.
 const FINGERPRINT_SIZE: usize = 8;

@@ -30,7 +30,7 @@
 //! [C dqlite]: ../../../docs/glossary.md#c-dqlite
 
 use crate::codec::{Truncated, Writer};
-use crate::config::{DATABASE_NAME_MAX, MOVED_PAGES_MAX, PAGE_SIZE};
+use crate::config::{DATABASE_NAME_MAX, PAGE_SIZE};
 use crate::vfs::{DamagedPage, DatabaseImage, PageRef, PageStore, VfsPage};
 use bytes::{BufMut, Bytes};
 use std::collections::{HashMap, HashSet};
@@ -45,6 +45,9 @@ const FRAME_HEADER_SIZE: usize = 24;
 /// The largest number of pages for which memory is reserved before the pages are read. The size field of a
 /// damaged snapshot may be far too large.
 const PAGES_EXPECTED_MAX: u64 = 1 << 16;
+/// The number of a snapshot's pages that move to the disk together in disk mode. If more memory were freed at
+/// once, the allocator would return it to the system, and the next pages would cause page faults.
+pub(super) const STORED_PAGES: usize = 32;
 
 /// The advice for the operator of a server whose memory is damaged. The server's last snapshot and its log
 /// are still good.
@@ -299,8 +302,8 @@ impl SnapshotDecoder<'_> {
         let mut pages = Vec::with_capacity(count.min(PAGES_EXPECTED_MAX) as usize);
         for _ in 0..count {
             pages.push(VfsPage::new(self.page(pages.is_empty())?));
-            if pages.len() % MOVED_PAGES_MAX == 0 {
-                let begin = pages.len() - MOVED_PAGES_MAX;
+            if pages.len() % STORED_PAGES == 0 {
+                let begin = pages.len() - STORED_PAGES;
                 self.store(&mut pages[begin.max(1)..])?;
             }
         }
