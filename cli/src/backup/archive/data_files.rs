@@ -23,6 +23,7 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::path::PathBuf;
 
 use dqlite::Change;
+use dqlite::tooling::compression::lz4_decoder;
 use lz4_flex::frame::{BlockMode, FrameDecoder, FrameEncoder, FrameInfo};
 
 use super::contents::{ChangeFileRange, Point};
@@ -81,7 +82,7 @@ impl Read for EofIsError {
 
 /// Reads the pages of a base backup in order, computes their digest, and shows the progress.
 pub struct BaseBackupReader {
-    from: FrameDecoder<EofIsError>,
+    from: Box<dyn BufRead + Send>,
     /// The digest of the pages that were read so far.
     pub digest: RunningDigest,
     /// Size of the database in bytes, according to page 1.
@@ -94,7 +95,7 @@ impl BaseBackupReader {
     /// Starts to read `file`, a base backup of `database` that is already decrypted.
     pub fn new(file: Plaintext, database: &str) -> BaseBackupReader {
         BaseBackupReader {
-            from: FrameDecoder::new(EofIsError { file, start: Vec::new() }),
+            from: lz4_decoder(Box::new(EofIsError { file, start: Vec::new() })),
             digest: RunningDigest::default(),
             size: 0,
             has_ended: false,
