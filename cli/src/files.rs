@@ -12,7 +12,7 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read};
+use std::io::{self, Read, Seek};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -28,6 +28,18 @@ pub const DATABASE_START: &[u8] = b"SQLite format 3\0";
 /// access for its owner only.
 pub fn create(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)
+}
+
+/// Discards the content of `file`, and moves its position to the start.
+///
+/// A file that is already empty is not truncated. After a truncation, ext4 assumes that the file is being
+/// replaced in place, and makes the next `close` wait until all new content is on its way to the disk. A
+/// restore would wait for that before its integrity check, instead of during the check.
+pub fn make_empty(mut file: &File) -> io::Result<()> {
+    if file.metadata()?.len() > 0 {
+        file.set_len(0)?;
+    }
+    file.rewind()
 }
 
 /// Returns `path` with `suffix` appended to the file name, for example `app.db-wal` for `app.db`.
@@ -94,4 +106,23 @@ pub fn warn_of_link_as_database(name: &str) {
 
 fn other_database_at(path: &str) -> Option<String> {
     link_uri(Path::new(path)).map(|uri| uri.name).filter(|linked| linked != path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Write;
+    use std::time::SystemTime;
+
+    #[test]
+    fn only_a_file_with_content_is_truncated() {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(b"old content").unwrap();
+        make_empty(&file).unwrap();
+        assert_eq!((file.metadata().unwrap().len(), file.stream_position().unwrap()), (0, 0));
+        // Any truncation would set the modification time.
+        file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        make_empty(&file).unwrap();
+        assert_eq!(file.metadata().unwrap().modified().unwrap(), SystemTime::UNIX_EPOCH);
+    }
 }

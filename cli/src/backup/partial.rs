@@ -28,7 +28,7 @@ use crate::backup::signals;
 pub use crate::backup::unlinked_file::JournalMode;
 use crate::backup::unlinked_file::{UnlinkedDatabase, set_journal_mode};
 use crate::error::{Reword, followed_by};
-use crate::files::{beside, create, is_link_file, remove, remove_side_files};
+use crate::files::{beside, create, is_link_file, make_empty, remove, remove_side_files};
 use crate::open_files::{check_no_wal_user, check_replaceable};
 use crate::output::progress::ProgressLine;
 use crate::sqlite_file::{CheckedFile, FileReading, Strictness, check, with_safe_schema};
@@ -219,8 +219,7 @@ impl PartialFile {
         if let Some(unlinked) = &self.unlinked {
             unlinked.lock().wal = None;
         }
-        self.file.set_len(0)?;
-        (&self.file).rewind()
+        make_empty(&self.file)
     }
 
     /// Appends the next part of a dump to the database file or to its WAL. Returns the number of bytes

@@ -20,7 +20,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Seek, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::sync::mpsc::sync_channel;
 use std::thread;
@@ -36,6 +36,7 @@ use super::files::Archive;
 use super::timeline::DatedIndex;
 use crate::backup::time::{NEWEST, is_clearly_after};
 use crate::error::render;
+use crate::files::make_empty;
 use crate::output::print_warning;
 use crate::output::progress::ProgressLine;
 
@@ -217,7 +218,7 @@ fn write_in_parallel(
     mut file: &File,
     mut next: impl FnMut() -> Result<Vec<u8>, Unreadable>,
 ) -> Result<(), Unreadable> {
-    file.set_len(0).and_then(|()| file.rewind()).map_err(unwritable)?;
+    make_empty(file).map_err(unwritable)?;
     thread::scope(|scope| {
         let (queue, chunks) = sync_channel::<Vec<u8>>(QUEUED_CHUNKS_MAX);
         let write = move || chunks.iter().try_for_each(|chunk| file.write_all(&chunk));
