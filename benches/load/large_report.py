@@ -48,7 +48,7 @@ def rows_for(size: int) -> list[Row]:
     return [
         Row(STOP, SECONDS),
         *costs(RESTART, "<= 0.1" if size >= 10e9 else "", "<= 0.02"),
-        *costs(CRASH, ""),
+        *costs(CRASH, "<= 1.0"),
         # Each stored byte is read once. The remainder allows for headers and for the first query.
         Row(CRASH, READ_OF_STORED, "<= 1.02"),
         *costs(JOIN, "<= 0.5"),
@@ -57,7 +57,7 @@ def rows_for(size: int) -> list[Row]:
         *costs(RESTORE, "<= 0.6"),
         Row(CHECK, SECONDS),
         Row(SETTLING, DISK, "<= 1.8"),
-        Row(VACUUM, SECONDS),
+        Row(VACUUM, SECONDS, "", "<= 1.1"),
         Row(VACUUM, MEMORY, "<= 256"),
     ]
 
