@@ -132,9 +132,9 @@ impl Raft {
         if self.transfer.is_some() || self.configurations.current_index() > self.commit_index {
             return;
         }
-        // A server with amnesia would enlarge the quorum as soon as it is a voter, but could not acknowledge
-        // any new entry.
-        if follower.has_amnesia || matched < promotion.round_index {
+        // A server with amnesia or a full disk would enlarge the quorum as soon as it is a voter, but could
+        // not acknowledge new entries.
+        if follower.has_amnesia || follower.is_space_low || matched < promotion.round_index {
             return;
         }
         let duration_ms = self.now.0 - promotion.round_start.0;

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::raft::tests::{answer, change, options, propose, start_of, started, step, voters};
-use crate::raft::{Input, MembershipChange, Seq};
+use crate::raft::{Input, MembershipChange, Message, Seq};
 
 const FAILURE: Output = Output::Complete { token: Token(2), result: Err(RaftRefusal::NoConnection) };
 
@@ -92,4 +92,17 @@ fn the_promotion_of_a_server_that_stays_behind_fails_in_the_last_round() {
         assert_eq!(has_failed, round == CATCH_UP_ROUNDS_MAX, "round {round}");
         step(&mut raft, answer(2, 0, end.0));
     }
+}
+
+#[test]
+fn a_server_that_has_the_whole_log_becomes_a_voter_only_once_it_has_disk_space() {
+    let mut raft = promoting();
+    let Input::Receive { from, message: Message::AppendEntriesResult(mut result) } = answer(2, 0, 3) else {
+        panic!("another kind of answer")
+    };
+    result.features = result.features.with_space_low();
+    step(&mut raft, Input::Receive { from, message: Message::AppendEntriesResult(result) });
+    assert!(!raft.status().configuration.is_voter(ServerId(2)));
+    step(&mut raft, answer(2, 0, 3));
+    assert!(raft.status().configuration.is_voter(ServerId(2)));
 }

@@ -267,6 +267,14 @@ fn a_voter_with_a_full_disk_is_replaced_even_if_it_is_alone_in_its_domain() {
 }
 
 #[test]
+fn a_failed_voter_keeps_its_vote_if_only_a_full_server_could_take_it() {
+    let mut members = cluster(&[(Voter, 1, 0), (Voter, 2, 0), (Voter, 3, 0), (Standby, 3, 0)]);
+    members[2].online = None;
+    assert_eq!(first_step(&members, 3, FULL), None);
+    assert_eq!(first_step(&members, 3, FIT), Some(RoleStep::Required(change(3, Voter))));
+}
+
+#[test]
 fn a_leader_with_a_full_disk_gives_way_to_a_heavier_voter_that_is_ready() {
     let members = cluster(&[(Voter, 0, 0), (Voter, 0, 5), (Voter, 0, 9)]);
     let chosen = Fitness { is_chosen_leader: true, ..FULL };

@@ -23,8 +23,8 @@
 //! *weight*. Candidates for a role are compared by these criteria, in this order:
 //!
 //! 1. The server that can do the job sooner is better ([`Standing`]). A stand-by that is up to date comes
-//!    before a spare, which must first receive all data. Servers that are loading or have a full disk come
-//!    after both.
+//!    before a spare, which must first receive all data. Servers that are loading come after both. A
+//!    server with a full disk gets no vote, and is the first to lose one.
 //! 2. The server whose failure domain has fewer other servers in that role is better.
 //! 3. The server with the lower weight is better.
 //! 4. The server with the higher current role (voter, then stand-by, then spare) is better.
@@ -393,7 +393,12 @@ impl RolePlan<'_> {
 
     fn grow(&mut self, role: RaftRole, target: usize) {
         while self.holders(role).count() < target {
-            let best = self.candidates(role).min_by_key(|&position| self.rank(position, role));
+            // A voter with a full disk would enlarge the quorum without storing any entry. Beside a failed
+            // voter, that would stop all writes.
+            let may_hold =
+                |position: &usize| role != RaftRole::Voter || !self.fitness[*position].has_full_disk;
+            let best =
+                self.candidates(role).filter(may_hold).min_by_key(|&position| self.rank(position, role));
             let Some(best) = best else { return };
             self.roles[best] = role;
         }
