@@ -46,6 +46,8 @@ pub(super) const PAGE_INDEX: &str = "page-index";
 const MAGIC: &[u8; 8] = b"DQPAGES1";
 /// A larger index is ignored without being read. This size is enough for 250 GB of pages.
 const INDEX_BYTES_MAX: u64 = 1 << 30;
+/// An old page file of at least this many bytes takes long enough to free that a thread is worthwhile.
+const FREED_IN_BACKGROUND_FROM: u64 = 256 << 20;
 
 /// The content of the file `page-index`.
 pub struct PageIndex {
@@ -168,7 +170,13 @@ impl LockedDirectory {
     /// Creates an empty page file. An old file is removed instead of truncated, because a hard link in a copy
     /// of the directory may share it.
     pub fn create_page_cache(&self) -> Result<(PageCacheFile, File), Error> {
+        // Freeing a large file would delay the start. The kernel frees a removed file only when its last
+        // descriptor is closed, which another thread can do. If no thread starts, this thread closes it.
+        let old = hold_if_room(&self.path.join(PAGE_CACHE), self.fs.free_space(&self.path));
         self.remove_page_cache();
+        if let Some(old) = old {
+            let _ = std::thread::Builder::new().name("dqlite/free".into()).spawn(move || drop(old));
+        }
         self.open_page_cache(true).map_err(|e| Error::disk("create", &self.path.join(PAGE_CACHE), &e))
     }
 
@@ -196,6 +204,16 @@ impl LockedDirectory {
     }
 }
 
+/// Opens an old page file if it is large, and if the disk with `free_bytes` has ample room for a new page
+/// file beside it. On a fuller disk, the start may need the space of the old file at once.
+fn hold_if_room(path: &Path, free_bytes: Option<u64>) -> Option<File> {
+    let size = fs::metadata(path).ok()?.len();
+    if size < FREED_IN_BACKGROUND_FROM || free_bytes? / 2 < size {
+        return None;
+    }
+    open_existing(fs::OpenOptions::new().read(true), path).ok()
+}
+
 /// Returns a hash that changes whenever the page file, a segment, a snapshot or the term and vote change.
 fn fingerprint(dir: &Path) -> io::Result<u64> {
     let mut names = Disk.list(dir)?;
@@ -212,4 +230,23 @@ fn fingerprint(dir: &Path) -> io::Result<u64> {
         }
     }
     Ok(XxHash3_64::oneshot(&facts))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_large_old_file_on_a_disk_with_room_is_freed_in_the_background() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(PAGE_CACHE);
+        let is_held = |free_bytes| hold_if_room(&path, free_bytes).is_some();
+        assert!(!is_held(Some(u64::MAX)));
+        let file = File::create(&path).unwrap();
+        assert!(!is_held(Some(u64::MAX)));
+        file.set_len(FREED_IN_BACKGROUND_FROM).unwrap();
+        assert!(is_held(Some(2 * FREED_IN_BACKGROUND_FROM)));
+        assert!(!is_held(Some(2 * FREED_IN_BACKGROUND_FROM - 1)));
+        assert!(!is_held(None));
+    }
 }
