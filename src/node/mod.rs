@@ -261,9 +261,9 @@ pub struct Warning {
 /// |---|---|---|
 /// | `dqlite/server` | joins the cluster, and updates the stored list of servers | peers, its files |
 /// | `dqlite/start` | starts a node without blocking the caller's async runtime | other threads, disk |
-/// | `dqlite/load` | checks one half of a long log at startup | the disk |
+/// | `dqlite/load` | decompresses a large snapshot, and checks half of a long log, at startup | the disk |
 /// | `dqlite/stop` | stops the other threads | other threads, disk |
-/// | `dqlite/free` | frees the pages of a large transaction | |
+/// | `dqlite/free` | frees the pages of a large transaction, or an old page file | |
 /// | `dqlite/connect` | calls a connect function that the application has supplied | the network |
 /// | `dqlite/search` | finds the leader for a page client, whose own stack may be small | the network |
 /// | `dqlite/probe` | tests whether the system allows more threads | |
