@@ -30,7 +30,11 @@ def causes_of(world):
 
 def find_untruth(world):
     """Returns what is wrong with the present status, or `None`."""
+    # A nearly full disk can fill and become free with each write, including the probe below. It is in a
+    # steady state only if its node calls it full both before and after the status.
+    full = [machine for machine in world.full if machine.running() and machine.says_full()]
     report = world.status()
+    full = [machine for machine in full if machine.says_full()]
     if "problems" not in report:
         return f"status fails: {report}"
     timeout_s = recovery.limit_s(world.profile)
@@ -41,7 +45,7 @@ def find_untruth(world):
     for machine, cause in causes.items():
         own = [text for text in problems if machine.address in text]
         # A node that loads harms nobody yet, and a disk may have become free through a snapshot.
-        is_due = own or cause == DOWN or (cause == FULL and machine.says_full())
+        is_due = own or cause == DOWN or (cause == FULL and machine in full)
         if is_due and not any(re.search(cause, text) for text in own):
             return f"status does not name the real cause: {cause!r} for {machine.address} in {problems}"
     has_majority = 2 * len(world.healthy()) > len(world.machines)
