@@ -19,8 +19,9 @@ const TERMS_MAX: u64 = 2;
 /// two, one on the candidate and one on its voters. The others are for the entries that were being written,
 /// for the new leader's first entry, and for the write itself, each of which may wait for a running sync.
 const SYNCS_MAX: u64 = 2 * TERMS_MAX + 6;
-/// Time for noticing a failure and for the timers of the elections, unless the election timeout applies.
-const QUICK_RECOVERY_MS: u64 = 1000;
+/// Time for the short timers of a failover, and for clocks that run slow. Without quick failover, a silent
+/// leader costs election timeouts in addition.
+const SHORT_TIMERS_MS: u64 = 1000;
 
 impl World {
     fn highest_term(&self) -> u64 {
@@ -126,8 +127,8 @@ fn run(seed: u64, is_traced: bool) -> (u64, u64) {
         println!("{line}");
     }
     let terms = world.highest_term() - term;
-    let timers_ms = if is_silent && !is_quick { 2 * ELECTION_TIMEOUT_MS * terms } else { QUICK_RECOVERY_MS };
-    let limit_ms = timers_ms + SYNCS_MAX * syncs_ms.iter().max().unwrap();
+    let timeouts_ms = if is_silent && !is_quick { 2 * ELECTION_TIMEOUT_MS * terms } else { 0 };
+    let limit_ms = timeouts_ms + SHORT_TIMERS_MS + SYNCS_MAX * syncs_ms.iter().max().unwrap();
     assert!(
         terms <= TERMS_MAX && took_ms <= limit_ms,
         "{what}, silent leader {is_silent}: a write took {terms} terms and {took_ms} ms (limit: {limit_ms})"
