@@ -281,7 +281,7 @@ impl Raft {
         let is_storing_own_vote = own_vote.is_some_and(|seq| !self.persistence.is_durable(seq));
         let writing = self.persistence.persisted_index() < self.log.last_index() || is_storing_own_vote;
         if writing || self.installation.is_some() || self.term >= TERM_MAX {
-            if fast_campaigns_left > 0 {
+            if fast_campaigns_left > 0 || self.awaits_votes() {
                 self.draw_fast_timer()
             } else {
                 self.draw_timer()
@@ -370,6 +370,10 @@ impl Raft {
         let since = self.now;
         let candidate = CandidateState { phase, votes, own_vote, awaited, since, fast_campaigns_left };
         self.state = StateData::Candidate(candidate);
+        // A vote can get lost, for example when the voter's disk is full, so the request is repeated soon.
+        if fast_campaigns_left == 0 && self.awaits_votes() {
+            self.draw_fast_timer();
+        }
         self.report_role(out);
         self.request_votes(phase, disrupt_leader, out);
     }
@@ -699,7 +703,11 @@ impl Raft {
         }
         let answers_this = result.pre_vote.is_none_or(|pre_vote| pre_vote == asks_pre_vote);
         if answers_this {
-            candidate.awaited.remove(&from.id);
+            let was_last = candidate.awaited.remove(&from.id) && candidate.awaited.is_empty();
+            if was_last && candidate.fast_campaigns_left == 0 {
+                // No request needs repeating any more, so the ordinary timeout applies.
+                self.timer.fires_at = Time(candidate.since.0 + self.timer.timeout_ms);
+            }
         } else if !asks_pre_vote && result.granted && result.term == asked {
             // This pre-vote was not needed for the quorum, but the server's vote may be.
             candidate.awaited.insert(from.id);
