@@ -63,11 +63,17 @@ impl World {
     fn switch_off(&mut self, node: usize) {
         self.nodes[node].gone = true;
         self.crash(node);
+        // A connection delivers its last messages before it ends.
+        self.pass(5);
         self.end_connections(node);
     }
 
     /// Draws the lasting conditions. Without the leader, a majority of the voters stays healthy.
     fn draw_conditions(&mut self) {
+        // Messages stay in order, as on TCP. Otherwise the leader would often probe a follower, and a
+        // follower that is being probed has no quick failover.
+        let delay_us = self.random.between(50, 2000);
+        self.settings.delay_us = (delay_us, delay_us);
         let common_us = self.random.between(30_000, 500_000);
         let kind = self.random.between(0, 3);
         for node in 0..self.nodes.len() {
