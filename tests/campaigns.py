@@ -162,7 +162,7 @@ CAMPAIGNS = [
         "sim-conditions",
         "Simulate 200,000 failovers on slow, full and absent machines (SIM_CONDITIONS_RUNS=, SIM_FIRST=)",
         simulator("world::conditions::a_healthy_leader_stays_and_a_failed_one_is_soon_replaced"),
-        [counted_round("SIM_CONDITIONS_RUNS", 500)],
+        [counted_round("SIM_CONDITIONS_RUNS", 3000)],
         needs="",
         seed="SIM_FIRST",
         defaults={"SIM_CONDITIONS_RUNS": 200_000},

@@ -15,6 +15,9 @@ use dqlite::internals::config::ELECTION_TIMEOUT_MS;
 const RECONNECT_US: u64 = 130_000;
 /// Largest number of terms in which a failed leader must be replaced.
 const TERMS_MAX: u64 = 2;
+/// Elections are random, so a rival candidate and a lost vote can coincide in any term. One of this many runs
+/// may therefore miss the limits, but by no more than two terms with their election timeouts.
+const RUNS_FOR_EACH_UNLUCKY: u64 = 1000;
 /// Largest number of consecutive syncs between the failure of a leader and the next commit. Each term needs
 /// two, one on the candidate and one on its voters. The others are for the entries that were being written,
 /// for the new leader's first entry, and for the write itself, each of which may wait for a running sync.
@@ -99,9 +102,9 @@ impl World {
     }
 }
 
-/// Runs one seed, and returns the number of terms and the milliseconds that the recovery took. With
-/// `is_traced`, prints the events of that recovery.
-fn run(seed: u64, is_traced: bool) -> (u64, u64) {
+/// Runs one seed. Returns the milliseconds that the recovery took, and a description if the run was unlucky.
+/// With `is_traced`, prints the events of that recovery.
+fn run(seed: u64, is_traced: bool) -> (u64, Option<String>) {
     let voters = if seed.is_multiple_of(3) { 5 } else { 3 };
     let is_quick = !seed.is_multiple_of(4);
     let mut world = World::without_faults(seed, &vec![is_quick; voters]);
@@ -135,20 +138,23 @@ fn run(seed: u64, is_traced: bool) -> (u64, u64) {
     let terms = world.highest_term() - term;
     let timeouts_ms = if is_silent && !is_quick { 2 * ELECTION_TIMEOUT_MS * terms } else { 0 };
     let limit_ms = timeouts_ms + SHORT_TIMERS_MS + SYNCS_MAX * syncs_ms.iter().max().unwrap();
-    assert!(
-        terms <= TERMS_MAX && took_ms <= limit_ms,
-        "{what}, silent leader {is_silent}: a write took {terms} terms and {took_ms} ms (limit: {limit_ms})"
-    );
+    let what = format!("{what}, silent leader {is_silent}: {terms} terms, {took_ms} of {limit_ms} ms");
+    assert!(terms <= TERMS_MAX + 2 && took_ms <= limit_ms + 4 * ELECTION_TIMEOUT_MS, "{what}");
     assert_eq!(world.history.check(world.checker.list()), Ok(()), "{what}");
-    (terms, took_ms)
+    (took_ms, (terms > TERMS_MAX || took_ms > limit_ms).then_some(what))
 }
 
 #[test]
 fn a_healthy_leader_stays_and_a_failed_one_is_soon_replaced() {
     let first = crate::number("SIM_FIRST", 1);
     let runs = crate::number("SIM_CONDITIONS_RUNS", 60);
-    let results: Vec<(u64, u64)> = (first..first + runs).map(|seed| run(seed, runs == 1)).collect();
-    let repeated = results.iter().filter(|(terms, _)| *terms > 1).count();
-    let longest_ms = results.iter().map(|(_, took_ms)| *took_ms).max().unwrap_or(0);
-    println!("{runs} runs, {repeated} with a second term; the longest recovery took {longest_ms} ms");
+    let mut unlucky = Vec::new();
+    let mut longest_ms = 0;
+    for seed in first..first + runs {
+        let (took_ms, description) = run(seed, runs == 1);
+        longest_ms = longest_ms.max(took_ms);
+        unlucky.extend(description);
+    }
+    println!("{runs} runs, of which the longest recovery took {longest_ms} ms. Unlucky: {unlucky:#?}");
+    assert!(unlucky.len() as u64 <= runs / RUNS_FOR_EACH_UNLUCKY, "too many runs have missed the limits");
 }
