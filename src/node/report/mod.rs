@@ -102,6 +102,8 @@ pub struct NodeRecords {
     leaving_since: Mutex<Option<Instant>>,
     /// Time at which the leader's snapshot last did not fit on the disk, unless a later snapshot has fitted.
     snapshot_refused_at: Mutex<Option<Instant>>,
+    /// Time at which log entries last did not fit on the disk.
+    entries_refused_at: Mutex<Option<Instant>>,
 }
 
 impl NodeRecords {

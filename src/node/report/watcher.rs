@@ -229,8 +229,10 @@ impl Watcher {
     pub fn observe_store(&mut self, event: &store::StoreEvent) {
         events::note_store(&self.records.journal, event);
         match event {
-            store::StoreEvent::SpaceLow { .. } | store::StoreEvent::Full { .. } => {
-                self.view.is_disk_full = true
+            store::StoreEvent::SpaceLow { .. } => self.view.is_disk_full = true,
+            store::StoreEvent::Full { .. } => {
+                self.view.is_disk_full = true;
+                self.records.note_refused_entries();
             }
             store::StoreEvent::SpaceBack => self.view.is_disk_full = false,
             store::StoreEvent::SnapshotInstallFailed { error: store::Error::NoSpace(_), .. } => {

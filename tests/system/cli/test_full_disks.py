@@ -114,6 +114,21 @@ def test_a_voter_that_has_run_out_of_log_space_is_not_called_late(form, await_st
 
 
 @pytest.mark.long
+def test_an_entry_that_does_not_fit_beside_the_reserve_is_a_full_disk(form, await_status):
+    cluster = form(2, BY_HAND)
+    other = cluster.members[1]
+    assign(cluster, other, STANDBY)
+    other.stop()
+    # The node starts with three small segments, and has space left, but less than the entry needs.
+    with filled(other, left=5 << 19):
+        other.start()
+        await_status(cluster)
+        cluster.exec("CREATE TABLE t AS SELECT randomblob(3000000) AS v")
+        await_status(cluster, other)
+    await_status(cluster)
+
+
+@pytest.mark.long
 def test_a_scratch_file_that_cannot_grow_is_a_full_disk(form, await_status):
     cluster = form(1, "--disk-mode")
     [node] = cluster.members
