@@ -43,7 +43,7 @@ use crate::cluster::change::{
     ChangeArguments, ClusterChange, for_role_management, has_majority, member, reason, run,
 };
 use crate::cluster::json::member_json;
-use crate::cluster::readiness::unready_voters;
+use crate::cluster::readiness::{report_full_candidate, unready_voters};
 use crate::cluster::status::voters;
 use crate::cluster::survey::{ClusterSurvey, SurveyedMember};
 use crate::error::render;
@@ -289,7 +289,7 @@ async fn promote_successor(
         let Some(position) = members.iter().position(|member| member.id == id) else { continue };
         let other = &survey.members[position];
         if fitness[position].has_full_disk {
-            eprintln!("{}", printable(&format!("{} gets no vote: its disk is full.", other.server.address)));
+            report_full_candidate(&other.server);
             continue;
         }
         match change.assign(&other.server, Role::Voter, true).await {

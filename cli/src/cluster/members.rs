@@ -28,6 +28,7 @@ use crate::cluster::change::{
     ChangeArguments, ClusterChange, for_role_management, has_majority, member, reason, refuse_wildcard, run,
 };
 use crate::cluster::maintenance::ROLE_PERIOD;
+use crate::cluster::readiness::report_full_candidate;
 use crate::cluster::status::{REMOVED, belongs_to, voters};
 use crate::cluster::survey::{ClusterSurvey, SurveyedMember, ask};
 use crate::error::{Reword, reworded};
@@ -330,6 +331,11 @@ async fn reconfigure(change: &ClusterChange<'_>, targets: Targets, consent: &Con
     let leader = dqlite::tooling::data_directory::ServerId(leader.id);
     let mut members = for_role_management(&survey);
     let fitness = change.fitness(&survey).await;
+    for (SurveyedMember { server, .. }, fitness) in survey.members.iter().zip(&fitness) {
+        if fitness.has_full_disk && server.role != Role::Voter {
+            report_full_candidate(server);
+        }
+    }
     let mut plan = Vec::new();
     // Each server changes its role at most twice, which bounds the length of the plan.
     while plan.len() < 2 * members.len()

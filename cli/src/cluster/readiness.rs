@@ -21,12 +21,13 @@
 use std::time::{Duration, Instant};
 
 use dqlite::tooling::role_management::{Fitness, SelfReport};
-use dqlite::{Client, Role, Row};
+use dqlite::{Client, Role, Row, Server};
 use tokio::time::sleep;
 
 use crate::cluster::status_tables::{self, FetchedTable};
 use crate::cluster::survey::{ClusterSurvey, SurveyedMember};
 use crate::foreign_messages;
+use crate::output::printable;
 
 /// A voter is not ready if the oldest committed entry that it lacks is older than this many milliseconds.
 const LAG_MS_MAX: i64 = 2000;
@@ -71,6 +72,11 @@ pub async fn fitness(client: &Client, survey: &ClusterSurvey) -> Vec<Fitness> {
         all.push(Fitness { has_full_disk: status_tables::has_full_disk(status), ..reported });
     }
     all
+}
+
+/// Tells the operator why `server` is passed over for a vote.
+pub fn report_full_candidate(server: &Server) {
+    eprintln!("{}", printable(&format!("{} gets no vote: its disk is full.", server.address)));
 }
 
 /// Returns the responding members that satisfy `is_asked` and are not ready.

@@ -114,7 +114,7 @@ def test_a_voter_that_has_run_out_of_log_space_is_not_called_late(form, await_st
 
 
 @pytest.mark.long
-def test_an_entry_that_does_not_fit_beside_the_reserve_is_a_full_disk(form, await_status):
+def test_an_entry_that_does_not_fit_beside_the_reserve_is_a_full_disk(form, await_status, dqlite):
     cluster = form(2, BY_HAND)
     other = cluster.members[1]
     assign(cluster, other, STANDBY)
@@ -125,6 +125,7 @@ def test_an_entry_that_does_not_fit_beside_the_reserve_is_a_full_disk(form, awai
         await_status(cluster)
         cluster.exec("CREATE TABLE t AS SELECT randomblob(3000000) AS v")
         await_status(cluster, other)
+        assert "gets no vote: its disk is full" in dqlite("reconfigure", "-s", cluster.servers, "--yes")
     await_status(cluster)
 
 
