@@ -442,6 +442,7 @@ impl PeerTask {
         let longest = Duration::from_millis(PEER_RECONNECT_MAX_MS);
         let shortest = Duration::from_millis(PEER_RECONNECT_MIN_MS);
         let mut delay = shortest;
+        let mut was_closed = false;
         loop {
             self.wanted().await;
             let (connected, error) = match self.open().await {
@@ -468,6 +469,8 @@ impl PeerTask {
                 (self.shared.events)(PeerEvent::Unreachable { id: self.to });
             }
             let is_kept = self.is(&self.shared.kept.borrow());
+            let is_leading = self.shared.closed.lock().is_leading;
+            let follows_close = std::mem::replace(&mut was_closed, matches!(error, PeerError::Closed));
             match (self.shared.connect.is_built_in(), error) {
                 // A refused connection is cheap, unlike a call of the connect function, which may prepare TLS
                 // under a lock of the host application.
@@ -478,7 +481,12 @@ impl PeerTask {
                     delay = shortest;
                     continue;
                 }
-                (false, PeerError::Closed) => self.wait_after_close(delay).await,
+                (true, PeerError::Closed) if is_leading || is_kept => tokio::time::sleep(delay).await,
+                (_, PeerError::Closed) => self.wait_after_close(delay).await,
+                // The server has closed its connection and accepts no new one, so it has stopped.
+                (true, _) if follows_close && !is_kept => {
+                    let _ = tokio::time::timeout(longest, self.heard.notified()).await;
+                }
                 (false, _) if is_kept => {
                     tokio::time::sleep(delay.min(Duration::from_millis(KEPT_RECONNECT_MAX_MS))).await;
                 }

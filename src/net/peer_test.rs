@@ -349,6 +349,18 @@ async fn a_server_that_closes_is_reported_and_left_alone_for_a_while_by_a_connec
 }
 
 #[tokio::test]
+async fn a_leader_without_a_connect_function_reconnects_at_once() {
+    let (mut peers, _events) = peers(Connect::Tcp);
+    peers.set_leading(true);
+    let other = Other::new();
+    peers.send(TWO, &other.address, message(1));
+    drop(other.accept().await);
+    let start = Instant::now();
+    other.accept().await;
+    assert!(start.elapsed() < Duration::from_millis(PEER_RECONNECT_MAX_MS), "{:?}", start.elapsed());
+}
+
+#[tokio::test]
 async fn a_leader_with_a_connect_function_reconnects_soon_if_all_connections_close_at_once() {
     // Other tests stop nodes in this process.
     static NO_STOP: Mutex<Option<Instant>> = Mutex::new(None);

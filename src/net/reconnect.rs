@@ -13,19 +13,18 @@
 //!
 //! # The solution
 //!
-//! Such an HTTP server can only be reached through a connect function of the host application. A node without
-//! a connect function therefore always reconnects at once.
+//! A node waits until it hears from the other server, for at most 1 s. Somebody must dial first, and that is
+//! the leader. Such an HTTP server can only be reached through a connect function of the host application, so
+//! a leader without a connect function tries once to reconnect at once. A leader with a connect function does
+//! so only if its connections to several servers close at the same moment, which a single stopping server
+//! cannot cause.
 //!
-//! A node with a connect function waits until it hears from the other server, for at most 1 s. The exception
-//! is a leader whose connections to several servers close at the same moment, which a single stopping server
-//! cannot cause. That leader reconnects, and its followers do so when they hear from it.
-//!
-//! For example, S1 leads S2 and S3. If only the connection to S2 closes, S1 waits, and keeps its quorum with
-//! S3. If the connection to S3 closes 10 ms later, S1 dials each server 80 ms after its connection has
-//! closed.
+//! For example, S1 has a connect function, and leads S2 and S3. If only the connection to S2 closes, S1
+//! waits, and keeps its quorum with S3. If the connection to S3 closes 10 ms later, S1 dials each server
+//! 80 ms after its connection has closed.
 //!
 //! The tests of an application often run all nodes in one process, and stop them within milliseconds of each
-//! other. So the exception does not apply just after a node of this process has stopped.
+//! other. So a leader with a connect function also waits if a node of its process has just stopped.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
