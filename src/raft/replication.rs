@@ -124,12 +124,15 @@ impl Raft {
             self.call_roll_if_stuck();
         }
         let stamp = self.answered_stamp(result.features);
+        // In the simulator, servers with this defect play the role of C dqlite, whose timeout for a snapshot
+        // no reply extends.
+        let waits_while_busy = !self.has(RaftDefect::NoLeaseSupport);
         let StateData::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(&from.id) else { return };
         let has_returned = progress.returns_with(result, self.now, self.options.heartbeat_timeout_ms);
         progress.answer_received();
         progress.last_contact = self.now;
-        if result.is_busy() {
+        if result.is_busy() && waits_while_busy {
             progress.snapshot_advanced_at = Some(self.now);
         }
         progress.lacks_stamps = stamp.is_none();
