@@ -32,7 +32,7 @@ async def commit(db: ConnectionPool, text: str, parameters: list[int]) -> None:
     async with db.acquire() as connection:
         try:
             await connection.execute(text, parameters)
-        except Exception:
+        except BaseException:
             await connection.close()
             raise
 
