@@ -9,7 +9,7 @@ use crate::world::World;
 use crate::{Defect, number};
 use dqlite::internals::{node::replica, raft};
 
-/// Largest number of seeds until a defect is found. Most need fewer than 50, and the slowest one 471.
+/// Largest number of seeds until a defect is found. Most need fewer than 50, and the slowest one 636.
 const SEEDS: u64 = 2000;
 
 /// Defects that have an effect only with databases: see `databases/campaign.rs`.

@@ -63,7 +63,7 @@ const QUICK_FAILOVER_EVERY: u64 = 5;
 /// * `Admin`: the administrator changes the configuration or transfers the leadership.
 /// * `ReadLeases`: a client asks for a read lease. `StepDown`: a leader is made to step down.
 /// * `Fault`: a random fault begins. `Restart`: a server starts again. `QuickRestart`: a process crashes and
-///   starts again at once.
+///   starts again at once. `LeaderLost`: a follower is cut off from the leader.
 /// * `Suppose`: a copy of the world must recover, although some of its servers never return. With `again`,
 ///   this is retried later.
 /// * `Recover`: all faults end. `CheckRecovery`: the cluster must have recovered, or gets more time.
@@ -89,6 +89,7 @@ enum Event {
     ReadLeases,
     StepDown { node: usize },
     Fault,
+    LeaderLost { node: usize, leader: usize, length: u64 },
     Restart { node: usize },
     QuickRestart { node: usize },
     Suppose { again: bool },
@@ -471,6 +472,7 @@ impl World {
             Event::ReadLeases => self.ask_for_read_leases(),
             Event::StepDown { node } => self.step_down(node),
             Event::Fault => self.fault(),
+            Event::LeaderLost { node, leader, length } => self.lose_leader(node, leader, length),
             Event::Restart { node } => {
                 if !self.nodes[node].is_up() && !self.nodes[node].gone {
                     self.boot(node);

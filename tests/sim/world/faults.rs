@@ -202,10 +202,10 @@ impl World {
         let all = self.random.permille(if self.settings.unequal_latencies { 800 } else { 500 });
         trace!(self, "server {} loses {} (all: {all}) for {length} us", leader + 1, other + 1);
         for node in (0..self.nodes.len()).filter(|node| *node != leader && (all || *node == other)) {
-            self.block(node, leader, self.now + length);
-            self.block(leader, node, self.now + length);
-            let delay = self.random.between(50, 3000);
-            self.schedule(delay, Event::ConnectionLost { node, leader });
+            // A follower campaigns a whole vote window after the end of its connection. It can ask a voter
+            // whose promise has only just expired if that voter loses the leader a little later.
+            let delay = if node == other { 0 } else { self.random.between(0, 120_000) };
+            self.schedule(delay, Event::LeaderLost { node, leader, length });
         }
         if self.random.permille(600) {
             let third = (0..self.nodes.len()).find(|node| *node != leader && *node != other);
@@ -214,6 +214,17 @@ impl World {
             let delay = self.random.between(delays.0, delays.1);
             self.schedule(delay, Event::QuickRestart { node: third.unwrap_or(other) });
         }
+    }
+
+    /// Ends the connection of a follower to the leader, and blocks the network between them for `length`.
+    pub(super) fn lose_leader(&mut self, node: usize, leader: usize, length: u64) {
+        if self.recovering {
+            return;
+        }
+        self.block(node, leader, self.now + length);
+        self.block(leader, node, self.now + length);
+        let delay = self.random.between(50, 3000);
+        self.schedule(delay, Event::ConnectionLost { node, leader });
     }
 
     /// Restarts a process without a pause.
