@@ -204,7 +204,7 @@ check: ## Run all Rust tests and a system test of each feature, in a quarter of 
 campaign: ## Run the long test with this NAME=, such as chaos or fuzz. Without a name, list them (SEED=, MINUTES=)
 	+@$(CAMPAIGNS) campaign '$(if $(HAS_NAME),$(NAME))'
 
-bench: ## Measure the tables of docs/performance.md in 15 minutes, or what NAME= chooses; an empty name lists them (UPDATE_DOCS=1)
+bench: ## Measure the tables of docs/reference/performance.md in 15 minutes, or what NAME= chooses; an empty name lists them (UPDATE_DOCS=1)
 	+@$(CAMPAIGNS) bench '$(if $(HAS_NAME),$(NAME),tables)'
 
 # Each campaign and measurement is also a target: `make chaos`. With -B, make comes here for source files too.

@@ -1,4 +1,4 @@
-//! A client of a cluster: the program of docs/clients.md. Its arguments are addresses of servers.
+//! A client of a cluster: the program of docs/guide/clients.md. Its arguments are addresses of servers.
 
 use dqlite::{Client, blocking, params};
 

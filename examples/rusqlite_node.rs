@@ -1,4 +1,4 @@
-//! A node, and rusqlite on its database in the same process: the recipe of docs/sqlite.md.
+//! A node, and rusqlite on its database in the same process: the recipe of docs/guide/link-files.md.
 
 use dqlite::Node;
 use rusqlite::{Connection, LoadExtensionGuard};

@@ -1,4 +1,4 @@
-//! One node of a cluster with a database: the program of docs/embedding.md.
+//! One node of a cluster with a database: the program of docs/guide/embedding.md.
 
 use dqlite::{Node, params};
 use signal_hook::consts::{SIGINT, SIGTERM};

@@ -1401,7 +1401,7 @@ extern "C" {
 
 /**
  * A constant string with the version of the C API and the version of this library, for example
- * "1.18.7@rust-0.3.0".
+ * "1.18.7@rust-0.4.0".
  *
  * Since 1.18.3.
  */

@@ -7,7 +7,7 @@
 //! Several values must match [C dqlite], Canonical's original C implementation, because the two
 //! implementations can share a cluster and a data directory. The comment of such a constant says so.
 //!
-//! [C dqlite]: ../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../docs/internals/glossary.md#c-dqlite
 
 use std::ops::RangeInclusive;
 

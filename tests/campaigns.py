@@ -512,7 +512,7 @@ def table(name, description):
 MEASUREMENTS = [
     Campaign(
         "tables",
-        "The tables of docs/performance.md, as without a name: 15 minutes (UPDATE_DOCS=1, BASE_PREFIX=, "
+        "The tables of docs/reference/performance.md, as without a name: 15 minutes (UPDATE_DOCS=1, BASE_PREFIX=, "
         "BENCH_LONG=1, BENCH_WORKLOADS=)",
         "sh benches/load/tables.sh",
     ),

@@ -76,7 +76,7 @@ DRIVERS = {
 # Our ways, with the share that each should have in the setting JUDGED.
 GOALS = {STATEMENTS: ">= 0.3", BATCH: ">= 3", LINK: ">= 0.6", MOUNT: ">= 0.45"}
 WAYS = [STATEMENTS, BATCH, *DRIVERS, LINK, MOUNT, *SCRIPTS]
-# Row titles for docs/performance.md, where each row must be understandable by itself.
+# Row titles for docs/reference/performance.md, where each row must be understandable by itself.
 PAGE_TITLES = {
     STATEMENTS: "dqlite SQL client, a request for each statement",
     BATCH: "dqlite SQL client, one request for the whole transaction",

@@ -28,7 +28,7 @@ WRITES = """BEGIN IMMEDIATE;
 
 
 async def commit(db: ConnectionPool, text: str, parameters: list[int]) -> None:
-    """The function of docs/python.md."""
+    """The function of docs/guide/python.md."""
     async with db.acquire() as connection:
         try:
             await connection.execute(text, parameters)

@@ -3,7 +3,7 @@
 # (c-tests/member.c) and the same load generator (load.c). Writes all numbers to a file. Fails only if an
 # answer is wrong or a write is lost.
 #
-# The short form measures and prints the main tables of docs/performance.md, and draws its chart, in about
+# The short form measures and prints the main tables of docs/reference/performance.md, and draws its chart, in about
 # eight minutes.
 #
 #     BASE_PREFIX      an installation of an earlier release, measured too for the ratios of targets.py,

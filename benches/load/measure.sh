@@ -5,7 +5,7 @@
 #     BENCH_PREFIX  the installation that is measured; build/stage without it
 #     BENCH_ONLY    a regular expression for the titles of the only rows
 #     BENCH_DIR     where the data directories are made; build without it
-#     UPDATE_DOCS   1: bank, large, leader and website also copy build/bench/NAME.page.md into docs/performance.md
+#     UPDATE_DOCS   1: bank, large, leader and website also copy build/bench/NAME.page.md into docs/reference/performance.md
 set -eu
 cd "$(dirname "$0")/../.."
 

@@ -1,4 +1,4 @@
-"""Prints the table of docs/performance.md from the results of `make bench`, and draws the chart beside them.
+"""Prints the table of docs/reference/performance.md from the results of `make bench`, and draws the chart beside them.
 
     publish.py RESULTS
 
@@ -6,7 +6,7 @@ With UPDATE_DOCS=1 it also writes both into the documents, between two lines tha
 
     publish.py build/bench/NAME.page.md
 
-writes a table of measure.sh into docs/performance.md.
+writes a table of measure.sh into docs/reference/performance.md.
 """
 
 import json
@@ -18,7 +18,7 @@ import chart
 import table
 
 ROOT = Path(__file__).resolve().parents[2]
-CHART = "docs/performance.svg"
+CHART = "docs/reference/performance.svg"
 
 
 def replace_marked(page: Path, text: str, command: str = "make bench") -> None:
@@ -36,13 +36,13 @@ def update_documents(results: table.Results) -> None:
         if len(rounds) != results.saved["rounds"]:
             raise SystemExit(f"the documents stay as they are: not all rounds of {row.workload} have worked")
     (ROOT / CHART).write_text(chart.svg(results))
-    replace_marked(ROOT / "docs/performance.md", table.markdown(results))
+    replace_marked(ROOT / "docs/reference/performance.md", table.markdown(results))
     replace_marked(ROOT / "README.md", table.filled(f"![{chart.alternative(results)}]({CHART})"))
 
 
 def update_table(path: Path) -> None:
     name = path.name.partition(".")[0]
-    replace_marked(ROOT / "docs/performance.md", path.read_text().strip(), f"make bench NAME={name}")
+    replace_marked(ROOT / "docs/reference/performance.md", path.read_text().strip(), f"make bench NAME={name}")
 
 
 def main(path: Path) -> None:

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Measures the tables of docs/performance.md. `make bench` calls this; bench.sh and measure.sh have the settings.
+# Measures the tables of docs/reference/performance.md. `make bench` calls this; bench.sh and measure.sh have the settings.
 set -eu
 cd "$(dirname "$0")/../.."
 

@@ -1,11 +1,11 @@
-//! docs/commands.md, made from the definition of the arguments like the help texts and the manual page.
+//! Generates docs/reference/commands.md from the definition of the arguments, like the help texts.
 
 use std::cmp::Reverse;
 use std::fs;
 
 use clap::{Arg, ArgAction, Command};
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/commands.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/commands.md");
 const UPDATE: &str = "UPDATE_DOCS=1 cargo test --workspace --bin dqlite page_of_commands";
 const LINE_WIDTH_MAX: usize = 110;
 /// An option that so many commands share is described once.
@@ -136,5 +136,8 @@ fn the_page_of_commands_is_current() {
     if std::env::var_os("UPDATE_DOCS").is_some() {
         fs::write(PAGE, &current).unwrap();
     }
-    assert!(fs::read_to_string(PAGE).unwrap() == current, "docs/commands.md is outdated; run: {UPDATE}");
+    assert!(
+        fs::read_to_string(PAGE).unwrap() == current,
+        "docs/reference/commands.md is outdated; run: {UPDATE}"
+    );
 }

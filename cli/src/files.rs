@@ -8,7 +8,7 @@
 //! likely mistake: a user passes the path of a link file, such as `app.db`, to a subcommand that expects the
 //! name of a database in the cluster.
 //!
-//! [link file]: ../../docs/glossary.md#link-file
+//! [link file]: ../../docs/internals/glossary.md#link-file
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};

@@ -12,7 +12,7 @@
 //! The subcommand `dqlite database` already has code for both operations, so this module passes that code to
 //! the file system as [`SqlCatalog`].
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -37,7 +37,7 @@
 //!   cluster. `link_target` follows such a file to its database. `link_marker` and `link_report` help
 //!   `dqlite run --lock` to notice that a link was replaced or does not work.
 //!
-//! [page client]: ../../docs/glossary.md#page-client
+//! [page client]: ../../docs/internals/glossary.md#page-client
 
 #![forbid(unsafe_code)]
 

@@ -32,7 +32,7 @@
 //! The `LD_PRELOAD` library of the command `dqlite run` compiles this source file too, so the file must not
 //! use anything else from this crate.
 //!
-//! [link files]: ../../docs/glossary.md#link-file
+//! [link files]: ../../docs/internals/glossary.md#link-file
 
 use std::ffi::OsString;
 use std::fmt;

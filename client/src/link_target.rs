@@ -28,7 +28,7 @@
 //! The SQLite extension opens links by these rules, and `dqlite run --lock-for` checks a link by the same
 //! rules. [`crate::link_file`] defines the file formats.
 //!
-//! [link files]: ../../docs/glossary.md#link-file
+//! [link files]: ../../docs/internals/glossary.md#link-file
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Write};

@@ -1,4 +1,4 @@
-// One node of a cluster, with a database. docs/embedding.md has the commands.
+// One node of a cluster, with a database. docs/guide/embedding.md has the commands.
 package main
 
 import (

@@ -1,4 +1,4 @@
-// Writes a row through a mount, without cgo. docs/mount.md has the commands.
+// Writes a row through a mount, without cgo. docs/guide/mount.md has the commands.
 package main
 
 import (

@@ -40,7 +40,7 @@
 //! `dqlite run`, so a connection that starts a transaction afterwards is normally not A's. A process of A
 //! that escapes the kill, for example through `sudo`, is not fenced.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::collections::BTreeMap;
 use std::fs::File;

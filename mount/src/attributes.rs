@@ -4,7 +4,7 @@
 //! the options `--owner` and `--mode`. The file system is mounted with `default_permissions`, so the kernel
 //! checks each access against these attributes, and the mount need not check them itself.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::time::SystemTime;
 

@@ -5,7 +5,7 @@
 //! is in a PID namespace that the mount cannot see, as when the mount runs in a sidecar container, the thread
 //! id is 0. All such callers then look alike, and `/proc` has nothing about them.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::fs;
 

@@ -44,7 +44,7 @@
 //! * `exclusive` supports `PRAGMA locking_mode=EXCLUSIVE`.
 //! * `creation` handles the first transactions of a new database.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 mod creation;
 mod exclusive;

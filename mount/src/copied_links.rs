@@ -12,7 +12,7 @@
 //! link that it has read in the last 30 seconds and has not followed, the removal is refused. An application
 //! that opens the database follows the link, and so is not affected.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -26,7 +26,7 @@
 //! a regular file to them. When two seconds pass without a lookup of `app` by any of these processes, the
 //! mount shows them the link too.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

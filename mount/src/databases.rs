@@ -10,7 +10,7 @@
 //! replies, and refuses any other cluster. That id survives a restart of the mount's *worker*, the process
 //! that answers the kernel's requests.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;

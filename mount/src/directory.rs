@@ -24,7 +24,7 @@
 //! The mount refreshes the cache from the cluster in step 2, because reading a link does not lock the
 //! directory.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::collections::HashMap;
 use std::ffi::OsStr;

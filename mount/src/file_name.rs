@@ -20,7 +20,7 @@
 //! `a%2Fb`. The mount escapes a slash, a leading `@`, and the hyphen of a final `-wal`, `-shm` or other
 //! suffix that SQLite uses.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::ffi::OsStr;
 use std::fs;

@@ -12,7 +12,7 @@
 //! `fsync` is not implemented, and after the first `ENOSYS` the kernel stops sending it. No sync is needed,
 //! because a commit is on the disks of the cluster when SQLite's write to the WAL returns.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;

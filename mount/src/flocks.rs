@@ -5,7 +5,7 @@
 //! these locks itself, in one table for each database. They exclude the processes on this mount only, not
 //! those on other machines.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::collections::HashMap;
 use std::time::Duration;

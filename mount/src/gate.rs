@@ -13,7 +13,7 @@
 //! memory, which outlives the worker. The next worker finds them there and answers them, so the application
 //! notices only a pause.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::thread;
 use std::time::{Duration, Instant};

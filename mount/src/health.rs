@@ -11,7 +11,7 @@
 //! opens the file with `O_DSYNC`, a flag that no ordinary reader uses. That open always succeeds, and a read
 //! then returns "ok" or a description of the problem.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};

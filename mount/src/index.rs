@@ -28,7 +28,7 @@
 //! and would read its outdated cache forever. For a different lock, SQLite must ask the kernel, and that call
 //! fails. [`WalIndexEdit`] shows how the mount controls SQLite's choice.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::ops::Range;
 

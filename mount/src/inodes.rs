@@ -23,7 +23,7 @@
 //! keeps only the newest offers and links, and starts empty when the worker is replaced. Forgetting an inode
 //! is safe: a request for an unknown inode fails with `ESTALE`, and the kernel then looks the name up again.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;

@@ -66,7 +66,7 @@
 //! * `records` and `shared_memory`: the memory in which a worker saves its state.
 //! * `log`: explains errors on standard error.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 mod announcements;
 mod attributes;

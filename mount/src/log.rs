@@ -4,7 +4,7 @@
 //! only place that gives the reason. Applications and SQLite's busy handler retry failed calls, which could
 //! flood the log. Most functions here therefore print an identical line only once in ten seconds.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Write};

@@ -11,7 +11,7 @@
 //! application must reopen its connection. A commit that the old worker had already sent is the exception:
 //! the new worker asks the cluster for its outcome, so the application learns whether it was applied.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::collections::HashMap;
 use std::io;

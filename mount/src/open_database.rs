@@ -17,7 +17,7 @@
 //!
 //! The submodule `locks` handles the lock calls.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 mod locks;
 

@@ -10,7 +10,7 @@
 //! Files are seldom opened or closed, whereas the state of a transaction changes all the time. That state is
 //! therefore saved separately, by `connection::record`.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::io;
 use std::sync::Arc;

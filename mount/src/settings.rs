@@ -4,7 +4,7 @@
 //! listing and deleting databases. These two operations need a SQL client, but this crate only exchanges
 //! database pages with the cluster. So the `dqlite` command, which has a SQL client, implements [`Catalog`].
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

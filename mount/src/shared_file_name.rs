@@ -28,7 +28,7 @@
 //! The mount delays B's `fstat` and not B's lock call, because SQLite holds a mutex during the lock call. If
 //! A is in the same process, A may need that mutex to finish its turn, and the two would deadlock.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

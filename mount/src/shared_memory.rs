@@ -6,7 +6,7 @@
 //! process holds the files too, so the data survives a crash of the worker. Mapping a file is `unsafe` in
 //! Rust, and this module holds the crate's only unsafe block.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::fs::File;
 use std::io;

@@ -14,7 +14,7 @@
 //! has itself committed since the `stat`, and so expects to see its own write. The open then fails once,
 //! which is better than a corrupt copy, and the next attempt gets the newest state.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

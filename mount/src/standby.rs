@@ -12,7 +12,7 @@
 //!
 //! A mount of release 0.3.0 or older has neither name, and replies with `ENOENT`.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::fs;
 use std::io::{self, ErrorKind};

@@ -9,7 +9,7 @@
 //! directory that serves as the mount point. The mount hides the contents of that directory, so this module
 //! accesses them through an open file descriptor of the directory instead of by path.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::ffi::{CString, OsStr};
 use std::os::fd::OwnedFd;

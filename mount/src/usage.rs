@@ -13,7 +13,7 @@
 //! Replying with an error number has two advantages. The poll keeps no file open in the mount. And a mount of
 //! an older release, which does not know the special name, naturally replies with the harmless `ENOENT`.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::os::fd::OwnedFd;
 

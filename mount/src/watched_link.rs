@@ -13,7 +13,7 @@
 //! A link can also be replaced while no mount runs. So the mount leaves a hidden file beside each link, a
 //! [`LinkMarker`], by which `dqlite run --lock` recognises the path without the mount's help.
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::fs;
 use std::io::ErrorKind;

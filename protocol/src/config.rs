@@ -4,7 +4,7 @@
 //! compatibility with [C dqlite], Canonical's original implementation. Limits that concern only nodes are in
 //! the module `config` of the crate `dqlite`.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 /// Page size of all databases in bytes. The format of replicated commands allows other sizes, but no public
 /// function can set one.

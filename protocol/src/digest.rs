@@ -12,7 +12,7 @@
 //! page, it subtracts the page's old contribution and adds the new one. The factor `2 * page number + 1`
 //! makes the digest depend on the position of each page.
 //!
-//! [digest]: ../../docs/glossary.md#digest
+//! [digest]: ../../docs/internals/glossary.md#digest
 
 use twox_hash::XxHash3_64;
 

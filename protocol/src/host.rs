@@ -9,7 +9,7 @@
 //! * A thread of the host application may have a very small stack. [`run_on_own_thread`] moves work to a
 //!   thread with a normal stack.
 //!
-//! [host application]: ../../docs/glossary.md#host-application
+//! [host application]: ../../docs/internals/glossary.md#host-application
 
 use std::os::fd::{AsRawFd, IntoRawFd};
 use std::panic::resume_unwind;

@@ -32,7 +32,7 @@
 //! 33         unused
 //! ```
 //!
-//! [mount]: ../../docs/glossary.md#mount
+//! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::ffi::c_void;
 use std::sync::atomic::AtomicU32;

@@ -39,7 +39,7 @@
 //!   waits.
 //! * At 49 ms, W2's client has been silent for 5 ms. W3 fails with [`Busy::Transaction`].
 //!
-//! [write lane]: ../../docs/glossary.md#write-lane
+//! [write lane]: ../../docs/internals/glossary.md#write-lane
 
 use super::fairness::budget::ClientWatch;
 use crate::wire::failure::{self, Failure};

@@ -40,10 +40,10 @@
 //! | `registry`, `resources` | the databases by name, and the node-wide state that all sessions share |
 //! | `replication` | the format of log entries and snapshots, and the state machine that applies them |
 //!
-//! [committed view]: ../../docs/glossary.md#committed-view
-//! [page clients]: ../../docs/glossary.md#page-client
-//! [speculative view]: ../../docs/glossary.md#speculative-view
-//! [write lane]: ../../docs/glossary.md#write-lane
+//! [committed view]: ../../docs/internals/glossary.md#committed-view
+//! [page clients]: ../../docs/internals/glossary.md#page-client
+//! [speculative view]: ../../docs/internals/glossary.md#speculative-view
+//! [write lane]: ../../docs/internals/glossary.md#write-lane
 
 mod blockers;
 mod connection;

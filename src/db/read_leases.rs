@@ -70,8 +70,8 @@
 //! * If a holder delays a commit by more than 2 ms, the database grants no leases for a while: 10 ms for each
 //!   millisecond beyond those 2 ms. For example, a delay of 5 ms causes a pause of 30 ms.
 //!
-//! [page client]: ../../docs/glossary.md#page-client
-//! [read leases]: ../../docs/glossary.md#read-lease
+//! [page client]: ../../docs/internals/glossary.md#page-client
+//! [read leases]: ../../docs/internals/glossary.md#read-lease
 
 use super::{ReadPermit, ReplicatedDatabase, RequestRefusal, Resources, SessionRequest};
 use crate::config::LEASE_MS_MAX;

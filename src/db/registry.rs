@@ -24,7 +24,7 @@
 //! 2. The node loses the leadership and installs a snapshot, which replaces the object in the registry.
 //! 3. The node becomes the leader again. The session writes to the old object, which is no longer replicated.
 //!
-//! [speculative transactions]: ../../docs/glossary.md#speculative-view
+//! [speculative transactions]: ../../docs/internals/glossary.md#speculative-view
 
 use super::fencing::FencingState;
 use super::lane::Lane;

@@ -19,7 +19,7 @@
 //! starts with `tenant-`. A limit for the exact name takes precedence. Otherwise the smallest limit of all
 //! matching patterns applies.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use std::collections::HashMap;
 

@@ -8,7 +8,7 @@
 //! Clients that send SQL and clients that send database pages wait for the lock in different ways, but need
 //! the same checks in the same order. [`enter_lane`] implements that sequence once for both.
 //!
-//! [write lane]: ../../docs/glossary.md#write-lane
+//! [write lane]: ../../docs/internals/glossary.md#write-lane
 
 use super::lane::LaneGuard;
 use super::{ReplicatedDatabase, RequestFailure, RequestProgress, RequestStage, Resources};

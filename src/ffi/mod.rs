@@ -42,7 +42,7 @@
 //! | `process` | keeps the library's threads from interfering with signals and `fork` |
 //! | `version`, `tracing`, `vfs_compat` | version, debugging and obsolete symbols of C dqlite |
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 #![allow(clippy::missing_safety_doc)]
 

@@ -9,7 +9,7 @@
 //! * `dqlite_print_trace` prints a stack trace.
 //! * `dqlite_print_crash_trace` only prints a notice that this library does not support the feature.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use std::ffi::c_int;
 use std::io::{self, Write};

@@ -5,7 +5,7 @@
 //! version would make the library look too old. So both symbols report the C dqlite release whose API we
 //! implement. The string also has our own version after an `@`, as in `1.18.7@rust-0.2.0`.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use std::ffi::{c_char, c_int};
 

@@ -6,7 +6,7 @@
 //! own tests. But the dynamic linker can refuse to load a program that merely refers to a missing symbol. The
 //! stubs do nothing, and return `DQLITE_ERROR` if they return a value.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 // The unused parameters keep their names, because cbindgen copies the names into the C header.
 #![allow(unused_variables)]

@@ -23,7 +23,7 @@
 //! go-dqlite and C dqlite ignore `recovered.yaml`. On a server that runs one of them, the operator has to
 //! correct the identity file by hand.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use std::fs;
 use std::io;

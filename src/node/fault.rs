@@ -10,7 +10,7 @@
 //! reason. With `DQLITE_ABORT_ON_PANIC=1` in the environment, the process aborts instead, as it does with [C
 //! dqlite], Canonical's original implementation.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use super::report::NodeRecords;
 use std::any::Any;

@@ -39,8 +39,8 @@
 //!
 //! [`Healing::run`] lists further safety rules.
 //!
-//! [amnesia]: ../../docs/glossary.md#amnesia
-//! [healing]: ../../docs/glossary.md#healing
+//! [amnesia]: ../../docs/internals/glossary.md#amnesia
+//! [healing]: ../../docs/internals/glossary.md#healing
 
 use super::Error;
 use super::loading::{Loading, listen};

@@ -5,7 +5,7 @@
 //! id is therefore a hash of the server's address and the current time, so a collision is very unlikely. The
 //! formula is the same as in [C dqlite], Canonical's original implementation.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use sha1_smol::Sha1;
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -12,7 +12,7 @@
 //! Returning memory and moving pages take milliseconds or more, which would delay heartbeats and commits on
 //! the Raft thread. So the tasks run on the tokio runtime that serves clients.
 //!
-//! [disk mode]: ../../docs/glossary.md#disk-mode
+//! [disk mode]: ../../docs/internals/glossary.md#disk-mode
 
 use super::fault::FailStop;
 use crate::config::{

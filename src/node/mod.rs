@@ -76,7 +76,7 @@
 //!   `PIPELINE_TRANSACTIONS_MAX` uncommitted transactions.
 //! * **Locks** are taken in the order that `src/lock_order.rs` defines.
 //!
-//! [Raft core]: ../../docs/glossary.md#raft-core
+//! [Raft core]: ../../docs/internals/glossary.md#raft-core
 
 mod fault;
 pub mod follower_reads;

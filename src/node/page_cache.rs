@@ -14,7 +14,7 @@
 //! | `node/preloading.rs`, `node/replica/preloaded.rs` | the start |
 //! | `vfs/scratch_repair.rs` | the repair of damaged pages |
 //!
-//! [page cache]: ../../docs/glossary.md#page-cache
+//! [page cache]: ../../docs/internals/glossary.md#page-cache
 
 use super::raft_thread::applier::Applier;
 use super::replica::Replica;

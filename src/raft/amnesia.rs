@@ -132,8 +132,8 @@
 //!   runs C dqlite votes and acknowledges as soon as it has a configuration, and can thus cause the loss
 //!   described above.
 //!
-//! [amnesia]: ../../docs/glossary.md#amnesia
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [amnesia]: ../../docs/internals/glossary.md#amnesia
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use super::election::FollowerState;
 use super::input::{PeerIdentity, Start};

@@ -19,7 +19,7 @@
 //! reader ignores everything after the last server. Other implementations leave garbage in the padding, so
 //! compare decoded configurations, never their bytes.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use super::types::{RaftRole, ServerId};
 use crate::codec::{Reader, Truncated, Writer, pad8};

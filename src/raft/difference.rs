@@ -42,7 +42,7 @@
 //! committed, and the leader's log continues from that index. That index is never in the middle of a
 //! transaction that spans several entries ([`Raft::settled_index`]).
 //!
-//! [Catch-up by difference]: ../../docs/glossary.md#catch-up-by-difference
+//! [Catch-up by difference]: ../../docs/internals/glossary.md#catch-up-by-difference
 
 use super::message::AppendEntriesResult;
 use super::output::Outputs;

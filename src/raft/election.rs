@@ -40,7 +40,7 @@
 //! A cluster may include servers that run [C dqlite], Canonical's original C implementation. Their election
 //! rules differ in details, and each difference is described at the function that implements our rule.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use super::Raft;
 use super::StateData;

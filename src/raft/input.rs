@@ -9,7 +9,7 @@
 //! A request carries a token that the caller chooses, and the output with the result repeats that token. The
 //! first input must be [`Input::Start`], with the state that was loaded from disk.
 //!
-//! [Raft core]: ../../docs/glossary.md#raft-core
+//! [Raft core]: ../../docs/internals/glossary.md#raft-core
 
 use super::configuration::Configuration;
 use super::lost_commits::RecordedCommits;

@@ -89,7 +89,7 @@
 //! original C implementation, do not. So a leader with such a voter takes no lease, and confirms every read
 //! by a round.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use super::configuration::Configuration;
 use super::leader::LeaderState;

@@ -33,7 +33,7 @@
 //! a short time. A transfer or a configuration change could let another leader commit a write during that
 //! time. So both start only after all [read leases] have ended.
 //!
-//! [read leases]: ../../docs/glossary.md#read-lease
+//! [read leases]: ../../docs/internals/glossary.md#read-lease
 
 use super::configuration::{Configuration, ConfiguredServer};
 use super::input::{MembershipChange, PeerIdentity};

@@ -21,7 +21,7 @@
 //! The added fields help to make reads linearizable (see [`lease`](super::lease)), and to keep a server that
 //! has lost data from voting (see [`amnesia`](super::amnesia)).
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use super::configuration::Configuration;
 use super::input::SnapshotPoint;

@@ -63,9 +63,9 @@
 //! | | `past_members` | recording all past members, to recognise servers of another cluster |
 //! | tests | `planted` | deliberate bugs that the simulator must find |
 //!
-//! [Raft core]: ../../docs/glossary.md#raft-core
-//! [replica]: ../../docs/glossary.md#replica
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [Raft core]: ../../docs/internals/glossary.md#raft-core
+//! [replica]: ../../docs/internals/glossary.md#replica
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 pub mod amnesia;
 mod announced_commits;

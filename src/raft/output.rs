@@ -22,7 +22,7 @@
 //! the entries durably. This server counts towards that quorum only after its own `Input::Persisted` (section
 //! 10.2.1 of the Raft dissertation).
 //!
-//! [Raft core]: ../../docs/glossary.md#raft-core
+//! [Raft core]: ../../docs/internals/glossary.md#raft-core
 
 use super::configuration::Configuration;
 use super::input::{PeerIdentity, SnapshotPoint};

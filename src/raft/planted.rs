@@ -10,7 +10,7 @@
 //! The code tests for a bug with `Raft::has`. Without the cargo feature `planted-bugs`, that function is the
 //! constant `false`, so the compiler removes the bugs from normal builds.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use super::configuration::{Configuration, ConfiguredServer};
 use super::message::{AppendEntries, Features, Message, RequestVote};

@@ -36,7 +36,7 @@
 //! in vain. A follower without disk space refuses a snapshot at once, which would make that pause very short.
 //! So the pause also has a minimum, which doubles with each failure.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use super::difference::Differences;
 use super::log::RaftLog;

@@ -49,7 +49,7 @@
 //! still waits for the end of its promise before it votes. So the proofs in [`lease`](super::lease) and
 //! [`read_leases`](super::read_leases) depend on nothing in this module.
 //!
-//! [quick failover]: ../../docs/glossary.md#quick-failover
+//! [quick failover]: ../../docs/internals/glossary.md#quick-failover
 
 use super::leader::LeaderState;
 use super::message::{Message, RequestVote};

@@ -49,7 +49,7 @@
 //! * Suppose instead that S1 steps down at 1060, and that S3 campaigns. S2 refuses because of its promise. S1
 //!   must refuse too until 1150, because the votes of S1 and S3 would elect S3.
 //!
-//! [read lease]: ../../docs/glossary.md#read-lease
+//! [read lease]: ../../docs/internals/glossary.md#read-lease
 
 use super::input::MembershipChange;
 use super::output::{Output, Outputs, RaftRefusal};

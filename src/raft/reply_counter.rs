@@ -19,7 +19,7 @@
 //! the rejection of the marker arrives, the six replies can no longer come. The leader resets the count to 1,
 //! for the heartbeat.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use super::log::INDEX_MAX;
 use super::types::Index;

@@ -77,8 +77,8 @@
 //! * The server runs C dqlite (Canonical's original C implementation), or a release up to 0.2.0. A question
 //!   looks like a pre-vote with term 0, which has no effect on these servers.
 //!
-//! [Amnesia]: ../../docs/glossary.md#amnesia
-//! [roll call]: ../../docs/glossary.md#roll-call
+//! [Amnesia]: ../../docs/internals/glossary.md#amnesia
+//! [roll call]: ../../docs/internals/glossary.md#roll-call
 
 use super::input::PeerIdentity;
 use super::message::{Message, Nonce, RequestVote, RollCall, RollCallReply};

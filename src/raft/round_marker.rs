@@ -24,7 +24,7 @@
 //! rejects the outdated message in the usual way, with its own term 7. Without the 5 in the index, S1 would
 //! take that reply for a confirmation of round 9 of term 7.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use super::types::{Index, Stamp, Term, Time};
 

@@ -32,8 +32,8 @@
 //! for staging, so S1 must not send entry 105. S1 takes a snapshot that includes 105, unless it has one
 //! already, sends that snapshot to S3, and continues with the entries after the snapshot.
 //!
-//! [Staging]: ../../docs/glossary.md#staging
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [Staging]: ../../docs/internals/glossary.md#staging
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use super::output::Outputs;
 use super::types::{Entry, EntryKind, Index, RaftRole, ServerId};

@@ -33,7 +33,7 @@
 //! | `complete` | tells whether a text ends with a complete statement |
 //! | `ffi` | the raw declarations |
 //!
-//! [host application]: ../../docs/glossary.md#host-application
+//! [host application]: ../../docs/internals/glossary.md#host-application
 
 #[cfg(feature = "mimalloc")]
 mod allocator;

@@ -5,7 +5,7 @@
 //! first, and starts at 0. The CRC of POSIX `cksum` is the same, except that `cksum` inverts all bits of the
 //! result. So this module computes the `cksum` CRC with the crate `crc-fast`, and inverts the result back.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use crc_fast::{CrcAlgorithm, CrcParams, checksum, checksum_with_params};
 use std::sync::LazyLock;

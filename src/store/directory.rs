@@ -13,7 +13,7 @@
 //! This module also names the *marker files*, whose mere existence records a fact about the server, for
 //! example that the server must not vote.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use super::error::{Error, describe, synced};
 use super::file_names::{ClosedName, DataDirectoryListing};

@@ -15,7 +15,7 @@
 //! Only an operator removes these subdirectories. [C dqlite] (Canonical's original C implementation) and our
 //! release 0.1.0 ignore them.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use super::error::{Error, synced};
 use super::file_names::DataDirectoryListing;

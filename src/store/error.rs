@@ -8,7 +8,7 @@
 //! [C dqlite] (Canonical's original C implementation). Applications that use the C API compare these
 //! messages, so each message has a test and must not change.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use rustix::io::Errno;
 use std::io;

@@ -4,7 +4,7 @@
 //! Many modules write files into a data directory. If `dqlite check` or the manual kept a list of its own, a
 //! new file would be reported as "not a file of dqlite", and an operator might delete it. So [`FILES`] is the
 //! only list. Its rows use the same constants and the same parser ([`StoreFileName`]) as a starting node, and
-//! a test compares the rows with `docs/data-directory.md` and the manual page `dqlite-data.5`.
+//! a test compares the rows with `docs/reference/data-directory.md` and the manual page `dqlite-data.5`.
 //!
 //! To add a file, add a row here and to both documents.
 
@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn the_manual_lists_the_same_files_and_codes() {
-        let manual = document("data-directory.md");
+        let manual = document("reference/data-directory.md");
         let table = manual.lines().skip_while(|line| !line.starts_with("| File |")).skip(2);
         let mut documented = BTreeSet::new();
         for line in table.take_while(|line| line.starts_with('|')) {

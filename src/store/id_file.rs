@@ -11,8 +11,8 @@
 //! look like a member of another cluster. Releases up to 0.1.2 write no checksum, so a file without that line
 //! is accepted.
 //!
-//! [cluster id]: ../../docs/glossary.md#cluster-id
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [cluster id]: ../../docs/internals/glossary.md#cluster-id
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use super::crc::crc;
 use super::directory::{DataDirectoryLock, LockedDirectory};

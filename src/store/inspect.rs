@@ -10,7 +10,7 @@
 //! directory. A missing lock file is not created. In that case it is unknown whether a node is running,
 //! because [C dqlite] (Canonical's original C implementation) takes no lock before release 1.16.5.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use super::directory::{DataDirectoryLock, LOCK_NAME, exists};
 use super::error::{Error, describe};

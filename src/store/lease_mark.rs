@@ -10,7 +10,7 @@
 //! file after the last lease has ended. A server that finds the file at startup assumes that it has crashed
 //! with leases outstanding. It waits for the maximum duration of a lease before it accepts writes or votes.
 //!
-//! [read leases]: ../../docs/glossary.md#read-lease
+//! [read leases]: ../../docs/internals/glossary.md#read-lease
 
 use super::directory::LockedDirectory;
 use super::error::Error;

@@ -55,7 +55,7 @@
 //! does so only while the other servers have a leader that can resend the entries (see
 //! `src/node/healing.rs`).
 //!
-//! [amnesia]: ../../docs/glossary.md#amnesia
+//! [amnesia]: ../../docs/internals/glossary.md#amnesia
 
 use super::directory::{LockedDirectory, has_amnesia_mark, set_amnesia_mark};
 use super::dropped_log::dropped_position;

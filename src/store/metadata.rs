@@ -21,7 +21,7 @@
 //! is durable. That costs two syncs instead of one during an election, which we accept because safety ranks
 //! above latency.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use super::error::{Error, is_no_space, is_shortage};
 use super::fs::{Fs, overwrite_file, write_file};

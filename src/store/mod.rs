@@ -77,7 +77,7 @@
 //! * *Damage.* Checksums detect damaged segments and snapshots. The files with the term and the vote have no
 //!   checksum, and rely on atomic renaming.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 mod aligned_buffer;
 mod aside_assessment;

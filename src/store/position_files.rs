@@ -50,7 +50,7 @@
 //! past-unknown       one record with the flag 0, or empty
 //! ```
 //!
-//! [amnesia]: ../../docs/glossary.md#amnesia
+//! [amnesia]: ../../docs/internals/glossary.md#amnesia
 
 use super::Store;
 use super::configuration_file;

@@ -48,7 +48,7 @@
 //! A sole voter commits its forced entry without any other server, and may then have sent that entry to its
 //! stand-bys. Such an entry is not replaced.
 //!
-//! [cluster id]: ../../docs/glossary.md#cluster-id
+//! [cluster id]: ../../docs/internals/glossary.md#cluster-id
 
 use super::directory::{
     CLONE_MARK, DataDirectory, LockedDirectory, OTHER_CLUSTER_MARK, set_amnesia_mark, write_closed,

@@ -18,7 +18,7 @@
 //! Steps 3 to 5 run on the thread that writes snapshots, which borrows the log from the disk thread in the
 //! same way as for the [installation of a snapshot](super::install).
 //!
-//! [cluster id]: ../../docs/glossary.md#cluster-id
+//! [cluster id]: ../../docs/internals/glossary.md#cluster-id
 
 use super::dropped_log::{dropped_path, link_log};
 use super::error::Error;

@@ -39,7 +39,7 @@
 //!   heals only while the other servers have a leader, because that leader has all committed entries and can
 //!   resend them. `src/node/healing.rs` has the rules.
 //!
-//! [Healing]: ../../docs/glossary.md#healing
+//! [Healing]: ../../docs/internals/glossary.md#healing
 
 use super::directory::{self, DataDirectory, has_amnesia_mark, set_amnesia_mark};
 use super::error::{Error, describe, read_error};

@@ -21,7 +21,7 @@
 //! For example, the scrub finds that the log file with the entries 101 to 200 is damaged. The node takes a
 //! snapshot at its current index 350. The older snapshots and the log up to entry 200 are then removed.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use super::StoreEvent;
 use super::error::Error;

@@ -44,7 +44,7 @@
 //! never gives the same index twice, because each place also depends on its batch's CRC. The
 //! [`placement`](super::placement) module decides when the place of a single batch can be believed.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use super::crc::crc;
 use crate::codec::{Reader, Truncated};

@@ -46,7 +46,7 @@
 //! read our files. Uncompressed content that was written by C dqlite or by our releases up to 0.1.2 has no
 //! checksum.
 //!
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use super::block_frame::BlockFrameWriter;
 use super::crc::crc;

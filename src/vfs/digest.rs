@@ -14,7 +14,7 @@
 //! remembers some earlier digests, with the range of log indexes for which each was valid. Two servers can
 //! then be compared at any index for which both know a digest.
 //!
-//! [digest]: ../../docs/glossary.md#digest
+//! [digest]: ../../docs/internals/glossary.md#digest
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;

@@ -45,8 +45,8 @@
 //! request for the read lock, the handle only changes the header. SQLite notices the change, starts over and
 //! drops its cache. The second request gets revision 8.
 //!
-//! [committed view]: ../../docs/glossary.md#committed-view
-//! [speculative view]: ../../docs/glossary.md#speculative-view
+//! [committed view]: ../../docs/internals/glossary.md#committed-view
+//! [speculative view]: ../../docs/internals/glossary.md#speculative-view
 
 use std::ffi::{c_int, c_void};
 use std::sync::Arc;

@@ -30,9 +30,9 @@
 //! One lock protects all histories. A thread that also needs the lock of a database must take the database's
 //! lock first.
 //!
-//! [digest]: ../../docs/glossary.md#digest
-//! [page client]: ../../docs/glossary.md#page-client
-//! [version]: ../../docs/glossary.md#version
+//! [digest]: ../../docs/internals/glossary.md#digest
+//! [page client]: ../../docs/internals/glossary.md#page-client
+//! [version]: ../../docs/internals/glossary.md#version
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;

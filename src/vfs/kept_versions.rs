@@ -18,8 +18,8 @@
 //! the version stays until the client releases it, or until the memory limit for old pages is exceeded.
 //! Otherwise the version is dropped.
 //!
-//! [page client]: ../../docs/glossary.md#page-client
-//! [version]: ../../docs/glossary.md#version
+//! [page client]: ../../docs/internals/glossary.md#page-client
+//! [version]: ../../docs/internals/glossary.md#version
 
 use std::collections::BTreeMap;
 use std::ops::Range;

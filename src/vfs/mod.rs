@@ -55,9 +55,9 @@
 //! | `scratch` | a temporary file for databases that are larger than memory |
 //! | `planted` | deliberate bugs that tests switch on, to prove that the tests can detect them |
 //!
-//! [committed view]: ../../docs/glossary.md#committed-view
-//! [speculative view]: ../../docs/glossary.md#speculative-view
-//! [write lane]: ../../docs/glossary.md#write-lane
+//! [committed view]: ../../docs/internals/glossary.md#committed-view
+//! [speculative view]: ../../docs/internals/glossary.md#speculative-view
+//! [write lane]: ../../docs/internals/glossary.md#write-lane
 
 mod capture;
 mod checkpoint;

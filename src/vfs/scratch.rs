@@ -31,7 +31,7 @@
 //! mapping raises a signal, which would kill the application that embeds us. A page fault would block a
 //! thread while it holds locks. And a 32-bit process has no address space for a large database.
 //!
-//! [disk mode]: ../../docs/glossary.md#disk-mode
+//! [disk mode]: ../../docs/internals/glossary.md#disk-mode
 
 use std::collections::VecDeque;
 use std::fs::File;

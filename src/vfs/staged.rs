@@ -17,7 +17,7 @@
 //! (*[disk mode]*), another thread moves the collected pages to that file meanwhile, so that a transaction
 //! can be larger than memory.
 //!
-//! [disk mode]: ../../docs/glossary.md#disk-mode
+//! [disk mode]: ../../docs/internals/glossary.md#disk-mode
 
 use std::collections::BTreeMap;
 use std::io;

@@ -28,8 +28,8 @@
 //! A follower has no pipeline. It adds the pages of each committed entry directly to the committed view, with
 //! [`VfsDatabase::append_with`].
 //!
-//! [committed view]: ../../docs/glossary.md#committed-view
-//! [speculative view]: ../../docs/glossary.md#speculative-view
+//! [committed view]: ../../docs/internals/glossary.md#committed-view
+//! [speculative view]: ../../docs/internals/glossary.md#speculative-view
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;

@@ -12,9 +12,9 @@
 //! SQLite version number, and a client that switches servers would then see different digests for the same
 //! state. So for such a database, every server shows page clients the same fixed page 1 instead of its own.
 //!
-//! [digest]: ../../docs/glossary.md#digest
-//! [page clients]: ../../docs/glossary.md#page-client
-//! [version]: ../../docs/glossary.md#version
+//! [digest]: ../../docs/internals/glossary.md#digest
+//! [page clients]: ../../docs/internals/glossary.md#page-client
+//! [version]: ../../docs/internals/glossary.md#version
 
 use std::collections::VecDeque;
 use std::sync::LazyLock;

@@ -112,11 +112,11 @@
 //! the features of type 2, and bits 16 to 47 of the flags of type 4, for its own features and its free disk
 //! space. Its stamp is always 0.
 //!
-//! [Amnesia]: ../../docs/glossary.md#amnesia
-//! [Quick failover]: ../../docs/glossary.md#quick-failover
-//! [roll call]: ../../docs/glossary.md#roll-call
-//! [Staging]: ../../docs/glossary.md#staging
-//! [C dqlite]: ../../docs/glossary.md#c-dqlite
+//! [Amnesia]: ../../docs/internals/glossary.md#amnesia
+//! [Quick failover]: ../../docs/internals/glossary.md#quick-failover
+//! [roll call]: ../../docs/internals/glossary.md#roll-call
+//! [Staging]: ../../docs/internals/glossary.md#staging
+//! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 

@@ -1,4 +1,4 @@
-//! The parts of programs in Rust that docs/clients.md shows run as they stand there.
+//! The parts of programs in Rust that docs/guide/clients.md shows run as they stand there.
 
 use crate::migrations::start;
 use crate::support::*;
@@ -43,7 +43,7 @@ fn waiting(db: &blocking::Database) -> Result<(), Error> {
 
 #[test]
 fn the_examples_for_migrations_rows_and_waiting_run() {
-    let page = include_str!("../../docs/clients.md");
+    let page = include_str!("../../docs/guide/clients.md");
     let source = include_str!("manual.rs");
     for heading in
         ["Rows and parameters in Rust", "Transactions in Rust", "Migrations", "Waiting for a commit"]

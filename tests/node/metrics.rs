@@ -102,7 +102,7 @@ fn the_documents_name_all_metrics_and_board_and_alerts_only_those_that_exist() {
     }
     assert!(text.contains("dqlite_latency_seconds_count{stage=\"commit\"} 1\n"), "{text}");
 
-    let page = document("status.md");
+    let page = document("reference/status.md");
     let section = page.split("## Metrics").nth(1).unwrap();
     let cells = section.lines().filter_map(|row| row.split('|').nth(2));
     let words = cells.flat_map(|cell| cell.split('`'));

@@ -38,7 +38,8 @@ fn a_client_reads_with_sql_what_its_node_knows_about_itself() {
 fn the_documents_describe_exactly_the_columns_of_each_table() {
     let node = lone_node();
     for name in STATUS_TABLES {
-        let section = include_str!("../../docs/status.md").split(&format!("\n## {name}\n")).nth(1).unwrap();
+        let section =
+            include_str!("../../docs/reference/status.md").split(&format!("\n## {name}\n")).nth(1).unwrap();
         let rows = section.split("|---|---|\n").nth(1).unwrap().lines().take_while(|line| !line.is_empty());
         let described: Vec<_> = rows.map(|row| row.split('|').nth(1).unwrap().trim()).collect();
         let sql = format!("SELECT group_concat('`' || name || '`', ', ') FROM pragma_table_info('{name}')");

@@ -97,7 +97,7 @@ class Demo(Member):
 class Demos(Cluster):
     """The ids of the servers are made by go-dqlite, so members are known by their addresses."""
 
-    # All writers use the database of dqlite-demo. C 1.18.1 would damage a second one: see docs/upgrading.md.
+    # All writers use the database of dqlite-demo. C 1.18.1 would damage a second one: see docs/guide/upgrading.md.
     database = "demo"
 
     def __init__(self):
@@ -233,7 +233,7 @@ def restart_each(cluster, load, library):
 
 
 def follow_the_manual():
-    """The commands for Debian in docs/packaging.md work as they stand there, except for those that build. APT finds the
+    """The commands for Debian in docs/guide/install.md work as they stand there, except for those that build. APT finds the
     packages of Debian in a directory."""
     with open(f"{ROOT}/debian/Packages", "w") as index:
         subprocess.run(["dpkg-scanpackages", "."], cwd=f"{ROOT}/debian", stdout=index, check=True, stderr=subprocess.DEVNULL)
@@ -243,7 +243,7 @@ def follow_the_manual():
         settings.write('APT::Get::Assume-Yes "true";\n')
     chroot("apt-get", "update")
     installed_before = versions()
-    with open("docs/packaging.md") as page:
+    with open("docs/guide/install.md") as page:
         section = page.read().split("\n## Debian and Ubuntu\n")[1].split("\n##")[0]
     text = section.replace("1.11.1-1", installed_before["libdqlite0"].split()[0])
     commands = "".join(re.findall("^```sh\n(.*?)^```$", text, re.M | re.S)).splitlines()

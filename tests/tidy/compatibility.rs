@@ -12,10 +12,10 @@ use dqlite::internals::wire::failure;
 use dqlite::internals::wire::request::RequestType;
 use dqlite::internals::wire::response::ResponseType;
 
-const COMPATIBILITY: &str = "docs/compatibility.md";
-const ERRORS: &str = "docs/errors.md";
-const PROTOCOL: &str = "docs/protocol.md";
-const SETTINGS: &str = "docs/settings.md";
+const COMPATIBILITY: &str = "docs/reference/compatibility.md";
+const ERRORS: &str = "docs/reference/errors.md";
+const PROTOCOL: &str = "docs/internals/protocol.md";
+const SETTINGS: &str = "docs/reference/settings.md";
 
 fn read(path: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap_or_default()

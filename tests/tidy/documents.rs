@@ -330,7 +330,7 @@ fn links_from_comments_to_the_glossary_lead_to_an_entry() {
     for source in sources() {
         let path = source.path.to_string_lossy();
         for line in source.text.lines().filter(|line| line.starts_with("//! [")) {
-            // A definition of a link looks like `[amnesia]: ../../docs/glossary.md#amnesia`.
+            // A definition of a link looks like `[amnesia]: ../../docs/internals/glossary.md#amnesia`.
             if let Some((_, link)) = line.split_once("]: ")
                 && link.contains("glossary.md")
             {
@@ -358,7 +358,7 @@ fn commands_of_documents_are_run() {
 
 #[test]
 fn every_dependency_has_a_reason() {
-    let decisions = fs::read_to_string("docs/decisions.md").expect("the page is UTF-8");
+    let decisions = fs::read_to_string("docs/internals/decisions.md").expect("the page is UTF-8");
     let reasons: Vec<&str> = decisions.lines().filter(|line| line.starts_with("| `")).collect();
     let mut is_dependency = false;
     let mut findings = Vec::new();
@@ -376,7 +376,7 @@ fn every_dependency_has_a_reason() {
             }
         }
     }
-    report("Dependencies without a row in docs/decisions.md", &findings);
+    report("Dependencies without a row in docs/internals/decisions.md", &findings);
 }
 
 #[test]
@@ -391,8 +391,7 @@ fn names_that_are_gone_are_found() {
             quoted(text).iter().flat_map(|piece| repository.problems("README.md", piece)).collect();
         assert_eq!(problems.len(), expected, "{problems:#?}");
     }
-    let links =
-        "[a](docs/backup.md) [b](#quick-start) [c](docs/gone.md) [d](README.md#gone) [e](https://sqlite.org)";
+    let links = "[a](docs/guide/backup.md) [b](#quick-start) [c](docs/gone.md) [d](README.md#gone) [e](https://sqlite.org)";
     assert_eq!(broken_links("README.md", links).len(), 2);
 }
 

@@ -1,5 +1,5 @@
 //! Rules for the source that no compiler checks: layers, sizes, documentation, the homes of `unsafe`, banned
-//! words. docs/ARCHITECTURE.md has the layers; CONTRIBUTING.md has the rest. [`documents`] has the
+//! words. docs/internals/ARCHITECTURE.md has the layers; CONTRIBUTING.md has the rest. [`documents`] has the
 //! rules for documents and for files as a whole; the other modules check generated files and that the
 //! manual is complete.
 
@@ -339,7 +339,7 @@ fn modules_use_only_the_layers_below_them() {
             }
         }
     }
-    report("Layers (docs/ARCHITECTURE.md)", &findings);
+    report("Layers (docs/internals/ARCHITECTURE.md)", &findings);
 }
 
 /// Returns the subject of a file of the program: its folder, or its own name beside `main.rs`.

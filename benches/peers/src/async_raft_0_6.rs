@@ -2,8 +2,8 @@
 //!
 //! Durability: `append_entry_to_log` and `replicate_to_log` return when the records in `append_file` are
 //! durable. The leader appends one entry at a time, waits for it, and only then sends it to the followers.
-//! They get up to 300 entries in one request. The library has known safety errors (docs/decisions.md, D1),
-//! which have no effect as long as nothing fails.
+//! They get up to 300 entries in one request. The library has known safety errors, which have no
+//! effect as long as nothing fails (docs/internals/decisions.md, D1).
 
 use crate::append_file::{AppendFile, Blocks, Record};
 use crate::gauge::{Gauge, leader_first};

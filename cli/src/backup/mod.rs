@@ -4,7 +4,7 @@
 //! replicated too. There are two kinds of backup. A *single copy* is a plain SQLite file with the state of a
 //! database at one moment. A *continuous backup* stores a full copy from time to time, and also the pages of
 //! every transaction after that copy, so that an earlier state can be restored by its time or by its Raft log
-//! index. `docs/backup.md` describes both for users.
+//! index. `docs/guide/backup.md` describes both for users.
 //!
 //! | module | job |
 //! |---|---|

@@ -16,7 +16,7 @@
 //! WAL. SQLite would not see that WAL, so this module first copies the WAL's committed frames into the main
 //! file.
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use std::fs::File;
 use std::io;

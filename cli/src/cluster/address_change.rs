@@ -19,7 +19,7 @@
 //! commit. The operator repeats the command for each voter. Once a majority of the voters can reach one
 //! another, they elect a leader, and the subcommand asks that leader to commit the address.
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::clusters::{entries, guess};

@@ -9,7 +9,7 @@
 //! whole. This module chooses the id that the leader reports. If there is no leader, it chooses the settled
 //! id that most servers report.
 //!
-//! [cluster id]: ../../../docs/glossary.md#cluster-id
+//! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
 
 use std::collections::BTreeMap;
 

@@ -12,7 +12,7 @@
 //! Each server also verifies the checksums of the database pages in its own memory. If a server has found a
 //! corrupt page, this module reports that page too.
 //!
-//! [digest]: ../../../docs/glossary.md#digest
+//! [digest]: ../../../docs/internals/glossary.md#digest
 
 pub use dqlite::tooling::digests::Comparison;
 use dqlite::tooling::digests::{ReportedDigest, ReportedDigests, compare_all};

@@ -34,7 +34,7 @@
 //! * `checks`: the options that make a missing application, standby, backup or member a problem.
 //! * `textfile`: writes the results for Prometheus.
 //!
-//! [cluster id]: ../../../docs/glossary.md#cluster-id
+//! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
 
 pub mod address_change;
 pub mod arguments;

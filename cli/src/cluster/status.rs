@@ -77,7 +77,7 @@ pub struct StatusArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
     /// Instead of the summary, print one of the monitoring tables that every node keeps about itself. The
-    /// manual describes the tables and their columns in docs/status.md
+    /// manual describes the tables and their columns in docs/reference/status.md
     #[arg(long, value_name = "TABLE", value_parser = status_tables::TABLES)]
     table: Option<String>,
     #[command(flatten)]

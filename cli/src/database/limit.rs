@@ -11,7 +11,7 @@
 //! support limits. If the current leader does not, the command refuses to set the limit. If another server
 //! does not, the command prints a warning, because that server may become the leader later.
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use anyhow::{Context, Result, anyhow, bail};
 use dqlite::tooling::result_codes::{AUTH, READONLY};

@@ -12,7 +12,7 @@
 //! 1.18.5, such a server fails at its next snapshot after a database was deleted. So unless `--force` is
 //! given, `drop` refuses to run while any server may be running C dqlite. `reset` is safe with every release.
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use std::path::Path;
 

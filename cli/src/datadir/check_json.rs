@@ -7,7 +7,7 @@
 //! operator can safely downgrade the node, by starting [C dqlite] (Canonical's original implementation) with
 //! this directory.
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use std::path::Path;
 

@@ -25,7 +25,7 @@
 //! * [`exact_reads`] reads the database back, [`compare`] compares it with the file, and [`fingerprint`]
 //!   hashes rows for that comparison.
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 pub mod compare;
 pub mod ddl;

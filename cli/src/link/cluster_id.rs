@@ -10,8 +10,8 @@
 //! to agree on their id, so this module polls the leader for up to 10 seconds. If there is still no id, the
 //! link file is written without an id, and the user gets a warning.
 //!
-//! [cluster id]: ../../../docs/glossary.md#cluster-id
-//! [link file]: ../../../docs/glossary.md#link-file
+//! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
+//! [link file]: ../../../docs/internals/glossary.md#link-file
 
 use std::time::{Duration, Instant};
 

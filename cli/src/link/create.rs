@@ -15,7 +15,7 @@
 //! copies that database into the cluster before it writes the link file. `--move-back` is the reverse, and is
 //! implemented by [`MoveBack`].
 //!
-//! [link file]: ../../../docs/glossary.md#link-file
+//! [link file]: ../../../docs/internals/glossary.md#link-file
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};

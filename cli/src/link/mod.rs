@@ -13,7 +13,7 @@
 //! * [`writing`] writes a link file atomically, and [`access`] preserves the owner and permissions of the
 //!   replaced file.
 //!
-//! [link file]: ../../../docs/glossary.md#link-file
+//! [link file]: ../../../docs/internals/glossary.md#link-file
 
 mod access;
 mod cluster_id;

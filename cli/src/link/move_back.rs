@@ -24,8 +24,8 @@
 //! that it has taken the write lock, it checks whether an SQLite file has replaced the link file. If so, the
 //! write fails with `SQLITE_READONLY_DBMOVED`.
 //!
-//! [digest]: ../../../docs/glossary.md#digest
-//! [link file]: ../../../docs/glossary.md#link-file
+//! [digest]: ../../../docs/internals/glossary.md#digest
+//! [link file]: ../../../docs/internals/glossary.md#link-file
 
 use std::fs::File;
 use std::io::{self, Write};

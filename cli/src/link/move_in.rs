@@ -15,7 +15,7 @@
 //! If the command is run again, it compares checksums to find out how much of the file the cluster already
 //! has, and uploads only the rest.
 //!
-//! [link file]: ../../../docs/glossary.md#link-file
+//! [link file]: ../../../docs/internals/glossary.md#link-file
 
 use std::path::{Path, PathBuf};
 

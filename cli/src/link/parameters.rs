@@ -11,7 +11,7 @@
 //! application's database file. `dqlite mount` uses it for the databases of the [mount]. For both commands,
 //! this module combines the options for servers, TLS and timeout with any further `-p NAME=VALUE` arguments.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use std::path::{Path, absolute};
 use std::time::Duration;

@@ -12,7 +12,7 @@
 //! the record is `.app.db.dqlite`. If the extension finds the link file missing or empty, it restores the
 //! link file from the record.
 //!
-//! [link file]: ../../../docs/glossary.md#link-file
+//! [link file]: ../../../docs/internals/glossary.md#link-file
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};

@@ -14,7 +14,7 @@
 //!
 //! The fallback is limited to 480 MB, which is just below the largest transaction that C dqlite accepts.
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use std::collections::HashSet;
 use std::path::Path;

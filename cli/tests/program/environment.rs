@@ -65,7 +65,10 @@ fn every_option_of_serve_has_a_variable_and_is_in_the_manual() {
         // One option is never enough, so no node starts.
         let (code, output) = run(&[(&variable, "1")], &["serve"]);
         assert!(code == 2 && output.ends_with(&format!("count as options: {variable}\n")), "{output}");
-        assert!(include_str!("../../../docs/settings.md").contains(&format!("`{option}`")), "{option}");
+        assert!(
+            include_str!("../../../docs/reference/settings.md").contains(&format!("`{option}`")),
+            "{option}"
+        );
     }
 }
 

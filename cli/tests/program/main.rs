@@ -526,7 +526,7 @@ fn recover_chooses_the_directory_that_knows_most_and_changes_no_other() {
 
 #[test]
 fn recover_works_as_the_manual_shows_it() {
-    let page = fs::read_to_string("../docs/recovery.md").unwrap();
+    let page = fs::read_to_string("../docs/guide/recovery.md").unwrap();
     let arguments = page.lines().find_map(|line| line.strip_prefix("dqlite recover ")).unwrap();
     let folder = TempDir::new().unwrap();
     for (name, entries) in [("node2", 3), ("node3", 2)] {

@@ -215,9 +215,9 @@ impl Client {
     /// Reads a status table, such as `dqlite_status`, from the server at `address`. This works without a
     /// leader.
     ///
-    /// docs/status.md describes the tables. SQLite has no unsigned integers, so the 64 bits of a server id
-    /// appear as an `i64`, which may be negative. The columns `id_text` and `leader_id_text` show the ids as
-    /// unsigned numbers.
+    /// docs/reference/status.md describes the tables. SQLite has no unsigned integers, so the 64 bits of a
+    /// server id appear as an `i64`, which may be negative. The columns `id_text` and `leader_id_text` show
+    /// the ids as unsigned numbers.
     ///
     /// # Errors
     /// [`Error::Sql`] if the server has no such table, which is the case with C dqlite.

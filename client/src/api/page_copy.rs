@@ -16,7 +16,7 @@
 //! All attempts also carry the same random id. If an attempt was committed but its reply was lost, the leader
 //! recognises the id in the next attempt and reports success (see `rules::page_commit`).
 //!
-//! [version]: ../../../docs/glossary.md#version
+//! [version]: ../../../docs/internals/glossary.md#version
 
 use std::io;
 use std::time::Duration;

@@ -10,7 +10,7 @@
 //! connection, so after a reconnect the watch cannot tell whether it has missed a commit. It then reports a
 //! change, even though there may have been none.
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use std::fmt;
 use std::sync::{Arc, Weak};

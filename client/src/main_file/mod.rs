@@ -22,7 +22,7 @@
 //! * [`first_page`] adjusts the database header, so that SQLite never keeps a stale schema.
 //! * [`codes`] lists the SQLite result codes that failures map to.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 pub mod codes;
 pub mod first_page;

@@ -9,7 +9,7 @@
 //! A crashed or partitioned leader closes no connection. So while a response is outstanding, the call
 //! periodically checks whether the cluster has elected a different leader, and if so abandons the attempt.
 //!
-//! [page client]: ../../../docs/glossary.md#page-client
+//! [page client]: ../../../docs/internals/glossary.md#page-client
 
 use std::sync::Arc;
 use std::time::Duration;

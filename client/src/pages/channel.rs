@@ -9,7 +9,7 @@
 //! the caller supplies and which blocks the thread until the socket is ready. This lets the caller enforce a
 //! deadline, or check for a new leader while the server is silent.
 //!
-//! [page client]: ../../../docs/glossary.md#page-client
+//! [page client]: ../../../docs/internals/glossary.md#page-client
 
 use std::io::{self, ErrorKind, Write};
 use std::sync::Arc;

@@ -13,7 +13,7 @@
 //! connection's previous transaction, the connection begins its next transaction on the same state, without
 //! taking the lock.
 //!
-//! [read lease]: ../../../docs/glossary.md#read-lease
+//! [read lease]: ../../../docs/internals/glossary.md#read-lease
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -14,7 +14,7 @@
 //! stay open for a while, in case the database is opened again. The thread closes them when that time is
 //! over. It exits when no database is open and no connection is left.
 //!
-//! [read leases]: ../../../docs/glossary.md#read-lease
+//! [read leases]: ../../../docs/internals/glossary.md#read-lease
 
 use std::io::{Read, Write};
 use std::sync::Arc;

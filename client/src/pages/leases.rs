@@ -44,7 +44,7 @@
 //!
 //! The functions of this module run under a process-wide mutex, so they must never wait for a server.
 //!
-//! [read leases]: ../../../docs/glossary.md#read-lease
+//! [read leases]: ../../../docs/internals/glossary.md#read-lease
 
 use std::sync::Arc;
 use std::time::Duration;

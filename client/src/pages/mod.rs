@@ -44,10 +44,10 @@
 //! options, error     URI parameters; errors with SQLite's result codes
 //! ```
 //!
-//! [mount]: ../../../docs/glossary.md#mount
-//! [page client]: ../../../docs/glossary.md#page-client
-//! [read lease]: ../../../docs/glossary.md#read-lease
-//! [version]: ../../../docs/glossary.md#version
+//! [mount]: ../../../docs/internals/glossary.md#mount
+//! [page client]: ../../../docs/internals/glossary.md#page-client
+//! [read lease]: ../../../docs/internals/glossary.md#read-lease
+//! [version]: ../../../docs/internals/glossary.md#version
 
 mod call;
 mod channel;

@@ -12,7 +12,7 @@
 //! pages of a state that has this digest. A follower that lags behind refuses the request. After any failure,
 //! the caller asks the leader instead.
 //!
-//! [digest]: ../../../docs/glossary.md#digest
+//! [digest]: ../../../docs/internals/glossary.md#digest
 
 use std::time::Duration;
 

@@ -31,8 +31,8 @@
 //!   opening such a copy causes a warning or fails. Without the parameter, a copy in the directory of its
 //!   original is read-only, and any other copy causes a warning.
 //!
-//! [link file]: ../../../docs/glossary.md#link-file
-//! [read leases]: ../../../docs/glossary.md#read-lease
+//! [link file]: ../../../docs/internals/glossary.md#link-file
+//! [read leases]: ../../../docs/internals/glossary.md#read-lease
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -12,7 +12,7 @@
 //!   not change for a short time. So a newly opened SQLite connection can read from the cache without any
 //!   request. A background thread renews the lease for as long as transactions use it.
 //!
-//! [read lease]: ../../../docs/glossary.md#read-lease
+//! [read lease]: ../../../docs/internals/glossary.md#read-lease
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

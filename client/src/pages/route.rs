@@ -15,7 +15,7 @@
 //! Another cluster may have taken over a server's address, so `ClusterRoute` always checks which cluster it
 //! has reached.
 //!
-//! [page client]: ../../../docs/glossary.md#page-client
+//! [page client]: ../../../docs/internals/glossary.md#page-client
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

@@ -12,7 +12,7 @@
 //! A single mutex in [`super::registry`] protects the states of all databases. So no function in this module
 //! may wait for the network, or it would block every database of the process.
 //!
-//! [read leases]: ../../../docs/glossary.md#read-lease
+//! [read leases]: ../../../docs/internals/glossary.md#read-lease
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -34,7 +34,7 @@
 //! The choice can only use the responses that have arrived. If all servers of the right cluster respond too
 //! late, a client that knows no id yet can choose the wrong cluster.
 //!
-//! [cluster id]: ../../../docs/glossary.md#cluster-id
+//! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
 
 use std::cmp::Reverse;
 

@@ -19,7 +19,7 @@
 //! client is idle, a background task fetches the list every 30 s. The C API and the blocking client run their
 //! async runtime only during calls, so for them this task does not run while they are idle.
 //!
-//! [cluster id]: ../../../docs/glossary.md#cluster-id
+//! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};

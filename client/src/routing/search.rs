@@ -35,7 +35,7 @@
 //! 4. The search would now wait 50 ms for S1. But it has already waited 400 ms during the election, so it
 //!    returns the connection to S2 at once.
 //!
-//! [cluster id]: ../../../docs/glossary.md#cluster-id
+//! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};

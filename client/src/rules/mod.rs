@@ -14,7 +14,7 @@
 //! | `page_commit` | whether a commit of pages is sent again, and whether it may have succeeded |
 //! | `certificate` | how TLS certificate failures are reported |
 //!
-//! [page client]: ../../../docs/glossary.md#page-client
+//! [page client]: ../../../docs/internals/glossary.md#page-client
 
 pub mod certificate;
 pub(crate) mod framing;

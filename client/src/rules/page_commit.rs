@@ -40,7 +40,7 @@
 //! | refuses for another reason | for example `FULL` | [`CommitDecision::Retry`]: still in doubt |
 //! | has forgotten the ids since index 40 | `CODE_FORGOTTEN` | [`CommitDecision::Unknown`]: stop, in doubt |
 //!
-//! [page client]: ../../../docs/glossary.md#page-client
+//! [page client]: ../../../docs/internals/glossary.md#page-client
 
 use std::io;
 

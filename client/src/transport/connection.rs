@@ -17,7 +17,7 @@
 //! The submodule `batches` sends a whole transaction in one request, and `backups` has the requests that
 //! backups need.
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 mod backups;
 mod batches;

@@ -22,7 +22,7 @@
 //! * The other modules are source files that this library shares with the extension and with the client
 //!   crate.
 //!
-//! [link file]: ../../../docs/glossary.md#link-file
+//! [link file]: ../../../docs/internals/glossary.md#link-file
 
 #[allow(dead_code, reason = "the extension uses the rest")]
 #[path = "../../vfs/src/c_types.rs"]

@@ -19,7 +19,7 @@
 //! objects. So no connection ever has to switch to another VFS, not even a connection that was opened before
 //! the extension started.
 //!
-//! [link file]: ../../../docs/glossary.md#link-file
+//! [link file]: ../../../docs/internals/glossary.md#link-file
 
 use std::cell::Cell;
 use std::ffi::{CStr, OsStr, c_char, c_int, c_void};

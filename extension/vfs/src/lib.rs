@@ -30,8 +30,8 @@
 //! | `diagnostics`, `standard_error` | report errors and warnings |
 //! | `routines`, `c_types` | declare SQLite's functions, structures and constants |
 //!
-//! [link file]: ../../../docs/glossary.md#link-file
-//! [page client]: ../../../docs/glossary.md#page-client
+//! [link file]: ../../../docs/internals/glossary.md#link-file
+//! [page client]: ../../../docs/internals/glossary.md#page-client
 
 mod busy;
 mod c_types;

@@ -13,7 +13,7 @@
 //! Such a database and its WAL get the extension's own `sqlite3_io_methods`, which exchange pages with the
 //! cluster. All other files, including journals and temporary files, are opened by SQLite's original method.
 //!
-//! [link file]: ../../../docs/glossary.md#link-file
+//! [link file]: ../../../docs/internals/glossary.md#link-file
 
 use std::ffi::{CStr, OsStr, c_char, c_int};
 use std::os::unix::ffi::OsStrExt;

@@ -15,7 +15,7 @@
 //!   not change for a short time, so that the client can read from its cache. A writer has to wait until all
 //!   leases are returned or have expired, so the client returns its leases when the application exits.
 //!
-//! [read leases]: ../../../docs/glossary.md#read-lease
+//! [read leases]: ../../../docs/internals/glossary.md#read-lease
 
 use std::mem::MaybeUninit;
 use std::os::fd::BorrowedFd;

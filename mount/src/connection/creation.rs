@@ -31,7 +31,7 @@
 //! If SQLite deviates from this sequence, for example by reading 8192 bytes in round 1, the mount shows the
 //! true page 1 from then on. The page size then stays 4096, and `auto_vacuum` stays off.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use dqlite_client::main_file::{PAGE_SIZE, first_page};
 

@@ -13,7 +13,7 @@
 //! That cannot corrupt the database: each commit names the state on which it is based, and the leader refuses
 //! the commit if the database has changed since.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use dqlite_client::main_file::first_page::set_wal_mode;
 use dqlite_client::main_file::wal::WalCommit;

@@ -11,7 +11,7 @@
 //! This file has the methods for both steps. [`super::record`] defines the record, and explains why a
 //! transaction survives.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use dqlite_client::main_file::codes::UNKNOWN;
 use dqlite_client::main_file::first_page::Cookie;

@@ -41,8 +41,8 @@
 //! If W2 chose a new id, the leader would refuse in the first case too, because the database is past version
 //! 41. The application would get an error for a transaction that is committed.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
-//! [version]: ../../../docs/glossary.md#version
+//! [mount]: ../../../docs/internals/glossary.md#mount
+//! [version]: ../../../docs/internals/glossary.md#version
 
 use std::io;
 use std::ops::Range;

@@ -7,7 +7,7 @@
 //! conclusions. It is serialized into shared memory after each call, so that another worker process can
 //! continue the connection after a crash or an upgrade.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use std::ops::RangeInclusive;
 

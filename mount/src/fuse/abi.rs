@@ -3,7 +3,7 @@
 //! The definitions follow fuse(4) and `linux/fuse.h`, with more readable names, and are in native byte order.
 //! A request from the kernel may be longer than its structure here; the remaining bytes are ignored.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 

@@ -19,7 +19,7 @@
 //! * Any other request keeps waiting, because `EINTR` would make the application's operation fail. An
 //!   application that is killed during such a request exits only when the cluster is reachable again.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use std::thread;
 use std::time::{Duration, Instant};

@@ -22,7 +22,7 @@
 //! * `request` is a request while it runs.
 //! * `interrupts` handles signals to an application that waits for a reply.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 pub mod abi;
 mod device;

@@ -17,7 +17,7 @@
 //! shared memory that survives the crash (see [`Device`]). The new pool first handles the unanswered requests
 //! in that memory, so that no application waits forever.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use std::io;
 use std::sync::Arc;

@@ -20,7 +20,7 @@
 //! SQLite does not use. Applications can use `flock` instead, because the mount keeps one table of `flock`
 //! locks for each database.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

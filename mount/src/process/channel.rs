@@ -9,7 +9,7 @@
 //! thread of a process has exited. The supervisor waits for that before it lets the next worker serve, so two
 //! workers never handle requests at the same time.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use std::ffi::OsString;
 use std::io::{self, IoSlice, IoSliceMut};

@@ -18,7 +18,7 @@
 //! mount point. But for files that are already open, the kernel still sends requests to the old descriptor.
 //! The next `dqlite mount` mounts again with a new descriptor, and serves both descriptors.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

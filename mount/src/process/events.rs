@@ -10,7 +10,7 @@
 //! the supervisor would not notice. So [`abort_at_panic`] makes a panic on any thread abort the whole
 //! process.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use std::sync::mpsc::Sender;
 use std::thread;

@@ -17,7 +17,7 @@
 //!   outside, so each side also compares the peer's mount namespace with its own. That comparison is skipped
 //!   if `/proc` does not show the peer's namespace.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use std::fs::{self, Permissions};
 use std::io;

@@ -45,7 +45,7 @@
 //! * `handover_socket` is the socket on which a lingering worker waits for the next supervisor.
 //! * `mount_point` prepares the directory, and `mount_table` mounts and unmounts.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 mod channel;
 mod descriptors;

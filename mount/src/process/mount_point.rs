@@ -10,7 +10,7 @@
 //! mounted, every path `DIR/db/NAME` fails with `ENOTDIR`. While the file system is mounted, it hides the
 //! guard.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use std::fs::{self, File};
 use std::io::ErrorKind;

@@ -7,7 +7,7 @@
 //! An access to a FUSE mount can block or fail if the [mount]'s process is suspended or dead. So lookups read
 //! only the kernel's mount table.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use std::ffi::CString;
 use std::fs::{self, File};

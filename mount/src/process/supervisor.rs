@@ -23,7 +23,7 @@
 //! then is the old worker told to exit, and the new worker gets the descriptors once the old worker is gone.
 //! So a failed upgrade leaves the old worker serving, and two workers never serve at once.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use std::collections::VecDeque;
 use std::os::unix::process::{CommandExt, ExitStatusExt};

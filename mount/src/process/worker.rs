@@ -16,7 +16,7 @@
 //! SIGTERM or SIGINT. It still ignores these signals in its first two seconds of lingering, when they are
 //! probably the worker's copy of the signal that has stopped the supervisor.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use std::convert::Infallible;
 use std::fs::File;

@@ -20,7 +20,7 @@
 //! that is not in use, and the head is then replaced to point to that area. Either way, the new worker finds
 //! the old record or the new record, never a mixture.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use std::fs::File;
 use std::io;

@@ -11,7 +11,7 @@
 //! `transaction` builds faster and larger storage on top of cells, for the data that every transaction
 //! changes. `spill_file` and `spill_stream` keep most of a large transaction on disk instead.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 mod cells;
 mod spill_file;

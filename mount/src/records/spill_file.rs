@@ -11,7 +11,7 @@
 //! Which extents are in use is not saved here. Each transaction saves its own list (`spill_stream`), and
 //! claims those extents again in the next worker.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use std::collections::BTreeSet;
 use std::io;

@@ -19,7 +19,7 @@
 //! The table exists only while frames are on disk. A worker of 0.2.0 cannot parse the table's
 //! [`super::StreamName`], and so fails to start instead of committing a transaction without those frames.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use std::io::{self, ErrorKind};
 use std::ops::Range;

@@ -24,7 +24,7 @@
 //! A [`RecordStream`] is a byte array of any length, such as the content of a WAL. It is spread over as many
 //! cells as it needs.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,4 +1,4 @@
-# docs/deploying.md has the commands that make the secrets.
+# docs/guide/deploy-by-hand.md has the commands that make the secrets.
 
 # Objects and secrets are named after NAME: the release, in a subchart RELEASE-dqlite, with the first value
 # RELEASE-VALUE, or the second value. Never change them later: another name is another, empty cluster.
@@ -21,7 +21,7 @@ storage:
   className: ""
 resources:
   requests: {cpu: 250m, memory: 256Mi}
-# Variables of the nodes. Each option of `dqlite serve` has one: docs/settings.md. Null removes a default.
+# Variables of the nodes. Each option of `dqlite serve` has one: docs/reference/settings.md. Null removes a default.
 env:
   # Without a limit, a program that is stopped in a transaction blocks all writers.
   DQLITE_TRANSACTION_TIMEOUT: 60s

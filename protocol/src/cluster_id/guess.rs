@@ -9,8 +9,8 @@
 //! unlikely: for example, two servers with the same id and the same address. The other functions are variants
 //! for callers with less evidence, such as a client that knows only one server.
 //!
-//! [cluster id]: ../../../docs/glossary.md#cluster-id
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use crate::config::BOOTSTRAP_IDS;
 

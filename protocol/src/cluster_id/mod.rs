@@ -19,8 +19,8 @@
 //! [`record`] defines how a server stores and sends the id. Nothing in this module uses a clock, files or
 //! sockets.
 //!
-//! [cluster id]: ../../../docs/glossary.md#cluster-id
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 pub mod guess;
 pub mod record;

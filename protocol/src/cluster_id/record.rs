@@ -29,7 +29,7 @@
 //! nonvoter 2               a line for each server that the recovery has listed as a stand-by or a spare
 //! ```
 //!
-//! [cluster id]: ../../../docs/glossary.md#cluster-id
+//! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

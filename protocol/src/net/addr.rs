@@ -16,7 +16,7 @@
 //! * spaces, and octal or hexadecimal numbers;
 //! * a number without a dot (C dqlite reads it as an IPv4 address).
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

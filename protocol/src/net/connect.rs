@@ -10,7 +10,7 @@
 //! [`super::addr`], and is used by nodes that were created with `dqlite_node_create` of the C API. The other
 //! also accepts host names, which it looks up with [`super::resolver`].
 //!
-//! [host application]: ../../../docs/glossary.md#host-application
+//! [host application]: ../../../docs/internals/glossary.md#host-application
 
 use std::collections::HashSet;
 use std::io;

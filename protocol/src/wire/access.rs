@@ -7,7 +7,7 @@
 //!
 //! Without TLS, every client has all rights, as in [C dqlite] (Canonical's original implementation).
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 /// A level of access to all databases, which a node grants to a DNS name in a client's certificate. Each
 /// level includes the levels before it.

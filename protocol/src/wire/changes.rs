@@ -51,8 +51,8 @@
 //! `index` is too old, and also if the database has not changed since `index`. In the second case, the client
 //! can read the current digest from the server's status table `dqlite_digests`.
 //!
-//! [DIGEST]: ../../../docs/glossary.md#digest
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [DIGEST]: ../../../docs/internals/glossary.md#digest
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use std::time::{Duration, SystemTime};
 

@@ -34,7 +34,7 @@
 //! The client also skips to the last part if a part is refused for lack of permission, because the first
 //! attempt may have been committed before the permission was withdrawn.
 //!
-//! [page client]: ../../../docs/glossary.md#page-client
+//! [page client]: ../../../docs/internals/glossary.md#page-client
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -23,8 +23,8 @@
 //! The two optional fields serve a separate purpose, which [`Keep`] describes: reserving the database's write
 //! lock.
 //!
-//! [digest]: ../../../docs/glossary.md#digest
-//! [page client]: ../../../docs/glossary.md#page-client
+//! [digest]: ../../../docs/internals/glossary.md#digest
+//! [page client]: ../../../docs/internals/glossary.md#page-client
 
 use bytes::{BufMut, Bytes, BytesMut};
 

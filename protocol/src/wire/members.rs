@@ -22,8 +22,8 @@
 //!   implementation) and our release 0.1.0, which ignore the marker. The client still gets the list, so
 //!   asking for the id never costs an extra round trip.
 //!
-//! [cluster id]: ../../../docs/glossary.md#cluster-id
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use bytes::{BufMut, BytesMut};
 

@@ -38,7 +38,7 @@
 //! | [`token`] | optional request field: a fencing token, so that the leader can refuse stale writers |
 //! | [`program`] | optional request field: the client's process name |
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 pub mod access;
 pub mod address_change;

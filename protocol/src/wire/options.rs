@@ -35,7 +35,7 @@
 //! Receivers ignore unknown flags and extra fields at the end of a message, so that a later release can add
 //! both.
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use bytes::{BufMut, BytesMut};
 

@@ -71,11 +71,11 @@
 //! The flags are listed at the types that hold them: [`Wants`], [`VersionResponse`] for the response VERSION,
 //! and [`CommittedResponse`].
 //!
-//! [digest]: ../../../docs/glossary.md#digest
-//! [idle lock]: ../../../docs/glossary.md#idle-lock
-//! [page clients]: ../../../docs/glossary.md#page-client
-//! [read lease]: ../../../docs/glossary.md#read-lease
-//! [version]: ../../../docs/glossary.md#version
+//! [digest]: ../../../docs/internals/glossary.md#digest
+//! [idle lock]: ../../../docs/internals/glossary.md#idle-lock
+//! [page clients]: ../../../docs/internals/glossary.md#page-client
+//! [read lease]: ../../../docs/internals/glossary.md#read-lease
+//! [version]: ../../../docs/internals/glossary.md#version
 
 use std::hash::Hasher;
 use std::ops::Range;

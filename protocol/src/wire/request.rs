@@ -50,8 +50,8 @@
 //! Checks that need the node's state, such as whether it is the leader, come later, in
 //! `src/node/session/gateway/mod.rs`.
 //!
-//! [cluster id]: ../../../docs/glossary.md#cluster-id
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -34,7 +34,7 @@
 //! A node encodes with the free functions of this module. Each appends a complete frame to a buffer, except
 //! those for FILES, whose content the caller appends. A client decodes with [`Response::decode`].
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use bytes::{BufMut, Bytes, BytesMut};
 

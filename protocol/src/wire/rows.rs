@@ -19,7 +19,7 @@
 //! There is one difference from C dqlite. If the column names alone fill a frame, C dqlite endlessly sends
 //! frames without rows. Here, a frame counts as full only once it also has at least one row.
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use std::cell::Cell;
 use std::sync::Arc;

@@ -27,7 +27,7 @@
 //! are then repeated for each lock, innermost first, and the loss of any lock fences the application. A
 //! server of 0.2.0 reads only the innermost lock.
 //!
-//! [page clients]: ../../../docs/glossary.md#page-client
+//! [page clients]: ../../../docs/internals/glossary.md#page-client
 
 use std::fmt;
 use std::sync::Arc;

@@ -33,7 +33,7 @@
 //! 0. The codes 12 and 13 preserve such values. A connection uses these two codes only if its client has
 //! asked for them, with the option *exact values* (see [`super::options`]).
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -46,9 +46,9 @@
 //! | `progress`, `totals`, `shape` | timing of requests, and statistics for each kind of statement |
 //! | `timeouts` | timeouts that can be changed at run time |
 //!
-//! [committed view]: ../../../docs/glossary.md#committed-view
-//! [speculative view]: ../../../docs/glossary.md#speculative-view
-//! [write lane]: ../../../docs/glossary.md#write-lane
+//! [committed view]: ../../../docs/internals/glossary.md#committed-view
+//! [speculative view]: ../../../docs/internals/glossary.md#speculative-view
+//! [write lane]: ../../../docs/internals/glossary.md#write-lane
 
 use super::blockers::WriteTransaction;
 use super::connection::progress::{RequestProgress, RequestStage, RequestText, shortened};

@@ -8,7 +8,7 @@
 //! Besides SQLite's five value types, that encoding has types for dates and booleans. This module uses them
 //! for columns that are declared as DATE, DATETIME, TIMESTAMP or BOOLEAN.
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use super::statement_savepoint::StatementSavepoint;
 use crate::config::{ANSWER_MEMORY_MAX, COLUMN_NAMES_SIZE_MAX, ROWS_CHUNK_SIZE};

@@ -13,7 +13,7 @@
 //! A bare "database is locked" would not tell the user what to fix. So a wait that times out fails with
 //! `SQLITE_BUSY` and a message that names the obstacle, such as another client's open transaction.
 //!
-//! [write lane]: ../../../docs/glossary.md#write-lane
+//! [write lane]: ../../../docs/internals/glossary.md#write-lane
 
 use super::DatabaseConnection;
 use crate::db::lane::{Busy, LaneGuard, LaneRequest};

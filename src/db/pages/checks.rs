@@ -12,8 +12,8 @@
 //! SQL do not apply to it. For these reasons, a client may commit pages only if it has the access right
 //! `write-pages`, which is separate from the right to write with SQL.
 //!
-//! [page client]: ../../../docs/glossary.md#page-client
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [page client]: ../../../docs/internals/glossary.md#page-client
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use super::upload::CommitUpload;
 use crate::config::{PAGE_SIZE, TRANSACTION_PAGES_MAX};

@@ -21,7 +21,7 @@
 //!   now be able to write. But P's transaction is still open, so if Q saw the flag, Q would release the lock
 //!   and report `SQLITE_BUSY`.
 //!
-//! [page client]: ../../../docs/glossary.md#page-client
+//! [page client]: ../../../docs/internals/glossary.md#page-client
 
 use std::time::Duration;
 

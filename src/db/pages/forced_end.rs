@@ -14,7 +14,7 @@
 //! with its current content. The data stays the same, but the Raft log now records a newer change to the
 //! database. If the client's commit arrives later, this leader or any future leader refuses it as a conflict.
 //!
-//! [page client]: ../../../docs/glossary.md#page-client
+//! [page client]: ../../../docs/internals/glossary.md#page-client
 
 use super::upload::CommitUpload;
 use super::{PageConnection, PageWriteLock};

@@ -36,9 +36,9 @@
 //! Safety does not depend on the idle lock. The lease ensures that the client's cache is current, and the
 //! leader checks every commit for conflicts with other writes.
 //!
-//! [idle lock]: ../../../docs/glossary.md#idle-lock
-//! [page client]: ../../../docs/glossary.md#page-client
-//! [read leases]: ../../../docs/glossary.md#read-lease
+//! [idle lock]: ../../../docs/internals/glossary.md#idle-lock
+//! [page client]: ../../../docs/internals/glossary.md#page-client
+//! [read leases]: ../../../docs/internals/glossary.md#read-lease
 
 use super::upload::CommitUpload;
 use super::{PageConnection, PageWriteLock};

@@ -76,10 +76,10 @@
 //! | `forced_end` | takes the lock from a client that hangs |
 //! | `schema_prefetch` | sends the schema's pages to a client whose cache is empty |
 //!
-//! [digest]: ../../../docs/glossary.md#digest
-//! [mount]: ../../../docs/glossary.md#mount
-//! [page clients]: ../../../docs/glossary.md#page-client
-//! [version]: ../../../docs/glossary.md#version
+//! [digest]: ../../../docs/internals/glossary.md#digest
+//! [mount]: ../../../docs/internals/glossary.md#mount
+//! [page clients]: ../../../docs/internals/glossary.md#page-client
+//! [version]: ../../../docs/internals/glossary.md#version
 
 mod checks;
 mod failover;

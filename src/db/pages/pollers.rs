@@ -18,7 +18,7 @@
 //! the task joins the queue. When its turn comes, the task holds the lock for up to 40 ms: twice P's longest
 //! interval, plus 20 ms of slack. P's next attempt arrives within 10 ms and gets the lock.
 //!
-//! [page client]: ../../../docs/glossary.md#page-client
+//! [page client]: ../../../docs/internals/glossary.md#page-client
 
 use crate::db::ReplicatedDatabase;
 use crate::db::lane::{LaneGuard, LaneRequest, STALL_MS};

@@ -20,7 +20,7 @@
 //!
 //! A reservation only avoids failed commits; every commit is still checked for conflicts.
 //!
-//! [mount]: ../../../docs/glossary.md#mount
+//! [mount]: ../../../docs/internals/glossary.md#mount
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -17,7 +17,7 @@
 //! `sqlite_schema` changes. It also refuses any unusual encoding in which SQLite might find another SQL text
 //! than this module does.
 //!
-//! [page client]: ../../../docs/glossary.md#page-client
+//! [page client]: ../../../docs/internals/glossary.md#page-client
 
 use super::checks::malformed;
 use super::upload::CommitUpload;

@@ -5,7 +5,7 @@
 //! started client would pay a network round trip for each of them. The client's first request asks for the
 //! current version of the database anyway, so the server adds the schema pages to that reply.
 //!
-//! [page client]: ../../../docs/glossary.md#page-client
+//! [page client]: ../../../docs/internals/glossary.md#page-client
 
 use std::collections::BTreeMap;
 

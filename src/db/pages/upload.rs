@@ -17,8 +17,8 @@
 //! In *[disk mode]*, the setting for databases that are larger than memory, the pages of a large commit are
 //! written to a temporary file as they arrive.
 //!
-//! [disk mode]: ../../../docs/glossary.md#disk-mode
-//! [page client]: ../../../docs/glossary.md#page-client
+//! [disk mode]: ../../../docs/internals/glossary.md#disk-mode
+//! [page client]: ../../../docs/internals/glossary.md#page-client
 
 use super::SMALL_COMMIT_PAGES_MAX;
 use super::checks::malformed;

@@ -65,7 +65,7 @@
 //!                 the rest  a FRAMES body with N = 0
 //! ```
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use crate::codec::{Reader, Truncated, Writer, pad8};
 use crate::config::{DATABASE_NAME_MAX, PAGE_SIZE};

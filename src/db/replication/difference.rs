@@ -80,7 +80,7 @@
 //! can read. But a follower that recognises the form stores the second part directly in its snapshot file,
 //! and so need not compress the pages again.
 //!
-//! [catch-up by difference]: ../../../docs/glossary.md#catch-up-by-difference
+//! [catch-up by difference]: ../../../docs/internals/glossary.md#catch-up-by-difference
 
 use super::snapshot::{HEAD_SIZE, STORED_PAGES, Snapshot, SnapshotError, database_head, head};
 use crate::codec::{Reader, Truncated, Writer};

@@ -11,7 +11,7 @@
 //! the count to reach zero. Requests for new locks wait during the pause, and are then redirected to the next
 //! leader.
 //!
-//! [page client]: ../../../docs/glossary.md#page-client
+//! [page client]: ../../../docs/internals/glossary.md#page-client
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -14,10 +14,10 @@
 //! from before its first entry, as in a snapshot. The history would be ahead of those pages, so it is left
 //! out, as it is from a snapshot.
 //!
-//! [page cache]: ../../../docs/glossary.md#page-cache
-//! [digests]: ../../../docs/glossary.md#digest
-//! [page clients]: ../../../docs/glossary.md#page-client
-//! [staged]: ../../../docs/glossary.md#staging
+//! [page cache]: ../../../docs/internals/glossary.md#page-cache
+//! [digests]: ../../../docs/internals/glossary.md#digest
+//! [page clients]: ../../../docs/internals/glossary.md#page-client
+//! [staged]: ../../../docs/internals/glossary.md#staging
 
 use super::fsm::Fsm;
 use super::snapshot::Snapshot;

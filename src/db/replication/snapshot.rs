@@ -27,7 +27,7 @@
 //! main file, like a checkpoint: each page gets the content of its last frame, and the last frame of the WAL
 //! states the size of the database.
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use crate::codec::{Truncated, Writer};
 use crate::config::{DATABASE_NAME_MAX, PAGE_SIZE};

@@ -60,8 +60,8 @@
 //!    pieces of an unfinished transaction. So before the first piece, the leader asks the voters whether they
 //!    have room. It aborts the transaction if their disks are nearly full.
 //!
-//! [staging]: ../../../docs/glossary.md#staging
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [staging]: ../../../docs/internals/glossary.md#staging
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use super::command::{self, Additions};
 use crate::config::{DISK_FULL_RETRY_MS, PAGE_SIZE, TRANSACTION_PAGES_MAX};

@@ -251,7 +251,7 @@ impl NodeBuilder {
     /// Enables or disables disk mode, in which databases may be larger than memory. The default is false.
     ///
     /// In disk mode, most database pages are kept in a temporary file in the data directory instead of in
-    /// memory. `docs/operating.md` describes the costs.
+    /// memory. `docs/guide/sizing.md` describes the costs.
     pub fn disk_mode(mut self, enabled: bool) -> NodeBuilder {
         self.member.settings.disk_mode = enabled;
         self
@@ -318,8 +318,8 @@ impl NodeBuilder {
     /// MiB, or 0 for no limit, which is the default.
     ///
     /// A request that would exceed the budget fails with `SQLITE_NOMEM`. Three quarters of the budget become
-    /// SQLite's hard heap limit, which applies to the whole process. `docs/operating.md` lists what counts
-    /// toward the budget.
+    /// SQLite's hard heap limit, which applies to the whole process. `docs/reference/limits.md` lists what
+    /// counts toward the budget.
     pub fn memory_budget(mut self, bytes: u64) -> NodeBuilder {
         self.member.settings.memory_budget = (bytes > 0).then_some(bytes);
         self

@@ -14,7 +14,7 @@
 //! Ids are decimal. An empty file counts as missing, because C dqlite creates the files before it has
 //! anything to write to them.
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use std::path::{Path, PathBuf};
 

@@ -21,7 +21,7 @@
 //! [`Decisions`] stores the admissions. It also stores whether this node itself may take part in Raft,
 //! because this node may be a clone too.
 //!
-//! [cluster id]: ../../../docs/glossary.md#cluster-id
+//! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
 
 use std::time::Duration;
 

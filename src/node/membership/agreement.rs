@@ -53,8 +53,8 @@
 //! The documentation of [`Agreement`] covers clusters that contain older servers, which do not know cluster
 //! ids.
 //!
-//! [cluster id]: ../../../docs/glossary.md#cluster-id
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use super::admissions::Decisions;
 use super::identity::NodeIdentity;

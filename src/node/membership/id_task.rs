@@ -18,7 +18,7 @@
 //! The task also does the I/O for [`super::rejoin`], which replaces the id of a server that a forced recovery
 //! has left out.
 //!
-//! [cluster id]: ../../../docs/glossary.md#cluster-id
+//! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -38,9 +38,9 @@
 //! If too many voters have [amnesia], a normal election is impossible. The voters then hold a *[roll call]*,
 //! in which they compare their logs to find the most complete one (see `src/raft/roll_call.rs`).
 //!
-//! [cluster id]: ../../../docs/glossary.md#cluster-id
-//! [amnesia]: ../../../docs/glossary.md#amnesia
-//! [roll call]: ../../../docs/glossary.md#roll-call
+//! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
+//! [amnesia]: ../../../docs/internals/glossary.md#amnesia
+//! [roll call]: ../../../docs/internals/glossary.md#roll-call
 
 use bytes::{BufMut, Bytes, BytesMut};
 

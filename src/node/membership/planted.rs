@@ -8,7 +8,7 @@
 //!
 //! Without the cargo feature `internals`, no defect can be switched on.
 //!
-//! [cluster ids]: ../../../docs/glossary.md#cluster-id
+//! [cluster ids]: ../../../docs/internals/glossary.md#cluster-id
 
 use super::admissions::Decisions;
 

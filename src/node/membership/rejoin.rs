@@ -40,7 +40,7 @@
 //! * **Other clusters stay refused.** Neither an unrelated cluster nor one that `dqlite recover --copy` has
 //!   made names the server's id as a former id.
 //!
-//! [cluster id]: ../../../docs/glossary.md#cluster-id
+//! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
 
 use std::collections::BTreeSet;
 use std::time::Duration;

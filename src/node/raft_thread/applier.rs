@@ -14,7 +14,7 @@
 //! never be committed. The applier also captures and restores snapshots, and tells the tasks that serve
 //! clients whether this node leads and so may execute writes. Only the Raft thread calls it.
 //!
-//! [speculative transactions]: ../../../docs/glossary.md#speculative-view
+//! [speculative transactions]: ../../../docs/internals/glossary.md#speculative-view
 
 use crate::config::PAGE_SIZE;
 use crate::db::{

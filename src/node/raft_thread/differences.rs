@@ -20,7 +20,7 @@
 //! 5. The result ([`Assembled`]) is installed like any other snapshot. Its pages are already in memory, so
 //!    the file need not be read back.
 //!
-//! [catch-up by difference]: ../../../docs/glossary.md#catch-up-by-difference
+//! [catch-up by difference]: ../../../docs/internals/glossary.md#catch-up-by-difference
 
 use super::inbound::InboundEvent;
 use crate::db::difference::{Assembly, AssemblyOutput, DifferenceKey, DifferenceSource, DifferenceStats};

@@ -17,8 +17,8 @@
 //! When a node stops, [`store_last_snapshot`] writes a final snapshot if a staged transaction follows the
 //! last snapshot. It also does so if the log is very long, because C dqlite would replay that log slowly.
 //!
-//! [staging]: ../../../docs/glossary.md#staging
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [staging]: ../../../docs/internals/glossary.md#staging
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use super::applier::Applier;
 use super::ports::NodePorts;

@@ -27,7 +27,7 @@
 //! and its connection is closed. Messages from servers outside the Raft configuration are dropped first, so
 //! that such servers cannot displace the messages of members.
 //!
-//! [cluster id]: ../../../docs/glossary.md#cluster-id
+//! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
 
 use super::differences::{ConnectionSpools, DifferenceOffer};
 use crate::cluster_id::record::IdRecord;

@@ -12,7 +12,7 @@
 //! * [`Ports`] is the replica's access to the disk, to the other servers, and to the queue of client
 //!   requests.
 //!
-//! [replica]: ../../../docs/glossary.md#replica
+//! [replica]: ../../../docs/internals/glossary.md#replica
 
 use super::{HeldMessages, Replica};
 use crate::db::RequestRefusal;

@@ -36,8 +36,8 @@
 //! | `preloaded` | starts with a state machine that is already ahead of the snapshot |
 //! | `planted` | has deliberate bugs with which the simulators are tested |
 //!
-//! [Raft core]: ../../../docs/glossary.md#raft-core
-//! [replica]: ../../../docs/glossary.md#replica
+//! [Raft core]: ../../../docs/internals/glossary.md#raft-core
+//! [replica]: ../../../docs/internals/glossary.md#replica
 
 mod contract;
 mod held;

@@ -20,7 +20,7 @@
 //!
 //! The command `dqlite status` and the [periodic check](super::divergence) on each node both use this module.
 //!
-//! [digest]: ../../../docs/glossary.md#digest
+//! [digest]: ../../../docs/internals/glossary.md#digest
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -8,7 +8,7 @@
 //! The alarm appears in the log, in the status tables and in the metrics. It ends once each server that
 //! differed has been found equal again, or no longer replicates the log.
 //!
-//! [digests]: ../../../docs/glossary.md#digest
+//! [digests]: ../../../docs/internals/glossary.md#digest
 
 use super::comparison::{ReportedDigest, ReportedDigests, compare_all};
 use super::names::distinct;

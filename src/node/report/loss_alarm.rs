@@ -19,7 +19,7 @@
 //! The alarm is raised for as long as such a subdirectory exists, and needs no other persistent state. The
 //! operator ends the alarm by moving the subdirectory out of the data directory.
 //!
-//! [roll call]: ../../../docs/glossary.md#roll-call
+//! [roll call]: ../../../docs/internals/glossary.md#roll-call
 
 use super::Journal;
 use crate::raft::{Index, ServerId, Term};

@@ -7,8 +7,8 @@
 //! which they occur. The tables are computed from both whenever somebody reads them.
 //!
 //! A client can query the leader's tables with SQL. It can also fetch the tables of any server, even if there
-//! is no leader, by sending that server a special request (see `wire/request.rs`). `docs/status.md` describes
-//! the columns.
+//! is no leader, by sending that server a special request (see `wire/request.rs`).
+//! `docs/reference/status.md` describes the columns.
 //!
 //! | module | job |
 //! |---|---|

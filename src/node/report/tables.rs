@@ -9,7 +9,7 @@
 //! protocol also has a request that fetches a whole table from any server. The function [`answer`] encodes
 //! the response to that request.
 //!
-//! `docs/status.md` describes every column.
+//! `docs/reference/status.md` describes every column.
 
 use super::NodeRecords;
 use super::explanation::{Facts, LeaderExplanation};

@@ -25,7 +25,7 @@
 //!   that happens when the node sends data after the client's `close`, and the client's machine rejects the
 //!   data.
 //!
-//! [C dqlite]: ../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
 use crate::config::{
     ANSWER_MEMORY_MAX, CLIENT_DEAD_AFTER_MS, HALF_CLOSED_TIMEOUT_MS, LARGE_ALLOCATION,

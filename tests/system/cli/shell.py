@@ -278,7 +278,7 @@ def a_terminal_commits_nothing_of_a_transaction_that_was_ended():
 
 
 def sessions_of_the_manual_look_as_they_stand_there():
-    with open("docs/shell.md") as page:
+    with open("docs/guide/shell.md") as page:
         blocks = re.findall("^```(text|csv)\n(.*?)^```$", page.read(), re.M | re.S)
     with tempfile.TemporaryDirectory() as folder:
         with open(f"{folder}/towns.csv", "w") as towns:

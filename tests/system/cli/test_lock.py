@@ -266,7 +266,7 @@ def test_the_commands_of_the_manual(serve, run, stage, work, dqlite):
     dqlite("link", "-s", cluster.servers, "shop", "shop.db")
     (work / "gunicorn").write_text('#!/bin/sh\nsqlite3 shop.db "CREATE TABLE started_$$ (a)"\n')
     (work / "gunicorn").chmod(0o755)
-    page = blocks("Application failover", "docs/one-instance.md")
+    page = blocks("Application failover", "docs/guide/application-failover.md")
     env = {"PATH": f"{work}:{stage.program.parent}:/usr/bin:/bin"}
     run("sh", "-c", page["sh"], cwd=work, env=env)
     assert cluster.query("SELECT count(*) FROM sqlite_master", "shop") == [(1,)]

@@ -1,5 +1,5 @@
 #!/bin/sh
-# The commands of docs/backup.md, docs/databases.md and docs/recovery.md, as they stand there, on three nodes of Debian's dqlite-demo: a copied
+# The commands of docs/guide/backup.md, docs/guide/databases.md and docs/guide/recovery.md, as they stand there, on three nodes of Debian's dqlite-demo: a copied
 # database and directory, a continuous backup, the database back in the cluster, a server that joins again, and a new cluster
 # from the copy.
 set -eu
@@ -18,7 +18,7 @@ export ALL DIR ID ADDRESS BACKUP
 
 # run_page HEADING [PAGE]: the commands under a heading.
 run_page() {
-    page=${2:-docs/backup.md}
+    page=${2:-docs/guide/backup.md}
     snippets "$page" sh "$1" | sed "s/ shop / demo /" > "$WORK/block.sh"
     [ -s "$WORK/block.sh" ] || fail "$page has no commands under \"$1\""
     say "$1"
@@ -46,7 +46,7 @@ rows=$(shell "$ROWS")
 run_page "Back up to a file"
 expect "the rows of the dump" "$(sqlite3 "$WORK/shop-copy.db" "$ROWS")" "$rows"
 
-service=$(snippets docs/backup.md sh "Continuous backup" | sed -e "s/ shop / demo /" -e "s|shop-backup|$WORK/&|")
+service=$(snippets docs/guide/backup.md sh "Continuous backup" | sed -e "s/ shop / demo /" -e "s|shop-backup|$WORK/&|")
 start continuous sh -c "exec $service"
 continuous=$PID
 eventually "the first copy" 1 eval 'ls "$WORK/shop-backup" | grep -c "^copy-.*lz4$"'
@@ -54,8 +54,8 @@ run_page "List, verify and restore"
 stop "$continuous" TERM 143
 expect "the rows of that moment" "$(sqlite3 "$WORK/newest.db" "$ROWS")" "$rows"
 
-run_page "Import a file" docs/databases.md
-run_page "Merge a file" docs/databases.md
+run_page "Import a file" docs/guide/databases.md
+run_page "Merge a file" docs/guide/databases.md
 expect "the rows" "$(with_library 20 dqlite -s "$ALL" restored "$ROWS")" "$rows"
 expect "the index" "$(with_library 20 dqlite -s "$ALL" restored "SELECT count(*) FROM sqlite_schema WHERE name = 'i'")" 1
 expect "a key" "$(with_library 20 dqlite -s "$ALL" restored "SELECT value FROM model WHERE key = 'key'")" value
@@ -69,7 +69,7 @@ stop "$(pid_of "$gone")" TERM 0
 run_page "Back up a data directory"
 grep -q "^Sound" "$WORK/block.log" || fail "the copy of the directory is not sound"
 rm -r "$DIR".2*
-run_page "Rejoin under a new id" docs/recovery.md
+run_page "Rejoin under a new id" docs/guide/recovery.md
 eventually "GET without the server" value get 1 key
 start_demo "$gone"
 eventually ".cluster with the server back" 3 eval "shell .cluster | grep -c voter"

@@ -1,5 +1,5 @@
 #!/bin/sh
-# docs/clients.md: the nodes of the README run with `dqlite serve`, and its programs and commands as they stand there, each of which
+# docs/guide/clients.md: the nodes of the README run with `dqlite serve`, and its programs and commands as they stand there, each of which
 # must also see the rows of those before it. The one in Rust is examples/people.rs, which `cargo test` has built.
 # Directories and ports differ from the page.
 set -eu
@@ -14,16 +14,16 @@ mkdir "$WORK/shell" "$WORK/c" "$WORK/go" "$WORK/python"
 
 # blocks HEADING LANGUAGE [PAGE]: what the page has under a heading in a language.
 blocks() {
-    snippets "${3:-docs/clients.md}" "$2" "$1" \
+    snippets "${3:-docs/guide/clients.md}" "$2" "$1" \
         | sed -e "s|/tmp/|$WORK/|g" -e "s|:9301|:$PORT_1|g" -e "s|:9302|:$PORT_2|g" -e "s|:9303|:$PORT_3|g"
 }
 
 # run HEADING DIRECTORY: runs the commands there, without those that download. Their output is in DIRECTORY.log.
 run() {
     blocks "$1" sh | sed -e '/^go mod init/d' -e '/^python3 -m venv/d' > "$WORK/$2.sh"
-    [ -s "$WORK/$2.sh" ] || fail "docs/clients.md has no commands under \"$1\""
+    [ -s "$WORK/$2.sh" ] || fail "docs/guide/clients.md has no commands under \"$1\""
     # The first build in Go on a machine also compiles the standard library.
-    (cd "$WORK/$2" && within 600 sh -eu "$WORK/$2.sh") > "$WORK/$2.log" 2>&1 || fail "docs/clients.md: $1"
+    (cd "$WORK/$2" && within 600 sh -eu "$WORK/$2.sh") > "$WORK/$2.log" 2>&1 || fail "docs/guide/clients.md: $1"
 }
 
 # expect_people NAME OUTPUT: a program must print the rows of those before it, and its own at the end.
@@ -52,7 +52,7 @@ PEOPLE="Edgar 47"
 say "Rust"
 blocks "In Rust" rust > "$WORK/people.rs"
 sed 1,2d examples/people.rs | cmp - "$WORK/people.rs" \
-    || fail "docs/clients.md has another program in Rust than examples/people.rs"
+    || fail "docs/guide/clients.md has another program in Rust than examples/people.rs"
 snippets README.md rust | cmp - "$WORK/people.rs" || fail "README.md has another program than examples/people.rs"
 RUST=${CARGO_TARGET_DIR:-target}/debug/examples/people
 [ -x "$RUST" ] || fail "examples/people.rs is not built; run: cargo build --examples"
@@ -80,8 +80,8 @@ fi
 reason=$(sh tests/system/support/go_modules.sh) || skip "the program in Go: $reason"
 say "Go"
 version=$(sed -n 's|.*github.com/canonical/go-dqlite/v3 ||p' tests/system/support/go-app/go.mod)
-grep -q "go get github.com/canonical/go-dqlite/v3/driver@$version\$" docs/clients.md \
-    || fail "docs/clients.md does not get go-dqlite $version"
+grep -q "go get github.com/canonical/go-dqlite/v3/driver@$version\$" docs/guide/clients.md \
+    || fail "docs/guide/clients.md does not get go-dqlite $version"
 blocks "In Go" go > "$WORK/go/main.go"
 cp tests/system/support/go-app/go.mod tests/system/support/go-app/go.sum "$WORK/go/"
 run "In Go" go

@@ -1,5 +1,5 @@
 #!/bin/sh
-# The programs of docs/embedding.md. Those in C and Go are built with the commands that stand there and the library in
+# The programs of docs/guide/embedding.md. Those in C and Go are built with the commands that stand there and the library in
 # build/stage; the one in Rust is examples/visits.rs, which `cargo test` has built. The program in C serves
 # Debian's shell and the client in C. Those in Rust and Go run as three nodes of a cluster each, then together
 # in one. Directories and ports differ from the page. README_CARGO=1 also builds the program in Rust with the
@@ -23,16 +23,16 @@ mkdir "$WORK/tmp" "$WORK/c" "$WORK/go" "$WORK/rust"
 
 # blocks HEADING LANGUAGE: what the page has under a heading in a language.
 blocks() {
-    snippets docs/embedding.md "$2" "$1" | sed -e "s|/tmp/|$WORK/tmp/|g" -e "s|127.0.0.1:9001|$C|g"
+    snippets docs/guide/embedding.md "$2" "$1" | sed -e "s|/tmp/|$WORK/tmp/|g" -e "s|127.0.0.1:9001|$C|g"
 }
 
 # build HEADING DIRECTORY: runs the commands that build the program in a directory.
 build() {
     blocks "$1" sh | grep -v -e '^go mod init' -e '^\./' > "$WORK/build.sh"
-    grep -q "rpath" "$WORK/build.sh" || fail "docs/embedding.md builds nothing under \"$1\""
-    (cd "$WORK/$2" && sh -eu "$WORK/build.sh") > "$WORK/build.log" 2>&1 || fail "docs/embedding.md: $1"
+    grep -q "rpath" "$WORK/build.sh" || fail "docs/guide/embedding.md builds nothing under \"$1\""
+    (cd "$WORK/$2" && sh -eu "$WORK/build.sh") > "$WORK/build.log" 2>&1 || fail "docs/guide/embedding.md: $1"
     grep -q "libdqlite.so.0 => $STAGE/lib/" "$WORK/build.log" \
-        || fail "docs/embedding.md: $1: $(cat "$WORK/build.log")"
+        || fail "docs/guide/embedding.md: $1: $(cat "$WORK/build.log")"
 }
 
 # start_here NAME COMMAND...: without a path of the library, which the program has to know.
@@ -82,12 +82,12 @@ RUST=$PWD/${CARGO_TARGET_DIR:-target}/debug/examples/visits
 say "the program in Rust, as three nodes"
 blocks "In Rust" rust > "$WORK/visits.rs"
 sed 1,2d examples/visits.rs | cmp - "$WORK/visits.rs" \
-    || fail "docs/embedding.md has another program in Rust than examples/visits.rs"
+    || fail "docs/guide/embedding.md has another program in Rust than examples/visits.rs"
 [ -x "$RUST" ] || fail "examples/visits.rs is not built; run: cargo build --examples"
 if [ -n "${README_CARGO:-}" ]; then
     say "the program in Rust, as a package of its own"
     blocks "In Rust" sh | grep "^cargo " > "$WORK/cargo.sh"
-    grep -q "^cargo build" "$WORK/cargo.sh" || fail "docs/embedding.md does not build the program in Rust"
+    grep -q "^cargo build" "$WORK/cargo.sh" || fail "docs/guide/embedding.md does not build the program in Rust"
     # Outside the checkout, or `cargo new` would add the package to our Cargo.toml.
     new=$(mktemp -d)
     ln -s "$PWD" "$new/dqlite"
@@ -96,7 +96,7 @@ if [ -n "${README_CARGO:-}" ]; then
     (cd "$new" && env -u CARGO_TARGET_DIR sh -eu "$WORK/cargo.sh" && mv myapp/target/debug/myapp "$RUST") \
         > "$WORK/cargo.log" 2>&1 || true
     rm -rf "$new"
-    [ -x "$RUST" ] || fail "docs/embedding.md: In Rust"
+    [ -x "$RUST" ] || fail "docs/guide/embedding.md: In Rust"
 fi
 cd "$WORK/rust"
 start_here rust-1 "$RUST" "$RUST_1" "$RUST_1" "$RUST_2" "$RUST_3"
@@ -121,8 +121,8 @@ reason=$(sh tests/system/support/go_modules.sh) || skip "the program in Go: $rea
 say "the program in Go, as three nodes"
 sed "s|/tmp/|$WORK/tmp/|g" examples/go/main.go > "$WORK/go/main.go"
 version=$(sed -n 's|.*github.com/canonical/go-dqlite/v3 ||p' tests/system/support/go-app/go.mod)
-grep -q "go get github.com/canonical/go-dqlite/v3/app@$version\$" docs/embedding.md \
-    || fail "docs/embedding.md does not get go-dqlite $version"
+grep -q "go get github.com/canonical/go-dqlite/v3/app@$version\$" docs/guide/embedding.md \
+    || fail "docs/guide/embedding.md does not get go-dqlite $version"
 cp tests/system/support/go-app/go.mod tests/system/support/go-app/go.sum "$WORK/go/"
 build "In Go" go
 start_here go-1 "$WORK/go/myapp-go" "$GO_1"

@@ -1,4 +1,4 @@
-"""The commands of docs/databases.md and docs/undo.md, as they stand there."""
+"""The commands of docs/guide/databases.md and docs/guide/undo.md, as they stand there."""
 
 import json
 import os
@@ -26,7 +26,7 @@ def shop(run, stage, serve, work):
             return subprocess.check_output([stage.program, *arguments], cwd=work, env=environment, text=True)
 
         def follow(self, page, heading, edit=lambda commands: commands, **settings):
-            commands = edit(blocks(heading, f"docs/{page}")["sh"])
+            commands = edit(blocks(heading, f"docs/guide/{page}")["sh"])
             settings |= {"ALL": self.cluster.servers, "TLS": ""}
             settings["PATH"] = f"{stage.program.parent}:{os.environ['PATH']}"
             return run("sh", "-euc", commands, cwd=work, env=settings)

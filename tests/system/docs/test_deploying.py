@@ -1,4 +1,4 @@
-"""The commands of docs/deploying.md and docs/sqlite.md that move a site in, with TLS and the least rights."""
+"""The commands of docs/guide/deploy-by-hand.md and docs/guide/link-files.md that move a site in, with TLS and the least rights."""
 
 import os
 import re
@@ -24,10 +24,10 @@ def test_a_site_and_its_backup_get_only_the_rights_that_they_need(run, launch, s
     def files(name):
         return f"-c etc/dqlite/{name}.crt -k etc/dqlite/{name}.key"
 
-    shell(commands("docs/deploying.md", "dqlite certificate|install -[Dg]"))
+    shell(commands("docs/guide/deploy-by-hand.md", "dqlite certificate|install -[Dg]"))
     launch(*files("cluster").split(), address=address)
     shell("sqlite3 db.sqlite3 'CREATE TABLE orders AS SELECT 20 AS n'")
-    shell(commands("docs/sqlite.md", "dqlite link .* --move"))
+    shell(commands("docs/guide/link-files.md", "dqlite link .* --move"))
     shell("dqlite run -- sqlite3 db.sqlite3 'INSERT INTO orders VALUES (22)'")
     shell(f"dqlite backup -s $ALL {files('backup')} shop copy.db")
     assert "42" in shell("sqlite3 copy.db 'SELECT sum(n) FROM orders'").splitlines()

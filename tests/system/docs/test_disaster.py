@@ -1,4 +1,4 @@
-"""The commands of docs/disaster.md as they stand there, after the loss of a cluster with TLS."""
+"""The commands of docs/guide/restore.md as they stand there, after the loss of a cluster with TLS."""
 
 import os
 import shutil
@@ -18,8 +18,8 @@ def test_all_machines_are_lost(dqlite, launch, mount_host, run, stage, work, fre
         path = f"{stage.program.parent}:{os.environ['PATH']}"
         return run("sh", "-euc", commands, cwd=work, env={"ALL": address, "OLD": "old", "NEW": "new", "PATH": path})
 
-    def follow(heading, page="disaster.md"):
-        return shell(blocks(heading, f"docs/{page}")["sh"])
+    def follow(heading, page="restore.md"):
+        return shell(blocks(heading, f"docs/guide/{page}")["sh"])
 
     dqlite("certificate", "cluster")
     dqlite("certificate", "client", "backup", "--rights", "dump", "--database", "*")

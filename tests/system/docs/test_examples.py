@@ -16,7 +16,7 @@ def examples(builds):
 @pytest.mark.timeout(400)
 @pytest.mark.compiles
 def test_embedding(script, builds, examples, setting):
-    """The programs of docs/embedding.md are built and run as printed."""
+    """The programs of docs/guide/embedding.md are built and run as printed."""
     with_cargo = setting("README_CARGO", "", long="1")
     # The script also runs the README's `make install-strip`, which must find the build under test.
     script("tests/system/docs/readme.sh", README_CARGO=with_cargo, MAKEFLAGS=f"BUILT={builds.staged_build}")
@@ -25,7 +25,7 @@ def test_embedding(script, builds, examples, setting):
 @pytest.mark.takes(20)
 @pytest.mark.compiles
 def test_clients(script, examples, clients_python):
-    """The programs of docs/clients.md run as printed, and each sees the rows of those before it."""
+    """The programs of docs/guide/clients.md run as printed, and each sees the rows of those before it."""
     script("tests/system/docs/book.sh")
 
 
@@ -41,8 +41,8 @@ def test_backup(script):
 
 
 def figures(start):
-    """The rates and times in the row of docs/performance.md that begins with this text."""
-    (rest,) = re.findall(rf"(?m)^\| {re.escape(start)} (.*)", (ROOT / "docs/performance.md").read_text())
+    """The rates and times in the row of docs/reference/performance.md that begins with this text."""
+    (rest,) = re.findall(rf"(?m)^\| {re.escape(start)} (.*)", (ROOT / "docs/reference/performance.md").read_text())
     return [float(figure.replace(",", "")) for figure in re.findall(r"([\d,.]+)(?:/s| ms)", rest)]
 
 
@@ -64,7 +64,7 @@ def test_the_ratios_in_the_readme_are_those_of_the_table():
 
 
 def test_upgrading(script):
-    """The rehearsal of docs/upgrading.md moves three nodes to our library and back."""
+    """The rehearsal of docs/guide/upgrading.md moves three nodes to our library and back."""
     script("tests/system/docs/rehearsal.sh")
 
 

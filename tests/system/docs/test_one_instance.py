@@ -1,4 +1,4 @@
-"""The recipe of docs/one-instance.md with its drill, on two directories that stand for machines."""
+"""The recipe of docs/guide/application-failover.md with its drill, on two directories that stand for machines."""
 
 import contextlib
 import http.client
@@ -21,7 +21,7 @@ from harness.processes import descendants
 from instances import command_line, send
 from suspension import suspend_all
 
-PAGE = "docs/one-instance.md"
+PAGE = "docs/guide/application-failover.md"
 JUPYTERHUB, PROXY = "jupyterhub==6.1.1", "configurable-http-proxy@5.3.0"
 # The short form plays JupyterHub's part: the same files and addresses, and a login that needs both the secret
 # and the database.

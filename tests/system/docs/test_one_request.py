@@ -49,7 +49,7 @@ def go(builds):
             pytest.skip("there is no Go here")
         folder.mkdir(parents=True, exist_ok=True)
         program = replaced(
-            blocks("One request from Go or Python", "docs/clients.md")["go"],
+            blocks("One request from Go or Python", "docs/guide/clients.md")["go"],
             ('"fmt"', '"fmt"; "os"'),
             ('"127.0.0.1:9301"', "os.Args[1]"),
             ('"127.0.0.1:9302"', "os.Args[2]"),
@@ -69,7 +69,7 @@ def go(builds):
 def python(clients_python, work):
     """The command of the Python program, which needs two addresses as arguments."""
     program = replaced(
-        blocks("A transaction in one request", "docs/python.md")["python"],
+        blocks("A transaction in one request", "docs/guide/python.md")["python"],
         ("import asyncio", "import asyncio, sys"),
         ('["127.0.0.1:9301", "127.0.0.1:9302"]', "sys.argv[1:]"),
         ("\n\nasyncio.run", PYTHON_TRANSFERS + "\n\nasyncio.run"),

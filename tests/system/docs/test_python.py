@@ -1,4 +1,4 @@
-"""The programs of docs/python.md as they stand there."""
+"""The programs of docs/guide/python.md as they stand there."""
 
 import re
 
@@ -6,7 +6,7 @@ import pytest
 
 from harness.manual import blocks
 
-PAGE = "docs/python.md"
+PAGE = "docs/guide/python.md"
 PACKAGES = "sqlalchemy-dqlite==0.8.0", "sqlalchemy==2.0.59", "alembic==1.20.1"
 LIBRARY = """
     CREATE TABLE author (id INTEGER PRIMARY KEY, name TEXT, age INTEGER);

@@ -1,4 +1,4 @@
-"""The recipes of docs/sqlite.md and docs/mount.md as they stand there, and their demos."""
+"""The recipes of docs/guide/link-files.md and docs/guide/mount.md as they stand there, and their demos."""
 
 import os
 import shutil
@@ -124,11 +124,11 @@ def test_a_bind_mount_keeps_a_link_in_place(mount_host, run, stage, serve, work)
 
 @pytest.fixture
 def on_mount(mount_host, run, stage, serve, work):
-    """on_mount(heading) follows a recipe of docs/mount.md, after its first commands. Returns the cluster."""
+    """on_mount(heading) follows a recipe of docs/guide/mount.md, after its first commands. Returns the cluster."""
     cluster = serve(1)
     mount_host.output("mount", "-t", "tmpfs", "tmpfs", "/mnt")
     common = {"ALL": cluster.servers, "PATH": f"{stage.program.parent}:{os.environ['PATH']}"}
-    first = blocks("FUSE mount for programs with SQLite built in", "docs/mount.md")
+    first = blocks("FUSE mount for programs with SQLite built in", "docs/guide/mount.md")
     *preparing, mounting, using = first["sh"].splitlines()
 
     def shell(commands):
@@ -142,7 +142,7 @@ def on_mount(mount_host, run, stage, serve, work):
     def follow(heading, edit=lambda commands: commands, **environment):
         for source in "Hello.java", "main.go":
             shutil.copy(ROOT / "examples/mount" / source, work)
-        run(*shell(edit(blocks(heading, "docs/mount.md")["sh"])), cwd=work, env=common | environment)
+        run(*shell(edit(blocks(heading, "docs/guide/mount.md")["sh"])), cwd=work, env=common | environment)
         return cluster
 
     return follow
@@ -187,7 +187,7 @@ def gitea(run):
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_gitea_moves_to_a_mount(on_mount, gitea, run, work):
-    database = blocks("Gitea", "docs/mount.md")["ini"]
+    database = blocks("Gitea", "docs/guide/mount.md")["ini"]
     general = f"WORK_PATH = {work}\nI_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true\n"
     general += "[security]\nINSTALL_LOCK = true\n[server]\nOFFLINE_MODE = true\n"
     (work / "app.ini").write_text(general + database.replace("/mnt/dqlite/db/gitea", "data/gitea.db"))

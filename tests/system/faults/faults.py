@@ -18,7 +18,7 @@ from network import CLIENTS, LOST, Treatment, both_ways, one_way
 
 LEADER, FOLLOWER, FOUNDER = "the leader", "a follower", "the founder"
 FEW, MOST, ALL = "a minority with the leader", "a majority", "all"
-# A server that may have forgotten its votes has this file, see docs/data-directory.md.
+# A server that may have forgotten its votes has this file, see docs/reference/data-directory.md.
 UNKNOWN_PAST = "past-unknown"
 LIMIT_MB = 12
 

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Plays the application and the reader of docs/everyday.md in a bare Debian. The folder jobs has the commands of each
+# Plays the application and the reader of docs/guide/tutorial.md in a bare Debian. The folder jobs has the commands of each
 # section of that page, in a file with the name of its heading.
 set -eu
 

@@ -1,4 +1,4 @@
-"""The commands of README.md and docs/packaging.md, as they stand there, in a bare Debian that does not see this checkout."""
+"""The commands of README.md and docs/guide/install.md, as they stand there, in a bare Debian that does not see this checkout."""
 
 import re
 import shutil
@@ -10,7 +10,7 @@ from harness import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.busy, pytest.mark.timeout(1500), pytest.mark.takes(300)]
 README = (ROOT / "README.md").read_text()
-INSTALLING = (ROOT / "docs/packaging.md").read_text()
+INSTALLING = (ROOT / "docs/guide/install.md").read_text()
 # Ends the leader, which may be any node, and asks the others.
 WITHOUT_THE_LEADER = r"""
 until dqlite status -s $ALL > status; do sleep 0.2; done

@@ -1,4 +1,4 @@
-"""The wheel and the archive of `make portable`, installed as the manual says, and the jobs of docs/everyday.md."""
+"""The wheel and the archive of `make portable`, installed as the manual says, and the jobs of docs/guide/tutorial.md."""
 
 import platform
 import re
@@ -12,7 +12,7 @@ import pytest
 from harness import ROOT
 from harness.manual import blocks
 
-INSTALLING = (ROOT / "docs/packaging.md").read_text()
+INSTALLING = (ROOT / "docs/guide/install.md").read_text()
 WHEEL, ARCHIVE = re.findall(r"(?ms)^```sh\n(.*?)^```", INSTALLING.split("\n## A wheel and an archive\n")[1])[:2]
 NODE = """
 dqlite serve --dir node --address 127.0.0.1:9301 &
@@ -89,12 +89,12 @@ def test_its_newer_sqlite_loads_and_backs_up_what_that_of_debian_12_does(release
 
 @in_bare_debian
 def test_everyday_jobs(debian, home):
-    """Every section of docs/everyday.md runs as printed."""
+    """Every section of docs/guide/tutorial.md runs as printed."""
     debian.install("apt-get install --no-install-recommends python3-venv")
     (home / "jobs").mkdir()
     (home / "jobs/A wheel and an archive").write_text(WHEEL)
-    for heading in re.findall(r"(?m)^## (.*)", (ROOT / "docs/everyday.md").read_text()):
-        (home / "jobs" / heading).write_text(blocks(heading, "docs/everyday.md")["sh"])
+    for heading in re.findall(r"(?m)^## (.*)", (ROOT / "docs/guide/tutorial.md").read_text()):
+        (home / "jobs" / heading).write_text(blocks(heading, "docs/guide/tutorial.md")["sh"])
     shutil.copy(ROOT / "tests/system/packages/everyday.sh", home)
     played = re.findall(r"(?m)^--- (.*)", debian.shell("bash everyday.sh"))
     assert set(played) == {job.name for job in (home / "jobs").iterdir()}

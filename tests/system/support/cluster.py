@@ -291,7 +291,7 @@ class Member:
 
     def stopped_in_truncation(self):
         """Whether the C library was told to stop while a thread of it truncated the log: C-raft before 0.17.1 then
-        frees what that thread works with (docs/testing.md). Known only with C-raft's trace: while it
+        frees what that thread works with (docs/internals/testing.md). Known only with C-raft's trace: while it
         truncates it completes no write."""
         truncating = False
         for line in self.trace():

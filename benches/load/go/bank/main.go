@@ -37,7 +37,7 @@ const writes = `BEGIN IMMEDIATE;
 	INSERT INTO history VALUES (?, ?, ?, ?, CURRENT_TIMESTAMP);
 	COMMIT`
 
-// commit is the function of docs/clients.md.
+// commit is the function of docs/guide/clients.md.
 func commit(ctx context.Context, db *sql.DB, text string, parameters ...any) error {
 	connection, err := db.Conn(ctx)
 	if err != nil {

@@ -17,7 +17,7 @@
 //! which a restore checks its result. The trailer has the form of an LZ4 skippable frame, so other LZ4 tools
 //! ignore it.
 //!
-//! [digest]: ../../../../docs/glossary.md#digest
+//! [digest]: ../../../../docs/internals/glossary.md#digest
 
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::path::PathBuf;

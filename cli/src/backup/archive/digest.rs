@@ -11,7 +11,7 @@
 //! page, which needs 8 bytes of memory per page. For each page that a transaction writes, it subtracts the
 //! old hash from the sum and adds the new hash.
 //!
-//! [digest]: ../../../../docs/glossary.md#digest
+//! [digest]: ../../../../docs/internals/glossary.md#digest
 
 use std::collections::BTreeMap;
 

@@ -27,7 +27,7 @@
 //! * **Corruption.** A corrupt source fails step 1, and all sources stay. A corrupt merged file fails step 3,
 //!   and is written again from the sources.
 //!
-//! [digest]: ../../../../docs/glossary.md#digest
+//! [digest]: ../../../../docs/internals/glossary.md#digest
 
 use std::collections::{BTreeMap, BTreeSet};
 

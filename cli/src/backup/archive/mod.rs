@@ -4,7 +4,7 @@
 //! at any time. The backup therefore consists of immutable files of two kinds. A *base backup* is a
 //! compressed copy of the whole database. A *change file* has the pages that later transactions wrote. To
 //! restore a state, we take the newest base backup before that state, and apply the change files that follow
-//! it. `docs/backup.md` has the user's view.
+//! it. `docs/guide/backup.md` has the user's view.
 //!
 //! # Files
 //!

@@ -15,7 +15,7 @@
 //! restore index 130, we write the pages of 110 and 130 to the output file. The stored digest describes the
 //! state after 150, so we also hash the pages of 150, but do not write them.
 //!
-//! [digest]: ../../../../docs/glossary.md#digest
+//! [digest]: ../../../../docs/internals/glossary.md#digest
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -18,7 +18,7 @@
 //! The backup may be running, and prune its oldest files after they have been listed. So a file that cannot
 //! be read is a problem only if a new listing still needs it.
 //!
-//! [digest]: ../../../../docs/glossary.md#digest
+//! [digest]: ../../../../docs/internals/glossary.md#digest
 
 use std::collections::BTreeMap;
 

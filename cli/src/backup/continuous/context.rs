@@ -8,7 +8,8 @@
 //!
 //! The command runs unattended, so it reports what it does as *events*. For example, `copied` says that a
 //! full copy of the database was stored, and `gap` says that some transactions could not be fetched any more.
-//! Each event is one line, either as text or as JSON for monitoring. `docs/backup.md` lists the events.
+//! Each event is one line, either as text or as JSON for monitoring. `docs/reference/backups.md` lists the
+//! events.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

@@ -29,7 +29,7 @@
 //! * The newest base backup or a transaction after it has a time in the future, and the clocks agree again. A
 //!   restore by time could not get past that time without a new base backup.
 //!
-//! [digest]: ../../../../docs/glossary.md#digest
+//! [digest]: ../../../../docs/internals/glossary.md#digest
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::time::{Duration, Instant, SystemTime};

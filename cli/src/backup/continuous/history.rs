@@ -38,8 +38,8 @@
 //! * The *[cluster id]*, a random number that identifies a cluster, differs from the id that the backup has
 //!   recorded.
 //!
-//! [cluster id]: ../../../../docs/glossary.md#cluster-id
-//! [digests]: ../../../../docs/glossary.md#digest
+//! [cluster id]: ../../../../docs/internals/glossary.md#cluster-id
+//! [digests]: ../../../../docs/internals/glossary.md#digest
 
 use std::time::SystemTime;
 

@@ -38,7 +38,7 @@
 //! * [`pending_check`] lets the upload run in parallel with the integrity check of the file.
 //! * [`pieces`] divides a large file into commits for an empty database.
 //!
-//! [digest]: ../../../../docs/glossary.md#digest
+//! [digest]: ../../../../docs/internals/glossary.md#digest
 
 mod header;
 mod image;

@@ -7,8 +7,8 @@
 //!
 //! All functions may block on a file system that hangs, or on a mount that is paused.
 //!
-//! [link file]: ../../../../docs/glossary.md#link-file
-//! [mount]: ../../../../docs/glossary.md#mount
+//! [link file]: ../../../../docs/internals/glossary.md#link-file
+//! [mount]: ../../../../docs/internals/glossary.md#mount
 
 use std::fs;
 use std::io::ErrorKind;

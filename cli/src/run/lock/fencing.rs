@@ -7,7 +7,7 @@
 //! token to each mount, and warns that such a mount fences only the locked database.
 //! `mount/src/announcements.rs` explains the mount's side.
 //!
-//! [mount]: ../../../../docs/glossary.md#mount
+//! [mount]: ../../../../docs/internals/glossary.md#mount
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};

@@ -27,7 +27,7 @@
 //!
 //! The checks run on threads of their own, so that a file system that hangs cannot delay the lock's renewal.
 //!
-//! [link file]: ../../../../docs/glossary.md#link-file
+//! [link file]: ../../../../docs/internals/glossary.md#link-file
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;

@@ -21,7 +21,7 @@
 //! Each mount is polled by a thread of its own, because a poll blocks for as long as the mount's process is
 //! stopped, for example by SIGSTOP.
 //!
-//! [mount]: ../../../../docs/glossary.md#mount
+//! [mount]: ../../../../docs/internals/glossary.md#mount
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::os::fd::OwnedFd;

@@ -97,7 +97,7 @@
 //! new holder reads its row back, the leader delays the reply until then. In the example, this is B's read at
 //! 111.3.
 //!
-//! [version]: ../../../../docs/glossary.md#version
+//! [version]: ../../../../docs/internals/glossary.md#version
 
 use std::time::Duration;
 

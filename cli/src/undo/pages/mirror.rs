@@ -4,7 +4,7 @@
 //! their state. The mirror also maintains the [digest] of its content, with which the caller can prove that
 //! the mirror equals the database in the cluster.
 //!
-//! [digest]: ../../../../docs/glossary.md#digest
+//! [digest]: ../../../../docs/internals/glossary.md#digest
 
 use std::cell::Cell;
 use std::fs::File;

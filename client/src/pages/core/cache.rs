@@ -30,7 +30,7 @@
 //! The cache also stores the end of the *[read lease]*, the leader's promise that the cached version stays
 //! current for a short time. Until then, a transaction can begin without asking the leader.
 //!
-//! [read lease]: ../../../../docs/glossary.md#read-lease
+//! [read lease]: ../../../../docs/internals/glossary.md#read-lease
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -43,9 +43,9 @@
 //! the time, and never asks for a firm lock. A process that commits every 5 ms waits for 20% of the time, and
 //! asks for a firm lock after its first few commits.
 //!
-//! [idle lock]: ../../../../docs/glossary.md#idle-lock
-//! [page client]: ../../../../docs/glossary.md#page-client
-//! [read lease]: ../../../../docs/glossary.md#read-lease
+//! [idle lock]: ../../../../docs/internals/glossary.md#idle-lock
+//! [page client]: ../../../../docs/internals/glossary.md#page-client
+//! [read lease]: ../../../../docs/internals/glossary.md#read-lease
 
 use std::time::Duration;
 

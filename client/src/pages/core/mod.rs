@@ -38,8 +38,8 @@
 //! next request, of any kind, as the return of the lease. So the caller must call `Cache::end_lease` before
 //! it sends that request.
 //!
-//! [page client]: ../../../../docs/glossary.md#page-client
-//! [read lease]: ../../../../docs/glossary.md#read-lease
+//! [page client]: ../../../../docs/internals/glossary.md#page-client
+//! [read lease]: ../../../../docs/internals/glossary.md#read-lease
 
 mod cache;
 mod lease_policy;

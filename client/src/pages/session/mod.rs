@@ -36,8 +36,8 @@
 //! | `failure` | maps failed requests to SQLite's result codes |
 //! | `resumable` | lets a transaction survive an outage of the cluster, or a restart of the mount's process |
 //!
-//! [mount]: ../../../../docs/glossary.md#mount
-//! [read lease]: ../../../../docs/glossary.md#read-lease
+//! [mount]: ../../../../docs/internals/glossary.md#mount
+//! [read lease]: ../../../../docs/internals/glossary.md#read-lease
 
 mod deletion;
 mod failure;

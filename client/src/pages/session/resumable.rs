@@ -17,7 +17,7 @@
 //! None of this weakens consistency, because the leader still accepts a commit only if the database has not
 //! changed since the version that the transaction has read.
 //!
-//! [mount]: ../../../../docs/glossary.md#mount
+//! [mount]: ../../../../docs/internals/glossary.md#mount
 
 use std::sync::Arc;
 use std::time::Duration;

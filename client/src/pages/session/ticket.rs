@@ -6,7 +6,7 @@
 //! and the version of the database that the transaction has read. With the ticket, the next worker can resend
 //! the same commit or ask the leader for its outcome, without the risk of committing twice.
 //!
-//! [mount]: ../../../../docs/glossary.md#mount
+//! [mount]: ../../../../docs/internals/glossary.md#mount
 
 use crate::wire::pages::{PageCommit, Version};
 

@@ -40,8 +40,8 @@
 //! 3. The third transaction begins on version 42 without asking. It waits only for LOCK and COMMIT.
 //! 4. Once the process has a firm lock, each transaction waits only for COMMIT.
 //!
-//! [idle lock]: ../../../../docs/glossary.md#idle-lock
-//! [read lease]: ../../../../docs/glossary.md#read-lease
+//! [idle lock]: ../../../../docs/internals/glossary.md#idle-lock
+//! [read lease]: ../../../../docs/internals/glossary.md#read-lease
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;

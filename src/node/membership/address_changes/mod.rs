@@ -56,7 +56,7 @@
 //! take place. The checks cannot protect committed entries in this case. It is safe only if the operator has
 //! started each server with its newest directory, and not with an outdated clone.
 //!
-//! [C dqlite]: ../../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../../docs/internals/glossary.md#c-dqlite
 
 pub mod clone_marker;
 pub mod rules;

@@ -10,7 +10,7 @@
 //! ADMIT lets an operator force the node to accept a server at a new address. WEIGHT and ROLES serve
 //! automatic role management.
 //!
-//! [C dqlite]: ../../../../docs/glossary.md#c-dqlite
+//! [C dqlite]: ../../../../docs/internals/glossary.md#c-dqlite
 
 use std::time::Duration;
 

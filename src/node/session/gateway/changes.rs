@@ -14,7 +14,7 @@
 //! earlier log index, with which a client verifies its copy. BACKUP_STORED reports a finished backup, for
 //! monitoring.
 //!
-//! [DIGEST]: ../../../../docs/glossary.md#digest
+//! [DIGEST]: ../../../../docs/internals/glossary.md#digest
 
 use super::databases::SessionMode;
 use super::staged_changes::StagedChange;

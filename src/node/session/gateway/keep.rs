@@ -10,8 +10,8 @@
 //! The client can send KEEP to followers too, and a node keeps the listed versions when the leader changes.
 //! So a slow transaction can continue on the next leader.
 //!
-//! [page client]: ../../../../docs/glossary.md#page-client
-//! [version]: ../../../../docs/glossary.md#version
+//! [page client]: ../../../../docs/internals/glossary.md#page-client
+//! [version]: ../../../../docs/internals/glossary.md#version
 
 use super::GatewaySession;
 use crate::db::{LockReservation, RequestFailure};

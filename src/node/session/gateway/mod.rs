@@ -32,7 +32,7 @@
 //! | `memory` | accounts for the session's memory, and frees it when the node runs short of memory |
 //! | `table_visibility` | hides other users' databases in the node's status tables |
 //!
-//! [page client]: ../../../../docs/glossary.md#page-client
+//! [page client]: ../../../../docs/internals/glossary.md#page-client
 
 mod admin;
 mod batch;

@@ -18,8 +18,8 @@
 //! opens it. The database is closed when a request names another database, or when this node loses the
 //! leadership.
 //!
-//! [page clients]: ../../../../docs/glossary.md#page-client
-//! [version]: ../../../../docs/glossary.md#version
+//! [page clients]: ../../../../docs/internals/glossary.md#page-client
+//! [version]: ../../../../docs/internals/glossary.md#version
 
 use std::time::{Duration, Instant};
 

@@ -11,7 +11,7 @@
 //! page numbers and then for the page contents, and only a small part of the transaction is in memory at a
 //! time.
 //!
-//! [staged]: ../../../../docs/glossary.md#staging
+//! [staged]: ../../../../docs/internals/glossary.md#staging
 
 use super::{GatewaySession, Unanswered};
 use crate::config::{CHANGES_WAIT_MAX_MS, PAGE_SIZE, ROW_SIZE_MAX};

@@ -29,8 +29,8 @@
 //! Closing the connection does not return the lease, because the client may not have noticed the closing and
 //! may still be reading its cache. A write then waits until the lease has expired.
 //!
-//! [page client]: ../../../../docs/glossary.md#page-client
-//! [read lease]: ../../../../docs/glossary.md#read-lease
+//! [page client]: ../../../../docs/internals/glossary.md#page-client
+//! [read lease]: ../../../../docs/internals/glossary.md#read-lease
 
 use super::{Closed, GatewaySession};
 use crate::db::{PageLease, RequestFailure};

@@ -7,7 +7,7 @@ beside those of the history:
 * "shop-jobs" has two processes of a third machine as its only clients.
 * "shop-orders" has a SQL client, batches, a link and a mount on that machine, which contend.
 
-The life ends with the loss of all machines, and the steps of docs/disaster.md.
+The life ends with the loss of all machines, and the steps of docs/guide/restore.md.
 """
 
 import shutil

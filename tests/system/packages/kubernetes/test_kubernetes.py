@@ -1,4 +1,4 @@
-"""The chart, the plain manifests and the examples under a control plane, by the commands of docs/deploying.md."""
+"""The chart, the plain manifests and the examples under a control plane, by the commands of docs/guide/deploy-by-hand.md."""
 
 import importlib
 import json
@@ -16,8 +16,8 @@ from instances import LOCK_LOST
 
 pytestmark = [pytest.mark.campaign, pytest.mark.inside("own_machine", needs=["images"])]
 
-INSTALL = blocks("Kubernetes", "docs/deploying.md")["sh"]
-UPGRADE = blocks("Upgrade the chart", "docs/deploying.md")["sh"].strip()
+INSTALL = blocks("Kubernetes", "docs/guide/deploy-by-hand.md")["sh"]
+UPGRADE = blocks("Upgrade the chart", "docs/guide/deploy-by-hand.md")["sh"].strip()
 # The last release before the chart.
 RELEASED = "b25df1cc"
 NODES = {"dqlite-0", "dqlite-1", "dqlite-2"}

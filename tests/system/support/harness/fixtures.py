@@ -27,7 +27,7 @@ from harness.rules import log_of, logs
 
 WORK = pytest.StashKey[Path]()
 HAS_FAILED = pytest.StashKey[bool]()
-LAST_RELEASE = "2d70fa85"
+LAST_RELEASE = "f72369be"
 SHOWN_LOGS = 6
 SHOWN_LINES = 10
 NAMESPACES = ["sh", SUPPORT / "namespaces.sh"]

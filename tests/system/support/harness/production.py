@@ -12,7 +12,7 @@ from harness.containers import Container, Hub
 from harness.manual import blocks
 from harness.processes import Runner
 
-PAGE = "docs/ansible.md"
+PAGE = "docs/guide/deploy.md"
 PLAYBOOK = blocks("Make a change", PAGE)["sh"].strip()
 NEW_CLUSTER = blocks("Run the playbook", PAGE)["sh"].removeprefix(PLAYBOOK).strip()
 # The last part of each address.
