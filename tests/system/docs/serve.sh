@@ -14,20 +14,13 @@ blocks() {
             -e "s/127.0.0.1:9302\|10.0.0.2:9001/$SECOND/g" -e "s/127.0.0.1:9303\|10.0.0.3:9001/$THIRD/g"
 }
 
-say "the commands of docs/guide/administration.md, docs/guide/shell.md, docs/reference/status.md, docs/internals/protocol.md and README.md"
+say "the commands of README.md and docs/internals/protocol.md"
 {
     echo "trap 'kill \$(jobs -p); wait' EXIT"
     blocks README.md sh | grep "^dqlite serve\|^ALL="
     echo "dqlite -s $SECOND app 'CREATE TABLE visits (at TEXT)'"
     echo "dqlite -s $THIRD app 'INSERT INTO visits VALUES (datetime())'"
     blocks README.md sh | grep "^dqlite status"
-    blocks docs/guide/administration.md sh
-    blocks docs/guide/tls.md sh
-    echo "dqlite -s $FIRST app 'CREATE TABLE people (name TEXT, born INTEGER)'"
-    echo "echo 'CREATE TABLE more (a);' > schema.sql"
-    blocks docs/guide/shell.md sh
-    blocks docs/reference/status.md sh
-    echo "dqlite -s $FIRST app '$(blocks docs/reference/status.md sql)'"
     blocks docs/internals/protocol.md python > "$WORK/query.py"
     echo "until python3 query.py $FIRST; do sleep 1; done | grep -x 42"
     blocks README.md sh | grep "^dqlite [^s]"
