@@ -244,7 +244,7 @@ def follow_the_manual():
     chroot("apt-get", "update")
     installed_before = versions()
     with open("docs/guide/install.md") as page:
-        section = page.read().split("\n## Debian and Ubuntu\n")[1].split("\n##")[0]
+        section = page.read().split("\n## Debian and Ubuntu\n")[1].split("\n## ")[0]
     text = section.replace("1.11.1-1", installed_before["libdqlite0"].split()[0])
     commands = "".join(re.findall("^```sh\n(.*?)^```$", text, re.M | re.S)).splitlines()
     chroot("dpkg", "-r", "libdqlite-dev")

@@ -72,8 +72,8 @@ refused "not a database" python3 shop.py shop.db
 job "Copy the database for staging"
 expect "staging" "$(shop staging.db "DELETE FROM orders WHERE item = 'jam'")" "tea oil"
 expect "the original" "$(shop shop.db)" "tea jam oil"
-refused "does not permit" dqlite -s "$ALL" -c shop.crt -k shop.key staging "SELECT * FROM orders"
-refused "does not permit" dqlite database drop -s "$ALL" -c shop.crt -k shop.key staging --yes
+refused "does not permit" dqlite -c shop.crt -k shop.key staging "SELECT * FROM orders"
+refused "does not permit" dqlite database drop -c shop.crt -k shop.key staging --yes
 
 job "Back it up"
 backup=$!

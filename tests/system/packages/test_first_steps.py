@@ -1,4 +1,4 @@
-"""The commands of README.md and docs/guide/install.md, as they stand there, in a bare Debian that does not see this checkout."""
+"""The commands of README.md and of the pages on installing, as they stand there, in a bare Debian that does not see this checkout."""
 
 import re
 import shutil
@@ -11,6 +11,7 @@ from harness import ROOT
 pytestmark = [pytest.mark.long, pytest.mark.busy, pytest.mark.timeout(1500), pytest.mark.takes(300)]
 README = (ROOT / "README.md").read_text()
 INSTALLING = (ROOT / "docs/guide/install.md").read_text()
+BUILDS = (ROOT / "docs/reference/builds.md").read_text()
 # Ends the leader, which may be any node, and asks the others.
 WITHOUT_THE_LEADER = r"""
 until dqlite status -s $ALL > status; do sleep 0.2; done
@@ -31,9 +32,9 @@ def line(text):
     return found
 
 
-def way_to_install(pattern):
-    """The one command of the page on installing that matches."""
-    (found,) = re.findall(pattern, INSTALLING)
+def way_to_install(pattern, page=INSTALLING):
+    """The one command of the page that matches."""
+    (found,) = re.findall(pattern, page)
     return found
 
 
@@ -51,6 +52,7 @@ def test_packages(packages, debian):
     debian.install(way_to_install(r"sudo apt-get install \./build/deb/\S*dqlite-tools\S+") + " sqlite3")
     output = debian.shell(first_table() + WITHOUT_THE_LEADER).splitlines()
     assert output.count("hello") == 2 and "replicated: hello" in output
+    debian.install(way_to_install(r"sudo apt-get install \./build/deb/libdqlite0\S+"))
 
 
 @pytest.mark.compiles
@@ -60,7 +62,7 @@ def test_cargo(run, debian):
     debian.install(line("libsqlite3-dev"))
     sysroot = Path(run("rustc", "--print", "sysroot").strip())
     run("cp", "--archive", "--no-preserve=ownership", sysroot / "bin", sysroot / "lib", debian.root / "opt")
-    install = way_to_install(r"cargo install [^`]* URL [^`]*").replace("URL", "$URL")
+    install = way_to_install(r"cargo install .* URL .*", BUILDS).replace("URL", "$URL")
     debian.shell(f"PATH=/opt/bin:$PATH\n{install}")
     debian.install("apt-get install --no-install-recommends cargo")
     (debian.root / "root/main.rs").write_text(block("fn main"))
