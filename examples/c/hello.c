@@ -1,4 +1,4 @@
-/* A plain SQLite program, which docs/guide/link-files.md runs on a link file. */
+/* A plain SQLite program, which docs/reference/sqlite-programs.md runs on a link file. */
 #include <sqlite3.h>
 #include <stdio.h>
 

@@ -1,4 +1,4 @@
-// Writes a row through a mount with sqlite-jdbc. docs/guide/mount.md has the commands.
+// Writes a row through a mount with sqlite-jdbc. docs/reference/sqlite-programs.md has the commands.
 import java.sql.DriverManager;
 
 public class Hello {

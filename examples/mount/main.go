@@ -1,4 +1,4 @@
-// Writes a row through a mount, without cgo. docs/guide/mount.md has the commands.
+// Writes a row through a mount, without cgo. docs/reference/sqlite-programs.md has the commands.
 package main
 
 import (
