@@ -3,7 +3,7 @@
 #
 #     ansible-playbook -i production.yml /usr/share/dqlite/ansible/dqlite.yml -e dqlite_new_cluster=true
 #
-# Later runs leave out the last option. The manual's page "Production with Ansible" explains all settings.
+# Later runs leave out the last option. The manual's page reference/deployment.md explains all settings.
 dqlite:
   hosts:
     # A machine with a zone runs a node. Machines that can fail together have the same number.

@@ -1,4 +1,4 @@
-# docs/guide/deploy-by-hand.md has the commands that make the secrets.
+# docs/guide/kubernetes.md has the commands that make the secrets.
 
 # Objects and secrets are named after NAME: the release, in a subchart RELEASE-dqlite, with the first value
 # RELEASE-VALUE, or the second value. Never change them later: another name is another, empty cluster.

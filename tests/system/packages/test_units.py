@@ -92,7 +92,9 @@ def test_the_settings_name_options_and_survive_an_installation(machine, run, sta
         options = run(stage.program, command, "--help")
         for variable in re.findall(r"DQLITE_(\w+)", (machine.settings / name).read_text()):
             assert re.search(rf"--{variable.lower().replace('_', '-')}\s", options), variable
-    (edit,) = re.findall(r"(?m)^sudo (sed .*) /etc/default/dqlite$", (ROOT / "docs/guide/deploy-by-hand.md").read_text())
+    (edit,) = re.findall(
+        r"(?m)^sudo (sed .*) /etc/default/dqlite$", (ROOT / "docs/guide/deploy-by-hand.md").read_text()
+    )
     run(*shlex.split(edit), machine.settings / "dqlite")
     run(*machine.install)
     assert "\nDQLITE_CLUSTER=10.0.0.1:9001," in (machine.settings / "dqlite").read_text()

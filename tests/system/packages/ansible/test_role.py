@@ -9,7 +9,7 @@ import pytest
 from cluster import wait_for
 from harness import ROOT
 from harness.containers import HUB
-from harness.production import APPLICATION, FILE, NEW_CLUSTER, PAGE, changes
+from harness.production import APPLICATION, FILE, NEW_CLUSTER, PAGE, RESTORE, changes
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(3600)]
 
@@ -337,8 +337,7 @@ def test_refusals(site, bucket):
     site.settings["dqlite_backup"]["place"] = "s3://backups/second"
     site.play(f"{NEW_CLUSTER} --skip-tags applications")
     site.refusal("There is no database shop")
-    (restore,) = re.findall(r"dqlite restore --all .*", (ROOT / PAGE).read_text())
-    site.operator(f"OLD=s3://backups/all; {bucket} {restore}")
+    site.operator(f"OLD=s3://backups/all; {bucket} {RESTORE}")
     site.refusal("leads to another database or cluster")
     for name in "web1", "web2":
         site[name](f"rm {FILE} /srv/shop/.db.sqlite3.dqlite")

@@ -11,7 +11,7 @@ from harness.manual import blocks
 
 pytestmark = [pytest.mark.campaign, pytest.mark.inside("own_machine", needs=["images"])]
 
-SECRETS = blocks("Kubernetes", "docs/guide/deploy-by-hand.md")["sh"].partition("helm install")[0]
+SECRETS = blocks("Install the chart", "docs/guide/kubernetes.md")["sh"].partition("helm install")[0]
 # The first release with the chart.
 RELEASED = "5457ad84"
 RESTRICT = "kubectl label namespace default pod-security.kubernetes.io/enforce=restricted"

@@ -1,4 +1,4 @@
-"""The chart, the plain manifests and the examples under a control plane, by the commands of docs/guide/deploy-by-hand.md."""
+"""The chart, the plain manifests and the examples under a control plane, by the commands of docs/guide/kubernetes.md."""
 
 import importlib
 import json
@@ -16,8 +16,8 @@ from instances import LOCK_LOST
 
 pytestmark = [pytest.mark.campaign, pytest.mark.inside("own_machine", needs=["images"])]
 
-INSTALL = blocks("Kubernetes", "docs/guide/deploy-by-hand.md")["sh"]
-UPGRADE = blocks("Upgrade the chart", "docs/guide/deploy-by-hand.md")["sh"].strip()
+INSTALL = blocks("Install the chart", "docs/guide/kubernetes.md")["sh"]
+UPGRADE = blocks("Upgrade the chart", "docs/guide/kubernetes.md")["sh"].strip()
 # The last release before the chart.
 RELEASED = "b25df1cc"
 NODES = {"dqlite-0", "dqlite-1", "dqlite-2"}

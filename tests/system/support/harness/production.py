@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from cluster import wait_for
+from harness import ROOT
 from harness.containers import Container, Hub
 from harness.manual import blocks
 from harness.processes import Runner
@@ -15,6 +16,10 @@ from harness.processes import Runner
 PAGE = "docs/guide/deploy.md"
 PLAYBOOK = blocks("Make a change", PAGE)["sh"].strip()
 NEW_CLUSTER = blocks("Run the playbook", PAGE)["sh"].removeprefix(PLAYBOOK).strip()
+RECOVERY = (
+    (ROOT / "docs/guide/restore.md").read_text().partition("\n## Recover from the loss of all nodes\n")[2]
+)
+(RESTORE,) = re.findall(r"dqlite restore --all .*", RECOVERY.partition("\n## ")[0])
 # The last part of each address.
 NUMBERS = {"db1": 1, "db2": 2, "db3": 3, "db4": 4, "web1": 11, "web2": 12, "web3": 13, "desk": 100}
 FILE = "/srv/shop/db.sqlite3"
