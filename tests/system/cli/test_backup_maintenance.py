@@ -136,7 +136,7 @@ def test_the_copy_off_site_is_restored(maybe_key, servers, dqlite, restored, run
     for name in "early", "late":
         dqlite(*servers, name, "CREATE TABLE t (v)")
         dqlite("backup", *servers, "--all", "all")
-        run("sh", "-euc", blocks("Copy it off-site", "docs/guide/backup.md")["sh"], cwd=work, env=settings)
+        run("sh", "-euc", blocks("Copy it off-site", "docs/reference/backups.md")["sh"], cwd=work, env=settings)
     shutil.rmtree(work / "all")
     assert restored("far") == sorted([*NAMES, "early", "late"])
 

@@ -155,8 +155,8 @@ def test_the_key_is_changed(backup, servers, dqlite, work):
 def test_a_single_copy(servers, dqlite, run, stage, work):
     """The manual's commands encrypt one copy, and a restore of that copy needs the right key."""
     dqlite("database", "copy", *servers, "a", "shop")
-    settings = {"ALL": servers[1], "PATH": f"{stage.program.parent}:{os.environ['PATH']}"}
-    run("sh", "-euc", blocks("Encryption", "docs/guide/backup.md")["sh"], cwd=work, env=settings)
+    settings = {"DQLITE_SERVERS": servers[1], "PATH": f"{stage.program.parent}:{os.environ['PATH']}"}
+    run("sh", "-euc", blocks("Encryption", "docs/guide/backup-s3.md")["sh"], cwd=work, env=settings)
     assert values(work / "shop.db") == ["top secret a"]
     restore = "restore", *servers, "--to-database=new", "--from-file"
     key = "--encryption-key=backup-key.txt"

@@ -1,7 +1,7 @@
 #!/bin/sh
-# The commands of docs/guide/backup.md, docs/guide/databases.md and docs/guide/recovery.md, as they stand there, on three nodes of Debian's dqlite-demo: a copied
-# database and directory, a continuous backup, the database back in the cluster, a server that joins again, and a new cluster
-# from the copy.
+# The commands of docs/guide/backup.md, docs/guide/databases.md, docs/guide/recovery.md and docs/reference/backups.md, as
+# they stand there, on three nodes of Debian's dqlite-demo: a copied database and directory, continuous backups, the
+# database back in the cluster, a server that joins again, and a new cluster from the copy.
 set -eu
 cd "$(dirname "$0")/../../.."
 . tests/system/support/setup.sh
@@ -14,12 +14,13 @@ ALL_VOTERS="1 voter
 2 voter
 3 voter"
 ALL=$(servers)
-export ALL DIR ID ADDRESS BACKUP
+DQLITE_SERVERS=$ALL
+export DQLITE_SERVERS DIR ID ADDRESS BACKUP PLACE
 
 # run_page HEADING [PAGE]: the commands under a heading.
 run_page() {
     page=${2:-docs/guide/backup.md}
-    snippets "$page" sh "$1" | sed "s/ shop / demo /" > "$WORK/block.sh"
+    snippets "$page" sh "$1" | sed -e "s/ shop / demo /" -e "s|/shop |/demo |" > "$WORK/block.sh"
     [ -s "$WORK/block.sh" ] || fail "$page has no commands under \"$1\""
     say "$1"
     (cd "$WORK" && LD_LIBRARY_PATH=$LIBRARY_PATH sh -eux ./block.sh) > "$WORK/block.log" 2> "$WORK/commands.log" \
@@ -46,10 +47,19 @@ rows=$(shell "$ROWS")
 run_page "Back up to a file"
 expect "the rows of the dump" "$(sqlite3 "$WORK/shop-copy.db" "$ROWS")" "$rows"
 
-service=$(snippets docs/guide/backup.md sh "Continuous backup" | sed -e "s/ shop / demo /" -e "s|shop-backup|$WORK/&|")
+service=$(snippets docs/guide/backup.md sh "Run a backup yourself" | sed -e "s/ shop / demo /" -e "s|shop-backup|$WORK/&|")
 start continuous sh -c "exec $service"
 continuous=$PID
 eventually "the first copy" 1 eval 'ls "$WORK/shop-backup" | grep -c "^copy-.*lz4$"'
+stop "$continuous" TERM 143
+with_library 20 dqlite restore --from-backup "$WORK/shop-backup" --at now --to-file "$WORK/alone.db" > /dev/null
+expect "the rows of the backup of one database" "$(sqlite3 "$WORK/alone.db" "$ROWS")" "$rows"
+
+PLACE=$WORK/cluster-backup
+service=$(snippets docs/guide/backup.md sh "All databases" | sed "s|cluster-backup|$PLACE|")
+start all sh -c "exec $service"
+continuous=$PID
+eventually "the first copy of all" 1 eval 'ls "$PLACE/demo" | grep -c "^copy-.*lz4$"'
 run_page "List, verify and restore"
 stop "$continuous" TERM 143
 expect "the rows of that moment" "$(sqlite3 "$WORK/newest.db" "$ROWS")" "$rows"
@@ -66,7 +76,7 @@ gone=3
 [ "$(leader)" != 3 ] || gone=2
 use_node "$gone"
 stop "$(pid_of "$gone")" TERM 0
-run_page "Back up a data directory"
+run_page "Back up a data directory" docs/reference/backups.md
 grep -q "^Sound" "$WORK/block.log" || fail "the copy of the directory is not sound"
 rm -r "$DIR".2*
 run_page "Rejoin under a new id" docs/guide/recovery.md
@@ -77,13 +87,13 @@ eventually ".cluster with the server back" 3 eval "shell .cluster | grep -c vote
 say "losing all servers"
 use_node 3
 stop "$(pid_of 3)" TERM 0
-run_page "Back up a data directory"
+run_page "Back up a data directory" docs/reference/backups.md
 BACKUP=$(echo "$DIR".2*)
 for number in 1 2; do
     stop "$(pid_of "$number")" KILL 137
 done
 rm -r "$WORK/data/$DB_1" "$WORK/data/$DB_2" "$DIR"
-run_page "Restore a data directory"
+run_page "Restore a data directory" docs/reference/backups.md
 mv "$BACKUP" "$DIR"
 start_demo 3
 eventually "GET from the new cluster" value get 3 key

@@ -1,13 +1,18 @@
-"""The commands of docs/guide/databases.md and docs/guide/undo.md, as they stand there."""
+"""The commands of docs/guide/databases.md and docs/guide/undo.md, as they stand there.
+
+The tests also run the commands that reach a backup, from docs/guide/backup.md and docs/guide/backup-s3.md.
+"""
 
 import json
 import os
 import re
+import shutil
 import subprocess
 
 import pytest
 
 from cluster import wait_for
+from harness.backups import start_bucket
 from harness.manual import blocks
 
 ORDERS = "SELECT id, customer FROM orders"
@@ -27,22 +32,27 @@ def shop(run, stage, serve, work):
 
         def follow(self, page, heading, edit=lambda commands: commands, **settings):
             commands = edit(blocks(heading, f"docs/guide/{page}")["sh"])
-            settings |= {"ALL": self.cluster.servers, "TLS": ""}
+            settings |= {"DQLITE_SERVERS": self.cluster.servers, "HOME": str(work)}
             settings["PATH"] = f"{stage.program.parent}:{os.environ['PATH']}"
             return run("sh", "-euc", commands, cwd=work, env=settings)
 
         def names(self):
-            return [each["name"] for each in json.loads(self.dqlite("database", "list", "--json"))["databases"]]
+            return [
+                each["name"] for each in json.loads(self.dqlite("database", "list", "--json"))["databases"]
+            ]
 
     made = Shop()
-    made.dqlite("shop", "CREATE TABLE orders (id INTEGER PRIMARY KEY ON CONFLICT REPLACE AUTOINCREMENT, customer TEXT)")
+    made.dqlite(
+        "shop",
+        "CREATE TABLE orders (id INTEGER PRIMARY KEY ON CONFLICT REPLACE AUTOINCREMENT, customer TEXT)",
+    )
     made.dqlite("shop", "INSERT INTO orders (customer) VALUES ('ada'), ('bob'), ('ada')")
     return made
 
 
 @pytest.mark.smoke
 def test_the_commands_that_manage_databases(shop):
-    assert re.search(r"(?m)^staging +12 kB$", shop.follow("databases.md", "Managing databases"))
+    assert re.search(r"(?m)^staging +12 kB$", shop.follow("databases.md", "Copy, list, empty or delete"))
     assert shop.names() == ["shop"]
 
 
@@ -52,24 +62,65 @@ def test_a_size_limit(shop):
     assert [each["size_limit"] for each in listed if each["name"] == "shop"] == [500_000_000]
 
 
-def test_a_mistake_is_found_and_undone(shop, run, stage, work):
+@pytest.fixture
+def key(run, work):
+    """The option for the backup's key, which is where the Ansible role puts it."""
+    (work / "dqlite-certs").mkdir()
+    run("age-keygen", "-o", work / "dqlite-certs/backup-key.txt")
+    return "--encryption-key=dqlite-certs/backup-key.txt"
+
+
+def test_a_mistake_is_undone_from_a_bucket(shop, key, minio, run, work, free_address, monkeypatch):
+    start_bucket(minio, run, work, free_address(), monkeypatch)
+    shop.dqlite("shop", "INSERT INTO orders VALUES (17, 'cyd')")
+    shop.dqlite("backup", "--all", "s3://backups/all", key)
+    shop.dqlite("shop", "DELETE FROM orders WHERE id = 17")
+    check = blocks("3. Check the backup", "docs/guide/backup-s3.md")["sh"]
+    check = check.replace("AKIAEXAMPLE", "$AWS_ACCESS_KEY_ID").replace(
+        "YOUR_SECRET", '"$AWS_SECRET_ACCESS_KEY"'
+    )
+    output = shop.follow(
+        "undo.md", "Find and revert the mistake", lambda undo: f"{check}{undo.strip()} --yes"
+    )
+    assert "Sound: every listed state can be restored" in output
+    assert "17|cyd" in shop.dqlite("shop", ORDERS).split()
+
+
+def test_a_mistake_is_found_and_undone(shop, key, run, stage, work):
+    """The backup is like that of the Ansible role. The directory `far` stands for its machine."""
+    fetch = blocks("Get the backup", "docs/guide/undo.md")["sh"]
+    assert fetch == blocks("Reach the backup", "docs/guide/backup.md")["sh"]
+    fetch = fetch.replace("ssh admin@10.0.0.12 sudo tar -C /var/lib/dqlite-backup", "tar -C far")
+    assert "ssh" not in fetch
+
     def commit(sql):
         shop.dqlite("shop", sql)
         return int(shop.dqlite("shop", "SELECT commit_index FROM dqlite_status"))
 
-    def follow(heading, mistake=0):
+    def follow(heading, mistake=0, page="undo.md"):
         def edit(commands):
             commands = re.sub(r"\b47\d\d\b", lambda index: str(int(index[0]) - 4711 + mistake), commands)
-            return commands if "--print-sql" in commands else commands.replace("undo -s", "undo --yes -s")
+            commands = commands.replace('--at "10 minutes ago"', f"--index {mistake - 1}")
+            return fetch + (commands if "--print-sql" in commands else f"{commands.strip()} --yes")
 
-        return shop.follow("undo.md", heading, edit)
+        shutil.rmtree(work / "all", ignore_errors=True)
+        return shop.follow(page, heading, edit)
 
     def orders():
         return shop.dqlite("shop", ORDERS).split()
 
-    following = "backup", "-s", shop.cluster.servers, "shop", "--continuous", "shop-backup", "--store-every=100ms"
+    (work / "far").mkdir()
+    following = (
+        "backup",
+        "-s",
+        shop.cluster.servers,
+        "--all",
+        "--continuous=far/all",
+        key,
+        "--store-every=100ms",
+    )
     run.start(stage.program, *following, cwd=work)
-    wait_for("the first copy", lambda: list(work.glob("shop-backup/copy-*.lz4")))
+    wait_for("the first copy", lambda: list(work.glob("far/all/shop/copy-*.age")))
     commit("INSERT INTO orders VALUES (17, 'cyd')")
     first = commit("DELETE FROM orders WHERE id > 2")
     commit("UPDATE orders SET customer = 'dan' WHERE id = 2")
@@ -90,12 +141,12 @@ def test_a_mistake_is_found_and_undone(shop, run, stage, work):
     assert orders() == [*expected[:3], "17|eve", "18|cyd"]
 
     def stored():
-        (database,) = json.loads(shop.dqlite("backup", "list", "--json", "shop-backup"))["databases"]
+        (database,) = json.loads(shop.dqlite("backup", "list", "--json", "far/all", key))["databases"]
         return database["ranges"][0]["last"]["index"]
 
     wait_for("the changes", lambda: stored() >= last)
     follow("What an undo cannot revert", first)
     before = ["1|ada", "2|bob", "3|ada", "17|cyd"]
     assert run("sqlite3", work / "before.db", ORDERS).split() == before
-    follow("Reset the whole database", first)
+    follow("Restore one database", first, "restore.md")
     assert orders() == before

@@ -14,12 +14,21 @@ TLS = ["-c", "cluster.crt", "-k", "cluster.key"]
 def test_all_machines_are_lost(dqlite, launch, mount_host, run, stage, work, free_address):
     address = free_address()
 
-    def shell(commands):
-        path = f"{stage.program.parent}:{os.environ['PATH']}"
-        return run("sh", "-euc", commands, cwd=work, env={"ALL": address, "OLD": "old", "NEW": "new", "PATH": path})
+    (work / "config/dqlite").mkdir(parents=True)
+    client = f"DQLITE_SERVERS={address}\nDQLITE_CERT={work}/cluster.crt\nDQLITE_KEY={work}/cluster.key\n"
+    (work / "config/dqlite/client.env").write_text(client)
 
-    def follow(heading, page="restore.md"):
-        return shell(blocks(heading, f"docs/guide/{page}")["sh"])
+    def shell(commands):
+        settings = {"ALL": address, "OLD": "old", "NEW": "new", "DQLITE_ENCRYPTION_KEY": "backup-key.txt"}
+        settings |= {
+            "XDG_CONFIG_HOME": str(work / "config"),
+            "PATH": f"{stage.program.parent}:{os.environ['PATH']}",
+        }
+        return run("sh", "-euc", commands, cwd=work, env=settings)
+
+    def follow(heading):
+        commands = blocks(heading, "docs/guide/restore.md")["sh"]
+        return shell(commands.replace("10.0.0.1:9001,10.0.0.2:9001,10.0.0.3:9001", address))
 
     dqlite("certificate", "cluster")
     dqlite("certificate", "client", "backup", "--rights", "dump", "--database", "*")
@@ -41,5 +50,8 @@ def test_all_machines_are_lost(dqlite, launch, mount_host, run, stage, work, fre
     shell("! dqlite run -- sqlite3 db.sqlite3 'SELECT * FROM orders'")
     assert "orders" in follow("3. Reconnect the applications").splitlines()
     mount = mount_host.mount(address, "-c", work / "shop.crt", "-k", work / "shop.key")
-    assert mount_host.output("sqlite3", mount.directory / "db/shop", "UPDATE orders SET n = n + 1 RETURNING n") == "43"
+    assert (
+        mount_host.output("sqlite3", mount.directory / "db/shop", "UPDATE orders SET n = n + 1 RETURNING n")
+        == "43"
+    )
     assert "Sound" in follow("4. Start a new backup")
