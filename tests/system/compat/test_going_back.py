@@ -29,8 +29,8 @@ def test_nodes_go_back_one_at_a_time(serve, dqlite, stage, previous, mode):
         for member in cluster.members:
             member.stop()
             dqlite("check", member.directory, program=program)
-            # One node deletes its page cache, as the manual advises. The other nodes keep their caches, which
-            # are outdated by the time of the upgrade and must not be used then.
+            # One node deletes its page cache, so that the last release must rebuild it. The other nodes keep
+            # their caches, as the manual lets them.
             if mode and program == previous and member is cluster.members[0]:
                 for name in "page-cache", "page-index":
                     (member.directory / name).unlink()

@@ -1,6 +1,6 @@
 #!/bin/sh
-# The commands of docs/guide/upgrading.md, as they stand there, in a network of their own: the comparison of symbols, and the
-# rehearsal, in which three nodes of Debian's dqlite-demo move to this library and back.
+# The manual's commands for replacing C dqlite, as they stand there: the comparison of symbols, and the rehearsal, in
+# which three nodes of Debian's dqlite-demo move to this library and back, in a network of their own.
 set -eu
 cd "$(dirname "$0")/../../.."
 . tests/system/support/setup.sh
@@ -10,7 +10,7 @@ reason=$(sh tests/system/support/namespaces.sh)
 [ -z "$reason" ] || skip "$reason"
 
 say "the symbols that dqlite-demo needs"
-snippets docs/guide/upgrading.md sh "Before you begin" | sed "s|/tmp/|$WORK/|g" > "$WORK/symbols.sh"
+snippets docs/guide/replace-c-dqlite.md sh "Check your application" | sed "s|/tmp/|$WORK/|g" > "$WORK/symbols.sh"
 expect "the comparison" "$(sh -eu "$WORK/symbols.sh" 2>&1)" ""
 grep -q dqlite_node_create "$WORK/needed" || fail "the comparison compares nothing"
 
@@ -18,7 +18,7 @@ say "the rehearsal"
 # Others use build/stage at this time.
 {
     echo "ip link set lo up"
-    snippets docs/guide/upgrading.md sh Rehearsal | grep -v "^make stage$"
+    snippets docs/reference/compatibility.md sh "Rehearse the switch" | grep -v "^make stage$"
 } > "$WORK/rehearsal.sh"
 TMPDIR=$WORK within 280 sh tests/system/support/namespaces.sh sh -eu "$WORK/rehearsal.sh" > "$WORK/rehearsal.log" 2>&1 \
     || fail "the rehearsal"
