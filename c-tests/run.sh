@@ -45,7 +45,8 @@ build link-static cc -std=c99 $WARNINGS c-tests/link.c "-I$STAGE/include" "$STAG
     $LIBS_PRIVATE
 build abi cc -std=c99 $WARNINGS c-tests/abi.c $FLAGS
 awk -v name="$WORK/readme" \
-    '/^```/ { file = $0 == "```c" ? name (++count) ".c" : ""; next } file { print > file }' docs/guide/embedding.md
+    '/^```/ { file = $0 == "```c" ? name (++count) ".c" : ""; next } file { print > file }' \
+    docs/guide/embedding.md docs/guide/clients.md
 build readme1 cc -std=c99 $WARNINGS "$WORK/readme1.c" $FLAGS
 build readme2 cc -std=c99 $WARNINGS "$WORK/readme2.c" $FLAGS
 # The programs in the comments at the top of the headers.

@@ -1,4 +1,4 @@
-//! The parts of programs in Rust that docs/guide/clients.md shows run as they stand there.
+//! The Rust fragments of docs/guide/clients.md and docs/reference/clients.md run as they stand there.
 
 use crate::migrations::start;
 use crate::support::*;
@@ -43,7 +43,8 @@ fn waiting(db: &blocking::Database) -> Result<(), Error> {
 
 #[test]
 fn the_examples_for_migrations_rows_and_waiting_run() {
-    let page = include_str!("../../docs/guide/clients.md");
+    let guide = include_str!("../../docs/guide/clients.md");
+    let page = [guide, include_str!("../../docs/reference/clients.md")].concat();
     let source = include_str!("manual.rs");
     for heading in
         ["Rows and parameters in Rust", "Transactions in Rust", "Migrations", "Waiting for a commit"]

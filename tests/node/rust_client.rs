@@ -159,7 +159,7 @@ async fn a_cluster_is_formed_administered_and_found_again_through_the_client() {
     assert_eq!(other.servers().await.unwrap(), [server(2), server(3)]);
 }
 
-/// Example of docs/guide/embedding.md, which [`the_example_of_the_manual_runs`] compares line by line.
+/// Example of docs/reference/errors.md, which [`the_example_of_the_manual_runs`] compares line by line.
 async fn example(addresses: [String; 1]) {
     let client = Client::new(addresses);
     let db = client.database("mydb");
@@ -173,14 +173,14 @@ async fn example(addresses: [String; 1]) {
 
 #[tokio::test]
 async fn the_example_of_the_manual_runs() {
-    let page = include_str!("../../docs/guide/embedding.md");
+    let page = include_str!("../../docs/reference/errors.md");
     let source = include_str!("rust_client.rs");
     let lines = page.lines().skip_while(|line| !line.starts_with("let client = Client::new"));
     let lines: Vec<&str> = lines.skip(1).take_while(|line| *line != "```").collect();
     let indented: Vec<String> = lines.iter().map(|line| format!("    {line}")).collect();
     assert!(
         lines.len() > 5 && source.contains(&indented.join("\n")),
-        "docs/guide/embedding.md has another example"
+        "docs/reference/errors.md has another example"
     );
 
     let node = lone_node();

@@ -1,7 +1,7 @@
 #!/bin/sh
 # docs/guide/clients.md: the nodes of the README run with `dqlite serve`, and its programs and commands as they stand there, each of which
 # must also see the rows of those before it. The one in Rust is examples/people.rs, which `cargo test` has built.
-# Directories and ports differ from the page.
+# The one in Python is the first of docs/guide/python.md. Directories and ports differ from the pages.
 set -eu
 cd "$(dirname "$0")/../../.."
 . tests/system/support/setup.sh
@@ -18,12 +18,13 @@ blocks() {
         | sed -e "s|/tmp/|$WORK/|g" -e "s|:9301|:$PORT_1|g" -e "s|:9302|:$PORT_2|g" -e "s|:9303|:$PORT_3|g"
 }
 
-# run HEADING DIRECTORY: runs the commands there, without those that download. Their output is in DIRECTORY.log.
+# run HEADING DIRECTORY [PAGE]: runs the commands there, without those that download. Their output is in DIRECTORY.log.
 run() {
-    blocks "$1" sh | sed -e '/^go mod init/d' -e '/^python3 -m venv/d' > "$WORK/$2.sh"
-    [ -s "$WORK/$2.sh" ] || fail "docs/guide/clients.md has no commands under \"$1\""
+    page=${3:-docs/guide/clients.md}
+    blocks "$1" sh "$page" | sed -e '/^go mod init/d' -e '/^python3 -m venv/d' > "$WORK/$2.sh"
+    [ -s "$WORK/$2.sh" ] || fail "$page has no commands under \"$1\""
     # The first build in Go on a machine also compiles the standard library.
-    (cd "$WORK/$2" && within 600 sh -eu "$WORK/$2.sh") > "$WORK/$2.log" 2>&1 || fail "docs/guide/clients.md: $1"
+    (cd "$WORK/$2" && within 600 sh -eu "$WORK/$2.sh") > "$WORK/$2.log" 2>&1 || fail "$page: $1"
 }
 
 # expect_people NAME OUTPUT: a program must print the rows of those before it, and its own at the end.
@@ -68,9 +69,9 @@ expect_people "Alan 41" "$(cat "$WORK/c.log")"
 
 say "Python"
 if [ -x build/venv/bin/python ]; then
-    blocks "In Python" python > "$WORK/python/people.py"
+    blocks "Connect with asyncio" python docs/guide/python.md > "$WORK/python/people.py"
     ln -s "$PWD/build/venv" "$WORK/python/venv"
-    run "In Python" python
+    run "Connect with asyncio" python docs/guide/python.md
     expect_people "Barbara 40" "$(cat "$WORK/python.log")"
 else
     skip "no Python 3.13 or newer (make deps)"

@@ -72,9 +72,10 @@ exec 3<> "$WORK/input"
 start_here c "$WORK/c/myapp-c"
 wait_for_port "${C#*:}" "$PID"
 expect "SELECT" "$(dqlite -s "$C" mydb "SELECT 1 + 1")" 2
-blocks "SQL in C" c > "$WORK/c/visits.c"
-build "SQL in C" c
-expect "visits" "$("$WORK/c/visits" | grep -c "^[0-9: -]* Ada$")" 1
+snippets docs/guide/clients.md c "In C" | sed "s|127.0.0.1:9301,127.0.0.1:9302|$C|" > "$WORK/c/people.c"
+snippets docs/guide/clients.md sh "In C" > "$WORK/people.sh"
+expect "the client in C" "$(cd "$WORK/c" && sh -eu "$WORK/people.sh")" "Alan 41"
+ldd "$WORK/c/people" | grep -q "libdqlite.so.0 => $STAGE/lib/" || fail "the client in C loads another library"
 echo >&3
 wait_for_end "$PID" 20 0
 
