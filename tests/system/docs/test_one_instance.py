@@ -22,6 +22,7 @@ from instances import command_line, send
 from suspension import suspend_all
 
 PAGE = "docs/guide/application-failover.md"
+SETUP = "Set up failover without the role"
 JUPYTERHUB, PROXY = "jupyterhub==6.1.1", "configurable-http-proxy@5.3.0"
 # The short form plays JupyterHub's part: the same files and addresses, and a login that needs both the secret
 # and the database.
@@ -127,7 +128,7 @@ def test_a_user_stays_logged_in_through_the_drill(installed, serve, mount_host, 
         Machine(work / name, mount_host.mount(cluster.servers), [free_address() for _ in range(3)])
         for name in ("web1", "web2")
     ]
-    run("sh", "-ec", one.local(blocks("2. Give both machines the same files", PAGE)["sh"]))
+    run("sh", "-ec", one.local(blocks(SETUP, PAGE)["sh"]))
     shutil.copytree(one.directory, two.directory)
     for machine in machines:
         settings = machine.directory / "jupyterhub_config.py"
@@ -135,7 +136,7 @@ def test_a_user_stays_logged_in_through_the_drill(installed, serve, mount_host, 
         settings.write_text(machine.local(shared) + SETTINGS.format(*machine.addresses))
 
     def start(machine):
-        unit = machine.local(blocks("3. Start it under the lock", PAGE)["ini"])
+        unit = machine.local(blocks(SETUP, PAGE)["ini"])
         keys = dict(re.findall(r"(?m)^(\w+)=(.*)", unit))
         command = shlex.split(keys["ExecStart"].removeprefix("/usr/bin/"))
         env = {
@@ -145,8 +146,9 @@ def test_a_user_stays_logged_in_through_the_drill(installed, serve, mount_host, 
         machine.process = run.start(*mount_host.enter, *command, cwd=keys["WorkingDirectory"], env=env)
 
     browser = Browser(free_address())
-    balancer = blocks("4. Give users one address", PAGE)["haproxy"].replace("bind :80", f"bind {browser.address}")
+    balancer = blocks("Give users one address", PAGE)["haproxy"].replace("bind :80", f"bind {browser.address}")
     balancer = balancer.replace("10.0.0.11:8000", one.addresses[0]).replace("10.0.0.12:8000", two.addresses[0])
+    balancer = balancer.replace("GET /health", "GET /hub/health")
     # The file of Debian's package has these.
     defaults = "defaults\n timeout connect 5s\n timeout client 50s\n timeout server 50s\n"
     (work / "haproxy.cfg").write_text(f"global\n maxconn 100\n{defaults}{balancer}")

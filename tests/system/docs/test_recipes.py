@@ -1,6 +1,7 @@
-"""The recipes of docs/guide/link-files.md and docs/guide/mount.md as they stand there, and their demos."""
+"""The manual's recipes for link files and mounts as they stand there, and their demos."""
 
 import os
+import re
 import shutil
 import sys
 import textwrap
@@ -11,6 +12,9 @@ from cluster import wait_for
 from harness import ROOT, SUPPORT, downloaded
 from harness.manual import blocks
 
+LINK_GUIDE = "docs/guide/link-files.md"
+MOUNT_GUIDE = "docs/guide/mount.md"
+REFERENCE = "docs/reference/sqlite-programs.md"
 FILES = {"python": "hello.py", "js": "hello.js", "go": "main.go"}
 GITEA = "1.25.5"
 
@@ -25,10 +29,10 @@ class Recipes:
 
     def __init__(self, run, stage, serve, work):
         self.run, self.stage, self.work, self.cluster = run, stage, work, serve(3)
-        self.follow("Link files for unchanged SQLite programs")
+        self.follow("Recipes for link files")
 
     def follow(self, heading, edit=lambda commands: commands, path="", **environment):
-        for language, text in blocks(heading).items():
+        for language, text in blocks(heading, REFERENCE).items():
             text = text.replace("/usr/local", str(self.stage.path))
             (self.work / FILES.get(language, "recipe.sh")).write_text(
                 edit(text) if language == "sh" else text
@@ -50,7 +54,8 @@ def test_shell_python_c_and_rust(builds, run, stage, serve, work, free_address):
     shutil.copy(ROOT / "examples/c/hello.c", work)
     for heading in "The sqlite3 shell", "Python", "C":
         recipes.follow(heading)
-    assert textwrap.indent(blocks("Rust")["rust"], "    ") in (ROOT / "examples/rusqlite_node.rs").read_text()
+    rust = blocks("Rust", REFERENCE)["rust"]
+    assert textwrap.indent(rust, "    ") in (ROOT / "examples/rusqlite_node.rs").read_text()
     joined = recipes.cluster.servers.split(",")
     assert "greetings: 5" in run(example, stage.lib / "dqlite/vfs", free_address(), *joined, cwd=work)
     assert recipes.greetings() == ["run", "shell", "Python", "C", "Rust"]
@@ -103,6 +108,22 @@ def test_django(django, run, stage, serve, work):
     )
     assert recipes.query("mysite", "SELECT count(*) FROM auth_user") == ["0"]
 
+    # The guide's settings and its check work on that site, and the site can leave the cluster again.
+    site = work / "mysite"
+    with (site / "mysite/settings.py").open("a") as settings:
+        settings.write(blocks("Adjust Django's settings", LINK_GUIDE)["python"])
+
+    def follow_guide(heading):
+        command = blocks(heading, LINK_GUIDE)["sh"].partition("sudo -u www-data ")[2]
+        path = f"{stage.program.parent}:{os.environ['PATH']}"
+        return run(
+            "sh", "-euc", command.replace("venv/bin/python", str(django)), cwd=site, env={"PATH": path}
+        )
+
+    assert "[X] 0001_initial" in follow_guide("2. Start the site with dqlite run")
+    follow_guide("Go back to a plain file")
+    assert "[X] 0001_initial" in run(django, "manage.py", "showmigrations", cwd=site)
+
 
 @pytest.mark.takes(20)
 @pytest.mark.timeout(900)
@@ -115,7 +136,8 @@ def test_demo_with_django(django, run, stage, setting):
 @pytest.mark.long
 def test_a_bind_mount_keeps_a_link_in_place(mount_host, run, stage, serve, work):
     recipes = Recipes(run, stage, serve, work)
-    mount_host.output("sh", "-c", blocks("Link files")["sh"].removeprefix("sudo "))
+    binding = blocks("The link file and its hidden file", REFERENCE)["sh"]
+    mount_host.output("sh", "-c", binding.removeprefix("sudo "))
     for command in "rm db.sqlite3", "mv db.sqlite3 other", "touch new && mv new db.sqlite3":
         assert "busy" in mount_host.refusal("sh", "-c", command)
     mount_host.output(stage.program, "run", "sqlite3", "db.sqlite3", "INSERT INTO greetings VALUES ('bound')")
@@ -124,11 +146,11 @@ def test_a_bind_mount_keeps_a_link_in_place(mount_host, run, stage, serve, work)
 
 @pytest.fixture
 def on_mount(mount_host, run, stage, serve, work):
-    """on_mount(heading) follows a recipe of docs/guide/mount.md, after its first commands. Returns the cluster."""
+    """on_mount(heading) follows a recipe, after the first commands of the guide. Returns the cluster."""
     cluster = serve(1)
     mount_host.output("mount", "-t", "tmpfs", "tmpfs", "/mnt")
     common = {"ALL": cluster.servers, "PATH": f"{stage.program.parent}:{os.environ['PATH']}"}
-    first = blocks("FUSE mount for programs with SQLite built in", "docs/guide/mount.md")
+    first = blocks("Try a mount", MOUNT_GUIDE)
     *preparing, mounting, using = first["sh"].splitlines()
 
     def shell(commands):
@@ -139,10 +161,10 @@ def on_mount(mount_host, run, stage, serve, work):
     wait_for("the mount", lambda: mount_host.attempt("test", "-d", "/mnt/dqlite/db").returncode == 0)
     run(*shell(using))
 
-    def follow(heading, edit=lambda commands: commands, **environment):
+    def follow(heading, edit=lambda commands: commands, page=REFERENCE, **environment):
         for source in "Hello.java", "main.go":
             shutil.copy(ROOT / "examples/mount" / source, work)
-        run(*shell(edit(blocks(heading, "docs/guide/mount.md")["sh"])), cwd=work, env=common | environment)
+        run(*shell(edit(blocks(heading, page)["sh"])), cwd=work, env=common | environment)
         return cluster
 
     return follow
@@ -187,7 +209,7 @@ def gitea(run):
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_gitea_moves_to_a_mount(on_mount, gitea, run, work):
-    database = blocks("Gitea", "docs/guide/mount.md")["ini"]
+    database = blocks("Move Gitea in", MOUNT_GUIDE)["ini"]
     general = f"WORK_PATH = {work}\nI_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true\n"
     general += "[security]\nINSTALL_LOCK = true\n[server]\nOFFLINE_MODE = true\n"
     (work / "app.ini").write_text(general + database.replace("/mnt/dqlite/db/gitea", "data/gitea.db"))
@@ -197,7 +219,12 @@ def test_gitea_moves_to_a_mount(on_mount, gitea, run, work):
     run("sh", "-ec", first, cwd=work, env={"HOME": work})
     (work / "app.ini").write_text(general + database)
     more = f"{create} --username=bob --email=bob@example.com"
-    cluster = on_mount("Gitea", lambda commands: commands.replace("gitea web", more), HOME=work)
+
+    def without_systemd_and_tls(commands):
+        importing = commands[commands.index("sudo dqlite restore") :]
+        return re.sub(r"-[ck] /etc/\S+ |/var/lib/gitea/", "", importing) + more
+
+    cluster = on_mount("Move Gitea in", without_systemd_and_tls, MOUNT_GUIDE, HOME=work)
     assert cluster.query("SELECT name FROM user ORDER BY id", "gitea") == [("ada",), ("bob",)]
 
 

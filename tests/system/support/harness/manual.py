@@ -5,7 +5,7 @@ import re
 from harness import ROOT
 
 
-def blocks(heading: str, page: str = "docs/guide/link-files.md") -> dict[str, str]:
+def blocks(heading: str, page: str) -> dict[str, str]:
     """The blocks of code below a heading of the page, by their languages."""
     section = re.split(r"(?m)^#+ ", (ROOT / page).read_text())
     (text,) = [each for each in section if each.startswith(f"{heading}\n")]
