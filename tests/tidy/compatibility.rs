@@ -12,7 +12,6 @@ use dqlite::internals::wire::failure;
 use dqlite::internals::wire::request::RequestType;
 use dqlite::internals::wire::response::ResponseType;
 
-const COMPATIBILITY: &str = "docs/reference/compatibility.md";
 const ERRORS: &str = "docs/reference/errors.md";
 const PROTOCOL: &str = "docs/internals/protocol.md";
 const SETTINGS: &str = "docs/reference/settings.md";
@@ -181,7 +180,7 @@ fn every_raft_message_is_in_the_manual() {
         let (name, number) = line.split_once(" = ").unwrap();
         (number.parse().unwrap(), name.to_owned())
     });
-    expect_names(COMPATIBILITY, &["#", "Message"], numbered);
+    expect_names(PROTOCOL, &["#", "Message"], numbered);
 }
 
 /// Failures by the names of their constants: code and text.
