@@ -133,4 +133,7 @@ class Report:
                 table.add(f"{row.job}: {row.figure}", *cells)
         remarks = [method, *dict.fromkeys(self.notes)]
         print("", *remarks, sep="\n", flush=True)
-        table.save(table.rows, " ".join(remarks))
+        # The manual describes only this release, and has no targets.
+        page_rows = [[title, ours, plain] for title, ours, _, plain, _, _ in table.rows[1:]]
+        own_remarks = [remark for remark in remarks if not remark.startswith(f"With {BASE},")]
+        table.save([["job", "dqlite", PLAIN], *page_rows], " ".join(own_remarks))

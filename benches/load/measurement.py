@@ -125,7 +125,7 @@ class Table:
         self.add(title, *sides, f"{number(median)} {kind}", spread, verdict(median, goal))
 
     def save(self, page_rows: Sequence[Sequence[str]] = (), method: str = "") -> None:
-        """Keeps the table in a file, and in another its form for docs/reference/performance.md, if it has one.
+        """Keeps the table in a file, and in another its form for the manual, if it has one.
 
         Chosen rows do not replace a whole table, and are not published.
         """

@@ -1,4 +1,4 @@
-"""Prints the table of docs/reference/performance.md from the results of `make bench`, and draws the chart beside them.
+"""Prints the table of performance.md from the results of `make bench`, and draws the chart beside them.
 
     publish.py RESULTS
 
