@@ -14,7 +14,7 @@
 #   kubernetes     pytest, MinIO and the tools of tests/system/packages/kubernetes
 #   architectures  cross compilers and an emulator, for tests/architectures/run.sh
 #
-# deps.sh download NAME: only one download into build: nextest, python-clients, linters, minio, cargo-deny or go-modules.
+# deps.sh download NAME: only one download into build: nextest, python-clients, linters, minio, cargo-deny, book-tools or go-modules.
 #
 # With NO_SUDO=1, a user who is not root gets the names of the missing packages, and is not asked for a password.
 set -eu
@@ -35,7 +35,7 @@ PYTHON_SUITES="dqlite-client==0.8.0 dqlite-dbapi==0.8.0 sqlalchemy-dqlite==0.8.0
 RUNNER="pytest==9.2.0 pytest-timeout==2.4.0 pytest-xdist==3.9.0"
 LINTERS="ruff==0.17.8 mypy==2.5.0"
 NEXTEST=cargo-nextest=0.9.132
-DOWNLOADS="python-clients linters minio cargo-deny go-modules"
+DOWNLOADS="python-clients linters minio cargo-deny book-tools go-modules"
 RUST=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 
 as_root() {
@@ -196,6 +196,10 @@ download() {
     # Debian has neither a server for S3 nor cargo-deny.
     minio) install_from_conda minio minio-server ;;
     cargo-deny) install_from_conda cargo-deny cargo-deny=0.19 ;;
+    book-tools)
+        install_from_conda mdbook mdbook=0.5
+        install_from_conda lychee lychee=0.23
+        ;;
     go-modules)
         reason=$(sh tests/system/support/go_modules.sh) || echo "deps: $reason: the tests with Go will be skipped"
         ;;
