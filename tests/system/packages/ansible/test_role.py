@@ -282,6 +282,13 @@ def test_refusals(site, bucket):
     site.shop["move_form"] = site.shop.pop("move_from")
     site.refusal("move_form", NEW_CLUSTER)
     del site.shop["move_form"]
+    site.operator(
+        "mkdir old; for name in tools vfs; do "
+        "touch old/dqlite-${name}_1.18.7+rs0.3.0-1_$(dpkg --print-architecture).deb; done"
+    )
+    site.settings["dqlite_packages"] = "old"
+    assert changes(site.refusal("is older than release 0.4.0", NEW_CLUSTER)) == 0
+    site.settings["dqlite_packages"] = "/share/first"
 
     # Nobody has said where the data is, or the standby has a copy, or the path is wrong.
     outputs = site.refusal('set \\"move_from: web1', f"{NEW_CLUSTER} -vvv --diff")
