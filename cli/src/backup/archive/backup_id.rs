@@ -13,7 +13,7 @@
 //! A backup of all databases has a subdirectory for each database, and one id for all of them. That id is in
 //! the file `databases`, which lists the names of the databases.
 //!
-//! Backups written by release 0.1 of the `dqlite` command have no ids, and must stay readable. So a file is
+//! Backups that `dqlite` wrote before release 0.2.0 have no ids, and must stay readable. So a file is
 //! refused only if both the file and the backup have an id, and the two ids differ.
 
 use std::io;

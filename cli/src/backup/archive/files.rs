@@ -158,7 +158,7 @@ impl Archive {
         if place.text(DATABASE)?.as_deref() != Some(database) {
             place.add_kind(DATABASE, database, || place.find_backup_id())?;
         } else if place.lacks_backup_id() {
-            // Add a backup id to an encrypted backup from release 0.1. Ignore a failure, such as a full disk,
+            // Add a backup id to an encrypted backup that lacks one. Ignore a failure, such as a full disk,
             // because the backup is valid without an id.
             let _ = place.add_kind(DATABASE, database, || Ok(None));
         }
