@@ -365,6 +365,8 @@ impl Drop for SegmentPool {
 
 enum PoolTask {
     Prepare,
+    /// Checks whether the small spare segments can grow to the usual size.
+    Enlarge,
     Run(PoolJob),
     End,
 }
@@ -415,6 +417,7 @@ impl SegmentWorker {
                     }
                     Ok(())
                 }
+                PoolTask::Enlarge => self.enlarge_spares(),
                 PoolTask::Run(PoolJob::Close(close)) => {
                     self.unchecked_bytes_left = self.unchecked_bytes_left.saturating_sub(close.used);
                     let closed = self.close(close);
@@ -492,6 +495,12 @@ impl SegmentWorker {
                 return PoolTask::Prepare;
             }
             match state.retry_at {
+                None if state.ready.iter().any(|spare| spare.size < self.context.segment_size) => {
+                    let pause = Duration::from_millis(DISK_FULL_RETRY_MS);
+                    if self.shared.work.wait_for(&mut state, pause).timed_out() {
+                        return PoolTask::Enlarge;
+                    }
+                }
                 None => self.shared.work.wait(&mut state),
                 Some(retry_at) => {
                     if self.shared.work.wait_until(&mut state, retry_at).timed_out() {
@@ -550,10 +559,40 @@ impl SegmentWorker {
         if self.has_had_room { usual } else { usual.min(SMALL_SEGMENT_BYTES) }
     }
 
-    fn prepare(&mut self) -> Result<SpareSegment, Error> {
+    /// Whether the disk has room for segments of the usual size now.
+    fn has_room(&self) -> bool {
         let PoolContext { fs, dir, segment_size, .. } = &self.context;
-        let is_ample = |free| free >= (AMPLE_SEGMENTS * segment_size) as u64;
-        self.has_had_room = self.has_had_room || fs.free_space(dir).is_none_or(is_ample);
+        fs.free_space(dir).is_none_or(|free| free >= (AMPLE_SEGMENTS * segment_size) as u64)
+    }
+
+    /// Gives the small spare segments the usual size, if the disk has room again.
+    ///
+    /// Otherwise a node that was started on a full disk would lack its reserve until it has used these
+    /// segments up. If the disk filled again meanwhile, a transaction that the leader has accepted would not
+    /// fit, and its client would have to wait for space.
+    fn enlarge_spares(&mut self) -> Result<(), Error> {
+        if !self.has_room() {
+            return Ok(());
+        }
+        self.has_had_room = true;
+        let usual = self.context.segment_size;
+        // The syncs must not hold the mutex. The disk thread waits if it needs a segment meanwhile.
+        let mut spares = std::mem::take(&mut self.shared.state.lock().ready);
+        // All space is reserved before the first sync, which may be slow. A segment that cannot grow is still
+        // usable.
+        let has_grown = |spare: &&mut SpareSegment| spare.file.allocate(usual as u64).is_ok();
+        let grown: Vec<_> = spares.iter_mut().filter(has_grown).collect();
+        for spare in grown {
+            let path = self.context.dir.join(spare.name.to_string());
+            synced(spare.file.sync()).map_err(|e| Error::disk("enlarge", &path, &e))?;
+            spare.size = usual;
+        }
+        self.shared.state.lock().ready = spares;
+        Ok(())
+    }
+
+    fn prepare(&mut self) -> Result<SpareSegment, Error> {
+        self.has_had_room = self.has_had_room || self.has_room();
         let size = self.next_size();
         loop {
             let name = OpenName(self.next_counter);

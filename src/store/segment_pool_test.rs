@@ -242,3 +242,25 @@ fn segments_are_small_until_the_disk_has_had_room_for_the_usual_ones() {
         assert_eq!((spare.size as u64, reserved), (size_kib << 10, size_kib << 10), "{free_mib}");
     }
 }
+
+#[test]
+fn small_spare_segments_grow_without_a_write_when_the_disk_has_room_again() {
+    let fs = TestFs::new();
+    fs.set_space(2 * SEGMENT_SIZE as u64);
+    let first = FirstSegment::on(fs);
+    let wait_for_spares_of = |size: usize| {
+        let is_pending = |state: &mut PoolState| {
+            state.ready.iter().filter(|spare| spare.size == size).count() < SPARE_SEGMENTS
+        };
+        let mut state = first.pool.shared.state.lock();
+        let waited = first.pool.shared.done.wait_while_for(&mut state, is_pending, Duration::from_secs(60));
+        assert!(!waited.timed_out(), "the spare segments do not have {size} bytes");
+    };
+    wait_for_spares_of(SMALL_SEGMENT_BYTES);
+    first.fs.set_space((AMPLE_SEGMENTS * SEGMENT_SIZE) as u64);
+    wait_for_spares_of(SEGMENT_SIZE);
+    for name in ["open-2", "open-3"] {
+        assert_eq!(first.pool.take().unwrap().name.to_string(), name);
+        assert_eq!(first.fs.size(&first.dir.path().join(name)).unwrap(), SEGMENT_SIZE as u64);
+    }
+}
