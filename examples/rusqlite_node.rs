@@ -1,4 +1,4 @@
-//! A node, and rusqlite on its database in the same process: the recipe of docs/guide/link-files.md.
+//! A node, and rusqlite on its database in the same process: a recipe of docs/reference/sqlite-programs.md.
 
 use dqlite::Node;
 use rusqlite::{Connection, LoadExtensionGuard};

@@ -97,7 +97,7 @@ class Demo(Member):
 class Demos(Cluster):
     """The ids of the servers are made by go-dqlite, so members are known by their addresses."""
 
-    # All writers use the database of dqlite-demo. C 1.18.1 would damage a second one: see docs/guide/upgrading.md.
+    # All writers use the database of dqlite-demo. C 1.18.1 would damage a second one: see docs/reference/compatibility.md.
     database = "demo"
 
     def __init__(self):

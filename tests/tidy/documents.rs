@@ -391,7 +391,7 @@ fn names_that_are_gone_are_found() {
             quoted(text).iter().flat_map(|piece| repository.problems("README.md", piece)).collect();
         assert_eq!(problems.len(), expected, "{problems:#?}");
     }
-    let links = "[a](docs/guide/backup.md) [b](#quick-start) [c](docs/gone.md) [d](README.md#gone) [e](https://sqlite.org)";
+    let links = "[a](SECURITY.md) [b](#quick-start) [c](gone.md) [d](README.md#gone) [e](https://sqlite.org)";
     assert_eq!(broken_links("README.md", links).len(), 2);
 }
 

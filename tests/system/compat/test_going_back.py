@@ -1,4 +1,4 @@
-"""Nodes, backups and mounts go back to the last release, as docs/guide/upgrading.md says, and forward again."""
+"""Nodes, backups and mounts go back to the last release, as upgrading.md says, and forward again."""
 
 import shutil
 import sqlite3

@@ -30,8 +30,8 @@ def test_clients(script, examples, clients_python):
 
 
 @pytest.mark.takes(20)
-def test_operating(script):
-    """The commands of the pages for operators run as printed on three nodes of `dqlite serve`."""
+def test_quick_start(script):
+    """The commands of the README, and the client of the protocol's page, run as printed."""
     script("tests/system/docs/serve.sh")
 
 
@@ -42,7 +42,8 @@ def test_backup(script):
 
 def figures(start):
     """The rates and times in the row of docs/reference/performance.md that begins with this text."""
-    (rest,) = re.findall(rf"(?m)^\| {re.escape(start)} (.*)", (ROOT / "docs/reference/performance.md").read_text())
+    page = (ROOT / "docs/reference/performance.md").read_text()
+    (rest,) = re.findall(rf"(?m)^\| {re.escape(start)} (.*)", page)
     return [float(figure.replace(",", "")) for figure in re.findall(r"([\d,.]+)(?:/s| ms)", rest)]
 
 
@@ -64,7 +65,7 @@ def test_the_ratios_in_the_readme_are_those_of_the_table():
 
 
 def test_upgrading(script):
-    """The rehearsal of docs/guide/upgrading.md moves three nodes to our library and back."""
+    """The rehearsal of docs/reference/compatibility.md moves three nodes to our library and back."""
     script("tests/system/docs/rehearsal.sh")
 
 

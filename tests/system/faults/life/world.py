@@ -205,7 +205,7 @@ class World:
         return wait_for("a leader", self.find_leader)
 
     def allow_retry(self, error, *more):
-        """Fails unless docs/reference/errors.md lets a client expect this error now. C has codes of its own."""
+        """Fails unless errors.md lets a client expect this error now. C has codes of its own."""
         codes = {NOT_LEADER, LEADERSHIP_LOST, NO_DATABASE, BUSY, *more, *([FULL] if self.may_be_full else [])}
         has_c = any(machine.library == C for machine in self.machines)
         is_allowed = isinstance(error, OSError) or error.code in codes or has_c
