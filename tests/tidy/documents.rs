@@ -19,7 +19,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 const NOT_OURS: [&str; 3] = [".git", "build", "target"];
 
 /// Names of SQLite, the kernel, the C library and tools, which need not occur in our code.
-const FOREIGN: [&str; 17] = [
+const FOREIGN: [&str; 18] = [
     "ASAN_OPTIONS",
     "CLOCK_BOOTTIME",
     "ERROR_contentChecksum_invalid",
@@ -36,6 +36,7 @@ const FOREIGN: [&str; 17] = [
     "ldd",
     "sqlite3_serialize",
     "systemctl",
+    "unhold",
     "verify_asan_link_order",
 ];
 

@@ -254,7 +254,7 @@ impl DatabaseFollower {
         let begun = Instant::now();
         // A turn has at most one pass of maintenance, so that the turn ends even if there is a backlog.
         let mut may_maintain = turn.may_copy;
-        // The scheduler reports the ages of all backups to the leader together. Only a long turn needs to
+        // The scheduler reports the ages of all backups to the nodes together. Only a long turn needs to
         // report its own.
         let mut notices = Notices::deferred();
         loop {

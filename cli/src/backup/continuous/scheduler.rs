@@ -783,7 +783,7 @@ impl BackupScheduler<'_> {
         Ok(())
     }
 
-    /// Stores how far the idle databases are unchanged, and reports the age of all backups to the leader.
+    /// Stores how far the idle databases are unchanged, and reports the age of all backups to the nodes.
     fn note_progress(&mut self) -> Result<()> {
         let Some(point) = self.point else { return Ok(()) };
         self.noted = (Instant::now(), point.index());
