@@ -26,11 +26,10 @@ def test_the_commands_and_queries_for_monitoring(run, stage, serve, work):
         assert f"Leader: {cluster.servers}" in output
         assert "this server leads in term" in output
 
-    for page in (MONITORING, "docs/reference/status.md"):
-        queries = re.findall(r"(?ms)^```sql\n(.*?)^```", (ROOT / page).read_text())
-        assert queries
-        for query in queries:
-            assert shell(f"dqlite shop '{query}'").strip(), query
+    queries = re.findall(r"(?ms)^```sql\n(.*?)^```", (ROOT / "docs/reference/status.md").read_text())
+    assert queries
+    for query in queries:
+        assert shell(f"dqlite shop '{query}'").strip(), query
 
     # The check of applications and backups passes once a holder, a standby and a backup exist.
     shell("dqlite link shop shop.db && dqlite backup shop shop-copy.db")

@@ -37,7 +37,7 @@ def test_certificates_are_issued_renewed_rotated_and_revoked(run, launch, stage,
     node = launch("-c", "cluster.crt", "-k", "cluster.key")
     shell(issue)
     wait_for("the rights of shop", lambda: is_admitted("shop"))
-    assert blocks("Levels of access", GUIDE)["text"] in ask("shop", database="other")
+    assert blocks("A request is refused", REFERENCE)["text"] in ask("shop", database="other")
 
     assert "reports=read-only" in shell(blocks("Rights for the whole cluster", REFERENCE)["sh"])
     assert not is_admitted("reports")

@@ -56,7 +56,7 @@ backup_has() {
 }
 
 status_names_a_blocker() {
-    job "Find a blocker" > status || true
+    job "Find a transaction that blocks other writers" > status || true
     ID=$(grep -Eo '[0-9a-f]{16}' <<< "$(tr -s '\n ' ' ' < status | grep -o 'end-transaction.*')")
 }
 
@@ -65,20 +65,21 @@ python3 shop.py shop.db "CREATE TABLE orders (id INTEGER PRIMARY KEY, item); INS
 job "A wheel and an archive"
 job "Start a cluster"
 job "Give the application a certificate"
-job "Move its file in"
+job "Move the application's database into the cluster"
 expect "the application" "$(shop shop.db "INSERT INTO orders (item) VALUES ('oil')")" "tea jam oil"
 refused "not a database" python3 shop.py shop.db
 
 job "Copy the database for staging"
 expect "staging" "$(shop staging.db "DELETE FROM orders WHERE item = 'jam'")" "tea oil"
 expect "the original" "$(shop shop.db)" "tea jam oil"
-refused "does not permit" dqlite -c shop.crt -k shop.key staging "SELECT * FROM orders"
-refused "does not permit" dqlite database drop -c shop.crt -k shop.key staging --yes
+refused "does not permit" dqlite -c shop-app.crt -k shop-app.key staging "SELECT * FROM orders"
+refused "does not permit" dqlite database drop -c shop-app.crt -k shop-app.key staging --yes
 
 job "Back it up"
 backup=$!
 wait_for backup_has "tea jam oil"
-shop shop.db "DELETE FROM orders WHERE id < 3; INSERT INTO orders (item) VALUES ('salt'); UPDATE orders SET item = 'olives' WHERE id = 3"
+job "Delete orders by mistake"
+shop shop.db "INSERT INTO orders (item) VALUES ('salt'); UPDATE orders SET item = 'olives' WHERE id = 3"
 wait_for backup_has "olives salt"
 # There is no terminal at which to confirm.
 sed -i 's/dqlite undo/& --yes/' "jobs/Undo a DELETE"
@@ -93,15 +94,14 @@ wait_for test -e locked
 refused "database is locked" shop shop.db "DELETE FROM orders"
 wait_for status_names_a_blocker
 cat status
-tr -s '\n ' ' ' < status | grep -q "process id $worker .*certificate \"shop\""
+tr -s '\n ' ' ' < status | grep -q "process id $worker .*certificate \"shop-app\""
 echo "The blocker has the id $ID"
-job "End it"
+job "Roll the transaction back"
 expect "the next write" "$(shop shop.db "INSERT INTO orders (item) VALUES ('rice')")" "tea jam olives salt rice"
 echo >&3
 wait $worker && code=0 || code=$?
 expect "the exit code of the worker" "$code" 1
 
-kill $backup
-wait $backup || true
 job "Move back to a file"
+wait $backup || true
 expect "the file" "$(python3 shop.py shop.db)" "tea jam olives salt rice"
