@@ -22,7 +22,7 @@ from instances import command_line, send
 from suspension import suspend_all
 
 PAGE = "docs/guide/application-failover.md"
-SETUP = "Set up failover without the role"
+SETUP = "Set up failover without Ansible"
 JUPYTERHUB, PROXY = "jupyterhub==6.1.1", "configurable-http-proxy@5.3.0"
 # The short form plays JupyterHub's part: the same files and addresses, and a login that needs both the secret
 # and the database.
@@ -128,7 +128,7 @@ def test_a_user_stays_logged_in_through_the_drill(installed, serve, mount_host, 
         Machine(work / name, mount_host.mount(cluster.servers), [free_address() for _ in range(3)])
         for name in ("web1", "web2")
     ]
-    run("sh", "-ec", one.local(blocks(SETUP, PAGE)["sh"]))
+    run("sh", "-ec", one.local(blocks("Prepare JupyterHub for failover", "docs/reference/fencing.md")["sh"]))
     shutil.copytree(one.directory, two.directory)
     for machine in machines:
         settings = machine.directory / "jupyterhub_config.py"

@@ -1,8 +1,9 @@
 """The programs of the manual that send a transaction as one text from Go and from Python.
 
-Each program runs as printed, except for its addresses and one addition at the end of `main`: for each line of
-its input, it transfers 1 back from account 2 with that line as the key, and prints the outcome. So a test can
-look at the database while the program still has its pool.
+The Python program runs as printed, except for its addresses and one addition at the end of `main`: for each
+line of its input, it transfers 1 back from account 2 with that line as the key, and prints the outcome. So a
+test can look at the database while the program still has its pool. For Go, the manual has only the functions,
+and the `main` below does the same with them.
 """
 
 import shutil
@@ -13,13 +14,45 @@ import pytest
 from harness import BUILD, SUPPORT
 from harness.manual import blocks
 
-GO_TRANSFERS = """
+GO_IMPORTS = """package main
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"os"
+
+	"github.com/canonical/go-dqlite/v3/client"
+	"github.com/canonical/go-dqlite/v3/driver"
+)
+"""
+GO_MAIN = """
+func main() {
+	ctx := context.Background()
+	store := client.NewInmemNodeStore()
+	store.Set(ctx, []client.NodeInfo{{Address: os.Args[1]}, {Address: os.Args[2]}})
+	dqlite, err := driver.New(store)
+	check(err)
+	sql.Register("dqlite", dqlite)
+	db, err := sql.Open("dqlite", "bank")
+	check(err)
+	check(commit(ctx, db, schema))
+	fmt.Println(transfer(ctx, db, "order-1", 1, 2, 7))
+	fmt.Println(transfer(ctx, db, "order-2", 1, 2, 7))
+	fmt.Println(transfer(ctx, db, "order-3", 1, 2, 3))
 	for id := ""; ; {
 		if _, err := fmt.Scan(&id); err != nil {
 			return
 		}
 		fmt.Println(transfer(ctx, db, id, 2, 1, 1))
 	}
+}
+
+func check(err error) {
+	if err != nil {
+		panic(err)
+	}
+}
 """
 PYTHON_TRANSFERS = """
         while id := (await asyncio.to_thread(sys.stdin.readline)).strip():
@@ -48,14 +81,8 @@ def go(builds):
         if not shutil.which("go"):
             pytest.skip("there is no Go here")
         folder.mkdir(parents=True, exist_ok=True)
-        program = replaced(
-            blocks("One request from Go or Python", "docs/guide/clients.md")["go"],
-            ('"fmt"', '"fmt"; "os"'),
-            ('"127.0.0.1:9301"', "os.Args[1]"),
-            ('"127.0.0.1:9302"', "os.Args[2]"),
-            ("}\n\nfunc check", GO_TRANSFERS + "}\n\nfunc check"),
-        )
-        (folder / "main.go").write_text(program)
+        functions = blocks("One request from Go or Python", "docs/guide/clients.md")["go"]
+        (folder / "main.go").write_text(GO_IMPORTS + functions + GO_MAIN)
         for file in (SUPPORT / "go-app").glob("go.*"):
             shutil.copy(file, folder)
         env = {"GOTOOLCHAIN": "local", "GOWORK": "off", "GOFLAGS": "-buildvcs=false"}

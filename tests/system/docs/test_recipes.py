@@ -150,8 +150,8 @@ def on_mount(mount_host, run, stage, serve, work):
     cluster = serve(1)
     mount_host.output("mount", "-t", "tmpfs", "tmpfs", "/mnt")
     common = {"ALL": cluster.servers, "PATH": f"{stage.program.parent}:{os.environ['PATH']}"}
-    first = blocks("Try a mount", MOUNT_GUIDE)
-    *preparing, mounting, using = first["sh"].splitlines()
+    first, using = re.findall(r"(?ms)^```sh\n(.*?)^```", (ROOT / MOUNT_GUIDE).read_text())[:2]
+    *preparing, mounting = first.splitlines()
 
     def shell(commands):
         return [*mount_host.enter, "sh", "-euc", commands.replace("sudo ", "")]
