@@ -132,7 +132,7 @@ def test_a_running_backup_replaces_what_its_directory_loses(servers, dqlite, run
 
 
 def test_the_copy_off_site_is_restored(maybe_key, servers, dqlite, restored, run, stage, work):
-    settings = {"PLACE": "all", "OFF_SITE": "far", "PATH": f"{stage.program.parent}:{os.environ['PATH']}"}
+    settings = {"BACKUP": "all", "OFF_SITE": "far", "PATH": f"{stage.program.parent}:{os.environ['PATH']}"}
     for name in "early", "late":
         dqlite(*servers, name, "CREATE TABLE t (v)")
         dqlite("backup", *servers, "--all", "all")

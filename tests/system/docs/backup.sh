@@ -15,12 +15,13 @@ ALL_VOTERS="1 voter
 3 voter"
 ALL=$(servers)
 DQLITE_SERVERS=$ALL
-export DQLITE_SERVERS DIR ID ADDRESS BACKUP PLACE
+export DQLITE_SERVERS DIR ID ADDRESS BACKUP COPY
 
 # run_page HEADING [PAGE]: the commands under a heading.
 run_page() {
     page=${2:-docs/guide/backup.md}
-    snippets "$page" sh "$1" | sed -e "s/ shop / demo /" -e "s|/shop |/demo |" > "$WORK/block.sh"
+    snippets "$page" sh "$1" | sed -e "s/ shop / demo /" -e "s|/shop |/demo |" \
+        -e 's|10.0.0.3:9001|"$ADDRESS"|' -e 's|/var/lib/dqlite|"$DIR"|g' -e "s/sudo //" > "$WORK/block.sh"
     [ -s "$WORK/block.sh" ] || fail "$page has no commands under \"$1\""
     say "$1"
     (cd "$WORK" && LD_LIBRARY_PATH=$LIBRARY_PATH sh -eux ./block.sh) > "$WORK/block.log" 2> "$WORK/commands.log" \
@@ -55,11 +56,11 @@ stop "$continuous" TERM 143
 with_library 20 dqlite restore --from-backup "$WORK/shop-backup" --at now --to-file "$WORK/alone.db" > /dev/null
 expect "the rows of the backup of one database" "$(sqlite3 "$WORK/alone.db" "$ROWS")" "$rows"
 
-PLACE=$WORK/cluster-backup
-service=$(snippets docs/guide/backup.md sh "All databases" | sed "s|cluster-backup|$PLACE|")
+BACKUP=$WORK/cluster-backup
+service=$(snippets docs/guide/backup.md sh "All databases" | sed "s|cluster-backup|$BACKUP|")
 start all sh -c "exec $service"
 continuous=$PID
-eventually "the first copy of all" 1 eval 'ls "$PLACE/demo" | grep -c "^copy-.*lz4$"'
+eventually "the first copy of all" 1 eval 'ls "$BACKUP/demo" | grep -c "^copy-.*lz4$"'
 run_page "List, verify and restore"
 stop "$continuous" TERM 143
 expect "the rows of that moment" "$(sqlite3 "$WORK/newest.db" "$ROWS")" "$rows"
@@ -88,13 +89,13 @@ say "losing all servers"
 use_node 3
 stop "$(pid_of 3)" TERM 0
 run_page "Back up a data directory" docs/reference/backups.md
-BACKUP=$(echo "$DIR".2*)
+COPY=$(echo "$DIR".2*)
 for number in 1 2; do
     stop "$(pid_of "$number")" KILL 137
 done
 rm -r "$WORK/data/$DB_1" "$WORK/data/$DB_2" "$DIR"
 run_page "Restore a data directory" docs/reference/backups.md
-mv "$BACKUP" "$DIR"
+mv "$COPY" "$DIR"
 start_demo 3
 eventually "GET from the new cluster" value get 3 key
 expect "the rows" "$(with_library 20 dqlite -s "$ADDRESS" demo "$ROWS")" "$rows"

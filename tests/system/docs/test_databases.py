@@ -89,7 +89,7 @@ def test_a_mistake_is_undone_from_a_bucket(shop, key, minio, run, work, free_add
 def test_a_mistake_is_found_and_undone(shop, key, run, stage, work):
     """The backup is like that of the Ansible role. The directory `far` stands for its machine."""
     fetch = blocks("Get the backup", "docs/guide/undo.md")["sh"]
-    assert fetch == blocks("Reach the backup", "docs/guide/backup.md")["sh"]
+    assert fetch == blocks("Get access to the backup", "docs/guide/backup.md")["sh"]
     fetch = fetch.replace("ssh admin@10.0.0.12 sudo tar -C /var/lib/dqlite-backup", "tar -C far")
     assert "ssh" not in fetch
 
@@ -100,7 +100,7 @@ def test_a_mistake_is_found_and_undone(shop, key, run, stage, work):
     def follow(heading, mistake=0, page="undo.md"):
         def edit(commands):
             commands = re.sub(r"\b47\d\d\b", lambda index: str(int(index[0]) - 4711 + mistake), commands)
-            commands = commands.replace('--at "10 minutes ago"', f"--index {mistake - 1}")
+            commands = commands.replace('--at "2027-01-31 14:05:00"', f"--index {mistake - 1}")
             return fetch + (commands if "--print-sql" in commands else f"{commands.strip()} --yes")
 
         shutil.rmtree(work / "all", ignore_errors=True)
@@ -148,5 +148,7 @@ def test_a_mistake_is_found_and_undone(shop, key, run, stage, work):
     follow("What an undo cannot revert", first)
     before = ["1|ada", "2|bob", "3|ada", "17|cyd"]
     assert run("sqlite3", work / "before.db", ORDERS).split() == before
+    follow("Choose the moment to restore", first, "restore.md")
+    assert run("sqlite3", work / "old.db", ORDERS).split() == before
     follow("Restore one database", first, "restore.md")
     assert orders() == before

@@ -19,7 +19,12 @@ def test_all_machines_are_lost(dqlite, launch, mount_host, run, stage, work, fre
     (work / "config/dqlite/client.env").write_text(client)
 
     def shell(commands):
-        settings = {"ALL": address, "OLD": "old", "NEW": "new", "DQLITE_ENCRYPTION_KEY": "backup-key.txt"}
+        settings = {
+            "ALL": address,
+            "BACKUP": "old",
+            "NEW_BACKUP": "new",
+            "DQLITE_ENCRYPTION_KEY": "backup-key.txt",
+        }
         settings |= {
             "XDG_CONFIG_HOME": str(work / "config"),
             "PATH": f"{stage.program.parent}:{os.environ['PATH']}",
@@ -38,7 +43,7 @@ def test_all_machines_are_lost(dqlite, launch, mount_host, run, stage, work, fre
     dqlite("database", "limit", "-s", address, *TLS, "shop", "1MB")
     shell("dqlite link -s $ALL -c shop.crt -k shop.key shop db.sqlite3")
     shell("dqlite run -- sqlite3 db.sqlite3 'CREATE TABLE orders AS SELECT 42 AS n'")
-    shell("dqlite backup -s $ALL -c backup.crt -k backup.key --all $OLD --encryption-key backup-key.txt")
+    shell("dqlite backup -s $ALL -c backup.crt -k backup.key --all $BACKUP --encryption-key backup-key.txt")
     node.kill()
     shutil.rmtree(node.directory)
     launch(*TLS, address=address)

@@ -344,7 +344,8 @@ def test_refusals(site, bucket):
     site.settings["dqlite_backup"]["place"] = "s3://backups/second"
     site.play(f"{NEW_CLUSTER} --skip-tags applications")
     site.refusal("There is no database shop")
-    site.operator(f"OLD=s3://backups/all; {bucket} {RESTORE}")
+    key = "DQLITE_ENCRYPTION_KEY=~/dqlite-certs/backup-key.txt"
+    site.operator(f"BACKUP=s3://backups/all; {bucket} {key} {RESTORE}")
     site.refusal("leads to another database or cluster")
     for name in "web1", "web2":
         site[name](f"rm {FILE} /srv/shop/.db.sqlite3.dqlite")
