@@ -10,6 +10,7 @@ import shutil
 import sqlite3
 import subprocess
 import tempfile
+import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -234,6 +235,8 @@ class Deployment:
         """
         leader = self.leader()
         leader.configure({"cluster.offline_threshold": RARE_HEARTBEATS_THRESHOLD_S})
+        # The round of heartbeats that is under way keeps the old interval, and nothing shows its end.
+        time.sleep(OFFLINE_THRESHOLD_S / 2)
         self.remove(leader)
         leader.kill()
         self.leader().configure({"cluster.offline_threshold": OFFLINE_THRESHOLD_S})
