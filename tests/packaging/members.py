@@ -224,7 +224,10 @@ class Deployment:
 
     def remove(self, member: Member, force: bool = False) -> None:
         self.members.remove(member)
-        self.running()[0].request("DELETE", f"/1.0/cluster/members/{member.name}?force={int(force)}")
+        # A forced removal follows an outage. Until its next heartbeat, Incus may then take the leader for
+        # unavailable, and refuse to forward the request.
+        receiver = self.leader() if force else self.running()[0]
+        receiver.request("DELETE", f"/1.0/cluster/members/{member.name}?force={int(force)}")
 
     def remove_leader(self) -> None:
         """Removes the leader from the cluster while heartbeats are rare, and switches its machine off.
