@@ -221,6 +221,8 @@ def round_trip_of_a_truncated_log(directory, _, libraries):
             mark = f"given up in turn {turn}".encode()
             with Client(old.address) as client:
                 client.open("test.db")
+                # A new leader executes nothing until a quorum has its first entry. A query waits for that.
+                client.query("SELECT count(*) FROM w")
                 for member in others:
                     member.kill()
                 client.send(8, word(0) + text(f"INSERT INTO w VALUES ({-turn}, '{mark.decode()}')"))

@@ -210,6 +210,8 @@ def truncation(directory, _):
             cluster.lead(old)
             with Client(old.address) as client:
                 client.open("test.db")
+                # A new leader executes nothing until a quorum has its first entry. A query waits for that.
+                client.query("SELECT count(*) FROM t")
                 written = old.traced(STORED)
                 for member in others:
                     member.kill()
