@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from cluster import PATIENCE_S, Client, wait_for
+from cluster import PATIENCE_S, STEADY_MS, Client, wait_for
 
 MB = 1_000_000
+STEADY_ELECTION_TIMEOUT_S = 15 * STEADY_MS / 1000
 
 
 def passed_to_writes(server):
@@ -56,6 +57,8 @@ def test_directories_stay_small_and_a_follower_returns(serve):
     leader = cluster.leader()
     away = next(server for server in cluster.members if server is not leader)
     away.stop()
+    # The leader keeps its log for a follower until the follower has been silent for an election timeout.
+    time.sleep(STEADY_ELECTION_TIMEOUT_S)
     with Client(leader.address, timeout_s=2 * PATIENCE_S) as client:
         client.open(cluster.database)
         for _ in range(600):
