@@ -137,8 +137,8 @@ def test_merged_commits_are_restored(scene):
 
 @LONG
 @pytest.mark.parametrize("scene", ["one", "all-encrypted"], indirect=True)
-def test_the_last_release_reads_its_backup_after_a_merge(scene, last_release):
-    check_merge(scene, last_release().program)
+def test_an_older_release_reads_its_backup_after_a_merge(scene, older_release):
+    check_merge(scene, older_release.program)
 
 
 @pytest.mark.parametrize("scene", ["all"], indirect=True)

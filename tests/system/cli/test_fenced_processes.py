@@ -203,16 +203,16 @@ def test_a_sidecar_that_starts_after_the_program_fences(site):
 @LONG
 @pytest.mark.parametrize("way", ["link", "mount"])
 @pytest.mark.parametrize("older", ["run", "client"])
-def test_fencing_works_together_with_the_last_release(site, stage, last_release, way, older):
-    supervisor, client = (last_release(), stage) if older == "run" else (stage, last_release())
+def test_fencing_works_together_with_an_older_release(site, stage, older_release, way, older):
+    supervisor, client = (older_release, stage) if older == "run" else (stage, older_release)
     path = site.path(way, client.program)
     preload = f"LD_PRELOAD={client.lib}/dqlite/preload.so"
     site.check_fenced(Program(site, *site.lock(program=supervisor.program), *WITHOUT_TOKEN, preload), path)
 
 
 @LONG
-def test_a_leader_of_the_last_release_fences_the_inner_lock_and_a_removal(serve, mount_host, run, last_release):
-    site = Site(serve(1, program=last_release().program), mount_host, run)
+def test_a_leader_of_an_older_release_fences_the_inner_lock_and_a_removal(serve, mount_host, run, older_release):
+    site = Site(serve(1, program=older_release.program), mount_host, run)
     path = site.path("mount")
     old = Program(site, *site.lock("outer"), *site.lock())
     assert old.insert(path, "early") is None
@@ -225,8 +225,8 @@ def test_a_leader_of_the_last_release_fences_the_inner_lock_and_a_removal(serve,
 @LONG
 @pytest.mark.parametrize("way", ["mount", "sidecar"])
 @pytest.mark.parametrize("direction", [1, -1], ids=["upgrade", "downgrade"])
-def test_tokens_survive_a_change_of_the_mounts_release(site, stage, last_release, work, way, direction):
-    before, after = [last_release(), stage][::direction]
+def test_tokens_survive_a_change_of_the_mounts_release(site, stage, older_release, work, way, direction):
+    before, after = [older_release, stage][::direction]
     installed = Path(shutil.copy(before.program, work))
     path = site.path(way, installed)
     old = Program(site, *site.lock("outer"), *site.lock())

@@ -14,6 +14,7 @@ from failed_requests_proxy import Proxy, frame
 from test_mount_restarts import unread_bytes
 
 from cluster import Work, wait_for
+from harness.fixtures import RELEASE_0_2
 
 MB = 1 << 20
 INTACT_ROWS = "SELECT count(*) FROM t WHERE n = substr(text, -9) + 0"
@@ -295,7 +296,7 @@ def test_a_commit_from_disk_outlives_the_worker(machine):
 @pytest.fixture
 def without_spilling(last_release):
     """The `dqlite` of 0.2.0, the last release whose mount has no temporary file."""
-    return os.environ.get("MOUNT_WITHOUT_SPILLING") or last_release("2d70fa85").program
+    return os.environ.get("MOUNT_WITHOUT_SPILLING") or last_release(RELEASE_0_2).program
 
 
 @pytest.mark.long

@@ -28,6 +28,7 @@ from harness.rules import log_of, logs
 WORK = pytest.StashKey[Path]()
 HAS_FAILED = pytest.StashKey[bool]()
 LAST_RELEASE = "f72369be"
+RELEASE_0_2 = "2d70fa85"
 SHOWN_LOGS = 6
 SHOWN_LINES = 10
 NAMESPACES = ["sh", SUPPORT / "namespaces.sh"]
@@ -373,6 +374,12 @@ def last_release(run: Runner) -> Callable[..., Prefix]:
         return Prefix(downloaded(f"release-{commit}", build) / "build/stage")
 
     return install
+
+
+@pytest.fixture(params=[RELEASE_0_2, LAST_RELEASE], ids=["0.2", "last"])
+def older_release(request: pytest.FixtureRequest, last_release: Callable[..., Prefix]) -> Prefix:
+    """Runs the test with 0.2.0, which lacks the features of later releases, and again with the last release."""
+    return last_release(request.param)
 
 
 @pytest.fixture
