@@ -96,6 +96,7 @@ pub const DATABASES: &[Required] = &[
             "connections replaced",
             "crash",
             "crash of a leader",
+            "crash under an idle lock",
             "databases in use when they had to change",
             "difference with kept and received pages",
             "disk full",

@@ -113,6 +113,14 @@ impl World {
         }
     }
 
+    /// Crashes the leader, which has just granted an idle lock.
+    pub(super) fn crash_under_idle_lock(&mut self) {
+        if let Some(&leader) = self.leaders().last() {
+            self.count("crash under an idle lock");
+            self.crash(leader);
+        }
+    }
+
     /// Inserts a value with SQL, for a client that does not wait for the answer.
     fn write_on(&mut self, node: usize, database: usize) {
         let value = self.number();

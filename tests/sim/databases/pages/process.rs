@@ -170,7 +170,16 @@ impl Connection {
     /// Waits for the next transaction, and meanwhile answers a recall of the lease on the link.
     async fn think(&mut self) {
         let sim = self.process.sim.clone();
-        let pause_us = sim.between(self.process.think_us);
+        let mut pause_us = sim.between(self.process.think_us);
+        let Process { route, lease_us, .. } = &*self.process;
+        let has_idle_lock = matches!(self.lease, LinkLease::Held { idle_lock: Some(_) });
+        if has_idle_lock && route.has_faults() && sim.permille(100) {
+            // The client neither notices the crash nor returns its lease with a request. So only the end of
+            // the lease protects it from the writes of the next leader.
+            pause_us = 4 * lease_us;
+            route.stalled_until.set(route.stalled_until.get().max(sim.now() + pause_us));
+            sim.tell(World::crash_under_idle_lock);
+        }
         if matches!(self.lease, LinkLease::Held { .. }) && self.process.route.has_faults() && sim.permille(20)
         {
             // Nobody tells the cache, which goes on using the lease.
