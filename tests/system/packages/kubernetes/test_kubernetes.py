@@ -80,6 +80,8 @@ def freeze(kube, writes, name):
     writes.during("the active pod is frozen", take_over)
     kube.control(frozen, "cgroup.freeze", "0")
     assert kube.active(name) == other
+    # The restarted container can wait for the lock before the kubelet has reported the restart.
+    kube.wait_for("the report of the restart", lambda: kube.containers(frozen)[name]["restartCount"] > restarts)
     container = kube.containers(frozen)[name]
     assert container["restartCount"] == restarts + 1
     assert container["lastState"]["terminated"]["exitCode"] == LOCK_LOST
