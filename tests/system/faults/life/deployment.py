@@ -12,7 +12,6 @@ The life ends with the loss of all machines, and the steps of docs/guide/restore
 
 import shutil
 import subprocess
-from itertools import pairwise
 
 import monitoring
 from application import LEADERSHIP_LOST
@@ -26,7 +25,7 @@ from cluster import BUSY, NOT_LEADER, PATIENCE_S, tls_context, wait_for
 
 SHOP, JOBS, ORDERS = "shop", "shop-jobs", "shop-orders"
 LOCK_TIMEOUT_S = 10
-IOERR, IOERR_WRITE, ABORT = 10, 778, 4
+IOERR, ABORT = 10, 4
 # The codes that clients of a contended database may get at any change of the leader. A SQLite program gets an
 # I/O error if another client writes first, and a SQL client waits for the write lock only for a while.
 CONTENDED = {
@@ -44,7 +43,6 @@ class DeployedWorld(World):
 
     def __init__(self, root, profile):
         super().__init__(root, profile)
-        self.overtaken = set()
         self.journals = {database: Journal(root / f"{database}.log") for database in NAMES}
         self.contenders = [Host(self, 4, "web1"), Host(self, 5, "web2")]
         self.worker = Host(self, 6, "worker")
@@ -129,16 +127,7 @@ class DeployedWorld(World):
             for name in names or [None]:
                 self.await_event("stored", name, database, lengths[database])
 
-    def excuse_overtaken_links(self):
-        """A new leader of late 0.1.2 does not tell the links of a machine to wait for each other."""
-        journal = self.journals[JOBS]
-        begun = [event for event in journal.events(since=journal.judged) if event.kind == "inside"]
-        overtaken = [one for one, later in pairwise(begun) if one.author != later.author]
-        self.overtaken = {(event.author, event.number) for event in overtaken}
-
     def is_allowed(self, event):
-        if event.code == IOERR_WRITE and (event.author, event.number) in self.overtaken:
-            return True
         codes = CONTENDED.get(event.name(), set()) | ({FULL} if self.may_be_full else set())
         return event.code in codes or event.code & 0xFF in codes & {IOERR, ABORT}
 

@@ -304,7 +304,6 @@ def visit(world, source, library):
         if library == RELEASED:
             for victim in victims:
                 assert victim.check()["result"] != "refused", "check refuses a directory of the last release"
-            world.excuse_overtaken_links()
         for victim in victims:
             victim.start()
         world.verify_on(victims[-1:])

@@ -168,9 +168,6 @@ class World:
         assert (code == 0) == is_sound, f"Truth, the exit status contradicts the report: {code} {report}"
         return report
 
-    def excuse_overtaken_links(self):
-        """Notes the transactions that a leader of the last release has failed, if this world has links."""
-
     def expect_alert(self, name):
         """Checks that an alert fires, if this world has a Prometheus."""
 
