@@ -15,8 +15,9 @@ from cluster import LIBRARIES, OURS, PATIENCE, PATIENCE_S, C, wait_for, with_lib
 from logs import whole_lines
 from network import host
 
-# The last release, as a third library beside ours and C.
+# Further libraries beside ours and C: the last release, and the last one that does not know the page cache.
 RELEASED = "released"
+RELEASE_0_2 = "0.2.0"
 LATENCY_MS = 20 * PATIENCE
 CLOSED = r"\d{16}-\d{16}"
 SNAPSHOT = r"snapshot-\d+-\d+-\d+"

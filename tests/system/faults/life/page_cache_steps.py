@@ -6,7 +6,7 @@ import time
 from catalogue import is_bare, is_deployed, require, step
 from damage import WAYS, Damage
 from damage_steps import kept_full
-from machine import PAGE_CACHE, PAGE_INDEX, RELEASED
+from machine import PAGE_CACHE, PAGE_INDEX, RELEASE_0_2, RELEASED
 from page_cache import ROT, durable_files, expect_replicas, rot, start, stop
 from steps import ENDS, LARGE, clear_the_way_to_c, write_large, write_small
 
@@ -155,10 +155,26 @@ def visit_c_beside_the_cache(world, source):
     visit_beside_the_cache(world, source, C)
 
 
+def share_the_cache(world, source):
+    """The last release and this one each start from the page cache that the other has left at a clean stop."""
+    with world.without_backup():
+        victim = prepare(world, source)
+        stop(victim)
+        start(victim, uses_cache=True, library=RELEASED)
+        write_small(world, source)
+        expected = expect_replicas(world, [victim])
+        how = source.choice(ENDS)
+        victim.end(how)
+        start(victim, uses_cache=how == "stop")
+        expect_replicas(world, [victim], expected)
+        world.verify_on([victim])
+
+
 @step(2, keeps_pages)
 def visit_release_beside_the_cache(world, source):
-    require(LIBRARIES.get(RELEASED))
-    visit_beside_the_cache(world, source, RELEASED)
+    require(LIBRARIES.get(RELEASED) and LIBRARIES.get(RELEASE_0_2))
+    visit_beside_the_cache(world, source, RELEASE_0_2)
+    share_the_cache(world, source)
 
 
 def start_without_harm(world, victim):
