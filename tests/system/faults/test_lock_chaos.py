@@ -131,6 +131,8 @@ class Chaos:
         instance = self.current[holder]
         print(f"{time.monotonic():.1f} {name} with {instance.name}", flush=True)
         getattr(self, name)(holder)
+        # A fault lasts until there is a leader again, which takes 3 to 6 s after all nodes have restarted.
+        self.cluster.leader()
         if name.startswith("move"):
             instance.process.wait(PATIENCE_S)
         else:
