@@ -28,8 +28,9 @@
 //!
 //! A vote is sent only once it is durable, which can take longer than those short timeouts. A candidate that
 //! gave up meanwhile would start term after term, each with more disk writes. But the servers that have
-//! granted its pre-vote are known to be alive. So the candidate stays in its term, and only repeats its
-//! request, until all of them have replied or an election timeout has passed.
+//! replied to its pre-vote are known to be alive. So the candidate stays in its term, and only repeats its
+//! request, until all of them have replied again or an election timeout has passed. That includes a server
+//! that has refused the pre-vote: it may only have been busy storing its vote for the previous term.
 //!
 //! For example, S3 grants its pre-vote to S2 at 0 ms, and each disk needs 200 ms for a write. S2 stores its
 //! own vote for term 5, and asks S3 at 200 ms. The timer of S2 fires at 300 ms, so S2 asks again. The vote of
@@ -110,7 +111,8 @@ pub struct CandidateState {
     votes: BTreeSet<ServerId>,
     /// Disk request that stores the candidate's vote for itself. That vote counts only once it is durable.
     own_vote: Option<Seq>,
-    /// Servers that have granted their pre-vote, and have not replied to the request for their vote yet.
+    /// Servers that have granted or refused their pre-vote, and have not replied to the request for their
+    /// vote yet.
     awaited: BTreeSet<ServerId>,
     /// Time at which the current phase began.
     since: Time,
@@ -315,7 +317,9 @@ impl Raft {
     /// Whether this server is a candidate whose votes may still be on their way to the disks of its voters.
     fn awaits_votes(&self) -> bool {
         let StateData::Candidate(candidate) = &self.state else { return false };
-        !candidate.awaited.is_empty() && self.now.0 < candidate.since.0 + self.options.election_timeout_ms
+        candidate.phase == CampaignPhase::Vote
+            && !candidate.awaited.is_empty()
+            && self.now.0 < candidate.since.0 + self.options.election_timeout_ms
     }
 
     // ---- states ----
@@ -361,8 +365,7 @@ impl Raft {
             }
             CampaignPhase::Vote => {
                 if let StateData::Candidate(before) = &mut self.state {
-                    awaited = std::mem::take(&mut before.votes);
-                    awaited.remove(&self.options.id);
+                    awaited = std::mem::take(&mut before.awaited);
                 }
                 own_vote = Some(self.set_term_and_vote(self.term.next(), Some(self.options.id), out));
             }
@@ -702,15 +705,17 @@ impl Raft {
             return;
         }
         let answers_this = result.pre_vote.is_none_or(|pre_vote| pre_vote == asks_pre_vote);
-        if answers_this {
+        if result.pre_vote.unwrap_or(asks_pre_vote) {
+            // The server is alive, and its vote may be needed even if its pre-vote was refused or came late.
+            if result.term == asked {
+                candidate.awaited.insert(from.id);
+            }
+        } else if !asks_pre_vote {
             let was_last = candidate.awaited.remove(&from.id) && candidate.awaited.is_empty();
             if was_last && candidate.fast_campaigns_left == 0 {
                 // No request needs repeating any more, so the ordinary timeout applies.
                 self.timer.fires_at = Time(candidate.since.0 + self.timer.timeout_ms);
             }
-        } else if !asks_pre_vote && result.granted && result.term == asked {
-            // This pre-vote was not needed for the quorum, but the server's vote may be.
-            candidate.awaited.insert(from.id);
         }
         if result.granted && result.term == asked && answers_this {
             candidate.votes.insert(from.id);
@@ -804,3 +809,7 @@ impl Raft {
         self.wrongly_compared_logs(request).unwrap_or(up_to_date)
     }
 }
+
+#[cfg(test)]
+#[path = "election_test.rs"]
+mod tests;
