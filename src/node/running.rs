@@ -518,6 +518,7 @@ fn start_store(
         stopped: Arc::default(),
         compression: node.compression.clone(),
         trailing: settings.snapshot_trailing,
+        snapshot_replaces_log: false,
         watcher: Watcher::new(shared.records.clone()),
     };
     let receivers = Receivers::new(membership.clone());

@@ -11,6 +11,13 @@
 //! as in an ordinary truncation. The exception is an entry that is already committed, because a quorum of
 //! other servers stored it first. Such an entry stays in memory, and is written when there is space again.
 //!
+//! # When the log itself fills the disk
+//!
+//! Only a snapshot can then free space, and a snapshot contains all applied entries, including those that
+//! did not fit. For example, the log on disk ends at 100, and the server has applied 105. If the snapshot
+//! waited for the entries 101 to 105 to be written, the disk would stay full for ever. So the snapshot at 105
+//! replaces the whole log on disk, as a snapshot from the leader does, and the log continues with entry 106.
+//!
 //! # On a leader
 //!
 //! A leader that drops entries steps down. Its log must not become shorter within a term, because followers
@@ -54,6 +61,8 @@ impl Raft {
         let before = self.persistence.persisted_index();
         self.persistence.drop_appends(seq, stored)?;
         self.disk_retry_at = Some(Time(self.now.0 + DISK_FULL_RETRY_MS));
+        // A snapshot may have been waiting for the dropped entries.
+        self.take_snapshot_if_due(out);
         // A part of the dropped append may have been stored, and that part counts towards a commit.
         self.commit_by_counting(out);
         let kept = self.persistence.persisted_index().max(self.commit_index);
@@ -85,9 +94,9 @@ impl Raft {
         if self.disk_retry_at.is_none_or(|until| self.now < until) {
             return;
         }
-        // Keep waiting while a snapshot is being installed. The snapshot may replace the log, but if the
-        // installation fails, the entries must still be written.
-        let wait = self.installation.is_some();
+        // Keep waiting while a snapshot is about to replace the log. If that snapshot fails, the entries must
+        // still be written.
+        let wait = self.installation.is_some() || self.snapshot_replaces_log();
         self.disk_retry_at = wait.then_some(Time(self.now.0 + DISK_FULL_RETRY_MS));
         let first_index = self.persistence.last_index().next();
         if wait || self.persistence.has_failed() || first_index > self.log.last_index() {

@@ -156,8 +156,8 @@ impl Raft {
     /// 3.1, "index of last new entry").
     ///
     /// While the disk is short of space, the commit index also does not pass the end of the log on disk. A
-    /// snapshot contains the applied entries, and must not be ahead of the log on disk. If the commit index
-    /// ran ahead, no snapshot could be taken once the disk is full, and only a snapshot can free space.
+    /// snapshot waits until the applied entries are written. If the commit index kept running ahead, the
+    /// snapshot that frees space could begin only when the disk is completely full.
     pub(super) fn commit_as_follower(&mut self, leader_commit: Index, last_new: Index, out: &mut Outputs) {
         let matched = if self.has(RaftDefect::CommitUnmatched) { self.log.last_index() } else { last_new };
         let mut commit = leader_commit.max(self.announced_commit()).min(matched);

@@ -213,6 +213,9 @@ pub enum Output {
     /// Take a snapshot of all databases at `index`, and then report `Input::SnapshotTaken` or
     /// `Input::SnapshotFailed`. `index` is the applied index or, during a staged transaction, the index
     /// before that transaction's first piece.
+    ///
+    /// If [`Raft::snapshot_replaces_log`](super::Raft::snapshot_replaces_log) is true, the snapshot replaces
+    /// the log on disk as in `InstallSnapshot`, and no `Append` or `Truncate` is emitted until the report.
     TakeSnapshot {
         /// Last index that the snapshot contains.
         index: Index,

@@ -174,9 +174,11 @@ impl Raft {
         if !self.is_snapshot_due() || self.snapshots.in_progress.is_some() || self.persistence.has_failed() {
             return;
         }
-        // A quorum of other servers may have committed entries that this server's disk has not stored yet. If
-        // the snapshot were ahead of the log on disk, a crash would leave a gap between the two.
-        let ahead = self.persistence.persisted_index() < index && !self.has(RaftDefect::SnapshotAheadOfDisk);
+        // A quorum of other servers may have committed entries that this server's disk is still writing. If
+        // the snapshot were ahead of the log on disk, a crash would leave a gap between the two. Entries that
+        // a full disk has dropped are not awaited: the snapshot then replaces the log (see `disk_full`).
+        let ahead =
+            self.persistence.append_in_flight(index).is_some() && !self.has(RaftDefect::SnapshotAheadOfDisk);
         // While a backlog of entries is read from disk and applied, many pages are replaced quickly. A
         // snapshot in progress would keep all the old pages in memory.
         let reads_back = self.is_catching_up() && self.applied_index < self.commit_index;
@@ -221,8 +223,13 @@ impl Raft {
         log_bytes_due: u64,
         out: &mut Outputs,
     ) -> Result<(), StepError> {
+        let has_replaced_log = self.snapshot_replaces_log();
         let term = self.finish_snapshot(index)?;
         self.log.set_snapshot(index, term);
+        if has_replaced_log {
+            self.persistence.replace_log(index);
+            self.log.drop_through(index);
+        }
         if !self.has(RaftDefect::SnapshotSizeIgnored) {
             self.snapshots.log_bytes_due = log_bytes_due;
         }
@@ -267,6 +274,12 @@ impl Raft {
     /// Returns the index of the snapshot that is being written, if any.
     pub fn snapshot_in_progress(&self) -> Option<Index> {
         self.snapshots.in_progress.map(|(index, _)| index)
+    }
+
+    /// Whether the snapshot that is being written contains entries that a full disk has dropped. The caller
+    /// must then replace the whole log on disk by that snapshot.
+    pub fn snapshot_replaces_log(&self) -> bool {
+        self.snapshot_in_progress().is_some_and(|index| index > self.persistence.last_index())
     }
 
     fn finish_snapshot(&mut self, index: Index) -> Result<Term, StepError> {

@@ -33,12 +33,17 @@
 //! If a step fails before the commit point, the old state is unchanged and the node continues. After the
 //! commit point, the log on disk no longer matches the log in memory, so a failure to remove the segments
 //! halts the node, like any failed write. A restart then finds the new snapshot.
+//!
+//! # A node's own snapshot
+//!
+//! After the disk was full, a node's own snapshot can contain entries that its log on disk lacks. Such a
+//! snapshot replaces the log in the same way. The disk thread then pauses while the content is written too.
 
 use super::StoreEvent;
 use super::error::Error;
 use super::file_names::SnapshotName;
 use super::queue::ReturnedLog;
-use super::snapshot_writer::SnapshotWriter;
+use super::snapshot_writer::{SnapshotRequest, SnapshotWriter};
 use super::spool::Spooled;
 use crate::config::SNAPSHOTS_KEPT;
 use crate::raft::{SnapshotPoint, SnapshotSource};
@@ -133,21 +138,42 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Classifies a failure to store the snapshot `name`. The node may continue with the old log only if the
-    /// next start will certainly not find that snapshot, so the snapshot's absence is checked and made
-    /// durable.
+    /// Stores the node's own snapshot, which is ahead of the log, and removes the log. Returns the state of
+    /// the log for the disk thread, or the error with which that thread must halt the node.
+    pub(super) fn store_in_place_of_log(
+        &mut self,
+        request: &SnapshotRequest,
+        granted: &Receiver<()>,
+    ) -> Result<ReturnedLog, Error> {
+        let index = request.point.index;
+        if !self.store_guarded(request, granted) {
+            self.confirm_absence(|name| name.index == index)
+                .map_err(|e| Error::disk("remove a failed snapshot from", &self.dir, &e))?;
+            return Ok(ReturnedLog::Unchanged);
+        }
+        self.first_index.raise(index.next());
+        self.remove_log().map_err(|e| Error::disk("remove the old log in", &self.dir, &e))?;
+        Ok(ReturnedLog::Emptied { next_index: index.next() })
+    }
+
+    /// Classifies a failure to store the snapshot `name`.
     fn after_failed_write(&self, name: SnapshotName, error: Error) -> InstallFailure {
-        let is_there = self.scan_with_retry().map(|found| found.snapshots.contains(&name));
-        let is_gone = is_there.and_then(|is_there| match is_there {
-            true => Err(io::Error::other("it was not removed")),
-            false => self.fs.sync_dir(&self.dir),
-        });
-        match is_gone {
+        match self.confirm_absence(|found| *found == name) {
             Ok(()) => InstallFailure::Untouched(error),
             Err(e) => {
                 InstallFailure::Broken(Error::Disk(format!("{error}; then {name} could not be removed: {e}")))
             }
         }
+    }
+
+    /// Checks that a snapshot whose writing has failed does not exist, and makes its absence durable. The
+    /// node may continue with the old log only then, because a start that found the snapshot would drop that
+    /// log.
+    fn confirm_absence(&self, is_failed: impl Fn(&SnapshotName) -> bool) -> io::Result<()> {
+        if self.scan_with_retry()?.snapshots.iter().any(is_failed) {
+            return Err(io::Error::other("it was not removed"));
+        }
+        self.fs.sync_dir(&self.dir)
     }
 
     fn remove_log(&self) -> io::Result<()> {

@@ -52,6 +52,11 @@ impl SnapshotContent for Filled {
     }
 }
 
+fn own_snapshot(term: u64, index: u64) -> SnapshotRequest {
+    let content = Box::new(Filled(index as u8));
+    SnapshotRequest { point: point(term, index), content, trailing: 100, compression: Compression::Off }
+}
+
 struct Running {
     store: Store,
     events: Receiver<StoreEvent>,
@@ -108,13 +113,7 @@ impl Running {
     }
 
     fn store_snapshot(&self, term: u64, index: u64) {
-        let content = Box::new(Filled(index as u8));
-        self.store.store_snapshot(SnapshotRequest {
-            point: point(term, index),
-            content,
-            trailing: 100,
-            compression: Compression::Off,
-        });
+        self.store.store_snapshot(own_snapshot(term, index));
     }
 
     fn read(&self, index: u64) -> Result<(SnapshotPoint, Vec<u8>), String> {
@@ -289,6 +288,49 @@ fn a_snapshot_that_may_have_stayed_ends_the_store() {
     running.install(2, 20);
     let failed = running.wait_for_snapshot();
     assert!(matches!(failed, StoreEvent::Failed { .. }), "{failed:?}");
+    running.store.stop().unwrap_err();
+}
+
+#[test]
+fn an_own_snapshot_ahead_of_the_log_replaces_the_log_only_if_it_is_written() {
+    let dir = directory();
+    let fs = TestFs::new();
+    let running = start(Arc::new(fs.clone()), dir.path());
+    running.append(1, 1..=5);
+    running.wait_for(5);
+    fs.fail("write tmp-snapshot");
+    running.store.store_snapshot_in_place_of_log(own_snapshot(1, 9));
+    let failed = running.wait_for_snapshot();
+    assert!(matches!(failed, StoreEvent::SnapshotFailed { index: Index(9), .. }), "{failed:?}");
+    fs.fail("nothing");
+    running.append(1, 6..=7);
+    running.wait_for(7);
+    running.store.store_snapshot_in_place_of_log(own_snapshot(1, 9));
+    let stored = running.wait_for_snapshot();
+    assert!(matches!(stored, StoreEvent::SnapshotStored { index: Index(9), .. }), "{stored:?}");
+    running.append(1, 10..=11);
+    running.wait_for(11);
+    assert_eq!(running.store.first_index(), Index(10));
+    running.store.stop().unwrap();
+    let loaded = load(dir.path());
+    assert_eq!(state(&loaded), (9, 10, entries(1, 10..=11)));
+    assert_eq!(loaded.notes, [] as [&str; 0]);
+}
+
+#[test]
+fn nothing_is_appended_to_the_old_log_beside_an_own_snapshot_that_may_have_stayed() {
+    let dir = directory();
+    let fs = TestFs::new();
+    let running = start(Arc::new(fs.clone()), dir.path());
+    running.append(1, 1..=5);
+    running.wait_for(5);
+    fs.fail_after("rename tmp-snapshot-1-9-", "sync_dir");
+    running.store.store_snapshot_in_place_of_log(own_snapshot(1, 9));
+    let failed = running.wait();
+    assert!(matches!(failed, StoreEvent::SnapshotFailed { .. }), "{failed:?}");
+    running.append(1, 6..=10);
+    let failed = running.wait();
+    assert!(matches!(failed, StoreEvent::Failed { seq: Seq(6), .. }), "{failed:?}");
     running.store.stop().unwrap_err();
 }
 

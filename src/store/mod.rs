@@ -446,6 +446,16 @@ impl Store {
         self.snapshot_job(Some(DiskRequest::CloseSegment { done }), SnapshotJob::Store { request, closed });
     }
 
+    /// Like [`Store::store_snapshot`], but for a snapshot that is ahead of the log on disk. After a success,
+    /// the log is empty and continues after the snapshot. After a failure, the log is unchanged.
+    pub fn store_snapshot_in_place_of_log(&self, request: SnapshotRequest) {
+        let (grant, granted) = channel();
+        let (give_back, returned) = channel();
+        let lend = DiskRequest::Lend { granted: grant, returned };
+        let job = SnapshotJob::StoreInPlaceOfLog { request, granted, returned: give_back };
+        self.snapshot_job(Some(lend), job);
+    }
+
     /// Queues the replacement of the whole log by a snapshot from the leader. The replacement happens after
     /// all earlier requests and before all later requests. [`StoreEvent::SnapshotInstalled`] reports its
     /// success.

@@ -39,7 +39,7 @@ use super::error::{Error, Shortages, is_shortage};
 use super::file_names::{DataDirectoryListing, SnapshotName};
 use super::fs::{Fs, WritableFile, remove_if_present};
 use super::install::Install;
-use super::queue::DiskQueue;
+use super::queue::{DiskQueue, ReturnedLog};
 use super::recover_rejoin::GiveUpJob;
 use super::replacement::PendingReplacement;
 use super::scrub::{LogSurvey, Scrub};
@@ -94,6 +94,12 @@ pub(super) enum SnapshotJob {
         request: SnapshotRequest,
         /// Receives a message when all segments that were written before this request are closed.
         closed: Receiver<()>,
+    },
+    /// Stores a snapshot that is ahead of the log. The channels are those of [`Install`].
+    StoreInPlaceOfLog {
+        request: SnapshotRequest,
+        granted: Receiver<()>,
+        returned: Sender<Result<ReturnedLog, Error>>,
     },
     Install(Install),
     GiveUp(Box<GiveUpJob>),
@@ -216,7 +222,14 @@ impl SnapshotWriter {
     pub(super) fn run(mut self, jobs: &Receiver<SnapshotJob>) {
         while let Some(job) = self.next_job(jobs) {
             match job {
-                SnapshotJob::Store { request, closed } => self.store_guarded(&request, &closed),
+                SnapshotJob::Store { request, closed } => {
+                    self.store_guarded(&request, &closed);
+                }
+                SnapshotJob::StoreInPlaceOfLog { request, granted, returned } => {
+                    self.compaction = None;
+                    // Sending fails only if the disk thread has failed and exited.
+                    let _ = returned.send(self.store_in_place_of_log(&request, &granted));
+                }
                 SnapshotJob::Install(install) => {
                     self.compaction = None;
                     self.install(install);
@@ -296,7 +309,8 @@ impl SnapshotWriter {
         }
     }
 
-    fn store_guarded(&mut self, request: &SnapshotRequest, closed: &Receiver<()>) {
+    /// Stores a snapshot, and reports the result as an event. Returns whether the snapshot was stored.
+    pub(super) fn store_guarded(&mut self, request: &SnapshotRequest, closed: &Receiver<()>) -> bool {
         let index = request.point.index;
         let space = self.fs.free_space(&self.dir);
         let begin = Instant::now();
@@ -320,10 +334,12 @@ impl SnapshotWriter {
                 if let Some(compaction) = compaction {
                     self.compact(compaction);
                 }
+                true
             }
             Err(error) => {
                 tracing::warn!(%index, %error, "writing a snapshot failed");
                 (self.on_event)(StoreEvent::SnapshotFailed { index, error });
+                false
             }
         }
     }

@@ -65,6 +65,7 @@ pub const CORE: &[Required] = &[Required {
         "session in the way",
         "snapshot for another server not found",
         "snapshot for many entries",
+        "snapshot in place of the log",
         "snapshot not installed",
         "snapshot not sent",
         "snapshot not written",

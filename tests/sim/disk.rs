@@ -204,6 +204,18 @@ impl<S: Clone + Default> Disk<S> {
         self.snapshot = Some((point, content));
     }
 
+    /// Stores a snapshot of the own log that contains entries which did not fit, and removes the whole log.
+    pub fn store_snapshot_in_place_of_log(&mut self, point: SnapshotPoint, content: S) {
+        assert!(self.queue.iter().all(|it| !matches!(it, DiskRequest::Append { .. })), "an append is queued");
+        self.write(DiskRequest::Install { point, content });
+        // The store would have carried out these truncations first.
+        for request in &mut self.queue {
+            if let DiskRequest::Truncate { from, .. } = request {
+                *from = Index(self.first);
+            }
+        }
+    }
+
     /// Removes the part of the log that the snapshot contains.
     pub fn free_space(&mut self) {
         let end = self.snapshot.as_ref().map_or(0, |(point, _)| point.index.0);

@@ -84,6 +84,8 @@ pub struct NodePorts {
     pub compression: Arc<AtomicBool>,
     /// Number of entries up to the next snapshot's last index that remain in the log on disk.
     pub trailing: u64,
+    /// Whether the next snapshot replaces the whole log, because it contains entries that did not fit.
+    pub snapshot_replaces_log: bool,
     /// Publishes the state of the Raft thread for operators.
     pub watcher: Watcher,
 }
@@ -203,7 +205,12 @@ impl Ports<Applier> for NodePorts {
         let content = Box::new(StorableSnapshot(content));
         let compression = store::Compression::when(self.compression.load(Ordering::Relaxed));
         let trailing = self.trailing;
-        self.store.store_snapshot(store::SnapshotRequest { point, content, trailing, compression });
+        let request = store::SnapshotRequest { point, content, trailing, compression };
+        if std::mem::take(&mut self.snapshot_replaces_log) {
+            self.store.store_snapshot_in_place_of_log(request);
+        } else {
+            self.store.store_snapshot(request);
+        }
     }
 
     /// Opens the snapshot on the store's snapshot thread. The task of the outgoing connection later reads the
@@ -286,6 +293,7 @@ impl Ports<Applier> for NodePorts {
         match output {
             Output::TakeSnapshot { .. } | Output::SendSnapshot { .. } => {
                 self.trailing = replica.core().trailing_on_disk();
+                self.snapshot_replaces_log = replica.core().snapshot_replaces_log();
                 self.store.keep_log_after(replica.core().log_needed_after());
                 self.store.note_term_starts(replica.core().term_starts());
             }

@@ -91,6 +91,7 @@ pub fn raft_thread(path: &Path) -> (Driver, LoadedState<Snapshot>, Controls) {
         stopped: Arc::default(),
         compression: Arc::default(),
         trailing: 0,
+        snapshot_replaces_log: false,
         watcher: Default::default(),
     };
     let membership = ports.membership.clone();

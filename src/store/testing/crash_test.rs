@@ -411,6 +411,21 @@ impl Life {
         self.store.install_snapshot(InstallRequest { point, content });
     }
 
+    /// Replaces the whole log by an own snapshot that is ahead of it, as after a full disk.
+    fn snapshot_ahead(&mut self) {
+        let mut state = self.now();
+        let index = state.last().max(self.committed) + self.random.between(1, 5);
+        let (content, compression) = self.snapshot_content(index);
+        self.committed = index;
+        state.first = index + 1;
+        state.entries = Vec::new();
+        let point = self.expect_snapshot(index, state.term, content.clone());
+        self.expect(Request::Install, state);
+        let content = Box::new(Content(content));
+        let request = SnapshotRequest { point, content, trailing: TRAILING, compression };
+        self.store.store_snapshot_in_place_of_log(request);
+    }
+
     /// Waits until all requests are reported.
     fn wait(&self) -> Result<(), String> {
         loop {
@@ -447,7 +462,11 @@ impl Life {
                 17..19 => self.snapshot()?,
                 19..23 => self.read(),
                 _ => {
-                    self.install();
+                    if self.random.below(2) == 0 {
+                        self.install();
+                    } else {
+                        self.snapshot_ahead();
+                    }
                     if self.fs.may_fail() {
                         // Later requests assume that this one has succeeded.
                         self.wait()?;
@@ -489,8 +508,9 @@ fn note(expected: &mut Expected, event: &StoreEvent) {
     };
     let (reported, taken) = match event {
         StoreEvent::Persisted { seq } => (seq.0 as usize, 0),
-        StoreEvent::SnapshotStored { index, .. } => (0, snapshot(index)),
-        StoreEvent::SnapshotInstalled { index } => (request(index), snapshot(index)),
+        StoreEvent::SnapshotStored { index, .. } | StoreEvent::SnapshotInstalled { index } => {
+            (request(index), snapshot(index))
+        }
         StoreEvent::Failed { .. }
         | StoreEvent::SnapshotFailed { .. }
         | StoreEvent::SnapshotInstallFailed { .. } => (0, 0),

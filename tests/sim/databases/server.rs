@@ -493,8 +493,13 @@ impl World {
         self.count("snapshot taken");
         let size_bytes = content.len() as u64;
         let needed_behind = self.running(node).replica().core().log_needed_after();
+        let replaces_log = self.running(node).replica().core().snapshot_replaces_log();
         let disk = &mut self.servers[node].disk;
-        disk.store_snapshot(point, content, self.settings.trailing, needed_behind);
+        if replaces_log {
+            disk.store_snapshot_in_place_of_log(point, content);
+        } else {
+            disk.store_snapshot(point, content, self.settings.trailing, needed_behind);
+        }
         disk.snapshot_bytes = size_bytes;
         let event = store::StoreEvent::SnapshotStored { index, size_bytes, log_bytes_due: size_bytes };
         self.report(node, event);

@@ -159,7 +159,12 @@ impl World {
         let size_bytes = 8 * list.len() as u64;
         let needed_behind = self.nodes[node].raft().and_then(Raft::log_needed_after);
         let trailing = self.settings.trailing;
-        self.nodes[node].disk.store_snapshot(point, list, trailing, needed_behind);
+        if self.nodes[node].raft().is_some_and(Raft::snapshot_replaces_log) {
+            self.count("snapshot in place of the log");
+            self.nodes[node].disk.store_snapshot_in_place_of_log(point, list);
+        } else {
+            self.nodes[node].disk.store_snapshot(point, list, trailing, needed_behind);
+        }
         self.nodes[node].disk.snapshot_bytes = size_bytes;
         let event = store::StoreEvent::SnapshotStored { index, size_bytes, log_bytes_due: size_bytes };
         self.snapshot_ended(node, event);

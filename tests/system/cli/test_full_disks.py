@@ -130,6 +130,34 @@ def test_an_entry_that_does_not_fit_beside_the_reserve_is_a_full_disk(form, awai
 
 
 @pytest.mark.long
+def test_a_node_whose_log_fills_its_disk_while_it_catches_up_makes_room(form, stage):
+    # The leader keeps its whole log, so it sends no snapshot.
+    cluster = form(2, BY_HAND, "--snapshot-threshold", 10_000, "--snapshot-trailing", 10_000)
+    other = cluster.members[1]
+    assign(cluster, other, STANDBY)
+    cluster.exec("CREATE TABLE t AS SELECT 0 AS n, '' AS v")
+
+    def lag():
+        command = [stage.program, "status", "-s", cluster.servers, "--json"]
+        done = subprocess.run(command, capture_output=True, timeout=PATIENCE_S, check=False)
+        return json.loads(done.stdout)["servers"][1]["lag"]
+
+    other.stop()
+    # These entries are too few for a catch-up by difference, and arrive as committed entries.
+    for _ in range(20):
+        cluster.exec("UPDATE t SET n = n + 1, v = printf('%.*c', 300000, char(65 + n))")
+    # Small segments take all of this but about 400 KB, in which the compressed snapshot fits.
+    with filled(other, left=41 << 16):
+        other.start()
+        wait_for("the stand-by to catch up", lambda: lag() == 0)
+        other.restart()
+    rows = cluster.query("SELECT * FROM t")
+    assign(cluster, other, VOTER)
+    cluster.lead(other)
+    assert cluster.query("SELECT * FROM t") == rows and rows[0][0] == 20
+
+
+@pytest.mark.long
 def test_a_scratch_file_that_cannot_grow_is_a_full_disk(form, await_status):
     cluster = form(1, "--disk-mode")
     [node] = cluster.members
