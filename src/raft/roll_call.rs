@@ -200,20 +200,30 @@ impl Raft {
         self.roll_call.is_requested = false;
         self.roll_call.nonce = Some(nonce);
         self.roll_call.replies = Some(BTreeMap::new());
+        self.send_questions(nonce, &[], out);
+    }
+
+    /// Sends the question of a round to all polled servers that are not among those already `asked`.
+    fn send_questions(&self, nonce: Nonce, asked: &[ServerId], out: &mut Outputs) {
         let question = RequestVote { term: Term(0), ..self.roll_call_message(RollCall::Question, nonce) };
-        for (id, address) in self.polled_servers() {
+        for (id, address) in self.polled_servers().into_iter().filter(|(id, _)| !asked.contains(id)) {
             self.send(id, address, Message::RequestVote(question.clone()), None, out);
         }
     }
 
     /// Returns the ids and addresses of the other servers that a round polls: all members of the current
     /// configuration, and also of the previous configuration unless the current one is committed.
+    ///
+    /// A removed server is polled too once a reply names it as the leader. That server may merely have led
+    /// until its removal was committed, but without its reply it counts as evidence of a lost configuration.
     fn polled_servers(&self) -> BTreeMap<ServerId, &str> {
+        let configurations = self.possible_configurations(self.is_configuration_committed());
+        let members = configurations.into_iter().flat_map(|configuration| &configuration.servers);
+        let replies = self.roll_call.replies.iter().flat_map(BTreeMap::values);
+        let leaders = replies.filter_map(|server| self.configurations.previous().get(server.reply.leader?));
         let mut polled = BTreeMap::new();
-        for configuration in self.possible_configurations(self.is_configuration_committed()) {
-            for server in configuration.servers.iter().filter(|server| server.id != self.options.id) {
-                polled.entry(server.id).or_insert(server.address.as_str());
-            }
+        for server in members.chain(leaders).filter(|server| server.id != self.options.id) {
+            polled.entry(server.id).or_insert(server.address.as_str());
         }
         polled
     }
@@ -228,7 +238,9 @@ impl Raft {
             return;
         };
         replies.insert(id, server);
-        if polled.iter().all(|id| replies.contains_key(id)) {
+        let replied: Vec<ServerId> = replies.keys().copied().collect();
+        self.send_questions(nonce, &polled, out);
+        if self.polled_servers().keys().all(|id| replied.contains(id)) {
             self.end_round(out);
         }
     }
