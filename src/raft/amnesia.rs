@@ -143,6 +143,7 @@ use super::planted::RaftDefect;
 use super::progress::LossNotice;
 use super::types::{Entry, Index, ServerId, Stamp, Term, Time};
 use super::{Configuration, LoggedConfiguration, Raft, StateData};
+use std::collections::BTreeSet;
 
 /// Lowest index that cannot be the end of a leader's log. An AppendEntries at such an index is a marker,
 /// which the leader sends only to provoke a rejection; see [`reply_counter`](super::reply_counter).
@@ -178,6 +179,10 @@ pub struct Amnesia {
     proven: Option<Index>,
     /// Term and index at which the most complete log ends, according to the verdict of a roll call.
     pub(super) required_position: Option<(Term, Index)>,
+    /// Term of the first verdict. Only a leader that was elected after that verdict creates later entries.
+    pub(super) verdict_term: Term,
+    /// Terms up to `verdict_term` in which the most complete log has ended, according to any verdict.
+    pub(super) polled_terms: BTreeSet<Term>,
     /// Index and term of the last commit that this server had recorded on disk, if the log has lost that
     /// entry.
     pub(super) lost_commit: Option<(Index, Term)>,
@@ -236,6 +241,8 @@ impl Raft {
             marked,
             nonce,
             required_position: None,
+            verdict_term: Term(0),
+            polled_terms: BTreeSet::new(),
             lost_commit: None,
             has_warned: false,
             asked: None,
@@ -327,8 +334,9 @@ impl Raft {
     /// after a roll call, for a candidate whose log is complete enough. A bootstrap node that is still alone
     /// never votes.
     pub(super) fn may_vote(&self, request: &RequestVote) -> bool {
-        let is_harmless =
-            self.amnesia.is_none() || self.reaches_required_position((request.last_term, request.last_index));
+        let is_harmless = self.amnesia.is_none()
+            || self.reaches_required_position((request.last_term, request.last_index))
+                && !self.is_unpolled_fork(request.last_term);
         (is_harmless || self.has(RaftDefect::AmnesiacVotes)) && !self.is_lone_bootstrap_node()
     }
 
@@ -483,8 +491,8 @@ impl Raft {
     }
 
     /// Records that the log matches the leader's log up to `matched`. Then ends amnesia if one of the three
-    /// conditions listed at `is_harmless_at` holds, or if the log has reached the position that a roll call
-    /// requires.
+    /// conditions listed at `is_harmless_at` holds, or if the durable log has reached both the position that
+    /// a roll call requires and an entry of the leader's term.
     pub(super) fn end_amnesia_if_safe(&mut self, matched: Index, out: &mut Outputs) {
         let commit_index = self.commit_index;
         let wrongly_ends = self.wrongly_ends_amnesia();
@@ -501,10 +509,11 @@ impl Raft {
         let reaches = |end: LogEnd| {
             commit_index > end.index || matched >= end.index && self.is_harmless_at(end, leader)
         };
-        if end.is_some_and(reaches) || self.has_required_position() || wrongly_ends {
+        let stored_term = self.log.term_at(self.persistence.persisted_index());
+        let fulfils_verdict = self.has_required_position() && stored_term == Some(self.term);
+        if end.is_some_and(reaches) || fulfils_verdict || wrongly_ends {
             // An entry of the current term prevents a second vote in this term, but a full disk may still
             // drop an entry that is not durable. In that case, store a vote as well.
-            let stored_term = self.log.term_at(self.persistence.persisted_index());
             let may_vote = self.voted_for.is_none() && stored_term != Some(self.term);
             if may_vote && !self.has(RaftDefect::AmnesiaEndsWithoutVote) {
                 self.set_term_and_vote(self.term, Some(leader), out);

@@ -427,9 +427,6 @@ impl Raft {
     fn become_leader(&mut self, out: &mut Outputs) {
         assert!(!matches!(self.state, StateData::Leader(_)), "became leader twice in term {}", self.term);
         assert!(!self.persistence.has_failed(), "became leader without a disk");
-        if self.has_required_position() {
-            self.end_amnesia(out);
-        }
         self.roll_call.led_term = Some(self.term);
         self.roll_call.postpone(self.now);
         // If this server becomes leader again, a transfer that it started in an earlier term has failed.
@@ -454,6 +451,10 @@ impl Raft {
             // A leader learns which earlier entries are committed by committing an entry of its own term
             // (dissertation 6.4).
             self.append_barrier(out);
+        }
+        // This write follows the barrier, so a crash cannot leave a server that votes but lacks that entry.
+        if self.has_required_position() {
+            self.end_amnesia(out);
         }
     }
 

@@ -34,7 +34,7 @@
 //!    vote. So it records a vote for itself, without campaigning, which prevents any further vote in that
 //!    term. From now on it votes for candidates whose logs reach the required position.
 //! 6. The amnesia of a voter ends when the voter is elected, or when it follows a leader and its durable log
-//!    has reached the required position.
+//!    has reached the required position and an entry of that leader's term.
 //!
 //! # Example
 //!
@@ -65,6 +65,18 @@
 //! So the only entries that can be lost are entries that **no** voter or stand-by has any more. Each receiver
 //! of a verdict warns the operator of that possibility ([`Output::CommitsMayBeLost`]). The only exception is
 //! a caller that has led the latest term and has lost nothing, because that caller has every commit.
+//!
+//! # Logs that the roll call has not seen
+//!
+//! A demoted or removed voter need not reply, and may still believe that it votes. Its log can look newer
+//! than the most complete log, and yet lack commits. For example, S3 was elected in term 5 and appended entry
+//! 19, which nobody received. The leader of term 6 committed the entries 19 and 20 of term 4 with its entry
+//! 21, and demoted S3. If all voters lose entry 21, the required position is entry 20 of term 4, and the log
+//! of S3, which ends in term 5, compares as newer.
+//!
+//! So the receiver of a verdict also refuses a candidate whose log ends in a term between that of the
+//! required position and that of the verdict. And it keeps its amnesia until it has an entry of its new
+//! leader's term, after which Raft's usual comparison of logs refuses S3.
 //!
 //! # Servers that do not reply
 //!
@@ -129,6 +141,15 @@ impl Raft {
     pub(super) fn reaches_required_position(&self, end: (Term, Index)) -> bool {
         let required = self.amnesia.as_ref().and_then(|amnesia| amnesia.required_position);
         required.is_some_and(|required| end >= required || self.has(RaftDefect::VerdictAllowsAnyCandidate))
+    }
+
+    /// Whether a log that ends in `last_term` is from before the roll call, and yet ends in another term than
+    /// the most complete log. The module documentation explains why such a log may lack commits.
+    pub(super) fn is_unpolled_fork(&self, last_term: Term) -> bool {
+        let Some(amnesia) = &self.amnesia else { return false };
+        last_term <= amnesia.verdict_term
+            && !amnesia.polled_terms.contains(&last_term)
+            && !self.has(RaftDefect::VerdictAllowsAnyCandidate)
     }
 
     /// Whether this server has amnesia, and its durable log reaches the position that a roll call requires.
@@ -367,6 +388,12 @@ impl Raft {
         // the log behind an earlier verdict, and then no server could reach the earlier position.
         let earlier = amnesia.required_position;
         amnesia.required_position = Some(earlier.map_or(position, |earlier| earlier.min(position)));
+        if earlier.is_none() {
+            amnesia.verdict_term = term;
+        }
+        if position.0 <= amnesia.verdict_term {
+            amnesia.polled_terms.insert(position.0);
+        }
         self.roll_call.obstacle = None;
         if may_have_lost && !self.has(RaftDefect::VerdictWithoutAlarm) {
             self.warn_of_lost_commits(out);
