@@ -32,7 +32,8 @@
 //!    highest term of the replies, and the end of that log, which is the *required position*.
 //! 5. The receiver of a verdict enters that term. It may already have voted in that term and forgotten the
 //!    vote. So it records a vote for itself, without campaigning, which prevents any further vote in that
-//!    term. From now on it votes for candidates whose logs reach the required position.
+//!    term. From now on it votes for candidates whose logs reach the required position, with one exception
+//!    (see "Logs that the roll call has not seen").
 //! 6. The amnesia of a voter ends when the voter is elected, or when it follows a leader and its durable log
 //!    has reached the required position and an entry of that leader's term.
 //!
