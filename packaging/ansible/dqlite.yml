@@ -44,6 +44,8 @@
 - name: Update one running node
   hosts: dqlite_reachable
   serial: 1
+  # group_by has filled the group in the order in which the machines answered, which differs between runs.
+  order: sorted
   gather_facts: false
   become: true
   any_errors_fatal: true
