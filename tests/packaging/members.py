@@ -240,8 +240,17 @@ class Deployment:
         leader.configure({"cluster.offline_threshold": RARE_HEARTBEATS_THRESHOLD_S})
         # The round of heartbeats that is under way keeps the old interval, and nothing shows its end.
         time.sleep(OFFLINE_THRESHOLD_S / 2)
-        self.remove(leader)
-        leader.kill()
+        try:
+            self.remove(leader)
+        except lxd.Refused as error:
+            # The original libraries elect a successor only after a timeout. If that vote is split, the host
+            # gives up before there is a leader, and the operator must finish the removal by force.
+            if self.library == cluster.OURS or "leader server found" not in str(error):
+                raise
+            leader.kill()
+            self.leader().request("DELETE", f"/1.0/cluster/members/{leader.name}?force=1")
+        else:
+            leader.kill()
         self.leader().configure({"cluster.offline_threshold": OFFLINE_THRESHOLD_S})
 
     def leader(self) -> Member:

@@ -28,9 +28,10 @@ from members import Deployment, IncusMember, Member
 from procedures import PROCEDURES
 
 NAMESPACES = Path(__file__).parent.parent / "system/support/namespaces.sh"
-# LXD has no control for this procedure, because C dqlite does not get through it. The recovered member and
-# the old voters commit different entries at the same indexes, and the cluster stays split.
-FAILS_ON_C_DQLITE = "quorum_loss_second_leader"
+# This procedure has no control. With the original libraries, the recovered member and the old voters can
+# commit different entries at the same indexes. C dqlite's cluster then stays split, and cowsql corrupts a
+# member's database.
+FAILS_WITH_C = "quorum_loss_second_leader"
 
 
 def has_incus(root: str) -> bool:
@@ -72,9 +73,9 @@ def chosen(variable: str, known: list[str]) -> list[str]:
 def main(root: str) -> None:
     names, libraries = chosen("HOST_PROCEDURES", list(PROCEDURES)), chosen("HOST_LIBRARIES", [C, OURS])
     choices = list(product(names, libraries))
-    if not has_incus(root) and (FAILS_ON_C_DQLITE, C) in choices:
-        choices.remove((FAILS_ON_C_DQLITE, C))
-        print(f"lxd: {FAILS_ON_C_DQLITE} with C: not run, because C dqlite is known to fail", flush=True)
+    if (FAILS_WITH_C, C) in choices:
+        choices.remove((FAILS_WITH_C, C))
+        print(f"{FAILS_WITH_C} with C: not run, because the original library is known to fail", flush=True)
     if not choices:
         sys.exit("HOST_PROCEDURES and HOST_LIBRARIES leave nothing to run")
     with ThreadPoolExecutor(int(os.environ.get("HOST_JOBS") or 4)) as threads:
