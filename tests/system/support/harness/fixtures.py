@@ -27,7 +27,7 @@ from harness.rules import log_of, logs
 
 WORK = pytest.StashKey[Path]()
 HAS_FAILED = pytest.StashKey[bool]()
-LAST_RELEASE = "f72369be"
+LAST_RELEASE = "ad547b92"
 RELEASE_0_2 = "2d70fa85"
 SHOWN_LOGS = 6
 SHOWN_LINES = 10
