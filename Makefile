@@ -201,15 +201,11 @@ check: ## Run all Rust tests and a system test of each feature, in a quarter of 
 		$(PYTEST) tests/system --build --numprocesses=auto $(MARKERS_$(PART)) \
 		$(if $(call is_on,ALL),--long) $(if $(SINCE),--since='$(SINCE)') $(CHECK_OPTIONS)
 
-campaign: ## Run the long test with this NAME=, such as chaos or fuzz. Without a name, list them (SEED=, MINUTES=)
+campaign: ## Run the long tests of a campaign (NAME=), or single scenarios (ONLY=). With neither, list them (SEED=, MINUTES=)
 	+@$(CAMPAIGNS) campaign '$(if $(HAS_NAME),$(NAME))'
 
-bench: ## Measure the tables of docs/reference/performance.md in 15 minutes, or what NAME= chooses; an empty name lists them (UPDATE_DOCS=1)
-	+@$(CAMPAIGNS) bench '$(if $(HAS_NAME),$(NAME),tables)'
-
-# Each campaign and measurement is also a target: `make chaos`. With -B, make comes here for source files too.
-.DEFAULT:
-	+@test -f '$@' || $(CAMPAIGNS) any '$@'
+bench: ## Measure the tables of docs/reference/performance.md in 15 minutes, or what NAME= or ONLY= chooses; an empty name lists them (UPDATE_DOCS=1)
+	+@$(CAMPAIGNS) bench '$(if $(HAS_NAME),$(NAME),$(if $(ONLY),,tables))'
 
 fix: ## Format the code and generate the headers in include
 	$(CARGO) fmt --all

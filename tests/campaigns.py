@@ -1,12 +1,14 @@
-"""The table of campaigns and measurements, for `make campaign`, `make bench` and `nightly.py`.
+"""The table of long tests and benchmarks, for `make campaign`, `make bench` and `nightly.py`.
 
-campaigns.py campaign|bench [NAME]    runs the one with this name, or lists them
-campaigns.py any NAME                 runs one of either kind, for `make NAME`
+    campaigns.py campaign|bench NAME
 
-Settings come from the environment. Under `make --dry-run` the commands are only printed.
+A campaign is a list of scenarios, which run one after another at their full size. So is a benchmark. NAME
+chooses a campaign, and the variable ONLY chooses scenarios by name. With neither, the table is printed. Under
+`make --dry-run` the commands are only printed.
 """
 
 import os
+import random
 import re
 import shlex
 import subprocess
@@ -16,14 +18,15 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 CARGO = os.environ.get("CARGO") or "cargo"
-MAKE = os.environ.get("MAKE") or "make"
+MAKE = (os.environ.get("MAKE") or "make") + " --no-print-directory"
 PYTEST = os.environ.get("PYTEST") or "build/pytest/bin/pytest"
 SIMULATOR = "build/nightly/simulator"
+STAGE = f"{MAKE} deps stage"
 
 
 @dataclass
 class Round:
-    """A short run of a campaign, which `nightly` repeats with new seeds."""
+    """A short run of a scenario, which `nightly` repeats with new seeds."""
 
     # Variables for the smallest round, and those that do not grow.
     sizes: dict[str, int] = field(default_factory=dict)
@@ -37,61 +40,79 @@ class Round:
     weight: int = 1
     # If its size cannot follow the time: the minutes that must be left for its only round to begin.
     once_minutes: int = 0
-    # These are those of the campaign, unless they are set.
-    name: str = ""
+    # Replaces the command of the scenario. It is run without a shell.
     command: str = ""
-    seed: str = ""
 
 
 @dataclass
-class Campaign:
+class Scenario:
     name: str
     description: str
-    # A command of the shell.
+    # Commands of the shell: the scenario itself, and what builds or installs for it.
     command: str
-    rounds: list[Round] = field(default_factory=list)
-    # Targets of make that come first.
-    needs: str = "deps stage"
-    # The variables that take SEED, MINUTES, and MINUTES in seconds, unless they are set themselves.
-    seed: str = "SEED"
-    minutes: str = "MINUTES"
+    prepare: str = STAGE
+    # Which of SEED and MINUTES apply.
+    takes: str = ""
+    # The variable that gets MINUTES, if the command counts seconds.
     seconds: str = ""
-    defaults: dict[str, object] = field(default_factory=dict)
+    # Its full size, if the command does not know it. The environment overrides these variables.
+    sizes: dict[str, object] = field(default_factory=dict)
+    round: Round | None = None
 
 
-def system(*tests, only=None):
-    """Runs system tests at their full size, with new seeds."""
-    command = f"{PYTEST} --campaign --capture=no " + shlex.join(f"tests/system/{test}" for test in tests)
-    return f'{command} -k "{only}"' if only else command
+def pytest(*tests, only=None):
+    """Returns the command for system tests at their full size."""
+    paths = [f"tests/system/{test}" for test in tests]
+    options = shlex.split(os.environ.get("CHECK_OPTIONS", ""))
+    return f"{PYTEST} --campaign --capture=no " + shlex.join(paths + (["-k", only] if only else []) + options)
 
 
-def rust(target, names):
+def cargo(target, names):
     return f"{CARGO} test --workspace {target} -- {names}"
 
 
-def simulator(test):
-    return f"{SIMULATOR} --nocapture --exact {test}"
-
-
-def chaos_round(test, **sizes):
-    # Another test runs beside it, so a cluster has the time of the gate to become whole.
-    command = system(f"faults/test_chaos.py::{test}")
-    return Round(sizes, {"CHAOS_WHOLE_S": 30}, faults=r"^chaos: (\d+) faults", weight=2, command=command)
-
-
-def life_round(name, test, lives):
-    command = system(f"faults/test_life.py::{test}")
-    counts = {"runs_size": "LIVES", "faults": r"^life: \d+ lives with (\d+) steps"}
-    return Round({"LIVES": lives}, {"LIFE_WORKERS": 2}, weight=4, name=name, command=command, **counts)
-
-
-def counted_round(size, count, **options):
-    """A round whose only size is its number of runs."""
+def counted(size, count, **options):
+    """Returns a round whose only size is its number of runs."""
     return Round({size: count}, runs_size=size, **options)
 
 
+def system(name, description, *tests, only=None, takes="SEED", **options):
+    return Scenario(name, description, pytest(*tests, only=only), takes=takes, **options)
+
+
+def rust(name, description, target, names, **options):
+    return Scenario(name, description, cargo(target, names), prepare="", takes="SEED", **options)
+
+
+def simulation(name, description, test, **options):
+    prepare = f"mkdir -p {Path(SIMULATOR).parent} && sh tests/sim/build.sh {SIMULATOR}"
+    return Scenario(name, description, f"{SIMULATOR} --nocapture --exact {test}", prepare, "SEED", **options)
+
+
+def chaos(name, description, test, minutes):
+    # Another test runs beside a round, so a cluster has the time of the gate to become whole.
+    short = Round({"MINUTES": minutes}, {"CHAOS_WHOLE_S": 30}, faults=r"^chaos: (\d+) faults", weight=2)
+    return system(name, description, f"faults/test_chaos.py::{test}", takes="SEED MINUTES", round=short)
+
+
+def life(name, description, test, lives):
+    faults = r"^life: \d+ lives with (\d+) steps"
+    short = counted("LIVES", lives, settings={"LIFE_WORKERS": 2}, faults=faults, weight=4)
+    return system(name, description, f"faults/test_life.py::{test}", takes="SEED MINUTES", round=short)
+
+
+def installed(name, description):
+    """Returns a scenario that installs packages: ours, or those that VM_NEW names."""
+    build = "" if os.environ.get("VM_NEW") else f"{MAKE} cowsql && "
+    return system(name, description, f"packages/{name}", takes="", prepare=f"{build}sh tests/deps.sh {name}")
+
+
+def table(name, description, **options):
+    return Scenario(name, description, f"sh benches/load/measure.sh {name}", **options)
+
+
 def property_names():
-    """The tests of proptest, whose arguments have the form `name in strategy`."""
+    """Returns the tests of proptest, whose arguments have the form `name in strategy`."""
     folders = "src", "client/src", "protocol/src"
     files = [file for folder in folders for file in (ROOT / folder).rglob("*.rs")]
     texts = [text for text in map(Path.read_text, files) if "proptest!" in text]
@@ -103,528 +124,307 @@ SIMULATED_FAULTS = (
     r'"(?:crash|pause[^"]*|\w+ cut off|pair cut [^"]*|network cut|servers split in two|cannot (?:send|receive)'
     r'|disk (?:emptied|failed|stuck|full|put back[^"]*)|full disk of [^"]*)": (\d+)'
 )
+ONE_THREAD = {"SIM_THREADS": 1}
 SQLITE_SUITES = "suites", "sqllogictest", "extension", "opening", "preload", "transactions"
 SQLLOGICTEST = "every_statement_has_the_result_of_plain_sqlite"
-SQLLOGICTEST_DIR = 'SQLLOGICTEST_DIR="${DIR:+$(realpath "$DIR")}"'
 
-CAMPAIGNS = [
-    Campaign(
-        "nightly",
-        "Run all random tests in turns with new seeds (MINUTES=, 240; NIGHTLY_ONLY=)",
-        "python3 tests/nightly.py",
-    ),
-    Campaign(
-        "pauses",
-        "Run the gate while the nodes of each test are paused now and then (BUSY=, PAUSES_ONLY=)",
-        f"{MAKE} --no-print-directory check PART=all SEED= "
-        """CHECK_OPTIONS="--pauses=${SEED:-$(date +%s)} --busy=${BUSY:-0} -k '$PAUSES_ONLY'" """,
-        needs="",
-    ),
-    # Simulations.
-    Campaign(
-        "sim-long",
-        "Simulate 200,000 seeds of the Raft core (SIM_RUNS=, SIM_FIRST=, SIM_SECONDS=, SIM_ONCE=, SIM_THREADS=)",
-        simulator("no_seed_breaks_a_promise"),
-        [
-            counted_round(
-                "SIM_RUNS",
-                100,
-                settings={"SIM_SECONDS": 60, "SIM_THREADS": 1},
-                faults=SIMULATED_FAULTS,
-                weight=5,
-            )
-        ],
-        needs="",
-        seed="SIM_FIRST",
-        defaults={"SIM_RUNS": 200_000, "SIM_SECONDS": 60},
-    ),
-    Campaign(
-        "sim-majority",
-        "Simulate 200,000 seeds in which a majority loses entries (SIM_MAJORITY_RUNS=, SIM_MAJORITY_SEED= to "
-        "trace one, SIM_ONCE=, SIM_THREADS=)",
-        simulator("majority::no_seed_breaks_a_promise_of_the_roll_call"),
-        [counted_round("SIM_MAJORITY_RUNS", 500, settings={"SIM_THREADS": 1}, faults=r'"loss of data": (\d+)')],
-        needs="",
-        seed="SIM_MAJORITY_FIRST",
-        defaults={"SIM_MAJORITY_RUNS": 200_000},
-    ),
-    Campaign(
-        "sim-databases",
-        "Simulate 20,000 seeds with real databases (SIM_DB_RUNS=, SIM_DB_FIRST=, SIM_DB_TENTHS=, SIM_DB_SEED= "
-        "to trace one, SIM_ONCE=, SIM_THREADS=)",
-        simulator("databases::campaign::no_seed_breaks_a_promise_of_the_databases"),
-        [counted_round("SIM_DB_RUNS", 10, settings={"SIM_THREADS": 1}, faults=SIMULATED_FAULTS, weight=5)],
-        needs="",
-        seed="SIM_DB_FIRST",
-        defaults={"SIM_DB_RUNS": 20_000},
-    ),
-    Campaign(
-        "sim-conditions",
-        "Simulate 200,000 failovers on slow, full and absent machines (SIM_CONDITIONS_RUNS=, SIM_FIRST=)",
-        simulator("world::conditions::a_healthy_leader_stays_and_a_failed_one_is_soon_replaced"),
-        [counted_round("SIM_CONDITIONS_RUNS", 3000)],
-        needs="",
-        seed="SIM_FIRST",
-        defaults={"SIM_CONDITIONS_RUNS": 200_000},
-    ),
-    Campaign(
-        "sim-clusters",
-        "Simulate clusters whose addresses and volumes are mixed up (SIM_CLUSTERS_RUNS=)",
-        simulator("clusters::nothing_reaches_another_cluster_and_no_cluster_gets_two_ids"),
-        [counted_round("SIM_CLUSTERS_RUNS", 20)],
-        needs="",
-        seed="SIM_FIRST",
-    ),
-    # Real clusters in trouble.
-    Campaign(
-        "chaos",
-        "Check what clients see while processes, network, disks and limits fail (MINUTES=, CHAOS_SEED=, "
-        "CHAOS_ONLY=, CHAOS_LIBRARIES=, CHAOS_MOUNTS=, MEMBER_QUICK_FAILOVER=1)",
-        system("faults/test_chaos.py", only="random_faults or stalled"),
-        [chaos_round("test_random_faults", CHAOS_MINUTES=1)],
-        minutes="CHAOS_MINUTES",
-    ),
-    Campaign(
-        "served-chaos",
-        "Run the chaos on `dqlite serve`, while mounts are reloaded, killed and restarted (MINUTES=, 20)",
-        system("faults/test_chaos.py::test_served_chaos"),
-        [chaos_round("test_served_chaos", CHAOS_MINUTES=2)],
-        minutes="CHAOS_MINUTES",
-    ),
-    Campaign(
-        "large-chaos",
-        "Run the chaos on `dqlite serve` with large transactions and followers that lag (MINUTES=, 20)",
-        system("faults/test_chaos.py::test_large_chaos"),
-        [chaos_round("test_large_chaos", MINUTES=2)],
-    ),
-    Campaign(
-        "lock-chaos",
-        "Kill, freeze and cut off nodes and three contenders for a lock (MINUTES=, 20)",
-        system("faults/test_lock_chaos.py"),
-        [Round({"MINUTES": 1}, faults=r"^(\d+) faults,")],
-    ),
-    Campaign(
-        "faults",
-        "Kill the leader 100 times, pause 50 times and cut the network 50 times (FAULT_ROUNDS=, FAULT_SEED=)",
-        system("faults/test_chaos.py", only="counted_faults or stalled"),
-    ),
-    Campaign(
-        "life",
-        "Run 2,000 random lives of clusters and 200 of deployments (LIVES=, MINUTES= for each, LIFE_WORKERS=, "
-        "LIFE_RELEASED=, LIFE_KIND=placements for role management only, or conditions for more slow and full "
-        "machines)",
-        system("faults/test_life.py"),
-        [life_round("life", "test_lives", 4), life_round("life-deployments", "test_deployments", 2)],
-    ),
-    Campaign(
-        "soak",
-        "Check that no process grows through 300,000 connections and 3,000 leaders (SOAK_STEPS=)",
-        system("faults/test_soak.py"),
-        # It has no seed, and its verdict needs the full length.
-        [Round(once_minutes=60)],
-    ),
-    Campaign(
-        "kill9",
-        "Kill a node while clients write, also with tiny segments (KILL9_ROUNDS=, KILL9_SMALL=, KILL9_SEED=)",
-        system("faults/test_kill9.py"),
-        [Round({"KILL9_ROUNDS": 10, "KILL9_SMALL": 10}, faults=r"(\d+) kills,")],
-    ),
-    Campaign(
-        "late-packets",
-        "Delay and drop packets under links and mounts (MINUTES=, 10; PACKETS_SEED=, PACKETS_LATENCY=)",
-        system("faults/test_late_packets.py"),
-        [Round({"PACKETS_MINUTES": 1}, command=system("faults/test_late_packets.py::test_late_packets"))],
-        minutes="PACKETS_MINUTES",
-    ),
-    Campaign(
-        "client-faults",
-        "Kill, replace and pause leaders under the Rust and the C client (CLIENT_ROUNDS=, CLIENT_CANCELLED=, "
-        "CLIENT_MEGABYTES=, CLIENT_SEED=)",
-        system("clients/test_our_clients.py"),
-        [
-            Round(
-                {"CLIENT_ROUNDS": 2, "CLIENT_CANCELLED": 200},
-                command=system("clients/test_our_clients.py::test_rust_client[ours,ours,ours]"),
-            )
-        ],
-    ),
-    Campaign(
-        "drivers",
-        "Kill and reload a mount's worker under sqlx, HikariCP and libsql; needs Maven (DRIVERS_KILLS=, "
-        "DRIVERS_RELOADS=, DRIVERS_OUTAGE_S=)",
-        system("sqlite/test_mount_drivers.py"),
-    ),
-    Campaign(
-        "lost-disks",
-        "Let a minority lose its disks (LOST_DISKS_ROUNDS=)",
-        rust("--test program", "lost_disks::"),
-        [counted_round("LOST_DISKS_ROUNDS", 1)],
-        needs="",
-        seed="LOST_DISKS_SEED",
-        defaults={"LOST_DISKS_ROUNDS": 30},
-    ),
-    # Disks, copies and backups.
-    Campaign(
-        "power-cuts",
-        "Cut the power of a simulated disk at any moment (CRASH_IMAGES=)",
-        rust("--lib", "a_crash_anywhere_leaves_everything_that_was_reported"),
-        [Round({"CRASH_IMAGES": 1000}, runs=r"of (\d+) lives", faults=r"(\d+) crash points")],
-        needs="",
-        seed="CRASH_SEED",
-    ),
-    Campaign(
-        "failing-disks",
-        "Fail each operation of a simulated disk in turn (FAULT_LIVES=)",
-        rust("--lib", "whatever_operation_fails_is_told_and_nothing_reported_is_lost"),
-        [Round({"FAULT_LIVES": 1}, runs=r"(\d+) lives on", faults=r"(\d+) lives on")],
-        needs="",
-        seed="CRASH_SEED",
-    ),
-    Campaign(
-        "cut-repairs",
-        "Cut a repair off at any moment (REPAIR_SEEDS=)",
-        rust("--lib", "a_repair_that_is_cut_off_anywhere"),
-        [Round({"REPAIR_SEEDS": 1}, runs=r"(\d+) repairs,", faults=r"(\d+) crash points")],
-        needs="",
-        seed="CRASH_SEED",
-    ),
-    Campaign(
-        "killed-copies",
-        "Kill leaders and restores while databases are copied (COPIES_KILLS=)",
-        system("cli/test_backup_and_restore.py::test_backup_restore_and_load_survive_kills[ours,ours,ours]"),
-        [Round({"COPIES_KILLS": 1}, faults=r"(\d+) (?:leaders|restores) killed")],
-    ),
-    Campaign(
-        "random-copies",
-        "Copy random databases in and out (COPIES_SEEDS=)",
-        rust("--test program", "random_databases_are_the_same"),
-        [counted_round("COPIES_SEEDS", 1)],
-        needs="",
-        seed="COPIES_SEED",
-    ),
-    Campaign(
-        "continuous-backup",
-        "Restore a continuous backup that was taken through faults, wrong clocks, unreadable files and "
-        "emptied databases (CONTINUOUS_SECONDS=, CONTINUOUS_RESTORES=, CONTINUOUS_ACCIDENTS=)",
-        system(
+# fmt: off
+CAMPAIGNS = {
+    "sim": [
+        simulation("sim-raft", "200,000 seeds of the Raft core", "no_seed_breaks_a_promise",
+            sizes={"SIM_RUNS": 200_000, "SIM_SECONDS": 60},
+            round=counted("SIM_RUNS", 100, settings=ONE_THREAD | {"SIM_SECONDS": 60},
+                faults=SIMULATED_FAULTS, weight=5)),
+        simulation("sim-majority", "200,000 seeds in which a majority loses entries",
+            "majority::no_seed_breaks_a_promise_of_the_roll_call", sizes={"SIM_MAJORITY_RUNS": 200_000},
+            round=counted("SIM_MAJORITY_RUNS", 500, settings=ONE_THREAD, faults=r'"loss of data": (\d+)')),
+        simulation("sim-databases", "20,000 seeds with real databases",
+            "databases::campaign::no_seed_breaks_a_promise_of_the_databases", sizes={"SIM_DB_RUNS": 20_000},
+            round=counted("SIM_DB_RUNS", 10, settings=ONE_THREAD, faults=SIMULATED_FAULTS, weight=5)),
+        simulation("sim-conditions", "200,000 failovers on slow, full and absent machines",
+            "world::conditions::a_healthy_leader_stays_and_a_failed_one_is_soon_replaced",
+            sizes={"SIM_CONDITIONS_RUNS": 200_000}, round=counted("SIM_CONDITIONS_RUNS", 3000)),
+        simulation("sim-clusters", "Clusters whose addresses and volumes are mixed up",
+            "clusters::nothing_reaches_another_cluster_and_no_cluster_gets_two_ids",
+            round=counted("SIM_CLUSTERS_RUNS", 20)),
+        system("models", "The model checkers: the Raft core under stateright, and threads under loom",
+            "source/test_models.py", only="no_state or no_order", takes="", prepare=f"{MAKE} deps"),
+    ],
+    "chaos": [
+        chaos("host-chaos", "Processes, network, disks and limits fail under the C API", "test_random_faults", 1),
+        chaos("served-chaos", "The same under `dqlite serve`, while mounts fail too", "test_served_chaos", 2),
+        chaos("large-chaos", "The same with large transactions and followers that lag", "test_large_chaos", 2),
+        system("lock-chaos", "Nodes and three contenders for a lock are killed, frozen and cut off",
+            "faults/test_lock_chaos.py", takes="SEED MINUTES",
+            round=Round({"MINUTES": 1}, faults=r"^(\d+) faults,")),
+        system("late-packets", "Packets of links and mounts are delayed and dropped",
+            "faults/test_late_packets.py", takes="SEED MINUTES", round=Round({"MINUTES": 1})),
+    ],
+    "faults": [
+        system("counted-faults", "100 kills of the leader, 50 pauses, 50 cuts, 50 stops, and a stalled follower",
+            "faults/test_chaos.py", only="counted_faults or stalled"),
+        system("kill9", "A node is killed while clients write, also with tiny segments", "faults/test_kill9.py",
+            round=Round({"KILL9_ROUNDS": 10, "KILL9_SMALL": 10}, faults=r"(\d+) kills,")),
+        system("client-faults", "Leaders are killed, replaced and paused under the Rust and the C client",
+            "clients/test_our_clients.py",
+            round=Round({"CLIENT_ROUNDS": 2, "CLIENT_CANCELLED": 200},
+                command=pytest("clients/test_our_clients.py::test_rust_client[ours,ours,ours]"))),
+        system("drivers", "A mount is killed and reloaded under sqlx, HikariCP and libsql; needs Maven",
+            "sqlite/test_mount_drivers.py"),
+        rust("lost-disks", "A minority loses its disks", "--test program", "lost_disks::",
+            sizes={"LOST_DISKS_ROUNDS": 30}, round=counted("LOST_DISKS_ROUNDS", 1)),
+    ],
+    "life": [
+        life("lives", "2,000 clusters meet random accidents and operators", "test_lives", 4),
+        system("short-lives", "Four fixed clusters on machines that half work",
+            "faults/test_life.py::test_short_lives_on_machines_that_half_work"),
+        life("deployments", "200 lives with applications, mounts, locks and backups", "test_deployments", 2),
+    ],
+    "soak": [
+        # Its verdict needs the full length.
+        system("soak", "No process grows through 300,000 connections and 3,000 leaders", "faults/test_soak.py",
+            takes="", round=Round(once_minutes=60)),
+    ],
+    "storage": [
+        rust("power-cuts", "The power of a simulated disk is cut at any moment",
+            "--lib", "a_crash_anywhere_leaves_everything_that_was_reported",
+            round=Round({"CRASH_IMAGES": 1000}, runs=r"of (\d+) lives", faults=r"(\d+) crash points")),
+        rust("failing-disks", "Each operation of a simulated disk fails in turn",
+            "--lib", "whatever_operation_fails_is_told_and_nothing_reported_is_lost",
+            round=Round({"FAULT_LIVES": 1}, runs=r"(\d+) lives on", faults=r"(\d+) lives on")),
+        rust("cut-repairs", "A repair is cut off at any moment", "--lib", "a_repair_that_is_cut_off_anywhere",
+            round=Round({"REPAIR_SEEDS": 1}, runs=r"(\d+) repairs,", faults=r"(\d+) crash points")),
+        system("killed-copies", "Leaders and restores are killed while databases are copied",
+            "cli/test_backup_and_restore.py::test_backup_restore_and_load_survive_kills[ours,ours,ours]",
+            round=Round({"COPIES_KILLS": 1}, faults=r"(\d+) (?:leaders|restores) killed")),
+        rust("random-copies", "Random databases are copied in and out",
+            "--test program", "random_databases_are_the_same", round=counted("COPIES_SEEDS", 1)),
+        system("continuous-backup", "A backup goes through faults, wrong clocks and unreadable files",
             "cli/test_backup_and_restore.py::test_continuous_backup",
             "cli/test_backup_accidents.py::test_a_backup_survives_random_accidents",
-        ),
-        [
-            Round(
-                {"CONTINUOUS_SECONDS": 20, "CONTINUOUS_RESTORES": 2, "CONTINUOUS_ACCIDENTS": 3},
-                faults=r"(\d+) x ",
-            )
-        ],
-    ),
-    Campaign(
-        "undo-histories",
-        "Undo a mistake in random histories, also with kills of the leader and the command (UNDO_SEEDS=, "
-        "UNDO_KILLS=)",
-        system("cli/test_undo_histories.py"),
-        [Round({"UNDO_SEEDS": 20, "UNDO_KILLS": 4}, runs=r"^undo: (\d+) ", faults=r"^undo: (\d+) kills")],
-    ),
-    # Comparisons with plain SQLite.
-    Campaign(
-        "sqllogictest",
-        "Play generated SQL, or the *.test files below DIR=, on a node (NODES=, SQLLOGICTEST_SEEDS=)",
-        f'{SQLLOGICTEST_DIR} SQLLOGICTEST_NODES="$NODES" {CARGO} test -q --config tests/sim/optimised.toml '
-        f"--features planted-bugs --test node -- --nocapture {SQLLOGICTEST}",
-        [counted_round("SQLLOGICTEST_SEEDS", 2, command=rust("--test node", SQLLOGICTEST))],
-        needs="",
-        seed="SQLLOGICTEST_SEED",
-    ),
-    Campaign(
-        "sqlite-suites",
-        "Run random SQL and the tests of CPython, SQLAlchemy and APSW on a link (DIR= adds sqllogictest, "
-        "MODEL_ROUNDS=, MODEL_SEED=)",
-        f"{SQLLOGICTEST_DIR} " + system(*(f"sqlite/test_{name}.py" for name in SQLITE_SUITES)),
-        [
-            counted_round("MODEL_ROUNDS", 1, name=name, command=system(f"{file}::test_random_sql[system]"))
-            for name, file in [
-                ("sql-on-links", "sqlite/test_extension.py"),
-                ("sql-on-mounts", "sqlite/test_mount_sql.py"),
-            ]
-        ],
-    ),
-    Campaign(
-        "failing-requests",
-        "Fail each request of a SQLite program in turn (FAILING_SEED=, FAILING_ONLY=)",
-        system("sqlite/test_failed_requests.py"),
-        [
-            Round(
-                settings={"FAILING_SIZE": "short"},
-                runs=r"^(\d+) runs,",
-                faults=r"^(\d+) runs,",
-                command=system("sqlite/test_failed_requests.py::test_each_request_meets_each_fault[link]"),
-            )
-        ],
-    ),
-    Campaign(
-        "vfs-model",
-        "Compare the VFS with a model (VFS_MODEL_ROUNDS=)",
-        rust("--test vfs", "model::"),
-        [Round({"VFS_MODEL_ROUNDS": 1}, runs=r"(\d+) passed")],
-        needs="",
-        seed="VFS_MODEL_SEED",
-    ),
-    Campaign(
-        "sessions",
-        "Play random sessions of SQL clients (SESSION_SEEDS=)",
-        rust("--lib", "random_sessions_give"),
-        [counted_round("SESSION_SEEDS", 4)],
-        needs="",
-        seed="SESSION_SEED",
-    ),
-    Campaign(
-        "sqlite-versions",
-        "Run tests with other releases of SQLite (SQLITE_VERSIONS=)",
-        "sh tests/sqlite_versions.sh",
-        needs="",
-    ),
-    # Bad input.
-    Campaign(
-        "fuzz",
-        "Feed decoders, files, databases and a node with inputs that reach new code (MINUTES= or SECONDS= for "
-        "each, 60; FUZZ_TOTAL_S=, FUZZ_TARGETS=)",
-        "sh tests/fuzz/run.sh",
+            takes="SEED MINUTES", seconds="CONTINUOUS_SECONDS",
+            round=Round({"CONTINUOUS_SECONDS": 20, "CONTINUOUS_RESTORES": 2, "CONTINUOUS_ACCIDENTS": 3},
+                faults=r"(\d+) x ")),
+        system("undo-histories", "A mistake in random histories is undone, also under kills",
+            "cli/test_undo_histories.py",
+            round=Round({"UNDO_SEEDS": 20, "UNDO_KILLS": 4}, runs=r"^undo: (\d+) ", faults=r"^undo: (\d+) kills")),
+    ],
+    "sqlite": [
+        Scenario("sqllogictest", "Generated SQL runs on a node and on plain SQLite",
+            f"{CARGO} test -q --config tests/sim/optimised.toml --features planted-bugs --test node -- "
+            f"--nocapture {SQLLOGICTEST}", prepare="", takes="SEED",
+            round=counted("SQLLOGICTEST_SEEDS", 2, command=cargo("--test node", SQLLOGICTEST))),
+        system("sql-on-links", "Random SQL, and the tests of CPython, SQLAlchemy and APSW, on a link",
+            *(f"sqlite/test_{name}.py" for name in SQLITE_SUITES),
+            round=counted("MODEL_ROUNDS", 1, command=pytest("sqlite/test_extension.py::test_random_sql[system]"))),
+        system("sql-on-mounts", "Random SQL on a mount", "sqlite/test_mount_sql.py::test_random_sql[system]",
+            round=counted("MODEL_ROUNDS", 1)),
+        system("failing-requests", "Each request of a SQLite program fails in turn",
+            "sqlite/test_failed_requests.py",
+            round=Round(settings={"FAILING_SIZE": "short"}, runs=r"^(\d+) runs,", faults=r"^(\d+) runs,",
+                command=pytest("sqlite/test_failed_requests.py::test_each_request_meets_each_fault[link]"))),
+        rust("vfs-model", "The VFS is compared with a model", "--test vfs", "model::",
+            round=Round({"VFS_MODEL_ROUNDS": 1}, runs=r"(\d+) passed")),
+        rust("sessions", "Random sessions of SQL clients", "--lib", "random_sessions_give",
+            sizes={"SESSION_SEEDS": 16}, round=counted("SESSION_SEEDS", 4)),
+        Scenario("sqlite-versions", "Tests with other releases of SQLite", "sh tests/sqlite_versions.sh", ""),
+    ],
+    "fuzz": [
         # libFuzzer draws its own seeds, and keeps the input of a find.
-        [Round({"FUZZ_SECONDS": 5}, runs=r"(\d+) executions now", weight=8)],
-        needs="",
-        seconds="FUZZ_SECONDS",
-        defaults={"FUZZ_SECONDS": os.environ.get("SECONDS") or 60},
-    ),
-    Campaign(
-        "forged-pages",
-        "Commit damaged and crafted pages, and use them (MINUTES=, 20; FORGED_SEED=, FORGED_FIRST=)",
-        system("faults/test_forged_pages.py"),
-        [Round({"FORGED_ROUNDS": 12}, runs=r"(\d+) rounds, of")],
-        minutes="FORGED_MINUTES",
-    ),
-    Campaign(
-        "torture",
-        "Call the C API at random from several threads; tsan needs nightly Rust with rust-src (MINUTES=, 10; "
-        "TORTURE_TOOL=valgrind|tsan|none, TORTURE_SECONDS=, TORTURE_SEED=)",
-        "sh c-tests/torture.sh",
-        [Round({"TORTURE_SECONDS": 10}, command=system("compat/test_c_api.py::test_torture"), seed="SEED")],
-        seed="TORTURE_SEED",
-        seconds="TORTURE_SECONDS",
-    ),
-    Campaign(
-        "properties",
-        "Run the tests of proptest",
-        rust("--lib", property_names()),
-        [Round(runs=r"(\d+) passed")],
-        needs="",
-        seed="PROPTEST_RNG_SEED",
-    ),
-    # Tests of the tests.
-    Campaign(
-        "coverage",
-        "List the lines of the core that the Rust tests never reach; needs llvm-tools (COVERAGE_ONLY=, "
-        "COVERAGE_ADD=1)",
-        "python3 tests/coverage/report.py",
-        needs="deps-build",
-    ),
-    Campaign(
-        "mutants",
-        "Plant thousands of defects, and list those that no test notices (MUTANTS_ONLY=, MUTANTS_CONTINUE=1)",
-        "sh tests/mutants/run.sh",
-        needs="deps-build",
-    ),
-    # Other releases, hosts and systems.
-    Campaign(
-        "mixed",
-        "Run clusters that mix this library and C (MINUTES=, MIXED_ROUNDS=, MIXED_SECONDS=, PEER_LIBRARY=)",
-        system("compat/test_mixed.py"),
-        seconds="MIXED_SECONDS",
-    ),
-    Campaign(
-        "mount-upgrade",
-        "Upgrade a mount of 0.1.2 under its programs (MOUNT_RELEASED=)",
-        system("sqlite/test_mount_upgrade.py"),
-    ),
-    Campaign(
-        "go",
-        "Run the tests of go-dqlite 3, and those of 2 and 1 that pass with C (GO_SUITES=, GO_RACE=1, GO_PREFIX=)",
-        "sh tests/system/compat/go.sh",
-        defaults={"GO_SUITES": "3 2 1"},
-    ),
-    Campaign(
-        "reproducible",
-        "Build a release in two folders, install it, and compare the bytes",
-        system("packages/test_release.py"),
-        needs="deps",
-    ),
-    Campaign(
-        "deb-swap",
-        "Move a running cluster from Debian's C packages to ours and back (SWAP_SUITES=)",
-        "sh tests/packaging/swap.sh",
-        needs="deps deb",
-    ),
-    Campaign(
-        "lxd",
-        "Run clusters of LXD with this library and with C, follow LXD's guide, and swap the library "
-        "(LXD_SUITES=, HOST_PROCEDURES=, HOST_LIBRARIES=, HOST_JOBS=)",
-        "sh tests/packaging/lxd.sh",
-    ),
-    Campaign(
-        "incus",
-        "Run clusters of Incus with this library, with cowsql and with both, and follow Incus's guide "
-        "(INCUS_SUITES=, HOST_PROCEDURES=, HOST_LIBRARIES=, HOST_JOBS=, INCUS_STOPS=)",
-        "sh tests/packaging/incus.sh",
-        needs="deps stage" if os.environ.get("HOST_PROCEDURES") or os.environ.get("INCUS_STOPS") else "deb",
-    ),
-    Campaign(
-        "vm",
-        "Run packages, units, Compose files and pods on Debian 12 in QEMU (VM_NEW=, VM_OLD=: folders of .deb "
-        "files or of a build; VM_ONLY=)",
-        "sh tests/deps.sh vm && " + system("packages/vm", only="$VM_ONLY"),
-        needs="" if os.environ.get("VM_NEW") else "cowsql",
-    ),
-    Campaign(
-        "ansible",
-        "Set up, upgrade and repair a cluster with the Ansible role, in containers with systemd; needs root "
-        "(VM_NEW=, ANSIBLE_ONLY=, ANSIBLE_CORE=)",
-        "sh tests/deps.sh ansible && " + system("packages/ansible", only="$ANSIBLE_ONLY"),
-        needs="" if os.environ.get("VM_NEW") else "cowsql",
-    ),
-    Campaign(
-        "kubernetes",
-        "Run the Helm chart and the examples under a control plane; needs root (KUBERNETES_ONLY=)",
-        "sh tests/deps.sh kubernetes && " + system("packages/kubernetes", only="$KUBERNETES_ONLY"),
-        needs="stage",
-    ),
-    Campaign(
-        "architectures",
-        "Run unit tests, recordings, a C program and a cluster for other processors (ARCHITECTURES=)",
+        Scenario("libfuzzer", "Decoders, files and a node get inputs that reach new code; MINUTES for each target",
+            "sh tests/fuzz/run.sh", prepare="", takes="MINUTES", seconds="FUZZ_SECONDS",
+            round=Round({"FUZZ_SECONDS": 5}, runs=r"(\d+) executions now", weight=8)),
+        system("forged-pages", "Damaged and crafted pages are committed and used", "faults/test_forged_pages.py",
+            takes="SEED MINUTES", round=Round({"FORGED_ROUNDS": 12}, runs=r"(\d+) rounds, of")),
+        Scenario("torture", "Several threads call the C API at random, under valgrind", "sh c-tests/torture.sh",
+            takes="SEED MINUTES", seconds="TORTURE_SECONDS",
+            round=Round({"TORTURE_SECONDS": 10}, command=pytest("compat/test_c_api.py::test_torture"))),
+        Scenario("properties", "The tests of proptest",
+            "sh -c " + shlex.quote("PROPTEST_RNG_SEED=$SEED exec " + cargo("--lib", property_names())),
+            prepare="", takes="SEED", round=Round(runs=r"(\d+) passed")),
+    ],
+    "compat": [
+        system("mixed", "Clusters that mix this library and C dqlite", "compat/test_mixed.py",
+            takes="MINUTES", seconds="MIXED_SECONDS"),
+        Scenario("go", "The tests of go-dqlite 3, and those of 2 and 1 that pass with C dqlite",
+            "sh tests/system/compat/go.sh", sizes={"GO_SUITES": "3 2 1"}),
+        Scenario("deb-swap", "A running cluster moves from Debian's packages of C dqlite to ours and back",
+            "sh tests/packaging/swap.sh", f"{MAKE} deps deb"),
+        system("mount-upgrade", "A mount of the last release is upgraded under its programs",
+            "sqlite/test_mount_upgrade.py", takes=""),
+    ],
+    "lxd": [
+        Scenario("lxd", "Clusters of LXD follow its guide, and swap the library", "sh tests/packaging/lxd.sh"),
+    ],
+    "incus": [
+        Scenario("incus", "Clusters of Incus follow its guide, and mix with cowsql", "sh tests/packaging/incus.sh",
+            STAGE if os.environ.get("HOST_PROCEDURES") or os.environ.get("INCUS_STOPS") else f"{MAKE} deb"),
+    ],
+    "vm": [installed("vm", "Packages, units, Compose files and pods on Debian 12 in QEMU")],
+    "ansible": [installed("ansible", "The Ansible role sets up, upgrades and repairs a cluster; needs root")],
+    "packages": [
+        system("kubernetes", "The Helm chart and the examples under a control plane; needs root",
+            "packages/kubernetes", takes="", prepare=f"{MAKE} stage && sh tests/deps.sh kubernetes"),
+        system("reproducible", "A release is built in two folders and installed, and has the same bytes",
+            "packages/test_release.py", takes="", prepare=f"{MAKE} deps"),
         # The second script says what the first has not installed.
-        "sh tests/deps.sh architectures; sh tests/architectures/run.sh $ARCHITECTURES",
-        needs="stage",
-    ),
-]
+        Scenario("architectures", "Unit tests, recordings, a C program and a cluster for other processors",
+            "sh tests/deps.sh architectures; sh tests/architectures/run.sh $ARCHITECTURES", f"{MAKE} stage"),
+    ],
+    "mutants": [
+        Scenario("mutations", "Thousands of defects are planted, and a test must notice each",
+            "sh tests/mutants/run.sh", f"{MAKE} deps-build"),
+        Scenario("coverage", "The lines of the core that the Rust tests never reach; needs llvm-tools",
+            "python3 tests/coverage/report.py", f"{MAKE} deps-build"),
+    ],
+    "pauses": [
+        # The tests themselves keep the seeds of the gate.
+        Scenario("pauses", "The gate, while the nodes of each test are paused now and then",
+            f'env -u SEED -u MAKEFLAGS {MAKE} check PART=all CHECK_OPTIONS="--pauses=$SEED $CHECK_OPTIONS"',
+            prepare="", takes="SEED"),
+    ],
+    "nightly": [
+        Scenario("nightly", "The random scenarios, or those that ONLY names, take turns for 240 minutes",
+            "python3 tests/nightly.py", prepare="", takes="SEED MINUTES"),
+    ],
+}
+
+BENCHMARKS = {
+    "tables": [
+        Scenario("workloads", "SQL clients, links and mounts beside C dqlite and a local file: eight minutes",
+            "sh tests/deps.sh etcd && sh benches/load/bench.sh"),
+        table("bank", "The transaction of pgbench beside Debian's PostgreSQL: five minutes"),
+        table("leader", "One writer on a link, beside the leader or a follower: a minute"),
+        table("website", "A Django site under gunicorn, beside a WAL file: 80 seconds"),
+    ],
+    "clients": [
+        table("habits", "SQLite programs that reconnect, idle and start cold: two minutes"),
+        table("pages", "SQLite programs beside writers, and follower reads: four minutes"),
+        system("read-times", "Reads on a follower, with 20 ms between the nodes and on one machine: a minute",
+            "faults/test_follower_reads.py", takes=""),
+        system("waiters", "What 1000 waiters for commits cost, and how soon they wake: two minutes",
+            "clients/test_waiting_for_commits.py", only="go_dqlite or no_thread", takes=""),
+    ],
+    "size": [
+        table("growth", "Large tables, catch-ups, written bytes and backups"),
+        table("memory", "The peak memory of three nodes at one transaction of 500 MB"),
+        table("large", "Import, restarts, backup, restore, joins and VACUUM of 1 GB in disk mode", takes="MINUTES"),
+        table("undo", "An undo beside a restore, at 1 GB with a day of history"),
+        system("copies", "How long writers wait while a file of 1 GB is loaded or copied",
+            "cli/test_backup_and_restore.py::test_large_copies", takes=""),
+    ],
+    "failover": [
+        system("lost-leader", "How long writes stop when the leader is lost, beside C dqlite: half an hour",
+            "faults/test_load.py::test_failover", takes=""),
+        system("vanishing", "The same when it is stopped or cut off: 12 minutes", "faults/test_vanishing.py",
+            takes=""),
+        system("elections", "Needless elections on slow machines: 22 minutes", "faults/test_needless_elections.py",
+            takes="MINUTES", seconds="ELECTIONS_SECONDS"),
+    ],
+    "others": [
+        Scenario("compare", "Size, memory and latency beside Debian's C dqlite", "sh benches/load/compare.sh"),
+        Scenario("compare-store", "Start, snapshots and memory beside Debian's C dqlite: 50 minutes",
+            "sh benches/load/store.sh"),
+        Scenario("peers", "Other Raft libraries and hiqlite: 20 minutes after a long build",
+            "sh benches/peers/peers.sh"),
+    ],
+}
+# fmt: on
 
 
-def table(name, description):
-    return Campaign(name, description, f"sh benches/load/measure.sh {name}")
+def only(campaigns, names):
+    """Returns the scenarios that `names` lists, by their own names or by those of their campaigns."""
+    known = [(campaign, each) for campaign, scenarios in campaigns.items() for each in scenarios]
+    for name in names.split():
+        if not any(name in (campaign, each.name) for campaign, each in known):
+            sys.exit(f"ONLY={name} is none of these: {' '.join(each.name for _, each in known)}")
+    return [each for campaign, each in known if not names or {campaign, each.name} & set(names.split())]
 
 
-MEASUREMENTS = [
-    Campaign(
-        "tables",
-        "The tables of docs/reference/performance.md, as without a name: 15 minutes (UPDATE_DOCS=1, BASE_PREFIX=, "
-        "BENCH_LONG=1, BENCH_WORKLOADS=)",
-        "sh benches/load/tables.sh",
-    ),
-    table(
-        "bank",
-        "The transaction of pgbench beside Debian's PostgreSQL: five minutes (BENCH_ONLY=, BENCH_PREFIX=)",
-    ),
-    table(
-        "habits",
-        "SQLite programs that reconnect, idle and start cold: two minutes (BENCH_ONLY=, BENCH_PREFIX=)",
-    ),
-    table("leader", "One writer on a link, beside the leader or a follower: a minute (BENCH_PREFIX=)"),
-    table(
-        "website", "A Django site under gunicorn, beside a WAL file: 80 seconds (BENCH_ONLY=, BENCH_PREFIX=)"
-    ),
-    table(
-        "growth",
-        "Large tables, catch-ups, written bytes and backups (GROWTH_MB=, GROWTH_MODES=, BENCH_ONLY=)",
-    ),
-    table(
-        "pages",
-        "SQLite programs beside writers, and follower reads: four minutes (BENCH_ONLY=, BASE_PREFIX=)",
-    ),
-    table("memory", "The peak memory of three nodes at one transaction of 500 MB (MEMORY_MB=, BASE_PREFIX=)"),
-    table(
-        "large",
-        "Import, restarts, backup, restore, joins and VACUUM of 1 GB in disk mode (LARGE_MB=, LARGE_NODES=, "
-        "LARGE_FILE=, LARGE_MINUTES=, BENCH_ONLY=, BASE_PREFIX=)",
-    ),
-    table("undo", "An undo beside a restore, at 1 GB with a day of history (LARGE_MB=, UNDO_COMMITS=)"),
-    Campaign(
-        "failover",
-        "How long writes stop when the leader is lost, beside C: half an hour (FAILOVER_ROUNDS=, FAILOVER_CASES=)",
-        system("faults/test_load.py::test_failover"),
-    ),
-    Campaign(
-        "vanishing",
-        "The same when it is stopped or cut off: 12 minutes (VANISH_ROUNDS=, VANISH_WAYS=, VANISH_PREFIX=)",
-        system("faults/test_vanishing.py"),
-    ),
-    Campaign(
-        "elections",
-        "Needless elections on slow machines: 22 minutes (BASE_PREFIX=, ELECTIONS_SECONDS=, ELECTIONS_CONDITIONS=)",
-        system("faults/test_needless_elections.py"),
-    ),
-    Campaign(
-        "read-times",
-        "Reads on a follower, with 20 ms between the nodes and on one machine: a minute (READS_SECONDS=)",
-        system("faults/test_follower_reads.py"),
-    ),
-    Campaign(
-        "waiters",
-        "What 1000 waiters for commits cost, and how soon they wake: two minutes (WAITERS=, WAIT_NODES=)",
-        system("clients/test_waiting_for_commits.py", only="go_dqlite or no_thread"),
-    ),
-    Campaign(
-        "copies",
-        "How long writers wait while a file of 1 GB is loaded or copied (COPIES_MB=)",
-        system("cli/test_backup_and_restore.py::test_large_copies"),
-    ),
-    Campaign("compare", "Size, memory and latency beside Debian's C library", "sh benches/load/compare.sh"),
-    Campaign(
-        "compare-store",
-        "Start, snapshots and memory beside Debian's C library: 50 minutes (STORE_PARTS=, STORE_MB=)",
-        "sh benches/load/store.sh",
-    ),
-    Campaign(
-        "peers",
-        "Other Raft libraries and hiqlite: 20 minutes after a long build (PEERS_ONLY=, PEERS_ROUNDS=)",
-        "sh benches/peers/peers.sh",
-    ),
-]
-KINDS = {"campaign": CAMPAIGNS, "bench": MEASUREMENTS, "any": CAMPAIGNS + MEASUREMENTS}
+def take_settings():
+    """Returns SEED and MINUTES if they are given, and removes them from the environment."""
+    given = {name: value for name in ("SEED", "MINUTES") if (value := os.environ.pop(name, ""))}
+    if not given.get("SEED", "1").isdecimal():
+        sys.exit(f"SEED={given['SEED']} is no whole number")
+    minutes = given.get("MINUTES", "1")
+    if not re.fullmatch(r"\d*\.?\d+", minutes) or float(minutes) == 0:
+        sys.exit(f"MINUTES={minutes} is no number above 0")
+    return given
 
 
-def variables(campaign):
-    """Returns the variables that a campaign gets beside those of the environment."""
-    minutes = os.environ.get("MINUTES")
-    if minutes and not re.fullmatch(r"\d*\.?\d+", minutes):
-        sys.exit(f"MINUTES={minutes} is no number")
-    given = {campaign.seed: os.environ.get("SEED"), campaign.minutes: minutes}
-    given[campaign.seconds] = minutes and int(float(minutes) * 60)
-    chosen = campaign.defaults | {name: value for name, value in given.items() if name and value}
-    return {name: value for name, value in chosen.items() if not os.environ.get(name)}
+def new_seed(source=random):
+    return source.randrange(1, 10**9)
 
 
-def commands(campaign):
-    if campaign.needs:
-        yield f"{MAKE} --no-print-directory {campaign.needs}"
-    if SIMULATOR in campaign.command:
-        yield f"mkdir -p {Path(SIMULATOR).parent} && sh tests/sim/build.sh {SIMULATOR}"
-    exports = [f"export {name}={shlex.quote(str(value))}; " for name, value in variables(campaign).items()]
-    yield "".join(exports) + campaign.command
+def assignments(variables):
+    return [f"{name}={shlex.quote(str(value))}" for name, value in variables.items()]
 
 
-def main(kind, name=""):
-    os.chdir(ROOT)
-    campaign = next((each for each in KINDS[kind] if each.name == name), None)
-    if not campaign and kind == "any":
-        sys.exit(f"There is no target {name}: see make help")
-    if not campaign:
-        for each in KINDS[kind]:
-            print(f"{each.name:18}{each.description}")
-        sys.exit(f"Choose one of these: make {kind} NAME=...")
+def shell(command):
+    """Runs a command, and returns its exit status."""
+    print(command, flush=True)
     # The first word has the options of make that are single letters.
-    is_dry_run = "n" in os.environ.get("MAKEFLAGS", "").partition(" ")[0]
-    for command in commands(campaign):
-        if is_dry_run:
-            print(command)
-        # The descriptors of make's job server stay open.
-        elif code := subprocess.run(command, shell=True, close_fds=False, check=False).returncode:
-            sys.exit(code)
+    if "n" in os.environ.get("MAKEFLAGS", "").partition(" ")[0]:
+        return 0
+    # The descriptors of make's job server stay open.
+    return subprocess.run(command, shell=True, close_fds=False, check=False).returncode
+
+
+def prepare(scenarios):
+    for command in dict.fromkeys(each.prepare for each in scenarios if each.prepare):
+        if shell(command):
+            sys.exit(f"Nothing has run, because this has failed: {command}")
+
+
+def play(scenario, settings):
+    """Runs a scenario at its full size, and returns its exit status."""
+    variables = {name: size for name, size in scenario.sizes.items() if not os.environ.get(name)} | settings
+    if scenario.seconds and "MINUTES" in variables:
+        variables[scenario.seconds] = max(1, int(float(variables.pop("MINUTES")) * 60))
+    return shell("".join(f"export {each}; " for each in assignments(variables)) + scenario.command)
+
+
+def replay(kind, scenario, settings):
+    """Returns the command that repeats a scenario, with all variables of make's command line."""
+    names = re.findall(r" (\w+)=", os.environ.get("MAKEFLAGS", ""))
+    others = {name: os.environ[name] for name in names if name in os.environ}
+    choice = {"NAME": "nightly"} if scenario.name == "nightly" else {"ONLY": scenario.name}
+    return " ".join([f"make {kind}", *assignments(others | choice | settings)])
+
+
+def choose(kind, name, names):
+    """Returns the scenarios that NAME and ONLY choose, or prints the table and exits."""
+    campaigns = CAMPAIGNS if kind == "campaign" else BENCHMARKS
+    if name in campaigns:
+        # nightly.py reads ONLY by itself.
+        return only({name: campaigns[name]}, "" if name == "nightly" else names)
+    if names and not name:
+        return only({each: campaigns[each] for each in campaigns if each != "nightly"}, names)
+    for campaign, scenarios in campaigns.items():
+        print(campaign)
+        for each in scenarios:
+            print(f"  {each.name:19}{each.takes:14}{each.description}")
+    sys.exit(f"Choose with `make {kind} NAME=...`, or choose indented scenarios with `make {kind} ONLY=...`")
+
+
+def main(kind, name):
+    os.chdir(ROOT)
+    scenarios = choose(kind, name, os.environ.get("ONLY", ""))
+    given = take_settings()
+    for setting in given:
+        if not any(setting in each.takes for each in scenarios):
+            sys.exit(f"{setting} applies to none of these: {' '.join(each.name for each in scenarios)}")
+    prepare(scenarios)
+    chosen = {"SEED": new_seed()} | given
+    failures = []
+    for each in scenarios:
+        settings = {setting: value for setting, value in chosen.items() if setting in each.takes}
+        if code := play(each, settings):
+            command = replay(kind, each, settings)
+            failures.append(f"{each.name} has ended with status {code}. To replay it: {command}")
+            print(failures[-1], flush=True)
+    if failures:
+        sys.exit("\n".join([f"{len(failures)} of {len(scenarios)} scenarios have not passed:", *failures]))
 
 
 if __name__ == "__main__":

@@ -1,11 +1,10 @@
 """Runs all random tests with new seeds for a given time: `make campaign NAME=nightly`.
 
-The tests take turns in rounds, one on each processor. A round has one seed, and grows with the time of the whole
-run. No round begins after that time. The log of a failed round stays in build/nightly, and begins with the command
-that repeats it.
+The scenarios of campaigns.py take turns in rounds, one on each processor. A round has one seed, and grows with the
+time of the whole run. No round begins after that time. The log of a failed round stays in build/nightly, and begins
+with the command that repeats it.
 
-MINUTES is the time, without the builds. SEED repeats the seeds of a run. NIGHTLY_ONLY is a regular expression for
-the names of the tests.
+MINUTES is the time, without the builds. SEED repeats the seeds of a run. ONLY names campaigns or scenarios.
 """
 
 import os
@@ -18,10 +17,10 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
-from campaigns import CAMPAIGNS, CARGO, ROOT, SIMULATOR
+from campaigns import CAMPAIGNS, CARGO, ROOT, new_seed, only, prepare, take_settings
 
 LOGS = Path("build/nightly")
 # A run of so many minutes has rounds of the sizes in campaigns.py.
@@ -30,16 +29,7 @@ SMALLEST_MINUTES = 15
 ROUND_LIMIT_S = 7200
 # Exit code of a script that cannot run here.
 SKIPPED = 77
-TESTS = [
-    replace(
-        each,
-        name=each.name or campaign.name,
-        command=each.command or campaign.command,
-        seed=each.seed or campaign.seed,
-    )
-    for campaign in CAMPAIGNS
-    for each in campaign.rounds
-]
+RANDOM = {name: [each for each in scenarios if each.round] for name, scenarios in CAMPAIGNS.items()}
 
 
 @dataclass
@@ -53,18 +43,17 @@ class Tally:
     is_running: bool = False
 
 
+def command_of(test):
+    return test.round.command or test.command
+
+
 def build(tests):
     """Compiles what the tests need, so that their time is their own."""
-    commands = [test.command for test in tests]
-    if any(SIMULATOR in command for command in commands):
-        subprocess.run(["sh", "tests/sim/build.sh", SIMULATOR], check=True)
-    if any("--workspace" in command for command in commands):
+    prepare(tests)
+    if any("--workspace" in command_of(test) for test in tests):
         subprocess.run([*CARGO.split(), "build", "--workspace", "--lib", "--bins", "--tests"], check=True)
-    if (
-        any(test.name == "fuzz" for test in tests)
-        and shutil.which("c++")
-        and "FUZZ_PROGRAM" not in os.environ
-    ):
+    has_fuzzer = any(test.name == "libfuzzer" for test in tests)
+    if has_fuzzer and shutil.which("c++") and "FUZZ_PROGRAM" not in os.environ:
         subprocess.run(["sh", "tests/fuzz/build.sh"], check=True, stdout=subprocess.DEVNULL)
 
 
@@ -74,8 +63,9 @@ def total(pattern, output):
 
 def play(test, tally, seed, scale, ports):
     """Runs one round, and adds it to the tally."""
-    variables = {name: size * scale for name, size in test.sizes.items()} | test.settings | {test.seed: seed}
-    command = ["env", *(f"{name}={value}" for name, value in variables.items()), *shlex.split(test.command)]
+    short = test.round
+    variables = {name: size * scale for name, size in short.sizes.items()} | short.settings | {"SEED": seed}
+    command = ["env", *(f"{name}={value}" for name, value in variables.items()), *shlex.split(command_of(test))]
     # Each pytest clears the records of its builds when it starts.
     own = ports | {"PYTEST_ADDOPTS": f"--logs={LOGS / test.name}"}
     log = LOGS / f"{test.name}-{seed}.log"
@@ -91,15 +81,15 @@ def play(test, tally, seed, scale, ports):
         tally.is_skipped = True
         print(f"{test.name}: skipped, see {log}", flush=True)
         return
-    runs = total(test.runs, output) if test.runs else variables.get(test.runs_size, 1)
+    runs = total(short.runs, output) if short.runs else variables.get(short.runs_size, 1)
     # A test that was renamed must not pass because nothing has run.
-    has_run = runs and (test.name == "fuzz" or total(r"(\d+) passed", output))
+    has_run = runs and (test.name == "libfuzzer" or total(r"(\d+) passed", output))
     if code != 0 or not has_run:
         tally.failed_log = log
         print(f"{test.name}: FAILED, see {log}", flush=True)
         return
     tally.runs += runs
-    tally.faults += total(test.faults, output)
+    tally.faults += total(short.faults, output)
     # The last report of a simulator has the sum.
     tally.simulated_minutes += float([0, *re.findall(r"([\d.]+) simulated minutes", output)][-1])
     log.replace(LOGS / f"{test.name}.log")
@@ -124,16 +114,16 @@ def take_turns(tests, minutes, first_seed):
                 unfit = {
                     name for name, of in tallies.items() if of.is_running or of.is_skipped or of.failed_log
                 }
-                unfit |= {test.name for test in tests if test.once_minutes and tallies[test.name].runs}
-                unfit |= {test.name for test in tests if test.once_minutes > left_minutes}
+                unfit |= {test.name for test in tests if test.round.once_minutes and tallies[test.name].runs}
+                unfit |= {test.name for test in tests if test.round.once_minutes > left_minutes}
                 if not (ready := [test for test in tests if test.name not in unfit]):
                     return
-                test = min(ready, key=lambda test: tallies[test.name].seconds / test.weight)
+                test = min(ready, key=lambda test: tallies[test.name].seconds / test.round.weight)
                 tally = tallies[test.name]
                 tally.is_running = True
             # The last rounds are short, so that the run ends on time.
             scale = max(1, int(min(minutes / SMALLEST_MINUTES, left_minutes / 3)))
-            play(test, tally, seeds[test.name].randrange(1, 10**9), scale, ports)
+            play(test, tally, new_seed(seeds[test.name]), scale, ports)
             tally.is_running = False
 
     pool = ThreadPoolExecutor(lanes)
@@ -150,7 +140,7 @@ def report(tests, tallies):
     print(f"{'test':18}{'minutes':>8}{'runs':>10}{'injected faults':>17}{'simulated hours':>17}  result")
     for test in tests:
         tally = tallies[test.name]
-        faults = tally.faults if test.faults else "-"
+        faults = tally.faults if test.round.faults else "-"
         hours = f"{tally.simulated_minutes / 60:.2f}" if tally.simulated_minutes else "-"
         result = "passed" if tally.runs else "skipped" if tally.is_skipped else "not reached"
         if tally.failed_log:
@@ -160,14 +150,9 @@ def report(tests, tallies):
 
 def main():
     os.chdir(ROOT)
-    # The tests have other meanings for these two.
-    minutes = os.environ.pop("MINUTES", "") or "240"
-    first_seed = os.environ.pop("SEED", "") or int(time.time())
-    if not re.fullmatch(r"\d*\.?\d+", minutes) or float(minutes) == 0:
-        sys.exit(f"MINUTES={minutes} is no number above 0")
-    tests = [test for test in TESTS if re.search(os.environ.get("NIGHTLY_ONLY", ""), test.name)]
-    if not tests:
-        sys.exit(f"NIGHTLY_ONLY matches none of these: {' '.join(test.name for test in TESTS)}")
+    given = take_settings()
+    minutes, first_seed = given.get("MINUTES", "240"), given.get("SEED") or new_seed()
+    tests = only(RANDOM, os.environ.get("ONLY", ""))
     LOGS.mkdir(parents=True, exist_ok=True)
     try:
         build(tests)

@@ -15,7 +15,6 @@ send the four writes as one text, which cannot return rows, and then read the ba
 """
 
 import contextlib
-import ctypes
 import os
 import statistics
 import sys
@@ -212,8 +211,7 @@ def banks_on(network: Any, has_mount: bool) -> Iterator[Banks]:
 
 
 def possible_ways() -> list[str]:
-    has_batches = hasattr(ctypes.CDLL(f"{PREFIX}/lib/libdqlite.so.0"), "dqlite_client_commit")
-    obstacles = {MOUNT: mounts.obstacle(), BATCH: None if has_batches else "this release does not have it"}
+    obstacles = {MOUNT: mounts.obstacle()}
     for way, command in DRIVERS.items():
         obstacles[way] = None if command[0].exists() else "the driver is missing (make deps)"
     for way, obstacle in obstacles.items():

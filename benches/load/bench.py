@@ -145,7 +145,7 @@ class Settings:
         given = [
             f"{name}='{value}'" for name, value in sorted(os.environ.items()) if name.startswith("BENCH_")
         ]
-        return " ".join([*given, "make bench"])
+        return " ".join([*given, "make bench ONLY=workloads"])
 
 
 def read(path):
@@ -314,6 +314,7 @@ class Run:
             "date": datetime.date.today().isoformat(),
             "command": settings.command(),
             "commit": commit(),
+            "release": output_of(f"{LIBRARIES[OURS]}/../bin/dqlite", "--version").partition(" (")[0],
             "machine": machine(directory),
             "seconds": settings.seconds,
             "rounds": settings.rounds,

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Measures this library, the C library and plain SQLite in turns, with the same host program
 # (c-tests/member.c) and the same load generator (load.c). Writes all numbers to a file. Fails only if an
-# answer is wrong or a write is lost.
+# answer is wrong or a write is lost. `make bench ONLY=workloads` runs it.
 #
 # The short form measures and prints the main tables of docs/reference/performance.md, and draws its chart, in about
 # eight minutes.

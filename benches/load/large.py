@@ -10,7 +10,7 @@ small, is recorded as such, and the run continues. The exit status is 1 if a job
     LARGE_NODES    3. The disk needs room for the data 1.5 times, and twice more for each node.
                    VACUUM needs about twice as much
     LARGE_FILE     where the generated file is kept, for later runs of the same size
-    LARGE_MINUTES  the time after which the remaining jobs are skipped; no limit without it
+    MINUTES        the time after which the remaining jobs are skipped; no limit without it
     BASE_PREFIX    an installation of an earlier release, which is measured too
     BENCH_ROUNDS   1; the table has the medians
     BENCH_ONLY     a regular expression for jobs: clean stop, kill, backup, restore, new node, VACUUM.
@@ -43,7 +43,7 @@ from publish import ROOT
 SIZE_MB = int(os.environ.get("LARGE_MB") or 1000)
 NODES = int(os.environ.get("LARGE_NODES") or 3)
 SOURCE = Path(os.environ.get("LARGE_FILE") or WORK / "recorder.db").absolute()
-DEADLINE = time.monotonic() + 60 * float(os.environ.get("LARGE_MINUTES") or math.inf)
+DEADLINE = time.monotonic() + 60 * float(os.environ.get("MINUTES") or math.inf)
 DATABASE = "recorder"
 NEWEST_ROW = "SELECT max(state_id) FROM states"
 # Without the purge of the oldest rows, VACUUM could leave pages as they are.
@@ -333,7 +333,6 @@ class ClusterTurn(Turn):
         node = self.launch_node("--join", self.first.address, "--join-timeout=1h")
         meter.watch(node.directory.name, node.process)
         meter.wait(node.was_ready)
-        # The command lets the node catch up as a stand-by, so release 0.2.0 does not give up after 50 s.
         # After the promotion, the command watches the role for some seconds, which must not count.
         assign = [self.program, "assign", *self.servers, node.address, "voter"]
         meter.run("assign", *assign, until=lambda: "this server: voter" in node.log.read_text())

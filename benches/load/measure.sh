@@ -28,11 +28,6 @@ pid=""
 trap '[ -z "$pid" ] || { kill -KILL "$pid" || true; sleep 1; }; rm -rf "$WORK"' EXIT
 trap 'exit 130' INT TERM
 
-if [ "$1" = pages ]; then
-    # The names that these settings had in 0.1.1.
-    export BENCH_ONLY="${PAGES_ONLY:-${BENCH_ONLY:-}}" BENCH_ROUNDS="${PAGES_ROUNDS:-${BENCH_ROUNDS:-}}"
-    export BENCH_SECONDS="${PAGES_SECONDS:-${BENCH_SECONDS:-}}"
-fi
 python=python3
 case $1 in
 bank | growth | leader | pages)

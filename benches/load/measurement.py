@@ -133,7 +133,7 @@ class Table:
         version = output_of(DQLITE, "--version").splitlines()[0]
         today = datetime.datetime.now(datetime.UTC).date()
         origin = (
-            f"This table was measured with `make bench NAME={self.name}` on {today}, on a machine with "
+            f"This table was measured with `make bench ONLY={self.name}` on {today}, on a machine with "
             f"{os.cpu_count()} processors. The measured program reported its version as {version}."
         )
 

@@ -42,7 +42,7 @@ def update_documents(results: table.Results) -> None:
 
 def update_table(path: Path) -> None:
     name = path.name.partition(".")[0]
-    replace_marked(ROOT / "docs/reference/performance.md", path.read_text().strip(), f"make bench NAME={name}")
+    replace_marked(ROOT / "docs/reference/performance.md", path.read_text().strip(), f"make bench ONLY={name}")
 
 
 def main(path: Path) -> None:

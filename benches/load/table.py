@@ -133,7 +133,7 @@ def origin(results: Results) -> str:
     """Says what was measured, where and how."""
     saved, machine = results.saved, results.saved["machine"]
     return (
-        f"These tables were measured on {saved['date']}, at Git commit {saved['commit']}. The machine had "
+        f"These tables were measured on {saved['date']} with {saved['release']}. The machine had "
         f"{machine['processors']} processors, {machine['memory_gb']} GB of memory, the file system "
         f"{machine['file_system']}, Linux {machine['kernel']} and SQLite {machine['sqlite']}. "
         f"Each figure is the median of {saved['rounds']} rounds of {saved['seconds']:g} s."

@@ -10,9 +10,6 @@
 
 #include "load.h"
 
-/* Releases up to 0.1.2 lack this function, and can still run the workloads that do not call it. */
-#pragma weak dqlite_client_commit
-
 struct connection {
     const char *addresses;
     dqlite_client *database;

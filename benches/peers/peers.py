@@ -1,4 +1,4 @@
-"""Runs the cells of `make peers`, and prints the tables: peers.sh has the settings.
+"""Runs the cells of `make bench ONLY=peers`, and prints the tables: peers.sh has the settings.
 
     peers.py DIRECTORY RESULTS
     peers.py --tables RESULTS

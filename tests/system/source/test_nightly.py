@@ -24,7 +24,7 @@ def nightly(work):
             shutil.copy(ROOT / "tests" / name, work / "tests")
         (work / "pytest").write_text(f"#!/bin/sh\necho $SEED >> seeds\n{script}\n")
         (work / "pytest").chmod(0o755)
-        env = {"PYTEST": "./pytest", "MINUTES": "0.05", "SEED": "", "NIGHTLY_ONLY": "^chaos"} | env
+        env = {"PYTEST": "./pytest", "MAKE": "true", "MINUTES": "0.05", "SEED": "", "ONLY": "host-chaos"} | env
         command = [sys.executable, work / "tests/nightly.py"]
         done = subprocess.run(command, env=os.environ | env, capture_output=True, text=True, check=False)
         return done.returncode, (done.stdout + done.stderr).splitlines()[-1]
@@ -52,7 +52,7 @@ def test_a_skipped_test_has_not_passed(nightly):
     assert nightly("echo '=== 1 skipped in 1s ==='", MINUTES="1")[1].endswith(" skipped")
 
 
-@pytest.mark.parametrize("name", ["MINUTES", "NIGHTLY_ONLY"])
+@pytest.mark.parametrize("name", ["MINUTES", "SEED", "ONLY"])
 def test_a_wrong_setting_is_named(nightly, name):
     code, line = nightly("", **{name: "4h"})
     assert code == 1 and name in line
@@ -63,6 +63,6 @@ def test_it_has_every_system_test_with_a_seed():
     folder = ROOT / "tests/system"
     seeded = [file for file in folder.rglob("test_*.py") if re.search(r"(?<![\w.])seed\(", file.read_text())]
     names = {str(file.relative_to(folder)) for file in seeded}
-    listing = "import nightly; print(*(test.command for test in nightly.TESTS))"
+    listing = "import nightly; print(*map(nightly.command_of, sum(nightly.RANDOM.values(), [])))"
     commands = subprocess.check_output([sys.executable, "-c", listing], cwd=ROOT / "tests", text=True)
     assert {name for name in names if name not in commands} == LEFT_OUT
