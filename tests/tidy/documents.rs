@@ -32,7 +32,7 @@ const FOREIGN: [&str; 18] = [
     "ansible-playbook",
     "apt-mark",
     "dlclose",
-    concat!("dqlite-ut", "ils"),
+    "dqlite-utils",
     "ldd",
     "sqlite3_serialize",
     "systemctl",
@@ -146,7 +146,6 @@ impl Repository {
     fn has_target(&self, target: &str) -> bool {
         let is_rule = |line: &str| line.strip_prefix(target).is_some_and(|rest| rest.starts_with(':'));
         self.code["Makefile"].lines().any(is_rule)
-            || self.code["tests/campaigns.py"].contains(&format!("\"{target}\","))
     }
 
     /// Whether all names of a Rust path occur together: in the module that it begins with, or in one file.

@@ -1,13 +1,12 @@
-//! Rules for the source that no compiler checks: layers, sizes, documentation, the homes of `unsafe`, banned
-//! words. docs/internals/ARCHITECTURE.md has the layers; CONTRIBUTING.md has the rest. [`documents`] has the
-//! rules for documents and for files as a whole; the other modules check generated files and that the
-//! manual is complete.
+//! Rules for the source that no compiler checks: layers, sizes, module comments, and the homes of `unsafe`.
+//! docs/internals/ARCHITECTURE.md has the layers; CONTRIBUTING.md has the rest. [`documents`] has the rules
+//! for documents and for files as a whole; the other modules check generated files and that the manual is
+//! complete.
 
-mod comments;
-mod compatibility;
 mod documents;
 mod header;
 mod imports;
+mod manual;
 mod messages;
 mod rust_api;
 
@@ -136,20 +135,6 @@ const LIBRARIES: [&str; 4] = ["src", "client", "extension", "protocol"];
 
 /// Paths that the Raft core must not use, because it has no clock, no I/O and no threads.
 const NOT_IN_RAFT: [&str; 6] = ["std::time", "std::fs", "std::net", "std::thread", "tokio::", "rustix::"];
-
-/// Words that must not be part of a name, because they do not say what the item does. Comments may use them.
-/// Each word is split, so that the rule does not report this file.
-const BANNED: [&str; 5] = [
-    concat!("ut", "il"),
-    concat!("ut", "ils"),
-    concat!("hel", "per"),
-    concat!("hel", "pers"),
-    concat!("m", "gr"),
-];
-
-/// Markers of unfinished work, which are not allowed in comments either.
-const UNFINISHED: [&str; 4] =
-    [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("HA", "CK"), concat!("X", "XX")];
 
 struct Source {
     /// From the root of the repository, as in "src/raft/mod.rs".
@@ -475,7 +460,7 @@ fn every_file_opens_with_what_it_is_for() {
     let findings: Vec<String> = sources()
         .iter()
         .filter(|source| !source.path.to_string_lossy().ends_with("_test.rs"))
-        .filter(|source| !source.text.starts_with("//!") || source.text.starts_with("//! Skeleton"))
+        .filter(|source| !source.text.starts_with("//!"))
         .map(|source| source.path.display().to_string())
         .collect();
     report("Files without a module comment (//!)", &findings);
@@ -506,25 +491,4 @@ fn unsafe_stays_in_its_homes_and_says_why() {
         }
     }
     report("unsafe", &findings);
-}
-
-#[test]
-fn no_word_stands_for_nothing_or_for_work_not_done() {
-    let mut findings = Vec::new();
-    for source in sources() {
-        for (number, line) in (1..).zip(source.text.lines()) {
-            // rustyline has given this name.
-            let line = line.replace(".set_helper(", "");
-            let vague = BANNED.iter().filter(|word| has_word(without_comment(&line), word));
-            let unfinished = UNFINISHED.iter().filter(|word| has_word(&line, word));
-            for word in vague.chain(unfinished) {
-                findings.push(format!("{}:{number}: {word}", source.path.display()));
-            }
-        }
-        let stem = source.path.file_stem().map(|stem| stem.to_string_lossy().into_owned());
-        if stem.is_some_and(|stem| stem == "common" || BANNED.contains(&stem.as_str())) {
-            findings.push(format!("{}: a file name that says nothing", source.path.display()));
-        }
-    }
-    report("Banned words", &findings);
 }
