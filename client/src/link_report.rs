@@ -23,8 +23,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Report about something that the application opens. Paths are absolute, as the application sees them.
 ///
 /// The datagram has an inode number (8 bytes), the kind of report (1 byte), and a text. Only `Link` has an
-/// inode number other than 0. Release 0.3.0 takes every unknown kind for a `Link`, and ignores it because
-/// that number matches no directory.
+/// inode number other than 0.
 #[derive(Debug, PartialEq)]
 pub enum LinkReport {
     /// The application opens a link file for writing. The inode number of the link's directory shows whether
@@ -46,7 +45,7 @@ impl LinkReport {
         SocketAddr::from_abstract_name(format!("dqlite-links-{holder:016x}"))
     }
 
-    /// Sends the report. Fails if `dqlite run` is in another network namespace, or is 0.2.0 or older.
+    /// Sends the report. Fails if `dqlite run` is in another network namespace.
     pub fn send(&self, holder: i64) -> io::Result<()> {
         let socket = UnixDatagram::unbound()?;
         socket.set_write_timeout(Some(SEND_TIMEOUT))?;

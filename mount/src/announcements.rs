@@ -28,8 +28,8 @@
 //!
 //! So while there are rivals, the successor polls `.health` for questions. At the first lock of a new
 //! connection, the mount asks "has your application opened this inode?". The connection keeps `88:shop` if
-//! the answer is yes, and otherwise gets `77:shop`. If the successor does not answer, as a `dqlite run` of
-//! 0.2.0 does not, the connection keeps `88:shop`, and the mount logs a warning.
+//! the answer is yes, and otherwise gets `77:shop`. If the successor does not answer, the connection keeps
+//! `88:shop`, and the mount logs a warning.
 //!
 //! # Unrelated applications
 //!
@@ -65,7 +65,7 @@ use super::records::{MountRecordKind, MountRecords, RecordCell};
 
 /// Maximum number of announcements at one time.
 const ANNOUNCEMENTS_MAX: usize = 1024;
-/// Offset in `.health` at which a read returns an [`AnnouncementStatus`]. A mount of 0.2.0 fails such a read.
+/// Offset in `.health` at which a read returns an [`AnnouncementStatus`].
 pub const STATUS_OFFSET: u64 = 1 << 30;
 /// Maximum number of questions in one [`AnnouncementStatus`], which then fits into [`STATUS_BYTES_MAX`].
 const QUESTIONS_MAX: usize = 128;
@@ -91,8 +91,7 @@ pub enum AnnouncementStatus {
     Rivalled(Vec<u64>),
 }
 
-/// Message that `dqlite run` writes to `.health` after its token. A mount of 0.2.0 refuses these messages,
-/// and keeps the token.
+/// Message that `dqlite run` writes to `.health` after its token.
 #[derive(Serialize, Deserialize)]
 enum AnnouncerMessage {
     OuterLocks(String),
@@ -111,12 +110,13 @@ impl Announcer {
         file.write_all_at(token.to_string().as_bytes(), 0)?;
         let announcer = Announcer(file);
         if token.outer.is_some() {
+            // After a failure, the announcement still fences the innermost lock.
             let _ = announcer.send(&AnnouncerMessage::OuterLocks(token.outer_text()));
         }
         Ok(announcer)
     }
 
-    /// Polls the mount. Fails if the mount has ended, or is of 0.2.0.
+    /// Polls the mount. Fails if the mount has ended.
     pub fn status(&self) -> io::Result<AnnouncementStatus> {
         let mut bytes = [0; STATUS_BYTES_MAX];
         let length = self.0.read_at(&mut bytes, STATUS_OFFSET)?;
@@ -138,13 +138,11 @@ impl Announcer {
     }
 }
 
-/// First half of the record of an announcement; the second half is the innermost token as text. A worker of
-/// 0.2.0 reads this half as a plain [`OpenFileHandle`].
+/// First half of the record of an announcement; the second half is the innermost token as text.
 #[derive(Serialize, Deserialize)]
 struct AnnouncedFile {
     #[serde(flatten)]
     handle: OpenFileHandle,
-    #[serde(default)]
     outer_locks: String,
 }
 

@@ -66,8 +66,8 @@ use dqlite_client::main_file::{
 use super::index::{FRAMES_MAX, WalIndexEdit};
 use creation::Creation;
 pub use record::SavedConnection;
-use state::LastCall;
-pub use state::{ConnectionHealth, FcntlLock, FileUsage, LockKind, LockOwnerId, SqliteFileState};
+use state::{ConnectionHealth, FileUsage, LastCall, SqliteFileState};
+pub use state::{FcntlLock, LockKind, LockOwnerId};
 
 /// Number of frames above which the mount empties the WAL. At 1000 frames SQLite would start a checkpoint.
 const RESTART_FRAMES: usize = 900;
@@ -199,8 +199,7 @@ impl MountConnection {
         if is_busy(&reason) || self.broken().is_some() {
             return reason;
         }
-        let may_have_writes =
-            self.is_writing() || self.is_exclusive() || self.state.condition == ConnectionHealth::Migrated;
+        let may_have_writes = self.is_writing() || self.is_exclusive();
         self.state.condition = ConnectionHealth::Broken { may_have_writes };
         self.state.pinned_digest = None;
         // This advice is for users of the SQLite extension, who can retry on the same connection.
@@ -356,12 +355,6 @@ impl MountConnection {
         if self.state.phase != TransactionPhase::Idle || self.state.mode == FileUsage::BeforeWal {
             return self.enter_exclusive_mode();
         }
-        // A worker of 0.1.2 did not record whether a transaction is open. So SQLite may want this lock for
-        // exclusive mode, with an outdated cache. If SQLite only wants to close, it can do so without the
-        // lock.
-        if self.state.condition == ConnectionHealth::Migrated {
-            return Err(lost_in_migration(BUSY));
-        }
         self.state.mode = FileUsage::ClosingWal;
         self.needs_restart = true;
         Ok(())
@@ -471,9 +464,6 @@ impl MountConnection {
             return Err(error(BUSY, "SQLite must choose another read lock"));
         }
         store(WalIndexEdit::Mark { slot: slot + 1, frames: self.frames() })?;
-        if self.state.condition == ConnectionHealth::Migrated {
-            self.state.condition = ConnectionHealth::Sound;
-        }
         self.end_relocking();
         if self.state.phase != TransactionPhase::Idle {
             return Ok(());
@@ -758,11 +748,8 @@ impl MountConnection {
     }
 
     /// Returns the error for a read or write that does not belong to an open transaction.
-    fn refuse(&mut self, code: i32) -> Error {
+    fn refuse(&self, code: i32) -> Error {
         let problem = match self.state.mode {
-            _ if self.state.condition == ConnectionHealth::Migrated => {
-                return self.break_down(lost_in_migration(code));
-            }
             _ if self.broken().is_some() => REOPEN,
             FileUsage::BeforeWal => {
                 "the program finds no WAL beside the file, as with a bind mount of this one file. Make the \
@@ -892,10 +879,6 @@ impl MountConnection {
         self.needs_restart |= commit.lacks_checksums;
         Ok(())
     }
-}
-
-fn lost_in_migration(code: i32) -> Error {
-    error(code, "the mount was upgraded from 0.1.2 during the transaction, and nothing of it is committed")
 }
 
 fn used_by_other_process() -> Error {

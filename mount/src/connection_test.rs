@@ -333,19 +333,6 @@ impl Sqlite {
         }
     }
 
-    /// Gives the connection to another process as a worker of 0.1.2 does.
-    fn migrate(&mut self, mode: &str, digest: Option<u64>, page_numbers: &[u32]) {
-        let record = serde_json::json!({
-            "mode": mode, "may_write": true, "pages": 3, "file_user": PROCESS, "index_user": PROCESS,
-            "has_process_locks": true, "cookie": [0, 0], "hidden_rollback": {}, "pinned_digest": digest,
-            "frames": { "count": page_numbers.len(), "page_numbers": page_numbers }, "has_open_frames": false,
-        });
-        let mut client = Client(self.cluster.clone());
-        client.end();
-        let old: crate::migration::OldConnection = serde_json::from_value(record).unwrap();
-        self.connection = old.resume(Box::new(client), saved_in(&self.records));
-    }
-
     /// Returns a connection in exclusive mode that has committed once.
     fn exclusive(order: Order) -> Sqlite {
         let mut sqlite = Sqlite::unlocked(order, true);
@@ -712,24 +699,8 @@ fn the_exclusive_mode_begins_with_a_change_of_the_journal_mode_or_with_a_first_l
 }
 
 #[test]
-fn a_migrated_connection_goes_on_unless_it_was_in_a_transaction() {
-    let mut idle = Sqlite::open(Order::HeaderFirst);
-    idle.migrate("Wal", None, &[]);
-    assert_eq!(idle.lock_main(Exclusive, SHARED_BYTE), Err(BUSY), "its cache may be old");
-    assert_eq!(careless_transaction(&mut idle), Ok(()));
-
-    let mut writing = Sqlite::open(Order::HeaderFirst);
-    writing.begin_write();
-    writing.migrate("Wal", None, &[]);
-    assert_eq!((writing.read(2), writing.connection.broken()), (Err(IOERR_READ), Some(true)));
-    assert_eq!((writing.write(2, 21, 3), writing.pages()), (Err(IOERR_WRITE), vec![10, 20, 30]));
-
-    for (digest, expected) in [(2, Ok(21)), (1, Err(IOERR_READ))] {
-        let mut exclusive = Sqlite::exclusive(Order::HeaderFirst);
-        exclusive.migrate("Exclusive", Some(digest), &[2]);
-        assert_eq!(exclusive.read_frame(0), expected);
-        assert_eq!(exclusive.write(3, 31, 3).is_ok(), expected.is_ok());
-    }
+fn a_broken_connection_is_saved_as_version_3_of_the_records_has_it() {
+    assert_eq!(postcard::from_bytes(&[2, 1]), Ok(ConnectionHealth::Broken { may_have_writes: true }));
 }
 
 #[test]

@@ -36,7 +36,6 @@ use std::time::{Duration, SystemTime};
 use dqlite_client::main_file::Error;
 use dqlite_client::pages::FencingToken;
 use dqlite_protocol::config::{DATABASE_NAME_MAX, PAGE_SIZE};
-use dqlite_protocol::token_search::TokenSearchError;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
@@ -51,7 +50,6 @@ use super::fuse::abi::Attributes;
 use super::fuse::{Device, FuseRequest};
 use super::inodes::{InodeKind, InodeOffer, Inodes, common_inode, file_inode};
 use super::log;
-use super::migration::OldCommit;
 use super::open_database::{OpenDatabase, refuse_overwriting, unreadable};
 use super::open_files::{AnnouncedToken, OpenFileHandle, OpenFileIdentity, OpenFilesRecord};
 use super::records::{Inherited, MountRecordKind, MountRecords};
@@ -112,18 +110,10 @@ impl DatabaseDirectory {
     ) -> io::Result<DatabaseDirectory> {
         databases.resume(records)?;
         let mut inherited = Inherited::take(records)?;
-        let mut old_commits = OldCommit::resume_all(records)?;
         let mut opened = OpenConnectionTable::default();
         for (record, cell) in records.take::<OpenFilesRecord>(MountRecordKind::Connection)? {
-            let OpenFileIdentity { serial, ref name, .. } = record.identity;
-            let database = databases.get(&name.database).map_err(io::Error::other)?;
-            let open = opened.add(OpenDatabase::resume(
-                database,
-                record,
-                cell,
-                &mut inherited,
-                old_commits.remove(&serial),
-            )?);
+            let database = databases.get(&record.identity.name.database).map_err(io::Error::other)?;
+            let open = opened.add(OpenDatabase::resume(database, record, cell, &mut inherited)?);
             // SQLite looks up the name of its open file. Marking the database as existing lets that lookup
             // succeed even while the cluster is unreachable.
             if !open.database.is_created() {
@@ -445,14 +435,10 @@ impl DatabaseDirectory {
     /// Returns the fencing token for the writes of `process` to `database`: either the token that `/proc`
     /// shows, or, if `/proc` does not tell, an announced token.
     fn token_of(&self, process: CallingThread, database: &str) -> (Option<FencingToken>, AnnouncedToken) {
-        let cause = match process.token() {
-            Ok(token) => return (token, AnnouncedToken::default()),
-            Err(cause) => cause,
-        };
-        let newest = self.announcements.newest(database);
-        if newest.is_none() && cause == TokenSearchError::UnreadableGuard {
-            log::not_fenced(database, &format!("a program has opened it, and {cause}"));
+        if let Ok(token) = process.token() {
+            return (token, AnnouncedToken::default());
         }
+        let newest = self.announcements.newest(database);
         let has_rival = newest.as_ref().is_some_and(|token| self.announcements.rival_of(token).is_some());
         (None, AnnouncedToken::new(newest.as_ref(), has_rival))
     }

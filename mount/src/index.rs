@@ -110,13 +110,12 @@ pub struct Index {
 
 impl Index {
     /// Returns the WAL-index whose content is in `stream`. If the stream is empty, initializes it for an
-    /// empty WAL, with a stamp above `stamp`. That header is valid, so SQLite never runs WAL recovery.
-    pub fn new(stream: RecordStream, size: u64, stamp: u32) -> Index {
+    /// empty WAL. That header is valid, so SQLite never runs WAL recovery.
+    pub fn new(stream: RecordStream, size: u64) -> Index {
         let mut start = [0; START_BYTES];
         stream.read(0, &mut start);
         let mut index = Index { start, stream, size: size.clamp(REGION_BYTES as u64, BYTES_MAX as u64) };
         if start == [0; START_BYTES] {
-            index.set_words(STAMP_OFFSETS[0], &[stamp]);
             index.apply(WalIndexEdit::Restart { pages: 0, log_index: 0 });
         }
         index
@@ -212,14 +211,14 @@ mod tests {
     use super::*;
     use crate::records::{Inherited, MountRecords, StreamName};
 
-    fn index_in(file: &std::os::fd::OwnedFd, size: u64, stamp: u32) -> Index {
+    fn index_in(file: &std::os::fd::OwnedFd, size: u64) -> Index {
         let stream =
             Inherited::take(&MountRecords::open(file).unwrap()).unwrap().stream(2, StreamName::Index);
-        Index::new(stream, size, stamp)
+        Index::new(stream, size)
     }
 
     fn new_index() -> Index {
-        index_in(&tempfile::tempfile().unwrap().into(), 0, 0)
+        index_in(&tempfile::tempfile().unwrap().into(), 0)
     }
 
     /// Returns the first page after SQLite has committed a frame.
@@ -262,17 +261,12 @@ mod tests {
     }
 
     #[test]
-    fn a_resumed_index_has_what_was_written_back_and_a_migrated_one_takes_no_old_header() {
+    fn a_resumed_index_has_what_was_written_back() {
         let file = tempfile::tempfile().unwrap().into();
-        let mut old = index_in(&file, 0, 0);
+        let mut old = index_in(&file, 0);
         let page = after_commit(&old);
         assert!(old.write(0, &page));
-        assert_eq!(index_in(&file, old.size(), 0).read(0, 4096), page);
-
-        let mut index = index_in(&tempfile::tempfile().unwrap().into(), 2 * old.size(), 1);
-        let header = index.read(0, START_BYTES);
-        assert!(index.write(0, &page));
-        assert_eq!((index.read(0, START_BYTES), index.size()), (header, 2 * old.size()));
+        assert_eq!(index_in(&file, old.size()).read(0, 4096), page);
     }
 
     #[test]

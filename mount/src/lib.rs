@@ -62,7 +62,6 @@
 //!     * `index`: the WAL-index.
 //!     * `gate`: holds back new transactions before the worker exits.
 //!     * `open_files`: saves which files are open, for the next worker.
-//!     * `migration`: takes over the connections of a worker of release 0.1.2.
 //! * `records` and `shared_memory`: the memory in which a worker saves its state.
 //! * `log`: explains errors on standard error.
 //!
@@ -85,7 +84,6 @@ mod health;
 mod index;
 mod inodes;
 mod log;
-mod migration;
 mod open_database;
 mod open_files;
 mod process;

@@ -42,7 +42,6 @@ use super::gate::{GatePosition, TransactionGate};
 use super::index::Index;
 use super::inodes::file_inode;
 use super::log;
-use super::migration::OldCommit;
 use super::open_files::{
     AnnouncedToken, MainLock, OpenFileHandle, OpenFileIdentity, OpenFiles, OpenFilesRecord,
 };
@@ -62,7 +61,7 @@ const OUTAGE_BACKOFF: Duration = Duration::from_millis(300);
 const HANDLES_MAX: usize = 64;
 
 /// One connection with its three files. The file sizes, the WAL-index and the list of open files are outside
-/// the lock of `state`, so access to them never waits for the cluster.
+/// the lock of `connection`, so access to them never waits for the cluster.
 pub struct OpenDatabase {
     pub database: Arc<MountedDatabase>,
     pub identity: OpenFileIdentity,
@@ -71,15 +70,10 @@ pub struct OpenDatabase {
     index: Mutex<Index>,
     main_bytes: AtomicU64,
     is_committing: AtomicBool,
-    /// Copy of [`MountConnection::may_commit`] that can be read without locking `state`.
+    /// Copy of [`MountConnection::may_commit`] that can be read without locking `connection`.
     may_commit: AtomicBool,
     is_broken: AtomicBool,
-    state: Mutex<GuardedConnection>,
-}
-
-struct GuardedConnection {
-    connection: MountConnection,
-    old_commit: Option<OldCommit>,
+    connection: Mutex<MountConnection>,
 }
 
 impl OpenDatabase {
@@ -125,42 +119,26 @@ impl OpenDatabase {
             flock: None,
             announced,
             index_bytes: 0,
-            connection: None,
-            stamp_limit: 0,
         };
-        let state = GuardedConnection { connection, old_commit: None };
-        Ok(OpenDatabase::with(database, record, records.cell(MountRecordKind::Connection), places, state))
+        let cell = records.cell(MountRecordKind::Connection);
+        Ok(OpenDatabase::with(database, record, cell, places, connection))
     }
 
     /// Rebuilds a connection from the records of an earlier worker.
     pub fn resume(
         database: Arc<MountedDatabase>,
-        mut record: OpenFilesRecord,
+        record: OpenFilesRecord,
         cell: RecordCell,
         inherited: &mut Inherited,
-        old_commit: Option<OldCommit>,
     ) -> io::Result<OpenDatabase> {
         let saved = SavedConnection::open(record.identity.serial, inherited)?;
         let source = source(&database, &record.identity, &record.announced, &saved);
         let source = source.map_err(io::Error::other)?;
-        let connection = match record.connection.take() {
-            Some(old) => {
-                let mut connection = old.resume(source, saved);
-                connection.save();
-                connection
-            }
-            None => MountConnection::resume(source, saved),
-        };
+        let connection = MountConnection::resume(source, saved);
         if let Some(flock) = record.flock {
             database.flocks.take(record.identity.serial, flock, Duration::ZERO);
         }
-        Ok(OpenDatabase::with(
-            database,
-            record,
-            cell,
-            inherited,
-            GuardedConnection { connection, old_commit },
-        ))
+        Ok(OpenDatabase::with(database, record, cell, inherited, connection))
     }
 
     fn with(
@@ -168,20 +146,20 @@ impl OpenDatabase {
         record: OpenFilesRecord,
         cell: RecordCell,
         places: &mut Inherited,
-        state: GuardedConnection,
+        connection: MountConnection,
     ) -> OpenDatabase {
         let stream = places.stream(record.identity.serial, StreamName::Index);
         OpenDatabase {
             database,
             identity: record.identity.clone(),
             name: Arc::default(),
-            index: Mutex::new(Index::new(stream, record.index_bytes, record.stamp_limit)),
+            index: Mutex::new(Index::new(stream, record.index_bytes)),
             files: OpenFiles::new(record, cell),
-            main_bytes: AtomicU64::new(state.connection.main_bytes()),
+            main_bytes: AtomicU64::new(connection.main_bytes()),
             is_committing: AtomicBool::new(false),
-            may_commit: AtomicBool::new(state.connection.may_commit()),
-            is_broken: AtomicBool::new(state.connection.broken().is_some()),
-            state: Mutex::new(state),
+            may_commit: AtomicBool::new(connection.may_commit()),
+            is_broken: AtomicBool::new(connection.broken().is_some()),
+            connection: Mutex::new(connection),
         }
     }
 
@@ -234,9 +212,9 @@ impl OpenDatabase {
     /// Takes the cluster's write lock again if it was lost. Skips a connection that is busy with a request;
     /// the next periodic call tries again.
     pub fn renew_lock(&self) {
-        let Some(mut state) = self.state.try_lock_for(WAIT_PERIOD) else { return };
-        let renewed = state.connection.renew_lock();
-        self.may_commit.store(state.connection.may_commit(), Ordering::SeqCst);
+        let Some(mut connection) = self.connection.try_lock_for(WAIT_PERIOD) else { return };
+        let renewed = connection.renew_lock();
+        self.may_commit.store(connection.may_commit(), Ordering::SeqCst);
         if let Some(error) = renewed.err().filter(|error| error.code != BUSY_RECOVERY) {
             log::lock_lost(&self.database.name, &error);
         }
@@ -254,20 +232,20 @@ impl OpenDatabase {
         } else {
             None
         };
-        self.state_for(request)?.connection.set_token(token.clone());
+        self.state_for(request)?.set_token(token.clone());
         self.files.update(|record| record.announced = AnnouncedToken::new(token.as_ref(), false));
         Ok(())
     }
 
     /// Locks the state of the connection. The handler of an earlier, interrupted request may still hold the
     /// lock. Fails with `EINTR` if `request` is interrupted too.
-    fn state_for(&self, request: &FuseRequest<'_>) -> Result<MutexGuard<'_, GuardedConnection>, Errno> {
+    fn state_for(&self, request: &FuseRequest<'_>) -> Result<MutexGuard<'_, MountConnection>, Errno> {
         self.name.end_comparison();
         loop {
-            let state = self.state.try_lock_for(WAIT_PERIOD);
+            let connection = self.connection.try_lock_for(WAIT_PERIOD);
             request.check_awaited()?;
-            if let Some(state) = state {
-                return Ok(state);
+            if let Some(connection) = connection {
+                return Ok(connection);
             }
         }
     }
@@ -305,7 +283,7 @@ impl OpenDatabase {
     /// Replies to a close request in advance if the connection is busy. The application would otherwise block
     /// in `close`, where no signal ends the wait.
     pub fn answer_early_if_busy(&self, request: &FuseRequest<'_>) {
-        if self.state.try_lock_for(WAIT_PERIOD).is_none() {
+        if self.connection.try_lock_for(WAIT_PERIOD).is_none() {
             request.answer(Ok(&[]));
         }
     }
@@ -337,12 +315,9 @@ impl OpenDatabase {
             return Ok(());
         }
         let length = self.outlast_outage(request, || {
-            let GuardedConnection { connection, old_commit } = &mut *self.state_for(request)?;
+            let connection = &mut *self.state_for(request)?;
             let read = self.change(connection, |connection| match part {
                 _ if length == 1 && connection.broken().is_some() => Err(error(IOERR_READ, "")),
-                // SQLite rereads frames to correct their checksums, but a worker of 0.1.2 has not saved these
-                // frames. Zeros will do.
-                SqliteFileKind::Wal if old_commit.is_some() && length != PAGE_SIZE => Ok(length),
                 SqliteFileKind::Wal => connection.read_wal(process, offset, buffer).map(|()| length),
                 _ => connection.read_main(process, offset, buffer),
             });
@@ -411,14 +386,13 @@ impl OpenDatabase {
         bytes: &[u8],
     ) -> Result<bool, Errno> {
         self.outlast_outage(request, || {
-            let state = &mut *self.state_for(request)?;
+            let connection = &mut *self.state_for(request)?;
             self.is_committing.store(true, Ordering::SeqCst);
-            let is_refused =
-                gate.position() == GatePosition::Ended && !state.connection.has_committed(offset);
+            let is_refused = gate.position() == GatePosition::Ended && !connection.has_committed(offset);
             let result = if is_refused {
                 Err(Errno::NOTCONN)
             } else {
-                match self.write_frame(state, process, offset, bytes) {
+                match self.write_frame(connection, process, offset, bytes) {
                     written if self.must_wait(&written) => Ok(None),
                     Ok(has_committed) => Ok(Some(has_committed)),
                     Err(error) => Err(self.fail_commit(request, &error)),
@@ -431,19 +405,11 @@ impl OpenDatabase {
 
     fn write_frame(
         &self,
-        state: &mut GuardedConnection,
+        connection: &mut MountConnection,
         process: Option<LockOwnerId>,
         offset: u64,
         bytes: &[u8],
     ) -> Result<bool, Error> {
-        let GuardedConnection { connection, old_commit } = state;
-        let write = offset..offset.saturating_add(bytes.len() as u64);
-        if let Some(answer) =
-            old_commit.as_ref().and_then(|old| old.answer(&self.database, write, connection.is_exclusive()))
-        {
-            return answer.map(|()| false);
-        }
-        *old_commit = None;
         self.change(connection, |connection| connection.write_wal(process, offset, bytes))?;
         let has_committed = connection.has_committed(offset);
         if has_committed {
@@ -480,7 +446,7 @@ impl OpenDatabase {
     /// Handles a write to the main file, or a change of its size. The writes of a checkpoint are discarded,
     /// and all other writes are refused.
     pub fn change_main(&self, is_replayed: bool) -> Result<(), Errno> {
-        if self.change(&mut self.state.lock().connection, |connection| connection.change_main(is_replayed)) {
+        if self.change(&mut self.connection.lock(), |connection| connection.change_main(is_replayed)) {
             return Ok(());
         }
         // A refused `cp` into the mount must not leave an empty file that looks like a backup. A file with a
@@ -493,7 +459,7 @@ impl OpenDatabase {
 
     /// Returns whether SQLite has closed the WAL, which must then appear to be deleted.
     pub fn has_left_wal(&self) -> bool {
-        self.state.lock().connection.has_left_wal()
+        self.connection.lock().has_left_wal()
     }
 
     /// Records an open of the WAL or the WAL-index.
@@ -513,7 +479,7 @@ impl OpenDatabase {
     /// Records that `process` has closed a descriptor of the WAL-index, which releases its POSIX locks.
     pub fn flush_index(&self, process: LockOwnerId) {
         let process = self.without_alias(process);
-        self.change(&mut self.state.lock().connection, |connection| connection.close_index(process));
+        self.change(&mut self.connection.lock(), |connection| connection.close_index(process));
     }
 
     /// Records that the files that `is_closed` selects have lost their last descriptors. This releases the
@@ -527,10 +493,10 @@ impl OpenDatabase {
             }
             self.files.update(|record| record.handles.retain(|other| *other != handle));
             if handle.part == SqliteFileKind::Main {
-                let _state = self.state.lock();
+                let _connection = self.connection.lock();
                 self.end_turn();
             } else if handle.part == SqliteFileKind::Index {
-                let connection = &mut self.state.lock().connection;
+                let connection = &mut *self.connection.lock();
                 if !self.files.is_open(SqliteFileKind::Index) {
                     self.change(connection, MountConnection::drop_locks);
                 }

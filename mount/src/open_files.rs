@@ -28,7 +28,6 @@ use super::flocks::Flock;
 use super::fuse::{Device, FuseRequest};
 use super::index::failing_header;
 use super::inodes::file_inode;
-use super::migration::OldConnection;
 use super::records::{MountRecordKind, MountRecords, RecordCell};
 use super::shared_file_name::NameTurn;
 
@@ -49,17 +48,14 @@ pub struct OpenFileIdentity {
     /// Process that has opened the main file, or `None` if the file was opened read-only.
     pub writer: Option<CallingThread>,
     /// Fencing token of that process as text, if `/proc` has shown one.
-    #[serde(default)]
     pub token: Option<String>,
     /// The outer locks of `token`, as [`FencingToken::outer_text`] returns them.
-    #[serde(default)]
     pub outer_locks: String,
 }
 
 /// Fencing token that a process hidden from `/proc` has got from an announcement, in place of
 /// [`OpenFileIdentity::token`]; see the module `announcements`.
 #[derive(Default, Serialize, Deserialize)]
-#[serde(default)]
 pub struct AnnouncedToken {
     announced_token: Option<String>,
     announced_outer_locks: String,
@@ -123,13 +119,6 @@ pub struct OpenFilesRecord {
     /// Size of the WAL-index. A smaller size would truncate the application's mapping, and the application
     /// would get SIGBUS.
     pub index_bytes: u64,
-    /// State of the connection. Only a worker of 0.1.2 writes this field.
-    #[serde(default, skip_serializing)]
-    pub connection: Option<OldConnection>,
-    /// A stamp that no WAL-index header of the connection has reached. Only a worker of 0.1.2 writes this
-    /// field.
-    #[serde(default, skip_serializing)]
-    pub stamp_limit: u32,
 }
 
 /// A connection's [`OpenFilesRecord`], with the cell in which each change is saved. The mutex is never held

@@ -10,12 +10,10 @@
 //! * A `stat` of `.access@NAME` makes the mount ask the cluster whether it may write the database `NAME`. As
 //!   in [`usage`](super::usage), the call always fails, and its error number is the reply.
 //!
-//! A mount of release 0.3.0 or older has neither name, and replies with `ENOENT`.
-//!
 //! [mount]: ../../docs/internals/glossary.md#mount
 
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -49,8 +47,6 @@ pub enum MountAccess {
     Forbidden,
     /// A symbolic link of `--link` for the database was replaced by something else.
     Unlinked,
-    /// The mount is too old to tell.
-    Unknown,
 }
 
 /// If `path` is a database in the mount at `mount_point`, returns the name of the database. The directory of
@@ -65,14 +61,9 @@ pub fn database_at(mount_point: &Path, path: &Path) -> Option<String> {
     }
 }
 
-/// Returns the connection parameters of the mount at `mount_point`, or `None` if the mount is too old to
-/// report them. Blocks while the mount is paused.
-pub fn cluster_of(mount_point: &Path) -> io::Result<Option<Uri>> {
-    match fs::read(mount_point.join(CLUSTER_NAME)) {
-        Ok(content) => Uri::from_link(&content).map(Some).map_err(io::Error::other),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
+/// Returns the connection parameters of the mount at `mount_point`. Blocks while the mount is paused.
+pub fn cluster_of(mount_point: &Path) -> io::Result<Uri> {
+    Uri::from_link(&fs::read(mount_point.join(CLUSTER_NAME))?).map_err(io::Error::other)
 }
 
 /// Asks the mount at `mount_point` whether this process could write `database`. Blocks while the mount is
@@ -87,7 +78,6 @@ pub fn access_to(mount_point: &Path, database: &str) -> MountAccess {
         Err(Errno::PERM) => MountAccess::Refused,
         Err(Errno::ROFS) => MountAccess::ReadOnly,
         Err(Errno::NOLINK) => MountAccess::Unlinked,
-        Err(Errno::NOENT) => MountAccess::Unknown,
         _ => MountAccess::Unreachable,
     }
 }

@@ -10,8 +10,7 @@
 //! has opened the database for writing, `EBADFD` that the application's SQLite connection has failed
 //! permanently, and `ENOENT` that the application has not opened the database.
 //!
-//! Replying with an error number has two advantages. The poll keeps no file open in the mount. And a mount of
-//! an older release, which does not know the special name, naturally replies with the harmless `ENOENT`.
+//! Because the reply is an error number, the poll keeps no file open in the mount.
 //!
 //! [mount]: ../../docs/internals/glossary.md#mount
 

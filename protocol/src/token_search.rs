@@ -26,17 +26,11 @@ pub const OUTER_LOCKS_VARIABLE: &str = "DQLITE_OUTER_LOCKS";
 /// Maximum number of ancestors that are searched for `lock-guard`.
 const ANCESTORS_MAX: usize = 1024;
 
-/// Reason why a search has found no token, although the process may be below a lock.
+/// A search has found no token, although the process may be below a lock. `/proc` is missing, has the option
+/// `hidepid`, or belongs to another PID namespace, or the arguments of a `lock-guard` cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum TokenSearchError {
-    /// `/proc` is missing, has the option `hidepid`, or belongs to another PID namespace.
-    #[error("/proc hides the process or its ancestors")]
-    Hidden,
-    /// An ancestor is a `lock-guard` of 0.2.0, which has the token only in its environment, and that
-    /// environment belongs to another user.
-    #[error("the fencing token of its `dqlite run --lock` cannot be read: upgrade `dqlite run`")]
-    UnreadableGuard,
-}
+#[error("/proc hides the process or its ancestors")]
+pub struct TokenSearchError;
 
 /// Result of a search. `Ok(None)` means that no lock is above the process in its PID namespace.
 pub type TokenSearch = Result<Option<FencingToken>, TokenSearchError>;
@@ -91,8 +85,7 @@ fn search(
         };
         if is_guard {
             let arguments = read(&current, "cmdline").unwrap_or_default();
-            let in_argument = arguments.split(|byte| *byte == 0).nth(1).and_then(in_entries);
-            match in_argument.or_else(|| in_entries(&read(&current, "environ")?)) {
+            match arguments.split(|byte| *byte == 0).nth(1).and_then(in_entries) {
                 Some(token) => tokens.push(token),
                 None => has_unreadable_guard = true,
             }
@@ -106,8 +99,7 @@ fn search(
     let is_unguarded = |lock: &&FencingToken| tokens.iter().all(|token| token.database != lock.database);
     let unguarded = inherited.iter().flat_map(FencingToken::locks).filter(is_unguarded);
     match FencingToken::nested(tokens.iter().chain(unguarded)) {
-        None if has_unreadable_guard => Err(TokenSearchError::UnreadableGuard),
-        None if !has_reached_root => Err(TokenSearchError::Hidden),
+        None if has_unreadable_guard || !has_reached_root => Err(TokenSearchError),
         found => Ok(found),
     }
 }
@@ -151,7 +143,8 @@ mod tests {
 
     #[test]
     fn every_guard_counts_and_overrides_a_saved_token_of_its_lock() {
-        let outer = [("1/stat", "1 (lock-guard) S 0 0"), ("1/environ", "A=1\0DQLITE_LOCK_TOKEN=8:b\0")];
+        let outer =
+            [("1/stat", "1 (lock-guard) S 0 0"), ("1/cmdline", "lock-guard\0DQLITE_LOCK_TOKEN=8:b\0")];
         assert_eq!(found("", &[WORKER, GUARD, ARGUMENTS, outer[0], outer[1]]).unwrap(), "7:a 8:b");
         assert_eq!(found("6:a", &[WORKER, GUARD, ARGUMENTS, INIT]).unwrap(), "7:a");
         assert_eq!(found("8:b", &[WORKER, GUARD, ARGUMENTS]).unwrap(), "7:a 8:b");
@@ -161,7 +154,7 @@ mod tests {
     #[test]
     fn only_a_complete_search_shows_that_there_is_no_lock() {
         assert_eq!(found("", &[WORKER, ("3/stat", "3 (sh) S 1 0"), INIT]).unwrap(), "");
-        assert_eq!(found("", &[WORKER]), Err(TokenSearchError::Hidden));
-        assert_eq!(found("", &[WORKER, GUARD, INIT]), Err(TokenSearchError::UnreadableGuard));
+        assert_eq!(found("", &[WORKER]), Err(TokenSearchError));
+        assert_eq!(found("", &[WORKER, GUARD, INIT]), Err(TokenSearchError));
     }
 }

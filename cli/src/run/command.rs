@@ -154,21 +154,17 @@ impl RunArguments {
         let Some(path) = &self.lock_for else { return Ok(None) };
         let path = absolute(path).with_context(|| path.display().to_string())?;
         let found = DatabasePath::resolve(&path).context("the program was not started")?;
-        let client = match (found.mount_point(), found.cluster(timeout)?) {
-            (None, Some(cluster)) => {
-                if types_cluster {
-                    print_warning("-s, -c and -k have no effect: the link file has its own settings");
-                }
-                let link = path.display();
-                cluster.client().reword(|problem| format!("the link {link} does not work: {problem}"))?
-            }
-            (_, None) if self.servers.is_empty() => bail!(
-                "the mount is too old to report its cluster. Reload it after an upgrade, or give -s, and \
-                 with TLS also -c and -k"
-            ),
-            (_, reported) => self.client(reported.as_ref()).map_err(|problem| {
+        let cluster = found.cluster(timeout)?;
+        let client = if found.mount_point().is_some() {
+            self.client(Some(&cluster)).map_err(|problem| {
                 followed_by(problem, "If this user cannot read the mount's files, give others with -c and -k")
-            })?,
+            })?
+        } else {
+            if types_cluster {
+                print_warning("-s, -c and -k have no effect: the link file has its own settings");
+            }
+            let link = path.display();
+            cluster.client().reword(|problem| format!("the link {link} does not work: {problem}"))?
         };
         let mount_point = found.mount_point().map(Path::to_owned);
         Ok(Some(LockSettings { client, database: found.database, path: Some(path), mount_point, timeout }))

@@ -31,7 +31,7 @@ use std::{fs, ptr};
 
 use crate::c_types::{
     CANTOPEN, LOCAL_VFS, NAMED_VFS, OK, OPEN_MAIN_DB, OPEN_PRIVATECACHE, OPEN_READWRITE, OTHER_LOCAL_VFSES,
-    SECOND_NAME, Sqlite3File, Sqlite3Vfs,
+    Sqlite3File, Sqlite3Vfs,
 };
 use crate::file_name::cluster_parameters;
 use crate::link_file::{self, START_BYTES};
@@ -98,18 +98,15 @@ pub fn install(sqlite: Library) -> Option<()> {
     // SAFETY: `local` has version 3 or higher, as checked above.
     let original = unsafe { Sqlite3Vfs::copy_of(local, LOCAL_VFS) };
     let ours = Sqlite3Vfs { open, full_path, ..original };
-    let [second, named] = [SECOND_NAME, NAMED_VFS]
-        .map(|name| Box::into_raw(Box::new(Sqlite3Vfs { name: name.as_ptr(), ..ours })));
+    let named = Box::into_raw(Box::new(Sqlite3Vfs { name: NAMED_VFS.as_ptr(), ..ours }));
     COPIES.add(original, StubbedSqlite { sqlite, named, parameter, report_local_file });
     for vfs in OTHER_LOCAL_VFSES.into_iter().filter_map(find).chain([local]) {
         // SAFETY: SQLite has returned `vfs`, and the stubs open only the kind of file that `vfs` opened
         // before.
         unsafe { replace_methods(vfs, &ours) };
     }
-    for vfs in [second, named] {
-        // SAFETY: the VFS is never freed.
-        unsafe { register(vfs, 0) };
-    }
+    // SAFETY: the VFS is never freed.
+    unsafe { register(named, 0) };
     Some(())
 }
 

@@ -12,8 +12,6 @@ use std::ffi::{CStr, c_char, c_int, c_void};
 
 /// Name of the VFS that applications request with `vfs=dqlite`.
 pub const NAMED_VFS: &CStr = c"dqlite";
-/// An alias of [`NAMED_VFS`] that is kept for compatibility.
-pub const SECOND_NAME: &CStr = c"dqlite-links";
 /// Name of SQLite's default VFS, which accesses local files.
 pub const LOCAL_VFS: &CStr = c"unix";
 /// Names of SQLite's VFSes for local files with other locking styles. They share their methods with

@@ -56,24 +56,21 @@ pub fn known_token() -> Option<&'static FencingToken> {
 
 /// Records that a database was opened without a token, although the process may be below a lock.
 pub struct MissingToken {
-    pub cause: TokenSearchError,
     pub uri: Uri,
 }
 
 impl MissingToken {
     /// Returns the warning for the connection's first write, if one is due. May ask the cluster.
     pub fn warning(mut self) -> Option<String> {
-        let name = self.uri.name.clone();
-        let cause = self.cause;
-        match cause {
-            TokenSearchError::UnreadableGuard => Some(format!("this process is not fenced, because {cause}")),
-            TokenSearchError::Hidden if self.discovers_lock() => Some(format!(
-                "database {name:?} has a lock of `dqlite run --lock`, but this process is not fenced: it has \
-                 no DQLITE_LOCK_TOKEN, and {cause}. If the process was started under that lock, pass the \
-                 variable on to it, or use a mount"
-            )),
-            TokenSearchError::Hidden => None,
+        if !self.discovers_lock() {
+            return None;
         }
+        Some(format!(
+            "database {:?} has a lock of `dqlite run --lock`, but this process is not fenced: it has no \
+             DQLITE_LOCK_TOKEN, and {TokenSearchError}. If the process was started under that lock, pass the \
+             variable on to it, or use a mount",
+            self.uri.name
+        ))
     }
 
     /// Asks whether the cluster has a lock for the database. Returns false if this process has got an answer

@@ -285,7 +285,7 @@ impl Opening {
         session.set_token(token.clone().unwrap_or_default());
         session.use_machine_marks();
         let mut connection = ExtensionConnection::new(Box::new(session));
-        connection.missing_token = token.err().map(|cause| MissingToken { cause, uri: link.uri.clone() });
+        connection.missing_token = token.is_err().then(|| MissingToken { uri: link.uri.clone() });
         connection.must_exist = must_exist.then(|| link.uri.name.clone());
         connection.write_warning.clone_from(&link.write_warning);
         connection.write_refusal.clone_from(&link.write_refusal);

@@ -26,9 +26,7 @@ use std::ptr;
 use std::time::Duration;
 
 use super::busy;
-use super::c_types::{
-    CANTOPEN, LOCAL_VFS, NAMED_VFS, OK, OTHER_LOCAL_VFSES, SECOND_NAME, Sqlite3File, Sqlite3Vfs,
-};
+use super::c_types::{CANTOPEN, LOCAL_VFS, NAMED_VFS, OK, OTHER_LOCAL_VFSES, Sqlite3File, Sqlite3Vfs};
 use super::file::{self, OpenFile};
 use super::file_name::cluster_parameters;
 use super::opening::Opening;
@@ -82,8 +80,7 @@ pub fn is_registered(routines: &Routines) -> bool {
 }
 
 /// Installs the extension's methods in this copy of SQLite, permanently. They overwrite the stub methods of
-/// the preloaded library, if there are any. The VFS `dqlite` is also registered under the alias
-/// `dqlite-links`, for compatibility.
+/// the preloaded library, if there are any.
 pub fn register(routines: Routines) -> Result<(), String> {
     let local = local(&routines)?;
     let ours = Sqlite3Vfs { open, access, full_path, sleep, ..local };
@@ -94,7 +91,7 @@ pub fn register(routines: Routines) -> Result<(), String> {
     }
     // `NAMED_VFS` must come last, because `is_registered` on another thread takes it as the sign that the
     // installation is complete.
-    for name in [LOCAL_VFS, SECOND_NAME, NAMED_VFS] {
+    for name in [LOCAL_VFS, NAMED_VFS] {
         match routines.find(Some(name)) {
             // SAFETY: SQLite has just returned `vfs`, and the function `local` has checked the size of its
             // files.

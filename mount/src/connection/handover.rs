@@ -80,7 +80,7 @@ impl MountConnection {
 
     /// Builds a connection from the given parts, without a read transaction in the cluster. The next
     /// transaction begins with an empty WAL.
-    pub fn inherit(
+    pub(super) fn inherit(
         source: Box<dyn PageSource>,
         saved: SavedConnection,
         state: SqliteFileState,

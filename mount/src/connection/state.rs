@@ -59,15 +59,14 @@ pub enum FileUsage {
     Exclusive,
 }
 
-/// How far the mount can trust its own knowledge of a connection's transaction.
+/// Whether a connection has failed permanently.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConnectionHealth {
-    /// The mount knows the state of the connection.
+    /// The connection works.
     #[default]
     Sound,
-    /// The connection was taken over from a worker of 0.1.2, which did not record transactions. So a
-    /// transaction may be open without the mount's knowledge.
-    Migrated,
+    /// Never used. A saved record identifies a variant by its position, and `Broken` must stay the third.
+    Reserved,
     /// A read has failed permanently, so all later transactions fail. SQLite may have hidden that error from
     /// the application, and `may_have_writes` says whether the transaction may have written by then.
     Broken { may_have_writes: bool },

@@ -30,7 +30,7 @@ use dqlite_client::main_file::{Error, error};
 use parking_lot::MutexGuard;
 use rustix::io::Errno;
 
-use super::{GuardedConnection, OpenDatabase, WAIT_PERIOD};
+use super::{OpenDatabase, WAIT_PERIOD};
 use crate::connection::{FcntlLock, IN_USE_BYTE, LockKind, LockOwnerId, MountConnection, WRITE_BYTE};
 use crate::file_name::SqliteFileKind;
 use crate::flocks::Flock;
@@ -55,7 +55,7 @@ impl OpenDatabase {
     }
 
     fn try_lock_main(&self, request: &FuseRequest<'_>, lock: &FcntlLock) -> Result<Option<()>, Errno> {
-        let connection = &mut self.state_for(request)?.connection;
+        let connection = &mut *self.state_for(request)?;
         let before = self.main_lock();
         let is_exclusive = lock.kind == LockKind::Exclusive;
         let after = match lock.kind {
@@ -137,7 +137,7 @@ impl OpenDatabase {
         if self.main_lock().turn != NameTurn::Needed {
             return Ok(());
         }
-        let _state = self.state.lock();
+        let _connection = self.connection.lock();
         let lock @ MainLock { turn: NameTurn::Needed, .. } = self.main_lock() else { return Ok(()) };
         if !self.name.take_turn(self.identity.serial, TURN_TIMEOUT) {
             log::refused(
@@ -169,9 +169,7 @@ impl OpenDatabase {
         self.end_turn();
         let lock = &FcntlLock { owner: self.without_alias(lock.owner), ..lock.clone() };
         self.outlast_outage(request, || {
-            let GuardedConnection { connection, old_commit } =
-                &mut *self.lock_state_past_gate(gate, request, lock)?;
-            *old_commit = None;
+            let connection = &mut *self.lock_state_past_gate(gate, request, lock)?;
             let locked = self.change(connection, |connection| {
                 let was_idle = connection.is_idle();
                 let store = &mut |change| self.store(change, request.device);
@@ -196,23 +194,23 @@ impl OpenDatabase {
         gate: &TransactionGate,
         request: &FuseRequest<'_>,
         lock: &FcntlLock,
-    ) -> Result<MutexGuard<'_, GuardedConnection>, Errno> {
+    ) -> Result<MutexGuard<'_, MountConnection>, Errno> {
         // SQLite holds its global mutex while it locks `IN_USE_BYTE`, so waiting would block its other
         // connections.
         let is_exempt = lock.kind == LockKind::Unlock || lock.bytes.contains(&IN_USE_BYTE);
         loop {
-            let state = self.state_for(request)?;
+            let connection = self.state_for(request)?;
             let is_held_back = match gate.position() {
                 _ if is_exempt => false,
                 GatePosition::Open => false,
                 GatePosition::ClosedForWriters => lock.bytes.contains(&WRITE_BYTE),
-                GatePosition::Closed => state.connection.is_idle(),
+                GatePosition::Closed => connection.is_idle(),
                 GatePosition::Ended => return Err(Errno::NOTCONN),
             };
             if !is_held_back {
-                return Ok(state);
+                return Ok(connection);
             }
-            drop(state);
+            drop(connection);
             gate.wait(WAIT_PERIOD);
         }
     }
@@ -277,6 +275,6 @@ impl OpenDatabase {
 
     /// Returns whether `F_GETLK` on these bytes of the WAL-index should report another process's shared lock.
     pub fn seems_locked(&self, owner: LockOwnerId, bytes: &RangeInclusive<u64>) -> bool {
-        self.state.lock().connection.seems_locked(self.without_alias(owner), bytes)
+        self.connection.lock().seems_locked(self.without_alias(owner), bytes)
     }
 }

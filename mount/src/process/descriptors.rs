@@ -81,7 +81,7 @@ impl MountDescriptors {
         description: MountDescription,
         mut descriptors: Vec<OwnedFd>,
     ) -> io::Result<MountDescriptors> {
-        // All other descriptors come in pairs. Release 0.2.0 sends no spill file, and ignores one.
+        // The spill file is optional, and all other descriptors come in pairs.
         let spill = if descriptors.len() % 2 == 1 { descriptors.pop() } else { None };
         let mut descriptors = descriptors.into_iter();
         let mut next_pair = || descriptors.next().zip(descriptors.next());

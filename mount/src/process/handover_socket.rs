@@ -65,7 +65,7 @@ impl HandoverListener {
     /// Returns the channel to a supervisor that has connected, if there is one. Never blocks.
     pub fn accept(&self) -> Option<ControlChannel> {
         let socket = net::accept_with(&self.socket, SocketFlags::CLOEXEC).ok()?;
-        is_peer_ours(&socket).unwrap_or(true).then(|| socket.into())
+        is_peer_ours(&socket).then(|| socket.into())
     }
 }
 
@@ -82,18 +82,14 @@ pub fn connect(mount_point: &Path) -> io::Result<Option<ControlChannel>> {
         }
         let path = entry.path().join(SOCKET_NAME);
         match connected(&SocketAddrUnix::new(&path)?) {
-            Ok(socket) if is_peer_ours(&socket).unwrap_or(true) => return Ok(Some(socket.into())),
+            Ok(socket) if is_peer_ours(&socket) => return Ok(Some(socket.into())),
             Err(_) if found.modified()?.elapsed().is_ok_and(|age| age > LEFT_OVER_AGE) => {
                 let _ = fs::remove_file(path).and_then(|()| fs::remove_dir(entry.path()));
             }
             _ => {}
         }
     }
-    // A worker of 0.1.2 listens on an abstract socket. Any process in the network namespace can take such a
-    // name, so here the peer's mount namespace must be visible and the same.
-    let name = format!("dqlite-mount/{}", names(mount_point)?.join("/"));
-    let socket = connected(&SocketAddrUnix::new_abstract_name(name.as_bytes())?).ok();
-    Ok(socket.filter(|socket| is_peer_ours(socket) == Some(true)).map(ControlChannel::from))
+    Ok(None)
 }
 
 /// Returns the directories in which the socket's directory may be. They do not depend on environment
@@ -103,28 +99,24 @@ fn places() -> [PathBuf; 4] {
     ["/run", &of_user, "/dev/shm", "/tmp"].map(PathBuf::from)
 }
 
-/// Returns three strings that identify a mount point: the device and the inode of its parent directory, and a
+/// Returns the prefix that identifies a mount point: the device and the inode of its parent directory, and a
 /// hash of its path. The path alone is not enough, because it may name different directories in different
 /// containers.
-fn names(mount_point: &Path) -> io::Result<[String; 3]> {
+fn prefix(mount_point: &Path) -> io::Result<String> {
     let parent = mount_point.parent().unwrap_or(mount_point).metadata()?;
     let hash = digest(&SHA256, mount_point.as_os_str().as_bytes());
-    Ok([format!("{:x}", parent.dev()), format!("{:x}", parent.ino()), hex::encode(&hash.as_ref()[..16])])
+    Ok(format!("dqlite-mount-{:x}-{:x}-{}-", parent.dev(), parent.ino(), hex::encode(&hash.as_ref()[..8])))
 }
 
-fn prefix(mount_point: &Path) -> io::Result<String> {
-    let [device, inode, hash] = names(mount_point)?;
-    Ok(format!("dqlite-mount-{device}-{inode}-{}-", &hash[..16]))
-}
-
-/// Returns whether the peer has the same user id and mount namespace as this process. Returns `None` if the
-/// user id matches but `/proc` hides the namespace.
-fn is_peer_ours(socket: &OwnedFd) -> Option<bool> {
-    let Some(peer) = socket_peercred(socket).ok().filter(|peer| peer.uid == geteuid()) else {
-        return Some(false);
-    };
-    let theirs = fs::read_link(format!("/proc/{}/ns/mnt", peer.pid.as_raw_nonzero())).ok()?;
-    Some(theirs == fs::read_link("/proc/self/ns/mnt").ok()?)
+/// Returns whether the peer has the same user id and mount namespace as this process. If `/proc` hides the
+/// namespace, the user id decides.
+fn is_peer_ours(socket: &OwnedFd) -> bool {
+    let Some(peer) = socket_peercred(socket).ok().filter(|peer| peer.uid == geteuid()) else { return false };
+    let theirs = fs::read_link(format!("/proc/{}/ns/mnt", peer.pid.as_raw_nonzero()));
+    match (theirs, fs::read_link("/proc/self/ns/mnt")) {
+        (Ok(theirs), Ok(ours)) => theirs == ours,
+        _ => true,
+    }
 }
 
 fn connected(address: &SocketAddrUnix) -> io::Result<OwnedFd> {

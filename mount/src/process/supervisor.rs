@@ -102,8 +102,6 @@ struct MountSupervisor<'a> {
     serving: u64,
     /// Start of the current series of workers that have failed to start or have crashed early.
     failing_since: Option<Instant>,
-    /// Version of the records that the next worker must know.
-    required_version: u32,
 }
 
 /// Runs the supervisor until it is told to stop. `notify` reports states such as `READY=1` to the service
@@ -128,7 +126,6 @@ pub fn run(settings: &MountSettings, notify: fn(&str)) -> Result<(), String> {
         last_number: 0,
         serving: 0,
         failing_since: None,
-        required_version: records::required_version(false),
     };
     loop {
         let (worker, descriptors) = match supervisor.start() {
@@ -249,7 +246,7 @@ impl MountSupervisor<'_> {
         let worker = self.follow(channel, None)?;
         match self.receive(&worker, ANSWER_TIMEOUT, MountSupervisor::is_told_to_stop) {
             Some(Some((ControlMessage::Offer(offer, cluster), descriptors)))
-                if offer.version <= records::VERSION =>
+                if records::can_take_over(offer.version) =>
             {
                 let descriptors = MountDescriptors::adopt(offer, descriptors);
                 Ok(Some((
@@ -289,7 +286,7 @@ impl MountSupervisor<'_> {
             .process_group(0)
             .spawn();
         let mut worker = self.follow(channel, Some(child.map_err(failed)?))?;
-        worker.channel.send(&ControlMessage::Prepare { version: self.required_version, asks_cluster });
+        worker.channel.send(&ControlMessage::Prepare { version: records::VERSION, asks_cluster });
         let timeout = self.settings.timeout.saturating_add(ANSWER_TIMEOUT);
         let is_needed_elsewhere = |supervisor: &Self| {
             let is_crash = |event: &_| match event {
@@ -387,7 +384,6 @@ impl MountSupervisor<'_> {
                 self.let_serve(&worker, descriptors);
             }
             let event = self.deferred.pop_front().or_else(|| self.events.recv().ok());
-            self.required_version = records::required_version(descriptors.uses_spill_file());
             match event.expect("the supervisor has a sender") {
                 MountSupervisorEvent::Signal(SIGHUP) => match self.prepare_reload(descriptors.path()) {
                     Ok((next, _)) => {

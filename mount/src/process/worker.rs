@@ -64,7 +64,6 @@ enum MountWorkerEvent {
 struct MountWorker {
     file_system: Arc<FileSystem>,
     descriptors: MountDescriptors,
-    records: Arc<records::MountRecords>,
     timeout: Duration,
     supervisor: Option<ControlChannel>,
     /// While the worker lingers: the socket for the next supervisor, and the time at which lingering began.
@@ -94,7 +93,9 @@ fn start(
     let descriptors = loop {
         let Ok(MountWorkerEvent::Supervisor(received)) = events.recv() else { continue };
         match received {
-            Some((ControlMessage::Prepare { version: ..=records::VERSION, asks_cluster }, _)) => {
+            Some((ControlMessage::Prepare { version, asks_cluster }, _))
+                if records::can_take_over(version) =>
+            {
                 if asks_cluster {
                     databases.connect(settings.timeout)?;
                 }
@@ -135,7 +136,6 @@ fn start(
     MountWorker {
         file_system,
         descriptors,
-        records,
         timeout,
         supervisor: Some(supervisor.clone()),
         lingering: None,
@@ -284,8 +284,7 @@ impl MountWorker {
             && follow(&supervisor, &self.sender).is_ok()
         {
             let cluster = self.file_system.directory.databases.cluster_name();
-            let uses_spill_file = !self.records.spill.close_if_unused();
-            self.descriptors.description.version = records::required_version(uses_spill_file);
+            self.descriptors.description.version = records::VERSION;
             let offer = ControlMessage::Offer(self.descriptors.description.clone(), cluster);
             supervisor.send_with(&offer, &self.descriptors.descriptors());
             self.supervisor = Some(supervisor);

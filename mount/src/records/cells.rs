@@ -50,7 +50,6 @@ pub enum MountRecordKind {
     Cluster = 1,
     Serials = 2,
     Connection = 3,
-    OldCommit = 4,
     NewName = 5,
     Mapped = 6,
     Piece = 7,
@@ -62,7 +61,7 @@ pub struct MountRecords {
     file: File,
     space: Mutex<Space>,
     /// The file on disk to which the records of large transactions refer.
-    pub spill: MountSpillFile,
+    pub(super) spill: MountSpillFile,
 }
 
 #[derive(Default)]

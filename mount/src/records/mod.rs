@@ -23,14 +23,11 @@ pub use spill_stream::SpillStream;
 pub use transaction::{Inherited, MappedRecord, RecordStream, StreamName};
 
 /// Version of everything that one worker leaves to the next: the records, the buffers of unanswered FUSE
-/// requests, and the inode numbering. A worker refuses to take over from a later version. Version 1 is the
-/// format of release 0.1.2, which the module `migration` reads.
+/// requests, and the inode numbering.
 pub const VERSION: u32 = 3;
-/// Version of release 0.2.0, which lacks only the spill file.
-const VERSION_WITHOUT_SPILL: u32 = 2;
 
-/// Returns the version that a process must know to take over. A mount can go back to 0.2.0 whenever no
-/// transaction is on disk.
-pub fn required_version(uses_spill_file: bool) -> u32 {
-    if uses_spill_file { VERSION } else { VERSION_WITHOUT_SPILL }
+/// Returns whether this build can take over from a process that reports `version`. A mount of 0.4.0 has
+/// version 3, but reports 2 while no transaction is in its spill file.
+pub fn can_take_over(version: u32) -> bool {
+    (2..=VERSION).contains(&version)
 }

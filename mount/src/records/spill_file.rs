@@ -24,7 +24,7 @@ pub(super) const EXTENT_BYTES: u64 = 16 << 20;
 
 /// The spill file, with the bookkeeping of its extents.
 pub struct MountSpillFile {
-    /// `None` if no temporary directory is writable, or if the parent process runs 0.2.0 or older.
+    /// `None` if no temporary directory is writable.
     file: Option<OwnedFd>,
     extents: Mutex<SpillExtents>,
 }
@@ -34,7 +34,6 @@ struct SpillExtents {
     used: BTreeSet<u32>,
     /// Whether this worker has restored all transactions. Until then, nothing in the file is erased.
     is_owned: bool,
-    is_closed: bool,
 }
 
 impl MountSpillFile {
@@ -57,13 +56,10 @@ impl MountSpillFile {
         self.free(&[]);
     }
 
-    /// Allocates the first free extent from the number `lowest` on. Returns `None` if the file is missing or
-    /// closed.
+    /// Allocates the first free extent from the number `lowest` on. Returns `None` if the file is missing.
     pub(super) fn allocate(&self, lowest: u32) -> Option<u32> {
+        self.file.as_ref()?;
         let mut extents = self.extents.lock();
-        if self.file.is_none() || extents.is_closed {
-            return None;
-        }
         (lowest..u32::MAX).find(|extent| extents.used.insert(*extent))
     }
 
@@ -80,13 +76,5 @@ impl MountSpillFile {
         if extents.used.is_empty() {
             let _ = ftruncate(file, 0);
         }
-    }
-
-    /// Returns `false` if a transaction uses the file. Otherwise keeps this worker from using the file, so
-    /// that a release without a spill file can take over.
-    pub fn close_if_unused(&self) -> bool {
-        let mut extents = self.extents.lock();
-        extents.is_closed = extents.used.is_empty();
-        extents.is_closed
     }
 }

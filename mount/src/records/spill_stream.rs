@@ -16,8 +16,7 @@
 //! freed. So whenever the worker is killed, the table has all written extents, and no extent is in two
 //! tables.
 //!
-//! The table exists only while frames are on disk. A worker of 0.2.0 cannot parse the table's
-//! [`super::StreamName`], and so fails to start instead of committing a transaction without those frames.
+//! The table exists only while frames are on disk.
 //!
 //! [mount]: ../../../docs/internals/glossary.md#mount
 

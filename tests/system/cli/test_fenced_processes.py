@@ -86,14 +86,14 @@ class Site:
         return Path("/run/app.db")
 
     @contextmanager
-    def successor(self, name="app", program=None):
+    def successor(self, name="app"):
         """Freezes the holder's `dqlite run`, but not its program, and yields the program of a successor."""
         lock = f"{name}.lock_7f3a9c1e"
         ((pid,),) = self.cluster.query("SELECT pid FROM holder", lock)
         with frozen([pid]):
             # This saves the wait for the timeout.
             self.cluster.exec("DELETE FROM holder", lock)
-            yield Program(self, *self.lock(name, program))
+            yield Program(self, *self.lock(name))
 
     def authors(self):
         return [author for (author,) in self.cluster.query("SELECT author FROM t", "app")]
@@ -203,36 +203,23 @@ def test_a_sidecar_that_starts_after_the_program_fences(site):
 @LONG
 @pytest.mark.parametrize("way", ["link", "mount"])
 @pytest.mark.parametrize("older", ["run", "client"])
-def test_fencing_works_together_with_an_older_release(site, stage, older_release, way, older):
-    supervisor, client = (older_release, stage) if older == "run" else (stage, older_release)
+def test_fencing_works_together_with_the_last_release(site, stage, last_release, way, older):
+    supervisor, client = (last_release(), stage) if older == "run" else (stage, last_release())
     path = site.path(way, client.program)
     preload = f"LD_PRELOAD={client.lib}/dqlite/preload.so"
     site.check_fenced(Program(site, *site.lock(program=supervisor.program), *WITHOUT_TOKEN, preload), path)
 
 
 @LONG
-def test_a_leader_of_an_older_release_fences_the_inner_lock_and_a_removal(serve, mount_host, run, older_release):
-    site = Site(serve(1, program=older_release.program), mount_host, run)
-    path = site.path("mount")
-    old = Program(site, *site.lock("outer"), *site.lock())
-    assert old.insert(path, "early") is None
-    with site.successor() as new:
-        assert old.insert(path, "late") is not None and old.do(f"os.remove('{path}')") is not None
-        assert site.authors() == ["early"]
-        assert new.do(f"os.remove('{path}')") is None
-
-
-@LONG
 @pytest.mark.parametrize("way", ["mount", "sidecar"])
-@pytest.mark.parametrize("direction", [1, -1], ids=["upgrade", "downgrade"])
-def test_tokens_survive_a_change_of_the_mounts_release(site, stage, older_release, work, way, direction):
-    before, after = [older_release, stage][::direction]
-    installed = Path(shutil.copy(before.program, work))
+def test_tokens_survive_the_upgrade_of_a_mount(site, stage, last_release, work, way):
+    before = last_release().program
+    installed = Path(shutil.copy(before, work))
     path = site.path(way, installed)
-    old = Program(site, *site.lock("outer"), *site.lock())
+    old = Program(site, *site.lock("outer", before), *site.lock("app", before))
     assert old.do(f"held = sqlite3.connect('{path}', 0.2, isolation_level=None)") is None
     installed.unlink()
-    shutil.copy(after.program, installed)
+    shutil.copy(stage.program, installed)
     pid = site.mount.process.pid
     if way == "sidecar":
         # The mount is the child of `unshare`.

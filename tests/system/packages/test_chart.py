@@ -142,22 +142,6 @@ def test_the_usual_values_reach_every_object_and_pod(render, work, restore_at):
     assert objects["StatefulSet", "shop"]["spec"]["volumeClaimTemplates"][0]["metadata"] == {"name": "data"}
 
 
-def test_the_defaults_that_reused_values_hide_are_those_of_the_file(render, yaml, work):
-    shutil.copytree(CHART, work / "chart")
-    values = yaml.safe_load((work / "chart/values.yaml").read_text())
-    for name in (
-        "nameOverride",
-        "podSecurityContext",
-        "securityContext",
-        "upgradeCheck",
-        "affinity",
-        "podLabels",
-    ):
-        del values[name]
-    (work / "chart/values.yaml").write_text(yaml.dump(values))
-    assert render(chart=work / "chart") == render()
-
-
 def test_a_restore_needs_no_running_backup(render):
     objects = render("--set=backup.enabled=false,backup.restoreAt=now")
     assert "shop-restore" in names(objects, "Job") and not names(objects, "Deployment")

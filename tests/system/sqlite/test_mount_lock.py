@@ -97,7 +97,7 @@ def test_pauses_and_restarts_of_the_mount_move_nothing_until_it_is_killed(serve,
 
 
 def test_a_mount_that_cannot_tell_of_its_use_is_found_by_the_open_files(serve, run, mount_host):
-    """A mount of 0.1.2 may never tell, and none does for a database with another name than the lock."""
+    """A mount is asked only about the database that has the name of the lock."""
     cluster = serve(1)
     mount = mount_host.mount(cluster.servers)
     (mount_host.work / "other.db").symlink_to(mount.db / "other")

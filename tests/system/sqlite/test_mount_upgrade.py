@@ -1,76 +1,68 @@
-"""A mount of 0.1.2 is upgraded under its programs. MOUNT_RELEASED is a `dqlite` of that release."""
+"""This build takes over a running mount of the last release, with its open connections and transactions."""
 
-import os
 import shutil
 import signal
 
 import pytest
-from test_mount_restarts import unread_bytes
+from test_mount_restarts import INCREMENT, VALUE, is_stopped, unread_bytes
+from test_spilling import INTACT_ROWS, insert
 
-from cluster import Refused, Work, wait_for
-
-pytestmark = pytest.mark.campaign
-
-RELEASED_COMMIT = "b25df1cc"
-VALUE = "SELECT a FROM t"
-INCREMENT = "UPDATE t SET a = a + 1"
+from cluster import Work, wait_for
 
 
-@pytest.fixture
-def released(last_release):
-    return os.environ.get("MOUNT_RELEASED") or last_release(RELEASED_COMMIT).program
-
-
-@pytest.mark.parametrize("way", ["reload", "restart", "stop", "crash"])
-def test_connections_outlive_the_upgrade(released, mount_host, serve, stage, work, way):
+# With 12 MB, a transaction is in the mount's temporary file. The supervisor hands that file over after a reload
+# or a crash, and the worker does so after a restart or a stop.
+@pytest.mark.long
+@pytest.mark.parametrize(("way", "megabytes"), [("reload", 3), ("crash", 12), ("restart", 12), ("stop", 3)])
+def test_connections_outlive_the_upgrade(last_release, mount_host, serve, stage, work, way, megabytes):
     cluster = serve(1)
-    names = ["idle", "exclusive", "reading", "writing", "committing"]
+    [node] = cluster.members
+    names = ["idle", "exclusive", "reading", "committing"]
     for name in names:
         cluster.exec("CREATE TABLE t AS SELECT 1 AS a", name)
+    cluster.exec("CREATE TABLE t (n, text)", "writing")
     installed = work / "dqlite"
-    shutil.copy(released, installed)
+    shutil.copy(last_release().program, installed)
     mount = mount_host.mount(cluster.servers, "--timeout=2m", program=installed)
-    idle, exclusive, reading, writing, committing = (mount_host.connect(mount.db / name, 60) for name in names)
+    idle, exclusive, reading, committing, writing = (
+        mount_host.connect(mount.db / name, 60) for name in [*names, "writing"]
+    )
     exclusive.query("PRAGMA locking_mode = EXCLUSIVE")
     for db in idle, exclusive:
         db.exec(INCREMENT)
-    reading.exec("BEGIN")
-    assert reading.query(VALUE) == [(1,)]
-    for db in writing, committing:
+    for db in reading, committing, writing:
         db.exec("BEGIN")
-        db.exec(INCREMENT)
+    assert reading.query("SELECT count(*) FROM sqlite_master") == [(1,)]
+    cluster.exec(INCREMENT, "reading")
+    committing.exec(INCREMENT)
+    writing.exec(insert(megabytes))
     installed.unlink()
     shutil.copy(stage.program, installed)
 
     if way == "crash":
-        cluster.members[0].pause()
-    commit = Work(lambda: committing.exec("COMMIT"))
-    if way == "crash":
-        wait_for("the commit", lambda: unread_bytes(cluster.servers) > 4096)
+        # The worker dies after the cluster has stored a commit, and before the program has learned that.
+        node.pause()
+        wait_for("the pause of the node", lambda: is_stopped(node.process.pid))
+        commit = Work(lambda: committing.exec("COMMIT"))
+        wait_for("the commit", lambda: unread_bytes(node.address) > 4096)
         mount.pause()
-        cluster.members[0].resume()
+        wait_for("the pause of the worker", lambda: is_stopped(*mount.workers()))
+        node.resume()
         wait_for("its outcome", lambda: cluster.query(VALUE, "committing") == [(2,)])
         mount.kill_worker()
-    commit.finish()
-    if way == "reload":
-        assert mount.reload()
-    elif way != "crash":
-        mount.stop(signal.SIGUSR2 if way == "restart" else signal.SIGTERM)
-        mount.start()
+        commit.finish()
+    else:
+        if way == "reload":
+            assert mount.reload()
+        else:
+            mount.stop(signal.SIGUSR2 if way == "restart" else signal.SIGTERM)
+            mount.start()
+        committing.exec("COMMIT")
     assert installed.samefile(f"/proc/{mount.workers()[0]}/exe")
 
-    with pytest.raises(Refused):
-        writing.exec("COMMIT")
-    assert cluster.query(VALUE, "writing") == [(1,)]
-    cluster.exec(INCREMENT, "reading")
-    with pytest.raises(Refused):
-        reading.exec(INCREMENT)
-    # The supervisor may still be the old one.
-    for value, change in enumerate([mount.kill_worker, lambda: mount.stop() or mount.start()], start=3):
-        for db in idle, exclusive, committing:
-            db.exec("BEGIN")
-            db.exec(INCREMENT)
-        change()
-        for db in idle, exclusive, committing:
-            db.exec("COMMIT")
-            assert db.query(VALUE) == [(value,)]
+    assert reading.query(VALUE) == [(1,)]
+    writing.exec("COMMIT")
+    assert cluster.query(INTACT_ROWS, "writing") == [(250 * megabytes,)]
+    for name, db in ("idle", idle), ("exclusive", exclusive), ("committing", committing):
+        db.exec(INCREMENT)
+        assert db.query(VALUE) == cluster.query(VALUE, name) == [(3,)]

@@ -14,7 +14,6 @@ from failed_requests_proxy import Proxy, frame
 from test_mount_restarts import unread_bytes
 
 from cluster import Work, wait_for
-from harness.fixtures import RELEASE_0_2
 
 MB = 1 << 20
 INTACT_ROWS = "SELECT count(*) FROM t WHERE n = substr(text, -9) + 0"
@@ -44,12 +43,12 @@ class Machine:
     def uri(self, name="app"):
         return f"file:{name}?vfs=dqlite&servers={self.cluster.servers}&cache_size=1MiB"
 
-    def connect(self, way, name="app", program=None):
+    def connect(self, way, name="app"):
         self.cluster.exec("CREATE TABLE t AS SELECT 0 AS n, '0' AS text", name)
         if way == "link":
             return self.host.pool(1, *self.enter, self.host.program, "run", "--").connections[0].open(self.uri(name))
         options = ["--timeout=2m", "-p", "cache_size=1MiB"]
-        self.mount = self.mount or self.host.mount(self.cluster.servers, *options, user=self.enter, program=program)
+        self.mount = self.mount or self.host.mount(self.cluster.servers, *options, user=self.enter)
         return self.host.connect(self.mount.db / name, 60)
 
     def python(self, source):
@@ -291,37 +290,3 @@ def test_a_commit_from_disk_outlives_the_worker(machine):
     machine.cluster.members[0].resume()
     commit.finish()
     assert (machine.rows(), machine.disk_bytes()) == (7501, 0)
-
-
-@pytest.fixture
-def without_spilling(last_release):
-    """The `dqlite` of 0.2.0, the last release whose mount has no temporary file."""
-    return os.environ.get("MOUNT_WITHOUT_SPILLING") or last_release(RELEASE_0_2).program
-
-
-@pytest.mark.long
-def test_a_mount_is_upgraded_inside_a_large_transaction_and_goes_back_after_it(without_spilling, machine, stage, work):
-    installed = work / "dqlite"
-
-    def install(program):
-        installed.unlink(missing_ok=True)
-        installed.symlink_to(program)
-
-    install(without_spilling)
-    db = machine.connect("mount", program=installed)
-    db.exec("BEGIN")
-    db.exec(insert(12))
-    install(stage.program)
-    assert machine.mount.reload()
-    db.exec(insert(5))
-    restart(machine.mount)
-    db.exec(insert(6))
-    assert machine.disk_bytes() > MB
-
-    install(without_spilling)
-    assert not machine.mount.reload()
-    machine.mount.kill_worker()
-    db.exec("COMMIT")
-    restart(machine.mount)
-    db.exec(insert(1))
-    assert machine.rows() == 6001

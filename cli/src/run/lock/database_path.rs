@@ -102,21 +102,19 @@ impl DatabasePath {
         }
     }
 
-    /// Returns the addresses and the certificate with which the path reaches its cluster. Returns `None` for
-    /// a mount that is too old to report them.
-    pub fn cluster(&self, timeout: Duration) -> Result<Option<ClusterArguments>> {
+    /// Returns the addresses and the certificate with which the path reaches its cluster.
+    pub fn cluster(&self, timeout: Duration) -> Result<ClusterArguments> {
         let uri = match &self.way {
-            Way::Link(link) => Some(link.uri.clone()),
+            Way::Link(link) => link.uri.clone(),
             Way::Mount(mount) => settings_of(mount)?,
         };
-        let Some(uri) = uri else { return Ok(None) };
         // The mount names no database in its URI, and the parser needs one.
         UriOptions::parse(&self.database, uri.pairs()).with_context(|| self.path.display().to_string())?;
         let servers = uri.parameter("servers").unwrap_or_default().split(',');
         let servers = servers.map(|server| server.trim().to_owned()).collect();
         let files = uri.parameter("cert").zip(uri.parameter("key"));
         let files = files.map(|(certificate, key)| (certificate.into(), key.into()));
-        Ok(Some(ClusterArguments::new(servers, files, timeout)))
+        Ok(ClusterArguments::new(servers, files, timeout))
     }
 
     /// Checks that this process could open the database, which need not exist, and with `writes` also write
@@ -124,7 +122,7 @@ impl DatabasePath {
     pub fn check(&self, writes: bool, timeout: Duration) -> Result<Option<ClusterId>, CheckFailure> {
         match &self.way {
             Way::Link(link) => self.check_link(link, writes, timeout),
-            Way::Mount(mount) => self.check_mount(mount, timeout),
+            Way::Mount(mount) => self.check_mount(mount),
         }
     }
 
@@ -139,9 +137,7 @@ impl DatabasePath {
             |problem: &str| CheckFailure::Broken(format!("the link {path} does not work: {problem}"));
         // The page client of this process reads certificates and lists of servers only once. A newly started
         // application reads them again.
-        if let Some(cluster) = self.cluster(timeout)? {
-            cluster.builder().map_err(|error| broken(&render(&error)))?;
-        }
+        self.cluster(timeout)?.builder().map_err(|error| broken(&render(&error)))?;
         let mut uri = link.uri.clone();
         uri.set("timeout", &format!("{}ms", timeout.as_millis()));
         // A read lease would delay the commits of the active instance.
@@ -177,19 +173,15 @@ impl DatabasePath {
         link.write_refusal.clone().or(typo.map(|typo| typo.text.clone()))
     }
 
-    fn check_mount(&self, mount: &Path, timeout: Duration) -> Result<Option<ClusterId>, CheckFailure> {
+    fn check_mount(&self, mount: &Path) -> Result<Option<ClusterId>, CheckFailure> {
         let database = shown(&self.database);
         let point = mount.display();
         // This fails with advice if the mount has ended.
         settings_of(mount)?;
         let problem = match access_to(mount, &self.database) {
             MountAccess::Writable => {
-                let options = settings_of(mount)?.map(|uri| UriOptions::parse(&self.database, uri.pairs()));
-                return Ok(options.and_then(|options| options.ok()?.cluster()));
-            }
-            MountAccess::Unknown => {
-                let ready = dqlite_mount::probe(mount, false, timeout);
-                return ready.map(|()| None).map_err(CheckFailure::Unreachable);
+                let options = UriOptions::parse(&self.database, settings_of(mount)?.pairs());
+                return Ok(options.ok().and_then(|options| options.cluster()));
             }
             MountAccess::Unreachable => {
                 return Err(CheckFailure::Unreachable(format!("the mount {point} reaches no leader")));
@@ -203,8 +195,8 @@ impl DatabasePath {
     }
 }
 
-/// Returns the connection parameters of a mount, or `None` if the mount is too old to report them.
-fn settings_of(mount: &Path) -> Result<Option<Uri>> {
+/// Returns the connection parameters of a mount.
+fn settings_of(mount: &Path) -> Result<Uri> {
     cluster_of(mount).map_err(|error| {
         let advice = match error.kind() {
             ErrorKind::PermissionDenied => "Start the mount with --allow-other, and this user as its --owner",

@@ -132,17 +132,12 @@ impl FencedApplication {
     /// is closed. `is_late` is whether the application is running already.
     fn announce(&self, path: &Path, is_late: bool, replied: oneshot::Sender<()>, ended: &mpsc::Receiver<()>) {
         let Ok(announcer) = Announcer::new(path, &self.token) else { return };
-        let status = announcer.status();
-        if matches!(status, Ok(AnnouncementStatus::Visible)) {
+        if matches!(announcer.status(), Ok(AnnouncementStatus::Visible)) {
             return;
         }
         let late = if is_late { ", and only on connections that are opened from here on" } else { "" };
-        let old = match status {
-            Ok(_) => "",
-            Err(_) => " Upgrade the mount: it fences no new connection once a successor shares the mount.",
-        };
         print_warning(&format!(
-            "the mount {} cannot see the program, so only writes to {} are fenced there{late}.{old} \
+            "the mount {} cannot see the program, so only writes to {} are fenced there{late}. \
              {FENCED_SETUP}",
             printable(&path.to_string_lossy()),
             name_of(&self.token)

@@ -148,8 +148,8 @@ impl MountWatch {
             let usage = root.as_ref().map_or(Usage::Dead, |root| usage_of(&self.database, root));
             let device = root.as_ref().filter(|_| usage != Usage::Dead).and_then(device_of);
             // The mount of the previous poll may be gone without having reported any use: it died between two
-            // polls, or its release does not know the request. An open file of the application on the old
-            // device shows that the mount was used.
+            // polls, or the application's database has another name than the lock. An open file of the
+            // application on the old device shows that the mount was used.
             let gone = std::mem::replace(&mut last_device, device).filter(|last| Some(*last) != device);
             if let Some(file) = gone.and_then(|gone| self.open_file_on(gone)) {
                 return Ok(file);

@@ -3,9 +3,9 @@
 //! `dqlite run --lock` is started on several machines, and runs an application only on the machine that holds
 //! a lock. The lock is stored in a small database of the cluster. The table `holder` has one row while the
 //! lock is held. The table `waiters` lists the processes that wait for the lock, so that `dqlite status` can
-//! show them. Two further tables are created when they are first needed, and older releases ignore them:
-//! `checked_waiters` has the waiters that run with `--lock-for`, and `handover` has the time at which a
-//! holder last gave up the lock because its application could not open the database.
+//! show them. Two further tables are created when they are first needed: `checked_waiters` has the waiters
+//! that run with `--lock-for`, and `handover` has the time at which a holder last gave up the lock because
+//! its application could not open the database.
 //!
 //! Each change is a single statement, whose `WHERE` clause contains the condition for the change. A
 //! transaction of several requests would be dangerous: a process that froze in the middle would leave its

@@ -66,20 +66,9 @@ metadata:
 {{- end }}
 {{- end -}}
 
-{{/* Defaults of values.yaml that `helm upgrade --reuse-values` hides from a release that began without them. */}}
-{{- define "dqlite.hiddenDefaults" -}}
-podSecurityContext:
-  {runAsNonRoot: true, fsGroup: 65532, fsGroupChangePolicy: OnRootMismatch, seccompProfile: {type: RuntimeDefault}}
-securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
-upgradeCheck: {resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {cpu: 100m, memory: 128Mi}}}
-{{- end -}}
-
 {{/* Beginning of a pod's template, from a map with `root`, `name`, and perhaps its own `affinity`. */}}
 {{- define "dqlite.pod" -}}
 {{- $values := .root.Values }}
-{{- if not (hasKey $values "nameOverride") }}
-{{- $_ := mergeOverwrite $values (mergeOverwrite (include "dqlite.hiddenDefaults" . | fromYaml) $values) }}
-{{- end }}
 {{- $labels := omit ($values.podLabels | default dict) "app.kubernetes.io/name" -}}
 metadata:
   {{- include "dqlite.labelsAndAnnotations" (merge (dict "labels" $labels "annotations" $values.podAnnotations) .) | nindent 2 }}
@@ -121,7 +110,7 @@ resources:
 {{ .Values.tlsSecret | default (include "dqlite.fullname" .) }}
 {{- end -}}
 
-{{/* Refuses S3 over TLS, unless a variable names CA certificates. A backup that has run without may have them in its image. */}}
+{{/* Refuses S3 over TLS, unless a variable names CA certificates. */}}
 {{- define "dqlite.requireCertificates" -}}
 {{- $backup := .Values.backup }}
 {{- $env := $backup.env | default dict | deepCopy }}
@@ -131,9 +120,7 @@ resources:
 {{- end }}
 {{- end }}
 {{- $isPlain := hasPrefix "http://" ($env.AWS_ENDPOINT_URL_S3 | default $env.AWS_ENDPOINT_URL | toString) }}
-{{- $old := (lookup "apps/v1" "Deployment" .Release.Namespace (printf "%s-backup" (include "dqlite.name" .))).spec | toJson }}
-{{- $ranWithout := and (contains (quote $backup.place) $old) (not (regexMatch "AWS_CA_BUNDLE|http://" $old)) }}
-{{- if not (or $isPlain $ranWithout $env.AWS_CA_BUNDLE $env.SSL_CERT_FILE) }}
+{{- if not (or $isPlain $env.AWS_CA_BUNDLE $env.SSL_CERT_FILE) }}
 {{- fail "S3 over TLS needs CA certificates, and the image has none. Set backup.caConfigMap to a ConfigMap with the entry ca.crt, or backup.env.AWS_CA_BUNDLE to a file in an image of your own. Without TLS, set backup.env.AWS_ENDPOINT_URL to http://HOST:PORT" }}
 {{- end }}
 {{- end -}}

@@ -7,13 +7,12 @@ import shutil
 import pytest
 
 from harness import ROOT
+from harness.fixtures import LAST_RELEASE
 from harness.manual import blocks
 
 pytestmark = [pytest.mark.campaign, pytest.mark.inside("own_machine", needs=["images"])]
 
 SECRETS = blocks("Install the chart", "docs/guide/kubernetes.md")["sh"].partition("helm install")[0]
-# The first release with the chart.
-RELEASED = "5457ad84"
 RESTRICT = "kubectl label namespace default pod-security.kubernetes.io/enforce=restricted"
 TABLE = "CREATE TABLE t AS SELECT 42 AS n"
 
@@ -24,7 +23,7 @@ def make_secrets(kube, name):
 
 
 def released_chart(kube):
-    kube(f"git -C {ROOT} archive {RELEASED} packaging/helm docs/alerts.yml | tar -x")
+    kube(f"git -C {ROOT} archive {LAST_RELEASE} packaging/helm | tar -x")
     return kube.work / "packaging/helm/dqlite"
 
 
@@ -41,23 +40,21 @@ def test_the_released_chart_is_upgraded_under_a_quota(kube):
     kube(f"helm install dqlite {released_chart(kube)} --set image=dqlite,{','.join(limits)} --wait")
     kube.query("app", TABLE)
 
-    # The first option takes the defaults of the released chart in place of the new ones.
-    for option in "--reuse-values", "--reset-then-reuse-values":
-        before = identities(kube, "dqlite")
-        kube(f"helm upgrade dqlite $CHART {option} --wait")
-        assert len(before & identities(kube, "dqlite")) == (0 if option == "--reuse-values" else 3)
-        assert kube.query("app", "SELECT n FROM t") == ["42"]
+    before = identities(kube, "dqlite")
+    kube("helm upgrade dqlite $CHART --reset-then-reuse-values --set podAnnotations.revision=second --wait")
+    assert not before & identities(kube, "dqlite")
+    assert kube.query("app", "SELECT n FROM t") == ["42"]
     kube.wait_until("kubectl exec deployment/dqlite-backup -- dqlite backup verify /backup/all/app")
 
     kube("helm rollback dqlite 1 --wait")
     assert kube.query("app", "SELECT n FROM t") == ["42"]
 
 
-def application(kube, chart, service):
-    """Writes the chart of an application that has a Service, and `chart` as a subchart."""
+def application(kube, service):
+    """Writes the chart of an application that has a Service, and our chart as a subchart."""
     folder = kube.work / "application"
     shutil.rmtree(folder, ignore_errors=True)
-    shutil.copytree(chart, folder / "charts/dqlite")
+    shutil.copytree(ROOT / "packaging/helm/dqlite", folder / "charts/dqlite")
     (folder / "Chart.yaml").write_text("{apiVersion: v2, name: application, version: 1.0.0}")
     (folder / "templates").mkdir()
     spec = {"selector": {"app.kubernetes.io/name": service}, "ports": [{"port": 80}]}
@@ -67,15 +64,14 @@ def application(kube, chart, service):
 
 
 def test_a_subchart_leaves_the_names_to_the_application_unless_it_has_them(kube):
-    chart = ROOT / "packaging/helm/dqlite"
     kube(RESTRICT)
     kube.add_volumes(7)
     make_secrets(kube, "dqlite")
-    old = application(kube, released_chart(kube), "web")
-    kube(f"helm install dqlite {old} --set dqlite.backup.enabled=false --wait")
+    parent = application(kube, "web")
+    kube(f"helm install dqlite {parent} --set dqlite.backup.enabled=false,dqlite.fullnameOverride=dqlite --wait")
     kube.query("app", TABLE)
     for _ in range(2):
-        kube(f"helm upgrade dqlite {application(kube, chart, 'web')} --reset-then-reuse-values --wait")
+        kube(f"helm upgrade dqlite {parent} --reset-then-reuse-values --set dqlite.fullnameOverride= --wait")
         assert kube("kubectl get statefulsets -o name").split() == ["statefulset.apps/dqlite"]
         assert kube.query("app", "SELECT n FROM t") == ["42"]
     kube("helm uninstall dqlite")
@@ -85,7 +81,7 @@ def test_a_subchart_leaves_the_names_to_the_application_unless_it_has_them(kube)
     user = f"--set {context}.runAsUser=1000680000,{context}.runAsGroup=0,{context}.fsGroup=1000680000"
     make_secrets(kube, "shop-dqlite")
     for verb in "install", "upgrade":
-        kube(f"helm {verb} shop {application(kube, chart, 'shop')} {user} --wait")
+        kube(f"helm {verb} shop {application(kube, 'shop')} {user} --wait")
     assert not kube.pods("shop")
     assert kube.get("service shop")["spec"]["ports"][0]["port"] == 80
     kube(f"kubectl exec shop-dqlite-0 -- dqlite app '{TABLE}'")
@@ -160,15 +156,12 @@ def test_argo_cd_installs_the_chart_and_checks_the_cluster_before_later_syncs(ku
     assert "dqlite-0.dqlite.default.svc:9001 does not answer" in kube("kubectl logs job/dqlite-upgrade-check")
 
 
-def test_s3_without_certificates_is_refused_unless_it_may_have_worked(kube):
+def test_s3_without_certificates_is_refused_unless_a_secret_turns_tls_off(kube):
     # No pod starts.
-    values = "nodeSelector.pool=none,updateStrategy=OnDelete,backup.place=s3://b/all"
-    kube(f"helm install dqlite {released_chart(kube)} --set {values}")
-    upgrade = "helm upgrade dqlite $CHART --reset-then-reuse-values"
-    kube(upgrade)
-    assert "backup.caConfigMap" in kube.refusal(f"{upgrade} --set backup.place=s3://b/other")
+    install = "helm install dqlite $CHART --set nodeSelector.pool=none,backup.place=s3://b/all"
+    assert "backup.caConfigMap" in kube.refusal(install)
     kube("kubectl create secret generic s3 --from-literal=AWS_ENDPOINT_URL=http://10.88.0.1:9000")
-    kube(f"{upgrade} --set backup.place=s3://b/other,backup.envSecret=s3")
+    kube(f"{install},backup.envSecret=s3")
 
 
 def test_the_nodes_spread_over_zones(kube):

@@ -11,6 +11,7 @@ from http.client import HTTPException
 import pytest
 
 from harness import BUILD, ROOT
+from harness.fixtures import LAST_RELEASE
 from harness.manual import blocks
 from instances import LOCK_LOST
 
@@ -18,8 +19,6 @@ pytestmark = [pytest.mark.campaign, pytest.mark.inside("own_machine", needs=["im
 
 INSTALL = blocks("Install the chart", "docs/guide/kubernetes.md")["sh"]
 UPGRADE = blocks("Upgrade the chart", "docs/guide/kubernetes.md")["sh"].strip()
-# The last release before the chart.
-RELEASED = "b25df1cc"
 NODES = {"dqlite-0", "dqlite-1", "dqlite-2"}
 
 
@@ -148,7 +147,7 @@ def test_released_manifests_move_to_the_chart_and_to_two_instances_of_gitea(kube
     kube.tag("gitea-dqlite", "gitea/gitea:1.25.5-rootless")
     secrets, _, from_helm = INSTALL.partition("helm install")
     kube(secrets)
-    kube(f"git -C {ROOT} show {RELEASED}:packaging/containers/kubernetes.yaml | kubectl apply -f -")
+    kube(f"git -C {ROOT} show {LAST_RELEASE}:packaging/containers/kubernetes.yaml | kubectl apply -f -")
     kube.wait_until_healthy()
     # The image that stands in for Gitea's has no wget.
     single = "packaging/containers/kubernetes-mount.yaml"

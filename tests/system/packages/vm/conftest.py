@@ -10,11 +10,10 @@ from pathlib import Path
 import pytest
 
 from harness import BUILD, ROOT, TARGET, downloaded
+from harness.fixtures import LAST_RELEASE
 from harness.guest import QEMU, Guest
 
 HERE = Path(__file__).parent
-# Release 0.1.1, whose mount can neither reload nor hand its connections over.
-OLD_COMMIT = "9d6f7283"
 PACKAGES = ["dqlite-tools", "dqlite-vfs", "libdqlite0"]
 
 
@@ -34,7 +33,7 @@ def boot(run, builds, work, image):
     guests = []
 
     def build_old(folder):
-        run("sh", "-c", f'git archive {OLD_COMMIT} | tar -x -C "$0"', folder)
+        run("sh", "-c", f'git archive {LAST_RELEASE} | tar -x -C "$0"', folder)
         run("env", "-u", "MAKEFLAGS", "-u", "CARGO_TARGET_DIR", "make", "cowsql", cwd=folder)
 
     def add_packages(name, source, commit=""):
@@ -60,8 +59,8 @@ def boot(run, builds, work, image):
             shutil.copy(program, share)
         add_packages("new", os.environ.get("VM_NEW") or TARGET / "release")
         if has_old:
-            old = os.environ.get("VM_OLD") or downloaded(OLD_COMMIT, build_old) / "target/release"
-            add_packages("old", old, OLD_COMMIT)
+            old = os.environ.get("VM_OLD") or downloaded(LAST_RELEASE, build_old) / "target/release"
+            add_packages("old", old, LAST_RELEASE)
         guest = Guest(run, work, image, share)
         guest.boot()
         guests.append(guest)

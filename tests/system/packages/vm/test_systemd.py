@@ -69,24 +69,17 @@ def test_upgrades_under_load(boot):
     guest = boot(has_old=True)
     ledger = deploy(guest, "old")
 
-    old_mount = guest.main_process("dqlite-mount")
-    assert "still runs the former version" in guest("sh /share/install.sh new")
-    assert guest.attempt("systemctl reload dqlite-mount").returncode != 0
-    ledger.expect_pause("upgrade, and a refused reload of the old mount")
-    assert guest.main_process("dqlite-mount") == old_mount
+    writer = guest.main_process("writer")
+    reload_by(guest, "sh /share/install.sh new")
+    ledger.expect_pause("upgrade")
     for node in NODES:
         guest(f"systemctl restart {node}")
         guest.wait_for_cluster()
         ledger.expect_one_error_at_most(f"restart of {node}")
     guest("systemctl restart dqlite-mount")
-    ledger.expect_pause("restart of the old mount, and of the program that is bound to it")
+    ledger.expect_pause("restart of the mount")
 
-    bind_writer(guest)
-    writer = guest.main_process("writer")
-    reload_by(guest, "sh /share/install.sh new")
-    ledger.expect_pause("second upgrade")
-
-    # The settings are the edited ones of the old package, which have no transaction timeout.
+    # The settings of the package have no transaction timeout.
     guest(f"systemd-run --unit=stopped {STOPPED_PROGRAM}")
     guest.wait_until("pgrep --runstates T -x sqlite3")
     ledger.expect_pause("a program that stays stopped with the write lock")
