@@ -75,6 +75,8 @@ impl CallingThread {
         Some(pending & 1 << (libc::SIGKILL - 1) != 0)
     }
 
+    /// Returns one field of the thread's `status` file. The parser of `procfs-core` would fail if the
+    /// thread's name is not UTF-8, or if the kernel leaves out an unrelated field.
     fn status(self, label: &str) -> Option<String> {
         let status = fs::read(format!("/proc/{}/status", self.0)).ok()?;
         String::from_utf8_lossy(&status)

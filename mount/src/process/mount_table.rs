@@ -9,14 +9,15 @@
 //!
 //! [mount]: ../../../docs/internals/glossary.md#mount
 
-use std::ffi::CString;
+use std::ffi::{CString, OsString};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
+use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use procfs_core::process::MountInfo;
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
 use rustix::process::{getegid, geteuid};
@@ -41,26 +42,37 @@ pub struct FuseMount {
 /// Returns the topmost mount on `path`, if that is a FUSE mount.
 pub fn find(path: &Path) -> Result<Option<FuseMount>, String> {
     let table = fs::read(TABLE).map_err(|error| format!("{TABLE}: {error}"))?;
-    let escape = |&byte: &u8| match byte {
-        b' ' | b'\t' | b'\n' | b'\\' => format!("\\{byte:03o}").into_bytes(),
-        _ => vec![byte],
-    };
-    let place: Vec<u8> = path.as_os_str().as_bytes().iter().flat_map(escape).collect();
-    let mounts = table.split(|&byte| byte == b'\n');
-    let mut mounts = mounts.map(|line| line.split(|&byte| byte == b' ').collect::<Vec<_>>());
-    Ok(match mounts.rfind(|fields| fields.get(4) == Some(&&place[..])).as_deref() {
-        Some([_, _, number, .., kind, source, options]) if *kind == b"fuse" || kind.starts_with(b"fuse.") => {
-            let options = String::from_utf8_lossy(options);
-            let id = |name| options.split(',').find_map(|option| option.strip_prefix(name)?.parse().ok());
-            Some(FuseMount {
-                number: String::from_utf8_lossy(number).into(),
-                source: String::from_utf8_lossy(source).into(),
-                allows_other: options.split(',').any(|option| option == "allow_other"),
-                owner: id("user_id=").zip(id("group_id=")),
-            })
-        }
-        _ => None,
-    })
+    find_in(&table, path)
+}
+
+fn find_in(table: &[u8], path: &Path) -> Result<Option<FuseMount>, String> {
+    let is_on_path = |line: &&[u8]| mount_point_in(line).is_some_and(|place| place == path);
+    let Some(line) = table.split(|&byte| byte == b'\n').rfind(is_on_path) else { return Ok(None) };
+    let mount =
+        MountInfo::from_line(&String::from_utf8_lossy(line)).map_err(|error| format!("{TABLE}: {error}"))?;
+    if mount.fs_type != "fuse" && !mount.fs_type.starts_with("fuse.") {
+        return Ok(None);
+    }
+    let id = |name| mount.super_options.get(name)?.as_ref()?.parse().ok();
+    Ok(Some(FuseMount {
+        number: mount.majmin,
+        source: mount.mount_source.unwrap_or_else(|| "none".into()),
+        allows_other: mount.super_options.contains_key("allow_other"),
+        owner: id("user_id").zip(id("group_id")),
+    }))
+}
+
+/// Returns the mount point in a line of the table. [`MountInfo`] cannot supply it, because that type needs
+/// UTF-8, and does not decode the kernel's escapes, such as `\040` for a blank.
+fn mount_point_in(line: &[u8]) -> Option<OsString> {
+    let mut parts = line.split(|&byte| byte == b' ').nth(4)?.split(|&byte| byte == b'\\');
+    let mut path = parts.next()?.to_vec();
+    for part in parts {
+        let (digits, rest) = part.split_at_checked(3)?;
+        path.push(u8::from_str_radix(str::from_utf8(digits).ok()?, 8).ok()?);
+        path.extend(rest);
+    }
+    Some(OsString::from_vec(path))
 }
 
 /// Returns the device number of the FUSE mount on `path`, which tells a restarted mount from its predecessor.
@@ -72,11 +84,8 @@ pub fn mount_device(path: &Path) -> Option<String> {
 pub fn mount_points() -> Vec<PathBuf> {
     let table = fs::read(TABLE).unwrap_or_default();
     let kind = format!(" - fuse.{SOURCE} ");
-    let ours = String::from_utf8_lossy(&table);
-    let places = ours.lines().filter(|line| line.contains(&kind)).filter_map(|line| line.split(' ').nth(4));
-    let unescape =
-        |place: String, byte: u8| place.replace(&format!("\\{byte:03o}"), &char::from(byte).to_string());
-    places.map(|place| b" \t\n\\".iter().copied().fold(place.into(), unescape).into()).collect()
+    let is_ours = |line: &&[u8]| memchr::memmem::find(line, kind.as_bytes()).is_some();
+    table.split(|&byte| byte == b'\n').filter(is_ours).filter_map(mount_point_in).map(PathBuf::from).collect()
 }
 
 /// Mounts a FUSE file system on `path`, and returns its open `/dev/fuse`. Calls of applications block until a
@@ -139,4 +148,26 @@ fn fusermount(options: &[&str], path: &Path, socket: Option<OwnedFd>) -> io::Res
         return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim()));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_topmost_mount_is_found_whatever_bytes_its_path_has() {
+        let table = b"\
+            30 1 0:50 / /a\\040(b)\\012\\134040\xff rw shared:7 - fuse.dqlite dqlite \
+                rw,user_id=5,group_id=6,allow_other\n\
+            31 1 0:51 / /a\\040(b)\\012\\134040\xfe rw - fuse none rw\n\
+            32 1 0:52 / /covered rw - fuse.dqlite dqlite rw\n\
+            33 32 0:53 / /covered rw - tmpfs  rw\n";
+        let found = |path: &[u8]| {
+            let mount = find_in(table, OsString::from_vec(path.into()).as_ref()).unwrap()?;
+            Some((mount.number, mount.source, mount.allows_other, mount.owner))
+        };
+        assert_eq!(found(b"/a (b)\n\\040\xff"), Some(("0:50".into(), "dqlite".into(), true, Some((5, 6)))));
+        assert_eq!(found(b"/a (b)\n\\040\xfe"), Some(("0:51".into(), "none".into(), false, None)));
+        assert_eq!((found(b"/covered"), found(b"/a")), (None, None));
+    }
 }

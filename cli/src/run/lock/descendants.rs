@@ -16,6 +16,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, wait};
 
@@ -130,7 +132,8 @@ fn children_by_parent() -> HashMap<Pid, Vec<Pid>> {
     let mut children = HashMap::<_, Vec<_>>::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let Some(process) = entry.file_name().to_str().and_then(pid_in) else { continue };
-        if let Some(parent) = fs::read(entry.path().join("stat")).ok().and_then(|stat| parent_in(&stat)) {
+        let Ok(stat) = Stat::from_file(entry.path().join("stat")) else { continue };
+        if let Some(parent) = Pid::from_raw(stat.ppid) {
             children.entry(parent).or_default().push(process);
         }
     }
@@ -142,24 +145,35 @@ fn children_by_parent() -> HashMap<Pid, Vec<Pid>> {
     children
 }
 
-/// Returns the parent's ID from the content of `/proc/PID/stat`. The format is `PID (NAME) STATE PARENT ...`,
-/// where `NAME` can contain any bytes, including parentheses.
-fn parent_in(stat: &[u8]) -> Option<Pid> {
-    let after_name = stat.rsplit(|&byte| byte == b')').next()?;
-    pid_in(str::from_utf8(after_name).ok()?.split_whitespace().nth(1)?)
-}
-
 fn pid_in(text: &str) -> Option<Pid> {
     Pid::from_raw(text.parse().ok().filter(|number| *number > 0)?)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsStr;
+    use std::io::Read;
+    use std::os::unix::ffi::OsStrExt;
+    use std::process::{Command, Stdio};
+
     use super::*;
 
     #[test]
     fn the_name_of_a_process_does_not_hide_its_parent() {
-        assert_eq!(parent_in(b"7 (a) S 9 \xff) R 42 7 7"), Pid::from_raw(42));
-        assert_eq!(parent_in(b"1 (init) S 0 1 1"), None);
+        // The inner shell renames itself and prints its id. `exit` keeps the outer shell its parent.
+        let inner = r#"printf %s "$0" > /proc/self/comm; printf %10d $$; read line"#;
+        let mut outer = Command::new("sh")
+            .args(["-c", r#"sh -c "$0" "$1"; exit"#, inner])
+            .arg(OsStr::from_bytes(b"a) S 9\n(\xff) R 1"))
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut id = [0; 10];
+        outer.stdout.take().unwrap().read_exact(&mut id).unwrap();
+        let renamed = pid_in(str::from_utf8(&id).unwrap().trim()).unwrap();
+        assert_eq!(fs::read(format!("/proc/{renamed}/comm")).unwrap(), b"a) S 9\n(\xff) R 1\n");
+        assert_eq!(children_by_parent().remove(&Pid::from_child(&outer)), Some(vec![renamed]));
+        outer.wait().unwrap();
     }
 }
