@@ -34,13 +34,18 @@
 //!
 //! [link files]: ../../docs/internals/glossary.md#link-file
 
+#[path = "link_units.rs"]
+mod units;
+
 use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+
 /// Name of the VFS, as in `vfs=dqlite`.
 pub const VFS_NAME: &str = "dqlite";
-/// Parameter with the id of the cluster that responded when the link file was written. 0.1.0 ignores it.
+/// Parameter with the id of the cluster that responded when the link file was written.
 pub const CLUSTER_PARAMETER: &str = "_cluster";
 /// Maximum size of a link file in bytes. This leaves room for a few hundred servers and for two paths of
 /// maximum length.
@@ -50,8 +55,7 @@ pub const LINK_BYTES_MAX: usize = 32 * 1024;
 pub const START_BYTES: usize = 4096;
 /// Parameter with the path at which the link file was written. A link file at another path is a copy.
 ///
-/// This name and [`DIRECTORY`] begin with `_`. Every release ignores unknown parameters of that form, so
-/// older releases can read files that have them.
+/// This name and [`DIRECTORY`] begin with `_`, because a connection ignores unknown parameters of that form.
 pub const ORIGINAL: &str = "_original";
 /// Parameter in the hidden record of a link file, with the inode number of its directory.
 ///
@@ -65,6 +69,21 @@ pub const COPIES: &str = "copies";
 const SCHEME: &str = "file:";
 const BYTE_ORDER_MARK: &str = "\u{feff}";
 const DATABASE_START: &[u8] = b"SQLite format 3\0";
+/// The characters that are escaped in a parameter. Paths and lists of addresses stay readable.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~')
+    .remove(b'/')
+    .remove(b':')
+    .remove(b',')
+    .remove(b'@')
+    .remove(b'[')
+    .remove(b']');
+/// The characters that are escaped in the name of a database. Two slashes at its start would introduce a
+/// host.
+const ESCAPED_IN_NAME: &AsciiSet = &ESCAPED.add(b'/');
 
 /// Returns whether a file that starts with these bytes is meant as a link file. It may still be invalid. No
 /// SQLite database starts like a link file.
@@ -212,7 +231,12 @@ impl Uri {
         if line.contains(char::is_control) {
             return Err("a link file has one line, without control characters".into());
         }
-        let uri = Uri::parse(line)?;
+        let mut uri = Uri::parse(line)?;
+        for (name, value) in &mut uri.parameters {
+            if let Some(documented) = units::respelled(name, value) {
+                *value = documented;
+            }
+        }
         match uri.parameter("vfs") {
             Some(VFS_NAME) => Ok(uri),
             _ => Err(format!("the URI in a link file needs vfs={VFS_NAME}")),
@@ -262,42 +286,23 @@ impl Uri {
 
 impl fmt::Display for Uri {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Escape slashes, because two slashes at the start of the name would introduce a host.
-        write!(f, "{SCHEME}{}", encode(&self.name).replace('/', "%2F"))?;
+        write!(f, "{SCHEME}{}", utf8_percent_encode(&self.name, ESCAPED_IN_NAME))?;
         for (position, (name, value)) in self.pairs().enumerate() {
-            write!(f, "{}{}={}", if position == 0 { '?' } else { '&' }, encode(name), encode(value))?;
+            let separator = if position == 0 { '?' } else { '&' };
+            let [name, value] = [name, value].map(|text| utf8_percent_encode(text, ESCAPED));
+            write!(f, "{separator}{name}={value}")?;
         }
         Ok(())
     }
 }
 
-fn encode(text: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/:,@[]".contains(&byte);
-    text.bytes()
-        .map(|byte| if is_plain(byte) { char::from(byte).into() } else { format!("%{byte:02X}") })
-        .collect()
-}
-
 /// Decodes `%XX` escapes. As in SQLite, a percent sign that is not followed by two hexadecimal digits stands
 /// for itself.
 fn decode(text: &str) -> Result<String, String> {
-    let mut rest = text.as_bytes();
-    let mut bytes = Vec::new();
-    while let Some((&first, after)) = rest.split_first() {
-        let digit = |position: usize| char::from(*after.get(position)?).to_digit(16);
-        match (first, digit(0), digit(1)) {
-            (b'%', Some(high), Some(low)) => {
-                bytes.push((high * 16 + low) as u8);
-                rest = &after[2..];
-            }
-            _ => {
-                bytes.push(first);
-                rest = after;
-            }
-        }
+    match percent_decode_str(text).decode_utf8() {
+        Ok(decoded) if !decoded.contains('\0') => Ok(decoded.into_owned()),
+        _ => Err(format!("{text} is not UTF-8, or contains %00")),
     }
-    let decoded = String::from_utf8(bytes).ok().filter(|decoded| !decoded.contains('\0'));
-    decoded.ok_or_else(|| format!("{text} is not UTF-8, or contains %00"))
 }
 
 #[cfg(test)]
@@ -331,6 +336,14 @@ mod tests {
         {
             assert!(Uri::from_link(content.as_bytes()).is_err(), "{content}");
         }
+    }
+
+    #[test]
+    fn a_link_file_escapes_all_but_the_signs_of_paths_and_addresses() {
+        let text = "aZ0-._~/:,@[] !\"#$%&'()*+;<=>?\\^`{|}ä";
+        let escaped = "%20%21%22%23%24%25%26%27%28%29%2A%2B%3B%3C%3D%3E%3F%5C%5E%60%7B%7C%7D%C3%A4";
+        let uri = Uri { name: text.into(), parameters: vec![("key".into(), text.into())] };
+        assert_eq!(uri.to_string(), format!("file:aZ0-._~%2F:,@[]{escaped}?key=aZ0-._~/:,@[]{escaped}"));
     }
 
     #[test]

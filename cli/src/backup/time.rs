@@ -1,15 +1,15 @@
 //! Parses and formats the times of a continuous backup.
 //!
 //! A backup stores each time as milliseconds since 1970, and shows it in UTC. For `dqlite restore --at`,
-//! [`parse`] accepts `now`, a relative time such as `10 minutes ago`, ISO 8601 with or without an offset, `@`
-//! followed by Unix seconds, and a Julian day number as SQLite uses it.
+//! [`parse`] accepts `now`, a relative time such as `10 minutes ago`, ISO 8601 with or without an offset, and
+//! `@` followed by Unix seconds.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Result, anyhow, bail};
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Span, Timestamp, ZonedDateTime};
+use jiff::{Span, Timestamp};
 
 use crate::foreign_messages;
 use crate::output::progress::counted;
@@ -21,9 +21,6 @@ pub const DAY_MS: u64 = 86_400_000;
 pub const NEWEST: u64 = u64::MAX;
 /// Two clocks that differ by at most this many milliseconds count as agreeing.
 const CLOCK_TOLERANCE_MS: u64 = 5000;
-/// The Julian day numbers from the start of 1970 to the end of 9999. SQLite also accepts such numbers as
-/// times.
-const JULIAN_DAYS: std::ops::Range<f64> = 2_440_587.5..5_373_484.5;
 const EXPECTED: &str = "expected a time as in \"2027-01-31 14:05:00\" (UTC) or 2027-01-31T15:05:00+01:00, \
     \"10 minutes ago\", or \"now\"";
 
@@ -65,11 +62,9 @@ pub fn in_words(duration: Duration) -> String {
 }
 
 /// Fails if the duration `text` has the unit `M`, which means months in some programs and minutes in others.
-/// An ISO 8601 duration is accepted, because there the position of the `M` decides.
 pub fn refuse_ambiguous_unit(text: &str) -> Result<()> {
-    let is_iso = text.trim_start_matches([' ', '+']).starts_with(['P', 'p']);
-    if !is_iso && text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
-        bail!("M is ambiguous: write mo for months, or min for minutes");
+    if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
+        bail!("M is ambiguous: write mo for months, or m for minutes");
     }
     Ok(())
 }
@@ -90,14 +85,15 @@ fn parse_at(text: &str, now: Timestamp) -> Result<u64> {
     let lower = text.to_lowercase();
     let time = if lower == "now" {
         return Ok(NEWEST);
-    } else if let Some(day) = text.parse::<f64>().ok().filter(|day| JULIAN_DAYS.contains(day)) {
-        return Ok(((day - JULIAN_DAYS.start) * 86_400_000.0).round() as u64);
     } else if is_relative(text) {
         refuse_ambiguous_unit(text)?;
         let span = lower.parse::<Span>().map_err(|_| anyhow!(EXPECTED))?;
         now.to_zoned_datetime(TimeZone::UTC).checked_add(span).map(|time| time.timestamp())
     } else if let Some(seconds) = text.strip_prefix('@') {
         Timestamp::from_second(seconds.parse().map_err(|_| anyhow!(EXPECTED))?)
+    } else if text.contains('[') {
+        // `absolute` would ignore the name of a time zone, as in `14:05[Europe/Paris]`.
+        bail!(EXPECTED);
     } else {
         absolute(text)
     };
@@ -111,27 +107,10 @@ fn parse_at(text: &str, now: Timestamp) -> Result<u64> {
     u64::try_from(time?.as_millisecond()).map_err(|_| anyhow!("the time is before 1970"))
 }
 
-/// Parses an ISO 8601 time. Also allows spaces before the time of day and before the offset, and a trailing
-/// "UTC" or "GMT".
+/// Parses an ISO 8601 time. It may end with " UTC", as the times in this command's messages do.
 fn absolute(text: &str) -> Result<Timestamp, jiff::Error> {
-    let mut words: Vec<&str> = text.split_whitespace().collect();
-    words.pop_if(|last| ["utc", "gmt"].contains(&&*last.to_lowercase()));
-    let mut text = String::new();
-    for (number, word) in words.into_iter().enumerate() {
-        if word.starts_with(|c: char| c.is_ascii_digit()) && number > 0 {
-            text.push('T');
-        }
-        text += word;
-    }
-    // 24:00 means the start of the next day, so parse it as 23:00 and add an hour.
-    let late = SignedDuration::from_hours(i64::from(text.contains("T24:00")));
-    let text = text.replace("T24:00", "T23:00");
-    let time = match text.parse::<Timestamp>() {
-        Ok(time) => time,
-        Err(_) if text.contains('[') => text.parse::<ZonedDateTime>()?.timestamp(),
-        Err(_) => TimeZone::UTC.to_timestamp(text.parse::<DateTime>()?)?,
-    };
-    time.checked_add(late)
+    let text = text.strip_suffix(" UTC").unwrap_or(text);
+    text.parse().or_else(|_| TimeZone::UTC.to_timestamp(text.parse::<DateTime>()?))
 }
 
 #[cfg(test)]
@@ -151,11 +130,10 @@ mod tests {
         assert_eq!(parsed(&format!("{} UTC", utc(TIME_MS + 7))).unwrap(), TIME_MS + 7);
         let texts = [
             "2027-01-31 14:05",
-            " 2027-01-31  14:05:00 utc ",
+            " 2027-01-31 14:05:00 UTC ",
             "2027-01-31T14:05:00Z",
             "2027-01-31T15:05:00+01:00",
-            "2027-01-31 15:05:00 +0100",
-            "2027-01-31T09:05:00 -05:00",
+            "2027-01-31 09:05:00-05:00",
             "20270131T140500Z",
             "@1801404300",
             "10 minutes ago",
@@ -166,8 +144,6 @@ mod tests {
             assert_eq!(parsed(text).unwrap(), TIME_MS, "{text}");
         }
         assert_eq!(parsed("1 day 10 minutes ago").unwrap(), parsed("2027-01-30 14:05").unwrap());
-        assert_eq!(parsed("2027-01-31 24:00:00").unwrap(), parsed("2027-02-01").unwrap());
-        assert_eq!(parsed("2440588.0").unwrap(), parsed("1970-01-01 12:00").unwrap());
         assert_eq!(parsed("NOW").unwrap(), NEWEST);
     }
 
@@ -180,6 +156,10 @@ mod tests {
             ["", "ago", "14:05", "2027", "1960-01-01", "2027-13-01", "2027-01-31 25:00", "10 minutes"];
         for text in texts.into_iter().chain(["2027-01-31 14:05 CET", "31.01.2027", "2027-01-31 14:05 00"]) {
             assert!(parsed(text).is_err(), "{text}");
+        }
+        // None of these may be read as 15:05 in UTC.
+        for zone in [" +0100", "[Europe/Paris]", "+01:00[Europe/Paris]", "+99:00"] {
+            assert!(parsed(&format!("2027-01-31 15:05:00{zone}")).is_err(), "{zone}");
         }
     }
 }

@@ -24,6 +24,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use percent_encoding::percent_decode_str;
+
 use super::access::Access;
 use crate::config::LIMITS_DATABASE;
 use crate::lock_database::locked_database;
@@ -114,14 +116,11 @@ impl Pattern {
     }
 }
 
+/// Decodes `%XX` escapes. Returns `None` if a percent sign begins no escape.
 fn unescape(text: &str) -> Option<Vec<u8>> {
-    let mut bytes = text.bytes();
-    let mut plain = Vec::new();
-    while let Some(byte) = bytes.next() {
-        let mut digit = || char::from(bytes.next()?).to_digit(16);
-        plain.push(if byte == b'%' { (digit()? * 16 + digit()?) as u8 } else { byte });
-    }
-    Some(plain)
+    let plain: Vec<u8> = percent_decode_str(text).collect();
+    // Each escape shortens the text by two bytes, whereas a stray percent sign stays as it is.
+    (plain.len() + 2 * text.matches('%').count() == text.len()).then_some(plain)
 }
 
 /// The access rights of a client, which may be limited to some databases.
@@ -320,6 +319,7 @@ mod tests {
             ("a=dump:shop,b=dump", "%3D"),
             ("a=dump:shop?", "only *"),
             ("a=dump:100%", "hexadecimal"),
+            ("a=dump:%25%2x", "hexadecimal"),
             ("a=admin:shop", "whole cluster"),
         ] {
             let error = parse_named(text).and_then(|(name, _)| check_name(&name)).unwrap_err();

@@ -75,10 +75,9 @@ def test_a_mistyped_unit_of_keep_is_refused_or_gets_a_warning(servers, dqlite, w
         assert "M is ambiguous" in dqlite(*backup, keep, code=2)
     assert "M is ambiguous" in dqlite("restore", "--from-backup=all", "--at=6M ago", "--to-file=a", code=2)
     assert not (work / "all").exists()
-    for keep in "6mo", "1y", "P6M", "1d":
+    for keep in "6mo", "1y", "1d":
         assert "warning" not in dqlite(*backup, keep)
-    for keep in "6m", "PT6M":
-        assert "warning: --keep means 6 minutes" in dqlite(*backup, keep)
+    assert "warning: --keep means 6 minutes" in dqlite(*backup, "6m")
     assert "warning" in [json.loads(line)["event"] for line in dqlite(*backup, "6m", "--json").splitlines()]
 
 
