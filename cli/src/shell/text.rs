@@ -4,7 +4,8 @@
 //! with a byte order mark, and may end their lines with LF, CR LF or CR. [`TextReader`] handles these
 //! variants in one place. By default it expects UTF-8, or UTF-16 with a byte order mark, and the user can
 //! name another encoding. A byte that is invalid in the encoding causes an error with a line number, because
-//! substituting another character would silently corrupt the data.
+//! substituting another character would silently corrupt the data. So does a NUL character, which shows that
+//! the file is not text in that encoding: archives, databases and text in a wider encoding all contain it.
 //!
 //! SQL scripts that were exported with `.dump`, in this shell or in `sqlite3`, are an exception. SQLite can
 //! store text that is not valid UTF-8, and such a script may contain that text. So [`TextReader`] recognises
@@ -15,24 +16,12 @@
 
 use std::io::{self, ErrorKind, Read};
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow};
 use encoding_rs::{Decoder, DecoderResult, UTF_8};
-
-use crate::error::render;
 
 /// The number of bytes that are read at once. A line that is longer than this may be returned in several
 /// pieces.
 const PIECE_SIZE: usize = 64 << 10;
-
-/// The magic numbers of files that users may pass by mistake, each with an error message that names a remedy.
-const OTHER_FILES: [(&[u8], &str); 6] = [
-    (b"\xff\xfe\0\0", "its encoding is UTF-32: save it as UTF-8"),
-    (b"\0\0\xfe\xff", "its encoding is UTF-32: save it as UTF-8"),
-    (b"PK\x03\x04", "this is a spreadsheet or a ZIP archive, not text: save it as CSV, or unpack it"),
-    (b"\xd0\xcf\x11\xe0", "this is an Excel workbook, not text: save it as CSV"),
-    (b"\x1f\x8b", "this file is compressed with gzip, and is not text: unpack it"),
-    (b"SQLite format 3\0", "this is an SQLite database, not text: use the command restore or load"),
-];
 
 /// The possible first bytes of the output of `.dump`, in this shell and in `sqlite3`.
 const DUMPS: [&[u8]; 2] =
@@ -96,15 +85,13 @@ pub struct TextReader<'a> {
     /// The number of bytes read from the file so far, before decoding. Progress lines use this.
     pub position: u64,
     is_ended: bool,
-    /// Whether decoding has stopped at invalid bytes. The error is reported once the complete lines in
-    /// `buffer` have been returned.
+    /// Whether decoding has stopped at invalid bytes or at a NUL character. The error is reported once the
+    /// complete lines in `buffer` have been returned.
     is_malformed: bool,
 }
 
 impl<'a> TextReader<'a> {
-    /// Creates a reader, and reads the first bytes of `input` to determine the encoding. With
-    /// [`FileEncoding::Detected`], fails if those bytes show an unsupported kind of file, such as a ZIP
-    /// archive.
+    /// Creates a reader, and reads enough of `input` to recognise a dump.
     pub fn new(input: impl Read + 'a, encoding: FileEncoding) -> Result<TextReader<'a>, LineProblem> {
         let mut text = TextReader {
             input: Box::new(input),
@@ -119,7 +106,7 @@ impl<'a> TextReader<'a> {
         // Read more only while the bytes so far could still become one of the known prefixes. Waiting for a
         // fixed number of bytes could deadlock, because the writer of a pipe may wait for the result of its
         // first short statement.
-        let signs = || OTHER_FILES.iter().map(|(sign, _)| *sign).chain(DUMPS).chain([BYTE_ORDER_MARK]);
+        let signs = || DUMPS.into_iter().chain([BYTE_ORDER_MARK]);
         while !text.is_ended
             && signs().any(|sign| sign.len() > text.buffer.len() && sign.starts_with(&text.buffer))
         {
@@ -132,9 +119,6 @@ impl<'a> TextReader<'a> {
             FileEncoding::Detected => Some(UTF_8.new_decoder()),
             FileEncoding::Named(encoding) => Some(encoding.new_decoder()),
         };
-        if encoding == FileEncoding::Detected {
-            check_beginning(&head).map_err(|error| LineProblem { line: 1, text: render(&error) })?;
-        }
         text.append(&head);
         while text.buffer.starts_with(BYTE_ORDER_MARK) {
             text.buffer.drain(..BYTE_ORDER_MARK.len());
@@ -208,38 +192,23 @@ impl<'a> TextReader<'a> {
         self.buffer.extend_from_slice(&vec![0; room.expect("a piece is small")]);
         let (result, _, written) =
             decoder.decode_to_utf8_without_replacement(bytes, &mut self.buffer[end..], self.is_ended);
-        self.buffer.truncate(end + written);
-        if result != DecoderResult::InputEmpty {
+        let nul = memchr::memchr(0, &self.buffer[end..end + written]);
+        self.buffer.truncate(end + nul.unwrap_or(written));
+        if result != DecoderResult::InputEmpty || nul.is_some() {
             self.is_malformed = true;
             self.is_ended = true;
         }
     }
 
     fn malformed(&self) -> LineProblem {
-        let text = match self.decoder.as_ref().map_or(UTF_8, Decoder::encoding) {
-            encoding if encoding == UTF_8 => {
-                "the text is not UTF-8. Name its encoding: --encoding windows-1252 is that of Excel and \
-                 Notepad in western languages, and --encoding bytes stores the bytes as they are"
-                    .to_owned()
-            }
-            other => format!("the text is not {}: it is cut off, or needs another --encoding", other.name()),
-        };
+        let encoding = self.decoder.as_ref().map_or(UTF_8, Decoder::encoding).name();
+        let text = format!(
+            "this is not {encoding} text. Unpack an archive, and save a spreadsheet as CSV. If it is text, \
+             name its encoding: --encoding windows-1252 is that of Excel and Notepad in western languages, \
+             and --encoding bytes stores the bytes as they are"
+        );
         LineProblem { line: self.line, text }
     }
-}
-
-/// Fails if the first bytes of a file match one of `OTHER_FILES`, or look like UTF-16 without a byte order
-/// mark.
-fn check_beginning(head: &[u8]) -> Result<()> {
-    if let Some((_, problem)) = OTHER_FILES.iter().find(|(sign, _)| head.starts_with(sign)) {
-        bail!(*problem);
-    }
-    let name = match head {
-        [1..=0xfd, 0, 1..=0xff, 0, ..] => "utf-16le",
-        [0, 1..=0xff, 0, 1..=0xff, ..] => "utf-16be",
-        _ => return Ok(()),
-    };
-    Err(anyhow!("the text looks like UTF-16 without a byte order mark. If it is, use --encoding {name}"))
 }
 
 #[cfg(test)]
@@ -283,8 +252,11 @@ mod tests {
             (&b"a\r\nb\rK\xf6ln\n"[..], 3, "--encoding windows-1252"),
             (b"a\r\xf6", 2, "not UTF-8"),
             (b"\xff\xfea\0\n\0b", 2, "not UTF-16LE"),
-            (b"i\0d\0", 1, "--encoding utf-16le"),
-            (b"PK\x03\x04", 1, "spreadsheet"),
+            (b"i\0d\0", 1, "not UTF-8"),
+            (b"\xff\xfe\0\0a\0\0\0", 1, "not UTF-16LE"),
+            (b"PK\x03\x04\x14\0", 1, "spreadsheet"),
+            (b"\x1f\x8b\x08", 1, "archive"),
+            (b"SQLite format 3\0", 1, "not UTF-8"),
         ] {
             let problem = lines(bytes).unwrap_err();
             assert!(problem.line == line && problem.text.contains(cause), "{problem:?}");
