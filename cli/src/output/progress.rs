@@ -2,8 +2,8 @@
 //!
 //! A command that is silent for minutes looks as if it hangs. But many steps cannot report how far they are,
 //! for example `PRAGMA integrity_check` or the sync of a large file. So a step only registers itself, by
-//! creating a [`ProgressLine`], and a background thread redraws the line. The line has the elapsed time, and
-//! also bytes and percent if the step reports them.
+//! creating a [`ProgressLine`], and a background thread has the crate `indicatif` redraw the line. The line
+//! has the elapsed time, and also bytes and percent if the step reports them.
 //!
 //! Steps can nest or run in parallel, and the line shows the step that began last. For example, a restore
 //! shows "reading the backup of app", is interrupted by "downloading" for each file in S3, and returns to
@@ -13,15 +13,15 @@
 //! sequences. The print macros erase the line before they print. This module also formats counts and sizes
 //! for messages.
 
-use std::io::{IsTerminal, Write, stderr};
+use std::io::{IsTerminal, stderr};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{LazyLock, Once};
+use std::sync::{Arc, LazyLock, Once};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
-use rustix::termios::{tcgetpgrp, tcgetwinsize};
-use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
+use rustix::termios::tcgetpgrp;
 
 use super::printable;
 
@@ -29,86 +29,52 @@ use super::printable;
 const PERIOD: Duration = Duration::from_millis(200);
 /// The time after which [`ProgressLine::if_slow`] appears.
 const SLOW: Duration = Duration::from_secs(1);
-/// The width that is assumed for a terminal that does not report its width.
-const DEFAULT_COLUMNS: usize = 80;
+
+/// The templates of `indicatif` for a step that is not shown, for one that reports no bytes, and for one that
+/// does.
+const HIDDEN: &str = "";
+const WITH_TIME: &str = "{wide_msg} {elapsed_precise}";
+const WITH_BYTES: &str =
+    "{wide_msg} {percent}% of {decimal_total_bytes}, {decimal_bytes_per_sec}, {elapsed_precise}";
 
 /// Whether progress is shown at all.
 static IS_ENABLED: LazyLock<AtomicBool> = LazyLock::new(|| stderr().is_terminal().into());
 /// Starts the thread that redraws the line, when the first step begins.
 static REDRAWING: Once = Once::new();
-static SCREEN: Mutex<ProgressScreen> =
-    Mutex::new(ProgressScreen { steps: Vec::new(), last_id: 0, drawn: String::new(), pauses: 0 });
+static SCREEN: Mutex<ProgressScreen> = Mutex::new(ProgressScreen { steps: Vec::new(), pauses: 0 });
 
-/// The running steps, and what the terminal shows of them.
+/// The running steps, of which at most one is shown.
 struct ProgressScreen {
     /// The steps, in the order in which they began.
-    steps: Vec<RunningStep>,
-    last_id: u64,
-    /// The text on the terminal. Empty if the line is erased.
-    drawn: String,
-    /// Number of running calls of [`without_line`].
+    steps: Vec<Arc<RunningStep>>,
+    /// Number of running calls of [`without_line`]. `ProgressBar::suspend` cannot serve that function: it
+    /// holds a lock, so a question that prints its prompt would deadlock.
     pauses: usize,
 }
 
 struct RunningStep {
-    id: u64,
-    what: String,
-    begun: Instant,
+    bar: ProgressBar,
     /// Time after which this step makes the line appear.
     delay: Duration,
-    /// The processed and the total number of bytes, if the step has reported them.
-    bytes: Option<(u64, u64)>,
 }
 
-impl RunningStep {
-    /// Formats the line. The name of the step is shortened to fit into `columns`, because a line that wraps
-    /// cannot be redrawn in place.
-    fn text(&self, elapsed: Duration, columns: usize) -> String {
-        let seconds = elapsed.as_secs();
-        let figures = match self.bytes {
-            None if seconds == 0 => " ...".into(),
-            None => format!(" ... {seconds} s"),
-            Some((done, total)) => {
-                let total = total.max(done);
-                let percent = done.saturating_mul(100) / total.max(1);
-                let speed = megabytes((done as f64 / elapsed.as_secs_f64().max(0.001)) as u64);
-                let [done, total] = [done, total].map(megabytes);
-                format!(": {done} of {total} MB, {speed} MB/s, {percent}%, {seconds} s")
-            }
-        };
-        let width = columns.saturating_sub(1);
-        cut_to_width(&self.what, width.saturating_sub(figures.width())) + &cut_to_width(&figures, width)
-    }
-}
-
-fn cut_to_width(text: &str, width: usize) -> String {
-    let mut used = 0;
-    let fits = |character: &char| {
-        used += character.width().unwrap_or(0);
-        used <= width
-    };
-    text.chars().take_while(fits).collect()
+fn style(template: &str) -> ProgressStyle {
+    ProgressStyle::with_template(template).expect("the templates are valid")
 }
 
 impl ProgressScreen {
-    fn redraw(&mut self) {
-        let is_due = self.pauses == 0 && self.steps.iter().any(|step| step.begun.elapsed() >= step.delay);
-        let text = match self.steps.last() {
-            Some(step) if is_due => {
-                let columns = tcgetwinsize(stderr()).map_or(0, |size| usize::from(size.ws_col));
-                step.text(step.begun.elapsed(), if columns == 0 { DEFAULT_COLUMNS } else { columns })
-            }
-            _ => String::new(),
-        };
-        self.show(text);
-    }
-
-    fn show(&mut self, text: String) {
+    fn redraw(&self) {
         // A job in the background would overwrite what the user is typing.
         let is_background = || tcgetpgrp(stderr()).is_ok_and(|group| group != rustix::process::getpgrp());
-        if text != self.drawn && !is_background() {
-            let _ = stderr().write_all(format!("\r{text}\x1b[K").as_bytes());
-            self.drawn = text;
+        let is_due = self.steps.iter().any(|step| step.bar.elapsed() >= step.delay);
+        let is_shown = is_due && self.pauses == 0 && !is_background();
+        for (number, step) in (1..).zip(&self.steps) {
+            step.bar.set_style(style(match step.bar.length() {
+                _ if !is_shown || number < self.steps.len() => HIDDEN,
+                None => WITH_TIME,
+                Some(_) => WITH_BYTES,
+            }));
+            step.bar.force_draw();
         }
     }
 }
@@ -121,9 +87,9 @@ pub fn disable() {
 /// Stops showing the steps that are running. The SQL shell calls this before it writes results to the
 /// terminal, because a redraw would overwrite a row that is only half written.
 pub fn dismiss_steps() {
-    let mut screen = SCREEN.lock();
-    screen.steps.clear();
-    screen.redraw();
+    for step in SCREEN.lock().steps.drain(..) {
+        step.bar.finish_and_clear();
+    }
 }
 
 /// Erases the progress line, and keeps it away while `work` prints a message or asks a question.
@@ -140,17 +106,15 @@ pub fn without_line<T>(work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// A running step, which the progress line shows until the value is dropped.
-pub struct ProgressLine {
-    /// The id of the [`RunningStep`], or `None` if the step is not shown.
-    id: Option<u64>,
-}
+/// A running step, which the progress line shows until the value is dropped. Contains `None` if the step is
+/// never shown.
+pub struct ProgressLine(Option<Arc<RunningStep>>);
 
 impl ProgressLine {
     /// Shows a step at once, if `is_wanted` is true and standard error is a terminal. `what` names the step,
     /// for example "copying app".
     pub fn new(what: &str, is_wanted: bool) -> ProgressLine {
-        if is_wanted { ProgressLine::begin(what, Duration::ZERO) } else { ProgressLine { id: None } }
+        if is_wanted { ProgressLine::begin(what, Duration::ZERO) } else { ProgressLine(None) }
     }
 
     /// Works like [`ProgressLine::new`] for a step that is usually short. The line appears only when this
@@ -161,7 +125,7 @@ impl ProgressLine {
 
     fn begin(what: &str, delay: Duration) -> ProgressLine {
         if !IS_ENABLED.load(Ordering::Relaxed) {
-            return ProgressLine { id: None };
+            return ProgressLine(None);
         }
         REDRAWING.call_once(|| {
             // The command can do its work without this thread.
@@ -172,43 +136,34 @@ impl ProgressLine {
                 }
             });
         });
+        let bar = ProgressBar::no_length().with_style(style(HIDDEN)).with_message(printable(what));
+        let step = Arc::new(RunningStep { bar, delay });
         let mut screen = SCREEN.lock();
-        screen.last_id += 1;
-        let id = screen.last_id;
-        screen.steps.push(RunningStep {
-            id,
-            what: printable(what),
-            begun: Instant::now(),
-            delay,
-            bytes: None,
-        });
+        screen.steps.push(Arc::clone(&step));
         if delay.is_zero() {
             screen.redraw();
         }
-        ProgressLine { id: Some(id) }
+        ProgressLine(Some(step))
     }
 
     /// Records that `done` of `total` bytes are processed. This method is cheap, and can be called often.
     pub fn update(&mut self, done: u64, total: u64) {
-        let Some(id) = self.id else { return };
-        let mut screen = SCREEN.lock();
-        let Some(step) = screen.steps.iter_mut().find(|step| step.id == id) else { return };
-        let is_first = step.bytes.replace((done, total)).is_none();
-        if is_first && step.delay.is_zero() {
-            screen.redraw();
+        if let Some(step) = &self.0 {
+            step.bar.update(|state| {
+                state.set_len(total.max(done));
+                state.set_pos(done);
+            });
         }
     }
 }
 
 impl Drop for ProgressLine {
-    /// Ends the step. The end of the last step erases the line.
+    /// Ends the step, and erases the line if it shows this step.
     fn drop(&mut self) {
-        let Some(id) = self.id else { return };
+        let Some(step) = &self.0 else { return };
         let mut screen = SCREEN.lock();
-        screen.steps.retain(|step| step.id != id);
-        if screen.steps.is_empty() {
-            screen.redraw();
-        }
+        screen.steps.retain(|other| !Arc::ptr_eq(other, step));
+        step.bar.finish_and_clear();
     }
 }
 
@@ -227,17 +182,6 @@ pub fn megabytes(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_line_fits_into_the_terminal_and_keeps_its_figures() {
-        let bytes = Some((10_000_000, 40_000_000));
-        let step =
-            RunningStep { id: 1, what: "copying 商店".into(), begun: Instant::now(), delay: SLOW, bytes };
-        let text = |columns| step.text(Duration::from_secs(2), columns);
-        assert_eq!(text(80), "copying 商店: 10.0 of 40.0 MB, 5.0 MB/s, 25%, 2 s");
-        assert_eq!(text(49), "copying 商: 10.0 of 40.0 MB, 5.0 MB/s, 25%, 2 s");
-        assert!((1..80).all(|columns| text(columns).width() < columns));
-    }
 
     #[test]
     fn a_small_database_does_not_look_empty() {

@@ -14,6 +14,8 @@ import pytest
 from harness import PATIENCE
 
 COLUMNS = 60
+ELAPSED = r" 00:\d\d:(?!00)\d\d"
+ERASE = "\r\x1b[2K"
 
 
 class Terminal:
@@ -23,7 +25,7 @@ class Terminal:
         self.ours, theirs = os.openpty()
         fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("4H", 24, COLUMNS, 0, 0))
         self.process = subprocess.Popen(
-            ["setsid", "--ctty", *command], cwd=work, stdin=theirs, stdout=theirs, stderr=theirs
+            ["setsid", "--ctty", "env", "TERM=xterm", *command], cwd=work, stdin=theirs, stdout=theirs, stderr=theirs
         )
         os.close(theirs)
         self.shown = ""
@@ -47,8 +49,8 @@ class Terminal:
             pass
         os.close(self.ours)
         assert self.process.wait() == 0, self.shown
-        for line, following in re.findall(r"\r([^\r\n]+)\x1b\[K(?=(.?.?))", self.shown, re.DOTALL):
-            assert len(line) < COLUMNS and re.fullmatch(r"\r[^\n]", following), self.shown
+        for line in re.finditer(r"([^\r\n]* \d\d:\d\d:\d\d)(?![.\d])(?=(.{0,5}))", self.shown, re.DOTALL):
+            assert len(line[1].removeprefix(ERASE[1:])) == COLUMNS and line[2] == ERASE, self.shown
 
 
 @pytest.fixture
@@ -79,7 +81,7 @@ def test_commands_show_their_time_while_they_wait_for_the_cluster(node, stage, d
     piped = subprocess.Popen([stage.program, "backup", *servers, "app", work / "piped.db"], stderr=subprocess.PIPE)
     terminals = [Terminal([stage.program, *command], work) for command in commands]
     for terminal in terminals:
-        terminal.wait_for(r"\.\.\. \d+ s")
+        terminal.wait_for(ELAPSED)
     node.resume()
     for terminal in [*terminals, as_json]:
         terminal.finish()
@@ -105,7 +107,7 @@ def test_commands_show_their_time_while_they_wait_for_a_file(node, stage, dqlite
     ]
     terminals = [Terminal([stage.program, *command], work) for command in commands]
     for terminal in terminals:
-        terminal.wait_for(r"\.\.\. \d+ s")
+        terminal.wait_for(ELAPSED)
     for lease in leases:
         os.close(lease)
     for terminal in terminals:
