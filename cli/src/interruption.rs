@@ -28,6 +28,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use parking_lot::Mutex;
+use procfs_core::FromRead;
+use procfs_core::process::Status;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use signal_hook::low_level::emulate_default_handler;
@@ -188,9 +190,7 @@ fn handle_signal(signal: c_int) {
         });
         let _ = printed.recv_timeout(WAIT_MAX);
     }
-    // For compatibility with release 0.1.0, a subcommand with incomplete files exits with the code 128 +
-    // signal. Other subcommands die of the signal, for which a shell reports the same code.
-    if left.files.is_empty() { end_by(signal) } else { std::process::exit(128 + signal) }
+    end_by(signal)
 }
 
 /// Starts a thread that calls `on_signal` for each SIGHUP, SIGINT and SIGTERM.
@@ -198,9 +198,7 @@ fn handle_signal(signal: c_int) {
 /// A signal that the process inherited as ignored stays ignored. `nohup` and background jobs (`&`) of shell
 /// scripts rely on that.
 pub fn watch(mut on_signal: impl FnMut(c_int) + Send + 'static) -> Result<()> {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored =
-        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    let ignored = Status::from_file("/proc/self/status").ok().map(|status| status.sigign);
     // If `/proc` does not say which signals are ignored, leave SIGHUP alone, and handle the other two.
     let is_watched = |signal: &c_int| ignored.map_or(*signal != SIGHUP, |mask| mask >> (signal - 1) & 1 == 0);
     let watched = [SIGHUP, SIGINT, SIGTERM].into_iter().filter(is_watched);

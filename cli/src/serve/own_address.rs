@@ -11,17 +11,16 @@
 //! Names are compared as text, and are not resolved through DNS. In a container network, DNS names appear and
 //! disappear while the nodes are starting, so a lookup would be unreliable.
 
-use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 
 use anyhow::{Result, anyhow};
 use dqlite::tooling::data_directory::canonical;
+use rustix::system::uname;
 
 /// Returns the entry of `cluster` that has the host name or an IP address of this machine. Fails unless there
 /// is exactly one such entry.
 pub fn find(cluster: &[String]) -> Result<String> {
-    let host_name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    choose(cluster, host_name.trim(), |host| TcpListener::bind((host, 0)).is_ok())
+    choose(cluster, &uname().nodename().to_string_lossy(), |host| TcpListener::bind((host, 0)).is_ok())
 }
 
 fn choose(cluster: &[String], host_name: &str, is_local: impl Fn(IpAddr) -> bool) -> Result<String> {

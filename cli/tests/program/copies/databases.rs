@@ -1,5 +1,7 @@
 //! `dqlite database`, and `restore` from a continuous backup into a cluster.
 
+use std::os::unix::process::ExitStatusExt;
+
 use serde_json::json;
 
 use super::pages::ROWS;
@@ -133,7 +135,7 @@ fn a_copy_is_exact_and_its_retry_needs_no_consent() {
     sandbox.bring("restore", &["source", "file"], 0);
     let (mut child, lock) = sandbox.stop_halfway(&["database", "copy"], &["source", "app"]);
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
-    assert_eq!(child.wait().unwrap().code(), Some(143));
+    assert_eq!(child.wait().unwrap().signal(), Some(Signal::TERM.as_raw()));
     drop(lock);
     sandbox.assert_no_temporary_file();
     assert_eq!(sandbox.sql("app", "SELECT count(*) FROM sqlite_master"), "0\n");

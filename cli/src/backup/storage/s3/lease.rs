@@ -56,6 +56,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use ring::rand::{SystemRandom, generate};
+use rustix::system::uname;
 use serde::{Deserialize, Serialize};
 use ureq::http::Method;
 
@@ -69,7 +70,7 @@ use crate::backup::storage::interface::{LOCK, Notes, SET_NOTE, WriterLock};
 const RENEWAL: Duration = Duration::from_millis(10_200);
 /// Time after the start of a successful renewal during which the writer changes files without renewing again.
 const TRUSTED: Duration = Duration::from_secs(8);
-/// Time without a renewal after which another process takes over. Writers of release 0.1.0 wait equally long.
+/// Time without a renewal after which another process takes over. All writers must agree on this value.
 const EXPIRY: Duration = Duration::from_secs(12);
 /// Interval at which a new process reads the lease of another writer.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -161,15 +162,13 @@ pub fn acquire(
     let writer = hex::encode(
         random.map_err(|_| io::Error::other("the operating system provides no random numbers"))?.expose(),
     );
-    let read =
-        |name| fs::read_to_string(format!("/proc/sys/kernel/{name}")).map(|text| text.trim().to_owned());
-    let boot = read("random/boot_id").unwrap_or_else(|_| writer.clone());
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_else(|_| writer.clone());
     let work = work.metadata()?;
     let in_set = set_notes.is_some();
     // The work directory of a subdirectory is locked only during a turn of its database. Getting that lock
     // does not prove that the writer has exited, so use a value that no other process can match.
-    let work = if in_set { writer.clone() } else { format!("{boot}-{}-{}", work.dev(), work.ino()) };
-    let host = read("hostname").unwrap_or_default();
+    let work = if in_set { writer.clone() } else { format!("{}-{}-{}", boot.trim(), work.dev(), work.ino()) };
+    let host = uname().nodename().to_string_lossy().into_owned();
     let notes = set_notes.cloned().unwrap_or_default();
     let mut holder = WriterLeaseState {
         client,
