@@ -14,7 +14,8 @@
 //! profile explicitly with `AWS_PROFILE`.
 //!
 //! If the chosen source fails, the user sees its error, and no later source is tried. Otherwise a mistake in
-//! the configuration could make the backup silently run as a different identity.
+//! the configuration could make the backup silently run as a different identity. The default chain
+//! of the crate `reqsign` does try later sources, so it is not used (`docs/internals/decisions.md`, D12).
 //!
 //! This module only reads the configuration. The module `credentials` fetches the credentials, and refreshes
 //! them before they expire.
