@@ -17,7 +17,6 @@
 //!
 //! [link file]: ../../../docs/internals/glossary.md#link-file
 
-use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
@@ -32,6 +31,7 @@ use super::cluster_id;
 use super::move_back::MoveBack;
 use super::move_in::{MoveIn, Moved, putting_aside};
 use super::parameters::Parameters;
+use super::show;
 use super::writing::{PreparedLink, read_start};
 use crate::cluster::arguments::{ClusterArguments, runtime};
 use crate::cluster::locks::warn_of_holders;
@@ -43,7 +43,11 @@ use crate::output::{CommandOutcome, failed, print_json, print_warning, printable
 use crate::restore::content_of;
 
 const USAGE: &str = "dqlite link [OPTIONS] -s <ADDRESS,...> [--move] <DATABASE> <FILE>
-       dqlite link [OPTIONS] --move-back <FILE>";
+       dqlite link [OPTIONS] --move-back <FILE>
+       dqlite link [OPTIONS] --show <FILE>";
+
+/// The options that work on an existing link file, and so need neither servers nor a database.
+const WITHOUT_SERVERS: [&str; 2] = ["move_back", "show"];
 
 /// Position in page 1 of the b-tree header of `sqlite_schema`.
 const SCHEMA_HEADER_OFFSET: usize = 100;
@@ -71,6 +75,7 @@ const EMPTY_SCHEMA_HEADER: [u8; 5] = [0x0d, 0, 0, 0, 0];
 /// Example: dqlite link -s 10.0.0.1:9001,10.0.0.2:9001,10.0.0.3:9001 --move shop db.sqlite3
 #[derive(clap::Args)]
 #[command(override_usage = USAGE)]
+#[command(mut_arg("servers", |servers| servers.required(false).required_unless_present_any(WITHOUT_SERVERS)))]
 pub struct LinkArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
@@ -90,9 +95,15 @@ pub struct LinkArguments {
     #[arg(long, value_name = "FILE", conflicts_with_all =
         ["servers", "certificate", "key", "parameters", "refuse_copies", "moves", "database", "file"])]
     move_back: Option<PathBuf>,
+    /// Print the database and the parameters that the link file FILE names, without contacting the cluster. If
+    /// the link file was removed or replaced, print what its hidden copy names
+    #[arg(long, value_name = "FILE", conflicts_with_all =
+        ["servers", "certificate", "key", "parameters", "refuse_copies", "moves", "database", "file"])]
+    #[arg(conflicts_with_all = ["move_back", "timeout", "yes"])]
+    show: Option<PathBuf>,
     /// Confirm a risky step in advance. With --move, overwrite a database in the cluster whose content
     /// differs from FILE. With --move-back, proceed although other clients are connected to the database.
-    /// With neither option, do not ask before replacing a link file that points to a different database
+    /// With neither option, replace a link file that points to a different database
     #[arg(long)]
     yes: bool,
     /// Print the result as JSON
@@ -100,10 +111,10 @@ pub struct LinkArguments {
     json: bool,
     /// Name of the database in the cluster to which the link file points. If the database does not exist, the
     /// first write creates it
-    #[arg(required_unless_present = "move_back")]
+    #[arg(required_unless_present_any = WITHOUT_SERVERS)]
     database: Option<String>,
     /// Path of the link file to create. Use the path at which the SQLite program expects its database file
-    #[arg(required_unless_present = "move_back")]
+    #[arg(required_unless_present_any = WITHOUT_SERVERS)]
     file: Option<PathBuf>,
 }
 
@@ -136,12 +147,13 @@ struct MoveOutput {
 impl LinkArguments {
     /// Runs `dqlite link`, and prints its result or its error.
     pub fn run(&self) -> CommandOutcome {
-        let done = match (&self.move_back, &self.database, &self.file) {
-            (Some(file), ..) => {
+        let done = match (&self.show, &self.move_back, &self.database, &self.file) {
+            (Some(file), ..) => show::run(file, self.json),
+            (_, Some(file), ..) => {
                 let timeout = self.cluster.timeout();
                 MoveBack { file, timeout, ignores_clients: self.yes, json: self.json }.run()
             }
-            (None, Some(database), Some(file)) => self.link(database, file),
+            (.., Some(database), Some(file)) => self.link(database, file),
             _ => unreachable!("clap demands a database and a file"),
         };
         match done {
@@ -255,9 +267,6 @@ impl LinkArguments {
     }
 
     /// Asks for confirmation before an existing link file is redirected to another database.
-    ///
-    /// With `--yes` or `--json`, or without a terminal, this only prints a warning. Release 0.1.0 did not
-    /// ask, and its scripts must keep working.
     fn confirm_other_database(&self, path: &Path, database: &str) -> Result<()> {
         let Some(old) = link_uri(path).map(|uri| uri.name).filter(|old| old != database) else {
             return Ok(());
@@ -267,11 +276,7 @@ impl LinkArguments {
              already running keep using {old} until they are restarted.",
             path.display()
         );
-        if !self.yes && !self.json && std::io::stdin().is_terminal() {
-            return consent::demand(&Consent { yes: false, json: false }, &change);
-        }
-        print_warning(&change);
-        Ok(())
+        consent::demand(&Consent { yes: self.yes, json: self.json }, &change)
     }
 
     fn print(&self, database: &str, linked: &Linked<'_>) {

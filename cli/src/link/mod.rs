@@ -9,6 +9,7 @@
 //!   [`locked_file`] locks that file meanwhile.
 //! * [`move_back`] implements `--move-back`, which replaces a link file with an SQLite file that has the
 //!   database's content.
+//! * [`show`] implements `--show`, which prints what a link file says.
 //! * [`parameters`] builds the URI that a link file contains, and [`cluster_id`] adds the cluster's id to it.
 //! * [`writing`] writes a link file atomically, and [`access`] preserves the owner and permissions of the
 //!   replaced file.
@@ -22,4 +23,5 @@ mod locked_file;
 mod move_back;
 mod move_in;
 pub mod parameters;
+mod show;
 mod writing;

@@ -155,7 +155,7 @@ def test_an_unreachable_cluster_means_waiting_and_another_database_an_exit(serve
     holder.await_running()
     dqlite("link", "-s", cluster.servers, "app", "second.db")
     standby = contend("--lock-for", "second.db").await_output("waiting")
-    dqlite("link", "-s", cluster.servers, "other", "second.db")
+    dqlite("link", "-s", cluster.servers, "--yes", "other", "second.db")
     holder.process.terminate()
     assert standby.process.wait(PATIENCE_S) == 1
     assert "now leads to another database" in whole_lines(standby.log) and standby.beats() == []

@@ -47,11 +47,15 @@ def test_link_writes_one_line_that_a_program_can_open(serve, dqlite, work):
     assert dqlite("run", "sqlite3", "-readonly", "symbolic", "SELECT a FROM t") == (0, "1\n")
 
 
-def test_link_says_that_it_replaces_a_link_to_another_database(serve, dqlite, stage, work):
+def test_a_link_to_another_database_is_replaced_only_with_consent(serve, dqlite, stage, work):
     link = ["link", "-s", serve(1).servers]
-    for database, warns in ("shop", False), ("shop", False), ("staging", True):
-        code, output = dqlite(*link, database, "db")
-        assert (code, "is a link to the database shop. It will lead to staging" in output) == (0, warns)
+    for _ in range(2):
+        assert dqlite(*link, "shop", "db")[0] == 0
+    for options in [], ["--json"]:
+        code, output = dqlite(*link, *options, "staging", "db")
+        assert code == 1 and "is a link to the database shop. It will lead to staging" in output
+        assert "--yes" in output and (work / "db").read_text().startswith("file:shop?")
+    assert dqlite(*link, "--yes", "staging", "db")[0] == 0
     keyboard, terminal = os.openpty()
     for answer, code, database in (b"no\n", 1, "staging"), (b"yes\n", 0, "shop"):
         os.write(keyboard, answer)
@@ -60,6 +64,30 @@ def test_link_says_that_it_replaces_a_link_to_another_database(serve, dqlite, st
         assert (work / "db").read_text().startswith(f"file:{database}?")
     os.close(keyboard)
     os.close(terminal)
+
+
+def test_show_reads_a_link_or_its_hidden_copy_without_a_cluster(dqlite, work):
+    def shown(name):
+        code, output = dqlite("link", "--show", name, "--json", DQLITE_SERVERS="127.0.0.1:1")
+        assert code == 0, output
+        return json.loads(output)
+
+    assert shown("db") == {"is_link": False, "database": None, "parameters": {}}
+    (work / "db").write_text("# file:old?vfs=dqlite\n'file:a%20b?vfs=dqlite&servers=h:1&cert=c+d&cert=e'\n")
+    (work / "symbolic").symlink_to("db")
+    link = {"database": "a b", "parameters": {"vfs": "dqlite", "servers": "h:1", "cert": "c+d"}}
+    assert shown("db") == shown("symbolic") == {"is_link": True, **link}
+    text = "db is a link to the database a b.\n  cert=c+d\n  servers=h:1\n  vfs=dqlite\n"
+    assert dqlite("link", "--show", "db") == (0, text)
+
+    (work / "db").rename(work / ".db.dqlite")
+    assert shown("db") == {"is_link": False, **link}
+    (work / "db").write_bytes(b"SQLite format 3\0")
+    assert shown("symbolic") == {"is_link": False, **link}
+    (work / "db").write_text("file:shop?servers=h:1\n")
+    code, output = dqlite("link", "--show", "db")
+    assert code == 1 and "needs vfs=dqlite" in output
+    assert dqlite("link", "--show", "db", "--move-back", "db")[0] == dqlite("link", "shop", "db")[0] == 2
 
 
 def test_link_names_the_settings_that_it_drops(serve, dqlite):

@@ -282,13 +282,6 @@ def test_refusals(site, bucket):
     site.shop["move_form"] = site.shop.pop("move_from")
     site.refusal("move_form", NEW_CLUSTER)
     del site.shop["move_form"]
-    site.operator(
-        "mkdir old; for name in tools vfs; do "
-        "touch old/dqlite-${name}_1.18.7+rs0.3.0-1_$(dpkg --print-architecture).deb; done"
-    )
-    site.settings["dqlite_packages"] = "old"
-    assert changes(site.refusal("is older than release 0.4.0", NEW_CLUSTER)) == 0
-    site.settings["dqlite_packages"] = "/share/first"
 
     # Nobody has said where the data is, or the standby has a copy, or the path is wrong.
     outputs = site.refusal('set \\"move_from: web1', f"{NEW_CLUSTER} -vvv --diff")
@@ -314,6 +307,10 @@ def test_refusals(site, bucket):
         f"mv {FILE} /srv/shop/link; runuser -u www-data -- sqlite3 {FILE} 'CREATE TABLE orders (token)'"
     )
     assert changes(site.refusal("Both the ordinary SQLite file")) == 0
+
+    # The link of the standby leads to another database.
+    site[standby](f"sed 's/^file:shop/file:staging/' /srv/shop/link > {FILE}")
+    assert changes(site.refusal("leads to another database or cluster")) == 0
     site[standby](f"mv /srv/shop/link {FILE}")
 
     # The operator's machine lacks secrets, or has those of another cluster.

@@ -1,6 +1,7 @@
 """Prints what the role needs to know about this machine, as JSON. Changes nothing, and prints no secret.
 
 The argument is a JSON object with the place of the backup, the names of the secrets, and the applications.
+The machine may have no dqlite yet, so link files are read later, by tasks/application_checks.yml.
 """
 
 import hashlib
@@ -10,12 +11,11 @@ import re
 import subprocess
 import sys
 from pathlib import Path
-from urllib.parse import parse_qsl, unquote
 
 STATE = Path("/var/lib/dqlite-ansible")
 SECRETS = Path("/etc/dqlite")
 UNITS = Path("/etc/systemd/system")
-LINK_BYTES_MAX = 32 * 1024
+START_BYTES = 32 * 1024
 
 
 def output(*command: str) -> str:
@@ -27,29 +27,16 @@ def start_of(path: Path) -> bytes:
     if not path.is_file():
         return b""
     with path.open("rb") as file:
-        return file.read(LINK_BYTES_MAX)
+        return file.read(START_BYTES)
 
 
 def unit_property(unit: str, name: str) -> str:
     return output("systemctl", "show", "--value", f"--property={name}", "--", unit)
 
 
-def parse_link(content: bytes) -> dict[str, str]:
-    """Returns the parameters of a link file, and the name of its database under the key "database"."""
-    found = re.search(r"file:([^?\s]*)\?([^\s#\"']*)", content.decode(errors="replace"))
-    if not found or content.startswith(b"SQLite format 3\0"):
-        return {}
-    return {**dict(parse_qsl(found[2])), "database": unquote(found[1])}
-
-
 def survey_application(name: str, user: str, file: Path, old_units: list[str]) -> dict[str, object]:
-    content = start_of(file)
-    record = start_of(file.with_name(f".{file.name}.dqlite"))
     return {
-        "is_sqlite_file": content.startswith(b"SQLite format 3\0"),
-        "is_link": bool(parse_link(content)),
-        # The record still says where a removed link has led.
-        "link": parse_link(content) or parse_link(record),
+        "is_sqlite_file": start_of(file).startswith(b"SQLite format 3\0"),
         "is_moving": (STATE / f"{name}.moving").exists(),
         "may_write": output(
             "runuser", "-u", user, "--", "sh", "-c", 'test -w "$0" && echo yes', str(file.parent)

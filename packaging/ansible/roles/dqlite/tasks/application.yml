@@ -5,6 +5,7 @@
 - name: Set up {{ dqlite_name }}
   vars:
     dqlite_path: "{{ dqlite_machine.applications[dqlite_name] }}"
+    dqlite_link: "{{ dqlite_links[dqlite_name] }}"
     dqlite_script: /etc/dqlite/applications/{{ dqlite_name }}
     dqlite_unit: dqlite-app-{{ dqlite_name }}.service
     dqlite_unit_files: ["{{ dqlite_script }}", "/etc/systemd/system/{{ dqlite_unit }}"]
@@ -12,8 +13,8 @@
     dqlite_as_user: [runuser, --user, "{{ dqlite_app.user }}", --]
     dqlite_options: [-s, "{{ dqlite_servers }}", -c, "/etc/dqlite/{{ dqlite_name }}.crt", -k, "/etc/dqlite/{{ dqlite_name }}.key"]
     dqlite_needs_link: >-
-      {{ not dqlite_path.is_link or dqlite_path.link.servers | default('') != dqlite_servers
-         or dqlite_path.link.cert | default('') != '/etc/dqlite/%s.crt' | format(dqlite_name) }}
+      {{ not dqlite_link.is_link or dqlite_link.parameters.servers | default('') != dqlite_servers
+         or dqlite_link.parameters.cert | default('') != '/etc/dqlite/%s.crt' | format(dqlite_name) }}
     dqlite_runs_here: "{{ dqlite_name in dqlite_own_applications }}"
     dqlite_holders: >-
       {{ dqlite_locks | selectattr('database', 'eq', dqlite_name) | rejectattr('expired')
@@ -53,7 +54,7 @@
       loop:
         - ["{{ dqlite_script }}", --check]
         - "{{ ['dqlite'] + dqlite_options + ['--timeout=20s', '--', dqlite_name, 'SELECT 1'] }}"
-      when: dqlite_runs_here and not dqlite_path.is_link
+      when: dqlite_runs_here and not dqlite_link.is_link
       changed_when: false
 
     - name: Stop and disable its old units

@@ -58,6 +58,23 @@
         - dqlite_is_source and dqlite_path.is_sqlite_file
         - dqlite_app.old_units | difference(dqlite_path.old_units) | length > 0
 
+    # With --check, packages.yml has installed nothing, so the machine may lack the command.
+    - name: Read its link file
+      ansible.builtin.command:
+        argv: [dqlite, link, --json, --show, "{{ dqlite_app.file }}"]
+      register: dqlite_shown_link
+      when: not (ansible_check_mode and dqlite_installed is defined)
+      check_mode: false
+      changed_when: false
+
+    - name: Remember its link
+      ansible.builtin.set_fact:
+        dqlite_links: "{{ dqlite_links | default({}) | combine({dqlite_name: dqlite_link}) }}"
+      vars:
+        dqlite_link: >-
+          {{ {'is_link': false, 'database': none, 'parameters': {}} if dqlite_shown_link is skipped
+             else dqlite_shown_link.stdout | from_json }}
+
     - name: Refuse a link to other data
       ansible.builtin.fail:
         msg: >-
@@ -67,5 +84,5 @@
       vars:
         dqlite_cluster_id: "{{ dqlite_status.cluster_id | default('', true) }}"
       when: >-
-        dqlite_path.link.database | default(dqlite_name) != dqlite_name
-        or dqlite_path.link['_cluster'] | default(dqlite_cluster_id) != dqlite_cluster_id
+        dqlite_links[dqlite_name].database not in [none, dqlite_name]
+        or dqlite_links[dqlite_name].parameters['_cluster'] | default(dqlite_cluster_id) != dqlite_cluster_id

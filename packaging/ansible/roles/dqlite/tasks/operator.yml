@@ -2,7 +2,7 @@
 # Runs on the operator's machine. First refuses whatever could cost data, and then creates the secrets.
 
 - name: Look for dqlite and age-keygen
-  ansible.builtin.shell: command -v age-keygen && dqlite status --require-members=node:9001 --help
+  ansible.builtin.shell: command -v age-keygen && dqlite link --show=file --help
   register: dqlite_tools
   check_mode: false
   changed_when: false
@@ -27,13 +27,6 @@
     {{ ['dqlite-tools', 'dqlite-vfs']
        | product(dqlite_machines | rejectattr('is_removed') | map(attribute='architecture') | unique) | list }}
   when: dqlite_debs.files | selectattr('path', 'search', '/%s_[^/]*_%s[.]deb$' | format(item[0], item[1])) | list | length != 1
-
-- name: Refuse packages that are older than the role
-  ansible.builtin.fail:
-    msg: >-
-      {{ item | basename }} is older than release 0.4.0, so the applications could not start with it. Nothing was
-      changed. upgrading.md says how to go back to an older release.
-  loop: "{{ dqlite_debs.files | map(attribute='path') | select('search', '[+]rs0[.][0-3][.][^/]*$') | list }}"
 
 - name: Find the secrets
   ansible.builtin.set_fact:
