@@ -11,7 +11,6 @@
 //! Errors that the `dqlite` command creates itself are never matched by text. Each of them that a caller must
 //! recognise has its own type.
 
-use dqlite::tooling::clusters::WAITS;
 use dqlite::tooling::rights::Right;
 
 /// Returns whether SQLite has refused a statement because a table is missing.
@@ -47,32 +46,15 @@ pub fn is_unsupported_schema(message: &str) -> bool {
         || ["collation", "function", "module", "tokenizer"].into_iter().any(lacks)
 }
 
-/// Returns whether a leader has refused a membership change because another one is in progress.
+/// Returns whether a leader has refused a membership change because another one is in progress. The code of
+/// that refusal is the same as for a locked database.
 pub fn is_change_in_progress(message: &str) -> bool {
     message.contains("configuration change")
-}
-
-/// Returns whether a server does not know the format of a request. C dqlite responds like this to our
-/// protocol extensions.
-pub fn is_unknown_format(message: &str) -> bool {
-    message.contains("format")
 }
 
 /// Returns whether a server has accepted the certificate, but the certificate lacks the right for a request.
 pub fn is_not_permitted(message: &str) -> bool {
     message.contains("does not permit this request")
-}
-
-/// Returns whether a server refuses clients because its data directory is new and it is still waiting for the
-/// other servers.
-pub fn is_waiting_for_cluster(message: &str) -> bool {
-    message.contains(WAITS)
-}
-
-/// Returns whether a sentence in a server's status table says that its data directory is new. Releases
-/// without the column `amnesia` report that only in such a sentence.
-pub fn has_new_directory(message: &str) -> bool {
-    message.contains("its directory is new")
 }
 
 /// Returns whether a library could be loaded as an SQLite extension, but lacks the entry point.

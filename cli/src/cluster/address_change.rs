@@ -23,13 +23,13 @@
 
 use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::clusters::{entries, guess};
-use dqlite::{Client, Error, Server, ServerView};
+use dqlite::{Client, Server, ServerView};
 
 use crate::cluster::arguments::address;
 use crate::cluster::change::{ChangeArguments, ClusterChange, member, refuse_wildcard, run};
 use crate::cluster::survey::{ClusterSurvey, SurveyedMember, ask};
+use crate::cluster::tables::{StatusRow, runs_c_dqlite};
 use crate::error::Reword;
-use crate::foreign_messages;
 use crate::output::CommandOutcome;
 
 /// Changes the address that the cluster has recorded for a node
@@ -61,9 +61,8 @@ pub struct MoveArguments {
 /// Asks the node at `address` for the id and the address that it was started with. Returns `None` if the node
 /// does not respond, or runs C dqlite, which does not report them.
 async fn identity(client: &Client, address: &str) -> Option<(u64, String)> {
-    let rows = client.status_of(address, "dqlite_status").await.ok()?;
-    let row = rows.first()?;
-    Some((row.get::<i64>("id").ok()?.cast_unsigned(), row.get("address").ok()?))
+    let status = StatusRow::read(client, address).await.ok()?;
+    Some((status.id.0, status.address))
 }
 
 /// Returns whether the node that reported `view` could be `server` of the surveyed cluster, judging by the
@@ -147,14 +146,11 @@ impl MoveArguments {
         let is_done = |servers: &[Server]| servers.iter().any(|one| one.id == id && one.address == *address);
         if let Err(error) = change.apply_and_confirm(change.client.move_server(id, address), is_done).await {
             let leader = change.limited_client().leader().await.ok();
-            let is_refused =
-                matches!(&error, Error::Sql(error) if foreign_messages::is_unknown_format(&error.message));
             return Err(match leader {
-                Some(leader) if is_refused || identity(&change.client, &leader.address).await.is_none() => {
+                Some(leader) if runs_c_dqlite(&change.limited_client(), &leader.address).await => {
                     anyhow!(
-                        "server {id} was not moved: the leader {} runs C dqlite or an earlier release, which \
-                         cannot change addresses. Let another server lead ({}), or remove the server and add \
-                         it again",
+                        "server {id} was not moved: the leader {} runs C dqlite, which cannot change \
+                         addresses. Let another server lead ({}), or remove the server and add it again",
                         leader.address,
                         change.command("transfer", "ADDRESS")
                     )

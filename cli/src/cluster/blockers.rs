@@ -12,10 +12,11 @@ use std::fmt;
 
 use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::link_files::Program;
-use dqlite::{Client, Error, Row};
-use serde::Serialize;
+use dqlite::{Client, Error};
+use serde::{Deserialize, Serialize};
 
 use crate::cluster::arguments::{ClusterArguments, explained, explained_read, runtime};
+use crate::cluster::tables::{self, TableRow};
 use crate::error::render;
 use crate::output::{CommandOutcome, failed, print_json, printable};
 
@@ -40,10 +41,13 @@ pub struct EndTransaction {
 }
 
 /// A transaction that blocks other writers, from a row of the leader's table `dqlite_blockers`.
-#[derive(Serialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub struct BlockingTransaction {
+    #[serde(rename(deserialize = "transaction_id"))]
     id: String,
-    server: String,
+    /// Address of the leader, which is no column.
+    #[serde(skip_deserializing)]
+    pub server: String,
     pub database: String,
     age_ms: u64,
     blocking_ms: u64,
@@ -71,26 +75,15 @@ fn transaction_id(text: &str) -> Result<u64> {
 /// Returns the blocking transactions on the leader at the address `leader`. Fails with [`Error::Sql`] if that
 /// server has no table `dqlite_blockers`.
 pub async fn blockers_of(client: &Client, leader: &str) -> Result<Vec<BlockingTransaction>, Error> {
-    let rows = client.status_of(leader, "dqlite_blockers").await?;
-    rows.iter().map(|row| BlockingTransaction::read(leader, row)).collect()
+    let rows = tables::read(client, leader).await?;
+    Ok(rows.into_iter().map(|row| BlockingTransaction { server: leader.into(), ..row }).collect())
+}
+
+impl TableRow for BlockingTransaction {
+    const TABLE: &str = "dqlite_blockers";
 }
 
 impl BlockingTransaction {
-    fn read(server: &str, row: &Row) -> Result<BlockingTransaction, Error> {
-        Ok(BlockingTransaction {
-            id: row.get("transaction_id")?,
-            server: server.into(),
-            database: row.get("database")?,
-            age_ms: row.get("age_ms")?,
-            blocking_ms: row.get("blocking_ms")?,
-            idle: row.get("idle")?,
-            address: row.get("address")?,
-            certificate: row.get("certificate")?,
-            program: row.get("program")?,
-            pid: row.get("pid")?,
-        })
-    }
-
     /// Returns whether the transaction seems to belong to this process, judging by process ID and program
     /// name. That is not certain, because processes in different containers often have the same ID.
     pub fn is_this_process(&self) -> bool {
@@ -102,9 +95,13 @@ impl BlockingTransaction {
     /// Returns a message that says which client blocks which database, with the command that rolls the
     /// transaction back.
     pub fn problem(&self, cluster: &ClusterArguments) -> String {
-        let command = cluster.command("end-transaction", &self.id);
+        self.problem_with(&cluster.command("end-transaction", ""))
+    }
+
+    /// Like [`Self::problem`], with a `command` line that lacks only the transaction's id.
+    pub fn problem_with(&self, command: &str) -> String {
         let seconds = self.blocking_ms / 1000;
-        format!("Writes have been blocked for {seconds} s by {self}. To roll it back: {command}")
+        format!("Writes have been blocked for {seconds} s by {self}. To roll it back: {command} {}", self.id)
     }
 }
 
@@ -146,8 +143,8 @@ impl EndTransaction {
         let leader = client.leader().await.map_err(explained_read)?.address;
         let blockers = blockers_of(client, &leader).await.map_err(|error| match error {
             Error::Sql(refusal) => anyhow!(
-                "the leader {leader} names no blockers: {}. C dqlite and 0.1.0 cannot end a single \
-                 transaction; a transfer of the leadership ends those of all SQL clients",
+                "the leader {leader} names no blockers: {}. C dqlite cannot end a single transaction; \
+                 a transfer of the leadership ends those of all SQL clients",
                 refusal.message
             ),
             error => explained_read(error),

@@ -269,7 +269,7 @@ impl ClusterChange<'_> {
     ///
     /// A spare has no data, so it is first made a stand-by, and gets its final role only when it has caught
     /// up. The data is then transferred while no membership change is pending, because a leader that runs C
-    /// dqlite or release 0.2.0 would refuse other changes meanwhile, and would give up after 50 s.
+    /// dqlite would refuse other changes meanwhile, and would give up after 50 s.
     async fn try_to_assign(&self, server: &Server, role: Role, is_reachable: bool) -> Result<()> {
         if role != Role::Spare && server.role != Role::Voter && is_reachable {
             if server.role == Role::Spare {

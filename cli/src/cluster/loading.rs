@@ -6,15 +6,15 @@
 //!
 //! Two status tables show the progress: the server's own `dqlite_status`, and the leader's `dqlite_servers`.
 //! The server's own report is preferred, because it covers all phases. But only the leader knows how much log
-//! is left to send, and a server that runs C dqlite or release 0.2.0 reports nothing.
+//! is left to send, and a server that runs C dqlite reports nothing.
 
 use std::fmt;
 
+use dqlite::Client;
 use dqlite::tooling::readiness::{LoadAmount, LoadPhase};
-use dqlite::{Client, Row};
 use serde::Serialize;
 
-use crate::cluster::status_tables::{self, FetchedTable};
+use crate::cluster::tables::{self, ServerRow, StatusRow};
 
 /// The progress of one server. This is also the value of `loading` in the output of `status --json`.
 #[derive(Serialize)]
@@ -26,50 +26,46 @@ pub struct ServerLoading {
 }
 
 impl ServerLoading {
-    /// Returns the progress of the server at `address`, if it is loading. `statuses` are `dqlite_status`
-    /// tables, and `servers` has the leader's `dqlite_servers` table.
-    pub fn find(address: &str, statuses: &[FetchedTable], servers: &[FetchedTable]) -> Option<ServerLoading> {
-        let status = statuses.iter().find(|table| table.address == address);
-        let own =
-            status.and_then(|table| ServerLoading::in_row(table.rows.as_ref().ok()?.first()?, "loading"));
+    /// Returns the progress of a server, if it is loading. `status` is what the server says about itself, and
+    /// `listed` is what the leader says about it.
+    pub fn of(status: Option<&StatusRow>, listed: Option<&ServerRow>) -> Option<ServerLoading> {
+        let own = status
+            .and_then(|row| ServerLoading::new(row.loading.as_ref()?, row.loading_size?, row.loading_total));
         if own.as_ref().is_some_and(|own| own.total.is_some()) {
             return own;
         }
-        let mut rows = servers.iter().filter_map(|table| table.rows.as_ref().ok()).flatten();
-        let listed = rows.find(|row| row.get::<String>("address").is_ok_and(|listed| listed == address));
-        let Some(sent) = listed.and_then(|row| ServerLoading::in_row(row, "transfer")) else { return own };
-        let phase =
-            if sent.phase == "snapshot" { LoadPhase::ReceivingSnapshot } else { LoadPhase::ReceivingLog };
-        Some(ServerLoading { phase: phase.name().into(), ..sent })
+        let sent = listed.and_then(|row| {
+            let is_snapshot = row.transfer.as_ref()? == "snapshot";
+            let phase = if is_snapshot { LoadPhase::ReceivingSnapshot } else { LoadPhase::ReceivingLog };
+            ServerLoading::new(phase.name(), row.transfer_size?, row.transfer_total)
+        });
+        sent.or(own)
     }
 
     /// Asks the server at `address` for its progress, and also the server at `leader` if that is given.
     pub async fn fetch(client: &Client, address: &str, leader: Option<String>) -> Option<ServerLoading> {
-        let statuses = status_tables::collect(client, vec![address.into()], "status").await;
-        let servers = status_tables::collect(client, Vec::from_iter(leader), "servers").await;
-        ServerLoading::find(address, &statuses, &servers)
-    }
-
-    /// Reads the phase from `column`, and the numbers from the columns that have this name as their prefix.
-    fn in_row(row: &Row, column: &str) -> Option<ServerLoading> {
-        let number = |suffix| row.get::<i64>(&*format!("{column}_{suffix}")).ok().map(i64::cast_unsigned);
-        let phase = row.get(column).ok()?;
-        let loading = ServerLoading {
-            phase,
-            size: number("size")?,
-            total: number("total"),
-            percent: number("percent"),
+        let status = StatusRow::read(client, address).await.ok();
+        let servers: Vec<ServerRow> = match leader {
+            Some(leader) => tables::read(client, &leader).await.unwrap_or_default(),
+            None => Vec::new(),
         };
-        loading.amount().is_large().then_some(loading)
+        ServerLoading::of(status.as_ref(), servers.iter().find(|row| row.address == address))
     }
 
-    fn amount(&self) -> LoadAmount {
-        LoadAmount { done: self.size, total: self.total }
+    /// Returns `None` if the phase has too little data to be worth reporting.
+    fn new(phase: &str, size: u64, total: Option<u64>) -> Option<ServerLoading> {
+        let amount = LoadAmount { done: size, total };
+        amount.is_large().then(|| ServerLoading {
+            phase: phase.into(),
+            size,
+            total,
+            percent: amount.percent(),
+        })
     }
 }
 
 impl fmt::Display for ServerLoading {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}, {}", self.phase, self.amount())
+        write!(f, "{}, {}", self.phase, LoadAmount { done: self.size, total: self.total })
     }
 }

@@ -21,6 +21,7 @@ use dqlite::{Client, Database, Error, params};
 use serde::{Deserialize, Serialize};
 
 use super::arguments::explain_read;
+use super::tables::{self, DatabaseRow};
 use crate::foreign_messages;
 use crate::output::print_warning;
 
@@ -61,7 +62,7 @@ impl fmt::Display for Waiter {
 }
 
 /// The state of the lock for one database.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 pub struct RunLockStatus {
     database: String,
     holder: Option<Instance>,
@@ -94,6 +95,11 @@ impl RunLockStatus {
             expired: holder.map_or(Ok(false), |row| row.get("is_silent"))?,
             waiters,
         })
+    }
+
+    /// Returns whether the lock has a holder or a waiter.
+    pub fn is_used(&self) -> bool {
+        self.holder.is_some() || !self.waiters.is_empty()
     }
 
     /// Returns the holder, unless the lock is free or has expired.
@@ -132,44 +138,19 @@ pub async fn rows_of(lock: &Database, sql: &str) -> Result<Vec<dqlite::Row>, Err
     }
 }
 
-/// Returns the locks that have a holder or a waiter, sorted by database, and warnings about locks that cannot
-/// be read. `leader` is the address of the leader.
-pub async fn locks_of(client: &Client, leader: &str) -> (Vec<RunLockStatus>, Vec<String>) {
-    let mut locks = Vec::new();
-    let mut warnings = Vec::new();
-    for database in locked_databases(client, leader).await {
-        match RunLockStatus::read(client, &database).await {
-            Ok(lock) if lock.holder.is_none() && lock.waiters.is_empty() => {}
-            Ok(lock) => locks.push(lock),
-            Err(Error::NotCommitted(cause)) => {
-                warnings.push(format!("The locks cannot be read at the moment: {cause}"));
-                break;
-            }
-            Err(error) => {
-                warnings.push(format!("The lock of {database:?} cannot be read: {}", explain_read(&error)))
-            }
-        }
-    }
-    locks.sort_by(|one, other| one.database.cmp(&other.database));
-    (locks, warnings)
-}
-
-/// Returns the names of the databases that have a lock. A leader that runs C dqlite cannot list its
-/// databases, so the result is empty then.
-async fn locked_databases(client: &Client, leader: &str) -> Vec<String> {
-    let mut names = Vec::new();
-    for row in client.status_of(leader, "dqlite_databases").await.unwrap_or_default() {
-        let Ok(name) = row.get::<String>("name") else { continue };
-        names.extend(locked_database(name.as_bytes()).map(|name| String::from_utf8_lossy(name).into_owned()));
-    }
-    names
+/// Returns the names of the databases that have a lock, given the leader's list of all databases.
+pub fn locked_databases(listed: &[DatabaseRow]) -> Vec<String> {
+    let names = listed.iter().filter_map(|row| locked_database(row.name.as_bytes()));
+    names.map(|name| String::from_utf8_lossy(name).into_owned()).collect()
 }
 
 /// Prints a warning for each of `databases` whose lock is held. Commands call this before they ask whether to
 /// replace or delete these databases.
 pub async fn warn_of_holders(client: &Client, databases: &[&str]) {
     let Ok(leader) = client.leader().await else { return };
-    for database in locked_databases(client, &leader.address).await {
+    // A leader that runs C dqlite cannot list its databases.
+    let listed = tables::read(client, &leader.address).await.unwrap_or_default();
+    for database in locked_databases(&listed) {
         if !databases.contains(&&*database) {
             continue;
         }

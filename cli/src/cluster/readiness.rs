@@ -13,24 +13,19 @@
 //! prepares a server for shutdown, refuses to proceed while any other voter is in this state.
 //!
 //! [`fitness`] collects the same facts about all servers, for the choice of a successor or of a new leader.
-//!
-//! [`lost_majority`] detects a worse case: so many voters have lost their data that the intact voters are not
-//! a majority. Unless the servers can agree on the most complete log by themselves, the operator must then
-//! run `dqlite recover`, which rebuilds the cluster from the surviving data.
 
 use std::time::{Duration, Instant};
 
 use dqlite::tooling::role_management::{Fitness, SelfReport};
-use dqlite::{Client, Role, Row, Server};
+use dqlite::{Client, Role, Server};
 use tokio::time::sleep;
 
-use crate::cluster::status_tables::{self, FetchedTable};
 use crate::cluster::survey::{ClusterSurvey, SurveyedMember};
-use crate::foreign_messages;
+use crate::cluster::tables::{self, ServerRow, StatusRow, ask_each};
 use crate::output::printable;
 
 /// A voter is not ready if the oldest committed entry that it lacks is older than this many milliseconds.
-const LAG_MS_MAX: i64 = 2000;
+const LAG_MS_MAX: u64 = 2000;
 /// Time for which the check is repeated before a voter is reported. A voter is briefly not ready after an
 /// election or its promotion, and the status tables can be half a second old.
 const MAX_WAIT: Duration = Duration::from_millis(1000);
@@ -54,22 +49,18 @@ pub async fn unready_voters(client: &Client, survey: &ClusterSurvey) -> Vec<Unre
 /// members. A server that runs C dqlite reports nothing, and is judged by the leader's view of its log.
 pub async fn fitness(client: &Client, survey: &ClusterSurvey) -> Vec<Fitness> {
     let unready = unready_among(client, survey, |member| member.server.role != Role::Spare).await;
-    let online = survey.members.iter().filter(|member| member.view().is_some());
-    let statuses = online.map(|member| member.server.address.clone()).collect();
-    let statuses = status_tables::collect(client, statuses, "status").await;
     let mut all = Vec::new();
-    for SurveyedMember { server, .. } in &survey.members {
-        let Some(status) = statuses.iter().find(|status| status.address == server.address) else {
+    for member in &survey.members {
+        if member.view().is_none() {
             all.push(Fitness::default());
             continue;
-        };
-        // C dqlite and release 0.2.0 refuse the request, and do not remember a drain anyway.
-        let files = client.role_report(&server.address).await.unwrap_or_default();
+        }
+        let address = &member.server.address;
+        // C dqlite refuses the request, and does not remember a drain anyway.
+        let files = client.role_report(address).await.unwrap_or_default();
         let report = SelfReport::decode(&files).unwrap_or(SelfReport::ASSUMED);
-        let is_ready = unready.iter().all(|other| other.address != server.address);
-        let reported = report.fitness(Fitness { is_ready, ..Fitness::default() });
-        // Release 0.2.0 shows a full disk only in its table.
-        all.push(Fitness { has_full_disk: status_tables::has_full_disk(status), ..reported });
+        let is_ready = unready.iter().all(|other| other.address != *address);
+        all.push(report.fitness(Fitness { is_ready, ..Fitness::default() }));
     }
     all
 }
@@ -90,9 +81,17 @@ async fn unready_among(
     let asked: Vec<String> = asked.map(|member| member.server.address.clone()).collect();
     let begun = Instant::now();
     loop {
-        let own = status_tables::collect(client, asked.clone(), "status").await;
-        let servers = status_tables::collect(client, vec![leader.address.clone()], "servers").await;
-        let unready: Vec<Unready> = own.iter().filter_map(|report| judge(report, &servers)).collect();
+        let ask = |client, address: String| async move { StatusRow::read(&client, &address).await.ok() };
+        let statuses = ask_each(client, &asked, ask).await;
+        let servers: Vec<ServerRow> = tables::read(client, &leader.address).await.unwrap_or_default();
+        let mut unready = Vec::new();
+        for (address, status) in asked.iter().zip(statuses) {
+            let listed = servers.iter().find(|row| row.address == *address);
+            if let Some(reason) = why_unready(status.unwrap_or_default(), listed) {
+                let text = format!("{address} is not ready: {reason}");
+                unready.push(Unready { address: address.clone(), text });
+            }
+        }
         if unready.is_empty() || begun.elapsed() > MAX_WAIT {
             return unready;
         }
@@ -100,69 +99,22 @@ async fn unready_among(
     }
 }
 
-/// Returns why a voter is not ready, or `None` if it is ready. `status` is the voter's own `dqlite_status`
-/// table, and `servers` has the leader's `dqlite_servers` table.
+/// Returns why a voter is not ready, or `None` if it is ready. `status` is what the voter says about itself,
+/// and `listed` is what the leader says about it.
 ///
-/// The leader's table is needed in two cases. A voter behind a slow network link may not know how far behind
-/// it is. And servers that run C dqlite or release 0.1.0 do not report their own readiness.
-fn judge(status: &FetchedTable, servers: &[FetchedTable]) -> Option<Unready> {
-    let address = &status.address;
-    let is_own = |row: &&Row| row.get::<String>("address").is_ok_and(|listed| listed == *address);
-    let listed = servers.iter().filter_map(|report| report.rows.as_ref().ok()).flatten().find(is_own);
-    let full_disk = status_tables::has_full_disk(status).then(|| "its disk is full".to_owned());
-    let reason =
-        full_disk.or_else(|| status_tables::text_of(status, "not_ready")).or_else(|| lag(listed?))?;
-    Some(Unready { address: address.clone(), text: format!("{address} is not ready: {reason}") })
-}
-
-/// Describes the lag in a row of the leader's `dqlite_servers` table, if it matters. That is the case if the
-/// missing entries are old, or if the leader is sending the server a snapshot or entries from its disk.
-fn lag(row: &Row) -> Option<String> {
-    let entries = row.get::<i64>("lag").ok()?;
-    let is_old = row.get::<i64>("lag_ms").is_ok_and(|ms| ms > LAG_MS_MAX);
-    let is_catching_up = row.get::<String>("transfer").is_ok();
-    (entries > 0 && (is_old || is_catching_up)).then(|| format!("it lacks {entries} entries"))
-}
-
-/// Returns a problem if so many voters have new or damaged data directories that the other voters are not a
-/// majority. `tables` are the servers' `dqlite_status` tables.
-///
-/// Such a voter normally votes again only after the other voters have committed an entry without it, which
-/// they cannot do here. The message therefore says when a roll call of the servers helps, and otherwise
-/// recommends `dqlite recover`.
-pub fn lost_majority(survey: &ClusterSurvey, tables: &[FetchedTable]) -> Option<String> {
-    let says_so = |report: &FetchedTable| {
-        let texts = ["not_ready", "asked"].map(|column| status_tables::text_of(report, column));
-        // Releases without the column `amnesia` mention a new directory only in these two texts.
-        let by_text = || texts.iter().flatten().any(|text| foreign_messages::has_new_directory(text));
-        status_tables::is_set(report, "amnesia").unwrap_or_else(by_text)
-    };
-    let is_new = |member: &&SurveyedMember| match &member.answer {
-        Ok(_) => tables.iter().any(|report| report.address == member.server.address && says_so(report)),
-        // A server with a new directory that is still waiting for its cluster serves no tables. It is
-        // recognised by its refusal, whose text the protocol fixes.
-        Err(reason) => foreign_messages::is_waiting_for_cluster(&reason.0),
-    };
-    let (new, kept): (Vec<_>, Vec<_>) = survey.members.iter().filter(|m| m.is_voter()).partition(is_new);
-    // With two voters, no commit is needed: if one of them still leads, the other may vote again as soon as
-    // it has caught up.
-    let can_catch_up = survey.leader.is_some() && new.len() == 1;
-    if kept.len() > new.len() || new.is_empty() || can_catch_up {
-        return None;
+/// The leader's row is needed in two cases. A voter behind a slow network link may not know how far behind it
+/// is. And a server that runs C dqlite does not report its own readiness.
+fn why_unready(status: StatusRow, listed: Option<&ServerRow>) -> Option<String> {
+    if status.has_full_disk() {
+        return Some("its disk is full".into());
     }
-    let addresses = |members: &[&SurveyedMember]| {
-        members.iter().map(|member| &*member.server.address).collect::<Vec<_>>().join(", ")
-    };
-    let program = crate::output::program_name();
-    Some(format!(
-        "The majority is lost: {} of {} voters give no votes, because their directories are new or damaged \
-         ({}). Nothing can be committed. If those directories are only damaged, start all voters and \
-         stand-bys: within a minute they elect the server with the most complete log, or say here why they \
-         cannot. If a directory is new or a server is gone, waiting does not help. Then stop all servers, \
-         and run `{program} recover` with every directory that has data: it takes the newest. See \
-         `{program} recover --help`.",
-        new.len(),
-        new.len() + kept.len(),
-        addresses(&new)
-    ))
+    status.not_ready.or_else(|| lag(listed?))
+}
+
+/// Describes the lag of a server, if it matters. That is the case if the missing entries are old, or if the
+/// leader is sending the server a snapshot or entries from its disk.
+fn lag(row: &ServerRow) -> Option<String> {
+    let entries = row.lag?;
+    let is_old = row.lag_ms.is_some_and(|ms| ms > LAG_MS_MAX);
+    (entries > 0 && (is_old || row.transfer.is_some())).then(|| format!("it lacks {entries} entries"))
 }

@@ -26,8 +26,8 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
-use dqlite::tooling::clusters::{self, ClusterId, Electorate, ServerClaim, certificate, server_in};
-use dqlite::{Client, Error, Role, Server, ServerView};
+use dqlite::tooling::clusters::{self, ClusterId, Electorate, ServerClaim, WAITS, certificate, server_in};
+use dqlite::{Cause, Client, Error, Role, Server, ServerView};
 use tokio::task::JoinSet;
 
 use crate::foreign_messages;
@@ -44,8 +44,22 @@ type SurveyResponse = Result<(ServerView, Duration), NoAnswer>;
 /// The reason why one server has not responded. A subcommand usually continues, and shows the reason in its
 /// output.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("{0}")]
-pub struct NoAnswer(pub String);
+#[error("{}", self.text())]
+pub enum NoAnswer {
+    /// The server has a new data directory, and refuses all requests until it has found its cluster.
+    WaitsForCluster,
+    Failed(String),
+}
+
+impl NoAnswer {
+    /// Returns the reason, for use at the end of a sentence.
+    pub fn text(&self) -> &str {
+        match self {
+            NoAnswer::WaitsForCluster => WAITS,
+            NoAnswer::Failed(reason) => reason,
+        }
+    }
+}
 
 /// The error of a survey that has found no cluster, although no certificate was refused. Nodes that have only
 /// just been started give this error too.
@@ -93,6 +107,7 @@ pub struct SurveyedCluster {
 }
 
 /// The combined responses of all servers.
+#[derive(Default)]
 pub struct ClusterSurvey {
     /// The leader, if a server has confirmed that it leads.
     pub leader: Option<Server>,
@@ -181,8 +196,9 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Clust
     for server in &list {
         let position = answers.iter().position(|(address, _)| *address == server.address);
         let answer = position.map(|position| answers.swap_remove(position).1);
-        let answer =
-            answer.unwrap_or_else(|| Err(NoAnswer("too many servers were named to ask all of them".into())));
+        let answer = answer.unwrap_or_else(|| {
+            Err(NoAnswer::Failed("too many servers were named to ask all of them".into()))
+        });
         let foreign = foreign_at(&server.address).cloned();
         members.push(SurveyedMember { server: server.clone(), answer, foreign });
     }
@@ -211,10 +227,7 @@ pub fn certificate_advice(refusal: &str) -> Option<&'static str> {
 
 /// Returns the error for a survey in which no server has reported a list of servers.
 fn why_no_list(answers: &[(String, SurveyResponse)]) -> anyhow::Error {
-    let is_waiting = |answer: &SurveyResponse| match answer {
-        Ok(_) => true,
-        Err(reason) => foreign_messages::is_waiting_for_cluster(&reason.0),
-    };
+    let is_waiting = |answer: &SurveyResponse| matches!(answer, Ok(_) | Err(NoAnswer::WaitsForCluster));
     let reasons = |separator: &str| -> Vec<String> {
         let reasons = answers.iter().map(|(address, answer)| match answer {
             Err(reason) if !is_waiting(answer) => format!("{address}{separator}{reason}"),
@@ -341,10 +354,14 @@ pub async fn ask(client: &Client, address: &str) -> SurveyResponse {
     };
     match asking.await {
         Ok(answer) => Ok(answer),
-        Err(Error::NotCommitted(cause)) => {
-            Err(NoAnswer(foreign_messages::without_address(&cause.to_string(), address).to_owned()))
+        // The protocol has no code of its own for this refusal, and fixes its text instead.
+        Err(Error::NotCommitted(Cause::Refused(refusal))) if refusal.message == WAITS => {
+            Err(NoAnswer::WaitsForCluster)
         }
-        Err(error) => Err(NoAnswer(error.to_string())),
+        Err(Error::NotCommitted(cause)) => {
+            Err(NoAnswer::Failed(foreign_messages::without_address(&cause.to_string(), address).to_owned()))
+        }
+        Err(error) => Err(NoAnswer::Failed(error.to_string())),
     }
 }
 

@@ -5,11 +5,10 @@
 //! `size_limits` in a special replicated database, [`LIMITS_DATABASE`]. Each row has a size, and a database
 //! name or a pattern such as `shop-*`. This command inserts or deletes one row with ordinary SQL.
 //!
-//! Some servers do not support size limits: those that run [C dqlite] (Canonical's original implementation)
-//! or an old release of this implementation. Such a leader would store the row but ignore it, and the
-//! administrator would rely on a limit that has no effect. So the command first finds out which servers
-//! support limits. If the current leader does not, the command refuses to set the limit. If another server
-//! does not, the command prints a warning, because that server may become the leader later.
+//! [C dqlite], Canonical's original implementation, does not support size limits. As the leader, it would
+//! store the row but ignore it, and the administrator would rely on a limit that has no effect. So if the
+//! leader runs C dqlite, the command refuses to set the limit. If another server does, the command prints a
+//! warning, because that server may become the leader later.
 //!
 //! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
@@ -23,6 +22,7 @@ use serde::Serialize;
 
 use super::list::{databases, shown, size_text};
 use crate::cluster::arguments::{ClusterArguments, explained, explained_read, runtime};
+use crate::cluster::tables::runs_c_dqlite;
 use crate::output::{print_json, print_warning, printable};
 
 const SCHEMA: &str =
@@ -98,7 +98,7 @@ impl DatabaseLimitArguments {
         let runtime = runtime()?;
         let size_limit = self.size.0;
         if size_limit.is_some() {
-            runtime.block_on(self.check_servers(&client, pattern.is_some()))?;
+            runtime.block_on(self.check_servers(&client))?;
         }
         runtime.block_on(self.store(&client)).map_err(|error| match error {
             Error::Sql(refusal) if matches!(refusal.code, AUTH | READONLY) => {
@@ -137,31 +137,18 @@ impl DatabaseLimitArguments {
 
     /// Fails if the leader would ignore the limit, and warns about each other server that would ignore it as
     /// leader. A server that cannot be reached is skipped.
-    async fn check_servers(&self, client: &Client, is_pattern: bool) -> Result<()> {
-        // Detect support by a column of a status table. Each column was added in the release that began to
-        // enforce this kind of limit. C dqlite has no status tables, and replies with an SQL error.
-        let (table, column, old) = match is_pattern {
-            false => (
-                "dqlite_status",
-                "heap_size",
-                "runs C dqlite or a release before 0.1.2, which ignores size limits",
-            ),
-            true => {
-                ("dqlite_totals", "calls", "runs C dqlite or a release up to 0.1.2, which ignores patterns")
-            }
-        };
+    async fn check_servers(&self, client: &Client) -> Result<()> {
         let leader = client.leader().await.map_err(explained_read)?;
         let hasty = self.cluster.with_short_timeout(client);
         for server in client.servers().await.map_err(explained_read)? {
-            let is_old = match hasty.status_of(&server.address, table).await {
-                Ok(rows) => rows.iter().any(|row| row.columns().all(|name| name != column)),
-                Err(error) => matches!(error, Error::Sql(_)),
-            };
-            if is_old && server.id == leader.id {
-                bail!("nothing was changed: the leader {} {old} while it leads. Upgrade it", server.address);
-            } else if is_old {
-                eprintln!("{} {old} while it leads", printable(&server.address));
+            if !runs_c_dqlite(&hasty, &server.address).await {
+                continue;
             }
+            let fact = format!("{} runs C dqlite, which ignores size limits while it leads", server.address);
+            if server.id == leader.id {
+                bail!("nothing was changed: the leader {fact}. Upgrade it");
+            }
+            eprintln!("{}", printable(&fact));
         }
         Ok(())
     }

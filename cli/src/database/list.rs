@@ -19,10 +19,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::lock_database::is_lock_database;
-use dqlite::{Cause, Client, Error, Row, params};
+use dqlite::{Cause, Client, Error, params};
 use serde::Serialize;
 
 use crate::cluster::arguments::{ClusterArguments, explained_read, runtime};
+use crate::cluster::tables::{self, DatabaseRow, StatusRow};
 use crate::output::progress::megabytes;
 use crate::output::table::aligned;
 use crate::output::{print_json, printable};
@@ -113,12 +114,8 @@ pub async fn databases(client: &Client) -> Result<Vec<ListedDatabase>, Error> {
         }
     }
     let mut databases = Vec::new();
-    for row in rows? {
-        databases.push(ListedDatabase {
-            name: row.get("name")?,
-            size: row.get("size")?,
-            size_limit: row.get("size_limit").ok(),
-        });
+    for DatabaseRow { name, size, size_limit, .. } in rows? {
+        databases.push(ListedDatabase { name, size, size_limit });
     }
     databases.retain(|database| !is_lock_database(&database.name));
     databases.sort_by(|one, other| one.name.cmp(&other.name));
@@ -126,7 +123,7 @@ pub async fn databases(client: &Client) -> Result<Vec<ListedDatabase>, Error> {
 }
 
 /// Reads the table `dqlite_databases` from the leader, after making sure that the leader has applied its log.
-async fn confirmed_table(client: &Client) -> Result<Vec<Row>, Error> {
+async fn confirmed_table(client: &Client) -> Result<Vec<DatabaseRow>, Error> {
     let leader = client.leader().await?.address;
     // A new leader serves its status tables at once, but answers an ordinary query only when it has applied
     // its log. So this query acts as a barrier.
@@ -140,7 +137,7 @@ async fn confirmed_table(client: &Client) -> Result<Vec<Row>, Error> {
     if client.leader().await?.address != leader {
         return Err(Error::NotCommitted(Cause::Connection("the leader has changed".into())));
     }
-    client.status_of(&leader, "dqlite_databases").await
+    tables::read(client, &leader).await
 }
 
 /// Polls the leader until it has applied all entries that were in its log when it first reported itself as
@@ -150,20 +147,18 @@ async fn wait_until_applied(client: &Client) -> Result<(), Error> {
     let mut highest = 0;
     let mut advanced_at = Instant::now();
     while advanced_at.elapsed() < APPLY_TIMEOUT {
-        for status in client.status_of(&client.leader().await?.address, "dqlite_status").await? {
-            // The status may have been computed before the server won its election. Only a leader's
-            // `last_index` is sure to cover all committed entries.
-            if status.get::<String>("state")? == "leader" {
-                goal = goal.min(status.get("last_index")?);
-            }
-            let applied: u64 = status.get("applied_index")?;
-            if applied >= goal {
-                return Ok(());
-            }
-            if applied > highest {
-                highest = applied;
-                advanced_at = Instant::now();
-            }
+        let status = StatusRow::read(client, &client.leader().await?.address).await?;
+        // The status may have been computed before the server won its election. Only a leader's `last_index`
+        // is sure to cover all committed entries.
+        if status.state == "leader" {
+            goal = goal.min(status.last_index);
+        }
+        if status.applied_index >= goal {
+            return Ok(());
+        }
+        if status.applied_index > highest {
+            highest = status.applied_index;
+            advanced_at = Instant::now();
         }
         tokio::time::sleep(APPLY_CHECK_PERIOD).await;
     }

@@ -21,10 +21,10 @@ use dqlite::tooling::link_files::{CLUSTER_PARAMETER, Uri};
 use dqlite::{Client, Error};
 
 use crate::cluster::arguments::{ClusterArguments, runtime};
+use crate::cluster::tables::StatusRow;
 use crate::output::print_warning;
 
-/// Maximum time to wait for the id. A cluster in which most voters run C dqlite or release 0.1.0 never gets
-/// an id.
+/// Maximum time to wait for the id. A cluster in which most voters run C dqlite never gets an id.
 const WAIT: Duration = Duration::from_secs(10);
 /// Pause between two polls of the leader.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -38,16 +38,15 @@ pub fn add_when_settled(cluster: &ClusterArguments, uri: &mut Uri) -> Result<()>
         Ok(Some(id)) => uri.set(CLUSTER_PARAMETER, &id.to_string()),
         Ok(None) | Err(_) => print_warning(
             "the cluster has no id yet, so the link file cannot record one, and would also accept a \
-             different cluster at the same addresses. A cluster gets its id after its first write, if most \
-             voters run release 0.1.1 or later. Run this command again when `dqlite status` shows a settled \
-             id",
+             different cluster at the same addresses. A cluster gets its id after its first write, unless \
+             most voters run C dqlite. Run this command again when `dqlite status` shows a settled id",
         ),
     }
     Ok(())
 }
 
-/// Polls the leader until it reports the cluster id. Returns `None` after `wait`, or at once if the leader's
-/// release has no cluster ids.
+/// Polls the leader until it reports the cluster id. Returns `None` after `wait`. Fails at once if the leader
+/// runs C dqlite.
 ///
 /// A server that has bootstrapped alone chooses no id before its first write, because until then it may still
 /// turn out to belong to an existing cluster. Waiting would not help, so this function makes a harmless first
@@ -59,10 +58,7 @@ async fn await_id(client: &Client, wait: Duration) -> Result<Option<ClusterId>, 
         if let Some(lineage) = client.lineage_of(&leader).await {
             return Ok(Some(lineage.id));
         }
-        let rows = client.status_of(&leader, "dqlite_status").await?;
-        let knows_ids = |status: &&dqlite::Row| status.columns().any(|column| column == "cluster_id");
-        let Some(status) = rows.first().filter(knows_ids) else { break };
-        if status.get::<u64>("last_index")? <= 1 && client.servers().await?.len() == 1 {
+        if StatusRow::read(client, &leader).await?.last_index <= 1 && client.servers().await?.len() == 1 {
             let db = client.database(SCRATCH);
             db.transaction(|mut all| async move { all.execute_batch("PRAGMA delete_database").await })
                 .await?;

@@ -46,6 +46,7 @@ use crate::backup::copy::copy;
 use crate::backup::partial::{JournalMode, PartialFile};
 use crate::backup::signals;
 use crate::cluster::arguments::{ClusterArguments, explained_read, runtime};
+use crate::cluster::tables::{self, ConnectionRow};
 use crate::error::{Reword, followed_by};
 use crate::files::{DATABASE_START, remove_side_files};
 use crate::import::HeaderPage;
@@ -231,9 +232,8 @@ fn read_link(path: &Path) -> Result<Option<Uri>> {
 /// Fails if the leader still has connections to the database after [`CLOSING_TIME`].
 async fn check_unused(client: &Client, database: &str) -> Result<()> {
     let count = async || {
-        let rows = client.status_of(&client.leader().await?.address, "dqlite_connections").await?;
-        let names = rows.iter().filter_map(|row| row.get::<String>("database").ok());
-        Ok::<_, Error>(names.filter(|name| name == database).count() as u64)
+        let rows: Vec<ConnectionRow> = tables::read(client, &client.leader().await?.address).await?;
+        Ok::<_, Error>(rows.iter().filter(|row| row.database.as_deref() == Some(database)).count() as u64)
     };
     let deadline = Instant::now() + CLOSING_TIME;
     loop {
@@ -258,9 +258,8 @@ async fn check_unused(client: &Client, database: &str) -> Result<()> {
 async fn lock(holder: &mut PageCopy) -> Result<(VersionResponse, HeaderPage)> {
     let locked = holder.lock().await.map_err(explained_read)?;
     let (current, page) = locked.context(
-        "the database cannot be locked: either the leader is C dqlite or an older release, or the \
-            certificate in the link file lacks the right admin or write-pages. `dqlite backup` can copy the \
-            database to a file without a lock",
+        "the database cannot be locked: either the leader is C dqlite, or the certificate in the link file \
+         lacks the right admin or write-pages. `dqlite backup` can copy the database to a file without a lock",
     )?;
     Ok((current, HeaderPage(page)))
 }

@@ -24,6 +24,7 @@ use crate::backup::archive::{
 };
 use crate::backup::time::milliseconds;
 use crate::cluster::arguments::{explained_read, runtime};
+use crate::cluster::tables::{self, DigestRow};
 use crate::error::{followed_by, render};
 use crate::foreign_messages::is_missing_table;
 use crate::output::progress::ProgressLine;
@@ -126,20 +127,10 @@ impl<'a> History<'a> {
         let begun = Instant::now();
         loop {
             let reading = async {
-                let mut newest = None;
-                for row in
-                    self.client.status_of(&self.client.leader().await?.address, "dqlite_digests").await?
-                {
-                    if row.get::<String>("database")? == self.db.name() {
-                        let period = (
-                            row.get::<u64>("last_index")?,
-                            row.get("first_index")?,
-                            row.get::<String>("digest")?,
-                        );
-                        newest = newest.max(Some(period));
-                    }
-                }
-                Ok(newest)
+                let mut rows: Vec<DigestRow> =
+                    tables::read(self.client, &self.client.leader().await?.address).await?;
+                rows.retain(|row| row.database == self.db.name());
+                Ok(rows.into_iter().map(|row| (row.last_index, row.first_index, row.digest)).max())
             };
             let is_late = begun.elapsed() >= self.timeout;
             match self.runtime.block_on(reading) {

@@ -31,9 +31,9 @@ const REPLACE: &str = "Remove this server, stop it, rename its directory, and le
 /// A digest that a database had on one server, with the range of log indexes for which the digest was valid.
 pub struct ReportedDigest {
     /// First index of the range.
-    pub first_index: i64,
+    pub first_index: u64,
     /// Last index of the range, inclusive.
-    pub last_index: i64,
+    pub last_index: u64,
     /// Digest in hexadecimal.
     pub digest: String,
 }
@@ -44,15 +44,26 @@ pub struct Comparison {
     /// For each server address, whether the server has the same data as the other servers. Servers that could
     /// not be compared are absent, for example those that run C dqlite.
     pub is_same: BTreeMap<String, bool>,
-    /// Descriptions of the differences and of damage, for the operator.
-    pub problems: Vec<String>,
+    /// The databases in which the servers differ.
+    pub differences: Vec<ReplicaDifference>,
+}
+
+/// A database whose content is not the same on all servers.
+#[derive(Debug)]
+pub struct ReplicaDifference {
+    /// Name of the database.
+    pub database: String,
+    /// Addresses of the servers whose digest is not that of a majority.
+    pub servers: Vec<String>,
+    /// Description and advice for the operator.
+    pub text: String,
 }
 
 /// Reported digests, by database name and then by server address.
 pub type ReportedDigests<'a> = BTreeMap<String, BTreeMap<&'a str, Vec<ReportedDigest>>>;
 
 /// Returns the address and the digest of each server that has reported a digest for `index`.
-fn digests_at<'a>(servers: &'a BTreeMap<&str, Vec<ReportedDigest>>, index: i64) -> Vec<(&'a str, &'a str)> {
+fn digests_at<'a>(servers: &'a BTreeMap<&str, Vec<ReportedDigest>>, index: u64) -> Vec<(&'a str, &'a str)> {
     let mut digests = Vec::new();
     for (address, periods) in servers {
         let known = periods.iter().find(|known| (known.first_index..=known.last_index).contains(&index));
@@ -68,7 +79,7 @@ pub fn compare_all(databases: &ReportedDigests) -> Comparison {
     let mut comparison = Comparison::default();
     for (database, servers) in databases {
         let mut difference = (0, Vec::new());
-        let ends: BTreeSet<i64> = servers.values().flatten().map(|period| period.last_index).collect();
+        let ends: BTreeSet<u64> = servers.values().flatten().map(|period| period.last_index).collect();
         for index in ends.into_iter().rev() {
             let digests = digests_at(servers, index);
             if digests.len() < 2 {
@@ -92,7 +103,7 @@ pub fn compare_all(databases: &ReportedDigests) -> Comparison {
 impl Comparison {
     /// Records that the servers have different `digests` at `index`. Each server whose digest is not shared
     /// by a majority of these servers is marked as wrong.
-    fn note_difference(&mut self, database: &str, index: i64, digests: &[(&str, &str)]) {
+    fn note_difference(&mut self, database: &str, index: u64, digests: &[(&str, &str)]) {
         let is_majority =
             |digest: &str| 2 * digests.iter().filter(|(_, other)| *other == digest).count() > digests.len();
         let wrong: Vec<&str> =
@@ -100,7 +111,7 @@ impl Comparison {
         for address in &wrong {
             self.is_same.insert((*address).to_owned(), false);
         }
-        self.problems.push(if wrong.len() < digests.len() {
+        let text = if wrong.len() < digests.len() {
             let others = digests.len() - wrong.len();
             format!(
                 "{} has other data in {database} than {others} other servers, at log entry {index}. \
@@ -113,7 +124,9 @@ impl Comparison {
                  which of them is right, and replace the others. Keep their directories.",
                 wrong.join(" and ")
             )
-        });
+        };
+        let servers = wrong.into_iter().map(String::from).collect();
+        self.differences.push(ReplicaDifference { database: database.into(), servers, text });
     }
 }
 
@@ -122,7 +135,7 @@ mod tests {
     use super::*;
 
     /// First index, last index and digest.
-    type Known = (i64, i64, &'static str);
+    type Known = (u64, u64, &'static str);
 
     fn compared(servers: &[(&'static str, &[Known])]) -> Comparison {
         let periods = |known: &[Known]| {
@@ -146,7 +159,7 @@ mod tests {
             ("s3", &[(6000, 9005, "b")]),
             ("s4", &[(3, 50, "c")]),
         ]);
-        assert!(found.problems.is_empty(), "{:?}", found.problems);
+        assert!(found.differences.is_empty(), "{:?}", found.differences);
         let same: Vec<_> = found.is_same.iter().map(|(address, is_same)| (&**address, *is_same)).collect();
         assert_eq!(same, [("s1", true), ("s2", true), ("s3", true)]);
     }
@@ -159,18 +172,22 @@ mod tests {
             ("s3", &[(7, 91, "a")]),
         ]);
         assert!(
-            found.problems[0].starts_with("s2 has other data in app than 2 other servers, at log entry 90."),
+            found.differences[0]
+                .text
+                .starts_with("s2 has other data in app than 2 other servers, at log entry 90."),
             "{:?}",
-            found.problems
+            found.differences
         );
-        assert_eq!(found.problems.len(), 1);
+        assert_eq!(found.differences.len(), 1);
         assert_eq!(found.is_same.values().copied().collect::<Vec<_>>(), [true, false, true]);
     }
 
     #[test]
     fn two_servers_that_differ_may_both_be_wrong() {
         let found = compared(&[("s1", &[(7, 90, "a")]), ("s2", &[(9, 91, "b")])]);
-        assert!(found.problems[0].starts_with("s1 and s2 have different data in app at log entry 90"));
+        assert!(
+            found.differences[0].text.starts_with("s1 and s2 have different data in app at log entry 90")
+        );
         assert!(found.is_same.values().all(|is_same| !is_same));
     }
 }

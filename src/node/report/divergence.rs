@@ -60,7 +60,7 @@ pub async fn compare_replicas(shared: NodeHandles, period: Duration) {
         wrong.retain(|address| !found.is_same.contains_key(address));
         wrong.extend(found.is_same.into_iter().filter(|(_, is_same)| !is_same).map(|(address, _)| address));
         let mut alarm = shared.records.divergence.lock();
-        match found.problems.into_iter().next() {
+        match found.differences.into_iter().next().map(|difference| difference.text) {
             Some(problem) if alarm.replace(problem.clone()).is_none() => {
                 shared.records.journal.alert(format!("replicas differ: {problem}"));
             }
@@ -112,5 +112,6 @@ async fn ask(shared: &NodeHandles, address: &str) -> Option<Vec<(String, Reporte
 }
 
 fn period(first_index: i64, last_index: i64, digest: &[u8]) -> ReportedDigest {
-    ReportedDigest { first_index, last_index, digest: String::from_utf8_lossy(digest).into() }
+    let digest = String::from_utf8_lossy(digest).into();
+    ReportedDigest { first_index: first_index as u64, last_index: last_index as u64, digest }
 }

@@ -291,8 +291,7 @@ impl Facts<'_> {
         let (reason, condition) = match obstacle {
             RollCallObstacle::Silent(id) => (
                 format!("{} may have the newest entries and does not answer", self.name(id)),
-                "Start that server. If it is gone, has a new directory, or runs C dqlite or a release up \
-                 to 0.2.0",
+                "Start that server. If it is gone, has a new directory, or runs C dqlite",
             ),
             RollCallObstacle::NonVoterAhead(id) => {
                 (format!("{} has the newest entries but is no voter", self.name(id)), "To keep those entries")

@@ -36,7 +36,8 @@ pub const ROLL_CALL_LOSS: &str = "too many voters were put back or damaged, so t
 /// End of each message of [`LossAlarm`].
 const ADVICE: &str = "Acknowledged writes may be missing in the cluster, for example because a voter was \
                       restored from an old copy of its disk. To read those writes and end this alarm, move \
-                      that directory out of the data directory, and see \"Lost commits\" in recovery.md";
+                      that directory out of the data directory, and see \"Lost commits\" in \
+                      docs/guide/recovery.md";
 
 /// Returns the warning for a start that has dropped the end of the log in `directory`. `repairs` describes
 /// what the start has done. If this server is the only voter, the dropped entries are lost for good.

@@ -26,8 +26,13 @@ def test_a_missing_holder_or_an_old_backup_is_a_problem_only_on_request(serve, d
     cluster.exec("CREATE TABLE t (a); DROP TABLE t", "without tables")
     dqlite(*status)
     assert 'Nobody holds the lock of "shop"' in dqlite(*status, "--require-holder=shop", code=1)
-    problems = json.loads(dqlite(*status, "--max-backup-age=1h", "--json", code=1))["problems"]
+    result = json.loads(dqlite(*status, "--max-backup-age=1h", "--json", code=1))
+    problems = result["problems"]
     assert len(problems) == 2 and all("know of no backup" in problem for problem in problems)
+    assert result["findings"] == [
+        {"code": "no_recent_backup", "severity": "problem", "server": None, "database": database, "text": text}
+        for database, text in zip([name, "shop"], problems, strict=True)
+    ]
     dqlite("backup", "-s", cluster.servers, "shop", "copy.db")
     dqlite(*status, "--max-backup-age=1h", "--backup-of=shop")
     assert "There is no database" in dqlite(*status, "--max-backup-age=1h", "--backup-of=shop, shpo", code=1)
@@ -52,6 +57,9 @@ def test_a_missing_holder_or_an_old_backup_is_a_problem_only_on_request(serve, d
     assert found == {
         "dqlite_check_complete": "1",
         "dqlite_check_problems": "3",
+        'dqlite_check_findings{code="no_holder",severity="problem",database="shop"}': "1",
+        'dqlite_check_findings{code="no_standby",severity="problem",database="shop"}': "1",
+        r'dqlite_check_findings{code="no_recent_backup",severity="problem",database="a \"b\"\\c"}': "1",
         'dqlite_check_lock_held{database="shop"}': "0",
         'dqlite_check_standbys{database="shop"}': "0",
         'dqlite_check_backup_recent{database="shop"}': "1",
@@ -84,8 +92,11 @@ def test_a_change_of_leader_raises_no_alarm(serve, dqlite, run, stage, work):
 
     old_leader = cluster.leader()
     old_leader.kill()
-    problems = json.loads(dqlite(*status, "--json", "--prometheus=dqlite.prom", code=1))["problems"]
-    assert [problem for problem in problems if old_leader.address not in problem] == []
+    findings = json.loads(dqlite(*status, "--json", "--prometheus=dqlite.prom", code=1))["findings"]
+    problems = [(found["code"], found["server"]) for found in findings if found["severity"] == "problem"]
+    assert problems == [("unreachable", old_leader.address)]
+    labels = f'code="unreachable",severity="problem",server="{old_leader.address}"'
+    assert samples(work / "dqlite.prom")[f"dqlite_check_findings{{{labels}}}"] == "1"
     assert "0" not in [value for name, value in samples(work / "dqlite.prom").items() if "age" not in name]
     dqlite(*status, "--leaving", old_leader.address)
 

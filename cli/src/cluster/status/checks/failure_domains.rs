@@ -1,4 +1,4 @@
-//! Produces the warning of `dqlite status` that the loss of one failure domain would stop the cluster.
+//! Warns if the loss of one failure domain would stop the cluster.
 //!
 //! For example, an operator has made three servers of one zone the voters, and the servers of the other zones
 //! stand-bys. All servers answer, but the cluster would not survive the loss of that zone.
@@ -6,41 +6,31 @@
 //! The finding is a warning and not a problem, so it does not change the exit code. A rolling restart waits
 //! for the exit code 0, and would never continue in a cluster that has only two zones.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
-use dqlite::Client;
 use dqlite::tooling::failure_domains::{PlacedServer, quorum_domain};
 
-use crate::cluster::status_tables;
-use crate::cluster::survey::{ClusterSurvey, SurveyedMember};
+use crate::cluster::status::finding::{Finding, FindingCode};
+use crate::cluster::status::snapshot::ClusterSnapshot;
+use crate::cluster::survey::SurveyedMember;
 use crate::output::program_name;
 
-/// Returns the warning if one failure domain holds the quorum.
-pub async fn warning(client: &Client, survey: &ClusterSurvey) -> Option<String> {
-    let (online, silent): (Vec<_>, Vec<_>) =
-        survey.members.iter().partition(|member| member.view().is_some());
+pub fn quorum_in_one_domain(snapshot: &ClusterSnapshot, findings: &mut Vec<Finding>) {
+    let members = &snapshot.survey.members;
     // Every server states its domain in the survey, also with C dqlite. If a server is down, the other
     // servers may remember its domain.
-    let mut domains = HashMap::new();
-    if !silent.is_empty() {
-        let addresses = online.iter().map(|member| member.server.address.clone()).collect();
-        let tables = status_tables::collect(client, addresses, "servers").await;
-        domains = status_tables::numbers_by_id(&tables, "failure_domain");
-    }
-    for member in online {
-        domains.extend(member.view().map(|view| (member.server.id, view.metadata.failure_domain)));
-    }
-    describe(&survey.members, &domains)
-}
-
-/// Returns the text of the warning, if there is one. `domains` has the known failure domains by server id.
-fn describe(members: &[SurveyedMember], domains: &HashMap<u64, u64>) -> Option<String> {
-    let domain_of = |member: &SurveyedMember| domains.get(&member.server.id).copied();
+    let domain_of = |member: &SurveyedMember| match member.view() {
+        Some(view) => Some(view.metadata.failure_domain),
+        None => {
+            let rows = snapshot.nodes.iter().flat_map(|node| &node.servers);
+            rows.filter(|row| row.id.0 == member.server.id).find_map(|row| Some(row.failure_domain?.0))
+        }
+    };
     let placed = |member: &SurveyedMember| PlacedServer {
         is_voter: member.is_voter(),
         failure_domain: domain_of(member),
     };
-    let domain = quorum_domain(&members.iter().map(placed).collect::<Vec<_>>())?;
+    let Some(domain) = quorum_domain(&members.iter().map(placed).collect::<Vec<_>>()) else { return };
     let voters: Vec<_> = members.iter().filter(|member| member.is_voter()).collect();
     let inside = voters.iter().filter(|voter| domain_of(voter) == Some(domain));
     let inside: Vec<&str> = inside.map(|voter| &*voter.server.address).collect();
@@ -69,5 +59,5 @@ fn describe(members: &[SurveyedMember], domains: &HashMap<u64, u64>) -> Option<S
             program_name()
         );
     }
-    Some(text)
+    findings.push(Finding::new(FindingCode::QuorumInOneDomain, text));
 }

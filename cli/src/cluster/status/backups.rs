@@ -4,23 +4,23 @@
 //! two things from which an operator can notice that:
 //!
 //! * **The age of each database's backup.** `dqlite backup` reports up to which time it has stored all
-//!   commits. A server that was down or has restarted lacks the report, so this module asks all servers, and
-//!   takes the lowest age.
+//!   commits. A server that was down or has restarted lacks the report, so this module takes the lowest
+//!   age of all servers.
 //! * **The open change streams.** A continuous backup keeps a connection on which it asks for new
-//!   transactions about once a second. Servers of release 0.2.0 do not mark such connections.
+//!   transactions about once a second.
 //!
 //! Servers that run C dqlite know neither. Nothing here counts as a problem or a warning, because the command
 //! cannot know which backups the operator wants, and an old backup must not stop a rolling restart. The
-//! operator can state that with the options in [`checks`](super::checks).
+//! operator can state that with the options in [`requirements`](super::requirements).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use dqlite::tooling::lock_database::locked_database;
-use dqlite::{Client, Row};
+use dqlite::tooling::lock_database::is_lock_database;
 use serde::Serialize;
 
-use super::status_tables::{self, FetchedTable};
+use super::snapshot::NodeTables;
+use crate::cluster::tables::ConnectionRow;
 
 /// Maximum number of entries of each list in the text output. The JSON output has all entries.
 const SHOWN_MAX: usize = 10;
@@ -37,7 +37,7 @@ pub struct BackupOverview {
     without_backup: Vec<String>,
     /// Size of each database in bytes. `None` if no server has listed its databases.
     #[serde(skip)]
-    sizes: Option<BTreeMap<String, u64>>,
+    pub sizes: Option<BTreeMap<String, u64>>,
 }
 
 #[derive(Serialize)]
@@ -61,55 +61,36 @@ struct BackupStream {
 }
 
 impl BackupOverview {
-    /// Asks the servers at `addresses`. `leader` is the address of the leader, if there is one.
-    pub async fn fetch(client: &Client, addresses: Vec<String>, leader: Option<&str>) -> BackupOverview {
-        let (databases, connections) = tokio::join!(
-            status_tables::collect(client, addresses.clone(), "databases"),
-            status_tables::collect(client, addresses, "connections")
-        );
+    /// Combines the tables of all `nodes`, one of which may be the `leader`.
+    pub fn of(nodes: &[NodeTables], leader: Option<&NodeTables>) -> BackupOverview {
         let mut overview = BackupOverview::default();
-        overview.note_ages(&databases, leader);
-        for table in &connections {
-            for row in table.rows.iter().flatten() {
-                overview.backup_streams.extend(BackupStream::read(&table.address, row));
-            }
-        }
-        overview.backup_streams.sort_by_key(|stream| (!stream.is_silent(), stream.database.clone()));
-        overview
-    }
-
-    /// Takes the ages from the servers' `dqlite_databases` tables.
-    fn note_ages(&mut self, tables: &[FetchedTable], leader: Option<&str>) {
-        // A spare may still have a database that was dropped, so the leader's names count if they are known.
-        let is_leader = |table: &FetchedTable| table.rows.is_ok() && Some(&*table.address) == leader;
-        let has_leader = tables.iter().any(is_leader);
-        let mut sizes = BTreeMap::new();
         let mut ages_ms = BTreeMap::new();
-        for table in tables {
-            for row in table.rows.iter().flatten() {
-                let Ok(name) = row.get::<String>("name") else { continue };
-                if let Ok(age_ms) = row.get::<u64>("backup_age_ms") {
-                    let lowest_ms = ages_ms.entry(name.clone()).or_insert(age_ms);
-                    *lowest_ms = age_ms.min(*lowest_ms);
-                }
-                if (is_leader(table) || !has_leader) && locked_database(name.as_bytes()).is_none() {
-                    sizes.insert(name, row.get("size").unwrap_or(u64::MAX));
-                }
+        for node in nodes {
+            for row in node.databases() {
+                let Some(age_ms) = row.backup_age_ms else { continue };
+                let lowest_ms = ages_ms.entry(&row.name).or_insert(age_ms);
+                *lowest_ms = age_ms.min(*lowest_ms);
             }
+            let streams = node.connections.iter().filter_map(|row| BackupStream::of(&node.address, row));
+            overview.backup_streams.extend(streams);
         }
+        // A spare may still have a database that was dropped, so the leader's names count if they are known.
+        let lists: Vec<_> = match leader.and_then(|leader| leader.databases.as_ref()) {
+            Some(list) => vec![list],
+            None => nodes.iter().filter_map(|node| node.databases.as_ref()).collect(),
+        };
+        let rows = lists.iter().copied().flatten().filter(|row| !is_lock_database(&row.name));
+        let sizes: BTreeMap<_, _> = rows.map(|row| (row.name.clone(), row.size)).collect();
         for database in sizes.keys().cloned() {
             match ages_ms.get(&database) {
-                Some(&age_ms) => self.backups.push(BackupAge { database, age_ms }),
-                None => self.without_backup.push(database),
+                Some(&age_ms) => overview.backups.push(BackupAge { database, age_ms }),
+                None => overview.without_backup.push(database),
             }
         }
-        self.backups.sort_by_key(|backup| Reverse(backup.age_ms / 1000));
-        self.sizes = tables.iter().any(|table| table.rows.is_ok()).then_some(sizes);
-    }
-
-    /// Returns the size of each database in bytes, or `None` if no server has listed its databases.
-    pub fn sizes(&self) -> Option<&BTreeMap<String, u64>> {
-        self.sizes.as_ref()
+        overview.backups.sort_by_key(|backup| Reverse(backup.age_ms / 1000));
+        overview.backup_streams.sort_by_key(|stream| (!stream.is_silent(), stream.database.clone()));
+        overview.sizes = (!lists.is_empty()).then_some(sizes);
+        overview
     }
 
     /// Returns the age of the newest backup of each database for which one has been reported.
@@ -143,15 +124,14 @@ impl BackupOverview {
 }
 
 impl BackupStream {
-    /// Reads a row of `dqlite_connections`. Returns `None` for a connection that is no change stream.
-    fn read(server: &str, row: &Row) -> Option<BackupStream> {
-        let follows_all: bool = row.get("follows_all").ok()?;
+    /// Returns `None` for a connection that is no change stream.
+    fn of(server: &str, row: &ConnectionRow) -> Option<BackupStream> {
         Some(BackupStream {
-            database: if follows_all { None } else { Some(row.get("follows").ok()?) },
+            database: if row.follows_all { None } else { Some(row.follows.clone()?) },
             server: server.into(),
-            address: row.get::<String>("address").ok().filter(|address| !address.is_empty()),
-            certificate: row.get("certificate").ok(),
-            request_ms: row.get("request_ms").ok()?,
+            address: Some(row.address.clone()).filter(|address| !address.is_empty()),
+            certificate: row.certificate.clone(),
+            request_ms: row.request_ms?,
         })
     }
 

@@ -1,0 +1,248 @@
+//! Implements the options with which an operator tells `dqlite status` what should be running.
+//!
+//! A cluster is healthy even if its application is down, has no standby, or has not been backed up for days.
+//! `dqlite status` cannot know by itself whether these are wanted. With the options here, each of them is a
+//! problem. A check that cannot be made, for example because there is no leader, is a problem too.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use dqlite::tooling::page_copy::PAGE_SIZE;
+use dqlite::tooling::units::positive_duration;
+use dqlite::{Client, params};
+
+use super::backups::rough_duration;
+use super::finding::{Finding, FindingCode};
+use super::snapshot::ClusterSnapshot;
+use crate::cluster::arguments::{address, explain_read};
+
+/// Maximum number of databases that get a problem of their own because of their backup.
+const BACKUP_PROBLEMS_MAX: usize = 10;
+
+/// The options with which the operator states what should be running.
+#[derive(clap::Args)]
+#[group(conflicts_with = "table")]
+pub struct CheckArguments {
+    /// Make it a problem if nobody holds the application lock of one of these databases
+    #[arg(long, value_name = "DATABASE,...", value_delimiter = ',', value_parser = name)]
+    require_holder: Vec<String>,
+    /// Make it a problem if no checked standby waits for the application lock of one of these databases. A
+    /// checked standby is a `dqlite run --lock-for` whose path opens the database
+    #[arg(long, value_name = "DATABASE,...", value_delimiter = ',', value_parser = name)]
+    require_standby: Vec<String>,
+    /// Make it a problem if a database with tables has no backup that is younger than this, for example 5m.
+    /// Allow a continuous backup at least 2m. A number without a unit means seconds
+    #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
+    max_backup_age: Option<Duration>,
+    /// Apply --max-backup-age only to these databases
+    #[arg(long, value_name = "DATABASE,...", value_delimiter = ',', value_parser = name)]
+    #[arg(requires = "max_backup_age")]
+    backup_of: Vec<String>,
+    /// Make it a problem if the members of the cluster are not exactly the nodes with these addresses
+    #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = address)]
+    require_members: Vec<String>,
+    /// Addresses of nodes that you are about to remove. It is no problem if such a node does not answer, or
+    /// if it is a member although --require-members lacks it
+    #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = address)]
+    leaving: Vec<String>,
+}
+
+/// Parses one name of a list, which people often write with a blank after each comma.
+fn name(text: &str) -> Result<String, &'static str> {
+    match text.trim() {
+        "" => Err("expected the name of a database"),
+        name => Ok(name.into()),
+    }
+}
+
+/// The values that the requirements were judged by, for Prometheus. A check that could not be made has none.
+#[derive(Default)]
+pub struct CheckedValues {
+    /// For each database of `--require-holder`, whether its lock is held.
+    pub holders: Vec<(String, bool)>,
+    /// For each database of `--require-standby`, the number of checked standbys.
+    pub standbys: Vec<(String, usize)>,
+    pub backups: Vec<BackupCheck>,
+}
+
+/// The result of `--max-backup-age` for one database.
+pub struct BackupCheck {
+    pub database: String,
+    /// `None` if no backup has been reported.
+    pub age_ms: Option<u64>,
+    pub is_recent: bool,
+}
+
+impl CheckArguments {
+    /// Returns whether an application or a backup is to be checked.
+    pub fn watches_clients(&self) -> bool {
+        !self.require_holder.is_empty() || !self.require_standby.is_empty() || self.max_backup_age.is_some()
+    }
+
+    /// Returns the databases whose locks are to be checked.
+    pub fn locked_databases(&self) -> BTreeSet<String> {
+        self.require_holder.iter().chain(&self.require_standby).cloned().collect()
+    }
+
+    /// Returns the databases whose backups are to be checked.
+    fn backed_up_databases<'a>(&'a self, snapshot: &'a ClusterSnapshot) -> BTreeSet<&'a String> {
+        match &snapshot.backups.sizes {
+            Some(sizes) if self.max_backup_age.is_some() && self.backup_of.is_empty() => {
+                sizes.keys().collect()
+            }
+            _ => self.backup_of.iter().collect(),
+        }
+    }
+
+    /// Asks the cluster which of the databases that lack a required backup have no tables. A backup of all
+    /// databases skips those, so they need none.
+    pub async fn fetch_empty_databases(
+        &self,
+        client: &Client,
+        snapshot: &ClusterSnapshot,
+    ) -> BTreeSet<String> {
+        let mut empty = BTreeSet::new();
+        let Some(sizes) = &snapshot.backups.sizes else { return empty };
+        let ages_ms = snapshot.backups.ages_ms();
+        let mut with_tables = 0;
+        for database in self.backed_up_databases(snapshot) {
+            let Some(&size) = sizes.get(database).filter(|_| !ages_ms.contains_key(&**database)) else {
+                continue;
+            };
+            // With thousands of databases and no backup, the result is clear without asking about each.
+            let is_asked = with_tables < BACKUP_PROBLEMS_MAX;
+            if size <= PAGE_SIZE as u64 || is_asked && has_no_tables(client, database).await {
+                empty.insert(database.clone());
+            } else {
+                with_tables += 1;
+            }
+        }
+        empty
+    }
+
+    /// Adds a finding for each requirement that is not met, and removes those that `--leaving` excuses.
+    pub fn check(&self, snapshot: &ClusterSnapshot, findings: &mut Vec<Finding>) -> CheckedValues {
+        let mut values = CheckedValues::default();
+        self.check_members(snapshot, findings);
+        for database in self.locked_databases() {
+            self.check_lock(snapshot, &database, findings, &mut values);
+        }
+        if let Some(max_age) = self.max_backup_age {
+            values.backups = self.check_backups(snapshot, max_age, findings);
+        }
+        findings.retain(|finding| {
+            let is_leaving = finding.server.as_ref().is_some_and(|address| self.leaving.contains(address));
+            !(is_leaving && matches!(finding.code, FindingCode::Unreachable | FindingCode::MemberUnexpected))
+        });
+        values
+    }
+
+    fn check_members(&self, snapshot: &ClusterSnapshot, findings: &mut Vec<Finding>) {
+        if self.require_members.is_empty() {
+            return;
+        }
+        let members: Vec<_> = snapshot.survey.members.iter().map(|member| &member.server.address).collect();
+        for address in self.require_members.iter().filter(|address| !members.contains(address)) {
+            let text = format!("{address} should be a member, but is none. Its log says why.");
+            findings.push(Finding::new(FindingCode::MemberMissing, text).at(address));
+        }
+        for address in members.into_iter().filter(|address| !self.require_members.contains(address)) {
+            let text = format!("{address} is a member, but is not among the expected ones.");
+            findings.push(Finding::new(FindingCode::MemberUnexpected, text).at(address));
+        }
+    }
+
+    fn check_lock(
+        &self,
+        snapshot: &ClusterSnapshot,
+        database: &String,
+        findings: &mut Vec<Finding>,
+        values: &mut CheckedValues,
+    ) {
+        let mut report = |code, text: String| findings.push(Finding::new(code, text).in_database(database));
+        let unchecked = |cause: &str| format!("The lock of {database:?} cannot be checked: {cause}");
+        let lock = match snapshot.locks.get(database) {
+            Some(Ok(lock)) => lock,
+            Some(Err(error)) => return report(FindingCode::CheckIncomplete, unchecked(&explain_read(error))),
+            None if snapshot.leader().is_none() => {
+                return report(FindingCode::CheckIncomplete, unchecked("there is no leader."));
+            }
+            None => return report(FindingCode::CheckIncomplete, unchecked("the leader does not answer.")),
+        };
+        if self.require_holder.contains(database) {
+            let is_held = lock.live_holder().is_some();
+            values.holders.push((database.clone(), is_held));
+            if !is_held {
+                let text = format!(
+                    "Nobody holds the lock of {database:?}, so its application is not running. Read the log \
+                     of its `dqlite run`."
+                );
+                report(FindingCode::NoHolder, text);
+            }
+        }
+        if self.require_standby.contains(database) {
+            values.standbys.push((database.clone(), lock.checked_standbys()));
+            if lock.checked_standbys() == 0 {
+                let text = format!(
+                    "No checked standby waits for the lock of {database:?}. Start `dqlite run --lock-for` on \
+                     another machine. If it runs already, its log says why it does not wait."
+                );
+                report(FindingCode::NoStandby, text);
+            }
+        }
+    }
+
+    fn check_backups(
+        &self,
+        snapshot: &ClusterSnapshot,
+        max_age: Duration,
+        findings: &mut Vec<Finding>,
+    ) -> Vec<BackupCheck> {
+        let mut checks = Vec::new();
+        let Some(sizes) = &snapshot.backups.sizes else {
+            let text = "The backups cannot be checked: no node has listed its databases.";
+            findings.push(Finding::new(FindingCode::CheckIncomplete, text));
+            return checks;
+        };
+        let ages_ms = snapshot.backups.ages_ms();
+        let mut problems = Vec::new();
+        for database in self.backed_up_databases(snapshot) {
+            if snapshot.empty_databases.contains(database) {
+                continue;
+            }
+            let age_ms = ages_ms.get(&**database).copied();
+            let is_recent = age_ms.is_some_and(|age_ms| Duration::from_millis(age_ms) <= max_age);
+            checks.push(BackupCheck { database: database.clone(), age_ms, is_recent });
+            let advice = "Check that `dqlite backup` runs, and read its output.";
+            let (code, text) = match age_ms.map(rough_duration) {
+                _ if is_recent => continue,
+                Some(age) => (
+                    FindingCode::NoRecentBackup,
+                    format!("The backup of {database:?} is {age} old. {advice}"),
+                ),
+                None if sizes.contains_key(database) => (
+                    FindingCode::NoRecentBackup,
+                    format!("The nodes know of no backup of {database:?}. {advice}"),
+                ),
+                None => (
+                    FindingCode::DatabaseMissing,
+                    format!("There is no database {database:?}, whose backup should be checked."),
+                ),
+            };
+            problems.push(Finding::new(code, text).in_database(database));
+        }
+        let more = problems.len().saturating_sub(BACKUP_PROBLEMS_MAX);
+        findings.extend(problems.into_iter().take(BACKUP_PROBLEMS_MAX));
+        if more > 0 {
+            let text = format!("{more} more databases have no recent backup.");
+            findings.push(Finding::new(FindingCode::NoRecentBackup, text));
+        }
+        checks
+    }
+}
+
+/// Returns whether `database` is known to have an empty schema.
+async fn has_no_tables(client: &Client, database: &str) -> bool {
+    let rows = client.database(database).query("SELECT 1 FROM sqlite_master LIMIT 1", params![]).await;
+    rows.is_ok_and(|rows| rows.is_empty())
+}
