@@ -95,8 +95,8 @@ pub struct LinkArguments {
     #[arg(long, value_name = "FILE", conflicts_with_all =
         ["servers", "certificate", "key", "parameters", "refuse_copies", "moves", "database", "file"])]
     move_back: Option<PathBuf>,
-    /// Print the database and the parameters that the link file FILE names, without contacting the cluster. If
-    /// the link file was removed or replaced, print what its hidden copy names
+    /// Print the database and the parameters that the link file FILE names, without contacting the cluster.
+    /// If the link file was removed or replaced, print what its hidden copy names
     #[arg(long, value_name = "FILE", conflicts_with_all =
         ["servers", "certificate", "key", "parameters", "refuse_copies", "moves", "database", "file"])]
     #[arg(conflicts_with_all = ["move_back", "timeout", "yes"])]

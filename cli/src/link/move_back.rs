@@ -259,7 +259,8 @@ async fn lock(holder: &mut PageCopy) -> Result<(VersionResponse, HeaderPage)> {
     let locked = holder.lock().await.map_err(explained_read)?;
     let (current, page) = locked.context(
         "the database cannot be locked: either the leader is C dqlite, or the certificate in the link file \
-         lacks the right admin or write-pages. `dqlite backup` can copy the database to a file without a lock",
+         lacks the right admin or write-pages. `dqlite backup` can copy the database to a file without a \
+         lock",
     )?;
     Ok((current, HeaderPage(page)))
 }

@@ -2,7 +2,8 @@
 //! node_exporter.
 //!
 //! The nodes' own metrics say nothing about applications, and cannot know how recent a backup must be. So a
-//! timer runs `dqlite status` with its [requirements](super::requirements), and node_exporter publishes the file.
+//! timer runs `dqlite status` with its [requirements](super::requirements), and node_exporter publishes the
+//! file.
 //!
 //! A check that could not be made has no sample, so that an election does not look like a stopped
 //! application. `dqlite_check_complete` shows that case, and `dqlite_check_timestamp_seconds` shows a timer
