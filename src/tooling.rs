@@ -147,8 +147,11 @@ pub mod rights {
 /// Rules by which the leader assigns the roles of voter, stand-by and spare.
 pub mod role_management {
     pub use crate::node::roles::exchange::SelfReport;
+    pub use crate::node::roles::handover_steps::{
+        CandidateCondition, HandoverPurpose, HandoverState, HandoverStep, Succession, candidates,
+    };
     pub use crate::node::roles::rules::{
-        CheckedServer, Fitness, RoleChange, RoleMetadata, Targets, next_change, next_leaders, successors,
+        CheckedServer, Fitness, RoleChange, RoleMetadata, Targets, next_change, next_leaders,
     };
 }
 

@@ -26,6 +26,8 @@
 //!    Report whether S1 can be stopped.
 //! 6. Restore the original weight of S1.
 //!
+//! Steps 3 and 4 are a *handover*, as a node performs it when it stops. [`HandoverState`] decides on them.
+//!
 //! In a cluster of only S1, S2 and S3, there is no server to promote, so S1 stays a voter. While S1 is
 //! stopped, S2 and S3 must then form the quorum. So `drain` checks that both respond before it reports that
 //! S1 can be stopped.
@@ -34,7 +36,9 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::data_directory::ServerId;
-use dqlite::tooling::role_management::successors;
+use dqlite::tooling::role_management::{
+    CandidateCondition, HandoverPurpose, HandoverState, HandoverStep, Succession, candidates,
+};
 use dqlite::{Role, Server};
 use tokio::time::sleep;
 
@@ -158,9 +162,8 @@ impl Drain {
         if found.is_voter() {
             check_others(change, &survey, server).await?;
         }
-        let leads = leader.id == server.id;
         let Some(weight) = found.view().map(|view| view.metadata.weight) else {
-            return hand_over_roles(change, &survey, server, leads).await;
+            return hand_over_roles(change, &survey, server, &leader).await;
         };
         let address = &server.address;
         let command = change.command("weight", &format!("{} {weight}", server.id));
@@ -176,7 +179,7 @@ impl Drain {
             if let Err(error) = change.limited_client().set_weight(address, u64::MAX).await {
                 eprintln!("{}", printable(&format!("{address} keeps its weight: {}", reason(&error))));
             }
-            hand_over_roles(change, &survey, server, leads).await
+            hand_over_roles(change, &survey, server, &leader).await
         };
         let undo = async {
             change.limited_client().set_weight(address, weight).await.map_err(|error| anyhow!(reason(&error)))
@@ -189,61 +192,106 @@ impl Drain {
     }
 }
 
-/// Moves the leadership and, where that helps, the vote away from `server`. Then reports whether
-/// the server can be stopped. `leads` is whether the server is the leader.
+/// Moves the leadership and, where that helps, the vote away from `server`. Then reports whether the server
+/// can be stopped.
 async fn hand_over_roles(
     change: &ClusterChange<'_>,
     survey: &ClusterSurvey,
     server: &Server,
-    leads: bool,
+    leader: &Server,
 ) -> Result<()> {
-    if !has_vote(survey, server) {
+    let mut state = handover_state(survey, server, leader, Succession::Untried);
+    if state.next_step() == HandoverStep::Done {
         let role = role_name(server.role);
         change
             .report_step(format!("{} can be stopped: it is a {role}, which has no duties.", server.address));
         return Ok(());
     }
-    if leads && others(survey, server).any(|other| other.is_voter() && other.view().is_some()) {
-        change.lead_elsewhere(survey, server).await?;
+    let mut left = None;
+    let handed_over = take_steps(change, survey, server, &mut state, &mut left).await;
+    let (survey, is_demoted) = handed_over.map_err(|problem| match &left {
+        Some(left) => left.after(problem),
+        None => problem,
+    })?;
+    if let Succession::Promoted(id) = state.succession
+        && let Some(successor) = surveyed(&survey, id).filter(|successor| successor.is_voter())
+    {
+        change.report_step(format!("{} has a vote now.", successor.server.address));
     }
-    let left = Leftover::new(format!(
-        "Votes may have moved, but do not stop {} yet. Run drain again, or see the roles: {}",
-        server.address,
-        change.command("status", "")
-    ));
-    let with_leftover = |problem: anyhow::Error| left.after(problem);
-    let successor = promote_successor(change, survey, server).await;
-    let (survey, leader) = change.survey().await.map_err(with_leftover)?;
-    if leader.id == server.id {
-        change.lead_elsewhere(&survey, server).await.map_err(with_leftover)?;
-    }
-    // Without a successor, demote the server only if the number of voters is even. With four voters, that
-    // lowers the quorum from three to two. With three voters, the quorum would stay at two, so the demotion
-    // would gain nothing.
-    let is_useful = successor.is_some() || voters(survey.members.iter()).1 % 2 == 0;
-    let is_demoted = is_useful && has_vote(&survey, server) && has_majority(others(&survey, server));
-    if is_demoted {
-        change.assign(server, Role::Standby, true).await.map_err(with_leftover)?;
-    }
+    report_drain_result(change, &survey, server, is_demoted)
+}
+
+/// Carries out the steps of the handover until one is final. Returns a survey of the resulting roles, and
+/// whether `server` was demoted. Sets `left` before the first role changes.
+async fn take_steps(
+    change: &ClusterChange<'_>,
+    mut survey: &ClusterSurvey,
+    server: &Server,
+    state: &mut HandoverState,
+    left: &mut Option<Leftover>,
+) -> Result<(ClusterSurvey, bool)> {
+    let mut after_promotion;
+    let is_demoted = loop {
+        match state.next_step() {
+            HandoverStep::TransferLeadership => {
+                change.lead_elsewhere(survey, server).await?;
+                state.leads = false;
+            }
+            HandoverStep::PromoteSuccessor(_) => {
+                *left = Some(Leftover::new(format!(
+                    "Votes may have moved, but do not stop {} yet. Run drain again, or see the roles: {}",
+                    server.address,
+                    change.command("status", "")
+                )));
+                let succession = promote_successor(change, survey, server).await;
+                let leader;
+                (after_promotion, leader) = change.survey().await?;
+                survey = &after_promotion;
+                *state = handover_state(survey, server, &leader, succession);
+            }
+            HandoverStep::Demote(role) => {
+                change.assign(server, role.into(), true).await?;
+                break true;
+            }
+            HandoverStep::KeepLeadership => {
+                bail!("{} still leads: no other voter answers. Start or add one first", server.address)
+            }
+            HandoverStep::KeepRole | HandoverStep::Done => break false,
+        }
+    };
     // A leader with automatic role management may undo the promotion and the demotion. So wait, and report
     // only the final roles. The leader reacts later if some server does not respond.
     let do_all_answer = survey.members.iter().all(|member| member.answer.is_ok());
     sleep(if do_all_answer { ROLE_PERIOD } else { 2 * ROLE_PERIOD }).await;
-    let (survey, _) = change.survey().await.map_err(with_leftover)?;
-    if let Some(successor) = successor.filter(|successor| has_vote(&survey, successor)) {
-        change.report_step(format!("{} has a vote now.", successor.address));
+    Ok((change.survey().await?.0, is_demoted))
+}
+
+fn handover_state(
+    survey: &ClusterSurvey,
+    server: &Server,
+    leader: &Server,
+    succession: Succession,
+) -> HandoverState {
+    let role = surveyed(survey, ServerId(server.id)).map_or(Role::Spare, |member| member.server.role);
+    let (other_voters_online, other_voters) = voters(others(survey, server));
+    HandoverState {
+        purpose: HandoverPurpose::Drain,
+        role: role.into(),
+        leads: leader.id == server.id,
+        other_voters,
+        other_voters_online,
+        succession,
     }
-    report_drain_result(change, &survey, server, is_demoted)
+}
+
+fn surveyed(survey: &ClusterSurvey, id: ServerId) -> Option<&SurveyedMember> {
+    survey.members.iter().find(|member| member.server.id == id.0)
 }
 
 /// Returns all members except `server`.
 fn others<'a>(survey: &'a ClusterSurvey, server: &Server) -> impl Iterator<Item = &'a SurveyedMember> {
     let id = server.id;
     survey.members.iter().filter(move |member| member.server.id != id)
-}
-
-fn has_vote(survey: &ClusterSurvey, server: &Server) -> bool {
-    survey.members.iter().any(|member| member.server.id == server.id && member.is_voter())
 }
 
 /// Checks, before anything is changed, that the cluster can do without the voter `server`. Fails if another
@@ -275,30 +323,27 @@ fn too_few(survey: &ClusterSurvey, server: &Server) -> anyhow::Error {
     )
 }
 
-/// Promotes a server to voter in place of `server`, and returns it. Tries the candidates in the order that
-/// automatic role management prefers. Leaves out those with a full disk, because `server` would then seem
-/// to be replaced although the cluster tolerates no further failure. Returns `None` if no promotion succeeds.
+/// Promotes the first of the [`candidates`] that can take the vote of `server`.
 async fn promote_successor(
     change: &ClusterChange<'_>,
     survey: &ClusterSurvey,
     server: &Server,
-) -> Option<Server> {
+) -> Succession {
     let members = for_role_management(survey);
     let fitness = change.fitness(survey).await;
-    for id in successors(&members, &fitness, ServerId(server.id), Role::Voter.into()) {
-        let Some(position) = members.iter().position(|member| member.id == id) else { continue };
-        let other = &survey.members[position];
-        if fitness[position].has_full_disk {
+    for (id, condition) in candidates(&members, &fitness, ServerId(server.id), Role::Voter.into()) {
+        let Some(other) = surveyed(survey, id) else { continue };
+        if condition == CandidateCondition::FullDisk {
             report_full_candidate(&other.server);
             continue;
         }
         match change.assign(&other.server, Role::Voter, true).await {
-            Ok(()) => return Some(other.server.clone()),
+            Ok(()) => return Succession::Promoted(id),
             // Print the error, and try the next candidate.
             Err(why) => eprintln!("{}", printable(&render(&why))),
         }
     }
-    None
+    Succession::Failed
 }
 
 /// Reports that `server` can be stopped, or fails with the reason why it must not be. `was_demoted` is
@@ -310,7 +355,7 @@ fn report_drain_result(
     was_demoted: bool,
 ) -> Result<()> {
     let address = &server.address;
-    if !has_vote(survey, server) {
+    if !surveyed(survey, ServerId(server.id)).is_some_and(SurveyedMember::is_voter) {
         let command = change.command("assign", &format!("{} voter", server.id));
         change.report_step(format!(
             "{address} can be stopped: it has no vote any more. To give it back later: {command}"

@@ -1,35 +1,15 @@
-//! Lets other servers take over from a server that is about to be stopped on purpose.
+//! Carries out the *handover* of a node that is about to stop, in which other servers take over its
+//! leadership and its role. [`handover_steps`](super::handover_steps) explains the steps and decides on them.
 //!
-//! Each server has one of three *roles*. A *voter* replicates the log and votes, a *stand-by* replicates
-//! without voting, and a *spare* does neither. If a leader simply stops, writes pause until an election is
-//! over. If any voter simply stops, the cluster tolerates one failure less until that voter is replaced.
+//! The leadership goes to a voter that is up to date and has disk space. If roles are managed, the lowest
+//! weight decides among such voters.
 //!
-//! A *handover* avoids both problems. The stopping server transfers its leadership, if it is the leader.
-//! Another server, the *successor*, is promoted to the role of the stopping server. The stopping server then
-//! becomes a spare.
-//!
-//! ```text
-//! leader with other voters:  transfer the leadership ─▶ continue like a follower
-//! leader and only voter:     promote a successor ─▶ transfer the leadership to it ─▶ become a spare
-//! follower:                  check which servers are online ─▶ promote a successor ─▶ become a spare
-//! ```
-//!
-//! For example, S1, S2 and S3 are voters, S1 is the leader, and S4 is a stand-by. S1 transfers the leadership
-//! to S2. Then S1 asks S2 to make S4 a voter, and finally to make S1 a spare. When S1 stops, the cluster
-//! still has three running voters.
-//!
-//! The leadership is transferred first, so that clients need not wait for the other steps. It goes to a voter
-//! that is up to date and has disk space. If roles are managed, the lowest weight decides among such voters.
-//!
-//! The successor is chosen by the same ranking as the replacement of a failed voter ([`rules`]). But a
-//! handover has a fixed time limit, because a host application that stops slowly may be killed. So a server
-//! that is still loading its data gets neither the leadership nor the role, and a server with a full disk
-//! does not get the role.
-//!
-//! If there is no successor, the stopping server keeps its role. Roles persist across restarts, so giving up
-//! the role would leave the cluster short of a voter or stand-by even after the server is back.
-//! [`Handover::run`] describes an exception for clusters with two voters.
+//! A handover has a fixed time limit, because a host application that stops slowly may be killed. So a server
+//! that is still loading its data gets neither the leadership nor the role.
 
+use super::handover_steps::{
+    CandidateCondition, HandoverPurpose, HandoverState, HandoverStep, Succession, candidates,
+};
 use super::health::{ExaminedServer, HealthChecker, server};
 use super::manager::RoleSettings;
 use super::rules::{self, CheckedServer, Fitness, Standing};
@@ -90,10 +70,7 @@ impl Handover {
     ///
     /// # Clusters with two voters
     ///
-    /// If one of two voters stops, the other voter cannot commit anything. So such a voter becomes a stand-by
-    /// even without a successor, which lets the other voter continue alone. This requires automatic role
-    /// management, because only role management makes the server a voter again after its restart.
-    ///
+    /// One of two voters may [give up its vote without a successor](HandoverState::may_leave_unreplaced).
     /// From the start of its handover, such a server refuses the leader's health checks, so that the leader
     /// does not promote it again before it has stopped. If both voters hand over at the same time, each sees
     /// the other as offline, and both remain voters.
@@ -117,44 +94,120 @@ impl Handover {
             Some(own) if own.role == RaftRole::Spare => return Ok(()),
             Some(_) => {}
         }
-        let partner = if is_managed { self.partner(&servers) } else { None };
+        let purpose = HandoverPurpose::Stop { is_managed };
+        let state = self.state(purpose, &servers, leadership.is_leading());
+        let partner = self.other_voters(&servers).next().filter(|_| state.may_leave_unreplaced());
         if let Some(partner) = partner {
             self.shared.records.begin_leaving();
             self.check_partner(partner).await?;
         }
-        if !leadership.is_leading() {
-            return self.give_up_role(is_managed, deadline).await;
-        }
-        let is_other_voter =
-            |server: &ConfiguredServer| server.id != self.id && server.role == RaftRole::Voter;
-        if servers.iter().any(is_other_voter) {
-            let mut voters = self.check_quorum(&servers).await?;
-            while self.are_others_loading(&voters) {
-                if Instant::now() + LAST_STEPS >= deadline {
-                    return Err("this server still leads: the other voters are loading their data".into());
-                }
-                sleep(LOADING_CHECK_PERIOD).await;
-                voters = self.check_quorum(&servers).await?;
-            }
-            let preferred = self.next_leader(&voters, is_managed);
-            if preferred.is_none() || self.transfer(preferred, deadline).await.is_err() {
-                self.transfer(None, deadline).await?;
-            }
-            let given_up = self.give_up_role(is_managed, deadline).await;
-            return given_up.map_err(|e| format!("leadership was given up, but {e}"));
-        }
-        let successor = self.promote_successor(&servers, RaftRole::Voter, deadline).await?;
-        self.shared.records.begin_leaving();
-        self.transfer(Some(successor), deadline).await?;
-        self.become_spare(successor, deadline).await
+        let mut has_transferred = false;
+        let result = self.take_steps(state, servers, &mut has_transferred, deadline).await;
+        result.map_err(|e| if has_transferred { format!("leadership was given up, but {e}") } else { e })
     }
 
-    /// Returns the other voter if this server is one of exactly two voters.
-    fn partner<'a>(&self, servers: &'a [ConfiguredServer]) -> Option<&'a ConfiguredServer> {
-        match servers.iter().filter(|server| server.role == RaftRole::Voter).collect::<Vec<_>>()[..] {
-            [own, other] | [other, own] if own.id == self.id => Some(other),
-            _ => None,
+    /// Carries out steps until one is final. Sets `has_transferred` when the leadership has gone to a server
+    /// that was a voter from the start.
+    async fn take_steps(
+        &self,
+        mut state: HandoverState,
+        mut servers: Vec<ConfiguredServer>,
+        has_transferred: &mut bool,
+        deadline: Instant,
+    ) -> Result<(), String> {
+        let mut no_successor = String::new();
+        loop {
+            if !state.leads && state.succession == Succession::Untried {
+                // Get the configuration from the leader. The local configuration may be outdated, because a
+                // server receives no log entries once it is a spare.
+                let soon = deadline.min(Instant::now() + Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS));
+                let fetched = retry(soon, || self.servers(soon)).await;
+                servers = fetched.map_err(|e| format!("this server keeps its role: {e}"))?;
+                state = self.state(state.purpose, &servers, false);
+            }
+            match (state.next_step(), state.succession) {
+                (HandoverStep::TransferLeadership, Succession::Promoted(successor)) => {
+                    self.shared.records.begin_leaving();
+                    self.transfer(Some(successor), deadline).await?;
+                    state.leads = false;
+                }
+                (HandoverStep::TransferLeadership, _) => {
+                    let is_managed = state.purpose == HandoverPurpose::Stop { is_managed: true };
+                    self.transfer_to_best_voter(&servers, is_managed, deadline).await?;
+                    state.leads = false;
+                    *has_transferred = true;
+                }
+                (HandoverStep::PromoteSuccessor(role), _) => {
+                    match self.promote_successor(&servers, role, deadline).await {
+                        Ok(successor) => state.succession = Succession::Promoted(successor),
+                        Err(why) => {
+                            state.succession = Succession::Failed;
+                            no_successor = why;
+                        }
+                    }
+                }
+                (HandoverStep::Demote(role), Succession::Promoted(successor)) => {
+                    return self.assign(self.id, role, deadline).await.map_err(|e| {
+                        format!(
+                            "server {successor} has taken over, but this one is no {} yet: {e}",
+                            role.name()
+                        )
+                    });
+                }
+                (HandoverStep::Demote(role), _) => {
+                    self.shared.records.begin_leaving();
+                    let assigned = self.assign(self.id, role, deadline).await;
+                    return assigned
+                        .map_err(|e| format!("{no_successor}, and the other voter cannot go on alone: {e}"));
+                }
+                (HandoverStep::KeepRole | HandoverStep::KeepLeadership, _) => return Err(no_successor),
+                (HandoverStep::Done, _) => return Ok(()),
+            }
         }
+    }
+
+    /// Returns the state of a handover in the configuration `servers`, before any promotion. The other voters
+    /// count as online, because each step checks the servers that it needs.
+    fn state(&self, purpose: HandoverPurpose, servers: &[ConfiguredServer], leads: bool) -> HandoverState {
+        let own = servers.iter().find(|server| server.id == self.id);
+        let other_voters = self.other_voters(servers).count();
+        HandoverState {
+            purpose,
+            role: own.map_or(RaftRole::Spare, |own| own.role),
+            leads,
+            other_voters,
+            other_voters_online: other_voters,
+            succession: Succession::Untried,
+        }
+    }
+
+    fn other_voters<'a>(
+        &self,
+        servers: &'a [ConfiguredServer],
+    ) -> impl Iterator<Item = &'a ConfiguredServer> {
+        servers.iter().filter(|server| server.id != self.id && server.role == RaftRole::Voter)
+    }
+
+    /// Transfers the leadership to the best of the other voters, or else to any. Waits while all are loading.
+    async fn transfer_to_best_voter(
+        &self,
+        servers: &[ConfiguredServer],
+        is_managed: bool,
+        deadline: Instant,
+    ) -> Result<(), String> {
+        let mut voters = self.check_quorum(servers).await?;
+        while self.are_others_loading(&voters) {
+            if Instant::now() + LAST_STEPS >= deadline {
+                return Err("this server still leads: the other voters are loading their data".into());
+            }
+            sleep(LOADING_CHECK_PERIOD).await;
+            voters = self.check_quorum(servers).await?;
+        }
+        let preferred = self.next_leader(&voters, is_managed);
+        if preferred.is_none() || self.transfer(preferred, deadline).await.is_err() {
+            self.transfer(None, deadline).await?;
+        }
+        Ok(())
     }
 
     /// Fails if `partner`, the only other voter, is offline or is stopping too, because no change can be
@@ -233,34 +286,7 @@ impl Handover {
         }
     }
 
-    /// Has another server promoted to this server's role, and then makes this server a spare. Without a
-    /// successor, one of two voters becomes a stand-by if roles are managed (`is_managed`). This server must
-    /// be a follower.
-    async fn give_up_role(&self, is_managed: bool, deadline: Instant) -> Result<(), String> {
-        // Get the configuration from the leader. The local configuration may be outdated, because a server
-        // receives no log entries once it is a spare.
-        let soon = deadline.min(Instant::now() + Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS));
-        let servers = retry(soon, || self.servers(soon)).await;
-        let servers = servers.map_err(|e| format!("this server keeps its role: {e}"))?;
-        match servers.iter().find(|server| server.id == self.id).map(|own| own.role) {
-            None | Some(RaftRole::Spare) => Ok(()),
-            Some(role) => {
-                let kept = match self.promote_successor(&servers, role, deadline).await {
-                    Ok(successor) => return self.become_spare(successor, deadline).await,
-                    Err(kept) => kept,
-                };
-                if !is_managed || self.partner(&servers).is_none() {
-                    return Err(kept);
-                }
-                self.shared.records.begin_leaving();
-                let assigned = self.assign(self.id, RaftRole::Standby, deadline).await;
-                assigned.map_err(|e| format!("{kept}, and the other voter cannot go on alone: {e}"))
-            }
-        }
-    }
-
-    /// Promotes another server to `role`, and returns its id. Tries the candidates in the order of
-    /// [`rules::successors`].
+    /// Promotes another server to `role`, and returns its id. Tries the [`candidates`] in turn.
     async fn promote_successor(
         &self,
         servers: &[ConfiguredServer],
@@ -275,35 +301,24 @@ impl Handover {
         };
         let examined = polled.map_err(|shortage| keeps(shortage.to_string()))?;
         let (members, fitness) = self.assess(&examined);
-        let ranked = rules::successors(&members, &fitness, self.id, role);
         let mut why = match servers.len() {
             1 => "it is the only server of its cluster".to_owned(),
             _ => "no other server is online and has a lower role".to_owned(),
         };
-        for id in ranked {
-            let Some(position) = members.iter().position(|member| member.id == id) else { continue };
-            if fitness[position].has_full_disk {
-                why = format!("the disk of server {id} is full");
-                continue;
-            }
-            if fitness[position].is_loading {
-                why = format!("server {id} is still loading its data");
-                continue;
-            }
-            match self.assign(id, role, deadline - LAST_STEPS).await {
-                Ok(()) => return Ok(id),
-                Err(error) => why = format!("server {id} could not take it: {error}"),
-            }
-            if Instant::now() + LAST_STEPS >= deadline {
+        for (id, condition) in candidates(&members, &fitness, self.id, role) {
+            why = match condition {
+                CandidateCondition::FullDisk => format!("the disk of server {id} is full"),
+                CandidateCondition::Loading => format!("server {id} is still loading its data"),
+                CandidateCondition::Fit => match self.assign(id, role, deadline - LAST_STEPS).await {
+                    Ok(()) => return Ok(id),
+                    Err(error) => format!("server {id} could not take it: {error}"),
+                },
+            };
+            if condition == CandidateCondition::Fit && Instant::now() + LAST_STEPS >= deadline {
                 break;
             }
         }
         Err(keeps(why))
-    }
-
-    async fn become_spare(&self, successor: ServerId, deadline: Instant) -> Result<(), String> {
-        let assigned = self.assign(self.id, RaftRole::Spare, deadline).await;
-        assigned.map_err(|e| format!("server {successor} has taken over, but this one is no spare yet: {e}"))
     }
 
     /// Assigns a role through the current leader. Retries this after temporary errors until `deadline`.

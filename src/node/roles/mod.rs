@@ -9,10 +9,12 @@
 //! * `history` remembers recent moves, for the backoff and so that an operator's changes are not undone.
 //! * [`rules`] computes the next role change or leadership transfer from all that, as pure functions.
 //! * `manager` is the leader's background task, which applies these changes every second.
-//! * `handover` gives away this server's leadership and role before a planned stop.
+//! * [`handover_steps`] decides how a server gives away its leadership and role, as a pure rule.
+//! * `handover` carries out these steps before a planned stop of this server.
 
 pub mod exchange;
 pub(super) mod handover;
+pub mod handover_steps;
 pub(super) mod health;
 mod history;
 pub(super) mod manager;
