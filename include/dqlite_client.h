@@ -52,8 +52,7 @@
  *
  * - No leader answers in time.
  * - The leader's history does not reach back far enough.
- * - The leader runs C dqlite (Canonical's original implementation) or an early build of release 0.1.0 of
- *   this library.
+ * - The leader runs C dqlite (Canonical's original implementation).
  * - The call was interrupted.
  *
  * After DQLITE_CLIENT_UNKNOWN, the write may still be committed later, so a query that does not find the
@@ -297,8 +296,8 @@ int dqlite_client_exec(struct dqlite_client *client,
  * database misses no commit, even if the leader changes. One report may stand for several commits. After a
  * change of the leader, there may be a report without any commit.
  *
- * The function uses a second connection to the leader. If the leader runs C dqlite or an early build of
- * release 0.1.0 of this library, the function polls ten times a second.
+ * The function uses a second connection to the leader. If the leader runs C dqlite, the function polls ten
+ * times a second.
  *
  * Returns DQLITE_OK; DQLITE_MISUSE if a transaction is open or `changed` is NULL; or
  * DQLITE_CLIENT_NOT_COMMITTED if the call is interrupted or no leader responds within the timeout of
@@ -495,8 +494,8 @@ size_t dqlite_client_column_bytes(struct dqlite_client_stmt *stmt,
 /**
  * Executes the `count` statements in `items` as one transaction and commits it, all in one round trip. Other
  * writers have to wait only while the leader executes the statements. The client must not have an open
- * transaction. If the leader runs C dqlite, or a release of this library up to 0.1.2, the client sends the
- * statements one by one, with the same result.
+ * transaction. If the leader runs C dqlite, the client sends the statements one by one, with the same
+ * result.
  *
  * DQLITE_OK means that the transaction is committed. Call dqlite_client_step to read the rows that each
  * statement returned, and reset the statements before you use them again. If the leader's reply was lost and

@@ -29,7 +29,7 @@
 //! from 2 vote t5 granted                               also pre-vote, denied
 //! from 2 append t5 7/t4 commit=6 stamp=3               indented lines follow: one entry each, without index
 //! from 2 append-result t5 last=8 stamp=3               rejected=7 refuses
-//!     promise=18 / earlier / partial                       its lease; 0.1.0; more is committed
+//!     promise=18 / partial                                 its lease; more is committed
 //!     quick                                                the leader is quick; the follower asks for that
 //! from 2 install t5 7/t4 change@1 1@one/voter
 //! from 2 timeout-now t5 7/t4
@@ -307,11 +307,9 @@ fn parse_message(from: ServerId, words: &[&str], details: &[&str]) -> Result<Mes
     // A C server says nothing about leases.
     let supports_lease = !has("c");
     let stamp = Stamp(value("stamp")?.unwrap_or(0));
-    // 0.1.0 says nothing about promises.
-    let knows_promises = supports_lease && !has("earlier");
     let features = if supports_lease { Features::lease(stamp) } else { Features(0) };
-    let features = features.with_promise(if knows_promises { value("promise")?.unwrap_or(150) } else { 0 });
-    let stamp = if knows_promises { stamp.marked(has("partial")) } else { stamp };
+    let features = features.with_promise(if supports_lease { value("promise")?.unwrap_or(150) } else { 0 });
+    let stamp = if supports_lease { stamp.marked(has("partial")) } else { stamp };
     let stamp = if has("quick") { stamp.quick() } else { stamp };
     let features = if has("quick") { features.with_quick_failover() } else { features };
     let features = if has("past-unknown") { features.with_amnesia() } else { features };

@@ -35,8 +35,8 @@ pub struct BatchItem {
 
 /// Executes the `count` statements in `items` as one transaction and commits it, all in one round trip. Other
 /// writers have to wait only while the leader executes the statements. The client must not have an open
-/// transaction. If the leader runs C dqlite, or a release of this library up to 0.1.2, the client sends the
-/// statements one by one, with the same result.
+/// transaction. If the leader runs C dqlite, the client sends the statements one by one, with the same
+/// result.
 ///
 /// DQLITE_OK means that the transaction is committed. Call dqlite_client_step to read the rows that each
 /// statement returned, and reset the statements before you use them again. If the leader's reply was lost and

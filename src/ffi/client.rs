@@ -281,8 +281,8 @@ pub unsafe extern "C" fn dqlite_client_exec(client: *mut ClientHandle, sql: *con
 /// database misses no commit, even if the leader changes. One report may stand for several commits. After a
 /// change of the leader, there may be a report without any commit.
 ///
-/// The function uses a second connection to the leader. If the leader runs C dqlite or an early build of
-/// release 0.1.0 of this library, the function polls ten times a second.
+/// The function uses a second connection to the leader. If the leader runs C dqlite, the function polls ten
+/// times a second.
 ///
 /// Returns DQLITE_OK; DQLITE_MISUSE if a transaction is open or `changed` is NULL; or
 /// DQLITE_CLIENT_NOT_COMMITTED if the call is interrupted or no leader responds within the timeout of

@@ -314,8 +314,8 @@ impl HealingReplies {
     /// * This server is not a voter.
     /// * A quorum of the other voters follows the leader and has no amnesia.
     /// * Another voter has amnesia already, which could never end while this server stays down. Then all
-    ///   other voters must follow the leader and support roll calls, so that a roll call can end the amnesia
-    ///   of both.
+    ///   other voters must follow the leader and run this library, so that a roll call can end the amnesia of
+    ///   both.
     fn can_spare(&self) -> bool {
         let Some((leader, servers)) = self.leader() else { return false };
         let own = self.asker.own.id;
@@ -326,12 +326,11 @@ impl HealingReplies {
         let others = servers.voters().filter(|voter| voter.id != own);
         let present = others.filter_map(|voter| self.by_address.get(&voter.address)).filter(is_led);
         let identities: Vec<_> = present.map(|answer| answer.identity.as_ref()).collect();
-        let amnesia: Vec<_> =
-            identities.iter().map(|identity| identity.and_then(|it| it.has_amnesia)).collect();
-        let whole = amnesia.iter().filter(|has| **has != Some(true)).count();
-        let repliers = identities.iter().flatten().filter(|identity| identity.knows_roll_calls).count();
-        let is_roll_complete = repliers + 1 == servers.voters().count();
-        !servers.is_voter(own) || whole >= servers.quorum() || is_roll_complete && whole < amnesia.len()
+        let with_amnesia = identities.iter().flatten().filter(|identity| identity.has_amnesia).count();
+        let is_roll_complete = identities.iter().flatten().count() + 1 == servers.voters().count();
+        !servers.is_voter(own)
+            || identities.len() - with_amnesia >= servers.quorum()
+            || is_roll_complete && with_amnesia > 0
     }
 }
 
@@ -430,17 +429,16 @@ mod tests {
     use super::*;
     use crate::raft::{ConfiguredServer, ServerId};
 
-    /// Whether the last voter can be spared. The others are whole (w), have amnesia (a), run C (c) or
-    /// release 0.2.0 (o), or are down (-), and the first one leads.
+    /// Whether the last voter can be spared. The others are whole (w), have amnesia (a), run C dqlite (c) or
+    /// are down (-), and the first one leads.
     fn can_spare(others: &str) -> bool {
         let peer = |id: usize| PeerIdentity { id: ServerId(id as u64), address: id.to_string() };
         let voter = |PeerIdentity { id, address }| ConfiguredServer { id, address, role: RaftRole::Voter };
         let servers = Configuration { servers: (1..=others.len() + 1).map(peer).map(voter).collect() };
         let at_rest = |id| NodeIdentity::at_rest(peer(id), servers.clone(), None);
         let answer = |(kind, id): (char, usize)| {
-            let has_amnesia = Some(kind == 'a');
+            let has_amnesia = kind == 'a';
             let node = NodeIdentity { leads: id == 1, hears_leader: true, has_amnesia, ..at_rest(id) };
-            let node = NodeIdentity { knows_roll_calls: kind != 'o', ..node };
             let identity = (kind != 'c').then_some(node);
             (peer(id).address, HealingReply { leader: Some(peer(1)), servers: servers.clone(), identity })
         };
@@ -451,6 +449,6 @@ mod tests {
     #[test]
     fn a_voter_gives_up_its_vote_only_if_the_cluster_goes_on() {
         assert_eq!(["ww", "cc", "www-", "wwwa", "wa", "wwaa"].map(can_spare), [true; 6]);
-        assert_eq!(["w", "w-", "ca", "oa", "wwa-", "wcaa", "-w"].map(can_spare), [false; 7]);
+        assert_eq!(["w", "w-", "ca", "wwa-", "wcaa", "-w"].map(can_spare), [false; 6]);
     }
 }

@@ -60,7 +60,7 @@
 //! vote again.
 //!
 //! This rule cannot work if every quorum needs W, as in a cluster of two voters. It also cannot work if L
-//! runs software that does not reply to the request. `is_harmless_at` has the rules and the proofs for those
+//! runs C dqlite, which does not know the request. `is_harmless_at` has the rules and the proofs for those
 //! two cases.
 //!
 //! # Why this is safe
@@ -140,7 +140,6 @@ use super::input::{PeerIdentity, Start};
 use super::message::{AppendEntries, Message, Nonce, RequestVote, RequestVoteResult};
 use super::output::{Output, Outputs};
 use super::planted::RaftDefect;
-use super::progress::LossNotice;
 use super::types::{Entry, Index, ServerId, Stamp, Term, Time};
 use super::{Configuration, LoggedConfiguration, Raft, StateData};
 use std::collections::BTreeSet;
@@ -167,7 +166,7 @@ pub struct Amnesia {
     /// Term of the leader to which `asked`, `first_end`, `end` and `matched` refer.
     term: Term,
     /// Last index or commit index, whichever is higher, of the first AppendEntries from this leader. This
-    /// value serves as `end` if the leader does not implement amnesia.
+    /// value serves as `end` if the leader runs C dqlite.
     first_end: Option<Index>,
     /// End of the leader's log at some moment after this server's start, once known. The module documentation
     /// calls this index e.
@@ -194,9 +193,9 @@ pub struct Amnesia {
 #[derive(Debug, Clone, Copy)]
 struct LogEnd {
     index: Index,
-    /// Whether the leader does not implement amnesia. Such a leader appends no barrier, and may promote this
-    /// server to voter while the server still has amnesia.
-    of_unaware_leader: bool,
+    /// Whether the leader runs C dqlite. Such a leader appends no barrier, and may promote this server to
+    /// voter while the server still has amnesia.
+    of_c_leader: bool,
 }
 
 /// Result of comparing the log of a bootstrap node with an AppendEntries of the leader.
@@ -365,13 +364,13 @@ impl Raft {
         }
         amnesia.asked = Some(now);
         let nonce = amnesia.nonce;
-        self.send_log_end_request(leader, term.next(), nonce, out);
+        self.send_log_end_request(leader, nonce, out);
     }
 
-    fn send_log_end_request(&self, leader: &PeerIdentity, term: Term, nonce: Nonce, out: &mut Outputs) {
+    fn send_log_end_request(&self, leader: &PeerIdentity, nonce: Nonce, out: &mut Outputs) {
         let last_index = self.log.last_index();
         let question = RequestVote {
-            term,
+            term: self.term.next(),
             candidate: self.options.id,
             last_index,
             last_term: self.log.last_term(),
@@ -388,20 +387,11 @@ impl Raft {
     /// its log, or the notice that this server has lost entries. Returns whether the message came from the
     /// leader, in which case the message must not be counted as a vote.
     ///
-    /// A leader that does not implement amnesia takes the request for an ordinary pre-vote and refuses it,
-    /// without any other effect. The end of the log (e in the module documentation) is then derived from the
-    /// first AppendEntries of that leader:
-    ///
-    /// * **A C dqlite leader** is recognised by a refusal without `supports_lease`. Every message of such a
-    ///   leader reaches to the end of its log. The first message that arrives was sent after this server's
-    ///   start, because a restart closes all connections. So the end of that message is e.
-    /// * **A leader of the first release of this library** sends a refusal that looks like the late refusal
-    ///   of a real pre-vote. So this server asks again, with a term that encodes its nonce. The first release
-    ///   repeats the term of a pre-vote in its reply, whereas later releases ignore this second request. The
-    ///   first message of such a leader need not reach the end of its log. But either the end of the message
-    ///   or its commit index is at or after everything that this server has acknowledged, so the higher of
-    ///   the two is e. This protects all entries. For votes, the same case remains open as with a C dqlite
-    ///   leader; see condition 3 at `is_harmless_at`.
+    /// A C dqlite leader takes the request for an ordinary pre-vote and refuses it, without any other effect.
+    /// Such a leader is recognised by a refusal without `supports_lease`. Each of its messages reaches to the
+    /// end of its log. The first AppendEntries that arrives was sent after this server's start, because a
+    /// restart closes all connections. So the end of that message is the end of the log that the request has
+    /// asked for (e in the module documentation).
     pub(super) fn receive_log_notice(
         &mut self,
         from: &PeerIdentity,
@@ -418,24 +408,19 @@ impl Raft {
         }
         let term = self.term;
         if let Some(amnesia) = self.amnesia.as_mut().filter(|it| it.term == term && it.asked.is_some()) {
-            let nonce = amnesia.nonce;
             let is_refusal = !result.granted && result.log_end.is_none();
-            let returned_term = Term(term.0 + 2 + u64::from(nonce.0));
             amnesia.end = match result.log_end {
                 // Keep an end that is already known: it is sufficient, and is reached sooner than a later
                 // end.
                 _ if amnesia.end.is_some() => amnesia.end,
                 Some((nonce, index)) if nonce == amnesia.nonce && result.term == term => {
-                    Some(LogEnd { index, of_unaware_leader: false })
+                    Some(LogEnd { index, of_c_leader: false })
                 }
-                _ if is_refusal && (!result.supports_lease || result.term == returned_term) => {
-                    amnesia.first_end.map(|index| LogEnd { index, of_unaware_leader: true })
+                _ if is_refusal && !result.supports_lease => {
+                    amnesia.first_end.map(|index| LogEnd { index, of_c_leader: true })
                 }
                 _ => None,
             };
-            if amnesia.end.is_none() && is_refusal && result.supports_lease && result.term == term.next() {
-                self.send_log_end_request(from, returned_term, nonce, out);
-            }
             self.end_amnesia_if_safe(Index(0), out);
         }
         true
@@ -475,7 +460,7 @@ impl Raft {
         }
         if !refusals.by_c_leader {
             let nonce = Nonce(self.rng.below(Nonce::COUNT) as u16);
-            self.send_log_end_request(leader, self.term.next(), nonce, out);
+            self.send_log_end_request(leader, nonce, out);
             return;
         }
         // Every third time nothing is sent. The leader must handle an ordinary rejection between the two
@@ -542,9 +527,8 @@ impl Raft {
     ///   This is the case in a cluster of two voters, or when a sole voter promotes a second server. The
     ///   condition must hold for the configuration at e and, if that configuration is not committed, also for
     ///   the configuration before it.
-    /// * **Condition 3.** L does not implement amnesia, the log of W matches the log of L up to e, and the
-    ///   configuration at e is committed and does not make W a voter. Such a leader runs C dqlite or the
-    ///   first release of this library.
+    /// * **Condition 3.** L runs C dqlite, the log of W matches the log of L up to e, and the configuration
+    ///   at e is committed and does not make W a voter.
     ///
     /// # Why condition 2 is safe
     ///
@@ -579,7 +563,7 @@ impl Raft {
         let older = self.configurations.at(Index(position.0.saturating_sub(1)));
         let older_is_of_two = older.is_some_and(|(_, configuration)| is_of_two(configuration));
         let of_two = is_of_two(configuration) && (is_committed || older_is_of_two);
-        of_two || end.of_unaware_leader && is_committed && !configuration.is_voter(own_id)
+        of_two || end.of_c_leader && is_committed && !configuration.is_voter(own_id)
     }
 
     /// Returns the highest index up to `index` that this server may acknowledge. With amnesia the result is
@@ -695,24 +679,22 @@ impl Raft {
         self.append_barrier(out);
     }
 
-    /// Notifies a follower that it has lost acknowledged entries, and repeats the notice until the follower's
-    /// replies show amnesia. Early builds of 0.1.0 do not understand the notice. So after a limited number of
-    /// attempts the leader counts the follower again, because there may be no quorum without that follower.
+    /// Notifies a follower that it has lost acknowledged entries, and repeats the notice in each heartbeat
+    /// interval until the follower's replies show amnesia. The notices also end if the follower has come back
+    /// with C dqlite, which does not understand them. The leader then counts that follower again, because
+    /// there may be no quorum without it.
     pub(super) fn notify_log_lost(&mut self, to: &PeerIdentity, out: &mut Outputs) {
         let now = self.now;
         let pause_ms = self.options.heartbeat_timeout_ms;
         let StateData::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(&to.id) else { return };
-        let has_amnesia = progress.has_amnesia;
-        let Some(notice) = progress.loss_notice.as_mut().filter(|notice| has_amnesia || now >= notice.due)
-        else {
-            return;
-        };
-        if has_amnesia || notice.attempts_left == 0 {
-            progress.loss_notice = None;
+        if progress.has_amnesia || progress.lacks_stamps {
+            progress.loss_notice_due = None;
+        }
+        if progress.loss_notice_due.is_none_or(|due| now < due) {
             return;
         }
-        *notice = LossNotice { attempts_left: notice.attempts_left - 1, due: Time(now.0 + pause_ms) };
+        progress.loss_notice_due = Some(Time(now.0 + pause_ms));
         let notice = RequestVoteResult { log_lost: true, ..self.notice() };
         self.send(to.id, &to.address, Message::RequestVoteResult(notice), None, out);
     }

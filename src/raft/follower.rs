@@ -74,7 +74,6 @@ impl Raft {
         }
         self.follow(message.term, from.clone(), out);
         self.watch_leader(Some(stamp.is_quick()));
-        self.protect_earlier_release(stamp);
         self.completeness.note(false, self.now);
         let end = Index(prev_index.0 + message.entries.len() as u64);
         self.ask_for_log_end(&from, Some(end.max(message.leader_commit)), out);

@@ -61,15 +61,12 @@ impl Completeness {
 
 /// Whether the leader may have committed entries beyond the end of this message.
 ///
-/// A current leader of this library says so with a bit in the stamp. A C dqlite leader sends its real commit
-/// index. A leader of 0.1.0 lowers the commit index to the end of the message, so only its heartbeats can
-/// show that nothing further is committed.
+/// A leader of this library says so with a bit in the stamp. A C dqlite leader sends its real commit index.
 pub fn is_partial(message: &AppendEntries) -> bool {
-    let end = Index(message.prev_index.0 + message.entries.len() as u64);
     if message.stamp.is_marked() {
         return message.stamp.is_partial();
     }
-    message.leader_commit > end || message.leader_commit == end && !message.entries.is_empty()
+    message.leader_commit > Index(message.prev_index.0 + message.entries.len() as u64)
 }
 
 impl Raft {

@@ -318,21 +318,6 @@ impl Raft {
         }
     }
 
-    /// Extends the promise to the longest possible lease if `stamp` comes from a leader that reads no
-    /// promises, such as a leader of 0.1.0.
-    ///
-    /// Such a leader takes a lease of up to [`LEASE_MS_MAX`], whatever the follower has promised. The
-    /// follower recognises the leader because its stamps lack a [fixed bit pattern](Stamp::marked).
-    ///
-    /// In the other direction, a follower of 0.1.0 observes the voting rule with the window of its own
-    /// setting, but does not send a promise. Its promise therefore counts as 0, and a leader that needs that
-    /// follower for its quorum confirms reads by rounds.
-    pub(super) fn protect_earlier_release(&mut self, stamp: Stamp) {
-        if !stamp.is_marked() && !self.has(RaftDefect::EarlierReleaseUnprotected) {
-            self.promise(LEASE_MS_MAX);
-        }
-    }
-
     /// Records whether the server `id` observes the voting rule. The answer can change, for example if that
     /// server is downgraded to C dqlite.
     pub(super) fn note_lease_support(&mut self, id: ServerId, keeps: bool) {

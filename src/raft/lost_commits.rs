@@ -83,8 +83,8 @@ pub struct RecordedCommits {
 /// * The leader sends a snapshot, and does not know the start of the term that would reveal the loss. A
 ///   leader remembers the starts of only the last 32 terms, and knows nothing of the terms inside a snapshot
 ///   that it has received from another server.
-/// * The leader sends a snapshot, and runs release 0.1.0 or C dqlite (Canonical's original C implementation).
-///   Such leaders send no term starts.
+/// * The leader sends a snapshot, and runs C dqlite (Canonical's original C implementation), which sends no
+///   term starts.
 /// * A voter with a restored disk has voted twice in one term, so that the term had two leaders. Their
 ///   entries then have equal indexes and terms, and only the checksums of the databases reveal the
 ///   difference.

@@ -4,10 +4,9 @@
 //! The six message types are those of the Raft dissertation (figure 3.1, and sections 3.10, 5 and 9.6). A
 //! reply does not name its sender, because the receiver knows the sender from the connection.
 //!
-//! A cluster may mix this library with its older releases, with [C dqlite] (Canonical's original C
-//! implementation), and with cowsql (a fork of C dqlite). Those servers do not send all the fields that this
-//! library sends. So each such field has a value that means "absent", and every message is usable without
-//! these fields.
+//! A cluster may mix this library with [C dqlite] (Canonical's original C implementation) and with cowsql (a
+//! fork of C dqlite). Those servers do not send all the fields that this library sends. So each such field
+//! has a value that means "absent", and every message is usable without these fields.
 //!
 //! The fields that we have added must not disturb those servers either. So they occupy only bytes that C
 //! dqlite fills with garbage or zeros and never reads:
@@ -130,7 +129,8 @@ pub struct RequestVoteResult {
     pub term: Term,
     /// Whether the vote is granted or, for a pre-vote, would be granted.
     pub granted: bool,
-    /// Whether this is the reply to a pre-vote; `None` from old servers, which send no flags. Flag bit 0.
+    /// Whether this is the reply to a pre-vote; `None` from early releases of C dqlite, which send no flags.
+    /// Flag bit 0.
     pub pre_vote: Option<bool>,
     /// Whether the sender observes the voting rule on which a leader's [lease](super::lease) depends. Flag
     /// bit 1; C dqlite sends 0.
@@ -172,17 +172,16 @@ pub struct AppendEntries {
 
 impl Stamp {
     const NUMBER: u64 = (1 << 48) - 1;
-    /// Fixed pattern in bits 49 to 63 that identifies a leader that reads the promises of its voters. A
-    /// single bit would not do, because it would often be set in the uninitialised memory that a C dqlite
-    /// leader sends.
+    /// Fixed pattern in bits 49 to 63 that identifies a leader of this library. A single bit would not do,
+    /// because it would often be set in the uninitialised memory that a C dqlite leader sends.
     const MARK: u64 = 0xd91e << 48;
     const IS_PARTIAL: u64 = 1 << 48;
     /// Flag for quick failover. This bit is 0 in `MARK`.
     const IS_QUICK: u64 = 1 << 53;
 
-    /// Adds the fixed bit pattern (the *mark*) with which a leader shows that it limits its lease to the
-    /// promises of its voters. Release 0.1.0 sends no mark. `is_partial` adds a flag which says that the
-    /// leader has committed entries beyond the end of this message.
+    /// Adds the fixed bit pattern (the *mark*) with which a leader shows that the flags of the stamp are
+    /// meaningful. `is_partial` adds a flag which says that the leader has committed entries beyond the end
+    /// of this message.
     pub fn marked(self, is_partial: bool) -> Stamp {
         Stamp(self.0 | Stamp::MARK | if is_partial { Stamp::IS_PARTIAL } else { 0 })
     }
@@ -284,8 +283,7 @@ impl Features {
         Features(self.0 | lease_ms.min(u8::MAX.into()) << Features::PROMISE_SHIFT)
     }
 
-    /// Returns the promised lease in milliseconds. The result is 0 for C dqlite and for release 0.1.0, which
-    /// send no promise.
+    /// Returns the promised lease in milliseconds. The result is 0 for C dqlite, which sends no promise.
     pub fn promise_ms(self) -> u64 {
         self.stamp().map_or(0, |_| ((self.0 >> Features::PROMISE_SHIFT) as u8).into())
     }
@@ -515,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_and_promises_leave_the_stamp_as_earlier_releases_read_it() {
+    fn marks_and_promises_leave_the_sequence_number_intact() {
         let stamp = Stamp(77);
         let low_bits = (1 << 48) - 1;
         for marked in [stamp.marked(false), stamp.marked(true), stamp.marked(true).quick()] {

@@ -180,9 +180,6 @@ defects! {
     /// After a restart, a voter refuses votes only as long as its new setting requires, regardless of what it
     /// promised before.
     RestartShortensPromise,
-    /// A voter refuses votes only as long as it has promised, even to a leader of 0.1.0, which does not read
-    /// promises.
-    EarlierReleaseUnprotected,
     /// The lease continues during a transfer of leadership.
     LeaseAfterTransfer,
     /// The lease continues after a transfer that failed.

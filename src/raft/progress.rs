@@ -80,14 +80,6 @@ pub enum ReplicationMode {
     },
 }
 
-/// State of the leader's repeated notice to a follower that the follower has lost acknowledged entries.
-#[derive(Debug, Clone, Copy)]
-pub struct LossNotice {
-    pub attempts_left: u32,
-    /// Earliest time at which the notice may be sent again.
-    pub due: Time,
-}
-
 /// AppendEntries with entries that the follower has not acknowledged yet.
 #[derive(Debug, Clone)]
 struct Inflight {
@@ -141,9 +133,9 @@ pub struct FollowerProgress {
     /// Whether the follower reports that it may have forgotten votes or acknowledged entries; see
     /// [`amnesia`](super::amnesia).
     pub has_amnesia: bool,
-    /// Present while the follower has lost entries, but its replies do not show yet that it knows of the
-    /// loss.
-    pub loss_notice: Option<LossNotice>,
+    /// Earliest time at which the leader tells the follower again that the follower has lost entries. Present
+    /// until the follower's replies show that it knows of the loss.
+    pub loss_notice_due: Option<Time>,
     /// Time at which the leader last replied to the follower's request for the end of the log.
     pub log_end_sent_at: Option<Time>,
     /// Lowest last index among the messages of the current probe; `None` before the first such message.
@@ -203,7 +195,7 @@ impl FollowerProgress {
             match_stamp: Stamp(0),
             loss_stamp: Stamp(0),
             has_amnesia: false,
-            loss_notice: None,
+            loss_notice_due: None,
             log_end_sent_at: None,
             probe_end: None,
             next_snapshot: Time(0),
@@ -541,7 +533,7 @@ impl FollowerProgress {
             // of 0, and probing from there would send it the whole log or a snapshot.
             ReplicationMode::Probe { .. } => self.next_index,
         };
-        // The follower may come back with an older release, so it must announce support for staging again.
+        // The follower may come back with C dqlite, so it must announce support for staging again.
         if self.has_staging == Some(true) {
             self.has_staging = None;
         }

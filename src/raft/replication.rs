@@ -23,14 +23,10 @@ use super::log::{ENTRY_HEADER_SIZE, RaftLog};
 use super::message::{AppendEntries, AppendEntriesResult, Features, Message};
 use super::output::{Output, Outputs};
 use super::planted::RaftDefect;
-use super::progress::{FollowerProgress, LossNotice, ReplicationMode};
+use super::progress::{FollowerProgress, ReplicationMode};
 use super::types::{Entry, Index, RaftRole, ServerId, Stamp, Term, Time};
 use super::{Raft, StateData};
 use crate::config::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, CONTACT_CHECKS_MAX, INSTALL_SNAPSHOT_TIMEOUT_MS};
-
-/// Number of times that a leader notifies a follower that the follower has lost entries. Ten attempts outlast
-/// a few lost messages.
-const LOSS_NOTICES_MAX: u32 = 10;
 
 impl Raft {
     /// Sends new entries, and heartbeats that are due, to every server that replicates the log.
@@ -141,7 +137,8 @@ impl Raft {
         progress.avoids_staging = result.features.avoids_staging();
         progress.is_space_low = result.features.is_space_low();
         progress.has_quick_failover = Some(result.features.has_quick_failover());
-        let trusted_stamp = if progress.has_amnesia || progress.loss_notice.is_some() { None } else { stamp };
+        let trusted_stamp =
+            if progress.has_amnesia || progress.loss_notice_due.is_some() { None } else { stamp };
         if let Some(stamp) = trusted_stamp {
             progress.stamp_returned(stamp, result.features.promise_ms());
         }
@@ -221,7 +218,7 @@ impl Raft {
         // Limit the reported index. The follower may have a longer log than the leader, with entries of an
         // earlier term. And a follower that has lost its log but does not know that yet may acknowledge only
         // entries that were committed without it.
-        let is_unaware_of_loss = progress.loss_notice.is_some();
+        let is_unaware_of_loss = progress.loss_notice_due.is_some();
         let last = stored.min(if is_unaware_of_loss { self.commit_index } else { self.log.last_index() });
         let has_risen = match stamp {
             Some(stamp) if !late_counts && progress.may_precede_loss(stamp, last, newest) => false,
@@ -246,8 +243,7 @@ impl Raft {
         out.push(Output::LogLost { id, acknowledged: progress.match_index, stored });
         progress.log_lost(leader.leases.newest(), stored);
         leader.leases.next_stamp(self.now);
-        let notice = LossNotice { attempts_left: LOSS_NOTICES_MAX, due: self.now };
-        progress.loss_notice = (!progress.lacks_stamps).then_some(notice);
+        progress.loss_notice_due = (!progress.lacks_stamps).then_some(self.now);
     }
 
     /// Handles the loss of messages to the server `id`. If the connection to a voter has closed, that voter

@@ -43,8 +43,6 @@ pub struct Replication {
     pub is_c: Option<bool>,
     /// How the server is catching up, if it is far behind.
     pub transfer: Option<CatchUp>,
-    /// Whether the server has said that only its reserve of log space is left.
-    pub is_space_low: bool,
 }
 
 impl Raft {
@@ -106,14 +104,7 @@ impl Raft {
                 match_index.next() >= self.log.first_index() && last.0 <= match_index.0 + LAG_ENTRIES_MAX;
             let lag_size = is_counted.then(|| self.log.size_between(match_index, last));
             let is_c = (match_index > Index(0)).then_some(progress.lacks_stamps);
-            Replication {
-                id: *id,
-                match_index,
-                lag_size,
-                is_c,
-                transfer,
-                is_space_low: progress.is_space_low,
-            }
+            Replication { id: *id, match_index, lag_size, is_c, transfer }
         });
         replication.collect()
     }

@@ -42,7 +42,6 @@ fn a_leader_reports_how_much_each_server_lacks_and_whether_it_is_a_c_server() {
         lag_size: Some(lag_size),
         is_c,
         transfer: None,
-        is_space_low: false,
     };
     let whole = voters(&[1, 2, 3, 4]).encoded_len() as u64 + 16 + COMMAND_SIZE;
     let expected =

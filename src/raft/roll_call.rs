@@ -87,8 +87,8 @@
 //!
 //! * The server has an empty directory. Its disk may merely not be mounted, and may still hold the newest
 //!   entries.
-//! * The server runs C dqlite (Canonical's original C implementation), or a release up to 0.2.0. A question
-//!   looks like a pre-vote with term 0, which has no effect on these servers.
+//! * The server runs C dqlite (Canonical's original C implementation). A question looks like a pre-vote with
+//!   term 0, which has no effect on such a server.
 //!
 //! [Amnesia]: ../../docs/internals/glossary.md#amnesia
 //! [roll call]: ../../docs/internals/glossary.md#roll-call

@@ -1,4 +1,4 @@
-//! Keeps snapshots and older servers safe when one large transaction is replicated as several log entries.
+//! Keeps snapshots and C dqlite servers safe when one large transaction is replicated as several log entries.
 //!
 //! A single huge log entry would delay the commits of all other databases. *[Staging]* avoids that: the
 //! leader replicates the pages of a large transaction as many small entries, the *pieces*, and then appends a
@@ -10,10 +10,9 @@
 //!    therefore end at the *settled index*: the highest applied index at which no staged transaction was
 //!    unfinished.
 //! 2. **A staged commit is sent only to servers that understand it.** [C dqlite] (Canonical's original C
-//!    implementation) and releases of this library before 0.1.2 do not know this kind of entry, and would be
-//!    stuck at it for ever. So the leader sends that entry only to a server that has announced support on its
-//!    current connection. A server that replies without that announcement gets a snapshot that already
-//!    contains the transaction.
+//!    implementation) does not know this kind of entry, and would be stuck at it for ever. So the leader
+//!    sends that entry only to a server that has announced support on its current connection. A server that
+//!    replies without that announcement gets a snapshot that already contains the transaction.
 //! 3. **A server can ask leaders to avoid staging**, because its operator wants to be able to switch back to
 //!    C dqlite, which could not apply a log with a staged commit. Such a server still applies the staged
 //!    transactions that it receives.
@@ -39,8 +38,8 @@ use super::output::Outputs;
 use super::types::{Entry, EntryKind, Index, RaftRole, ServerId};
 use super::{Raft, SnapshotPoint, StateData};
 
-/// First eight bytes of the payload of a staged commit. C dqlite and releases before 0.1.2 read these bytes
-/// as a command of an unknown type.
+/// First eight bytes of the payload of a staged commit. C dqlite reads these bytes as a command of an unknown
+/// type.
 pub const STAGED_COMMIT_HEAD: [u8; 8] = *b"\x01Staged\0";
 
 impl Entry {
@@ -96,7 +95,7 @@ impl Raft {
     /// * `None`: staging is possible but better avoided. This server or a follower avoids staging, or a
     ///   follower has not replied and may run C dqlite. Also returned if this server is not the leader.
     /// * `Some(true)`: nothing speaks against staging. A follower that has not replied is no obstacle if it
-    ///   is known to run this library, because even its older releases accept snapshots of any size.
+    ///   is known to run this library, which can apply staged transactions.
     pub fn may_stage(&self) -> Option<bool> {
         let StateData::Leader(leader) = &self.state else { return None };
         let mut verdict = (!self.avoids_staging).then_some(true);

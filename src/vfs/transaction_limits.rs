@@ -5,8 +5,8 @@
 //! limits, a runaway statement such as an endless `INSERT ... SELECT` would exhaust the memory or fill the
 //! disk.
 //!
-//! A follower that runs an old version of dqlite accepts only transactions that fit in a single log entry.
-//! Without a limit, a bigger transaction would fail only after all its work was done.
+//! A follower that runs C dqlite accepts only transactions that fit in a single log entry. Without a limit, a
+//! bigger transaction would fail only after all its work was done.
 //!
 //! So the VFS checks these limits repeatedly while a transaction grows, and makes SQLite's next write fail
 //! when a [`Limit`] is exceeded. SQLite can then still roll the transaction back cleanly.
@@ -32,8 +32,8 @@ const PAGE_LOG_BYTES: u64 = PAGE_SIZE as u64 + 8;
 /// The limit that a transaction has exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Limit {
-    /// The maximum size of a single log entry. A follower runs C dqlite or an old release, and cannot accept
-    /// a transaction that is split into several entries.
+    /// The maximum size of a single log entry. A follower runs C dqlite, and cannot accept a transaction that
+    /// is split into several entries.
     OldServer,
     /// The memory budget of the node.
     Budget,
@@ -57,7 +57,7 @@ pub enum FollowerSupport {
     /// A follower may be about to run C dqlite: it avoids staging so that it can be downgraded, or it does
     /// not respond.
     Unknown,
-    /// A follower runs C dqlite or a release before 0.1.2, and so cannot apply staged transactions.
+    /// A follower runs C dqlite, and so cannot apply staged transactions.
     Old,
 }
 

@@ -33,7 +33,7 @@
 //! # Headers
 //!
 //! In the layouts below, each field is preceded by its byte offset in the header, and is a u64 unless noted.
-//! "Old servers" are early releases of C dqlite. "Our 0.1.0" is release 0.1.0 of this implementation.
+//! "Old servers" are early releases of C dqlite.
 //!
 //! ```text
 //! type 1, AppendEntries
@@ -44,7 +44,7 @@
 //!     stamp:   bits 0 to 47   sequence number
 //!              bits 48 to 63  the constant 0xd91e, in which bits 48 and 53 are free for the flags below.
 //!                             C dqlite sends uninitialised memory in place of a stamp, and the constant
-//!                             tells the two apart. Our 0.1.0 sends 0 in these 16 bits.
+//!                             tells the two apart.
 //!              bit 48         flag: the leader has committed entries that come after those in this message
 //!              bit 53         flag for quick failover: the leader's next message will follow soon
 //!                             (sent only to servers that support quick failover)
@@ -54,7 +54,7 @@
 //!     rejected: 0 for success; else the "previous index" of the rejected AppendEntries,
 //!               or the last index of a snapshot that could not be installed
 //!     features: bits 0 to 47   sequence number of the stamp
-//!               bits 48 to 55  promised lease in milliseconds (our 0.1.0 sends 0)
+//!               bits 48 to 55  promised lease in milliseconds
 //!               bit 57         the disk is nearly full
 //!               bit 58         asks the leader not to stage a transaction that fits into one entry
 //!               bit 59         accepts the message Difference (type 53759, below)
@@ -70,7 +70,7 @@
 //!            bit 1          pre-vote; C dqlite sends all higher bits as 0
 //!            bit 2          supports leases
 //!            bit 3          asks for the end of the log, with a nonce in bits 4 to 15
-//!            bits 16 to 18  ignored; our 0.2.0 uses them for a roll call with other rules
+//!            bits 16 to 18  ignored
 //!            bits 19 to 21  roll call: 1 invitation, 2 question, 3 reply, 4 verdict
 //!            bit 22         verdict: commits may be lost
 //!            bit 23         reply: the configuration is committed

@@ -85,7 +85,8 @@ fn either_of_two_voters_stops_while_the_other_writes_and_gets_its_vote_back() {
     assert_eq!(rows.unwrap(), [4]);
 }
 
-/// Connects like a client whose node is of early 0.1.0, and does not limit waits for it.
+/// Connects without the options that limit waits and track commits. A write then outlasts its call, as it
+/// does if its wait for the lock begins late.
 async fn dial_without_wait_limits(address: String) -> std::io::Result<tokio::io::DuplexStream> {
     let stream = tokio::net::TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
@@ -111,7 +112,7 @@ async fn dial_without_wait_limits(address: String) -> std::io::Result<tokio::io:
 }
 
 #[tokio::test]
-async fn a_call_whose_time_ends_waiting_for_a_transaction_says_so_with_an_earlier_release_too() {
+async fn a_call_whose_time_ends_waiting_for_a_transaction_says_so() {
     const LIMIT: Duration = Duration::from_millis(100);
     let node = lone_node_with(|raw| raw.set_busy_timeout(u32::MAX >> 1));
     let mut holder = node.open("app");

@@ -95,7 +95,7 @@ pub struct State {
     pub delays_locks: bool,
     /// Whether a request has followed such a LOCK, whose client had no answer.
     pub has_overtaken_lock: bool,
-    /// Whether the nodes seem not to know OUTCOME, like C dqlite and early 0.1.0.
+    /// Whether the nodes seem not to know OUTCOME, like C dqlite.
     pub hides_outcomes: bool,
     /// Whether OUTCOME never reaches a node, as if there were no leader.
     pub drops_questions: bool,

@@ -265,8 +265,8 @@ fn each_database_has_its_own_right() {
         let locked =
             fixture.client().call(page_request(name, Operation::Lock { held: Version::NONE, wait_us: 1 }));
         assert!(matches!(version, Response::Version(current) if current.may_write == locked.is_ok()));
-        // Clients of 0.1.0 compare this text.
-        locked.inspect_err(|refusal| assert_eq!(refusal.message, NOT_PERMITTED.text)).is_ok()
+        let end = format!(": it needs the right write-pages for the database {name}");
+        locked.inspect_err(|refusal| assert!(refusal.message.ends_with(&end), "{refusal:?}")).is_ok()
     };
     assert_eq!([OWN, "blog", OTHER].map(may_write_pages), [true, false, false]);
     opened(fixture.client(), "blog").exec("CREATE TABLE t (a)").unwrap();

@@ -47,6 +47,28 @@ fn an_emptied_bootstrap_node_acknowledges_nothing_and_rejoins_if_the_others_are_
     wait_for_rejoining(&cluster[0]);
 }
 
+/// The other voters must reconnect within the grace period also after an encrypted connection has closed.
+#[test]
+fn an_emptied_bootstrap_node_with_tls_lets_no_write_get_lost() {
+    let start = |node: &mut TestNode| node.start_with(|raw| encrypt(raw, dqlite::Access::ReadWrite));
+    let open = |node: &TestNode| {
+        let dialer = dqlite::Dialer::tls_files(tls_file("cluster.crt"), tls_file("cluster.key")).unwrap();
+        dqlite::blocking::Database::new(node.client().dialer(dialer).build().database("test.db")).unwrap()
+    };
+    let mut cluster = Cluster::builder().quick_elections().start(&[VOTER, VOTER, VOTER]);
+    cluster.iter_mut().for_each(TestNode::stop);
+    cluster.iter_mut().for_each(start);
+    open(&cluster[1]).execute("CREATE TABLE IF NOT EXISTS old (v)", dqlite::params![]).unwrap();
+    // A connection that has not lasted for a second is retried with a backoff.
+    std::thread::sleep(Duration::from_millis(1400));
+    cluster[0].stop();
+    cluster[0].lose_disk();
+    start(&mut cluster[0]);
+    open(&cluster[0]).execute("CREATE TABLE IF NOT EXISTS new (v)", dqlite::params![]).unwrap();
+    let tables = open(&cluster[1]).query_as::<String>("SELECT name FROM sqlite_master", dqlite::params![]);
+    assert_eq!(tables.unwrap(), ["old", "new"]);
+}
+
 #[test]
 fn an_emptied_bootstrap_node_acknowledges_nothing_as_a_spare_to_which_no_leader_sends() {
     let mut cluster = with_emptied_bootstrap_node(SPARE);

@@ -75,7 +75,6 @@ pub const CORE: &[Required] = &[Required {
         "target of a transfer out of reach",
         "what if the faults ended here",
         "world with C servers",
-        "world with an earlier release",
         "world with clocks that run apart",
         "world with quick failover",
         "world with unequal latencies",

@@ -32,20 +32,6 @@ pub fn as_plain(message: Message, commit_index: Index, entries_max: usize) -> Me
     }
 }
 
-/// Converts a message to the one that 0.1.0 would send: without a mark and without a promise.
-pub fn as_earlier_release(message: Message) -> Message {
-    match message {
-        Message::AppendEntries(append) => {
-            Message::AppendEntries(AppendEntries { stamp: append.stamp.unmarked(), ..append })
-        }
-        Message::AppendEntriesResult(result) => {
-            let features = Features(result.features.0 & !Features(0).with_promise(u64::MAX).0);
-            Message::AppendEntriesResult(AppendEntriesResult { features, ..result })
-        }
-        other => other,
-    }
-}
-
 pub fn describe_message(message: &Message) -> String {
     match message {
         Message::AppendEntries(m) => format!(

@@ -55,8 +55,6 @@ pub struct Settings {
     pub read_leases: bool,
     /// Whether each start of a server draws another network latency.
     pub unequal_latencies: bool,
-    /// Server that has 0.1.0, which knows nothing of promises. Two would endanger each other.
-    pub earlier_release: Option<usize>,
 }
 
 impl Settings {
@@ -101,7 +99,6 @@ impl Settings {
             transfers: 0,
             read_leases: false,
             unequal_latencies: false,
-            earlier_release: None,
         }
     }
 
@@ -137,24 +134,14 @@ impl Settings {
             transfers: random.one_of(&[200, 200, 700]),
             read_leases: false,
             unequal_latencies: false,
-            earlier_release: None,
         }
     }
 
-    /// Lets the latencies of the servers differ.
-    pub fn vary_latencies(&mut self, random: &mut Random) {
-        self.unequal_latencies = true;
-        if random.permille(400) {
-            self.earlier_release = self.plain.iter().position(|plain| !plain);
-        }
-    }
-
-    /// Gives most servers of this release quick failover. Its timeout may be shorter than a lease, so that
+    /// Gives most servers of this library quick failover. Its timeout may be shorter than a lease, so that
     /// alarms are raised while promises hold.
     pub fn add_quick_failover(&mut self, random: &mut Random) {
         let timeout_ms = (self.election_ms / random.one_of(&[2, 5, 10])).max(30);
-        let is_current = |node: usize| !self.plain[node] && self.earlier_release != Some(node);
-        let draw = |node| (is_current(node) && random.permille(950)).then_some(timeout_ms);
+        let draw = |node: usize| (!self.plain[node] && random.permille(950)).then_some(timeout_ms);
         self.quick_ms = (0..self.nodes).map(draw).collect();
     }
 
@@ -163,9 +150,7 @@ impl Settings {
     pub fn draw_options(&self, node: usize, random: &mut Random) -> RaftOptions {
         let mut options = self.options(node);
         if self.unequal_latencies && self.lease_faults {
-            // A server of 0.1.0 is in danger when it has the longest lease.
-            let is_earlier = self.earlier_release == Some(node);
-            let divisor = if is_earlier { 1 } else { random.one_of(&[1, 1, 1, 1, 4, 8, 8, 8]) };
+            let divisor = random.one_of(&[1, 1, 1, 1, 4, 8, 8, 8]);
             options.election_timeout_ms /= divisor;
             options.heartbeat_timeout_ms /= divisor;
         } else if self.unequal_latencies {

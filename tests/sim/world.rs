@@ -252,7 +252,7 @@ impl World {
         let settings = Settings::draw(&mut random, seconds);
         let mut settings = Settings { read_leases: seed.is_multiple_of(READ_LEASES_EVERY), ..settings };
         if seed.is_multiple_of(UNEQUAL_LATENCIES_EVERY) {
-            settings.vary_latencies(&mut random);
+            settings.unequal_latencies = true;
         }
         if seed.is_multiple_of(QUICK_FAILOVER_EVERY) {
             settings.add_quick_failover(&mut random);
@@ -328,7 +328,6 @@ impl World {
             (self.settings.plain.contains(&true), "world with C servers"),
             (self.settings.unequal_latencies, "world with unequal latencies"),
             (!self.settings.quick_ms.is_empty(), "world with quick failover"),
-            (self.settings.earlier_release.is_some(), "world with an earlier release"),
         ] {
             if applies {
                 self.count(kind);

@@ -166,7 +166,7 @@ impl Client {
     ///
     /// # Errors
     /// See [Administration](Client#administration). The leader refuses an address that belongs to another
-    /// server. A leader that runs C dqlite or early 0.1.0 does not support the request.
+    /// server. A leader that runs C dqlite does not support the request.
     pub async fn move_server(&self, id: u64, address: &str) -> Result<(), Error> {
         self.ask_leader(about_move(MoveAction::Move, id, address)).await.and_then(done)
     }

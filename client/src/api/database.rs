@@ -213,8 +213,8 @@ impl Database {
     /// Executes the statements of a [`Batch`] as one transaction, in one round trip.
     ///
     /// Other writers wait only while the leader executes the statements, and never for the network. So this
-    /// is the fastest way to run a transaction. If the leader runs C dqlite or a release up to 0.1.2, the
-    /// client sends the statements one by one, with the same result.
+    /// is the fastest way to run a transaction. If the leader runs C dqlite, the client sends the statements
+    /// one by one, with the same result.
     ///
     /// Returns the result of each statement. `None` means that the transaction is committed, but that the
     /// results were lost because the leader changed or the connection failed.

@@ -184,10 +184,9 @@ impl PageCopy {
             if part.is_last() {
                 break answer;
             }
-            next = match after_part(part, answer) {
+            next = match after_part(answer) {
                 Ok(AfterPart::Next) => next + 1,
                 Ok(AfterPart::Last) => parts.len() - 1,
-                Ok(AfterPart::Whole) => parts.len(),
                 Err(error) => break Err(error),
             };
         };

@@ -5,10 +5,10 @@
 //! soon as the database has changed again. A log index means the same on every server, so no commit is missed
 //! during a failover.
 //!
-//! Some leaders do not know this PRAGMA, such as [C dqlite] (Canonical's original implementation). The client
-//! then polls `PRAGMA data_version` instead. The values of that PRAGMA are comparable only within one
-//! connection, so after a reconnect the watch cannot tell whether it has missed a commit. It then reports a
-//! change, even though there may have been none.
+//! [C dqlite] (Canonical's original implementation) does not know this PRAGMA. With such a leader, the client
+//! instead polls `PRAGMA data_version`. The values of that PRAGMA are comparable only within one connection,
+//! so after a reconnect the watch cannot tell whether it has missed a commit. It then reports a change, even
+//! though there may have been none.
 //!
 //! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
@@ -155,9 +155,8 @@ impl Database {
     /// although nothing was committed. It is cancellation safe: if you drop the future, the next call reports
     /// what was committed in the meantime.
     ///
-    /// A leader that runs C dqlite or early 0.1.0 is polled ten times a second. The wait always needs the
-    /// leader, whatever the read mode of this handle is, and the next read is guaranteed to include the
-    /// commit.
+    /// A leader that runs C dqlite is polled ten times a second. The wait always needs the leader, whatever
+    /// the read mode of this handle is, and the next read is guaranteed to include the commit.
     ///
     /// # Errors
     /// The wait itself has no timeout. [`Error::NotCommitted`] means that no leader has responded for as long

@@ -403,8 +403,8 @@ fn is_cut_off(error: &RoundTripError) -> bool {
 
 fn unsupported(address: &str) -> RoundTripError {
     RoundTripError::Misuse(format!(
-        "the leader {address} runs C dqlite or an older release of this library, and serves no pages: \
-         upgrade it, or transfer the leadership to a server that is upgraded"
+        "the leader {address} runs C dqlite, and serves no pages: upgrade it, or transfer the leadership \
+         to a server that is upgraded"
     ))
 }
 

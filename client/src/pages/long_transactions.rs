@@ -308,8 +308,7 @@ impl Announcer {
             token,
         };
         let answer = channel.call(&Request::Keep(keep), &mut until(now() + ATTEMPT_TIMEOUT));
-        // A refusal also counts as a response. An older server does not know KEEP, and only has its limited
-        // history.
+        // A refusal also counts as a response. C dqlite, for example, does not know KEEP.
         matches!(answer, Ok(_) | Err(RoundTripError::Refused(_))).then(|| KeepChannel {
             channel,
             needs: self.needs.clone(),

@@ -23,8 +23,7 @@
 //!   the other `dqlite` commands.
 //! * `cluster` is the random id that identifies the cluster. The client refuses servers with another id.
 //!   Without this parameter, the client expects the id that it learns when it first connects. `_cluster`
-//!   means the same, but also works with release 0.1.0, which rejects `cluster` as unknown and ignores
-//!   `_cluster`.
+//!   means the same, and is the spelling in link files.
 //! * `copies` (`warn` or `refuse`) applies if the URI comes from a *[link file]*, a small
 //!   text file that stands in place of an SQLite file. A copy of a link file still leads to the same
 //!   database, so an application that copies the file has not copied its data. The parameter says whether

@@ -290,8 +290,8 @@ fn addresses(servers: &[Server]) -> String {
 ///
 /// Servers with different cluster ids belong to different clusters. Two cases need more than the id:
 ///
-/// * C dqlite (Canonical's original implementation) and release 0.1.0 report no id. Such servers are grouped
-///   by comparing their lists of servers ([`crate::cluster_id`]).
+/// * C dqlite (Canonical's original implementation) reports no id. Such servers are grouped by comparing
+///   their lists of servers ([`crate::cluster_id`]).
 /// * A cluster that was started from copied data directories has the same id as the original. It is
 ///   recognised by having a leader of its own, whom a majority of its voters follows.
 pub fn clusters(claims: &[ServerClaim]) -> Vec<ClusterGroup<'_>> {

@@ -51,8 +51,7 @@ use crate::cluster_id::ClusterId;
 use crate::config::LEADER_ANSWER_TIMEOUT_MS;
 use crate::rules::certificate;
 use crate::transport::{Dialer, ServerConnection, rows_in};
-use crate::values::{Cause, RoundTripError, Row, RowBatch, Server, SqlError};
-use crate::wire::failure::UNKNOWN_CLUSTER_FORMAT;
+use crate::values::{Cause, RoundTripError, Row, RowBatch, Server};
 use crate::wire::request::{Request, STATUS_FORMAT, STATUS_TABLES};
 use crate::wire::response::{Response, ServerEntry};
 use crate::wire::role::Role;
@@ -483,10 +482,7 @@ pub(crate) async fn table_of(
 ) -> Result<Vec<Row>, RoundTripError> {
     let answer = connection.call(&table_request(table)?).await?;
     if matches!(answer, Response::Servers(_)) {
-        // Early releases of C dqlite respond to every format of CLUSTER with their list of servers. Return
-        // the error with which later releases refuse an unknown format.
-        let refusal = UNKNOWN_CLUSTER_FORMAT;
-        return Err(RoundTripError::Refused(SqlError::new(refusal.code, refusal.text.as_bytes())));
+        return Err(RoundTripError::unknown_format());
     }
     let mut rows = RowBatch::from(rows_in(answer)?);
     while !rows.is_complete() {

@@ -272,7 +272,7 @@ async fn a_recovered_cluster_is_followed_and_those_that_it_has_left_out_are_not(
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_id_outlasts_a_time_under_an_earlier_release() {
+async fn the_id_outlasts_a_time_under_c_dqlite() {
     let (network, client) = client_of_first_cluster("a").await;
     network.set(&[("a", ("a", "abc", 0))]);
     assert_eq!(found(&client).await.0, "a");

@@ -24,11 +24,11 @@ pub(crate) type ReportedOutcome = Result<OutcomeResponse, &'static str>;
 
 /// Interprets the response to OUTCOME. Returns `None` if the request should be retried.
 pub(crate) fn reported_outcome(answer: Result<Response, RoundTripError>) -> Option<ReportedOutcome> {
-    const TOO_OLD: &str = "the leader cannot tell, because it runs C dqlite or an earlier release";
+    const C_LEADER: &str = "the leader cannot tell, because it runs C dqlite";
     Some(match answer {
         Ok(Response::Outcome(outcome)) => Ok(outcome),
-        Ok(_) => Err(TOO_OLD),
-        Err(error) if error.is_unknown_format() => Err(TOO_OLD),
+        Ok(_) => Err(C_LEADER),
+        Err(error) if error.is_unknown_format() => Err(C_LEADER),
         Err(error) if error.says(failure::NOT_PERMITTED) => {
             Err("the certificate of this client does not permit it to ask: it needs the right read-write")
         }

@@ -47,10 +47,8 @@ use std::io;
 use bytes::Bytes;
 use rustix::rand::{GetRandomFlags, getrandom};
 
-use crate::config::TRANSACTION_PAGES_MAX;
-use crate::values::{RoundTripError, SqlError};
-use crate::wire::commit_parts::CommitPart;
-use crate::wire::failure::{CODE_FORGOTTEN, CODE_LEADERSHIP_LOST, CODE_NOT_LEADER, TOO_LARGE_FOR_OLD_SERVER};
+use crate::values::RoundTripError;
+use crate::wire::failure::{CODE_FORGOTTEN, CODE_LEADERSHIP_LOST, CODE_NOT_LEADER};
 use crate::wire::pages::{PageCommit, Version};
 use crate::wire::response::Response;
 use crate::wire::result_code::{AUTH, BUSY, BUSY_SNAPSHOT, IOERR};
@@ -70,8 +68,6 @@ pub(crate) enum AfterPart {
     /// Skip to the last part. This copy of the commit will be refused, but only the response to the last part
     /// says what has become of earlier copies.
     Last,
-    /// Send one COMMIT with all pages, because the server does not support PART.
-    Whole,
 }
 
 /// Decides how to continue after the response to a part other than the last. An error means that this copy of
@@ -79,25 +75,16 @@ pub(crate) enum AfterPart {
 ///
 /// A commit has parts if it is too large for one COMMIT request. It is then uploaded in several PART
 /// requests.
-pub(crate) fn after_part(
-    part: &CommitPart,
-    answer: Result<Response, RoundTripError>,
-) -> Result<AfterPart, RoundTripError> {
+pub(crate) fn after_part(answer: Result<Response, RoundTripError>) -> Result<AfterPart, RoundTripError> {
     match answer {
-        Ok(Response::Empty) => return Ok(AfterPart::Next),
-        Ok(Response::Servers(_)) => {}
-        Err(error) if error.is_unknown_format() => {}
+        Ok(Response::Empty) => Ok(AfterPart::Next),
+        Ok(Response::Servers(_)) => Err(RoundTripError::unknown_format()),
         Err(RoundTripError::Refused(refusal)) if matches!(refusal.code as u64, AUTH | BUSY_SNAPSHOT) => {
-            return Ok(AfterPart::Last);
+            Ok(AfterPart::Last)
         }
-        Err(error) => return Err(error.before_execution()),
-        Ok(other) => return Err(RoundTripError::unexpected(&other).before_execution()),
+        Err(error) => Err(error.before_execution()),
+        Ok(other) => Err(RoundTripError::unexpected(&other).before_execution()),
     }
-    if part.total <= TRANSACTION_PAGES_MAX {
-        return Ok(AfterPart::Whole);
-    }
-    let refusal = TOO_LARGE_FOR_OLD_SERVER;
-    Err(RoundTripError::Refused(SqlError::new(refusal.code, refusal.text.as_bytes())))
 }
 
 /// Result of sending one copy of a COMMIT, if the response was anything but "committed".

@@ -52,12 +52,10 @@ use crate::wire::handshake::Protocol;
 use crate::wire::options::{ConnectionState, ProtocolOptions};
 use crate::wire::outcome::{OutcomeRequest, Tracking};
 use crate::wire::pages::{Operation, PageRequest};
-use crate::wire::permission::RequiredRight;
 use crate::wire::program::Program;
 use crate::wire::reads::ReadRequest;
 use crate::wire::request::{self, EncodeError, Request, RequestType, Sql};
 use crate::wire::response::{ClusterFormat, ExecResult, Response, ResponseType, Stmt};
-use crate::wire::rights::Right;
 use crate::wire::rows::{ReceivedRows, RowsEnd};
 use crate::wire::tuple::{Schema, WireParams};
 
@@ -268,8 +266,7 @@ impl ServerConnection {
             runs_batches: true,
         };
         let open = Request::Open { name, flags: 0, vfs: Bytes::new() };
-        let opened = self.call_both(&open, &Request::Options { options, last_insert_id }).await;
-        match opened.map_err(|error| error.naming(RequiredRight::On(Right::ReadOnly, database.as_bytes())))? {
+        match self.call_both(&open, &Request::Options { options, last_insert_id }).await? {
             Response::Db { id: 0 } => {}
             other => return Err(RoundTripError::unexpected(&other)),
         }
@@ -294,9 +291,7 @@ impl ServerConnection {
             Ok(Response::Empty) => Ok(()),
             answer => {
                 expect_unsupported(answer)?;
-                Err(RoundTripError::Misuse(
-                    "it runs C dqlite or an earlier release: read on the leader".into(),
-                ))
+                Err(RoundTripError::Misuse("it runs C dqlite: read on the leader".into()))
             }
         }
     }

@@ -11,7 +11,6 @@
 //! anything.
 
 use crate::wire::failure::{self, CODE_NOT_LEADER};
-use crate::wire::permission::RequiredRight;
 use crate::wire::response::Response;
 use crate::wire::result_code::int::{
     ABORT, ABORT_ROLLBACK, BUSY, INTERRUPT, IOERR, LOCKED, NOTFOUND, READONLY,
@@ -69,7 +68,7 @@ pub enum Error {
     NotCommitted(Cause),
     /// The call got no response, and it is unknown whether the call was committed. Either no leader responded
     /// within the timeout, or the leader's history does not reach back far enough, or the leader runs C
-    /// dqlite or early 0.1.0.
+    /// dqlite.
     #[error("the call may or may not be committed, look before it is repeated: {0}")]
     Unknown(Cause),
     /// The call is invalid, and was not sent to the server.
@@ -313,14 +312,11 @@ impl RoundTripError {
         matches!(self, RoundTripError::Refused(error) if error.says(failure))
     }
 
-    /// Adds the right that the request needs to a NOT_PERMITTED failure that does not name it.
-    pub(crate) fn naming(self, need: RequiredRight<'_>) -> RoundTripError {
-        match self {
-            RoundTripError::Refused(error) if error.message == failure::NOT_PERMITTED.text => {
-                RoundTripError::Refused(SqlError::new(failure::NOT_PERMITTED.code, need.refusal().as_bytes()))
-            }
-            other => other,
-        }
+    /// Returns the error with which C dqlite refuses an unknown format of the request CLUSTER. Its early
+    /// releases respond with their list of servers instead, which callers convert to this error.
+    pub(crate) fn unknown_format() -> RoundTripError {
+        let refusal = failure::UNKNOWN_CLUSTER_FORMAT;
+        RoundTripError::Refused(SqlError::new(refusal.code, refusal.text.as_bytes()))
     }
 
     /// Whether the server does not know the request, as with C dqlite. This library's own requests are

@@ -22,8 +22,7 @@ pub enum Value {
     Integer(i64),
     /// Floating-point number. SQLite stores a NaN as NULL.
     Float(f64),
-    /// Text. If the leader runs C dqlite or early 0.1.0, a parameter that contains a NUL character is
-    /// refused.
+    /// Text. If the leader runs C dqlite, a parameter that contains a NUL character is refused.
     Text(String),
     /// Blob. Clones share the same memory.
     Blob(Bytes),

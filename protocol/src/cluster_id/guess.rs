@@ -1,9 +1,9 @@
 //! Guesses from two lists of servers whether they describe the same cluster.
 //!
 //! Clients and nodes normally recognise their cluster by its random [cluster id], so that a reused address
-//! cannot lead them into another cluster. Servers of [C dqlite] (Canonical's original implementation) and of
-//! our release 0.1.0 have no such id. The only evidence is then each side's list of server ids and addresses,
-//! and the lists of one cluster may differ because they are from different times.
+//! cannot lead them into another cluster. Servers of [C dqlite] (Canonical's original implementation) have no
+//! such id. The only evidence is then each side's list of server ids and addresses, and the lists of one
+//! cluster may differ because they are from different times.
 //!
 //! The general rule, [`lists_agree`], requires the lists to have enough in common that a coincidence is
 //! unlikely: for example, two servers with the same id and the same address. The other functions are variants

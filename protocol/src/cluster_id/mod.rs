@@ -11,10 +11,9 @@
 //! as a former id. A client that knows Y refuses a server that still has X, because that server was left out
 //! of the recovery and lacks the later writes.
 //!
-//! Some servers report no id: those of [C dqlite] (Canonical's original implementation) and of our release
-//! 0.1.0, and those of a new cluster in its first moments. [`compare`] then returns
-//! [`ClusterMatch::Unknown`]. Only in that case may a caller fall back on [`guess`], which checks whether the
-//! two sides list the same cluster members.
+//! Some servers report no id: those of [C dqlite] (Canonical's original implementation), and those of a new
+//! cluster in its first moments. [`compare`] then returns [`ClusterMatch::Unknown`]. Only in that case may a
+//! caller fall back on [`guess`], which checks whether the two sides list the same cluster members.
 //!
 //! [`record`] defines how a server stores and sends the id. Nothing in this module uses a clock, files or
 //! sockets.

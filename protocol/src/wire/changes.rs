@@ -123,8 +123,6 @@ impl Change {
 
 /// Optional flags of a CHANGES request.
 ///
-/// Servers before 0.1.2 ignore the word with these flags.
-///
 /// ```text
 /// bit 0   The client accepts a response of any size.
 /// bit 1   The client wants the changes of all databases that it may dump. The response then ends with

@@ -6,8 +6,7 @@
 //! Clients send every transaction above 8 MiB in parts of 2 MiB, all on one connection.
 //!
 //! PART has no message type of its own. It is sent as the request CLUSTER (type 16, which normally lists the
-//! servers) with the special value `PART_FORMAT` in its `format` field. Releases before 0.1.2 refuse that
-//! format as unknown. The body is:
+//! servers) with the special value `PART_FORMAT` in its `format` field. The body is:
 //!
 //! ```text
 //! u64 format, text database name, u32 pages in earlier parts, u32 pages in all parts,

@@ -154,7 +154,7 @@ failures! {
         can hold: divide it";
     /// A transaction needs several log entries, but some follower cannot apply such transactions.
     TOO_LARGE_FOR_OLD_SERVER = FULL, "database or disk is full: a transaction can change at most 520 MB \
-        while a server runs C dqlite or a release before 0.1.2: upgrade all servers, or divide it";
+        while a server runs C dqlite: upgrade all servers, or divide it";
     /// A transaction would leave the machine too little free memory.
     TOO_LARGE_FOR_MEMORY = FULL, "database or disk is full: a transaction can take at most four fifths of \
         the free memory of the leader: provide more memory, use disk mode, or divide the transaction";
@@ -260,7 +260,8 @@ failures! {
     /// whether the database exists.
     DATABASE_NOT_HERE = CODE_NOT_FOUND, "this node has no committed state of this database, and no leader \
         can tell whether it exists: check the name, or try another node";
-    /// A follower read needs the leader's position, but the leader does not support the request INDEX.
+    /// A follower read needs the leader's position, but the leader runs C dqlite and so lacks the request
+    /// INDEX. Clients of release 0.4.0 compare the whole text.
     LEADER_TOO_OLD = ERROR, "the leader runs C dqlite or an earlier release, and cannot tell how old the \
         copy of this node is: read on the leader, or accept any age";
     /// The request type is unknown. That includes the obsolete HEARTBEAT.

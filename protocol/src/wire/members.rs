@@ -18,9 +18,9 @@
 //! * The leader of a newly created cluster knows that no id has been chosen yet. It sends MEMBERS with n = 0.
 //!   Suppose that a client remembers an id from an earlier connection, and now gets n = 0. The client then
 //!   knows that it has reached a different cluster.
-//! * Any other server that does not know the id sends SERVERS. So do [C dqlite] (Canonical's original
-//!   implementation) and our release 0.1.0, which ignore the marker. The client still gets the list, so
-//!   asking for the id never costs an extra round trip.
+//! * Any other server that does not know the id sends SERVERS. So does [C dqlite] (Canonical's original
+//!   implementation), which ignores the marker. The client still gets the list, so asking for the id never
+//!   costs an extra round trip.
 //!
 //! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
 //! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite

@@ -10,10 +10,10 @@
 //! The protocol is that of [C dqlite], Canonical's original implementation. So our clients work with its
 //! servers, and its clients work with our servers.
 //!
-//! Our extensions add no request types, because an old server may never reply to an unknown type. Instead
-//! they reuse the request CLUSTER, which normally lists the servers, with special values in its `format`
-//! field. A server without the extension replies with a failure or with the list of servers, from which the
-//! client learns that the extension is missing.
+//! Our extensions add no request types, because early releases of C dqlite may never reply to an unknown
+//! type. Instead they reuse the request CLUSTER, which normally lists the servers, with special values in its
+//! `format` field. A server without the extension replies with a failure or with the list of servers, from
+//! which the client learns that the extension is missing.
 //!
 //! Texts, SQL and blobs are byte strings and need not be valid UTF-8, because neither SQLite nor C dqlite
 //! checks this. Decoded values are slices of the received frame.

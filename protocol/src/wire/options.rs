@@ -42,8 +42,8 @@ use bytes::{BufMut, BytesMut};
 use super::response::{self, ExecResult, ResponseType};
 use crate::codec::{Reader, Truncated};
 
-/// The `format` of CLUSTER that makes it the request OPTIONS: "options" in ASCII. C dqlite and early builds
-/// of release 0.1.0 do not know this format.
+/// The `format` of CLUSTER that makes it the request OPTIONS: "options" in ASCII. C dqlite does not know this
+/// format.
 pub const OPTIONS_FORMAT: u64 = 0x6f70_7469_6f6e_7300;
 /// The `format` of CLUSTER that makes it the request PATIENCE: "patience" in ASCII.
 pub const PATIENCE_FORMAT: u64 = 0x7061_7469_656e_6365;

@@ -103,9 +103,8 @@ const COMMIT_FORMAT: u64 = u64::from_be_bytes(*b"commit\0\0");
 /// Value of [`FrameHeader::extra`] in a COMMIT or PART that ends with a checksum.
 ///
 /// A page client shares its process with an application that may write into the client's socket by mistake,
-/// which could corrupt the pages of a commit. So a COMMIT ends with the XXH3 hash of the preceding body. A
-/// node that does not know this ignores both the hash and this marker. The marker must be in the frame
-/// header, because inserted bytes can push the end of the body out of the frame.
+/// which could corrupt the pages of a commit. So a COMMIT ends with the XXH3 hash of the preceding body. The
+/// marker must be in the frame header, because inserted bytes can push the end of the body out of the frame.
 const HAS_CHECKSUM: u16 = u16::from_le_bytes(*b"ck");
 
 const ALL_CHANGED: u64 = 1;
@@ -158,7 +157,7 @@ impl Version {
 
 /// A request of a page client.
 ///
-/// C dqlite and early builds of our release 0.1.0 do not support these requests.
+/// C dqlite does not support these requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageRequest {
     /// Name of the database.

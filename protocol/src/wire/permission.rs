@@ -106,17 +106,7 @@ impl RequiredRight<'_> {
 /// if it is allowed.
 pub fn refusal(rights: &Rights, request: &Request) -> Option<String> {
     let need = need(request);
-    if need.is_met(rights) {
-        return None;
-    }
-    // Clients of 0.1.0 compare the whole text of these refusals, in order to fall back on another request or
-    // to name the missing right themselves.
-    let is_compared = match request {
-        Request::Open { name, .. } | Request::Pages(PageRequest { name, .. }) => rights.on(name).is_some(),
-        Request::Outcome(_) => true,
-        _ => false,
-    };
-    Some(if is_compared { NOT_PERMITTED.text.into() } else { need.refusal() })
+    (!need.is_met(rights)).then(|| need.refusal())
 }
 
 /// The part of a status table that a client may see if all its rights are limited to some databases.

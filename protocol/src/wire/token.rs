@@ -24,8 +24,7 @@
 //! know tokens ignore the additional bytes.
 //!
 //! Locks can be nested, as in `dqlite run --lock a -- dqlite run --lock b -- APPLICATION`. The three fields
-//! are then repeated for each lock, innermost first, and the loss of any lock fences the application. A
-//! server of 0.2.0 reads only the innermost lock.
+//! are then repeated for each lock, innermost first, and the loss of any lock fences the application.
 //!
 //! [page clients]: ../../../docs/internals/glossary.md#page-client
 

@@ -31,7 +31,7 @@
 //! and CHECKPOINT (4) are decoded and have no effect. Old C dqlite leaders still write CHECKPOINT.
 //!
 //! Three fields carry our additions. C dqlite writes 0 for the transaction id and the flags, and writes no
-//! receipt. It ignores all three when it reads, and so do our own releases that predate them.
+//! receipt. It ignores all three when it reads.
 //!
 //! * The *transaction id* is the id of the client's request that made the commit, or 0 if that request had no
 //!   id. A client that has lost the reply sends this id to ask whether its transaction was committed.

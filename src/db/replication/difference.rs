@@ -76,9 +76,8 @@
 //!
 //! A new server lacks every page of every batch. The leader encodes such a body in a particular way: the
 //! fixed LZ4 sequence [`ALL_SENT`] for the flags, followed by the pages as an LZ4 block of their own. An LZ4
-//! block is just a series of sequences, so the whole is still one valid block, which a follower of 0.2.0
-//! can read. But a follower that recognises the form stores the second part directly in its snapshot file,
-//! and so need not compress the pages again.
+//! block is just a series of sequences, so the whole is still one valid block. A follower recognises the
+//! form, stores the second part directly in its snapshot file, and so need not compress the pages again.
 //!
 //! [catch-up by difference]: ../../../docs/internals/glossary.md#catch-up-by-difference
 
@@ -285,7 +284,7 @@ fn decompress_body<'a>(
 ) -> Result<(usize, Option<&'a [u8]>), DifferenceError> {
     if let Some(pages_block) = block.strip_prefix(&ALL_SENT) {
         let (flags, pages) = room.split_at_mut(BATCH_LENGTH);
-        // A block from 0.2.0 can start in the same way, and still refer back to the flags.
+        // An ordinary block can start in the same way, and still refer back to the flags.
         if decompress_into(pages_block, pages).is_ok_and(|size| size == pages.len()) {
             flags.fill(1);
             return Ok((BODY_SIZE_MAX, Some(pages_block)));

@@ -42,7 +42,7 @@ pub enum FsmError {
         /// The name of the database.
         database: String,
     },
-    /// Pieces are missing at a staged commit, because an older release has taken a snapshot between them.
+    /// Pieces are missing at a staged commit, because C dqlite has taken a snapshot between them.
     #[error(
         "database {database:?} lacks a part of a large transaction: move the data directory of this server \
          aside, and let it join again"

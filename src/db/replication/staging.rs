@@ -51,11 +51,11 @@
 //!    ([`Fsm::capture`](super::fsm::Fsm::capture)). A server that starts from that snapshot finds all pieces
 //!    in the log after it. If large transactions kept overlapping, snapshots could never advance. So
 //!    [`Stager::admit`] delays some of these transactions, to create regular moments without any pieces.
-//! 6. **Older servers never show wrong data.** [C dqlite] (Canonical's original implementation) and our
-//!    releases before 0.1.2 do not know staging. They ignore a piece, and they stop applying the log at a
-//!    staged commit. So the leader does not stage while it has such a follower, and uses a single large entry
-//!    instead. An older server may also join when the log already contains a staged commit. The leader then
-//!    sends that server a snapshot that was taken after the staged commit (`raft/staging.rs`).
+//! 6. **C dqlite servers never show wrong data.** [C dqlite] (Canonical's original implementation) does not
+//!    know staging. It ignores a piece, and it stops applying the log at a staged commit. So the leader does
+//!    not stage while it has such a follower, and uses a single large entry instead. Such a server may also
+//!    join when the log already contains a staged commit. The leader then sends that server a snapshot that
+//!    was taken after the staged commit (`raft/staging.rs`).
 //! 7. **Pieces do not fill the disks of a quorum.** Because of rule 5, log compaction cannot remove the
 //!    pieces of an unfinished transaction. So before the first piece, the leader asks the voters whether they
 //!    have room. It aborts the transaction if their disks are nearly full.
@@ -213,9 +213,9 @@ impl Resources {
 /// * All entries of a staging carry the [`ReplicatedDatabase::void_count`] of their transaction. That count
 ///   changes when an entry is refused or the leadership ends, and an entry with an outdated count is not
 ///   appended (rule 3).
-/// * An older implementation could not start from a log that contains a staged commit (rule 6). So a node
-///   that may be downgraded avoids staging (`node/raft_thread/downgrade.rs`). Nodes that are started through
-///   the C API do so by default, unless they have a memory budget.
+/// * C dqlite could not start from a log that contains a staged commit (rule 6). So a node that may be
+///   downgraded avoids staging (`node/raft_thread/downgrade.rs`). Nodes that are started through the C API do
+///   so by default, unless they have a memory budget.
 ///
 /// If the pages of a transaction are in a temporary file, this task reads them, so the thread that runs Raft
 /// never waits for that file.

@@ -38,8 +38,7 @@ pub enum SurveyReply {
         servers: Vec<Server>,
         /// The address of the leader, if the node knows one.
         leader: Option<String>,
-        /// The node's description of itself and its cluster. `None` if the server runs C dqlite or an early
-        /// build of release 0.1.0.
+        /// The node's description of itself and its cluster. `None` if the server runs C dqlite.
         identity: Option<Box<NodeIdentity>>,
     },
     /// The server did not reply. The text gives the reason.

@@ -4,9 +4,8 @@
 //! Servers and clients refuse a peer that has a different cluster id, so that a reused address or disk cannot
 //! mix two clusters. Therefore all servers of one cluster must get the same id, despite crashes and
 //! elections. The obvious place for the id is the Raft log. But a cluster may contain servers that run [C
-//! dqlite] (Canonical's original implementation) or version 0.1.0 of this library, and their snapshots would
-//! drop the id. So each server keeps the id in a file of its own, and the servers agree on it outside the
-//! log.
+//! dqlite] (Canonical's original implementation), and their snapshots would drop the id. So each server keeps
+//! the id in a file of its own, and the servers agree on it outside the log.
 //!
 //! This module has the rules, as pure functions of the replies to one round of polling. [`super::id_task`]
 //! polls the servers and writes the file.
@@ -50,8 +49,8 @@
 //! 3. The first later leader that makes a proposal finds no proposal with a higher term than T, and so
 //!    proposes X. By induction, every later proposal is for X.
 //!
-//! The documentation of [`Agreement`] covers clusters that contain older servers, which do not know cluster
-//! ids.
+//! The documentation of [`Agreement`] covers clusters that contain C dqlite servers, which do not know
+//! cluster ids.
 //!
 //! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
 //! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
@@ -93,16 +92,16 @@ pub enum IdStep {
 ///
 /// # Servers that do not know cluster ids
 ///
-/// A server that runs C dqlite or 0.1.0 never counts towards a majority. It may have run a newer release
-/// before, and so may have a record on disk that it does not report. Until a majority of the voters runs
-/// 0.1.1 or later, the leader has only a proposal of term 0, which any other proposal replaces.
+/// A server that runs C dqlite never counts towards a majority. It may have run this library before, and so
+/// may have a record on disk that it does not report. Until a majority of the voters runs this library, the
+/// leader has only a proposal of term 0, which any other proposal replaces.
 ///
 /// # Why no server is refused by its own cluster
 ///
 /// The proof in the module documentation needs majorities that overlap. They may not overlap if the cluster
-/// is downgraded to 0.1.0 and servers are then replaced, because 0.1.0 does not pass the id on to new
+/// is downgraded to C dqlite and servers are then replaced, because C dqlite does not pass the id on to new
 /// servers. After an upgrade, a majority may then settle a second id while all servers with the first id are
-/// down or still run 0.1.0. These servers must not be refused when they return.
+/// down or still run C dqlite. These servers must not be refused when they return.
 ///
 /// So a settled record also lists the servers that have not yet been seen with its id
 /// (`IdRecord::unconfirmed_servers`). If a listed server has an older id, it is not refused but treated like
@@ -258,11 +257,10 @@ impl Agreement<'_> {
         self.decisions.address_of(server.id, self.cluster()).unwrap_or(&server.address)
     }
 
-    /// Returns the identity of `server`, if the right node has replied at its address and runs a release that
-    /// supports cluster ids.
+    /// Returns the identity of `server`, if the right node has identified itself at its address.
     fn member<'a>(&self, server: &ConfiguredServer, answers: &'a ProbeResults) -> Option<&'a NodeIdentity> {
         match answers.get(self.address_of(server))? {
-            ProbeResult::Node(node) if node.knows_ids && node.is_server(server.id, self.node) => Some(node),
+            ProbeResult::Node(node) if node.is_server(server.id, self.node) => Some(node),
             _ => None,
         }
     }
@@ -285,7 +283,7 @@ fn nodes(answers: &ProbeResults) -> impl Iterator<Item = &NodeIdentity> {
 fn lacks_other_id(node: &NodeIdentity, record: &IdRecord) -> bool {
     match &node.record {
         Some(theirs) => theirs.lineage.id == record.lineage.id,
-        None => node.knows_ids && node.cluster.servers.is_empty(),
+        None => node.cluster.servers.is_empty(),
     }
 }
 

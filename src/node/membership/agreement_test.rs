@@ -27,10 +27,6 @@ fn node(server: u64, record: Option<IdRecord>) -> NodeIdentity {
     NodeIdentity { term: Term(5), leads: server == 1, ..NodeIdentity::at_rest(own, cluster, record) }
 }
 
-fn of_earlier_release(server: u64) -> NodeIdentity {
-    NodeIdentity { knows_ids: false, ..node(server, None) }
-}
-
 fn decide_in(origin: ClusterOrigin, own: &NodeIdentity, others: &[NodeIdentity]) -> IdStep {
     let answer = |other: &NodeIdentity| (other.own.address.clone(), ProbeResult::Node(other.clone()));
     let leader = node(1, None).own;
@@ -50,7 +46,6 @@ fn a_leader_draws_only_if_a_majority_knows_of_no_id() {
         (vec![node(2, Some(proposed(7, 3))), node(3, Some(proposed(8, 2)))], proposed(7, 5)),
         (vec![node(2, Some(proposed(7, 3))), node(3, Some(settled(8, 2, &[])))], settled(8, 2, &[])),
         (vec![], proposed(FRESH, 0)),
-        (vec![of_earlier_release(2), of_earlier_release(3)], proposed(FRESH, 0)),
         (vec![emptied], proposed(FRESH, 0)),
     ] {
         assert_eq!(decide(&node(1, None), &others), IdStep::Store(expected), "{others:?}");
@@ -58,10 +53,24 @@ fn a_leader_draws_only_if_a_majority_knows_of_no_id() {
 }
 
 #[test]
+fn servers_that_run_c_dqlite_count_towards_no_majority() {
+    let own = node(1, None);
+    let agreement = Agreement {
+        node: &own,
+        leader: Some(&own.own),
+        decisions: &Decisions::default(),
+        origin: ClusterOrigin::Existing,
+    };
+    let answers =
+        ["s2:1", "s3:1"].map(|address| (address.into(), ProbeResult::Anonymous(own.cluster.clone())));
+    assert_eq!(agreement.decide(&answers.into(), id(FRESH)), IdStep::Store(proposed(FRESH, 0)));
+}
+
+#[test]
 fn an_id_is_settled_when_a_majority_has_the_proposal_of_this_term() {
     let leader = node(1, Some(proposed(7, 5)));
     assert_eq!(decide(&leader, &[node(2, Some(proposed(7, 4))), node(3, None)]), IdStep::Keep);
-    let others = [node(2, Some(proposed(7, 5))), of_earlier_release(3)];
+    let others = [node(2, Some(proposed(7, 5)))];
     assert_eq!(decide(&leader, &others), IdStep::Settle(settled(7, 5, &[3])));
     assert_eq!(decide_in(ClusterOrigin::Bootstrapped, &leader, &others), IdStep::Settle(settled(7, 5, &[])));
 }

@@ -37,7 +37,7 @@ use crate::store::{ID_FILE, IdFile, draw_cluster_id};
 /// runs C dqlite never gets the id, so that the rounds may go on forever.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// Initial backoff if some server does not support cluster ids, which keeps the rounds going.
+/// Initial backoff if some server runs C dqlite, which has no cluster id and so keeps the rounds going.
 ///
 /// A change of the leader triggers a round, but may mean that such a server is shutting down. A process that
 /// uses go-dqlite panics if it gets a connection at that moment, so the round is delayed.
@@ -67,7 +67,7 @@ struct IdTaskState {
     /// Whether the next round must poll even if this node's record is complete, because another server may
     /// know more.
     is_prompted: bool,
-    /// Whether the last round has met a server that does not support cluster ids.
+    /// Whether the last round has met a server that runs C dqlite.
     is_mixed: bool,
 }
 
@@ -163,10 +163,7 @@ impl IdTask {
         // A server with an outdated id considers its record complete, and does not poll unless it is
         // prompted.
         memory.has_news |= answers.values().filter_map(ProbeResult::node).any(|other| node.supersedes(other));
-        memory.is_mixed = answers.values().any(|answer| match answer {
-            ProbeResult::Node(node) => !node.knows_ids,
-            answer => matches!(answer, ProbeResult::Anonymous(_)),
-        });
+        memory.is_mixed = answers.values().any(|answer| matches!(answer, ProbeResult::Anonymous(_)));
         let fresh = draw_cluster_id().map_err(|error| format!("getrandom: {error}"))?;
         match agreement.decide(&answers, fresh) {
             IdStep::Store(record) => self.store(record, node.record.as_ref()).await,

@@ -27,20 +27,14 @@
 //! | 1 | the node is not suspected of being a clone (see below) |
 //! | 2 | the node is the leader |
 //! | 4 | the node is the leader, or has recently heard from the leader |
-//! | 8 | the node's software supports cluster ids |
-//! | 16 | the node's software supports flag 32 |
-//! | 32 | the node has *amnesia*: it may have forgotten votes or entries, and so does not vote |
-//! | 64 | the node's software takes part in roll calls (see below); release 0.2.0 has another kind |
+//! | 8, 16, 64 | always set and never read here; see [`CAPABILITY_FLAGS`] |
+//! | 32 | the node has *[amnesia]*: it may have forgotten votes or entries, and so does not vote |
 //!
 //! A node that starts at a new address may have moved, or may be a clone of a server that still runs at the
 //! old address. Such a node leaves flag 1 clear until it has checked that it is not a clone.
 //!
-//! If too many voters have [amnesia], a normal election is impossible. The voters then hold a *[roll call]*,
-//! in which they compare their logs to find the most complete one (see `src/raft/roll_call.rs`).
-//!
 //! [cluster id]: ../../../docs/internals/glossary.md#cluster-id
 //! [amnesia]: ../../../docs/internals/glossary.md#amnesia
-//! [roll call]: ../../../docs/internals/glossary.md#roll-call
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -57,6 +51,10 @@ use crate::wire::response::{self, FileEntry};
 const IDENTITY_FILE: &[u8] = b"identity";
 const CLUSTER_FILE: &[u8] = b"cluster";
 const ROOM_FILE: &[u8] = b"room";
+
+/// Flags without which a node of release 0.4.0 assumes that the sender knows no cluster ids (8), does not
+/// report amnesia (16) and takes no part in roll calls (64).
+const CAPABILITY_FLAGS: u64 = 8 | 16 | 64;
 
 /// Lower bound on the silence after which a node reports that it does not hear its leader, in milliseconds.
 /// The bound allows for the age of the Raft thread's published view, from which the silence is computed.
@@ -78,13 +76,8 @@ pub struct NodeIdentity {
     pub hears_leader: bool,
     /// Servers of the node's cluster. Empty if the node knows none.
     pub cluster: Configuration,
-    /// Whether the node's release supports cluster ids. If not, the node's directory may still contain an id,
-    /// which the node does not report.
-    pub knows_ids: bool,
-    /// Whether the node has amnesia. `None` for releases that do not report amnesia.
-    pub has_amnesia: Option<bool>,
-    /// Whether the node's software replies to the roll calls of this release.
-    pub knows_roll_calls: bool,
+    /// Whether the node has amnesia.
+    pub has_amnesia: bool,
     /// The node's record of its cluster id.
     pub record: Option<IdRecord>,
 }
@@ -105,9 +98,7 @@ impl NodeIdentity {
             leads: view.state == ServerState::Leader,
             hears_leader: view.hears_leader(Time(clock_ms()), view.election_timeout_ms.max(SILENCE_MIN_MS)),
             cluster: membership.last_known(),
-            knows_ids: true,
-            has_amnesia: Some(view.campaign_obstacle == Some(CampaignObstacle::Amnesia)),
-            knows_roll_calls: true,
+            has_amnesia: view.campaign_obstacle == Some(CampaignObstacle::Amnesia),
             record: membership.record(),
         }
     }
@@ -121,9 +112,7 @@ impl NodeIdentity {
             leads: false,
             hears_leader: false,
             cluster,
-            knows_ids: true,
-            has_amnesia: None,
-            knows_roll_calls: false,
+            has_amnesia: false,
             record,
         }
     }
@@ -134,10 +123,11 @@ impl NodeIdentity {
         let mut identity = BytesMut::new();
         identity.put_u64_le(self.own.id.0);
         identity.put_u64_le(self.term.0);
-        let flags = [self.is_cleared, self.leads, self.hears_leader, self.knows_ids];
-        let amnesia = [self.has_amnesia.is_some(), self.has_amnesia == Some(true), self.knows_roll_calls];
-        let flags = flags.into_iter().chain(amnesia);
-        identity.put_u64_le(flags.zip(0..).map(|(is_set, bit)| u64::from(is_set) << bit).sum());
+        let flags = u64::from(self.is_cleared)
+            + u64::from(self.leads) * 2
+            + u64::from(self.hears_leader) * 4
+            + u64::from(self.has_amnesia) * 32;
+        identity.put_u64_le(flags | CAPABILITY_FLAGS);
         identity.put_text(self.own.address.as_bytes());
         identity.put_slice(&self.cluster.encode());
         let mut files = vec![(IDENTITY_FILE, identity)];
@@ -175,9 +165,7 @@ impl NodeIdentity {
             leads: flags & 2 != 0,
             hears_leader: flags & 4 != 0,
             cluster: Configuration::decode(reader.take_all()).ok()?,
-            knows_ids: flags & 8 != 0,
-            has_amnesia: (flags & 16 != 0).then_some(flags & 32 != 0),
-            knows_roll_calls: flags & 64 != 0,
+            has_amnesia: flags & 32 != 0,
             record,
         })
     }
@@ -232,4 +220,27 @@ pub fn decode_room_pages(files: &[(Bytes, Bytes)]) -> Option<u64> {
 /// Combines a server and its cluster id record into the form that [`between_servers`] takes.
 pub fn holder<'a>(server: &'a PeerIdentity, record: Option<&'a IdRecord>) -> ServerWithIdRecord<'a> {
     ((server.id.0, &server.address), record)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_identity_has_the_flags_that_the_last_release_reads() {
+        let own = PeerIdentity { id: ServerId(7), address: "a:1".into() };
+        let at_rest = NodeIdentity::at_rest(own, Configuration::default(), None);
+        for (node, flags) in [
+            (NodeIdentity { is_cleared: true, leads: true, ..at_rest.clone() }, 0b101_1011),
+            (NodeIdentity { hears_leader: true, has_amnesia: true, ..at_rest }, 0b111_1100),
+        ] {
+            let mut response = BytesMut::new();
+            node.encode(&mut response, None);
+            // The server id, the term and the flags.
+            let start = [7, 0, flags].map(u64::to_le_bytes).concat();
+            let position = response.windows(start.len()).position(|bytes| bytes == start).unwrap();
+            let files = [(Bytes::from_static(IDENTITY_FILE), response.split_off(position).freeze())];
+            assert_eq!(NodeIdentity::decode(&files), Some(node));
+        }
+    }
 }

@@ -46,8 +46,8 @@ const PROBES_MAX: usize = 32;
 pub enum ProbeResult {
     /// A node of this library runs there, and has identified itself.
     Node(NodeIdentity),
-    /// A node of C dqlite or of an early 0.1.0 runs there. Such a node lists its cluster's servers, but
-    /// cannot say which of them it is.
+    /// A node of C dqlite runs there. Such a node lists its cluster's servers, but cannot say which of them
+    /// it is.
     Anonymous(Configuration),
     /// A process has accepted the connection, but does not reply. It may be a node that is paused or still
     /// starting. This is also the result if the asking node lacks the resources to connect.
@@ -195,9 +195,8 @@ impl Probe {
         self.0.set_deadline(Instant::now() + Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS));
     }
 
-    /// Sends IDENTIFY and returns the node's identity. Returns `None` for C dqlite and early 0.1.0, which do
-    /// not have that request. If `reported` is given, the request also tells the node at which address that
-    /// server runs.
+    /// Sends IDENTIFY and returns the node's identity. Returns `None` for C dqlite, which does not have that
+    /// request. If `reported` is given, the request also tells the node at which address that server runs.
     pub async fn identity(
         &mut self,
         reported: Option<&PeerIdentity>,

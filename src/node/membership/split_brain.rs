@@ -53,7 +53,7 @@ use super::Membership;
 use super::admissions::{ConnectingServer, is_placeholder};
 use super::probe::Probe;
 use crate::cluster_id::record::IdRecord;
-use crate::config::{BOOTSTRAP_IDS, KEPT_RECONNECT_MAX_MS, PEER_RECONNECT_MAX_MS};
+use crate::config::{BOOTSTRAP_IDS, KEPT_RECONNECT_MAX_MS};
 use crate::net::connect::Connect;
 use crate::node::raft_thread::inbound::Inbound;
 use crate::raft::{Configuration, PeerIdentity, ServerId};
@@ -133,9 +133,8 @@ pub fn check_marker(directory: &Path) -> Result<(), String> {
 /// This protection relies on timing, and on the other voters being up. Servers that are given the addresses
 /// of all members bootstrap through `member::bootstrap` instead, which relies on neither.
 ///
-/// The grace period lasts 400 ms while the node has written nothing (1.4 s with TLS), and 150 ms otherwise.
-/// With a connect function it lasts 800 ms. Voters that run C dqlite or an early 0.1.0 reconnect only once a
-/// second, so they may miss it.
+/// The grace period lasts 400 ms while the node has written nothing, and 150 ms otherwise. With a connect
+/// function it lasts 800 ms. Voters that run C dqlite reconnect only once a second, so they may miss it.
 ///
 /// By the time that a voter of the real cluster connects, new servers may already have joined the wrong
 /// cluster. So the check does not end when the cluster grows. A leader also asks each connecting server that
@@ -185,12 +184,12 @@ impl SplitBrainCheck {
         if self.own.address.starts_with('@') || is_placeholder(&self.own.address) {
             return;
         }
-        let duration = match self.connect {
-            // After a TLS connection was closed, voters up to release 0.3.0 wait before they reconnect.
-            Connect::Tls(..) if !has_written => GRACE_PERIOD + Duration::from_millis(PEER_RECONNECT_MAX_MS),
-            _ if !self.connect.is_built_in() => CONNECT_FUNCTION_GRACE_PERIOD,
-            _ if has_written => SHORT_GRACE_PERIOD,
-            _ => GRACE_PERIOD,
+        let duration = if !self.connect.is_built_in() {
+            CONNECT_FUNCTION_GRACE_PERIOD
+        } else if has_written {
+            SHORT_GRACE_PERIOD
+        } else {
+            GRACE_PERIOD
         };
         self.grace_period_end = Some(Instant::now() + duration);
         self.membership.set_grace_period(true);

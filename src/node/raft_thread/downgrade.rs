@@ -1,11 +1,9 @@
-//! Keeps a data directory usable after a downgrade to [C dqlite] (Canonical's original implementation) or to
-//! a release of this library before 0.1.2.
+//! Keeps a data directory usable after a downgrade to [C dqlite] (Canonical's original implementation).
 //!
 //! This library can *stage* a large transaction: it replicates the pages as several log entries, followed by
-//! a final entry that applies them. The older implementations can neither apply that final entry nor pass it
-//! on to their followers. So a downgrade is unsafe as long as the log on disk contains such an entry. A
-//! snapshot that includes the transaction is no problem, because a snapshot contains only the resulting
-//! pages.
+//! a final entry that applies them. C dqlite can neither apply that final entry nor pass it on to its
+//! followers. So a downgrade is unsafe as long as the log on disk contains such an entry. A snapshot that
+//! includes the transaction is no problem, because a snapshot contains only the resulting pages.
 //!
 //! The Raft thread calls [`DowngradeWatch::review`] after each event. That method alerts the operator when
 //! the log gets such an entry, and again when the last one is gone.
@@ -53,8 +51,8 @@ impl DowngradeWatch {
     /// of a staged transaction when that is due. Must be called after each event.
     ///
     /// Even with staging turned off, a node can get a staged transaction in three ways: from an earlier run
-    /// with staging on, from a leader with an older release, or from a transaction that is too large for a
-    /// single entry, which C dqlite could not have committed at all.
+    /// with staging on, from a leader that staged it before it had heard of this setting, or from a
+    /// transaction that is too large for a single entry, which C dqlite could not have committed at all.
     pub(super) fn review(&mut self, core: &Raft, ports: &NodePorts, now: Time) {
         let staged = core.last_staged_commit();
         self.is_waiting = false;
@@ -70,8 +68,8 @@ impl DowngradeWatch {
                 false => "start this node with staging off (--no-staging), and wait until it says so",
             };
             ports.watcher.alert(format!(
-                "the log has a staged transaction, which C dqlite and releases before 0.1.2 cannot read: \
-                 before going back to them, {remedy}"
+                "the log has a staged transaction, which C dqlite cannot read: before going back to it, \
+                 {remedy}"
             ));
             now
         });

@@ -330,8 +330,8 @@ impl Driver {
     /// Waits until the last read lease has expired, which keeps the data directory locked until then. Then
     /// removes the marker file for read leases.
     ///
-    /// The next process to use the directory may run C dqlite or an early 0.1.0. Neither knows read leases,
-    /// so it would write at once and break the promise.
+    /// The next process to use the directory may run C dqlite, which does not know read leases, so it would
+    /// write at once and break the promise.
     async fn outlast_read_leases(&mut self) {
         let left_ms = self.replica.core().read_leases_end().0.saturating_sub(clock_ms());
         if left_ms > 0 {

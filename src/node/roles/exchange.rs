@@ -4,7 +4,7 @@
 //! DESCRIBE shows that a server runs, but not whether the server should get a vote or the leadership. The
 //! server may be catching up, may have just restarted, or may be about to stop. So each health check also
 //! sends ROLES. The request carries the sender's [`RoleHistory`]. The response carries the receiver's history
-//! and a [`SelfReport`]. C dqlite and release 0.2.0 refuse the request, and are judged without a report.
+//! and a [`SelfReport`]. C dqlite refuses the request, and is judged without a report.
 //!
 //! # Encoding
 //!
@@ -57,7 +57,7 @@ pub struct SelfReport {
 }
 
 impl SelfReport {
-    /// Substitute for the report of a server that does not support ROLES.
+    /// Substitute for the report of a server that runs C dqlite.
     pub const ASSUMED: SelfReport = SelfReport {
         is_up_to_date: true,
         is_usable: true,

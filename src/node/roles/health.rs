@@ -62,21 +62,12 @@ impl ExaminedServer {
             replication.is_some_and(|other| other.transfer.is_some() || other.match_index == Index(0));
         let lags = view.behind_since.get(&id).is_some_and(|since| now_ms > since.0 + LAG_MS_MAX);
         let is_up_to_date = self.report.is_up_to_date && !is_catching_up && !lags;
-        let is_usable = self.report.is_usable && !self.has_full_disk(view);
-        is_usable && !self.report.is_loading && (role == RaftRole::Spare || is_up_to_date)
-    }
-
-    /// Whether the server's disk is full. Release 0.2.0 sends no report, but says so in its replies to the
-    /// leader. C dqlite says nothing, and only falls behind.
-    fn has_full_disk(&self, view: &RaftView) -> bool {
-        let replication = view.replication.iter().find(|other| other.id == self.checked.id);
-        self.report.has_full_disk || replication.is_some_and(|other| other.is_space_low)
+        self.report.is_usable && !self.report.is_loading && (role == RaftRole::Spare || is_up_to_date)
     }
 
     /// Returns the server's state for the rules. `allowed` says which moves the backoff allows.
     pub fn fitness(&self, view: &RaftView, now_ms: u64, allowed: Fitness) -> Fitness {
-        let reported = self.report.fitness(allowed);
-        Fitness { is_ready: self.is_ready(view, now_ms), has_full_disk: self.has_full_disk(view), ..reported }
+        Fitness { is_ready: self.is_ready(view, now_ms), ..self.report.fitness(allowed) }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use dqlite::internals::wire::pages::Operation;
-use rusqlite::ffi::{SQLITE_BUSY, SQLITE_BUSY_SNAPSHOT, SQLITE_FULL, SQLITE_IOERR_WRITE};
+use rusqlite::ffi::{SQLITE_BUSY, SQLITE_BUSY_SNAPSHOT, SQLITE_IOERR_WRITE};
 
 use super::proxy::Cut;
 use super::*;
@@ -148,18 +148,29 @@ fn of_equal_pages_the_last_counts_and_a_writer_keeps_its_view() {
 }
 
 #[test]
-fn an_invalid_or_too_large_transaction_is_refused_and_frees_the_lock() {
+fn an_invalid_transaction_is_refused_and_frees_the_lock() {
     let served = Proxied::start();
     let mut writer = served.session("");
     let junk = [7; PAGE_SIZE];
     let (size, _) = begin_write(&mut writer);
     assert_fails(writer.commit(size, &[(1, &junk)]), SQLITE_IOERR_WRITE, "nothing was committed");
-    writer.end();
-    begin_write(&mut writer);
-    let pages: Vec<_> = (1..=127_001).map(|number| (number, &junk)).collect();
-    served.proxy.state().old = Some(proxy::Old::Servers);
-    assert_fails(writer.commit(127_001, &pages), SQLITE_FULL, "upgrade all servers");
     served.write();
+}
+
+#[test]
+fn a_commit_in_parts_names_a_leader_without_pages_and_commits_nothing() {
+    for old in [proxy::Old::Servers, proxy::Old::Failure] {
+        let served = Proxied::start();
+        let mut writer = served.session("timeout=2");
+        begin_write(&mut writer);
+        let junk = [7; PAGE_SIZE];
+        let pages: Vec<_> = (1..=3000).map(|number| (number, &junk)).collect();
+        served.proxy.state().old = Some(old);
+        let error = writer.commit(3000, &pages).unwrap_err().to_string();
+        assert!(error.contains("nothing was committed") && error.contains("runs C dqlite"), "{error}");
+        served.proxy.state().old = None;
+        served.write();
+    }
 }
 
 #[test]

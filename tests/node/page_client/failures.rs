@@ -16,8 +16,8 @@ fn a_leader_without_pages_is_named_at_once_and_later_waited_for() {
         let mut earlier = served.session("lease=0&timeout=2");
         counter(&mut earlier);
         served.proxy.state().old = Some(old);
-        assert_fails(served.session("").begin_read(), SQLITE_CANTOPEN, "C dqlite or an older release");
-        assert_fails(earlier.begin_read(), SQLITE_BUSY_RECOVERY, "C dqlite or an older release");
+        assert_fails(served.session("").begin_read(), SQLITE_CANTOPEN, "runs C dqlite");
+        assert_fails(earlier.begin_read(), SQLITE_BUSY_RECOVERY, "runs C dqlite");
         served.proxy.state().old = None;
         wait_until("the upgrade to be noticed", || earlier.begin_read().is_ok());
     }

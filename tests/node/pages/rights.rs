@@ -64,5 +64,7 @@ fn a_client_that_has_lost_its_right_learns_that_its_commit_is_stored_and_stores_
         tokio::io::copy_bidirectional(&mut plain, &mut encrypted).await
     });
     assert_eq!(wait_until("the log to be applied", || client.commit(&stored).ok()).index, committed.index);
-    assert_eq!(client.commit(&next), refusal(failure::NOT_PERMITTED));
+    let refused = client.commit(&next).unwrap_err();
+    assert_eq!(refused.code, failure::NOT_PERMITTED.code);
+    assert!(refused.message.contains("it needs the right write-pages"), "{refused:?}");
 }

@@ -35,9 +35,9 @@ impl World {
         }
     }
 
-    /// Crashes any node. It may return with a release that knows no ids.
+    /// Crashes any node. It may return with C dqlite.
     pub fn crash_or_downgrade(&mut self) {
-        let kind = self.random.one_of(&[Kind::Member, Kind::Member, Kind::EarlierRelease]);
+        let kind = self.random.one_of(&[Kind::Member, Kind::Member, Kind::CDqlite]);
         self.restart_due(kind);
         let victim = self.pick(self.nodes.keys().cloned().collect());
         if let (Some(victim), true) = (victim, self.random.permille(25)) {
@@ -47,7 +47,7 @@ impl World {
     }
 
     pub fn upgrade_all(&mut self) {
-        self.crash_all(|kind, _| kind == Kind::EarlierRelease);
+        self.crash_all(|kind, _| kind == Kind::CDqlite);
     }
 
     /// Stops the copies and the nodes of the former cluster.

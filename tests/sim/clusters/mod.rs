@@ -3,8 +3,8 @@
 //!
 //! All clusters have the server ids 1, 2 and 3 and begin in the same term, and each start has another
 //! latency setting. A former cluster runs first, at the addresses of a later one. Two clusters then get their
-//! ids while their nodes crash and go back to 0.1.0. Afterwards addresses are reused and
-//! swapped, and volumes are lost, copied and brought from the former cluster.
+//! ids while their nodes crash and go back to C dqlite. Afterwards addresses are reused and swapped, and
+//! volumes are lost, copied and brought from the former cluster.
 //!
 //! `SIM_CLUSTERS_RUNS=1000` runs that many seeds, beginning with `SIM_FIRST`.
 

@@ -55,8 +55,8 @@ impl Volume {
 pub enum Kind {
     /// Server of its cluster, with the list of that cluster.
     Member,
-    /// Such a server with a release that knows no ids.
-    EarlierRelease,
+    /// Such a server that runs C dqlite, which knows neither ids nor changes of addresses.
+    CDqlite,
     /// Copy for staging, with a list of its own.
     Copy,
 }
@@ -107,7 +107,7 @@ impl Node {
             has_lease_mark: false,
             recorded_commits: Default::default(),
         };
-        let record = if kind == Kind::EarlierRelease { None } else { volume.record.clone() };
+        let record = if kind == Kind::CDqlite { None } else { volume.record.clone() };
         let mut node = Node {
             own: PeerIdentity { id: volume.id, address: address.into() },
             kind,
@@ -154,9 +154,7 @@ impl Node {
             leads: self.leads(),
             hears_leader: self.leads() || is_heard,
             cluster: self.configuration().clone(),
-            knows_ids: self.kind != Kind::EarlierRelease,
-            has_amnesia: None,
-            knows_roll_calls: false,
+            has_amnesia: self.core.has_amnesia(),
             record: self.decisions.record.clone(),
         }
     }

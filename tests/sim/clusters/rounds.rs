@@ -56,6 +56,7 @@ impl World {
         match self.nodes.get(address) {
             _ if address == asker.own.address => ProbeResult::Node(asker.identity(self.now)),
             _ if self.random.permille(self.loss_permille) => ProbeResult::Silent,
+            Some(node) if node.kind == Kind::CDqlite => ProbeResult::Anonymous(node.configuration().clone()),
             Some(node) => ProbeResult::Node(node.identity(self.now)),
             None => ProbeResult::Vacant,
         }
@@ -68,7 +69,7 @@ impl World {
                 let node = Box::new(of.identity(self.now));
                 let leader = of.leader.clone();
                 let agreement = agreement(of, &node, &leader);
-                if agreement.is_complete() || !node.is_cleared || !node.knows_ids {
+                if agreement.is_complete() || !node.is_cleared {
                     return false;
                 }
                 IdRound::Asking { unasked: agreement.addresses(), node, leader, answers: ProbeResults::new() }

@@ -188,8 +188,9 @@ impl World {
         if is_due && node.decisions.participation == Participation::Cleared {
             node.step(self.now, Input::Tick);
         }
-        let has_settled = self.random.permille(500) && self.advance_id_round(&mut node);
-        if self.random.permille(100) {
+        let has_rounds = node.kind != Kind::CDqlite;
+        let has_settled = has_rounds && self.random.permille(500) && self.advance_id_round(&mut node);
+        if has_rounds && self.random.permille(100) {
             self.check_moves(&mut node);
         }
         self.send(&mut node);

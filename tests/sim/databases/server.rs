@@ -171,7 +171,7 @@ impl World {
         let resources = Arc::new(Resources::new(vfs, Arc::default(), Arc::default(), requests));
         resources.timeouts.set_busy_ms(if self.settings.writers_wait { 1_000_000 } else { 0 });
         let mut core = Raft::new(self.settings.options(node), seed);
-        // The other processes stand for releases without differences.
+        // The other processes catch up by log entries and whole snapshots, as with C dqlite.
         if !seed.is_multiple_of(4) {
             core = core.with_differences(LOG_BYTES_MIN);
         }

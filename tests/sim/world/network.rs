@@ -1,7 +1,7 @@
 //! Network: messages between servers are lost, delayed and duplicated, and connections end.
 
 use super::{Event, World, trace};
-use crate::describe::{as_earlier_release, as_plain, describe_message};
+use crate::describe::{as_plain, describe_message};
 use crate::settings::{address_of, id_of};
 use dqlite::internals::node::replica;
 use dqlite::internals::raft::{Message, PeerIdentity, ServerState};
@@ -20,7 +20,6 @@ impl World {
                     None => return,
                 }
             }
-            _ if self.settings.earlier_release == Some(from) => as_earlier_release(message),
             _ => message,
         };
 

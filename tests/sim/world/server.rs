@@ -34,10 +34,9 @@ impl World {
         }
         #[cfg(feature = "planted-bugs")]
         {
-            use dqlite::internals::raft::RaftDefect::{LeaseByOwnSetting, NoLeaseSupport};
-            let earlier = (self.settings.earlier_release == Some(node)).then_some(LeaseByOwnSetting);
-            let release = self.settings.plain[node].then_some(NoLeaseSupport).or(earlier);
-            if let Some(Defect::Core(defect)) = release.map(Defect::Core).or(self.defect) {
+            use dqlite::internals::raft::RaftDefect::NoLeaseSupport;
+            let of_c_server = self.settings.plain[node].then_some(Defect::Core(NoLeaseSupport));
+            if let Some(Defect::Core(defect)) = of_c_server.or(self.defect) {
                 raft.plant(defect);
             }
         }

@@ -28,9 +28,6 @@ use crate::pages::error::{
 use crate::pages::now;
 use crate::rules::certificate;
 use crate::values::{Cause, RoundTripError, SqlError};
-use crate::wire::failure::NOT_PERMITTED;
-use crate::wire::permission::RequiredRight;
-use crate::wire::rights::Right;
 
 /// Maximum gap between two calls that are taken for repetitions by one busy handler. SQLite's own handler
 /// sleeps for at most 100 ms.
@@ -206,10 +203,6 @@ impl Failures {
             // Replace the node's text, which begins with "database is locked". Some applications look for
             // those words and would retry the read.
             (TransactionStep::Read, BUSY_SNAPSHOT) => self.error(IOERR_READ, VERSION_LOST),
-            (_, AUTH) if message.starts_with(NOT_PERMITTED.text) => {
-                let code = if stage == TransactionStep::Read { IOERR_READ } else { CANTOPEN };
-                self.error(code, RequiredRight::On(Right::ReadOnly, self.database.as_bytes()).refusal())
-            }
             (TransactionStep::Read, _) => self.error(IOERR_READ, message),
             _ => self.error(CANTOPEN, message),
         })

@@ -2,7 +2,7 @@
 //!
 //! A small transaction fits into a single COMMIT request. A large transaction is split into [PART
 //! requests](crate::wire::commit_parts), which the leader collects and commits together when the last part
-//! arrives. If the leader is too old to know PART, the client falls back to one COMMIT.
+//! arrives.
 //!
 //! Each request ends with a checksum. The client runs inside an application's process, and the application
 //! could write into the client's socket by mistake. Without the checksum, the leader would commit those bytes
@@ -35,8 +35,13 @@ pub(super) fn send_commit(
         numbers: positions.map(|position| pages.number(position)).collect(),
         ..commit.clone()
     };
-    let mut next_part = (total > WHOLE_COMMIT_PAGES_MAX).then_some(0);
-    while let Some(start) = next_part {
+    if total <= WHOLE_COMMIT_PAGES_MAX {
+        let whole = with_numbers(0..total);
+        let checksum = whole.encode_head(name, token, &mut channel.out).expect("the commit is small");
+        return send_images(channel, checksum, pages, 0..total, wait);
+    }
+    let mut start = 0;
+    loop {
         let end = total.min(start + PART_PAGES);
         let part = CommitPart { offset: start as u32, total: total as u32, commit: with_numbers(start..end) };
         let checksum = part.encode_head(name, token, &mut channel.out).expect("a part is small");
@@ -44,15 +49,11 @@ pub(super) fn send_commit(
         if part.is_last() {
             return Ok(());
         }
-        next_part = match after_part(&part, channel.receive(wait))? {
-            AfterPart::Next => Some(end),
-            AfterPart::Last => Some((total - 1) / PART_PAGES * PART_PAGES),
-            AfterPart::Whole => None,
+        start = match after_part(channel.receive(wait))? {
+            AfterPart::Next => end,
+            AfterPart::Last => (total - 1) / PART_PAGES * PART_PAGES,
         };
     }
-    let whole = with_numbers(0..total);
-    let checksum = whole.encode_head(name, token, &mut channel.out).expect("the size is checked");
-    send_images(channel, checksum, pages, 0..total, wait)
 }
 
 fn send_images(

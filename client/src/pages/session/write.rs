@@ -63,7 +63,7 @@ use crate::pages::{CommitPages, PageImage, now};
 use crate::rules::page_commit::{CommitAttempt, CommitDecision, CommitRetry, new_commit};
 use crate::rules::silence::CHECK_AFTER;
 use crate::values::{Cause, RoundTripError};
-use crate::wire::failure::{CODE_FORGOTTEN, DATABASE_LOCKED, FENCED, TOO_LARGE_FOR_OLD_SERVER};
+use crate::wire::failure::{CODE_FORGOTTEN, DATABASE_LOCKED, FENCED};
 use crate::wire::pages::{CommittedResponse, Operation, PageCommit, Version, Wants};
 use crate::wire::response::Response;
 use crate::wire::token::FencingToken;
@@ -544,15 +544,7 @@ impl PageSession {
                     self.retry_in_doubt(&mut call, error, end)?
                 }
                 CommitDecision::Retry => call.retry_after(error).map_err(|last| self.timeout_error(&last))?,
-                CommitDecision::Refused => {
-                    if error.says(TOO_LARGE_FOR_OLD_SERVER) {
-                        // A leader that does not know PART has not seen a COMMIT, so it still holds the lock
-                        // for this channel.
-                        self.lock.may_be_on(call.take_channel());
-                        self.release_lock();
-                    }
-                    return Err(self.refusal_error(&error));
-                }
+                CommitDecision::Refused => return Err(self.refusal_error(&error)),
                 CommitDecision::Conflict
                     if CommitAttempt::from(&error) == CommitAttempt::Failed(CODE_FORGOTTEN) =>
                 {

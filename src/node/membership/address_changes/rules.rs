@@ -235,11 +235,9 @@ impl Round<'_> {
     fn is_left_out(&self, stranger: &NodeIdentity) -> bool {
         let settled = IdRecord::settled(self.node.record.as_ref());
         let is_before_id = settled.is_some_and(|record| stranger.term.0 < record.term);
-        let lacks_id = settled.is_some()
-            && stranger.knows_ids
-            && self.node.compare_clusters(stranger) != ClusterMatch::Same;
-        // A recovery by version 0.1.0 keeps the cluster id, and can be recognised only by the jump of the
-        // term.
+        let lacks_id = settled.is_some() && self.node.compare_clusters(stranger) != ClusterMatch::Same;
+        // A data directory that release 0.1.0 has recovered has no new cluster id, so that recovery can be
+        // recognised only by the jump of the term.
         let is_before_recovery = self.node.term.0.saturating_sub(stranger.term.0) > FORCED_TERM_STEP / 2;
         let is_led = self.node.hears_leader || self.configuration.is_sole_voter(self.node.own.id);
         is_before_id || is_led && (lacks_id || is_before_recovery)
