@@ -23,6 +23,7 @@ use crate::foreign_messages;
 use crate::interruption::Leftover;
 use crate::output::table::aligned;
 use crate::output::{CommandOutcome, failed, print_json};
+use crate::subcommand::{ClusterUse, Properties, Subcommand};
 
 const TABLE: &str = "dqlite_bench";
 
@@ -108,6 +109,12 @@ struct Measurement {
     /// Latency of each request in microseconds, in ascending order.
     times_us: Vec<u32>,
     elapsed: Duration,
+}
+
+impl Subcommand for BenchArguments {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::connecting(&mut self.cluster, ClusterUse::Works)
+    }
 }
 
 /// Runs the benchmark and prints the results.

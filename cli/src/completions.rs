@@ -12,11 +12,12 @@ use clap_complete::{Shell, generate};
 use clap_mangen::Man;
 
 use crate::output::{CommandOutcome, failed};
+use crate::subcommand::{Properties, Subcommand};
 
 /// The last sections of the manual page, in roff. No help text contains them.
 const LAST_SECTIONS: &str = r".SH ENVIRONMENT
-Every option can also come from a variable: DQLITE_SERVERS for \-\-servers, DQLITE_JOIN_TIMEOUT for
-\-\-join\-timeout, and so on.
+Every option except \-\-yes and \-\-force can also come from a variable:
+DQLITE_SERVERS for \-\-servers, DQLITE_JOIN_TIMEOUT for \-\-join\-timeout, and so on.
 An option on the command line overrides its variable.
 LIBDQLITE_TRACE sets the level of the log: 1 debug, 2 info, 3 warnings, 4 errors.
 .SH EXIT STATUS
@@ -45,6 +46,12 @@ pub struct CompletionsArguments {
     /// Print the man page dqlite(1) instead of a completion script
     #[arg(long, conflicts_with = "shell")]
     manual: bool,
+}
+
+impl Subcommand for CompletionsArguments {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::default()
+    }
 }
 
 /// Prints the completion script or the manual page for `definition`, which describes the whole `dqlite`

@@ -13,8 +13,9 @@ const COMMON_FROM: usize = 3;
 
 const INTRODUCTION: &str = "This page describes every command and option of the `dqlite` program. You can \
     also read these descriptions with `dqlite COMMAND --help` or in the man page `dqlite(1)`.\n\n\
-    You can set every option through an [environment variable](settings.md#environment-variables) instead \
-    of on the command line. For example, `DQLITE_SERVERS` sets the option `--servers`.\n\n\
+    You can set every option except `--yes` and `--force` through an [environment \
+    variable](settings.md#environment-variables) instead of on the command line. For \
+    example, `DQLITE_SERVERS` sets the option `--servers`.\n\n\
     Unless its description says otherwise, a command exits with status 0 on success. The status is 1 if the \
     command failed or found a problem, and 2 if the arguments are wrong or the input cannot be read.";
 
@@ -23,10 +24,8 @@ const COMMON_INTRODUCTION: &str = "The options in the following table have the s
 
 /// Returns a command and all below it, in the order of the help text.
 fn with_subcommands(command: &Command) -> Vec<&Command> {
-    let order: Vec<&str> = crate::GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
-    let mut shown: Vec<&Command> = command.get_subcommands().filter(|each| !each.is_hide_set()).collect();
-    shown.sort_by_key(|each| order.iter().position(|name| *name == each.get_name()));
-    std::iter::once(command).chain(shown.into_iter().flat_map(with_subcommands)).collect()
+    let shown = command.get_subcommands().filter(|each| !each.is_hide_set());
+    std::iter::once(command).chain(shown.flat_map(with_subcommands)).collect()
 }
 
 fn arguments(command: &Command) -> impl Iterator<Item = &Arg> {

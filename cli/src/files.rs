@@ -19,8 +19,6 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, anyhow};
 use dqlite::tooling::link_files::{LINK_BYTES_MAX, Uri, is_link};
 
-use crate::output::print_warning;
-
 /// The first bytes of every SQLite database.
 pub const DATABASE_START: &[u8] = b"SQLite format 3\0";
 
@@ -87,25 +85,12 @@ pub fn link_uri(path: &Path) -> Option<Uri> {
 /// Fails if `name`, which should be the name of a database, is the path of a link file for a database with a
 /// different name. The user then probably means the linked database.
 pub fn refuse_link_as_database(name: &str) -> Result<()> {
-    let Some(linked) = other_database_at(name) else { return Ok(()) };
+    let linked = link_uri(Path::new(name)).map(|uri| uri.name);
+    let Some(linked) = linked.filter(|linked| linked != name) else { return Ok(()) };
     Err(anyhow!(
         "{name} is a link to the database {linked}: give the name of that database instead of the link \
          file's path. Nothing was changed"
     ))
-}
-
-/// Prints a warning in the case in which [`refuse_link_as_database`] fails. This is for subcommands that must
-/// keep accepting such a `name`, because release 0.1.0 accepts it.
-pub fn warn_of_link_as_database(name: &str) {
-    if let Some(linked) = other_database_at(name) {
-        print_warning(&format!(
-            "{name} is a link to the database {linked}, but this command writes a database named {name}"
-        ));
-    }
-}
-
-fn other_database_at(path: &str) -> Option<String> {
-    link_uri(Path::new(path)).map(|uri| uri.name).filter(|linked| linked != path)
 }
 
 #[cfg(test)]

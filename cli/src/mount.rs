@@ -32,10 +32,11 @@ use crate::cluster::arguments::{ClusterArguments, explain_read, runtime};
 use crate::database::drop_database;
 use crate::database::list::databases;
 use crate::error::render;
-use crate::link::parameters::Parameters;
+use crate::link::parameters::{DEFAULT_TIMEOUT, Parameters};
 use crate::output::{CommandOutcome, failed, printable};
 use crate::serve::notify::notify;
 use crate::serve::raise_descriptor_limit;
+use crate::subcommand::{ClusterUse, ProcessKind, Properties, Subcommand};
 
 /// The parameters of `-p` that have an effect on a mount. All others are refused.
 const PARAMETERS: [&str; 5] = ["cache_size", "lease", "max_age", "mode", "cluster"];
@@ -71,6 +72,7 @@ const PARAMETERS: [&str; 5] = ["cache_size", "lease", "max_age", "mode", "cluste
 ///
 /// Example: dqlite mount -s 10.0.0.1:9001 /mnt/dqlite
 #[derive(clap::Args)]
+#[command(mut_arg("timeout", |timeout| timeout.default_value(DEFAULT_TIMEOUT.0)))]
 pub struct MountArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
@@ -118,20 +120,39 @@ pub struct MountArguments {
     /// Empty directory to use as the mount point
     #[arg(value_name = "DIR")]
     directory: PathBuf,
+    /// Whether `--timeout` also applies to the start of a transaction. Its default does not.
+    #[arg(skip)]
+    limits_begin: bool,
 }
 
-/// Runs the supervisor, the worker or the check. `timeout_source` says where the value of `--timeout` came
-/// from, because only an explicit timeout limits how long the start of a transaction waits.
-pub fn run(arguments: &MountArguments, timeout_source: Option<ValueSource>) -> CommandOutcome {
-    let limits_begin = timeout_source != Some(ValueSource::DefaultValue);
+impl Subcommand for MountArguments {
+    fn note_sources(&mut self, given: &clap::ArgMatches) {
+        self.limits_begin = given.value_source("timeout") != Some(ValueSource::DefaultValue);
+    }
+
+    fn properties(&mut self) -> Properties<'_> {
+        let properties = match self.check {
+            true => Properties::default(),
+            false => Properties::connecting(&mut self.cluster, ClusterUse::Application),
+        };
+        let reason = "--check asks the running mount, which has its own options";
+        properties
+            .kind(ProcessKind::Service)
+            .unused_if(self.check, &["servers", "cert", "key", "parameter", "commit-timeout"], reason)
+            .unused_if(self.check, &["owner", "mode", "allow-other", "allow-remove", "link"], reason)
+    }
+}
+
+/// Runs the supervisor, the worker or the check.
+pub fn run(arguments: &MountArguments) -> CommandOutcome {
     if arguments.check {
         return probe(arguments);
     }
     if arguments.worker {
-        dqlite_mount::run_worker(|| arguments.setup(limits_begin).map_err(|error| render(&error)));
+        dqlite_mount::run_worker(|| arguments.setup().map_err(|error| render(&error)));
         return CommandOutcome::Bad;
     }
-    let settings = match arguments.validate().and_then(|()| arguments.setup(limits_begin)) {
+    let settings = match arguments.validate().and_then(|()| arguments.setup()) {
         Ok((settings, _)) => settings,
         Err(problem) => {
             failed(false, &printable(&render(&problem)));
@@ -196,15 +217,14 @@ impl Catalog for SqlCatalog {
 
 impl MountArguments {
     /// Returns the settings of the mount and its catalog, without connecting to the cluster yet.
-    /// `limits_begin` is whether `--timeout` also applies to the start of a transaction.
-    fn setup(&self, limits_begin: bool) -> Result<(MountSettings, Box<dyn Catalog>)> {
+    fn setup(&self) -> Result<(MountSettings, Box<dyn Catalog>)> {
         let settings = MountSettings {
             directory: self.directory.clone(),
             uri: self.parameters.uri(&self.cluster, "")?,
             servers: self.cluster.servers().iter().cloned().collect(),
             keeps_to_cluster: !self.parameters.names_cluster(),
             timeout: self.cluster.timeout(),
-            limits_begin,
+            limits_begin: self.limits_begin,
             commit_timeout: self.commit_timeout,
             rights: self.rights(),
             allows_other: self.allow_other,

@@ -19,8 +19,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
-use clap::parser::ValueSource;
-use clap::{ArgMatches, Args, Command, FromArgMatches};
 use dqlite::tooling::units;
 
 use crate::backup::continuous::{self, ANSWER_TIMEOUT, BackupSettings, KEEP_ALL};
@@ -33,6 +31,7 @@ use crate::cluster::arguments::{AgeArgument, ClusterArguments};
 use crate::error::{Reword, render};
 use crate::extensions::ExtensionArguments;
 use crate::output::{CommandOutcome, failed, program_name};
+use crate::subcommand::{ClusterUse, ProcessKind, Properties, Subcommand, is_typed};
 
 const USAGE: &str = "dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE> <FILE>
        dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE|--all> --continuous <PLACE>
@@ -65,7 +64,7 @@ const USAGE: &str = "dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE> <FILE>
 #[command(override_usage = USAGE)]
 pub struct BackupArguments {
     #[command(flatten)]
-    cluster: OptionalCluster,
+    cluster: ClusterArguments,
     #[command(flatten)]
     age: AgeArgument,
     /// Name of the database to back up. Omit the name with --all, which needs only a destination (a directory
@@ -124,6 +123,9 @@ pub struct BackupArguments {
     /// completed base backup or a failure.
     #[arg(long)]
     json: bool,
+    /// Whether `--servers` is on the command line.
+    #[arg(skip)]
+    types_servers: bool,
 }
 
 fn positive(text: &str, unit_s: u64) -> Result<Duration> {
@@ -137,33 +139,42 @@ fn part_size(text: &str) -> Result<u64> {
     size.context("S3 takes parts from 5MiB to 5GiB")
 }
 
-/// The arguments that name a cluster, with `-s` made optional, because `list` and `verify` need no cluster.
-struct OptionalCluster {
-    arguments: ClusterArguments,
-    /// Where the list of servers came from, such as the command line or the environment. `None` if no servers
-    /// were given.
-    source: Option<ValueSource>,
-}
-
-impl FromArgMatches for OptionalCluster {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<OptionalCluster, clap::Error> {
-        let arguments = ClusterArguments::from_arg_matches(matches)?;
-        Ok(OptionalCluster { arguments, source: matches.value_source("servers") })
+impl Subcommand for BackupArguments {
+    fn note_sources(&mut self, given: &clap::ArgMatches) {
+        self.types_servers = is_typed(given, "servers");
     }
 
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        *self = OptionalCluster::from_arg_matches(matches)?;
-        Ok(())
-    }
-}
-
-impl Args for OptionalCluster {
-    fn augment_args(command: Command) -> Command {
-        ClusterArguments::augment_args(command).mut_arg("servers", |servers| servers.required(false))
-    }
-
-    fn augment_args_for_update(command: Command) -> Command {
-        OptionalCluster::augment_args(command)
+    fn properties(&mut self) -> Properties<'_> {
+        let inspection = self.inspection().map(|(_, depth)| depth);
+        let mut properties = match inspection {
+            Some(_) => Properties::default(),
+            None => Properties::connecting(&mut self.cluster, ClusterUse::Works),
+        };
+        if self.continuous.is_none() {
+            properties = properties.activity("working");
+        }
+        properties
+            .kind(ProcessKind::Service)
+            .unused_if(
+                self.continuous.is_none() && !self.all,
+                &["keep", "copy-every", "store-every", "part-size"],
+                "it needs --continuous",
+            )
+            .unused_if(
+                self.continuous.as_ref().is_some_and(|place| !place.starts_with("s3://")),
+                &["part-size"],
+                "it applies only to backups in S3, which are uploaded in parts",
+            )
+            .unused_if(
+                inspection.is_some(),
+                &["servers", "timeout", "cert", "key", "max-age"],
+                "`backup list` and `backup verify` do not connect to a cluster",
+            )
+            .unused_if(
+                matches!(inspection, Some(Depth::List)),
+                &["quick", "extension"],
+                "`backup list` checks nothing, unlike `backup verify`",
+            )
     }
 }
 
@@ -173,7 +184,7 @@ impl BackupArguments {
     ///
     /// A database may also be called `list` or `verify`. The word is taken as a database name if the servers
     /// were given on the command line, and the next argument is neither a directory nor an S3 URL.
-    pub fn inspection(&self) -> Option<(&Path, Depth)> {
+    fn inspection(&self) -> Option<(&Path, Depth)> {
         let depth = match self.database.as_deref()? {
             "list" => Depth::List,
             "verify" => Depth::Verify { is_quick: self.quick },
@@ -181,7 +192,7 @@ impl BackupArguments {
         };
         let place = self.file.as_deref()?;
         let is_place = place.is_dir() || place.to_string_lossy().starts_with("s3://");
-        (is_place || self.cluster.source != Some(ValueSource::CommandLine)).then_some((place, depth))
+        (is_place || !self.types_servers).then_some((place, depth))
     }
 }
 
@@ -201,16 +212,11 @@ pub fn run(arguments: &BackupArguments) -> CommandOutcome {
 
 fn execute(arguments: &BackupArguments) -> Result<CommandOutcome> {
     let BackupArguments { database, file, quick, json, .. } = arguments;
-    let cluster = &arguments.cluster.arguments;
+    let cluster = &arguments.cluster;
     arguments.extensions.load()?;
     let key = arguments.encryption.load()?;
     if let Some((place, depth)) = arguments.inspection() {
         return inspect::run(&place.to_string_lossy(), key, depth, *json);
-    }
-    if arguments.cluster.source.is_none() {
-        let program = program_name();
-        eprintln!("{program}: a backup needs the servers of a cluster: -s <ADDRESS,...>\n\nUsage: {USAGE}");
-        return Ok(CommandOutcome::Unusable);
     }
     if arguments.all && database.is_some() == arguments.continuous.is_some() {
         eprintln!("{}: --all takes one PLACE, and no database\n\nUsage: {USAGE}", program_name());

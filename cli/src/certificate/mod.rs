@@ -48,6 +48,7 @@ use tokio_rustls::rustls::pki_types::DnsName;
 use crate::error::render;
 use crate::interruption::uninterrupted;
 use crate::output::{CommandOutcome, failed, print_json, printable};
+use crate::subcommand::{Properties, Subcommand};
 use authority::Authority;
 use key_pair_files::KeyPairFiles;
 use rights_entry::RightsEntry;
@@ -197,6 +198,12 @@ fn stem() -> impl TypedValueParser<Value = PathBuf> {
 fn days(text: &str) -> Result<Duration> {
     let duration = duration_in(text, Duration::from_secs(24 * 3600)).map_err(anyhow::Error::msg)?;
     if duration.as_secs() == 0 { Err(anyhow!("it must be at least 1s")) } else { Ok(duration) }
+}
+
+impl Subcommand for CertificateArguments {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::default()
+    }
 }
 
 /// Creates the requested certificate and its key, and prints where to install them.

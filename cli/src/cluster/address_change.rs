@@ -31,6 +31,7 @@ use crate::cluster::survey::{ClusterSurvey, SurveyedMember, ask};
 use crate::cluster::tables::{StatusRow, runs_c_dqlite};
 use crate::error::Reword;
 use crate::output::CommandOutcome;
+use crate::subcommand::{ClusterUse, Properties, Subcommand};
 
 /// Changes the address that the cluster has recorded for a node
 ///
@@ -70,6 +71,13 @@ async fn identity(client: &Client, address: &str) -> Option<(u64, String)> {
 fn belongs(view: &ServerView, server: &Server, survey: &ClusterSurvey) -> bool {
     let cluster = survey.members.iter().map(|member| (member.server.id, &*member.server.address));
     guess::is_moved_server(server.id, cluster, entries(&view.servers))
+}
+
+impl Subcommand for MoveArguments {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::connecting(&mut self.common.cluster, ClusterUse::Works)
+            .activity("waiting for the cluster")
+    }
 }
 
 impl MoveArguments {

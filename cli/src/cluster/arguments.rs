@@ -24,25 +24,20 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::cluster::survey::{self, ClusterSurvey, certificate_advice};
 use crate::foreign_messages;
+use crate::subcommand::ClusterOptions;
 
 /// Timeout for one server's response when all servers are asked. It is short, so that a dead machine does not
 /// hold up the report about the other servers.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Arguments that name a cluster.
-#[derive(clap::Args)]
+/// Arguments that name a cluster. clap does not demand `--servers`, because a file may supply the addresses.
+#[derive(clap::Args, Clone)]
 pub struct ClusterArguments {
     /// Addresses of the cluster's nodes, as HOST:PORT separated by commas. One reachable node is enough,
     /// because that node reports the addresses of the other nodes. Alternatively, file://PATH reads the
     /// addresses from a cluster.yaml file, which is go-dqlite's format for a list of nodes
-    #[arg(
-        short = 's',
-        long = "servers",
-        value_name = "ADDRESS,...",
-        value_delimiter = ',',
-        required = true,
-        value_parser = address_or_file
-    )]
+    #[arg(short = 's', long, value_name = "ADDRESS,...", value_delimiter = ',')]
+    #[arg(value_parser = address_or_file)]
     servers: Vec<String>,
     /// Maximum time to wait for each response from the cluster, including the time to find the leader, for
     /// example 500ms. A number without a unit means seconds
@@ -53,7 +48,7 @@ pub struct ClusterArguments {
 }
 
 /// Files of a cluster that encrypts its connections.
-#[derive(clap::Args)]
+#[derive(clap::Args, Clone)]
 pub struct TlsArguments {
     /// PEM file with the TLS certificate to present when connecting. Give this option together with --key if
     /// the cluster uses TLS
@@ -102,6 +97,12 @@ impl TlsArguments {
             Some((certificate, key)) => Ok(Dialer::tls_files(certificate, key)?),
             None => Ok(Dialer::tcp()),
         }
+    }
+}
+
+impl ClusterOptions for ClusterArguments {
+    fn select(&mut self, servers: Vec<String>, tls: Option<(PathBuf, PathBuf)>) {
+        *self = ClusterArguments::new(servers, tls, self.timeout);
     }
 }
 

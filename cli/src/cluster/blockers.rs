@@ -19,6 +19,7 @@ use crate::cluster::arguments::{ClusterArguments, explained, explained_read, run
 use crate::cluster::tables::{self, TableRow};
 use crate::error::render;
 use crate::output::{CommandOutcome, failed, print_json, printable};
+use crate::subcommand::{ClusterUse, Properties, Subcommand};
 
 /// Rolls back an open transaction that is blocking other writers
 ///
@@ -123,6 +124,12 @@ impl fmt::Display for BlockingTransaction {
             Some(certificate) => write!(f, ", certificate {certificate:?}"),
             None => Ok(()),
         }
+    }
+}
+
+impl Subcommand for EndTransaction {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::connecting(&mut self.cluster, ClusterUse::Destroys)
     }
 }
 

@@ -54,6 +54,7 @@ use crate::error::render;
 use crate::interruption::Leftover;
 use crate::output::table::aligned;
 use crate::output::{CommandOutcome, failed, print_json, print_warning, printable};
+use crate::subcommand::{ClusterUse, Properties, Subcommand};
 
 /// Time after which a leader with automatic role management has reacted to a change of roles. Such a leader
 /// checks the roles every second.
@@ -121,6 +122,13 @@ pub struct Describe {
     server: String,
 }
 
+impl Subcommand for TransferArguments {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::connecting(&mut self.common.cluster, ClusterUse::Works)
+            .activity("waiting for the cluster")
+    }
+}
+
 impl TransferArguments {
     pub fn run(&self) -> CommandOutcome {
         run(&self.common, async |change| self.transfer(change).await)
@@ -147,6 +155,13 @@ impl TransferArguments {
             );
         }
         change.lead(server).await
+    }
+}
+
+impl Subcommand for Drain {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::connecting(&mut self.common.cluster, ClusterUse::Works)
+            .activity("waiting for the cluster")
     }
 }
 
@@ -386,6 +401,12 @@ fn report_drain_result(
     Ok(())
 }
 
+impl Subcommand for Weight {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::connecting(&mut self.common.cluster, ClusterUse::Works)
+    }
+}
+
 impl Weight {
     pub fn run(&self) -> CommandOutcome {
         run(&self.common, async |change| {
@@ -400,6 +421,12 @@ impl Weight {
             change.report_step(format!("{address} has the weight {} until it stops.", self.weight));
             Ok(())
         })
+    }
+}
+
+impl Subcommand for Describe {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::connecting(&mut self.common.cluster, ClusterUse::Inspects)
     }
 }
 

@@ -35,6 +35,7 @@ use crate::error::{Reword, reworded};
 use crate::interruption::Leftover;
 use crate::output::consent::{self, Consent};
 use crate::output::{CommandOutcome, printable};
+use crate::subcommand::{ClusterUse, Properties, Subcommand};
 
 /// Adds a running node to the cluster
 ///
@@ -134,6 +135,13 @@ pub fn parse_role(text: &str) -> Result<Role> {
     role.context("it is not voter, stand-by or spare")
 }
 
+impl Subcommand for Add {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::connecting(&mut self.common.cluster, ClusterUse::Works)
+            .activity("waiting for the cluster")
+    }
+}
+
 impl Add {
     pub fn run(&self) -> CommandOutcome {
         run(&self.common, async |change| self.add(change).await)
@@ -205,6 +213,13 @@ async fn is_former_member(change: &ClusterChange<'_>, leader: &Server, address: 
     compare(node.map(|node| node.id), cluster.as_ref()) == ClusterMatch::Same
 }
 
+impl Subcommand for Remove {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::connecting(&mut self.common.cluster, ClusterUse::Destroys)
+            .activity("waiting for the cluster")
+    }
+}
+
 impl Remove {
     pub fn run(&self) -> CommandOutcome {
         run(&self.common, async |change| self.remove(change).await)
@@ -229,6 +244,13 @@ impl Remove {
             change.report_step(format!("It still runs. {REMOVED}"));
         }
         Ok(())
+    }
+}
+
+impl Subcommand for Assign {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::connecting(&mut self.common.cluster, ClusterUse::Works)
+            .activity("waiting for the cluster")
     }
 }
 
@@ -315,12 +337,18 @@ pub fn check_without(
     ))
 }
 
+impl Subcommand for Reconfigure {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::connecting(&mut self.cluster, ClusterUse::Works)
+    }
+}
+
 impl Reconfigure {
-    pub fn run(self) -> CommandOutcome {
+    pub fn run(&self) -> CommandOutcome {
         let Reconfigure { cluster, voters, standbys, consent } = self;
-        let targets = Targets { voters: voters as usize, standbys: standbys as usize };
-        let common = ChangeArguments { cluster, json: consent.json };
-        run(&common, async |change| reconfigure(change, targets, &consent).await)
+        let targets = Targets { voters: *voters as usize, standbys: *standbys as usize };
+        let common = ChangeArguments { cluster: cluster.clone(), json: consent.json };
+        run(&common, async |change| reconfigure(change, targets, consent).await)
     }
 }
 

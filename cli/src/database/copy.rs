@@ -33,7 +33,7 @@ use crate::restore::temporary_file::{RestoreSummary, TemporaryFileRestore};
 #[derive(clap::Args)]
 pub struct DatabaseCopyArguments {
     #[command(flatten)]
-    cluster: ClusterArguments,
+    pub(super) cluster: ClusterArguments,
     /// Name of the database to copy
     source: String,
     /// Name of the database that receives the copy. This database is created if it does not exist
@@ -80,14 +80,8 @@ impl DatabaseCopyArguments {
         let file = PartialFile::temporary()?;
         let position = copy(&client.database(source), &file, !json).map_err(in_tmpdir)?;
         let consent = Consent { yes: *yes, json: *json };
-        let delivery = TemporaryFileRestore {
-            cluster,
-            database: target,
-            origin: &origin,
-            import_options,
-            consent,
-            refusal: None,
-        };
+        let delivery =
+            TemporaryFileRestore { cluster, database: target, origin: &origin, import_options, consent };
         let delivered = delivery.run(&file)?;
         if *json {
             let index = position.map(|position| position.index);

@@ -45,7 +45,7 @@ const SIZE_MIN: u64 = 8192;
 #[derive(clap::Args)]
 pub struct DatabaseLimitArguments {
     #[command(flatten)]
-    cluster: ClusterArguments,
+    pub(super) cluster: ClusterArguments,
     /// Name of the database to limit, or a pattern such as `'shop-*'`. With a pattern, the limit applies
     /// separately to each matching database, unless that database has a limit under its exact name
     database: String,

@@ -49,7 +49,7 @@ const APPLY_CHECK_PERIOD: Duration = Duration::from_millis(20);
 #[derive(clap::Args)]
 pub struct DatabaseListArguments {
     #[command(flatten)]
-    cluster: ClusterArguments,
+    pub(super) cluster: ClusterArguments,
     /// Print the result as JSON
     #[arg(long)]
     pub(super) json: bool,

@@ -7,28 +7,21 @@
 //! * [`copy`] gives one database the content of another.
 //! * [`limit`] sets the maximum size of a database.
 //! * [`removal`] empties a database (`reset`) or deletes it (`drop`).
-//!
-//! The command line `dqlite NAME` opens an SQL shell on the database NAME, and a database may be called
-//! "database". The submodule [`verb_or_name`] decides whether a command line means that shell or this
-//! command.
 
 mod copy;
 mod limit;
 pub mod list;
 mod removal;
-pub mod verb_or_name;
 
 use crate::error::render;
 use crate::output::{CommandOutcome, failed, printable};
+use crate::subcommand::{ClusterUse, Properties, Subcommand};
 
 pub use removal::{drop_database, drop_unused_lock};
 
 /// Lists, copies, empties or deletes databases, or limits their size
 ///
 /// No command is needed to create a database, because the first write creates it.
-///
-/// Always follow `dqlite database` with list, copy, limit, reset or drop. Otherwise dqlite takes the word
-/// "database" for the name of a database, and opens the SQL shell on it.
 ///
 /// Example: dqlite database list -s 10.0.0.1:9001
 #[derive(clap::Args)]
@@ -44,6 +37,19 @@ enum Verb {
     Limit(limit::DatabaseLimitArguments),
     Reset(removal::ResetArguments),
     Drop(removal::DropArguments),
+}
+
+impl Subcommand for DatabaseArguments {
+    fn properties(&mut self) -> Properties<'_> {
+        let (cluster, usage) = match &mut self.verb {
+            Verb::List(list) => (&mut list.cluster, ClusterUse::Works),
+            Verb::Limit(limit) => (&mut limit.cluster, ClusterUse::Works),
+            Verb::Copy(copy) => (&mut copy.cluster, ClusterUse::Destroys),
+            Verb::Reset(reset) => (&mut reset.common.cluster, ClusterUse::Destroys),
+            Verb::Drop(drop) => (&mut drop.common.cluster, ClusterUse::Destroys),
+        };
+        Properties::connecting(cluster, usage).opening_sqlite_files()
+    }
 }
 
 /// Runs the subcommand, and prints its error if it fails.

@@ -38,7 +38,7 @@ use crate::restore::{ExistingContent, RestoreDestination, content_of};
 #[derive(clap::Args)]
 pub struct RemovalArguments {
     #[command(flatten)]
-    cluster: ClusterArguments,
+    pub(super) cluster: ClusterArguments,
     /// Name of the database whose data will be deleted
     database: String,
     /// Delete the data without asking for confirmation. This option is required with --json, or if standard

@@ -22,6 +22,7 @@ use super::identity::DirectoryIdentity;
 use super::repair::consequence;
 use super::report::{print_servers, reason, step_texts, unreadable, unusable};
 use crate::output::{CommandOutcome, print_json, printable, program_name};
+use crate::subcommand::{Properties, Subcommand};
 
 /// Checks the data directory of a stopped node for damage
 ///
@@ -38,6 +39,12 @@ pub struct CheckArguments {
     /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
+}
+
+impl Subcommand for CheckArguments {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::default().activity("reading the data directory")
+    }
 }
 
 /// Runs `dqlite check`.

@@ -50,6 +50,7 @@ use crate::cluster::json::ServerJson;
 use crate::error::{Reword, render};
 use crate::output::consent::{self, Consent};
 use crate::output::{CommandOutcome, FailureJson, print_json, printable, program_name};
+use crate::subcommand::{Properties, Subcommand};
 
 /// Recovers a cluster that has permanently lost its quorum
 ///
@@ -160,6 +161,12 @@ enum Purpose {
     Successor,
     /// The recovered cluster is independent (`--copy`), and the original keeps running.
     Copy,
+}
+
+impl Subcommand for RecoverArguments {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::default().activity("reading the data directory")
+    }
 }
 
 /// Runs `dqlite recover`. All checks come before the confirmation prompt, so the plan that the operator

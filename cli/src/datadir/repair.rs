@@ -21,6 +21,7 @@ use super::identity::DirectoryIdentity;
 use super::report::{reason, return_to_owner, step_texts, unreadable};
 use crate::output::consent::{self, Consent};
 use crate::output::{CommandOutcome, print_json};
+use crate::subcommand::{Properties, Subcommand};
 
 const WARNING: &str = "\
 Repair this directory only if no other server has the data. Start the other servers first, and
@@ -79,6 +80,12 @@ impl RepairArguments {
 /// Returns the message that tells the operator whether `plan` loses data, and so whether the repair is safe.
 pub fn consequence(plan: &RepairPlan) -> &'static str {
     if plan.is_lossy { WARNING } else { "This loses no entry, so it is safe on any server." }
+}
+
+impl Subcommand for RepairArguments {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::default().activity("reading the data directory")
+    }
 }
 
 /// Runs `dqlite repair`: prints the plan, asks for confirmation, performs the repair, and checks the

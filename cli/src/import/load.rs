@@ -61,10 +61,11 @@ use crate::cluster::arguments::{ClusterArguments, explained, runtime};
 use crate::error::{Reword, render};
 use crate::extensions::ExtensionArguments;
 use crate::failure::SqlWorkError;
-use crate::files::warn_of_link_as_database;
+use crate::files::refuse_link_as_database;
 use crate::interruption::Leftover;
 use crate::output::progress::{ProgressLine, counted};
 use crate::output::{CommandOutcome, failed, print_json};
+use crate::subcommand::{ClusterUse, Properties, Subcommand};
 
 /// Maximum number of attempts for one transaction. Each attempt may have to wait for a new leader.
 const ATTEMPTS_MAX: u32 = 5;
@@ -153,22 +154,32 @@ enum Conflicts {
     Replace,
 }
 
+impl Subcommand for LoadArguments {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::connecting(&mut self.cluster, ClusterUse::Destroys).opening_sqlite_files().unused_if(
+            self.import_options.sql,
+            &["piece-pages"],
+            "--sql copies no pages",
+        )
+    }
+}
+
 /// Runs `dqlite load`, and prints its result or its error.
-pub fn run(arguments: LoadArguments) -> CommandOutcome {
-    let LoadArguments { cluster, database, file, conflicts, duplicates, import_options, extensions, json } =
-        arguments;
-    warn_of_link_as_database(&database);
-    let loaded = extensions.load().and_then(|()| SourceFile::open(&file, !json)).and_then(|source| {
+pub fn run(arguments: &LoadArguments) -> CommandOutcome {
+    let LoadArguments { cluster, database, file, import_options, extensions, .. } = arguments;
+    let LoadArguments { conflicts, duplicates, json, .. } = *arguments;
+    let prepared = refuse_link_as_database(database).and_then(|()| extensions.load());
+    let loaded = prepared.and_then(|()| SourceFile::open(file, !json)).and_then(|source| {
         let client = cluster.builder()?.setup("PRAGMA foreign_keys = OFF").build();
         let load = Load {
-            db: client.database(&database),
+            db: client.database(database),
             timeout: cluster.timeout(),
             source,
             conflicts,
             duplicates,
             shows_progress: !json,
         };
-        let loaded = runtime()?.block_on(load.run(&client, &file, &import_options));
+        let loaded = runtime()?.block_on(load.run(&client, file, import_options));
         Ok(loaded.map_err(|failure| failure.needing(Right::ReadWrite))?)
     });
     match loaded {

@@ -41,6 +41,7 @@ use crate::foreign_messages;
 use crate::output::consent::{self, Consent};
 use crate::output::{CommandOutcome, failed, print_json, print_warning, printable, program_name};
 use crate::restore::content_of;
+use crate::subcommand::{ClusterUse, Properties, Subcommand};
 
 const USAGE: &str = "dqlite link [OPTIONS] -s <ADDRESS,...> [--move] <DATABASE> <FILE>
        dqlite link [OPTIONS] --move-back <FILE>
@@ -75,7 +76,8 @@ const EMPTY_SCHEMA_HEADER: [u8; 5] = [0x0d, 0, 0, 0, 0];
 /// Example: dqlite link -s 10.0.0.1:9001,10.0.0.2:9001,10.0.0.3:9001 --move shop db.sqlite3
 #[derive(clap::Args)]
 #[command(override_usage = USAGE)]
-#[command(mut_arg("servers", |servers| servers.required(false).required_unless_present_any(WITHOUT_SERVERS)))]
+// The link file stores `--timeout`, so the default must be that of link files.
+#[command(mut_arg("timeout", |timeout| timeout.default_value(super::parameters::DEFAULT_TIMEOUT.0)))]
 pub struct LinkArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
@@ -142,6 +144,21 @@ struct MoveOutput {
     kept: Option<String>,
     /// Messages for the user about what was not copied or not checked.
     notes: Vec<String>,
+}
+
+impl Subcommand for LinkArguments {
+    fn properties(&mut self) -> Properties<'_> {
+        let properties = match self.database {
+            Some(_) => Properties::connecting(&mut self.cluster, ClusterUse::Application),
+            None => Properties::default(),
+        };
+        let names: Vec<&str> = self.parameters.names().collect();
+        let has_repetition = names.iter().enumerate().any(|(at, name)| names[..at].contains(name));
+        properties
+            .opening_sqlite_files()
+            .unused_if(names.contains(&COPIES), &["refuse-copies"], "-p copies overrides it")
+            .unused_if(has_repetition, &["parameter"], "a later one replaces its value")
+    }
 }
 
 impl LinkArguments {

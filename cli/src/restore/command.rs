@@ -12,7 +12,6 @@ use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use clap::parser::ValueSource;
 use serde::Serialize;
 
 use super::all_databases::AllDatabases;
@@ -31,6 +30,7 @@ use crate::output::consent::{self, Consent};
 use crate::output::progress::{ProgressLine, counted, megabytes};
 use crate::output::{CommandOutcome, failed, print_json, printable};
 use crate::sqlite_file::Strictness;
+use crate::subcommand::{ClusterUse, Properties, Subcommand};
 
 /// Size in bytes of the buffer through which a decrypted file is written.
 const BUFFER_SIZE: usize = 1 << 20;
@@ -100,28 +100,48 @@ struct RestoreFileOutput<'a> {
     notes: Vec<String>,
 }
 
-/// Runs `dqlite restore`, and prints its result or its error. `servers` says whether `--servers` came from
-/// the command line or from the environment, which affects the meaning of positional arguments.
-pub fn run(arguments: RestoreArguments, servers: Option<ValueSource>) -> CommandOutcome {
+impl Subcommand for RestoreArguments {
+    fn properties(&mut self) -> Properties<'_> {
+        let writes_file = self.operands.to_file.is_some();
+        let properties = match writes_file {
+            true => Properties::default(),
+            false => Properties::connecting(&mut self.cluster, ClusterUse::Destroys),
+        };
+        properties
+            .opening_sqlite_files()
+            .unused_if(
+                writes_file,
+                &["servers", "timeout", "cert", "key", "sql", "piece-pages"],
+                "--to-file writes a local file. To restore into a cluster, use --to-database",
+            )
+            .unused_if(
+                self.operands.from_backup.is_some(),
+                &["quick"],
+                "a state of a continuous backup is restored even if its indexes do not match their tables",
+            )
+    }
+}
+
+/// Runs `dqlite restore`, and prints its result or its error.
+pub fn run(arguments: &RestoreArguments) -> CommandOutcome {
     let key = match arguments.extensions.load().and_then(|()| arguments.encryption.load()) {
         Ok(key) => key,
         Err(problem) => return failed(arguments.json, &render(&problem)),
     };
-    let RestoreArguments { cluster, operands, import_options, .. } = &arguments;
+    let RestoreArguments { cluster, operands, import_options, .. } = arguments;
     let json = arguments.json;
     let consent = Consent { yes: arguments.yes, json };
-    let done = operands.job(servers).and_then(|job| match job {
-        Job::FileToDatabase { file, database } => Ok(restore_file(&arguments, file, key, database)),
+    let done = operands.job().and_then(|job| match job {
+        Job::FileToDatabase { file, database } => Ok(restore_file(arguments, file, key, database)),
         Job::BackupToFile { location, target, file } => {
             restore_to_file::run(&restore_to_file::open(location, key)?, file, target, &consent)
         }
         Job::BackupToCluster { location, target } => {
             AllDatabases { cluster, location, key, target, import_options, consent }.run()
         }
-        Job::BackupToDatabase { location, target, database, replaces } => {
+        Job::BackupToDatabase { location, target, database } => {
             let archive = restore_to_file::open(location, key)?;
-            let recovery =
-                PointInTimeRestore { cluster, archive, target, database, import_options, replaces, consent };
+            let recovery = PointInTimeRestore { cluster, archive, target, database, import_options, consent };
             recovery.run().map(|()| CommandOutcome::Good)
         }
     });

@@ -17,9 +17,9 @@
 mod all_databases;
 mod command;
 mod destination;
-pub mod operands;
+mod operands;
 mod point_in_time;
 pub mod temporary_file;
 
-pub use command::{RestoreArguments, run};
+pub use command::run;
 pub use destination::{ExistingContent, RestoreDestination, content_of};

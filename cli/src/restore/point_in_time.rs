@@ -28,11 +28,6 @@ pub struct PointInTimeRestore<'a> {
     pub target: RestoreTarget,
     pub database: &'a str,
     pub import_options: &'a ImportOptions,
-    /// Whether existing tables and views may be replaced, with the user's consent.
-    ///
-    /// With positional arguments, this needs `--replace`, and `--yes` is not enough. In 0.1.0 the same
-    /// command line wrote a file, so old scripts may pass `--yes` only to overwrite that file.
-    pub replaces: bool,
     pub consent: Consent,
 }
 
@@ -54,8 +49,7 @@ struct PointInTimeOutput<'a> {
 impl PointInTimeRestore<'_> {
     /// Rebuilds the requested state, restores it into the database, and prints the result.
     pub fn run(self) -> Result<()> {
-        let PointInTimeRestore { cluster, archive, target, database, import_options, replaces, consent } =
-            self;
+        let PointInTimeRestore { cluster, archive, target, database, import_options, consent } = self;
         let json = consent.json;
         let contents = archive.contents_for(target)?;
         let file = PartialFile::temporary()?.unlink()?;
@@ -70,10 +64,8 @@ impl PointInTimeRestore<'_> {
             println!("{note}");
         }
         let origin = &format!("the state of {} at index {index} ({time} UTC)", archive.database());
-        let advice = "Name a new database. To replace this one, use --from-backup PLACE --to-database NAME";
-        let refusal = if replaces { None } else { Some(advice) };
-        let delivered = TemporaryFileRestore { cluster, database, origin, import_options, consent, refusal }
-            .run(&file)?;
+        let delivered =
+            TemporaryFileRestore { cluster, database, origin, import_options, consent }.run(&file)?;
         if json {
             print_json(&PointInTimeOutput { result: "done", database, index, time, known, delivered });
         } else {

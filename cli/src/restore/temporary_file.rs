@@ -9,7 +9,7 @@
 //! checks whether the database already has exactly the pages of the file. If so, the command succeeds without
 //! a question and without a change.
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 use serde::Serialize;
 
 use super::destination::{ExistingContent, RestoreDestination};
@@ -31,9 +31,6 @@ pub struct TemporaryFileRestore<'a> {
     pub origin: &'a str,
     pub import_options: &'a ImportOptions,
     pub consent: Consent,
-    /// If set, existing tables and views are never replaced. Instead of asking the user, the restore fails
-    /// with this advice.
-    pub refusal: Option<&'a str>,
 }
 
 /// Summary of a successful restore, which is part of the command's JSON output.
@@ -86,13 +83,9 @@ impl TemporaryFileRestore<'_> {
     }
 
     /// Asks the user whether the file may replace the database's `content`, which describes its tables and
-    /// views. Fails if the user declines, or if `refusal` is set.
+    /// views. Fails if the user declines.
     fn allow_replacement(&self, content: &str) -> Result<()> {
         let TemporaryFileRestore { database, origin, .. } = self;
-        let found = format!("{database} has {content}");
-        match self.refusal {
-            Some(advice) => Err(anyhow!("{found}. Nothing was changed. {advice}")),
-            None => consent::demand(&self.consent, &format!("{found}, which {origin} will replace.")),
-        }
+        consent::demand(&self.consent, &format!("{database} has {content}, which {origin} will replace."))
     }
 }

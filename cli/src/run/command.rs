@@ -25,6 +25,7 @@ use super::{inherited, launch};
 use crate::cluster::arguments::{ClusterArguments, TlsArguments, address_or_file};
 use crate::error::{Reword, followed_by, render};
 use crate::output::{CommandOutcome, failed, print_warning, printable};
+use crate::subcommand::{ProcessKind, Properties, Subcommand, is_typed};
 
 const LOCK_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const LOCK_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
@@ -81,7 +82,7 @@ pub struct RunArguments {
     /// Addresses of the nodes of the cluster that stores the application lock, separated by commas.
     /// Alternatively, file://PATH reads the addresses from a cluster.yaml file, which is go-dqlite's format
     /// for a list of nodes. With --lock-for, the options -s, -c and -k override what a mount reports, and a
-    /// link file needs none of them
+    /// link file takes none of them
     #[arg(
         short = 's',
         long,
@@ -96,6 +97,19 @@ pub struct RunArguments {
     /// Program to run, followed by its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "PROGRAM")]
     command: Vec<OsString>,
+    /// Whether addresses or a certificate are on the command line.
+    #[arg(skip)]
+    types_cluster: bool,
+}
+
+impl Subcommand for RunArguments {
+    fn note_sources(&mut self, given: &clap::ArgMatches) {
+        self.types_cluster = is_typed(given, "servers") || is_typed(given, "certificate");
+    }
+
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::default().kind(ProcessKind::Launcher)
+    }
 }
 
 fn timeout(text: &str) -> Result<Duration> {
@@ -111,12 +125,11 @@ impl RunArguments {
     /// cannot be started, the process exits with 126 or 127.
     ///
     /// Returns only if the libraries are missing or unusable, or if the setup for a lock fails.
-    /// `types_cluster` is whether addresses or a certificate are on the command line.
-    pub fn run(&self, types_cluster: bool) -> CommandOutcome {
+    pub fn run(&self) -> CommandOutcome {
         let (program, arguments) = self.command.split_first().expect("clap demands a program");
         let found = libraries(self.libraries.as_deref());
         let found = found.and_then(|directory| Ok((preloading(&directory)?, directory)));
-        let error = match (self.lock_settings(types_cluster), found) {
+        let error = match (self.lock_settings(), found) {
             (Err(problem), _) => return failed(false, &printable(&render(&problem))),
             (Ok(None), Ok((variables, _))) => {
                 inherited::set_variables(&variables);
@@ -145,7 +158,7 @@ impl RunArguments {
     }
 
     /// Returns the lock that the options ask for, if any.
-    fn lock_settings(&self, types_cluster: bool) -> Result<Option<LockSettings>> {
+    fn lock_settings(&self) -> Result<Option<LockSettings>> {
         let timeout = self.lock_timeout;
         if let Some(database) = self.lock.clone() {
             let client = self.client(None)?;
@@ -160,8 +173,8 @@ impl RunArguments {
                 followed_by(problem, "If this user cannot read the mount's files, give others with -c and -k")
             })?
         } else {
-            if types_cluster {
-                print_warning("-s, -c and -k have no effect: the link file has its own settings");
+            if self.types_cluster {
+                bail!("-s, -c and -k have no effect: the link file has its own settings. Leave them out");
             }
             let link = path.display();
             cluster.client().reword(|problem| format!("the link {link} does not work: {problem}"))?

@@ -19,6 +19,7 @@ use dqlite::{Node, NodeBuilder, Rights};
 use super::own_address;
 use crate::cluster::arguments::{TlsArguments, address, positive};
 use crate::extensions::ExtensionArguments;
+use crate::subcommand::{ProcessKind, Properties, Subcommand};
 
 /// Runs a node, which creates a new cluster or joins an existing one
 ///
@@ -175,6 +176,20 @@ pub struct ServeArguments {
     /// Print each status message and log message as a JSON object on its own line
     #[arg(long)]
     pub(super) json: bool,
+}
+
+impl Subcommand for ServeArguments {
+    fn properties(&mut self) -> Properties<'_> {
+        let is_alone = self.join.is_empty() && self.cluster.is_empty();
+        let manual_roles = "with --no-role-management, you set the roles yourself with `assign`";
+        Properties::default()
+            .kind(ProcessKind::Service)
+            // A node has done its work even if nobody has read its output.
+            .ignoring_lost_output()
+            .unused_if(is_alone, &["join-timeout"], "it needs --join or --cluster")
+            .unused_if(self.no_role_management, &["standbys"], manual_roles)
+            .unused_if(self.no_role_management && self.cluster.is_empty(), &["voters"], manual_roles)
+    }
 }
 
 /// Converts a count to `u32`, saturating. For a number of servers, any value above the size of the cluster

@@ -15,6 +15,7 @@ use ureq::Agent;
 
 use crate::cluster::arguments::address;
 use crate::output::{CommandOutcome, failed, printable};
+use crate::subcommand::{Properties, Subcommand};
 
 /// Maximum number of bytes that are read from the response body. A node responds with one line.
 const ANSWER_SIZE_MAX: u64 = 4096;
@@ -39,6 +40,12 @@ pub struct ProbeArguments {
     /// Maximum time to wait for the node's response, for example 500ms. A number without a unit means seconds
     #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = positive_duration)]
     timeout: Duration,
+}
+
+impl Subcommand for ProbeArguments {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::default()
+    }
 }
 
 /// Probes the node. Prints "ready" or "alive" on success, and otherwise the reason for the failure.

@@ -58,8 +58,9 @@ use crate::error::render;
 use crate::failure::SqlWorkError;
 use crate::foreign_messages;
 use crate::interruption::Leftover;
-use crate::output::CommandOutcome;
 use crate::output::progress::ProgressLine;
+use crate::output::{CommandOutcome, program_name};
+use crate::subcommand::{ClusterUse, Properties, Subcommand};
 use output::{MODES, OutputFormat, OutputMode};
 use screen::{ShellOutput, warn};
 use script::ScriptInput;
@@ -113,38 +114,59 @@ struct ShellSession<'a> {
     has_input: bool,
 }
 
-/// Runs the shell until its input ends, and returns the exit code. `takes_servers` returns whether the
-/// subcommand with a given name has the option `-s`, or `None` if there is no such subcommand.
+/// Signs that the user has meant a command with the name of the database. The shell accepts any name, so a
+/// mistyped or misplaced command ends up as one.
+pub struct NameDoubts {
+    /// The command that has the same name, or nearly so.
+    pub similar_command: Option<&'static str>,
+    /// Whether the name stands where a command would.
+    pub is_first_word: bool,
+}
+
+impl Subcommand for ShellArguments {
+    fn properties(&mut self) -> Properties<'_> {
+        let is_dot_command = |line: &str| line.trim_start().starts_with('.');
+        let reads_no_file = self.sql.as_ref().is_some_and(|sql| !sql.lines().any(is_dot_command));
+        Properties::connecting(&mut self.cluster, ClusterUse::Works)
+            // The shell stops by itself when its output fails.
+            .ignoring_lost_output()
+            .unused_if(reads_no_file, &["encoding"], "it is for scripts and CSV files, not for an argument")
+    }
+}
+
+/// Runs the shell until its input ends, and returns the exit code.
 ///
-/// `may_be_command` says that the user may have meant the database's name as a subcommand. The shell then
-/// fails if it gets no SQL and the database does not exist. Otherwise a script would take the exit code of
-/// `dqlite -s ADDRESS status` for that of a healthy cluster.
-pub fn run(
-    arguments: ShellArguments,
-    may_be_command: bool,
-    takes_servers: fn(&str) -> Option<bool>,
-) -> CommandOutcome {
+/// If there are `doubts` about the name, the shell fails when it gets no SQL and the database does not exist.
+/// Otherwise a script would take the exit code of `dqlite -s ADDRESS status` for that of a healthy cluster.
+/// With other names, empty input is no error, because a script may pass an empty file to a new database.
+pub fn run(arguments: &ShellArguments, doubts: &NameDoubts) -> CommandOutcome {
     let is_terminal = arguments.sql.is_none() && io::stdin().is_terminal();
-    let mut session = match start(&arguments, is_terminal) {
+    let mut session = match start(arguments, is_terminal) {
         Ok(session) => session,
         Err(problem) => {
             eprintln!("Error: {}", render(&problem));
             return CommandOutcome::Unusable;
         }
     };
-    // A database named `undo` opens without a remark, as in the releases that lack that command.
-    if arguments.sql.is_none() && (is_terminal || arguments.database != crate::undo::COMMAND) {
-        print_subcommand_hint(&arguments, takes_servers);
-    }
+    let mut hint = None;
     let result = match &arguments.sql {
         // `.reconfigure` is used while the nodes are stopped, so do not try to contact the cluster.
         Some(sql) if sql.trim_start().starts_with(".reconfigure") => session.read_argument(sql),
-        sql => session.make_contact().and_then(|leader| match sql {
-            _ if is_terminal => terminal::run(&mut session, leader),
-            Some(sql) => session.read_argument(sql),
-            None => session.read_standard_input(),
+        sql => session.make_contact().and_then(|leader| {
+            hint = doubts.similar_command.and_then(|command| session.command_hint(command));
+            match sql {
+                _ if is_terminal => {
+                    if let Some(hint) = hint.take() {
+                        warn(&hint);
+                    }
+                    terminal::run(&mut session, leader)
+                }
+                Some(sql) => session.read_argument(sql),
+                None => session.read_standard_input(),
+            }
         }),
     };
+    let may_be_command = doubts.is_first_word || doubts.similar_command.is_some();
     let outcome = match result {
         Ok(()) if may_be_command && !session.has_input => session.demand_database(),
         Ok(()) => CommandOutcome::Good,
@@ -153,36 +175,17 @@ pub fn run(
     session.runtime.block_on(session.shell.close());
     if outcome != CommandOutcome::Good {
         session.report_committed();
-    }
-    if arguments.sql.is_some() && outcome != CommandOutcome::Good {
-        print_subcommand_hint(&arguments, takes_servers);
+        if let Some(hint) = hint {
+            warn(&hint);
+        }
     }
     outcome
-}
-
-/// Prints a hint if the database has the name of a subcommand. For example, `dqlite -s ADDRESS status` opens
-/// a database named `status`, because `-s` comes first, although the user probably meant
-/// `dqlite status -s ADDRESS`.
-fn print_subcommand_hint(arguments: &ShellArguments, takes_servers: fn(&str) -> Option<bool>) {
-    let name = &arguments.database;
-    let advice = match takes_servers(name) {
-        Some(true) if name == crate::undo::COMMAND => {
-            format!(
-                "is: {}",
-                arguments.cluster.command(name, "DATABASE --from-backup PLACE --was-true QUERY")
-            )
-        }
-        Some(true) => format!("is: {}", arguments.cluster.command(name, "...")),
-        Some(false) => format!("takes no -s: {} {name} --help", crate::output::program_name()),
-        None => return,
-    };
-    eprintln!("This opens the database {name}. The command with this name {advice}");
 }
 
 fn start(arguments: &ShellArguments, is_terminal: bool) -> Result<ShellSession<'_>> {
     if arguments.sql.is_none() && is_statement(&arguments.database) {
         let text = "the name of the database is missing. Put it before the SQL statement";
-        bail!("{text}: {} -s ADDRESS DATABASE SQL", crate::output::program_name());
+        bail!("{text}: {} -s ADDRESS DATABASE SQL", program_name());
     }
     let default = if is_terminal && io::stdout().is_terminal() { "table" } else { "tabular" };
     let format = arguments.format.as_deref().unwrap_or(default);
@@ -234,27 +237,38 @@ impl ShellSession<'_> {
 
     /// Returns the exit code for a shell that has got no SQL, and prints an error unless its database exists.
     fn demand_database(&self) -> CommandOutcome {
-        let name = self.shell.connection.database().name();
-        // A leader that runs C dqlite lists no databases, so look for tables first.
-        let is_listed = || {
-            let listed =
-                self.runtime.block_on(databases(&self.cluster.with_short_timeout(&self.shell.client)));
-            listed.is_ok_and(|listed| listed.iter().any(|database| database.name == name))
-        };
-        match self.has_empty_schema() {
-            Ok(true) if !is_listed() => {
+        match self.lacks_database() {
+            Ok(true) => {
                 warn(&format!(
                     "Error: nothing was done, because no SQL was given and the database {} does not exist. \
                      If you meant a command, its name must be the first argument; `{} --help` lists the \
                      commands",
-                    shown(name),
-                    crate::output::program_name()
+                    shown(self.shell.connection.database().name()),
+                    program_name()
                 ));
                 CommandOutcome::Unusable
             }
-            Ok(_) => CommandOutcome::Good,
+            Ok(false) => CommandOutcome::Good,
             Err(error) => report(&explained_read(error).into()),
         }
+    }
+
+    /// Returns a sentence that suggests `command`, if the database does not exist.
+    fn command_hint(&self, command: &str) -> Option<String> {
+        let name = shown(self.shell.connection.database().name());
+        let hint =
+            format!("There is no database {name}. For the command, write: {} {command}", program_name());
+        matches!(self.lacks_database(), Ok(true)).then_some(hint)
+    }
+
+    fn lacks_database(&self) -> Result<bool, dqlite::Error> {
+        // A leader that runs C dqlite lists no databases, so look for tables first.
+        if !self.has_empty_schema()? {
+            return Ok(false);
+        }
+        let name = self.shell.connection.database().name();
+        let listed = self.runtime.block_on(databases(&self.cluster.with_short_timeout(&self.shell.client)));
+        Ok(!listed.is_ok_and(|listed| listed.iter().any(|database| database.name == name)))
     }
 
     fn has_empty_schema(&self) -> Result<bool, dqlite::Error> {

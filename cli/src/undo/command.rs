@@ -26,6 +26,7 @@ use crate::foreign_messages;
 use crate::output::consent::{self, Consent};
 use crate::output::progress::counted;
 use crate::output::{CommandOutcome, failed, print_json, printable};
+use crate::subcommand::{ClusterUse, Properties, Subcommand};
 
 const USAGE: &str =
     "dqlite undo [OPTIONS] -s <ADDRESS,...> <DATABASE> --from-backup <PLACE> --was-true <QUERY>
@@ -111,6 +112,12 @@ struct UndoOutput<'a> {
     plan: &'a UndoPlan,
     #[serde(flatten)]
     conflicts: ConflictList,
+}
+
+impl Subcommand for UndoArguments {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::connecting(&mut self.cluster, ClusterUse::Destroys).opening_sqlite_files()
+    }
 }
 
 /// Runs `dqlite undo`, and prints its result or its error.

@@ -43,7 +43,4 @@ mod script;
 mod search;
 mod value;
 
-pub use command::{UndoArguments, run};
-
-/// Name of the subcommand, which is also a valid name for a database.
-pub const COMMAND: &str = "undo";
+pub use command::run;

@@ -73,11 +73,56 @@ fn every_option_of_serve_has_a_variable_and_is_in_the_manual() {
 }
 
 #[test]
-fn a_database_may_have_the_name_of_a_command_that_takes_no_servers() {
+fn only_the_first_word_names_a_command() {
     let node = lone_node();
     let address = node.address.to_string();
-    assert_eq!(run(&[], &["probe", "-s", &address, "SELECT 7"]), (0, "7\n".into()));
-    assert_eq!(run(&[], &["certificate", "SELECT 7", &format!("--servers={address}")]), (0, "7\n".into()));
+    let servers = [("DQLITE_SERVERS", address.as_str())];
+    for name in ["status", "probe", "certificate", "database", "undo"] {
+        let seven = (0, "7\n".to_owned());
+        assert_eq!(run(&[], &["-s", &address, name, "CREATE TABLE t AS SELECT 7"]), (0, String::new()));
+        assert_eq!(run(&servers, &["--", name, "SELECT * FROM t"]), seven);
+        let (code, output) = run(&[], &[name, "-s", &address, "SELECT * FROM t"]);
+        assert!(code == 2 && output.contains(&format!("Usage: dqlite {name} ")), "{output}");
+    }
+}
+
+#[test]
+fn an_option_without_effect_is_an_error_but_its_variable_is_not() {
+    // Each command would fail by itself, without touching a file or a cluster.
+    const SERVE: &str = "serve --dir /dev/null/d --address 127.0.0.1:0";
+    const CLUSTER: &str = "-s 127.0.0.1:1 -c /dev/null/c -k /dev/null/k";
+    for (line, options) in [
+        (format!("{CLUSTER} app VACUUM"), "encoding=bytes"),
+        (SERVE.into(), "join-timeout=1"),
+        (format!("{SERVE} --no-role-management"), "voters=1 standbys=1"),
+        (format!("backup {CLUSTER} app file"), "keep=1 copy-every=1 store-every=1 part-size=5MiB"),
+        (format!("backup {CLUSTER} app --continuous /dev/null/d"), "part-size=5MiB"),
+        ("backup verify /dev/null/d".into(), "timeout=1 max-age=1"),
+        ("backup list /dev/null/d".into(), "quick extension=/dev/null/e"),
+        ("backup list /".into(), "servers=127.0.0.1:1"),
+        (
+            "restore --from-backup /dev/null/d --at now --to-file /dev/null/f".into(),
+            "servers=127.0.0.1:1 timeout=1 sql piece-pages=2 quick",
+        ),
+        (format!("load {CLUSTER} app /dev/null/f --sql"), "piece-pages=2"),
+        (format!("link {CLUSTER} app /dev/null/f -p copies=warn"), "refuse-copies"),
+        (
+            "mount --check /dev/null/d".into(),
+            "servers=127.0.0.1:1 parameter=lease=0 owner=0 mode=600 allow-other allow-remove=a link=/f=a \
+             commit-timeout=1",
+        ),
+    ] {
+        let words: Vec<&str> = line.split(' ').collect();
+        let (plain_code, _) = run(&[], &words);
+        for option in options.split(' ') {
+            let (code, output) = run(&[], &[&words[..], &[&format!("--{option}")]].concat());
+            let (name, value) = option.split_once('=').unwrap_or((option, "1"));
+            assert!(code == 2 && output.contains(&format!("--{name} has no effect")), "{line}: {output}");
+            let variable = format!("DQLITE_{}", name.to_uppercase().replace('-', "_"));
+            let (code, output) = run(&[(&variable, value)], &words);
+            assert!(code == plain_code && !output.contains("no effect"), "{variable} {line}: {output}");
+        }
+    }
 }
 
 #[test]
@@ -96,15 +141,16 @@ fn a_mistyped_command_gets_a_suggestion_and_a_database_may_still_have_its_name()
     for (variables, arguments, meant) in [
         (&servers[..], &["statsu"][..], "status"),
         (&servers, &["help"], "--help"),
+        (&servers, &["--timeout=1m", "status"], "status"),
         (&[], &["Status"], "status"),
         (&[], &["bakup", "-s", &address, "app", "copy.db"], "backup"),
         (&[], &["serv", "--dir", "d"], "serve"),
+        (&[], &["-s", &address, "database", "drop", "app"], "database"),
     ] {
         let (code, output) = run(variables, arguments);
-        assert!(code == 2 && output.ends_with(&format!("Try: dqlite {meant}\n")), "{arguments:?}: {output}");
+        assert!(code == 2 && output.ends_with(&format!(": dqlite {meant}\n")), "{arguments:?}: {output}");
     }
-    let (code, output) = run(&[], &["statsu", "-s", &address, "SELECT 7"]);
-    assert!(code == 0 && output.starts_with("7\n") && output.ends_with("dqlite status\n"), "{output}");
-    assert_eq!(run(&servers, &["--", "statsu", "SELECT 7"]), (0, "7\n".into()));
-    assert_eq!(run(&servers, &["backups", "SELECT 7"]), (0, "7\n".into()));
+    assert_eq!(run(&servers, &["backups", "CREATE TABLE t (a)"]), (0, String::new()));
+    assert_eq!(run(&servers, &["backups"]), (0, String::new()));
+    assert_eq!(run(&servers, &["backups", "SELECT b FROM t"]), (1, "Error: no such column: b\n".into()));
 }

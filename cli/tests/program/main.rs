@@ -216,7 +216,7 @@ fn advice_names_the_program_as_it_was_called() {
 fn wrong_usage_ends_with_2_and_says_why() {
     let cases: [(&[&str], &str); 22] = [
         (&[], "Data directories"),
-        (&["shell"], "there is no command shell"),
+        (&["shell"], "The first word is not a command"),
         (&["server"], "Try: dqlite serve\n"),
         (&["-s", "127.0.0.1:1", "SELECT 1"], "the name of the database is missing"),
         (&["status", "-s", "127.0.0.1"], "expected HOST:PORT, as in 10.0.0.1:9001"),

@@ -98,7 +98,8 @@ impl Sandbox {
 
     /// Returns the values of the table `t` in the newest state of a backup.
     pub fn newest(&self, place: &str) -> String {
-        let (code, text) = self.run(&["restore", place, "--at", "now", "newest.db", "--yes"]);
+        let (code, text) =
+            self.run(&["restore", "--from-backup", place, "--at", "now", "--to-file", "newest.db", "--yes"]);
         assert_eq!(code, 0, "{text}");
         self.query("newest.db", "SELECT coalesce(group_concat(v), '') FROM t")
     }

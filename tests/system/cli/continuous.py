@@ -200,7 +200,8 @@ def compare(program, backup, states, directory):
     """Restores states. Each must have the digest that the servers had at this index."""
     restored = os.path.join(directory, "restored.db")
     for index, digest in states:
-        arguments = ["restore", "--json", "--yes", "--index", str(index), backup.storage.location, restored]
+        arguments = ["restore", "--json", "--yes", "--index", str(index)]
+        arguments += ["--from-backup", backup.storage.location, "--to-file", restored]
         answer = json.loads(run(program, *arguments))
         assert answer["index"] <= index and answer["digest"] == digest, f"index {index}: {answer}, not {digest}"
 
@@ -220,7 +221,8 @@ def damage(program, backup, index, directory):
         opened.seek(-1, os.SEEK_CUR)
         opened.write(bytes([byte ^ 4]))
     file = os.path.join(directory, "damaged.db")
-    answer = json.loads(run(program, "restore", "--json", "--index", str(index), backup.storage.location, file, code=1))
+    operands = ["--from-backup", backup.storage.location, "--to-file", file]
+    answer = json.loads(run(program, "restore", "--json", "--index", str(index), *operands, code=1))
     assert os.path.basename(piece) in answer["error"] and "damaged" in answer["error"], answer
     assert not os.path.exists(file)
     assert os.path.basename(piece) in run(program, "backup", "verify", backup.storage.location, code=1)
@@ -246,7 +248,7 @@ def refuse(program, storage, directory):
         (storage.location, {"AWS_SECRET_ACCESS_KEY": "wrong"}, "Check the credentials"),
         ("s3://backups/b", {}, "no continuous backup"),
     ]:
-        command = [program, "restore", "--at", "now", location, file]
+        command = [program, "restore", "--at", "now", "--from-backup", location, "--to-file", file]
         environment = {**os.environ, **setting}
         done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, env=environment)
         assert done.returncode == 1 and advice in done.stderr, done

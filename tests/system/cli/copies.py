@@ -67,6 +67,10 @@ class Bank:
         self.work.finish()
 
 
+def operands(command, database, file):
+    return ["--yes", "--to-database", database, "--from-file", file] if command == "restore" else [database, file]
+
+
 def prepare(cluster):
     for sql in SCHEMA:
         cluster.exec(sql)
@@ -140,7 +144,7 @@ def restore_everything(program, directory):
     copies_file.create(file)
     expected = copies_file.content(file)
     for command, database in [("restore", "restored"), ("restore", "restored"), ("load", "loaded")]:
-        program.run(command, *["--yes"][: command == "restore"], database, file)
+        program.run(command, *operands(command, database, file))
         program.run("backup", database, copy)
         copies_file.compare(expected, copy)
 
@@ -156,7 +160,7 @@ def restore_everything(program, directory):
         with open(copy, "wb") as broken:
             broken.write(damaged)
         for command in ["restore", "load"]:
-            error = program.run(command, *["--yes"][: command == "restore"], "restored", copy, code=1)
+            error = program.run(command, *operands(command, "restored", copy), code=1)
             assert error.startswith(f"{copy}: "), f"{name}: {error}"
     program.run("backup", "restored", copy)
     copies_file.compare(expected, copy)
@@ -194,10 +198,10 @@ def kill_a_restore(program, cluster, directory, kills):
     for number, file in enumerate(files):
         schema = f"CREATE TABLE t (a, b); CREATE TABLE only{number} (a)"
         make_rows(file, schema, f"t SELECT {number}, randomblob(9000)", 2000)
-    program.run("restore", "killed", files[0])
+    program.run("restore", *operands("restore", "killed", files[0]))
     replaced = 0
     for kill in range(kills):
-        process = program.start("restore", "--yes", "killed", files[1])
+        process = program.start("restore", *operands("restore", "killed", files[1]))
         time.sleep(random.uniform(0, 3))
         process.kill()
         process.communicate()
@@ -207,7 +211,7 @@ def kill_a_restore(program, cluster, directory, kills):
         number = rows[0][0]
         assert rows == [(number, 2000)] and tables == [(f"t,only{number},after",)], (rows, tables)
         replaced += number
-        program.run("restore", "--yes", "killed", files[0])
+        program.run("restore", *operands("restore", "killed", files[0]))
     return replaced
 
 

@@ -75,7 +75,7 @@ class Commands:
 
     def newest(self):
         file = self.directory / "newest.db"
-        self.run("restore", self.place, "--at", "now", file, "--yes")
+        self.run("restore", "--from-backup", self.place, "--at", "now", "--to-file", file, "--yes")
         with contextlib.closing(sqlite3.connect(file)) as db:
             return db.execute("SELECT max(n) FROM t").fetchone()[0]
 

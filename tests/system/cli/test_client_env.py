@@ -31,9 +31,9 @@ def test_the_file_supplies_all_three_values_or_none(encrypted, dqlite, client_en
         client_env.write_bytes(text.encode(encoding))
         assert f"Leader: {encrypted}" in dqlite("status")
     assert dqlite("shop", "CREATE TABLE t (a); SELECT 1") == "1\n"
-    assert dqlite("database", "SELECT 2") == "2\n"
+    assert dqlite("--", "database", "SELECT 2") == "2\n"
     dqlite("backup", "--all", "backup")
-    assert "there is no command stauts" in dqlite("stauts", code=2)
+    assert "write: dqlite status" in dqlite("stauts", code=2)
     origin = f"the cluster is {encrypted}, from {client_env}"
     assert origin not in dqlite("database", "list")
     assert origin in dqlite("database", "reset", "shop", code=1)
@@ -47,7 +47,6 @@ def test_the_file_supplies_all_three_values_or_none(encrypted, dqlite, client_en
     assert "--servers" in dqlite("status", *ADMIN, code=2)
     dqlite("backup", "verify", "backup")
     dqlite("restore", "--from-backup=backup/shop", "--at=now", "--to-file=one.db")
-    dqlite("restore", "backup/shop", "--at=now", "two.db")
     dqlite("certificate", "client", "app")
     dqlite("status", "--help")
     assert "DQLITE_KEY" not in dqlite("run", "--", "env")
@@ -70,8 +69,10 @@ def test_mistakes_in_the_file_are_named(dqlite, client_env):
 
 def test_only_status_and_describe_use_the_settings_of_a_node(encrypted, stage, work, small_disks, client_env):
     (work / "default").mkdir()
+    # systemd accepts these lines, although a shell would not. It starts the node in the root directory.
     (work / "default/dqlite").write_text(
-        f"DQLITE_CLUSTER={encrypted}\nDQLITE_CERT={work}/cluster.crt\nDQLITE_KEY={work}/cluster.key\nDQLITE_WEIGHT=1\n"
+        f'; the nodes\nDQLITE_CLUSTER="{encrypted},\n  {encrypted}"\nNOTE=it\'s ours\nno assignment\n'
+        f"DQLITE_CERT = {work}/cluster.crt\nDQLITE_KEY={work.relative_to('/')}/cluster.key\n"
     )
 
     def on_node(*arguments):

@@ -6,7 +6,7 @@ import subprocess
 
 def test_a_misplaced_or_mistyped_command_fails(serve, dqlite, stage):
     servers = "-s", serve(1).servers
-    for line in (*servers, "status"), ("stauts", *servers), (*servers, "health"), ("whatever", *servers):
+    for line in (*servers, "status"), ("stauts", *servers), ("whatever", *servers):
         assert "no SQL was given" in dqlite(*line, code=2)
     assert dqlite(*servers, "shop") == ""
     for script, code in ("-- nothing\n.quit\n", 2), (".cluster\n", 0), ("PRAGMA user_version=1;", 0), ("", 0):

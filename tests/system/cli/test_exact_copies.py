@@ -67,7 +67,8 @@ def test_a_killed_restore_shows_nothing_and_ends_as_an_exact_copy(stage, members
     # No node is lost here, so a busy machine must not cause an election.
     cluster = members("ours", "C", "ours", latency_ms=500)
     servers = ",".join(member.address for member in cluster.members)
-    command = [stage.program, "restore", "-s", servers, "--timeout", "2m", DATABASE, file]
+    command = [stage.program, "restore", "-s", servers, "--timeout", "2m"]
+    command += ["--to-database", DATABASE, "--from-file", file]
     # A small file gets more pieces, so that there is time to interrupt it.
     command += ["--piece-pages", "50"] if megabytes < 100 else []
 

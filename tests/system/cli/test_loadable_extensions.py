@@ -11,6 +11,12 @@ SCHEMA = """CREATE TABLE t (a, name COLLATE backwards, b AS (twice(a)) CHECK (tw
 ROWS = "b|8\na|4\n"
 
 
+def copy_to(command, database):
+    if command == "restore":
+        return "--from-file=copy.db", "--to-database", database
+    return database, "copy.db"
+
+
 @pytest.fixture
 def twice(cc):
     return cc("libtwice0.so", "-shared", "-fPIC", "tests/system/cli/twice.c")
@@ -75,9 +81,9 @@ def test_copies_need_the_extension_only_for_the_full_check_and_for_sql(serve, dq
     assert "cannot check it" in dqlite("backup", *servers, "app", "copy.db")
     assert "cannot check it" not in dqlite("backup", *servers, *extension, "app", "copy.db")
     for command in "restore", "load":
-        dqlite(command, *servers, f"{command}-pages", "copy.db")
-        assert "--extension" in dqlite(command, *servers, "--sql", f"{command}-sql", "copy.db", code=1)
-        dqlite(command, *servers, *extension, "--sql", f"{command}-sql", "copy.db")
+        dqlite(command, *servers, *copy_to(command, f"{command}-pages"))
+        assert "--extension" in dqlite(command, *servers, "--sql", *copy_to(command, f"{command}-sql"), code=1)
+        dqlite(command, *servers, *extension, "--sql", *copy_to(command, f"{command}-sql"))
         for way in "pages", "sql":
             assert dqlite(*servers, f"{command}-{way}", "SELECT * FROM v") == ROWS
     cluster.members[0].stop()
@@ -98,7 +104,7 @@ def test_a_virtual_table_of_sqlite_vec_survives_every_way_of_copying(serve, dqli
     for command in "restore", "load":
         for options in [], extension, ["--sql"], ["--sql", *extension]:
             names.append(f"copy{len(names)}")
-            dqlite(command, *servers, *options, names[-1], "copy.db")
+            dqlite(command, *servers, *options, *copy_to(command, names[-1]))
     for name in names:
         dqlite(*servers, name, "INSERT INTO v (e) VALUES ('[1,1]')")
         assert dqlite(*servers, name, "SELECT rowid FROM v WHERE e MATCH '[1,1]' AND k = 2") == "3\n1\n", name

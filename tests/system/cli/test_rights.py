@@ -37,7 +37,7 @@ def test_one_command_lets_an_application_use_its_database_and_no_other(dqlite, s
     dqlite("run", "--", sys.executable, "-c", program)
     assert dqlite(*servers, *SHOP, "shop", "SELECT a FROM t") == "42\n"
     dqlite("backup", *servers, *SHOP, "shop", "copy.db")
-    dqlite("restore", *servers, *SHOP, "--yes", "shop", "copy.db")
+    dqlite("restore", *servers, *SHOP, "--yes", "--to-database=shop", "--from-file=copy.db")
     for right, *command in (
         ("read-only", *servers, *SHOP, "other", "SELECT 1"),
         ("read-only", "link", *servers, *SHOP, "other", "other.db"),
@@ -231,7 +231,7 @@ def test_a_command_works_with_the_right_that_its_refusal_names(dqlite, start, wo
         "database copy shop new",
         "database reset --yes new",
         "load new copy.db",
-        "restore --yes new copy.db",
+        "restore --yes --to-database=new --from-file=copy.db",
         "database drop --yes new",
         "link --move new copy.db",
     ):
@@ -244,13 +244,7 @@ def test_a_command_works_with_the_right_that_its_refusal_names(dqlite, start, wo
 
 def test_an_unknown_verb_of_database_never_leads_to_reset(dqlite, free_address):
     servers = ["-s", free_address()]
-    hints = {
-        "create": "first write",
-        "rename": "database copy",
-        "delete": "database drop",
-        "restore": "dqlite restore",
-    }
-    for verb, hint in hints.items():
+    for verb in "create", "rename", "delete", "restore":
         for words in [verb, *servers], [*servers, verb], [verb]:
             said = dqlite("database", *words, "shop", code=2)
-            assert hint in said and "reset" not in said
+            assert "--help" in said and "reset" not in said

@@ -91,7 +91,7 @@ def test_probe(serve, dqlite, stage, free_address):
     wait_for("readiness", lambda: succeeds(stage.program, *probe))
     second = ["serve", "--dir=second", "--address=127.0.0.1:0", "--metrics", metrics]
     assert f"'{metrics}' for metrics" in dqlite(*second, code=1)
-    assert "takes no -s" in dqlite("probe", "-s", cluster.members[0].address, code=2)
+    assert "unexpected argument '-s'" in dqlite("probe", "-s", cluster.members[0].address, code=2)
     for other in cluster.members[:2]:
         other.kill()
     wait_for("the end of readiness", lambda: not succeeds(stage.program, *probe))

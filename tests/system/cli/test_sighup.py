@@ -38,7 +38,7 @@ def test_a_node_and_its_backup_outlive_their_terminals(hung_up, dqlite, free_add
     dqlite(*servers, "app", "INSERT INTO t VALUES ('later')")
     backup.terminate()
     assert backup.wait(60 * PATIENCE) == -signal.SIGTERM
-    dqlite("restore", *servers, "place", "--at", "now", "restored")
+    dqlite("restore", *servers, "--from-backup=place", "--at=now", "--to-database=restored")
     assert dqlite(*servers, "restored", "SELECT a FROM t") == "later\n"
     node.terminate()
     assert node.wait(60 * PATIENCE) == 0

@@ -113,9 +113,9 @@ def test_a_path_that_does_not_open_the_database_is_refused(encrypted, dqlite, wo
         assert reason in dqlite("run", "--lock-for", name, "--", "touch", "started", code=1)
     assert not (work / "started").exists()
     assert json.loads(dqlite("status", "-s", encrypted, *ADMIN, "--json"))["locks"] == []
-    assert "no effect" in dqlite(
-        "run", "--lock-for", "good.db", "-s", "127.0.0.1:1", "--", "touch", "started"
-    )
+    good = "run", "--lock-for", "good.db"
+    assert "no effect" in dqlite(*good, "-s", "127.0.0.1:1", "--", "touch", "started", code=1)
+    dqlite(*good, "--", "touch", "started")
     assert (work / "started").exists()
 
 

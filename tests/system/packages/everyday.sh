@@ -52,7 +52,7 @@ shop() {
 }
 
 backup_has() {
-    dqlite restore shop-backup --at now --yes newest.db > restored 2>&1 && [ "$(python3 shop.py newest.db)" = "$1" ]
+    dqlite restore --from-backup shop-backup --at now --yes --to-file newest.db > restored 2>&1 && [ "$(python3 shop.py newest.db)" = "$1" ]
 }
 
 status_names_a_blocker() {

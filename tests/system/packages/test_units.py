@@ -127,7 +127,7 @@ def test_a_node_and_its_backups_run_with_tls(machine, run, stage, work, free_add
         backup.terminate()
         # For systemd, this is a clean stop too.
         assert backup.wait() == -signal.SIGTERM
-        run(dqlite, "restore", place, "--at=now", "--yes", work / "copy.db")
+        run(dqlite, "restore", "--from-backup", place, "--at=now", "--yes", "--to-file", work / "copy.db")
         assert run("sqlite3", work / "copy.db", "SELECT a FROM t") == "2\n"
     node.terminate()
     assert node.wait() == 0 and (work / "var/lib/dqlite/info.yaml").exists()

@@ -102,16 +102,16 @@ def test_link_names_the_settings_that_it_drops(serve, dqlite):
 def test_the_path_of_a_link_is_not_silently_taken_for_a_database(serve, dqlite, run, work):
     servers = "-s", serve(1).servers
     run("sqlite3", work / "file", "CREATE TABLE t (a)")
-    dqlite("restore", *servers, "other", "file")
+    dqlite("restore", *servers, "--to-database=other", "--from-file=file")
     dqlite("link", *servers, "shop", "db")
-    for expected, *command in (
-        (1, "restore", "backup", "--at", "now", "db", "--replace", "--yes"),
-        (1, "database", "copy", "other", "db"),
-        (0, "restore", "db", "file"),
-        (0, "load", "db", "file"),
+    for command in (
+        ("restore", "--from-backup=backup", "--at=now", "--to-database=db", "--yes"),
+        ("database", "copy", "other", "db"),
+        ("restore", "--from-file=file", "--to-database=db"),
+        ("load", "db", "file"),
     ):
         code, output = dqlite(*command, *servers)
-        assert code == expected and "db is a link to the database shop" in output
+        assert code == 1 and "db is a link to the database shop" in output
 
 
 def test_link_refuses_without_changing_a_file(serve, dqlite, work, free_address):

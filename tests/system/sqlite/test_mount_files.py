@@ -127,7 +127,7 @@ def test_a_file_comes_in_by_restore_and_not_by_a_copy(mount_host, cluster, mount
     host.refusal("sh", "-c", 'cat template.db > "$0"', path)
     assert cluster.query("SELECT count(*) FROM sqlite_schema", "new") == [(0,)]
     assert "No such file" in host.refusal("stat", path)
-    host.output(stage.program, "restore", "-s", cluster.servers, "new", "template.db")
+    host.output(stage.program, "restore", "-s", cluster.servers, "--to-database=new", "--from-file=template.db")
     assert host.connect(path).query("SELECT b FROM u") == [(2,)]
 
 

@@ -32,6 +32,7 @@ use crate::cluster::arguments::{ClusterArguments, runtime};
 use crate::cluster::survey::{NoCluster, SurveyedMember};
 use crate::error::render;
 use crate::output::{CommandOutcome, failed, print_json, printable};
+use crate::subcommand::{ClusterUse, Properties, Subcommand};
 use finding::{Finding, FindingCode, Severity, texts};
 use requirements::{CheckArguments, CheckedValues};
 use snapshot::ClusterSnapshot;
@@ -83,6 +84,12 @@ pub struct StatusArguments {
     /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
+}
+
+impl Subcommand for StatusArguments {
+    fn properties(&mut self) -> Properties<'_> {
+        Properties::connecting(&mut self.cluster, ClusterUse::Inspects)
+    }
 }
 
 /// The result of one examination of the cluster.

@@ -82,7 +82,7 @@ pub struct ImportOptions {
     /// commands copy the source's database pages unchanged where possible. With this option, unused pages are
     /// left out, and the destination database keeps its own text encoding and auto_vacuum setting
     #[arg(long)]
-    sql: bool,
+    pub sql: bool,
     /// Number of pages in each commit into an empty database.
     #[arg(long, hide = true, value_parser = clap::value_parser!(u32).range(2..=i64::from(PIECE_PAGES)))]
     piece_pages: Option<u32>,

@@ -17,7 +17,8 @@ fn verified(sandbox: &Sandbox, place: &str) -> Value {
 }
 
 fn values_at(sandbox: &Sandbox, place: &str, time: &str) -> String {
-    let (code, text) = sandbox.run(&["restore", place, "--at", time, "then.db", "--yes"]);
+    let (code, text) =
+        sandbox.run(&["restore", "--from-backup", place, "--at", time, "--to-file", "then.db", "--yes"]);
     assert_eq!(code, 0, "{text}");
     sandbox.query("then.db", "SELECT group_concat(v) FROM t")
 }
@@ -35,7 +36,8 @@ fn a_database_that_comes_back_after_the_log_has_moved_on_is_backed_up_again_with
         exec(&node, "app", DELETE);
         backup.says("The database is deleted", 1);
         assert!(verified(&sandbox, place)["deleted"].is_object());
-        let (code, text) = sandbox.run(&["restore", place, "--at", "now", "empty.db"]);
+        let (code, text) =
+            sandbox.run(&["restore", "--from-backup", place, "--at", "now", "--to-file", "empty.db"]);
         assert!(code == 0 && text.contains("has deleted the database. --index"), "{text}");
         exec(&node, "other", "CREATE TABLE t (v)");
         write_past_a_snapshot(&node, "other");
@@ -68,7 +70,10 @@ fn the_states_of_a_deleted_database_are_removed_when_they_are_too_old_and_not_be
     let deletion = deleted();
     assert_eq!(deleted(), deletion, "a restart does not prolong the time to keep it");
     let last = (deletion["index"].as_u64().unwrap() - 1).to_string();
-    assert_eq!(sandbox.run(&["restore", "backup", "--index", &last, "last.db"]).0, 0);
+    assert_eq!(
+        sandbox.run(&["restore", "--from-backup", "backup", "--index", &last, "--to-file", "last.db"]).0,
+        0
+    );
     assert_eq!(sandbox.query("last.db", "SELECT v FROM t"), "brief");
     sandbox.follow(&with_value("other"), "backup", &["--keep", "1s"]).fails("another history");
     assert_eq!(files(&sandbox.path("backup"), "copy-").len(), 1);

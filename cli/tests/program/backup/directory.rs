@@ -42,8 +42,9 @@ fn a_backup_of_version_1_restores_the_states_that_its_release_restored() {
     ];
     for (wanted, index, time, digest, rows) in states {
         for target in [["--index", wanted], ["--at", &format!("{time} UTC")]] {
-            let (code, state) =
-                sandbox.json(&[&["restore", "old", "state.db", "--yes"], &target[..]].concat());
+            let (code, state) = sandbox.json(
+                &[&["restore", "--from-backup=old", "--to-file=state.db", "--yes"], &target[..]].concat(),
+            );
             let found = (code, &state["index"], &state["time"], &state["digest"]);
             assert_eq!(found, (0, &json!(index), &json!(time), &json!(digest)), "{target:?}");
             assert_eq!(sandbox.query("state.db", "SELECT group_concat(n) FROM t"), rows);
@@ -68,7 +69,7 @@ fn list_verify_and_restore_tell_of_a_missing_piece_and_verify_of_a_damaged_one()
     let (code, text) = sandbox.run(&["backup", "verify", "old"]);
     assert!(code == 1 && text.contains(&format!("{} is damaged", pieces[1])), "{text}");
     fs::remove_file(sandbox.path("old").join(&pieces[1])).unwrap();
-    let restore = ["restore", "old", "--at", "now", "state.db"];
+    let restore = ["restore", "--from-backup", "old", "--at", "now", "--to-file", "state.db"];
     for (arguments, expected) in
         [(&["backup", "list", "old"][..], 0), (&["backup", "verify", "old"], 1), (&restore, 1)]
     {
@@ -81,8 +82,9 @@ fn list_verify_and_restore_tell_of_a_missing_piece_and_verify_of_a_damaged_one()
 #[test]
 fn a_file_is_replaced_only_with_consent_and_a_link_stays_a_link() {
     let sandbox = with_version_1();
-    let restore =
-        |file, more: &[&str]| sandbox.run(&[&["restore", "old", "--at", "now", file], more].concat());
+    let restore = |file, more: &[&str]| {
+        sandbox.run(&[&["restore", "--from-backup", "old", "--at", "now", "--to-file", file], more].concat())
+    };
     fs::write(sandbox.path("kept"), "precious").unwrap();
     symlink("kept", sandbox.path("link")).unwrap();
     for file in ["kept", "link"] {
@@ -90,7 +92,10 @@ fn a_file_is_replaced_only_with_consent_and_a_link_stays_a_link() {
         assert!(code == 1 && text.contains("--yes"), "{text}");
     }
     let [old, kept] = ["old", "kept"].map(|name| crate::shown(sandbox.path(name)));
-    let asked = crate::run_on_a_terminal(&["restore", &old, "--at", "now", &kept], "no\n");
+    let asked = crate::run_on_a_terminal(
+        &["restore", "--from-backup", &old, "--at", "now", "--to-file", &kept],
+        "no\n",
+    );
     assert!(crate::text(&asked).contains("will be replaced"), "{}", crate::text(&asked));
     symlink("kept", sandbox.path("new.partial")).unwrap();
     assert_eq!(restore("new", &[]).0, 1);
@@ -108,7 +113,10 @@ fn pipes_are_refused_and_databases_may_be_called_list_or_verify() {
     assert!(Command::new("mkfifo").arg(sandbox.path("pipe")).status().unwrap().success());
     symlink("pipe", sandbox.path("link")).unwrap();
     for file in ["-", "pipe", "link"] {
-        for command in [&["backup", "-s", &address, "app"][..], &["restore", "old", "--at", "now", "--yes"]] {
+        for command in [
+            &["backup", "-s", &address, "app"][..],
+            &["restore", "--from-backup=old", "--at=now", "--yes", "--to-file"],
+        ] {
             let (code, text) = sandbox.run(&[command, &[file]].concat());
             assert!(code == 1 && text.contains("name a regular file"), "{command:?} {file}: {text}");
         }
@@ -223,7 +231,12 @@ fn a_gap_is_bridged_by_a_copy_and_listed_but_never_hides_another_history() {
     let found = &found["databases"][0];
     assert_eq!((code, found["ranges"].as_array().unwrap().len(), &found["problems"]), (1, 2, &json!([])));
     let inside = (found["gaps"][0]["after"]["index"].as_u64().unwrap() + 1).to_string();
-    assert!(sandbox.run(&["restore", "backup", "--index", &inside, "state.db"]).1.contains("a gap between"));
+    assert!(
+        sandbox
+            .run(&["restore", "--from-backup", "backup", "--index", &inside, "--to-file", "state.db"])
+            .1
+            .contains("a gap between")
+    );
     let mut other = node_with_short_log();
     exec(&other, "app", "UPDATE t SET v = 1000");
     sandbox.follow(&other, "backup", &[]).fails("belongs to another cluster");
@@ -287,12 +300,16 @@ fn a_time_among_transactions_that_a_restarted_node_has_applied_again_is_refused(
     // The node that has committed the transactions knows their times.
     copy(sandbox.path("backup"), sandbox.path("timed"));
     sandbox.follow(&node, "timed", &[]).after("continued").stop();
-    assert_eq!(sandbox.run(&["restore", "timed", "--at", &between, "timed.db"]).0, 0);
+    assert_eq!(
+        sandbox.run(&["restore", "--from-backup", "timed", "--at", &between, "--to-file", "timed.db"]).0,
+        0
+    );
     assert_eq!(sandbox.query("timed.db", "SELECT group_concat(v) FROM t"), "a,b");
     node.restart();
     exec(&node, "app", "INSERT INTO t VALUES ('c')");
     sandbox.follow(&node, "backup", &[]).after("continued").stop();
-    let (code, text) = sandbox.run(&["restore", "backup", "--at", &between, "state.db"]);
+    let (code, text) =
+        sandbox.run(&["restore", "--from-backup", "backup", "--at", &between, "--to-file", "state.db"]);
     assert!(code == 1 && !sandbox.path("state.db").exists(), "{text}");
     let (code, found) = sandbox.json(&["backup", "verify", "backup"]);
     let span = &found["databases"][0]["untimed"][0];
@@ -304,7 +321,20 @@ fn a_time_among_transactions_that_a_restarted_node_has_applied_again_is_refused(
             && text.contains(&format!("--index {} ", span["last"]["index"])),
         "{text}"
     );
-    assert_eq!(sandbox.run(&["restore", "backup", "--index", &(first + 1).to_string(), "state.db"]).0, 0);
+    assert_eq!(
+        sandbox
+            .run(&[
+                "restore",
+                "--from-backup",
+                "backup",
+                "--index",
+                &(first + 1).to_string(),
+                "--to-file",
+                "state.db"
+            ])
+            .0,
+        0
+    );
     assert_eq!(sandbox.query("state.db", "SELECT group_concat(v) FROM t"), "a,b");
     assert_eq!(sandbox.newest("backup"), "c");
 }
@@ -350,8 +380,6 @@ fn mistyped_places_are_explained_and_only_a_leftover_is_overwritten() {
     let address = node.address.to_string();
     sandbox.follow(&node, "s3:/bucket/x", &[]).fails("s3://BUCKET/PREFIX");
     assert!(!sandbox.path("s3:").exists());
-    let (code, text) = sandbox.run(&["restore", "-s", &address, "app", "old", "--at", "now"]);
-    assert!(code == 1 && text.contains("--from-backup"), "{text}");
     let partial = sandbox.path("z.db.partial");
     let database = "SQLite format 3\0 and more";
     let files = [("a text that is precious", 0o600, true), (database, 0o644, true), (database, 0o600, false)];
@@ -373,8 +401,8 @@ fn a_link_file_is_neither_replaced_by_a_copy_nor_taken_for_a_database() {
     fs::write(sandbox.path("link.db"), &link).unwrap();
     for command in [
         &["backup", "-s", &address, "app", "link.db"][..],
-        &["restore", "old", "--at", "now", "--yes", "link.db"],
-        &["restore", "-s", &address, "other", "link.db"],
+        &["restore", "--from-backup=old", "--at=now", "--yes", "--to-file=link.db"],
+        &["restore", "-s", &address, "--to-database=other", "--from-file=link.db"],
         &["load", "-s", &address, "other", "link.db"],
     ] {
         let (code, text) = sandbox.run(command);
@@ -406,6 +434,11 @@ fn one_command_follows_all_databases_also_those_that_come_later() {
     };
     let states: Vec<_> = found["databases"].as_array().unwrap().iter().map(newest).collect();
     assert_eq!(states, ["app: a,c", "format: b", "last one: d"]);
-    assert!(sandbox.run(&["restore", "all", "--at", "now", "state.db"]).1.contains("Name the folder of one"));
+    assert!(
+        sandbox
+            .run(&["restore", "--from-backup", "all", "--at", "now", "--to-file", "state.db"])
+            .1
+            .contains("Name the folder of one")
+    );
     sandbox.follow(&node, "all", &[]).fails("--all");
 }

@@ -20,7 +20,11 @@ impl Sandbox {
     /// Runs `restore` on the backup `place`, which must end with this code. Returns what it has printed.
     #[track_caller]
     fn recover(&self, arguments: &[&str], expected: i32) -> String {
-        assert_ends(&self.client(&["restore", "place"], arguments).output().unwrap(), expected, "")
+        assert_ends(
+            &self.client(&["restore", "--from-backup=place"], arguments).output().unwrap(),
+            expected,
+            "",
+        )
     }
 
     fn names(&self) -> Vec<String> {
@@ -231,7 +235,7 @@ fn a_transaction_that_writes_is_waited_for_until_the_time_limit() {
 }
 
 #[test]
-fn a_state_goes_into_a_new_database_and_over_the_old_one_only_with_replace() {
+fn a_state_goes_into_a_new_database_and_over_the_old_one_only_with_consent() {
     let sandbox = with_app();
     let address = sandbox.server.address.as_str();
     let backup = sandbox.start(&[], address, &["app", "--continuous", "place"]).after("copied");
@@ -243,29 +247,27 @@ fn a_state_goes_into_a_new_database_and_over_the_old_one_only_with_replace() {
     // The second run is a retry.
     for _ in 0..2 {
         assert_says(
-            &sandbox.recover(&["--index", &good, "new"], 0),
+            &sandbox.recover(&["--index", &good, "--to-database=new"], 0),
             "The database new has the state of app at",
         );
     }
     assert_eq!(sandbox.sql("new", VALUES), "a,b\n");
     assert!(!sandbox.path("new").exists());
-    // In a script for 0.1.0, this replaced a file.
-    assert_says(&sandbox.recover(&["--index", &good, "app", "--yes"], 1), "--to-database NAME");
-    assert_says(&sandbox.recover(&["--index", &good, "app", "--replace"], 1), "with --yes");
+    assert_says(&sandbox.recover(&["--index", &good, "--to-database=app"], 1), "with --yes");
     let mut open = sandbox.server.open("app");
     assert_eq!(open.text(VALUES), "c");
     let mut reader = sandbox.server.open("app");
     reader.exec("BEGIN").unwrap();
     assert_eq!(reader.text(VALUES), "c");
     let backup = sandbox.start(&[], address, &["app", "--continuous", "place"]).after("continued");
-    let answer = sandbox.recover(&["--index", &good, "app", "--replace", "--yes", "--json"], 0);
+    let answer = sandbox.recover(&["--index", &good, "--to-database=app", "--yes", "--json"], 0);
     assert_says(&answer, &format!(r#"{{"result":"done","database":"app","index":{good},"#));
     assert_eq!([open.text(VALUES), reader.text(VALUES)], ["a,b", "c"]);
     open.exec("INSERT INTO t VALUES ('d')").unwrap();
     backup.stop();
     // The backup has followed, and has kept what the restore has replaced.
     assert_eq!(sandbox.newest("place"), "a,b,d");
-    sandbox.recover(&["--index", &late, "new", "--replace", "--yes"], 0);
+    sandbox.recover(&["--index", &late, "--to-database=new", "--yes"], 0);
     assert_eq!(sandbox.sql("new", VALUES), "c\n");
     sandbox.assert_no_temporary_file();
 }
@@ -290,8 +292,7 @@ fn options_name_source_and_destination_and_nothing_is_guessed() {
         ("--from-backup place --at now", 2, "--to-database"),
         ("--from-file file --at now --to-database new", 2, "cannot be used"),
         ("--from-file file --to-file other", 2, "cannot be used"),
-        ("--from-file file new", 2, "cannot be used"),
-        ("new", 2, "--from-file"),
+        ("new file", 2, "unexpected argument"),
     ] {
         let arguments: Vec<&str> = ["restore"].into_iter().chain(line.split(' ')).collect();
         let answer = sandbox.run(&arguments);
@@ -309,56 +310,18 @@ fn a_backup_brings_back_a_database_that_was_emptied_or_deleted() {
         let good = sandbox.index();
         sandbox.manage(verb, &["app", "--yes"], 0);
         backup.stop();
-        assert_says(&sandbox.recover(&["--at", "now", "app"], 1), "has no tables");
-        sandbox.recover(&["--index", &good, "app"], 0);
+        assert_says(&sandbox.recover(&["--at", "now", "--to-database=app"], 1), "has no tables");
+        sandbox.recover(&["--index", &good, "--to-database=app"], 0);
         assert_eq!(sandbox.sql("app", VALUES), "a\n");
     }
 }
 
 #[test]
-fn scripts_that_restore_into_a_file_still_do_and_hear_of_unused_options() {
+fn only_a_typed_option_confirms_the_loss_of_a_database() {
     let mut sandbox = with_app();
-    sandbox.start(&[], &sandbox.server.address, &["app", "--continuous", "place"]).after("copied").stop();
-    sandbox.sql("app", "DELETE FROM t");
-    assert_says(&sandbox.recover(&["--at", "now", "./path.db"], 0), "--servers has no effect");
-    sandbox.variables.push(("DQLITE_SERVERS", sandbox.server.address.clone()));
-    let (code, text) = sandbox.run(&["restore", "place", "--at", "now", "app", "--yes"]);
-    assert!(code == 0 && text.contains("app means a file") && !text.contains("no effect"), "{text}");
-    assert_eq!(["path.db", "app"].map(|file| sandbox.query(file, VALUES)), ["a", "a"]);
-    assert_eq!(
-        (sandbox.names(), sandbox.sql("app", "SELECT count(*) FROM t")),
-        (vec!["app".into()], "0\n".into())
-    );
-    assert_eq!(sandbox.run(&["restore", "place", "--at", "now", "app", "--replace", "--yes"]).0, 0);
-    assert_eq!(sandbox.sql("app", VALUES), "a\n");
-    sandbox.variables.clear();
-    assert_eq!(sandbox.run(&["restore", "place", "--at", "now", "app", "--replace", "--yes"]).0, 2);
-}
-
-#[test]
-fn a_database_may_be_named_database_and_a_missing_one_near_a_command_gets_a_hint() {
-    let mut sandbox = Sandbox::serving(&[]);
-    let address = sandbox.server.address.clone();
-    let seven = (0, "7\n".to_owned());
-    sandbox.sql("database", "CREATE TABLE t AS SELECT 7 AS v");
-    assert_eq!(sandbox.run(&["database", "-s", &address, VALUES]), seven);
-    assert_eq!(sandbox.run(&["database", VALUES, "-s", &address]), seven);
-    assert_says(&sandbox.run(&["database", "-s", &address, "list"]).1, "database  8 kB");
-    assert_says(&sandbox.run(&["-s", &address, "database", "list"]).1, "is: dqlite database -s");
-    let (code, text) = sandbox.run(&["-s", &address, "database", "drop", "database"]);
-    assert!(code == 2 && text.contains("A command stands first"), "{text}");
-    assert_says(&sandbox.run(&["drop", "app"]).1, "Try: dqlite database drop");
-    sandbox.variables.push(("DQLITE_SERVERS", address));
-    assert_eq!(sandbox.run(&["database", VALUES]), seven);
-    assert_eq!(sandbox.run(&["database1", "SELECT 7"]), seven);
-    for (arguments, meant) in [
-        (&["databases"][..], "database"),
-        (&["databse", "list"], "database"),
-        (&["list"], "database list"),
-        (&["--timeout=1m", "stauts"], "status"),
-    ] {
-        assert_says(&sandbox.run(arguments).1, &format!("For the command, write: dqlite {meant}\n"));
+    sandbox.variables.extend([("DQLITE_YES", "1".into()), ("DQLITE_FORCE", "1".into())]);
+    for verb in ["reset", "drop"] {
+        assert_says(&sandbox.manage(verb, &["app"], 1), "run the same command with --yes");
     }
-    sandbox.sql("databases", "CREATE TABLE t (v)");
-    assert_eq!(sandbox.run(&["databases"]), (0, String::new()));
+    assert_eq!(sandbox.sql("app", VALUES), "a\n");
 }

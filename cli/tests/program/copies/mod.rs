@@ -27,7 +27,11 @@ impl Sandbox {
     #[track_caller]
     fn bring(&self, verb: &str, arguments: &[&str], expected: i32) -> String {
         let yes = (verb == "restore").then_some("--yes");
-        assert_ends(&self.client(&[verb], arguments).args(yes).output().unwrap(), expected, "")
+        assert_ends(
+            &self.client(&[verb], &operands(verb, arguments)).args(yes).output().unwrap(),
+            expected,
+            "",
+        )
     }
 
     fn sql(&self, database: &str, sql: &str) -> String {
@@ -57,8 +61,18 @@ impl Sandbox {
         work();
         backup.stop();
         let state = format!("{database}.state");
-        assert_eq!(self.run(&["restore", &place, "--at", "now", &state]).0, 0);
+        assert_eq!(self.run(&["restore", "--from-backup", &place, "--at", "now", "--to-file", &state]).0, 0);
         self.path(&state)
+    }
+}
+
+/// Adapts the arguments `DATABASE FILE ...` of `load` to `restore`, which takes the first two as options.
+fn operands<'a>(verb: &str, arguments: &[&'a str]) -> Vec<&'a str> {
+    match (verb, arguments) {
+        ("restore", [database, file, more @ ..]) if !database.starts_with('-') => {
+            [&["--to-database", database, "--from-file", file], more].concat()
+        }
+        _ => arguments.into(),
     }
 }
 
@@ -180,7 +194,7 @@ fn a_restore_through_sql_keeps_a_table_that_is_created_while_it_waits() {
     let mut other = sandbox.server.open("app");
     other.exec("BEGIN IMMEDIATE; CREATE TABLE new AS SELECT 42 AS a").unwrap();
     // The database still looks empty, so the restore does not ask for consent.
-    let mut restore = sandbox.client(&["restore"], &["app", "file", "--sql"]);
+    let mut restore = sandbox.client(&["restore"], &["--to-database=app", "--from-file=file", "--sql"]);
     let restore = restore.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     other.wait_for_waiters(1);
     other.exec("COMMIT").unwrap();
@@ -206,9 +220,11 @@ fn a_deeply_nested_schema_that_a_node_accepts_can_be_restored_and_copied() {
     // The other commands must not depend on the size of the main thread's stack either.
     let file = sandbox.backup("app");
     let file = file.to_str().unwrap();
-    for words in
-        [&["restore", "one", file][..], &["load", "two", file], &["database", "copy", "app", "three"]]
-    {
+    for words in [
+        &["restore", "--to-database", "one", "--from-file", file][..],
+        &["load", "two", file],
+        &["database", "copy", "app", "three"],
+    ] {
         let mut command = sandbox.command(&["sh", "-c", "ulimit -s 1024 && exec \"$@\"", "sh"]);
         succeeded(command.args(words).args(["-s", &sandbox.server.address]).output().unwrap());
         let database = words.iter().find(|word| ["one", "two", "three"].contains(word)).unwrap();
@@ -514,7 +530,7 @@ fn restore_asks_before_it_replaces_views() {
     let sandbox = Sandbox::serving(&[]);
     sandbox.file("file", "CREATE TABLE t (a)");
     sandbox.sql("app", "CREATE VIEW v AS SELECT 7");
-    let output = sandbox.client(&["restore"], &["app", "file"]).output().unwrap();
+    let output = sandbox.client(&["restore"], &["--to-database=app", "--from-file=file"]).output().unwrap();
     assert_eq!(code(&output), 1, "{}", text(&output));
     assert_eq!(sandbox.sql("app", "SELECT * FROM v"), "7\n");
 }

@@ -140,7 +140,7 @@ fn nobody_sees_a_part_of_a_copy_that_is_killed_and_the_next_run_continues_it() {
     for verb in ["restore", "load"] {
         let sandbox = Sandbox::serving(&[]);
         let file = sandbox.file("file", ROWS);
-        let (mut child, holder) = sandbox.stop_halfway(&[verb], &["app", "file"]);
+        let (mut child, holder) = sandbox.stop_halfway(&[verb], &operands(verb, &["app", "file"]));
         child.kill().and_then(|()| child.wait()).unwrap();
         let sql = "SELECT count(*) FROM sqlite_master; PRAGMA user_version; PRAGMA integrity_check";
         assert_eq!(sandbox.sql("app", sql), "0\n0\nok\n");
@@ -168,7 +168,7 @@ fn a_table_that_another_client_creates_between_two_pieces_stays() {
     for (verb, expected) in [("restore", 1), ("load", 0)] {
         let sandbox = Sandbox::serving(&[]);
         sandbox.file("file", ROWS);
-        let (child, holder) = sandbox.stop_halfway(&[verb], &["app", "file"]);
+        let (child, holder) = sandbox.stop_halfway(&[verb], &operands(verb, &["app", "file"]));
         let mut writer = sandbox.server.open("app");
         suspend(&child);
         drop(holder);
@@ -208,7 +208,10 @@ fn a_schema_in_newer_syntax_has_every_way_out_of_a_cluster_and_back() {
 
     // Nothing replaces it without consent. Views and triggers survive a change of the page size.
     sandbox.file("small", &format!("PRAGMA page_size = 1024; {ROWS}; {newer}"));
-    assert_eq!(code(&sandbox.client(&["restore"], &["app", "small"]).output().unwrap()), 1);
+    assert_eq!(
+        code(&sandbox.client(&["restore"], &["--to-database=app", "--from-file=small"]).output().unwrap()),
+        1
+    );
     sandbox.bring("load", &["app", "small"], 1);
     sandbox.assert_exact(&file, "app");
     assert_says(&sandbox.bring("restore", &["app", "small"], 0), "Not checked: view v");

@@ -132,5 +132,5 @@ def test_restarts_kills_and_reboots(boot):
     ledger.verify(has_lost_mount=True)
 
     guest("systemctl stop writer; systemctl stop dqlite-backup@gitea")
-    guest("dqlite restore /var/lib/dqlite-backup/gitea --at=now --yes /tmp/copy.db")
+    guest("dqlite restore --from-backup /var/lib/dqlite-backup/gitea --at=now --yes --to-file /tmp/copy.db")
     Ledger(guest, ledger.path, "sqlite3 /tmp/copy.db").verify(has_lost_mount=True)

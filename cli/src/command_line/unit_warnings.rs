@@ -6,8 +6,8 @@
 //! somebody who knows SQLite's busy timeout probably means milliseconds. So this module has a range of
 //! plausible values for each such option, and produces a warning for a bare number outside that range.
 //!
-//! The number is neither rejected nor reinterpreted, because existing scripts may depend on it. A value with
-//! an explicit unit never causes a warning.
+//! The number is neither rejected nor reinterpreted, because the user may really mean it. A value with an
+//! explicit unit never causes a warning.
 
 use std::ops::RangeInclusive;
 

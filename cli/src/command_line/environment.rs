@@ -1,4 +1,4 @@
-//! Lets every long option of the `dqlite` command be set through an environment variable.
+//! Lets the long options of the `dqlite` command be set through environment variables.
 //!
 //! Containers and systemd units are easier to configure with variables than with arguments. The name of the
 //! variable follows from the option: `DQLITE_SERVERS` stands for `--servers`, and `DQLITE_JOIN_TIMEOUT` for
@@ -7,7 +7,7 @@
 //! The command line always wins. A variable is ignored if its option was typed, and also if its option
 //! conflicts with one that was typed. For example, `DQLITE_JOIN` is ignored if `--cluster` is typed, because
 //! the two options exclude each other. To achieve that, the arguments are parsed twice. The first pass only
-//! finds out which options were typed. [`apply`] then attaches the applicable variables to the clap
+//! finds out which options were typed. [`attach`] then attaches the applicable variables to the clap
 //! definition for the second pass.
 //!
 //! A misspelt variable would be ignored silently, so [`unknown_variables`] produces warnings for such names.
@@ -16,10 +16,14 @@ use std::env;
 use std::ffi::OsString;
 
 use clap::builder::BoolishValueParser;
-use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::output::printable;
+use crate::subcommand::{self, ProcessKind};
+
+/// Options that have no variable. They confirm one dangerous step, whereas an exported variable would confirm
+/// every later one too.
+const CONFIRMATIONS: [&str; 2] = ["yes", "force"];
 
 /// Known variables that stand for no option. They configure the dqlite libraries.
 const OTHERS: &[&str] = &[
@@ -31,15 +35,9 @@ const OTHERS: &[&str] = &[
     "LIBDQLITE_TRACE_FORMAT",
 ];
 
-/// A clap definition in which the applicable environment variables supply the options that were not typed.
-pub struct WithEnvironment {
-    pub definition: Command,
-    /// Names of the variables that are used for this command line, for error messages.
-    pub variables: Vec<String>,
-}
-
-/// Attaches environment variables to the options of the subcommand that `arguments` select.
-pub fn apply(definition: Command, arguments: &[OsString]) -> WithEnvironment {
+/// Attaches environment variables to the options of the subcommand that `arguments` select. Also returns the
+/// names of these variables, for error messages.
+pub fn attach(definition: Command, arguments: &[OsString]) -> (Command, Vec<String>) {
     let mut variables = Vec::new();
     // The first pass only finds out which options were typed. It ignores errors, but still fails for `--help`
     // and `--version`.
@@ -47,7 +45,7 @@ pub fn apply(definition: Command, arguments: &[OsString]) -> WithEnvironment {
         Ok(typed) => connect(definition, &typed, &mut variables),
         Err(_) => definition,
     };
-    WithEnvironment { definition, variables }
+    (definition, variables)
 }
 
 /// Descends to the selected subcommand, and attaches the applicable variables to its options. Adds the names
@@ -56,8 +54,7 @@ fn connect(command: Command, typed: &ArgMatches, variables: &mut Vec<String>) ->
     if let Some((name, typed)) = typed.subcommand() {
         return command.mut_subcommand(name, |command| connect(command, typed, variables));
     }
-    let is_typed =
-        |option: &&Arg| typed.value_source(option.get_id().as_str()) == Some(ValueSource::CommandLine);
+    let is_typed = |option: &&Arg| subcommand::is_typed(typed, option.get_id().as_str());
     let excludes = |one: &Arg, other: &Arg| command.get_arg_conflicts_with(one).contains(&other);
     // Ignore the variable of an option that was typed, or that conflicts with a typed option.
     let is_open = |option: &&Arg| {
@@ -88,7 +85,7 @@ fn connect(command: Command, typed: &ArgMatches, variables: &mut Vec<String>) ->
 /// Returns the name of the variable for `option`, if that variable is set and not empty. Service files and
 /// containers pass an empty variable when they have no value for it.
 fn variable(option: &Arg) -> Option<String> {
-    let name = variable_name(option)?;
+    let name = variable_name(option).filter(|_| !CONFIRMATIONS.contains(&option.get_id().as_str()))?;
     env::var_os(&name).filter(|value| !value.is_empty()).map(|_| name)
 }
 
@@ -103,36 +100,20 @@ fn variable_names(command: &Command) -> Vec<String> {
 }
 
 /// Returns a warning for each environment variable that looks like a dqlite variable, but is unknown.
-/// `command` is the name of the subcommand.
-///
-/// Other software may use variables that begin with `DQLITE_` too. So only the subcommands that run as
-/// services warn about every such variable. The other subcommands warn only about names that resemble a known
-/// variable.
-pub fn unknown_variables(definition: &Command, command: Option<&str>) -> Vec<String> {
+pub fn unknown_variables(definition: &Command, kind: ProcessKind) -> Vec<String> {
     let mut known = variable_names(definition);
     known.extend(OTHERS.iter().map(|name| name.to_string()));
-    let is_service = matches!(command, Some("serve" | "mount" | "backup"));
     let set = env::vars_os().filter(|(_, value)| !value.is_empty());
-    let doubts = set.filter_map(|(name, _)| variable_warning(&name.to_string_lossy(), &known, is_service));
-    // The environment of `dqlite run` is meant for its application, so unknown variables are normal. The
-    // exception is a misspelt `DQLITE_LOCK`, with which the application would silently run without its lock.
-    let doubts = doubts.filter(|doubt| command != Some("run") || doubt.is_about_lock);
-    doubts.map(|doubt| doubt.sentence).collect()
+    set.filter_map(|(name, _)| variable_warning(&name.to_string_lossy(), &known, kind)).collect()
 }
 
-/// A warning about an unknown variable.
-#[derive(Debug, PartialEq)]
-struct VariableWarning {
-    sentence: String,
-    /// Whether the variable resembles `DQLITE_LOCK`, or another known variable whose name begins with
-    /// `DQLITE_LOCK`.
-    is_about_lock: bool,
-}
-
-/// Returns the warning for the variable `name`, or `None` if it needs no warning. Suggests a known variable
-/// if one is similar.
-fn variable_warning(name: &str, known: &[String], is_service: bool) -> Option<VariableWarning> {
-    let upper = name.to_ascii_uppercase().replace('-', "_");
+/// Returns the warning for the variable `name`, if it needs one.
+///
+/// Other software may use variables that begin with `DQLITE_` too. So only a service warns about each of
+/// them, and a tool only about one that is nearly a known name. A launcher leaves the variables to its
+/// application, except for a misspelt `DQLITE_LOCK`, with which the application would run without its lock.
+fn variable_warning(name: &str, known: &[String], kind: ProcessKind) -> Option<String> {
+    let upper = name.to_ascii_uppercase();
     // Kubernetes sets variables such as `DQLITE_SERVICE_HOST` and `DQLITE_PORT` for each Service whose name
     // begins with `dqlite`.
     let is_of_kubernetes = upper.contains("_SERVICE_") || upper.split('_').any(|word| word == "PORT");
@@ -140,20 +121,17 @@ fn variable_warning(name: &str, known: &[String], is_service: bool) -> Option<Va
         return None;
     }
     let distance = |known: &&String| strsim::osa_distance(&upper, known);
-    let is_begun = |known: &&String| upper.starts_with(&format!("{known}_")) || known.ends_with(&upper);
     let meant = known.iter().min_by_key(distance).filter(|known| distance(known) <= 2);
-    let meant = meant.or_else(|| known.iter().filter(is_begun).min_by_key(distance));
+    let needs_warning = match kind {
+        ProcessKind::Service => meant.is_some() || upper.starts_with("DQLITE_"),
+        ProcessKind::Tool => meant.is_some(),
+        ProcessKind::Launcher => meant.unwrap_or(&upper).starts_with("DQLITE_LOCK"),
+    };
     let advice = match meant {
         Some(meant) => format!("Did you mean {meant}?"),
-        None if is_service && upper.starts_with("DQLITE_") => {
-            "Variables are named after the options in --help, as in DQLITE_CERT for --cert.".into()
-        }
-        None => return None,
+        None => "Variables are named after the options in --help, as in DQLITE_CERT for --cert.".into(),
     };
-    Some(VariableWarning {
-        sentence: format!("the variable {} is unknown, and has no effect. {advice}", printable(name)),
-        is_about_lock: meant.is_some_and(|meant| meant.starts_with("DQLITE_LOCK")),
-    })
+    needs_warning.then(|| format!("the variable {} is unknown, and has no effect. {advice}", printable(name)))
 }
 
 #[cfg(test)]
@@ -161,37 +139,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_variable_that_resembles_one_of_the_lock_is_about_the_lock() {
-        let known = variable_names(&crate::definition());
-        let is_about_lock = |name| variable_warning(name, &known, false).unwrap().is_about_lock;
-        assert!(is_about_lock("DQLITE_LOKC") && is_about_lock("DQLITE_LOCK_TIMEOUTS"));
-        assert!(!is_about_lock("DQLITE_CERT_FILE"));
-    }
-
-    #[test]
-    fn a_misspelt_variable_is_named_with_the_one_that_was_meant() {
+    fn an_unknown_variable_is_named_where_it_is_probably_a_mistake() {
+        use ProcessKind::{Launcher, Service, Tool};
         let mut known = variable_names(&crate::definition());
         known.extend(OTHERS.iter().map(|name| name.to_string()));
-        for (name, meant) in [
-            ("DQLITE_CERT_FILE", "DQLITE_CERT"),
-            ("DQLITE_MEMORY_BUGDET", "DQLITE_MEMORY_BUDGET"),
-            ("DQLITE_DISKMODE", "DQLITE_DISK_MODE"),
-            ("dqlite_disk-mode", "DQLITE_DISK_MODE"),
-            ("DQLITE_TRACE", "LIBDQLITE_TRACE"),
+        for (name, kinds, end) in [
+            ("DQLITE_MEMORY_BUGDET", &[Tool, Service][..], "DQLITE_MEMORY_BUDGET?"),
+            ("dqlite_disk-mode", &[Tool, Service], "DQLITE_DISK_MODE?"),
+            ("DQLITE_LOKC", &[Tool, Service, Launcher], "DQLITE_LOCK?"),
+            ("DQLITE_LOCK_DATABASE", &[Service, Launcher], "--cert."),
+            ("DQLITE_CERT_FILE", &[Service], "--cert."),
+            ("DQLITE_SERVERS", &[], ""),
+            ("DQLITE_VFS_QUIET", &[], ""),
+            ("DQLITE_PORT_9001_TCP", &[], ""),
+            ("DQLITE_SERVICE_HOST", &[], ""),
+            ("PATH", &[], ""),
         ] {
-            assert!(
-                variable_warning(name, &known, false).unwrap().sentence.ends_with(&format!("{meant}?")),
-                "{name}"
-            );
+            for kind in [Tool, Service, Launcher] {
+                let warning = variable_warning(name, &known, kind);
+                assert_eq!(warning.is_some(), kinds.contains(&kind), "{name}");
+                assert!(warning.is_none_or(|warning| warning.ends_with(end)), "{name}");
+            }
         }
-        for name in
-            ["DQLITE_SERVERS", "DQLITE_VFS_QUIET", "DQLITE_PORT_9001_TCP", "DQLITE_SERVICE_HOST", "PATH"]
-        {
-            assert_eq!(variable_warning(name, &known, true), None, "{name}");
-        }
-        assert!(
-            variable_warning("DQLITE_COLOUR", &known, true).is_some()
-                && variable_warning("DQLITE_COLOUR", &known, false).is_none()
-        );
     }
 }
