@@ -15,8 +15,8 @@ use anyhow::{Context, Result, anyhow};
 use serde::Serialize;
 
 use crate::backup::archive::{
-    self, Archive, BackupContents, BackupGap, Opener, Point, RestorableRange, RestoreTarget, Retention,
-    RetentionOrigin, Untimed,
+    self, Archive, BackupContents, BackupGap, EmptyLocation, Opener, Point, RestorableRange, RestoreTarget,
+    Retention, RetentionOrigin, Untimed,
 };
 use crate::backup::encryption::{EncryptionKey, describe};
 use crate::backup::partial::{JournalMode, PartialFile, in_tmpdir};
@@ -182,7 +182,13 @@ pub fn run(
     // Listing a bucket mostly waits for the network, so do that concurrently. `verify` takes one database at
     // a time, because each needs space in `TMPDIR`.
     let at_once = if depth == Depth::List && location.starts_with("s3://") { LISTED_AT_ONCE } else { 1 };
-    let mut archives = archive::archives(location, key, depth != Depth::List)?.into_iter();
+    let mut archives = match archive::archives(location, key, depth != Depth::List) {
+        Err(error) if json && error.is::<EmptyLocation>() => {
+            print_json(&serde_json::json!({"result": "failed", "error": render(&error), "code": "empty"}));
+            return Ok(CommandOutcome::Bad);
+        }
+        archives => archives?.into_iter(),
+    };
     let mut databases = Vec::new();
     while archives.len() > 0 {
         for report in examine_together(archives.by_ref().take(at_once), depth, !json) {

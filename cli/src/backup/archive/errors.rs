@@ -29,6 +29,11 @@ impl From<Unreadable> for anyhow::Error {
     }
 }
 
+/// The error for a location at which there is nothing at all, so that a new backup could begin there.
+#[derive(Debug, thiserror::Error)]
+#[error("{0} is no continuous backup: nothing is there. Check the name")]
+pub struct EmptyLocation(pub String);
+
 /// Returns a function that formats an I/O error with `place`, the path or URL that the error concerns.
 pub fn at(place: impl Display) -> impl Fn(io::Error) -> anyhow::Error {
     move |error| anyhow!(error).context(place.to_string())

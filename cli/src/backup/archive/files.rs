@@ -24,7 +24,7 @@ use super::contents::{BackupContents, ChangeFileRange, IdleProgress, Point, Rest
 use super::data_files::{BaseBackupReader, ChangeFileReader, ChangeFileWriter, encoder};
 use super::destination::{BackupDestination, WriteOptions};
 use super::digest::{DatabasePage, PAGE_SIZE, RunningDigest};
-use super::errors::{Unreadable, at, is_refusal};
+use super::errors::{EmptyLocation, Unreadable, at, is_refusal};
 use super::idle_progress::{SINGLE_NOTE, SetProgress};
 use super::naming::{CLOSED, CLUSTER, CREATED, DATABASE, DIVERGED, FORMAT, RETENTION};
 use super::timeline::DatedIndex;
@@ -100,9 +100,7 @@ impl Archive {
         match place.text(DATABASE)? {
             Some(database) => place.database = database,
             None if Path::new(location).is_file() => bail!("{location} is a file, not a continuous backup"),
-            None if place.is_empty() => {
-                bail!("{location} is no continuous backup: nothing is there. Check the name");
-            }
+            None if place.is_empty() => bail!(EmptyLocation(location.to_string())),
             None if !place.has_states => {
                 bail!("{location} is no continuous backup: it contains no backup files");
             }

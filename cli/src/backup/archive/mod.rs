@@ -126,7 +126,7 @@ pub use contents::{
 pub use data_files::ChangeFileWriter;
 pub use destination::WriteOptions;
 pub use digest::{DatabasePage, DigestChange, PAGE_SIZE, RunningDigest};
-pub use errors::{Unreadable, is_full_disk};
+pub use errors::{EmptyLocation, Unreadable, is_full_disk};
 pub use files::{Archive, BaseBackupSource, PreparedBaseBackup};
 pub use large_turn::{LARGE_SIZE, LARGE_TURN};
 pub use merge::{MergeMemory, MergeOutcome, MergePass};

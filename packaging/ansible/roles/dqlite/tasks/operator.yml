@@ -70,7 +70,7 @@
           - >-
             read -r id; read -r secret;
             [ -z "$id" ] || { export AWS_ACCESS_KEY_ID="$id" AWS_SECRET_ACCESS_KEY="$secret"; unset AWS_SESSION_TOKEN; };
-            exec dqlite backup list "$0"
+            exec dqlite backup list --json "$0"
           - "{{ dqlite_backup.place }}"
         stdin: "{{ dqlite_backup.access_key_id | default('') }}\n{{ dqlite_backup.secret_access_key | default('') }}"
       environment: "{{ dqlite_backup.settings | default({}) }}"
@@ -88,9 +88,11 @@
           {{ dqlite_backup.place }} is not known to be empty, so nothing was changed.
           {{ 'Restore the key from your copy, or choose a new place for the backup.' if dqlite_cluster_exists
              else 'If it has the backup of a lost cluster, follow "Recover from the loss of all nodes" in the manual.' }}
-          {{ dqlite_bucket.stderr | default('') }}
+          {{ dqlite_listing.error | default(dqlite_bucket.stderr | default('')) }}
+      vars:
+        dqlite_listing: "{{ dqlite_bucket.stdout | default('{}', true) | from_json }}"
       when: >-
-        ('nothing is there' not in dqlite_bucket.stderr if dqlite_backup.place.startswith('s3://')
+        (dqlite_listing.code | default('') != 'empty' if dqlite_backup.place.startswith('s3://')
         else hostvars[dqlite_backup.machine].dqlite_machine.backup_has_files)
 
 - name: Make sure that a changed certificate belongs to this cluster
