@@ -117,10 +117,10 @@ pub mod page_copy {
 
 /// Readiness check, which shows whether a node can serve clients.
 pub mod readiness {
-    pub use crate::node::progress::{LOADING_PREFIX, LoadAmount, LoadPhase};
+    pub use crate::node::progress::{LoadAmount, LoadPhase, NotReady};
 
     /// Returns why the node is not ready, or `None` if the node is ready.
-    pub fn why_not_ready(node: &crate::member::app::Node) -> Option<String> {
+    pub fn why_not_ready(node: &crate::member::app::Node) -> Option<NotReady> {
         node.why_not_ready()
     }
 }

@@ -7,6 +7,7 @@
 //! In return, the caller may miss a state that lasted only briefly.
 
 use super::membership::MembershipView;
+use super::progress::NotReady;
 use super::report::NodeRecords;
 use super::shared::NodeHandles;
 use crate::raft::{ConfiguredServer, PeerIdentity};
@@ -60,9 +61,9 @@ impl Observer {
 
     /// Returns why the node is not ready to serve, or `None` if it is ready. A change of this result does not
     /// wake [`Observer::changed`].
-    pub fn why_not_ready(&self) -> Option<String> {
+    pub fn why_not_ready(&self) -> Option<NotReady> {
         let fault = self.fault.borrow().clone();
-        fault.or_else(|| self.records.why_not_ready())
+        fault.map(NotReady::Other).or_else(|| self.records.why_not_ready())
     }
 
     /// Reports damage to a file that the caller keeps in the data directory, so that the node's status tables

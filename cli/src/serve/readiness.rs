@@ -19,7 +19,7 @@
 
 use std::time::{Duration, Instant};
 
-use dqlite::tooling::readiness::{LOADING_PREFIX, why_not_ready};
+use dqlite::tooling::readiness::{NotReady, why_not_ready};
 use dqlite::{Client, Node, Role};
 use tokio::time::sleep;
 
@@ -52,21 +52,21 @@ pub async fn wait(node: &Node, arguments: &ServeArguments) -> Option<&'static st
 
 /// Waits until the node itself says that it is ready, and meanwhile prints why it is not.
 async fn until_ready(node: &Node, arguments: &ServeArguments) {
-    let mut told = String::new();
+    let mut told = None;
     let mut told_at = Instant::now();
     while let Some(reason) = why_not_ready(node) {
-        if reason != told && told_at.elapsed() > SILENCE_MAX {
+        if told.as_ref() != Some(&reason) && told_at.elapsed() > SILENCE_MAX {
             // The progress of loading is printed as an event of its own.
-            if !reason.starts_with(LOADING_PREFIX) {
+            if !matches!(reason, NotReady::Loading(_)) {
                 arguments.print_event("waiting", &format!("Not ready yet: {reason}."));
             }
             notify(&format!("STATUS=Not ready yet: {reason}"));
-            told = reason;
+            told = Some(reason);
             told_at = Instant::now();
         }
         sleep(POLL_PERIOD).await;
     }
-    if !told.is_empty() {
+    if told.is_some() {
         notify("STATUS=Ready");
     }
 }
@@ -97,7 +97,7 @@ async fn until_waiting_cannot_help(node: &Node, arguments: &ServeArguments) -> O
         let (_, all) = voters(found.members.iter());
         let can_elect = running > all / 2;
         let is_late = undecided_since.elapsed() > UNDECIDED_MAX;
-        let is_loading = why_not_ready(node).is_some_and(|reason| reason.starts_with(LOADING_PREFIX));
+        let is_loading = matches!(why_not_ready(node), Some(NotReady::Loading(_)));
         match (&found.leader, own) {
             // Loading ends by itself, and may be the reason why no leader has replied in time.
             (None, _) if is_loading => undecided_since = Instant::now(),

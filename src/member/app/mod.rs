@@ -211,7 +211,7 @@ impl Node {
     }
 
     /// Returns why the HTTP endpoint `/readyz` would report this node as not ready, or `None` if it is ready.
-    pub(crate) fn why_not_ready(&self) -> Option<String> {
+    pub(crate) fn why_not_ready(&self) -> Option<crate::node::progress::NotReady> {
         self.running().observer.why_not_ready()
     }
 

@@ -5,7 +5,7 @@
 //! exists: `/healthz` succeeds unless the load has stalled, and all other paths fail with the progress of the
 //! load. Once the directory is loaded, the [`Monitor`] answers.
 
-use super::progress::{LOADING_PREFIX, LoadProgress};
+use super::progress::{LoadProgress, NotReady};
 use super::{Monitor, NodeRecords};
 use crate::db::clock_ms;
 use crate::net::http::HttpResponse;
@@ -52,7 +52,7 @@ impl HttpEndpoint {
         match (path, progress) {
             ("/healthz", _) if now_ms < seen.1 + STALL_MS_MAX => HttpResponse::line(200, "ok"),
             ("/healthz", _) => HttpResponse::line(503, "the start of this server makes no progress"),
-            (_, Some(progress)) => HttpResponse::line(503, &format!("{LOADING_PREFIX}{progress}")),
+            (_, Some(progress)) => HttpResponse::line(503, &NotReady::Loading(progress).to_string()),
             (_, None) => HttpResponse::line(503, "this server is starting"),
         }
     }

@@ -246,7 +246,12 @@ impl Monitor {
                 HttpResponse { status: 200, content_type, body: self.metrics() }
             }
             "/healthz" => state(self.sources.fence.reason()),
-            "/readyz" => state(self.sources.fence.reason().or_else(|| self.sources.records.why_not_ready())),
+            "/readyz" => state(
+                self.sources
+                    .fence
+                    .reason()
+                    .or_else(|| Some(self.sources.records.why_not_ready()?.to_string())),
+            ),
             _ => HttpResponse::line(404, "there are /metrics, /healthz and /readyz"),
         }
     }

@@ -21,8 +21,6 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-/// Start of the sentence with which a node describes its own loading.
-pub const LOADING_PREFIX: &str = "this server is loading: ";
 /// Interval between two checks whether anything is loading. Lines are logged at every second check.
 const CHECK_PERIOD: Duration = Duration::from_secs(2);
 /// Silence of the leader after which a server that waits for the leader does not count as loading,
@@ -103,6 +101,17 @@ impl fmt::Display for LoadProgress {
     }
 }
 
+/// The reason why a node is not ready.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum NotReady {
+    /// The node is loading its data, which ends by itself.
+    #[error("this server is loading: {0}")]
+    Loading(LoadProgress),
+    /// Any other reason, as part of a sentence.
+    #[error("{0}")]
+    Other(String),
+}
+
 /// Counter of a phase that runs outside the Raft thread.
 pub struct ByteMeter {
     /// The phase that is measured.
@@ -148,7 +157,7 @@ impl NodeRecords {
 
     /// Returns a line for this node if it is loading, and a line for each follower that is catching up.
     fn progress_lines(&self) -> Vec<String> {
-        let mut lines = Vec::from_iter(self.loading().map(|own| format!("{LOADING_PREFIX}{own}")));
+        let mut lines = Vec::from_iter(self.loading().map(|own| NotReady::Loading(own).to_string()));
         let view = self.view();
         for server in &view.configuration.servers {
             if let Some(progress) = view.transfers.get(&server.id).filter(|one| one.amount.is_large()) {

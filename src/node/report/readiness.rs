@@ -10,7 +10,7 @@
 //! A *spare* is a member that neither votes nor replicates the log, and only redirects clients. It is ready
 //! if it has recently found a leader by polling the other servers.
 
-use super::progress::LOADING_PREFIX;
+use super::progress::NotReady;
 use super::{NodeRecords, PolledCluster, RaftView};
 use crate::config::{READY_LAG_MAX, READY_SILENCE_MS};
 use crate::db::clock_ms;
@@ -19,11 +19,11 @@ use crate::raft::{FollowerLag, Time};
 impl NodeRecords {
     /// Returns why this server is not ready, or `None` if it is ready. The caller must check separately
     /// whether the node has halted.
-    pub fn why_not_ready(&self) -> Option<String> {
+    pub fn why_not_ready(&self) -> Option<NotReady> {
         let polled_cluster = self.polled_cluster();
         match self.loading() {
-            Some(progress) if polled_cluster.is_none() => Some(format!("{LOADING_PREFIX}{progress}")),
-            _ => obstacle(&self.view(), polled_cluster.as_deref(), Time(clock_ms())),
+            Some(progress) if polled_cluster.is_none() => Some(NotReady::Loading(progress)),
+            _ => obstacle(&self.view(), polled_cluster.as_deref(), Time(clock_ms())).map(NotReady::Other),
         }
     }
 }

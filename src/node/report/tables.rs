@@ -401,7 +401,7 @@ fn status(sources: &ReportSources) -> Vec<TableCell> {
         sqlite::extension_names().join(",").into(),
         record.as_ref().map(|record| record.lineage.id.to_string()).into(),
         record.as_ref().map(|record| record.state()).into(),
-        sources.fence.reason().or_else(|| sources.records.why_not_ready()).into(),
+        sources.fence.reason().or_else(|| Some(sources.records.why_not_ready()?.to_string())).into(),
         sources.records.loss_alarm.directories().into(),
         tls.and_then(|tls| tls.expires_at()).map(remaining).into(),
         tls.and_then(|tls| tls.unusable_file()).into(),
