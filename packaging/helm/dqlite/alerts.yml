@@ -65,7 +65,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} keeps commits that a leader lacked."
-          description: "Acknowledged writes may be lost. See 'Lost commits' in recovery.md."
+          description: "Acknowledged writes may be lost. See 'Lost commits' in guide/recovery.md."
 
       - alert: DqliteReplicasDiffer
         expr: max by (job) (dqlite_replicas_differ) == 1
