@@ -52,7 +52,7 @@ impl DirectoryInspection {
         let folder = dir.join(&file.name);
         let record = AsideRecord::read(&Disk, &folder);
         let reason = match file.kind {
-            // The name is evidence enough, also if a release up to 0.2.0 has created the subdirectory.
+            // The name is evidence enough, also if the subdirectory has no file `reason`.
             FileKind::Dropped => Some(AsideReason::LostCommits),
             _ => record.as_ref().map(|record| record.reason),
         };
@@ -74,7 +74,7 @@ impl DirectoryInspection {
         }
         let verdict = match (reason, &record) {
             (Some(AsideReason::LostCommits), _) => {
-                Err("it may be their only copy; see \"Lost commits\" in recovery.md")
+                Err("it may be their only copy; see \"Lost commits\" in docs/guide/recovery.md")
             }
             _ if is_empty => self.sound_contents().map(|_| "it is empty"),
             (Some(AsideReason::Unneeded | AsideReason::Healed | AsideReason::Rejoined), Some(record)) => {

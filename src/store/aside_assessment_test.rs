@@ -83,7 +83,6 @@ fn files_that_a_snapshot_contains_are_safe_to_delete_only_with_their_recorded_re
         fs::write(&record, content).unwrap();
         assert_eq!(verdict(&dir), ("unknown", false), "{content}");
     }
-    // Release 0.2.0 records no reason.
     fs::remove_file(record).unwrap();
     assert_eq!(verdict(&dir), ("unknown", false));
 }

@@ -12,8 +12,8 @@
 //! removed. The file `metadata1`, which holds the current Raft term, is written last. So if that file exists,
 //! the subdirectory is complete.
 //!
-//! Only an operator removes these subdirectories. [C dqlite] (Canonical's original C implementation) and our
-//! release 0.1.0 ignore them.
+//! Only an operator removes these subdirectories. [C dqlite] (Canonical's original C implementation)
+//! ignores them.
 //!
 //! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 

@@ -9,7 +9,7 @@
 //! FFFFFFFFFFFFFFFF-EEEEEEEEEEEEEEEE   closed segment: first and last index, decimal, at least 16 digits
 //! snapshot-T-I-S                      content of a snapshot: term, index, monotonic clock in milliseconds
 //! snapshot-T-I-S.meta                 cluster configuration of that snapshot
-//! hidden-SEGMENT-before-SNAPSHOT      closed segment under a name that only our release 0.1.2 wrote
+//! hidden-SEGMENT-before-SNAPSHOT      closed segment that C dqlite does not see; read, but never written
 //! tmp-*, .probe, .probe_fallocate     unfinished file, which is removed at startup
 //! ```
 //!
@@ -47,9 +47,9 @@ pub(super) struct ClosedName {
     /// If the name is `hidden-SEGMENT-before-SNAPSHOT`, the snapshot in that name. A start renames such a
     /// file to `SEGMENT`.
     ///
-    /// A node of our release 0.1.2 gave such names to some old segments during its shutdown. Those segments
-    /// held transactions that span several log entries. The names kept C dqlite (Canonical's original C
-    /// implementation) from reading these entries after a downgrade.
+    /// A stored directory can have such names for segments that a snapshot covers, and that hold transactions
+    /// which span several log entries. C dqlite (Canonical's original C implementation) cannot read those
+    /// entries, and ignores a file with such a name.
     pub(super) hidden_before: Option<SnapshotName>,
 }
 
@@ -248,8 +248,8 @@ impl DataDirectoryListing {
         has_snapshot || !self.closed.is_empty() || !self.open.is_empty()
     }
 
-    /// Drops from `closed` the `hidden-*` segments that are obsolete. Another implementation or release does
-    /// not see such segments, and may have replaced the log to which they belonged.
+    /// Drops from `closed` the `hidden-*` segments that are obsolete. C dqlite does not see such segments,
+    /// and may have replaced the log to which they belonged.
     fn omit_replaced_hidden(&mut self) {
         let snapshot_index = self.snapshots.last().map_or(Index(0), |snapshot| snapshot.index);
         let first_visible =

@@ -3,13 +3,12 @@
 //! The [cluster id] is a random number that identifies a cluster. Servers compare their ids, so that a wrong
 //! address or a swapped disk cannot mix two clusters. The id is kept in a file of its own, and not in the
 //! Raft log, so that it survives a temporary downgrade. [C dqlite] (Canonical's original C implementation)
-//! and our release 0.1.0 do not know cluster ids. They would lose an id in the log when they replace the log
-//! by a snapshot, but they leave an unknown file alone.
+//! does not know cluster ids. It would lose an id in the log when it replaces the log by a snapshot, but it
+//! leaves an unknown file alone.
 //!
 //! The file holds the text of an [`IdRecord`](crate::cluster_id::record), followed by a last line
 //! `checksum N` with the CRC of that text. Without the checksum, a single damaged digit would make the server
-//! look like a member of another cluster. Releases up to 0.1.2 write no checksum, so a file without that line
-//! is accepted.
+//! look like a member of another cluster. A stored file can lack that line, and is then accepted unchecked.
 //!
 //! [cluster id]: ../../docs/internals/glossary.md#cluster-id
 //! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite

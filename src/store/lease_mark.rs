@@ -19,8 +19,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Name of the marker file, which is always empty. Canonical's original C implementation and early builds of
-/// our release 0.1.0 ignore the file.
+/// Name of the marker file, which is always empty. Canonical's original C implementation ignores the file.
 pub(super) const LEASE_MARK: &str = "read-leases";
 
 /// A handle to the file `read-leases` of one data directory.

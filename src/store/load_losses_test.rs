@@ -11,7 +11,7 @@ fn remove(dir: &Built, names: &[&str]) {
     names.iter().for_each(|name| fs::remove_file(dir.path().join(name)).unwrap());
 }
 
-/// Returns a directory with the entries 1 to 9, as 0.1.2 leaves it after a large transaction among 1 to 6.
+/// Returns a directory with the entries 1 to 9, of which 1 to 6 are in `hidden-*` segments.
 fn hidden() -> Built {
     let dir = Built::bootstrapped().closed(4, 6).closed(7, 9).snapshot(1, 6, 1);
     for name in ["0000000000000001-0000000000000003", "0000000000000004-0000000000000006"] {

@@ -10,7 +10,7 @@
 //!
 //! * The index is written last, and atomically. So an index implies that the pages are durable.
 //! * A start removes the index durably before it changes anything. So no index survives a crash.
-//! * C dqlite, older releases, `dqlite repair` and operators change a directory without removing the index.
+//! * C dqlite, `dqlite repair` and operators change a directory without removing the index.
 //!   So the index has a *fingerprint* of the page file and of all files of Raft: their names, sizes, inodes
 //!   and change times. The kernel sets the change time at every write, and no copy preserves it. If the
 //!   fingerprint differs, the start rebuilds the pages.

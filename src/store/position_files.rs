@@ -45,8 +45,7 @@
 //!
 //! committed          one record; the flag is 1 if the server was the only voter, and otherwise 0
 //! term-starts        one record for each term, with the flag 0
-//! recovery-started   one record, with the flag 0 | u32 checksum of the configuration,
-//!                    which releases up to 0.2.0 do not write
+//! recovery-started   one record, with the flag 0 | u32 checksum of the configuration, which may be missing
 //! past-unknown       one record with the flag 0, or empty
 //! ```
 //!
@@ -79,9 +78,6 @@ pub struct CommitPosition {
     /// Term of the entry.
     pub term: Term,
     /// Whether this server was the only voter when the position was recorded.
-    ///
-    /// Releases up to 0.1.2 ignore a `committed` file whose flag is 1. That is harmless, because a sole voter
-    /// needs the file only to notice that its log has lost its end.
     pub is_sole_voter: bool,
 }
 

@@ -62,7 +62,7 @@ fn a_forced_configuration_is_the_last_entry_in_a_term_far_above_the_log() {
     assert_eq!(loaded.entries.len(), 4);
 }
 
-/// Appends a configuration in a closed segment of its own, as a recovery by C dqlite or by 0.2.0 does.
+/// Appends a configuration in a closed segment of its own, as a recovery by C dqlite does.
 fn append_forced(path: &Path, index: u64, term: u64) {
     write_closed(&*locked(path).fs, path, Index(index), &[entry(term, EntryKind::Change)]).unwrap();
 }

@@ -11,7 +11,7 @@
 //! Nothing but an operator ever deletes such a subdirectory.
 //!
 //! The subdirectories are called `removed-N`, or [`dropped-INDEX-TERM`](super::dropped_log) for lost commits.
-//! Our releases up to 0.2.0 use the same names, but neither write nor read the file `reason`.
+//! A reader must also accept such a subdirectory without the file `reason`.
 //!
 //! One kind of file stays in the data directory itself. A start renames a damaged end of the log to
 //! `corrupt-TIME-NAME`, because C dqlite does that and host applications look for those names.

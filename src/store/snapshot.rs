@@ -43,8 +43,7 @@
 //! without that size as empty.
 //!
 //! The XXH3 checksum is our extension. C dqlite ignores all bytes after the configuration, and so can still
-//! read our files. Uncompressed content that was written by C dqlite or by our releases up to 0.1.2 has no
-//! checksum.
+//! read our files. The checksum is optional, and a snapshot that C dqlite has written never has one.
 //!
 //! [C dqlite]: ../../docs/internals/glossary.md#c-dqlite
 

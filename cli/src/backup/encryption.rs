@@ -25,7 +25,7 @@
 //! Two backups that use the same key can have files with the same label, so tags alone would not detect a
 //! file that was copied from one backup to the other. Each backup therefore has a random *backup id*
 //! ([`BackupId`]), which is the same in all its seals. A reader refuses a file whose id differs from that of
-//! the backup. The id is optional, because development builds before 0.2.0 did not write one.
+//! the backup. A seal without an id is valid too.
 //!
 //! # Format
 //!
@@ -103,8 +103,7 @@ pub type Plaintext = Box<dyn Read + Send>;
 /// The random id of an encrypted continuous backup. It is part of each seal, and distinguishes the backup's
 /// files from those of another backup with the same key.
 ///
-/// The id is optional, because builds before 0.2.0 do not write one. They can still read a seal with an id:
-/// the id has the same length as a tag, so they take it for the tag of some other identity.
+/// The id is optional. In a seal, it takes the place of one more tag, and so has the length of a tag.
 pub type BackupId = [u8; TAG_SIZE];
 
 /// Generates the id for a new backup.

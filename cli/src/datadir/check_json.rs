@@ -202,8 +202,8 @@ pub fn downgrade_obstacle(contents: &DirectoryContents) -> Option<String> {
     let is_in_snapshot = contents.snapshot.as_ref().is_some_and(|(point, _)| point.index >= index);
     let effect = if is_in_snapshot { "send it to servers that are behind" } else { "apply it" };
     Some(format!(
-        "entry {index} commits a staged transaction, and C dqlite and releases before 0.1.2 cannot {effect}. \
-         Before going back to them, start the node with staging off (--no-staging), and wait until it says \
-         that C dqlite can start this directory"
+        "entry {index} commits a staged transaction, and C dqlite cannot {effect}. Before going back to it, \
+         start the node with staging off (--no-staging), and wait until it says that C dqlite can start this \
+         directory"
     ))
 }

@@ -262,7 +262,7 @@ impl Load {
             PageImportOutcome::NeedsSql(reason) => reason,
         };
         source.check_for_sql(&reason)?;
-        self.add_through_sql(path, loaded).await.map_err(|failure| with_reason(failure, &reason))
+        self.add_through_sql(loaded).await.map_err(|failure| with_reason(failure, &reason))
     }
 
     fn progress(&self, verb: &str) -> ProgressLine {
@@ -288,7 +288,7 @@ impl Load {
     }
 
     /// Checks that the file can be loaded, and then runs the four steps in the module documentation.
-    async fn add_through_sql(&self, path: &Path, mut loaded: LoadOutput) -> Result<LoadOutput, SqlWorkError> {
+    async fn add_through_sql(&self, mut loaded: LoadOutput) -> Result<LoadOutput, SqlWorkError> {
         let source = &self.source;
         let identity = source.identity()?;
         self.read(async |reader| self.check_nulls(reader).await).await?;
@@ -302,7 +302,7 @@ impl Load {
         ));
         let with_leftover =
             |failure: SqlWorkError| SqlWorkError::Other(left.after(failure.needing(Right::ReadWrite)));
-        let plan = retry(async |_| self.prepare(&identity, path).await).await.map_err(|failure| {
+        let plan = retry(async |_| self.prepare(&identity).await).await.map_err(|failure| {
             if matches!(failure, SqlWorkError::Client(Error::Unknown(_))) {
                 with_leftover(failure)
             } else {
@@ -443,11 +443,11 @@ impl Load {
 
     /// Starts or resumes a load, in one transaction. A new load creates the missing tables and `dqlite_load`.
     /// A resumed load reads its plan from `dqlite_load`.
-    async fn prepare(&self, identity: &str, path: &Path) -> Result<LoadPlan, SqlWorkError> {
+    async fn prepare(&self, identity: &str) -> Result<LoadPlan, SqlWorkError> {
         let mut transaction = begin(&self.db).await?;
         let existing = plan::names(&exact_reads::objects(&mut transaction).await?);
         if existing.contains(plan::TABLE) {
-            let mut plan = LoadPlan::read(&mut transaction, identity, path).await?;
+            let mut plan = LoadPlan::read(&mut transaction, identity).await?;
             plan.replace_dropped(&mut transaction, &self.source, &existing).await?;
             transaction.commit().await?;
             return Ok(plan);

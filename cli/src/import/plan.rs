@@ -21,11 +21,8 @@
 //! If the count is 1500, the commit has succeeded. If the count is 1000, the command inserts the rows again.
 
 use std::collections::{HashMap, HashSet};
-use std::fs::File;
-use std::path::Path;
 
 use anyhow::{Context, anyhow};
-use crc_fast::{CrcAlgorithm, Digest};
 use dqlite::{Error, Transaction, params};
 
 use super::ddl::{self, NEEDS_WRITABLE_SCHEMA, VirtualTableMethod};
@@ -33,7 +30,6 @@ use super::exact_reads;
 use super::schema::{SchemaObject, VirtualRows, key};
 use super::source::{SourceFile, SourceTable, SourceTableKind};
 use crate::failure::SqlWorkError;
-use crate::files::beside;
 use crate::quoting::identifier;
 
 /// Name of the table that holds the plan and the progress of an unfinished load.
@@ -114,29 +110,20 @@ pub async fn extended<'a>(
 }
 
 impl LoadPlan {
-    /// Reads the plan of an interrupted load. `identity` is the hash of the content of the file at `path`.
-    /// Fails if the plan belongs to a file with other content.
-    ///
-    /// Early builds of 0.1.0 wrote a slightly different plan, which is accepted too. Its column `file` has a
-    /// [`checksum`] of the file, and the row about the whole load has an empty name.
-    pub async fn read(
-        transaction: &mut Transaction,
-        identity: &str,
-        path: &Path,
-    ) -> Result<LoadPlan, SqlWorkError> {
+    /// Reads the plan of an interrupted load. `identity` is the hash of the content of the file. Fails if the
+    /// plan belongs to a file with other content.
+    pub async fn read(transaction: &mut Transaction, identity: &str) -> Result<LoadPlan, SqlWorkError> {
         let sql = "SELECT file, name, is_new, rows FROM dqlite_load";
         let rows: Vec<(String, String, bool, u64)> = transaction.query_as(sql, params![]).await?;
         let file = rows.first().map(|(file, ..)| file.clone()).unwrap_or_default();
-        let database = match &file {
-            file if file == identity => DATABASE,
-            file if file.len() == 16 && checksum(path).is_some_and(|checksum| checksum == *file) => "",
-            _ => return Err(SqlWorkError::Other(anyhow!(OTHER_FILE))),
-        };
+        if file != identity {
+            return Err(SqlWorkError::Other(anyhow!(OTHER_FILE)));
+        }
         let mut steps: HashMap<_, _> = rows
             .into_iter()
             .map(|(_, name, is_new, rows)| (key(&name), TableProgress { is_new, rows }))
             .collect();
-        let database = steps.remove(database).context(OTHER_FILE)?;
+        let database = steps.remove(DATABASE).context(OTHER_FILE)?;
         Ok(LoadPlan { file, was_empty: database.is_new, duplicates: database.rows == 1, steps })
     }
 
@@ -280,19 +267,4 @@ async fn check_is_writable(transaction: &mut Transaction, table: &str) -> Result
         }
         written => Ok(written.map(drop)?),
     }
-}
-
-/// Returns the CRC-64 of the file, by which early builds of 0.1.0 identify it. Returns `None` if the file
-/// cannot be read, or if its WAL is not empty, because the checksum would miss the content of the WAL.
-fn checksum(path: &Path) -> Option<String> {
-    let log = beside(&path.canonicalize().ok()?, "-wal");
-    if std::fs::metadata(log).is_ok_and(|log| log.len() > 0) {
-        return None;
-    }
-    // Never close this descriptor. Closing it would release all POSIX locks of this process on the file,
-    // including those of SQLite's read transaction.
-    let mut file = std::mem::ManuallyDrop::new(File::open(path).ok()?);
-    let mut digest = Digest::new(CrcAlgorithm::Crc64Nvme);
-    std::io::copy(&mut *file, &mut digest).ok()?;
-    Some(format!("{:016x}", digest.finalize()))
 }

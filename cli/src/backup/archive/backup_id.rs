@@ -13,8 +13,8 @@
 //! A backup of all databases has a subdirectory for each database, and one id for all of them. That id is in
 //! the file `databases`, which lists the names of the databases.
 //!
-//! Backups that `dqlite` wrote before release 0.2.0 have no ids, and must stay readable. So a file is
-//! refused only if both the file and the backup have an id, and the two ids differ.
+//! The id is optional in the format, and stored backups without ids must stay readable. So a file is refused
+//! only if both the file and the backup have an id, and the two ids differ.
 
 use std::io;
 

@@ -34,7 +34,7 @@ use rustix::fs::{Advice, FlockOperation, fadvise, flock};
 use super::contents::BackupContents;
 use super::errors::{at, is_full_disk};
 use super::listing::{ListingCache, ListingScope};
-use super::naming::{self, AGE, DATABASE, DATABASES, FORMAT, LONG_LIVED, OWN_FILES, RETENTION};
+use super::naming::{self, AGE, CLOSED, DATABASE, DATABASES, FORMAT, LONG_LIVED, OWN_FILES, RETENTION};
 use crate::backup::encryption::{BackupId, EncryptionKey, Plaintext};
 use crate::backup::storage::{
     self, ARCHIVED, LOCK, Notes, SET_NOTE_FILE, Storage, StorageEntry, WriterLock, temporary,
@@ -387,7 +387,7 @@ impl BackupDestination {
     fn check_kind(&mut self, kind: &str) -> Result<()> {
         let entries = self.look(ListingScope::Everything)?;
         let location = &self.location;
-        let is_left = |name: &str| self.is_in_set && LONG_LIVED.contains(&name);
+        let is_left = |name: &str| self.is_in_set && (LONG_LIVED.contains(&name) || name == CLOSED);
         match entries.iter().map(|entry| &entry.name).find(|name| !is_harmless(name) && !is_left(name)) {
             _ if self.has(kind) => Ok(()),
             _ if self.has_states && kind == DATABASE => Ok(()),

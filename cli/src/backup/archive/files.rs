@@ -39,12 +39,9 @@ use crate::output::progress::ProgressLine;
 /// Number of bytes of a base backup that are compressed together. The encoder takes the size of its LZ4
 /// blocks from the first write.
 const BLOCK_SIZE: usize = 64 << 10;
-/// Content of the file [`CLOSED`] while a backup of all databases is writing to this subdirectory of a
-/// bucket.
-///
-/// Such a backup renews the lease of a subdirectory only before it writes there. Release 0.1.0 would conclude
-/// that the lease has expired, and take over. But that release refuses a destination that has the file
-/// `CLOSED`, and shows this text.
+/// The one content of the file [`CLOSED`] that does not close the backup. Stored backups of all databases can
+/// have such a file in each subdirectory of a bucket. The file is ignored, because the lease of the enclosing
+/// backup says whether another writer is running.
 const IN_SET: &str = "another backup is writing to this folder, as a part of all databases. If that one has \
     ended, use its release, or remove the file \"closed\"";
 
@@ -169,8 +166,7 @@ impl Archive {
     /// Takes over the idle time that the previous writer has recorded without a file.
     ///
     /// In a bucket, that record is a note in the lease, which this writer is going to overwrite. So the note
-    /// is first turned into an empty change file. The file [`CLOSED`] is then created if this writer backs up
-    /// all databases, and removed otherwise (see [`IN_SET`]).
+    /// is first turned into an empty change file.
     fn take_over(&mut self) -> Result<()> {
         let is_in_set = self.destination.is_in_set;
         let Some(notes) = self.destination.notes() else {
@@ -191,19 +187,7 @@ impl Archive {
             self.add_change_file(self.begin_change_file(change_file.after)?, change_file.end, digest)?;
         }
         notes.lock().retain(|database, _| is_in_set && database != self.database());
-        if is_in_set {
-            return self.destination.add_text(CLOSED, IN_SET);
-        }
-        self.admit_old_writers();
         Ok(())
-    }
-
-    /// Removes the file [`CLOSED`], which keeps out writers of release 0.1.0. A failure is ignored, because
-    /// it affects only that release.
-    fn admit_old_writers(&self) {
-        if self.destination.has(CLOSED) {
-            let _ = self.destination.remove(CLOSED);
-        }
     }
 
     /// Records the format version that this release writes. Must be called before the first base backup or
@@ -261,7 +245,6 @@ impl Archive {
     /// wait for it to expire.
     pub fn release(&self) {
         self.remove_incomplete();
-        self.admit_old_writers();
         self.destination.release();
     }
 

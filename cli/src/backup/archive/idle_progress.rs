@@ -79,7 +79,7 @@ pub struct SetProgress {
     table: IdleRecord,
     note: IdleRecord,
     /// Lease notes that each concern a single database, by database name. A backup of one database writes
-    /// such a note, and so does release 0.1.1 for each of all databases.
+    /// such a note. A stored backup of all databases can also have one for each database.
     single: BTreeMap<String, String>,
 }
 

@@ -24,13 +24,11 @@
 //! format                              format version: "2", or "3" if encrypted; missing in version 1
 //! database                            name of the database
 //! cluster                             the random id of the cluster that the data comes from
-//! .retention                          the time for which states are kept; release 0.2.0 ignores it
+//! .retention                          the time for which states are kept
 //! writer                              the writer's lock file; in S3, a lease that the writer keeps renewing
 //! diverged                            exists while the cluster's data does not continue the backed-up data,
 //!                                     for example because the cluster was replaced by a new one
-//! closed                              an error message, which makes a later writer print it and exit. A
-//!                                     backup of all databases uses it to keep release 0.1.0 from writing
-//!                                     here; in format 1, it marks a backup that must not be continued
+//! closed                              in format 1, the reason why the backup must not be continued
 //! *.partial                           a file that is still being written; useless after a crash
 //! ```
 //!

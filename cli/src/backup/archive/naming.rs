@@ -26,8 +26,7 @@ pub const IDLE: &str = ".idle";
 /// File with a point up to which the database had no tables. Only a backup of all databases writes this file.
 pub const CREATED: &str = ".created";
 /// File that makes a writer refuse the destination, and contains the reason. In format version 1, it marks a
-/// backup that must not be continued. In later versions, it keeps writers of release 0.1.0 out of a
-/// subdirectory that a backup of all databases is using.
+/// backup that must not be continued. The file is only read, and never written.
 pub const CLOSED: &str = "closed";
 /// File that is created when a writer finds that the cluster's history contradicts the backup. It is removed
 /// when a cluster proves to have the backup's history.
@@ -45,7 +44,7 @@ pub const OWN_FILES: [&str; 4] = [FORMAT, LOCK, DATABASE, DATABASES];
 /// A lifecycle rule of a bucket may expire these files because of their age, so the writer rewrites them from
 /// time to time. No state depends on [`FORMAT`], [`DATABASE`], [`DATABASES`] or [`CLUSTER`]: if those files
 /// are lost, a reader takes the database names from the names of the directories.
-pub const LONG_LIVED: [&str; 7] = [FORMAT, DATABASE, DATABASES, IDLE, CLUSTER, CLOSED, RETENTION];
+pub const LONG_LIVED: [&str; 6] = [FORMAT, DATABASE, DATABASES, IDLE, CLUSTER, RETENTION];
 /// Suffix of the name of an encrypted file.
 pub const AGE: &str = ".age";
 

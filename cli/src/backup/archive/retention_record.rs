@@ -8,9 +8,9 @@
 //! The record is one line: the period in milliseconds, the origin of the period, and a checksum of both.
 //! Without the checksum, a lost or changed digit would look like a valid, shorter period.
 //!
-//! The name of the file starts with a dot. So release 0.2.0 ignores the file, and the name cannot collide
-//! with the subdirectory of a database. A backup of all databases has one record, in its top directory. A
-//! subdirectory has a record only if it has been written as the backup of a single database.
+//! The name of the file starts with a dot, so that it cannot collide with the subdirectory of a database. A
+//! backup of all databases has one record, in its top directory. A subdirectory has a record only if it has
+//! been written as the backup of a single database.
 
 use std::collections::BTreeSet;
 use std::io::Read;

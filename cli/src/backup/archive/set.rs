@@ -186,8 +186,8 @@ pub fn archives(
 /// opens it.
 pub struct DatabaseSubdirectory {
     place: BackupDestination,
-    /// If the directory name had to be shortened, the subdirectory with the full name. Release 0.1.2 used
-    /// such long names in buckets.
+    /// If the directory name had to be shortened, the subdirectory with the full name. A stored backup in a
+    /// bucket can have its files there.
     long: Option<BackupDestination>,
 }
 

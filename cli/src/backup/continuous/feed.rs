@@ -11,9 +11,8 @@
 //! checksum of the backed-up database at the same log index. Transactions from the new connection are stored
 //! only after the two checksums have matched (see the module `history`).
 //!
-//! A leader that runs release 0.1.0 or 0.1.1 can send the transactions of only one database per request. With
-//! such a leader, the feed only polls the checksums once a second to see which databases have changed. The
-//! transactions of each changed database are then fetched over a separate connection.
+//! A request for transactions must name a database that the client may dump. While there is no such database,
+//! as in a new cluster, the feed polls the leader once a second until one appears.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,7 +30,7 @@ use crate::backup::time::{milliseconds, now_ms};
 use crate::cluster::arguments::{explain_read, explained_read};
 
 /// Time for which the leader may hold a request while it waits for a transaction. Also the polling interval
-/// for a leader before release 0.1.2.
+/// while there is no database.
 const WAIT: Duration = Duration::from_secs(1);
 /// Pause before the feed connects again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -70,8 +69,8 @@ pub async fn run(client: Client, feed: Feed) -> anyhow::Error {
 /// Connects to the leader, starts a new epoch of the mailboxes, and receives transactions until the
 /// connection ends.
 ///
-/// With a leader that must be polled, returns after one poll. `polled` then holds the leader's applied index
-/// and term, so that the next call can skip the work if neither has changed.
+/// If there is no database, returns after one poll. `polled` then holds the leader's applied index and term,
+/// so that the next call can skip the work if neither has changed.
 async fn read_epoch(client: &Client, feed: &Feed, polled: &mut Option<(u64, u64)>) -> Result<(), Error> {
     let last_look = polled.take();
     let leader = LeaderStatus::ask(client).await?;
@@ -88,22 +87,20 @@ async fn read_epoch(client: &Client, feed: &Feed, polled: &mut Option<(u64, u64)
     periods.sort_by_key(|(_, period)| period.first);
     let mut current = BTreeMap::new();
     current.extend(periods);
-    // The request must name a database, and a certificate with limited rights must have access to that
-    // database. So use a name that the leader has shown to this client.
-    let name = current.keys().next().cloned().unwrap_or_default();
-    let Some((start, mut reading)) = find_start(client, &leader, &name, reached).await? else {
-        return Ok(());
-    };
-    {
+    // A certificate with limited rights must have access to the database in the request. So use a name that
+    // the leader has shown to this client.
+    let Some(name) = current.keys().next() else {
+        let start = Point::new(leader.applied_index, leader.term, leader.asked_ms);
         let mut feed = feed.lock();
         feed.begin_epoch(leader, start, current);
-        feed.silence = None;
-        if reading.is_none() {
-            feed.pauses += 1;
-            *polled = look;
-        }
-    }
-    let Some(changes) = &mut reading else { return Ok(()) };
+        feed.pauses += 1;
+        *polled = look;
+        return Ok(());
+    };
+    let Some((start, mut changes)) = find_start(client, &leader, name, reached).await? else {
+        return Ok(());
+    };
+    feed.lock().begin_epoch(leader, start, current);
     let connection = changes.connections();
     while let Some(batch) = known(changes.next_of_all(WAIT).await)?
         && changes.connections() == connection
@@ -126,33 +123,28 @@ fn known<T>(answer: Result<T, Error>) -> Result<Option<T>, Error> {
 /// Chooses the point from which the feed continues: `reached` if the leader can send everything after that
 /// point, and otherwise the leader's last applied entry.
 ///
-/// Also returns the stream of all transactions after that point, if the leader offers one. Returns `None` if
-/// the status in `leader` is out of date, so that the caller must ask again.
+/// Also returns the stream of all transactions after that point. Returns `None` if the status in `leader` is
+/// out of date, so that the caller must ask again.
 async fn find_start(
     client: &Client,
     leader: &LeaderStatus,
     database: &str,
     reached: Option<Point>,
-) -> Result<Option<(Point, Option<Changes>)>, Error> {
-    let newest = |term| Point::new(leader.applied_index, term, leader.asked_ms);
-    if database.is_empty() {
-        return Ok(Some((newest(leader.term), None)));
-    }
+) -> Result<Option<(Point, Changes)>, Error> {
     let db = client.database(database);
     if let Some(point) = reached {
         let mut changes = db.changes(point.position);
-        match known(changes.offers_all().await)? {
-            Some(_) if leader.applied_index < point.index() => return Ok(None),
-            Some(true) => return Ok(Some((point, Some(changes)))),
-            Some(false) | None => {}
+        if known(changes.offers_all().await)?.is_some() {
+            return Ok((point.index() <= leader.applied_index).then_some((point, changes)));
         }
     }
     // The status gives the index of the last applied entry, but not its term. Try the terms from the current
     // one downwards, until the leader accepts the position.
-    for point in (1..=leader.term).rev().take(TERMS_MAX).map(newest) {
+    for term in (1..=leader.term).rev().take(TERMS_MAX) {
+        let point = Point::new(leader.applied_index, term, leader.asked_ms);
         let mut changes = db.changes(point.position);
-        if let Some(offers_all) = known(changes.offers_all().await)? {
-            return Ok(Some((point, offers_all.then_some(changes))));
+        if known(changes.offers_all().await)?.is_some() {
+            return Ok(Some((point, changes)));
         }
     }
     Ok(None)

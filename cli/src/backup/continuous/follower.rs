@@ -233,10 +233,9 @@ impl DatabaseFollower {
             }
             self.attend_reading()?;
             self.attend_copy()?;
-            let before = self.received_index();
             let news = if self.is_at_goal() { None } else { self.attend_stream()? };
             self.notify(&mut notices);
-            if self.goal != Goal::Endless && self.stop(news, self.received_index() != before)? {
+            if self.goal != Goal::Endless && self.stop(news)? {
                 return Ok(FollowerExit::Signal);
             }
             if self.phase == FollowerPhase::Deleted {
@@ -437,10 +436,6 @@ impl DatabaseFollower {
         stream.map(|stream| stream.stored).into_iter().chain(self.newest).max_by_key(Point::order)
     }
 
-    fn received_index(&self) -> Option<u64> {
-        self.stream.as_ref().map(|stream| stream.end.index())
-    }
-
     /// Returns the index that events report as stored.
     fn stored_index(&self) -> u64 {
         self.stream.as_ref().map(|stream| stream.stored).or(self.newest).map_or(0, Point::index)
@@ -464,13 +459,10 @@ impl DatabaseFollower {
     }
 
     /// After a signal, stores the last transactions and returns true. Returns false if the backup must keep
-    /// running to get or store them. `news` is the result of the last receive, and `has_moved` says whether
-    /// that receive advanced the stream.
-    fn stop(&mut self, news: Option<ReceiveOutcome>, has_moved: bool) -> Result<bool, BackupFault> {
+    /// running to get or store them. `news` is the result of the last receive.
+    fn stop(&mut self, news: Option<ReceiveOutcome>) -> Result<bool, BackupFault> {
         let is_proven = self.stream.as_ref().is_some_and(ChangeStream::is_proven);
-        // An empty response alone does not mean that the stream has caught up. A leader before release 0.1.2
-        // also sends one while it skips the entries of other databases.
-        let is_drained = matches!(news, Some(ReceiveOutcome::Nothing)) && !has_moved;
+        let is_drained = matches!(news, Some(ReceiveOutcome::Nothing));
         let is_complete = is_proven && self.goal != Goal::Unknown && (self.is_at_goal() || is_drained);
         let is_stuck = self.goal == Goal::Unknown
             || matches!(news, Some(ReceiveOutcome::Silence(_)))

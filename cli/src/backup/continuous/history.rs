@@ -190,12 +190,9 @@ impl LeaderStatus {
         Ok(LeaderStatus { address, term, asked_ms, uptime_ms, applied_index, last_index, snapshot_index })
     }
 
-    /// Returns a log index that includes every commit acknowledged so far. Before release 0.1.2, a leader's
-    /// status can lack the commits of the last half second, so its digests are consulted too.
+    /// Returns a log index that includes every commit acknowledged so far.
     pub async fn newest_index(client: &Client) -> Result<u64, Error> {
-        let leader = LeaderStatus::ask(client).await?;
-        let periods = leader.periods(client).await?;
-        Ok(periods.iter().map(|(_, period)| period.last).fold(leader.last_index, u64::max))
+        Ok(LeaderStatus::ask(client).await?.last_index)
     }
 
     /// Returns whether the time in `transaction`, as reported by this leader, can be trusted as the commit

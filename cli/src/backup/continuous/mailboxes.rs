@@ -60,9 +60,6 @@ pub struct VerifiedIdle {
 
 /// An element of a mailbox: the transaction at `index`. If `change` is `None`, this is a placeholder for all
 /// of the database's transactions after the point `after` and up to `index`.
-///
-/// A leader before release 0.1.2 cannot send the transactions of all databases together. With such a leader,
-/// the feed only learns which databases have changed, and so every element is a placeholder.
 struct Mail {
     /// The database did not change between the previous element and this point.
     after: Point,
@@ -194,6 +191,7 @@ impl Mailboxes {
         }
         self.epoch += 1;
         self.leader = leader;
+        self.silence = None;
         self.point = Some(start);
         for (name, mailbox) in &mut self.all {
             mailbox.period = periods.get(name).copied();

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | a record | the stored period |
 //! | no record and no states | [`DEFAULT_KEEP`] |
-//! | states but no record, as after release 0.2.0 | the age of the oldest state; at least [`DEFAULT_KEEP`] |
+//! | states but no record | the age of the oldest state; at least [`DEFAULT_KEEP`] |
 //! | a record that is damaged or unreadable | unlimited, with a warning |
 //!
 //! An inferred period is stored too. Otherwise a daily cron job would infer 150 days today and 151 days

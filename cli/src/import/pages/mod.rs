@@ -3,7 +3,7 @@
 //! `dqlite restore` and `dqlite load` try this method first. The alternative, replaying the file as SQL
 //! statements, fails if the schema uses functions, collations or virtual table modules that the servers lack.
 //! Pages can be copied whatever the schema uses. They arrive unchanged, except for a few fields of the file
-//! header in page 1. If the pages cannot be uploaded, for example because the leader runs an older release,
+//! header in page 1. If the pages cannot be uploaded, for example because the leader runs C dqlite,
 //! this module returns [`PageImportOutcome::NeedsSql`], and the caller falls back to SQL.
 //!
 //! # Committing the pages
@@ -250,8 +250,7 @@ pub fn with_reason(failure: SqlWorkError, reason: &str) -> SqlWorkError {
     reworded(failure, compose).into()
 }
 
-const NO_PAGES: &str = "the leader is C dqlite or an older release, or the certificate lacks the right \
-                        admin or write-pages";
+const NO_PAGES: &str = "the leader is C dqlite, or the certificate lacks the right admin or write-pages";
 const NOT_EMPTY: &str = "the database is not empty";
 
 /// Takes the write lock of the database, and returns the database's state. Returns `None` if the leader does

@@ -163,9 +163,11 @@ fn an_idle_place_with_many_databases_costs_one_request_in_ten_seconds_and_keeps_
     let rival = second.start(&[], &address, &all);
     second.follow(&node, "s3://b/all/app", &[]).fails("another backup is writing to it, process");
     rival.fails("another backup is writing to it, process");
-    // Writers of 0.1.0 respect only this file, since the lease of a folder is not renewed.
-    assert!(mock.state.lock().objects.contains_key("all/app/closed"));
     drop(backup);
+    // A killed writer of 0.4.0 leaves this file, which does not close the backup.
+    let text = "another backup is writing to this folder, as a part of all databases. If that one has ended, \
+                use its release, or remove the file \"closed\"";
+    mock.state.lock().objects.insert("all/app/closed".into(), text.into());
     let end = || {
         let found = second.json(&["backup", "list", "s3://b/all/app"]).1["databases"][0].take();
         assert_eq!(found["diverged"], false);
@@ -175,7 +177,11 @@ fn an_idle_place_with_many_databases_costs_one_request_in_ten_seconds_and_keeps_
     // The next writer stores that progress before it asks the cluster anything.
     node.stop();
     let successor = first.follow(&node, "s3://b/all/app", &[]);
-    wait_until("the takeover", || !mock.state.lock().objects.contains_key("all/app/closed"));
+    let reaches_index = |key: &String| {
+        let last = key.strip_prefix("all/app/changes-").and_then(|name| name.split('-').nth(1));
+        last.is_some_and(|last| last.parse::<i64>().unwrap() >= index)
+    };
+    wait_until("the takeover", || mock.state.lock().objects.keys().any(reaches_index));
     drop(successor);
     mock.state.lock().objects.retain(|key, _| !key.ends_with("writer"));
     assert!(end() >= index);

@@ -240,7 +240,7 @@ fn a_gap_is_bridged_by_a_copy_and_listed_but_never_hides_another_history() {
     let mut other = node_with_short_log();
     exec(&other, "app", "UPDATE t SET v = 1000");
     sandbox.follow(&other, "backup", &[]).fails("belongs to another cluster");
-    // 0.1.0 records no id.
+    // A stored backup can lack the id of its cluster.
     for name in ["cluster", "diverged"] {
         fs::remove_file(sandbox.path("backup").join(name)).unwrap();
     }

@@ -274,24 +274,6 @@ fn a_load_continues_only_with_the_same_content_wherever_the_file_keeps_it() {
 }
 
 #[test]
-fn a_load_that_the_first_release_began_continues() {
-    let sandbox = Sandbox::serving(&[]);
-    let file = sandbox.file("file", LONG_TABLE);
-    let checksum = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Nvme, &fs::read(&file).unwrap());
-    sandbox.sql(
-        "app",
-        &format!(
-            "CREATE TABLE t (a, b); CREATE TABLE later (a); INSERT INTO t VALUES (1, zeroblob(1000));
-             CREATE TABLE dqlite_load (file TEXT, name TEXT PRIMARY KEY, is_new INTEGER, rows INTEGER);
-             INSERT INTO dqlite_load SELECT '{checksum:016x}', column1, 1, column2
-             FROM (VALUES ('', 0), ('t', 1), ('later', 0))"
-        ),
-    );
-    sandbox.bring("load", &["app", "file"], 0);
-    assert_same(&file, &sandbox.backup("app"));
-}
-
-#[test]
 fn a_sound_file_that_cannot_be_read_is_not_called_damaged() {
     let sandbox = Sandbox::serving(&[]);
     let writer = Connection::open(sandbox.file("busy", LONG_TABLE)).unwrap();
