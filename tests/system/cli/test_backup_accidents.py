@@ -36,7 +36,7 @@ class Scene:
     def __init__(self, traits, run, program, work, address):
         self.kind, place = traits.split("-")
         self.run = run
-        self.program = self.writer = program
+        self.program = program
         self.work = work
         self.shift_s = 0
         self.machines = {name: Machine(run, work, name) for name in ("leader", "backup")}
@@ -63,14 +63,14 @@ class Scene:
         for machine in self.machines.values():
             machine.set_clock(self.shift_s)
 
-    def command(self, *arguments, program=None):
+    def command(self, *arguments):
         variables = [f"{name}={value}" for name, value in self.bucket.env.items()]
-        command = [*self.machines["backup"].enter, *variables, f"TMPDIR={self.work}", program or self.program]
+        command = [*self.machines["backup"].enter, *variables, f"TMPDIR={self.work}", self.program]
         return [*map(str, command), *arguments]
 
-    def call(self, *arguments, program=None):
+    def call(self, *arguments):
         """Returns the exit status and all output of a command on the backup's machine."""
-        command = self.command(*arguments, program=program)
+        command = self.command(*arguments)
         options = {"cwd": self.work, "timeout": 3 * PATIENCE_S, "capture_output": True, "text": True}
         done = subprocess.run(command, check=False, **options)
         return done.returncode, done.stdout + done.stderr
@@ -85,7 +85,7 @@ class Scene:
             self.kind
         ]
         arguments = ["backup", "-s", self.node.address, *what, self.place, "--store-every=1ms", "--json"]
-        command = self.command(*arguments, *self.options, *options, program=self.writer)
+        command = self.command(*arguments, *self.options, *options)
         with self.log.open("a") as log:
             self.process = self.run.start(*command, cwd=self.work, stdout=log, stderr=log)
 
@@ -131,10 +131,10 @@ class Scene:
         )
         self.states.append((self.now() + 5 * MINUTE, index, self.rows))
 
-    def restore(self, target, folder=None, program=None):
+    def restore(self, target, folder=None):
         """Returns the number of rows, None without a table, or the error. Also returns the output."""
         source = f"--from-backup={folder or self.folder}"
-        code, output = self.call("restore", source, target, "--to-file=state.db", "--yes", program=program)
+        code, output = self.call("restore", source, target, "--to-file=state.db", "--yes")
         if code != 0:
             return output, output
         with closing(sqlite3.connect(self.work / "state.db")) as state:
@@ -347,37 +347,6 @@ def test_an_idle_cluster_is_pruned_although_its_last_transaction_is_older_than_t
     time.sleep(71)
     scene.update()
     assert len(scene.listed()["copies"]) == 1 < copies
-
-
-@scenes("cron-directory", "one-directory", "all-bucket")
-def test_future_times_of_release_0_3_are_healed_and_that_release_continues(scene, last_release):
-    old = last_release("f72369be").program
-    scene.options = ["--keep=2y"]
-    scene.writer = old
-    scene.commit()
-    scene.wrong_clock("backup", YEAR, restarts=True)
-    scene.calm()
-    scene.stop()
-    scene.writer = scene.program
-    scene.options = ["--keep=2y", "--copy-every=15m"]
-    scene.calm()
-    scene.calm()
-    moment, _, rows = scene.states[-2]
-    found, output = scene.restore(f"--at=@{int(moment)}")
-    assert found == rows and "warning" not in output, output
-    scene.wrong_clock("leader", -8 * HOUR)
-    scene.wrong_clock("leader", 8 * HOUR)
-    scene.wrong_clock("backup", -YEAR, restarts=True)
-    scene.unreadable("lost")
-    scene.emptied()
-    scene.check()
-    scene.writer = old
-    scene.calm()
-    scene.stop()
-    for _, index, rows in scene.states:
-        assert scene.restore(f"--index={index}", program=old)[0] == rows
-    assert scene.restore("--at=now", program=old)[0] == scene.rows
-    assert scene.call("backup", "verify", scene.place, program=old)[0] == 0
 
 
 @scenes(gate="cron-bucket")

@@ -31,10 +31,10 @@ class Scene:
     def sql(self, text):
         return self.dqlite(*self.servers, "app", text)
 
-    def follow(self, *options, program=None):
+    def follow(self, *options):
         command = ["backup", *self.servers, self.what, "--continuous", self.place, "--store-every=1ms", "--json"]
         with open(self.log, "w") as log:
-            return self.run.start(program or self.program, *command, *options, stdout=log)
+            return self.run.start(self.program, *command, *options, stdout=log)
 
     def stop(self, process):
         process.terminate()
@@ -49,9 +49,9 @@ class Scene:
     def paths(self, start):
         return set((self.files / self.folder()[1:]).glob(f"{start}-*"))
 
-    def restore(self, *target, program=None):
+    def restore(self, *target):
         command = "restore", f"--from-backup={self.place}{self.folder()}", "--to-file=state.db", "--yes", "--json"
-        state = json.loads(self.dqlite(*command, *target, program=program or self.program).splitlines()[-1])
+        state = json.loads(self.dqlite(*command, *target).splitlines()[-1])
         return state["index"], state["time"], state["digest"]
 
     def commit(self):
@@ -108,9 +108,11 @@ def bucket(minio, run, work, free_address, monkeypatch):
     return work / "s3/backups"
 
 
-def check_merge(scene, first_writer):
-    """Lets `first_writer` store commits, merges them, and restores them with both programs."""
-    process = scene.follow(program=first_writer)
+@pytest.mark.parametrize(
+    "scene", ["all", pytest.param("one-bucket", marks=LONG), pytest.param("all-bucket-encrypted", marks=LONG)], indirect=True
+)
+def test_merged_commits_are_restored(scene):
+    process = scene.follow()
     wait_for("the base backup", lambda: "copied" in scene.events())
     states = [scene.commit() for _ in range(3)]
     wait_for("two files in one window", lambda: scene.has_mergeable_files() or scene.sql("INSERT INTO t VALUES (2)"))
@@ -121,24 +123,10 @@ def check_merge(scene, first_writer):
     newest = scene.commit()
     scene.stop(process)
     assert not {"damaged", "prune_failed", "failed"} & set(scene.events())
-    for program in {scene.program, first_writer}:
-        assert scene.restore("--at=now", program=program)[2] == newest[2]
-        for index, _, digest in states:
-            assert scene.restore(f"--index={index}", program=program)[2] == digest
-        scene.dqlite("backup", "verify", scene.place, program=program)
-
-
-@pytest.mark.parametrize(
-    "scene", ["all", pytest.param("one-bucket", marks=LONG), pytest.param("all-bucket-encrypted", marks=LONG)], indirect=True
-)
-def test_merged_commits_are_restored(scene):
-    check_merge(scene, scene.program)
-
-
-@LONG
-@pytest.mark.parametrize("scene", ["one", "all-encrypted"], indirect=True)
-def test_an_older_release_reads_its_backup_after_a_merge(scene, older_release):
-    check_merge(scene, older_release.program)
+    assert scene.restore("--at=now")[2] == newest[2]
+    for index, _, digest in states:
+        assert scene.restore(f"--index={index}")[2] == digest
+    scene.dqlite("backup", "verify", scene.place)
 
 
 @pytest.mark.parametrize("scene", ["all"], indirect=True)

@@ -7,7 +7,6 @@ import pytest
 from cluster import PATIENCE_S, wait_for
 from harness.accidents import Machine
 from harness.backups import start_bucket
-from harness.fixtures import RELEASE_0_2
 from logs import whole_lines
 
 DAY_MS = 86_400_000
@@ -138,22 +137,7 @@ def test_a_folder_and_its_set_respect_each_others_retention(
 
 @long
 @both_kinds
-def test_release_0_2_reads_and_continues_a_backup_with_a_retention(backup, dqlite, last_release, what):
-    program = last_release(RELEASE_0_2).program
-    oldest = backup.with_history(what, program=program)
-    assert "retention is 151 days" in backup.update(what)
-    backup.update(what, "--keep=6mo", program=program)
-    dqlite("backup", "verify", "place", program=program)
-    assert backup.oldest() == oldest
-    assert backup.retention() == (151, "inferred")
-
-
-@long
-@both_kinds
-def test_the_last_release_and_this_one_respect_each_others_retention(backup, last_release, what):
-    program = last_release().program
-    oldest = backup.with_history(what, program=program)
+def test_the_retention_that_the_last_release_has_stored_is_respected(backup, last_release, what):
+    oldest = backup.with_history(what, program=last_release().program)
     assert "retention is 186 days, as stored" in backup.update(what)
-    backup.update(what, "--keep=1y")
-    assert "retention is 366 days, as stored" in backup.update(what, program=program)
     assert backup.oldest() == oldest

@@ -7,7 +7,6 @@ import time
 import pytest
 
 from cluster import wait_for
-from harness.fixtures import LAST_RELEASE, RELEASE_0_2
 
 
 def status(dqlite, servers):
@@ -54,15 +53,13 @@ def test_the_newest_report_to_any_leader_counts(serve, dqlite):
 
 @pytest.mark.long
 @pytest.mark.parametrize("older", ["server", "backup"])
-@pytest.mark.parametrize("release", [RELEASE_0_2, LAST_RELEASE], ids=["0.2", "last"])
-def test_backups_and_status_work_with_an_older_release(serve, dqlite, run, stage, work, last_release, release, older):
-    programs = {"server": stage.program, "backup": stage.program, older: last_release(release).program}
+def test_backups_and_status_work_with_the_last_release(serve, dqlite, run, stage, work, last_release, older):
+    programs = {"server": stage.program, "backup": stage.program, older: last_release().program}
     servers = serve(1, program=programs["server"]).servers
     dqlite("-s", servers, "shop", "CREATE TABLE t (v)")
     run.start(programs["backup"], "backup", "-s", servers, "--all", "--continuous=all", cwd=work)
     wait_for("the age", lambda: "shop" in ages(status(dqlite, servers)))
-    expected = [] if (older, release) == ("server", RELEASE_0_2) else [None]
-    wait_for("the streams", lambda: streams(status(dqlite, servers)) == expected)
+    wait_for("the streams", lambda: streams(status(dqlite, servers)) == [None])
 
 
 def test_c_dqlite_shows_no_backups(members, dqlite):

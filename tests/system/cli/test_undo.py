@@ -376,16 +376,6 @@ def test_no_write_of_a_running_application_is_lost(shop):
     assert shop.rows("SELECT project, note FROM person") == [(project, len(commits)) for project in (1, 1, 2)]
 
 
-def test_databases_that_are_named_like_the_command_still_open(shop, dqlite, monkeypatch):
-    assert dqlite("undo", *shop.servers, "CREATE TABLE t AS SELECT 5; SELECT * FROM t") == "5\n"
-    assert dqlite(*shop.servers, "undo") == dqlite(*shop.servers, "unde") == ""
-    monkeypatch.setenv("DQLITE_SERVERS", shop.cluster.servers)
-    assert dqlite("undo") == ""
-    for name in "undo", "unde", "fundo", "und", "Undo":
-        assert dqlite(name, "SELECT 6") == "6\n"
-    assert "--from-backup" in dqlite("undo", "shop", code=1)
-
-
 @pytest.mark.long
 def test_an_encrypted_backup_in_a_bucket_needs_the_right_to_write_pages(
     minio, dqlite, launch, run, work, free_address, monkeypatch

@@ -1,6 +1,4 @@
-"""Directories of C dqlite get the id of their cluster, go back, are written there, and return.
-
-With PEER_LIBRARY, the other library may be an earlier release of ours."""
+"""Directories of C dqlite get the id of their cluster, go back, are written there, and return."""
 
 from pathlib import Path
 

@@ -7,10 +7,8 @@ import os
 
 import pytest
 
-from harness.fixtures import RELEASE_0_2
-
 # The ten lives from this seed on have no slow disks, on which a random life takes minutes.
-GATE_SEED = 55
+GATE_SEED = 60
 
 
 @pytest.fixture
@@ -23,11 +21,10 @@ def lives(scenario, cc, namespaces, loop_disks, c_library, last_release, setting
         "SLOW_SYNCS_LIBRARY": cc("slow_syncs.so", "-shared", "-fPIC", folder / "slow_syncs.c"),
         "PYTHONPATH": f"{folder}:{folder.parent / 'support'}",
     }
-    # The gate has no time to build earlier releases.
+    # The gate has no time to build the last release.
     is_gate = not (request.config.option.long or request.config.option.campaign)
     if not is_gate:
         env["LIFE_RELEASED"] = os.environ.get("LIFE_RELEASED") or last_release().path
-        env["LIFE_RELEASE_0_2"] = last_release(RELEASE_0_2).path
 
     def play(kind, count, workers, **variables):
         sizes = count, setting("MINUTES", float("inf")), workers

@@ -90,7 +90,7 @@ def merge_backup(world, source):
 
 @step(3, is_deployed)
 def change_retention(world, source):
-    """One run has `--keep`, or the backup has no stored retention, as after 0.2.0. No later run has `--keep`."""
+    """One run has `--keep`, or the backup has no stored retention. No later run has `--keep`."""
     backup = world.all_backup
     backup.complete()
     with keeping_states(backup, source.choice(sorted(NAMES)), source):

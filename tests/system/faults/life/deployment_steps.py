@@ -146,8 +146,8 @@ def lose_quorum(world, source):
 
 
 @step(2, is_deployed)
-def visit_release_with_applications(world, source):
-    """One machine of the applications goes back to the last release, and is upgraded under its programs."""
+def upgrade_applications(world, source):
+    """A machine starts its mount and applications with the last release, and is upgraded while they run."""
     require(LIBRARIES.get(RELEASED))
     host = source.choice(world.contenders)
     host.stop_applications()

@@ -21,8 +21,8 @@ mix what users and operators do with accidents. The rules are:
 
 A seed replays the steps, but not their timing. The first life that fails in each way is shrunk: it is played
 again without each of its steps. LIFE_KEEP lists the numbers of the only steps to play, and LIFE_SHRINK=0
-leaves failures as they are. LIFE_RELEASED is the installation of the last release, to which nodes and mounts
-change, and LIFE_RELEASE_0_2 is that of 0.2.0. A campaign fails if a kind of step has never acted.
+leaves failures as they are. LIFE_RELEASED is the installation of the last release, from which the machines of
+applications are upgraded. A campaign fails if a kind of step has never acted.
 """
 
 import json

@@ -15,9 +15,8 @@ from cluster import LIBRARIES, OURS, PATIENCE, PATIENCE_S, C, wait_for, with_lib
 from logs import whole_lines
 from network import host
 
-# Further libraries beside ours and C: the last release, and the last one that does not know the page cache.
+# The name of the last release among the libraries, beside ours and C.
 RELEASED = "released"
-RELEASE_0_2 = "0.2.0"
 LATENCY_MS = 20 * PATIENCE
 CLOSED = r"\d{16}-\d{16}"
 SNAPSHOT = r"snapshot-\d+-\d+-\d+"

@@ -17,7 +17,7 @@ from machine import PAGE_CACHE, PAGE_INDEX, dqlite
 from steps import FILES_OF_C
 from world import SAYS_LOSS
 
-from cluster import OURS, Client, Refused, content, wait_for
+from cluster import Client, Refused, content, wait_for
 
 # Only this level of the log says how a node has loaded its directory.
 VERBOSE = {"LIBDQLITE_TRACE": "2"}
@@ -36,9 +36,9 @@ def has_used_cache(machine):
     return "from the page cache" in line[0]
 
 
-def start(machine, uses_cache=None, library=OURS):
+def start(machine, uses_cache=None):
     """Starts a node, and checks whether it uses its page cache. With `None`, the node is free to choose."""
-    machine.start(library, **VERBOSE)
+    machine.start(**VERBOSE)
     has_used = has_used_cache(machine)
     print(f"node {machine.number} {'uses' if has_used else 'rebuilds'} its page cache", flush=True)
     said = machine.said()

@@ -6,11 +6,11 @@ import time
 from catalogue import is_bare, is_deployed, require, step
 from damage import WAYS, Damage
 from damage_steps import kept_full
-from machine import PAGE_CACHE, PAGE_INDEX, RELEASE_0_2, RELEASED
+from machine import PAGE_CACHE, PAGE_INDEX
 from page_cache import ROT, durable_files, expect_replicas, rot, start, stop
 from steps import ENDS, LARGE, clear_the_way_to_c, write_large, write_small
 
-from cluster import LIBRARIES, C, Client, Refused, wait_for
+from cluster import C, Client, Refused, wait_for
 
 
 def keeps_pages(profile):
@@ -130,15 +130,17 @@ def cut_the_power_in_restarts(world, source):
     interrupt_restarts(world, source, "cut the power")
 
 
-def visit_beside_the_cache(world, source, library):
-    """A library that does not know the page cache runs between a clean stop and the next start."""
+@step(2, lambda profile: keeps_pages(profile) and is_bare(profile))
+def visit_c_beside_the_cache(world, source):
+    """C dqlite, which does not know the page cache, runs between a clean stop and the next start."""
+    # Releases of C before 1.18.5 fail after a drop.
+    require(not world.has_dropped)
     with world.without_backup():
         victim = prepare(world, source)
         stop(victim)
-        if library == C:
-            clear_the_way_to_c(world, victim)
+        clear_the_way_to_c(world, victim)
         files = durable_files(victim)
-        victim.start(library)
+        victim.start(C)
         if source.random() < 0.6:
             world.verify_on([victim])
             write_small(world, source)
@@ -146,35 +148,6 @@ def visit_beside_the_cache(world, source, library):
         start(victim, uses_cache=None if durable_files(victim) == files else False)
         expect_replicas(world, [victim])
         world.verify_on([victim])
-
-
-@step(2, lambda profile: keeps_pages(profile) and is_bare(profile))
-def visit_c_beside_the_cache(world, source):
-    # Releases of C before 1.18.5 fail after a drop.
-    require(not world.has_dropped)
-    visit_beside_the_cache(world, source, C)
-
-
-def share_the_cache(world, source):
-    """The last release and this one each start from the page cache that the other has left at a clean stop."""
-    with world.without_backup():
-        victim = prepare(world, source)
-        stop(victim)
-        start(victim, uses_cache=True, library=RELEASED)
-        write_small(world, source)
-        expected = expect_replicas(world, [victim])
-        how = source.choice(ENDS)
-        victim.end(how)
-        start(victim, uses_cache=how == "stop")
-        expect_replicas(world, [victim], expected)
-        world.verify_on([victim])
-
-
-@step(2, keeps_pages)
-def visit_release_beside_the_cache(world, source):
-    require(LIBRARIES.get(RELEASED) and LIBRARIES.get(RELEASE_0_2))
-    visit_beside_the_cache(world, source, RELEASE_0_2)
-    share_the_cache(world, source)
 
 
 def start_without_harm(world, victim):

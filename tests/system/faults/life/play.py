@@ -18,7 +18,7 @@ from pathlib import Path
 
 from catalogue import STEPS, Idle
 from deployment import DeployedWorld
-from machine import RELEASE_0_2, RELEASED
+from machine import RELEASED
 from placement import ManagedWorld
 from plans import plan
 from world import World
@@ -68,9 +68,8 @@ def play(folder, kind, seed, numbers):
 
 
 def main(folder, kind, seed, numbers):
-    for library, variable in (RELEASED, "LIFE_RELEASED"), (RELEASE_0_2, "LIFE_RELEASE_0_2"):
-        if prefix := os.environ.get(variable):
-            LIBRARIES[library] = f"{prefix}/lib"
+    if prefix := os.environ.get("LIFE_RELEASED"):
+        LIBRARIES[RELEASED] = f"{prefix}/lib"
     outcome = play(Path(folder), kind, int(seed), [int(number) for number in numbers.split(",") if number])
     Path(folder, "outcome.json").write_text(json.dumps(outcome))
     # The end of the namespaces takes all processes and mounts with it, also frozen ones.

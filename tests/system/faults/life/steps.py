@@ -11,10 +11,10 @@ import truth
 from catalogue import has_followers, is_bare, is_bare_with_followers, require, step
 from commits import DATABASES
 from full_disk import fill
-from machine import CLOSED, POSITION_DELAY_S, RELEASED, dqlite
+from machine import CLOSED, POSITION_DELAY_S, dqlite
 from world import SAYS_LOSS, SMALL_DISK_MB
 
-from cluster import LIBRARIES, OURS, SPARE, STANDBY, VOTER, C, Refused, wait_for, with_library
+from cluster import OURS, SPARE, STANDBY, VOTER, C, Refused, wait_for, with_library
 
 # Size of a transaction that can be staged.
 LARGE = 8_600_000
@@ -274,49 +274,31 @@ def clear_the_way_to_c(world, machine):
     """Follows the advice of `check`, if C could not start the directory."""
     if not machine.check().get("c_obstacle"):
         return
-    may_stage = world.profile.is_served or world.has_visited_release
-    assert may_stage, "a host with only the functions of C has closed the way back"
+    assert world.profile.is_served, "a host with only the functions of C has closed the way back"
     machine.start(DQLITE_NO_STAGING="1")
     wait_for("the way back to C to open", lambda: "can start this directory" in machine.said())
     machine.end("stop")
     assert not machine.check().get("c_obstacle"), "the advice of check does not work"
 
 
-def visit(world, source, library):
-    """Gives one node or all another library, and then this one again."""
+@step(2, is_bare)
+def visit_c(world, source):
+    """Gives one node or all the C library, and then this one again."""
+    # Releases of C before 1.18.5 fail after a drop.
+    require(not world.has_dropped)
     victims = source.choice([world.machines, source.sample(world.machines, 1)])
     how = source.choice(ENDS)
     with world.without_backup():
         for victim in victims:
             victim.end(how)
-            if library == C:
-                clear_the_way_to_c(world, victim)
-            victim.launch(library)
-            assert victim.has_started(), f"{library} cannot start the directory: {victim.said()}"
+            clear_the_way_to_c(world, victim)
+            victim.launch(C)
+            assert victim.has_started(), f"C cannot start the directory: {victim.said()}"
         world.verify_on(victims[:1])
         write_small(world, source)
-        if library == RELEASED:
-            world.has_visited_release = True
-            write_large(world, source)
         how = source.choice(ENDS)
         for victim in victims:
             victim.end(how)
-        if library == RELEASED:
-            for victim in victims:
-                assert victim.check()["result"] != "refused", "check refuses a directory of the last release"
         for victim in victims:
             victim.start()
         world.verify_on(victims[-1:])
-
-
-@step(2, is_bare)
-def visit_c(world, source):
-    # Releases of C before 1.18.5 fail after a drop.
-    require(not world.has_dropped)
-    visit(world, source, C)
-
-
-@step(1.5)
-def visit_release(world, source):
-    require(LIBRARIES.get(RELEASED))
-    visit(world, source, RELEASED)

@@ -38,7 +38,7 @@ class World:
         self.machines = []
         self.last_write_at = 0.0
         self.backup, self.backups = None, 0
-        self.has_dropped = self.has_visited_release = False
+        self.has_dropped = False
         self.last_id = profile.size
         self.has_damage = False
         # Whether the present step has filled a disk, or the disks are small.

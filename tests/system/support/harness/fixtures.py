@@ -28,7 +28,6 @@ from harness.rules import log_of, logs
 WORK = pytest.StashKey[Path]()
 HAS_FAILED = pytest.StashKey[bool]()
 LAST_RELEASE = "ad547b92"
-RELEASE_0_2 = "2d70fa85"
 SHOWN_LOGS = 6
 SHOWN_LINES = 10
 NAMESPACES = ["sh", SUPPORT / "namespaces.sh"]
@@ -361,25 +360,16 @@ def promtool(run: Runner) -> Path:
 
 
 @pytest.fixture
-def last_release(run: Runner) -> Callable[..., Prefix]:
-    """last_release() builds and installs it from the history of git, once. The argument is an earlier commit."""
+def last_release(run: Runner) -> Callable[[], Prefix]:
+    """last_release() builds and installs it from the history of git, once."""
 
-    def install(commit: str = LAST_RELEASE) -> Prefix:
-        def build(folder: Path) -> None:
-            run("sh", "-c", f'git archive {commit} | tar -x -C "$0"', folder)
-            cargo = f"CARGO=cargo --config={SUPPORT / 'unoptimised.toml'}"
-            run("env", "-u", "CARGO_TARGET_DIR", "make", "stage", cargo, cwd=folder, seconds=BUILD_S)
-            shutil.rmtree(folder / "target")
+    def build(folder: Path) -> None:
+        run("sh", "-c", f'git archive {LAST_RELEASE} | tar -x -C "$0"', folder)
+        cargo = f"CARGO=cargo --config={SUPPORT / 'unoptimised.toml'}"
+        run("env", "-u", "CARGO_TARGET_DIR", "make", "stage", cargo, cwd=folder, seconds=BUILD_S)
+        shutil.rmtree(folder / "target")
 
-        return Prefix(downloaded(f"release-{commit}", build) / "build/stage")
-
-    return install
-
-
-@pytest.fixture(params=[RELEASE_0_2, LAST_RELEASE], ids=["0.2", "last"])
-def older_release(request: pytest.FixtureRequest, last_release: Callable[..., Prefix]) -> Prefix:
-    """Runs the test with 0.2.0, which lacks the features of later releases, and again with the last release."""
-    return last_release(request.param)
+    return lambda: Prefix(downloaded(f"release-{LAST_RELEASE}", build) / "build/stage")
 
 
 @pytest.fixture
