@@ -101,7 +101,7 @@ pub fn run(groups: &[CommandGroup], line: &[OsString]) -> CommandOutcome {
     CommandOutcome::Unusable
 }
 
-/// Returns what to suggest for a `line` that the shell has refused, unless it was clearly meant for the shell.
+/// Returns what to suggest for a `line` that the shell has refused, unless it was meant for the shell.
 fn meant_command(groups: &[CommandGroup], line: &[OsString]) -> Option<&'static str> {
     let begins_with_word = !line.get(1)?.to_string_lossy().starts_with('-');
     let similar = line[1..].iter().find_map(|word| similar_command(groups, &word.to_string_lossy()));
