@@ -8,7 +8,7 @@
  * takes longer than it may, and that descriptors, threads, VFSes and signals are in the end as they were before.
  *
  *     TORTURE_SECONDS   how long (default 20)
- *     TORTURE_SEED      of the random numbers; each thread draws its own, so that only its own sequence repeats
+ *     SEED              of the random numbers; each thread draws its own, so that only its own sequence repeats
  *     TORTURE_SLOWNESS  how many times longer all waits are, for tools that slow the program down (default 1)
  *     TORTURE_SPARE_DESCRIPTORS  how many the tool in use may open for itself (default 0)
  */
@@ -160,7 +160,7 @@ static void *watch(void *arg)
             long long since_ms = watched[i].since_ms;
             if (what != NULL && now_ms() - since_ms > (long long)CALL_LIMIT_MS * slowness && watched[i].what == what
                 && watched[i].since_ms == since_ms) {
-                fprintf(stderr, "torture: wrong: %s of thread %d hangs (TORTURE_SEED=%llu)\n", what, i,
+                fprintf(stderr, "torture: wrong: %s of thread %d hangs (SEED=%llu)\n", what, i,
                         (unsigned long long)seed);
                 fflush(NULL);
                 /* The core, or the tool in use, has the stacks. */
@@ -389,10 +389,10 @@ int main(int argc, char **argv)
         return 2;
     }
     seconds = (int)number_from("TORTURE_SECONDS", 20);
-    seed = (uint64_t)number_from("TORTURE_SEED", (long)(now_ms() % 1000000));
+    seed = (uint64_t)number_from("SEED", (long)(now_ms() % 1000000));
     slowness = (int)number_from("TORTURE_SLOWNESS", 1);
     spare_descriptors = (int)number_from("TORTURE_SPARE_DESCRIPTORS", 0);
-    printf("torture: TORTURE_SEED=%llu TORTURE_SECONDS=%d\n", (unsigned long long)seed, seconds);
+    printf("torture: SEED=%llu TORTURE_SECONDS=%d\n", (unsigned long long)seed, seconds);
     fflush(stdout);
     for (i = THREADS; i <= THREADS + MEMBERS_MAX; i++)
         watched[i].random = seed * 1000 + (uint64_t)i;

@@ -2,7 +2,7 @@
 # The torture program of torture.c with a tool that watches it.
 #
 #   TORTURE_TOOL=valgrind|tsan|none   memcheck, ThreadSanitizer on a library built for it, neither
-#   TORTURE_SECONDS=, TORTURE_SEED=   how long, and the random numbers
+#   TORTURE_SECONDS=, SEED=           how long, and the random numbers
 #
 # tsan needs the nightly toolchain with rust-src, since the standard library is built with the sanitizer, too,
 # and so is a private copy of SQLite: what is not instrumented would be reported as racing. The build stays in
@@ -14,8 +14,8 @@ NAME=torture
 
 TORTURE_TOOL=${TORTURE_TOOL:-valgrind}
 export TORTURE_SECONDS="${TORTURE_SECONDS:-600}"
-[ -n "${TORTURE_SEED:-}" ] || TORTURE_SEED=$(od -An -N3 -tu4 /dev/urandom | tr -d ' ')
-export TORTURE_SEED
+[ -n "${SEED:-}" ] || SEED=$(od -An -N3 -tu4 /dev/urandom | tr -d ' ')
+export SEED
 export PKG_CONFIG_PATH="$STAGE/lib/pkgconfig"
 WARNINGS="-Wall -Wextra -Wpedantic -Wstrict-prototypes -Werror"
 SOURCES="c-tests/torture.c c-tests/torture_handles.c c-tests/torture_clients.c c-tests/wire_client.c"
@@ -58,7 +58,7 @@ link_for_tsan() {
         -Wl,--no-whole-archive -lstdc++ -lgcc_s -lutil -lrt -lpthread -lm -ldl
 }
 
-say "TORTURE_TOOL=$TORTURE_TOOL TORTURE_SECONDS=$TORTURE_SECONDS TORTURE_SEED=$TORTURE_SEED"
+say "TORTURE_TOOL=$TORTURE_TOOL TORTURE_SECONDS=$TORTURE_SECONDS SEED=$SEED"
 case $TORTURE_TOOL in
 none)
     build_with_library

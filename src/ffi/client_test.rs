@@ -1,7 +1,6 @@
 //! Random sessions through the C client, through the Rust client and through plain SQLite, whose rows,
 //! errors, row ids and counts must be the same. A proxy cuts the sockets now and then, and hides OPTIONS from
-//! the node in half of the sessions. `SESSION_SEEDS` sets the number of sessions, and `SESSION_SEED` repeats
-//! one.
+//! the node in half of the sessions. `SESSION_SEEDS` sets the number of sessions, and `SEED` repeats one.
 
 // Every pointer below comes from a live value of the test, which is the contract of all exports.
 #![allow(clippy::undocumented_unsafe_blocks)]
@@ -375,7 +374,7 @@ fn random_sessions_give_the_results_of_plain_sqlite() {
     node.start().unwrap();
     let proxy = Proxy::start(listener, behind);
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let first = number("SESSION_SEED");
+    let first = number("SEED");
     let count = number("SESSION_SEEDS").unwrap_or(if first.is_some() { 1 } else { 16 });
     for seed in (first.unwrap_or(0)..).take(count as usize) {
         let name = format!("session{seed}");
@@ -389,7 +388,7 @@ fn random_sessions_give_the_results_of_plain_sqlite() {
         let client: Box<dyn Subject> =
             if is_c { Box::new(Handle::open(&address, &name)) } else { Box::new(database.connection()) };
         let rng = seed;
-        let history = vec![format!("SESSION_SEED={seed}")];
+        let history = vec![format!("SEED={seed}")];
         let mut session =
             Comparison { plain, client, is_c, proxy: &proxy, is_exact, lacks_row_id: false, rng, history };
         (0..STEPS).for_each(|_| session.step());

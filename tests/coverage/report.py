@@ -1,4 +1,4 @@
-"""Measures which lines of the core the Rust tests reach: `make campaign NAME=coverage`.
+"""Measures which lines of the core the Rust tests reach: `make campaign ONLY=coverage`.
 
 It prints a line for each part, and writes the lines that no test has reached to build/coverage/missed.txt. Code of
 tests does not count, and neither do the system tests. COVERAGE_ONLY has parts of the names of the tests to run.

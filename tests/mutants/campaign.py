@@ -110,10 +110,10 @@ def tests_of(suite, program):
         return
     once = {"SIM_ONCE": "1", "SIM_THREADS": "1", "SIM_RUNS": "1", "SIM_DB_RUNS": "1", "SIM_SECONDS": "20"}
     for seed in range(1, CORE_SEEDS + 1):
-        yield f"sim seed {seed}", Test(program, "no_seed_breaks_a_promise", {**once, "SIM_FIRST": str(seed)})
+        yield f"sim seed {seed}", Test(program, "no_seed_breaks_a_promise", {**once, "SEED": str(seed)})
     function = "databases::campaign::no_seed_breaks_a_promise_of_the_databases"
     for seed in range(1, DATABASE_SEEDS + 1):
-        yield f"sim databases seed {seed}", Test(program, function, {**once, "SIM_DB_FIRST": str(seed)})
+        yield f"sim databases seed {seed}", Test(program, function, {**once, "SEED": str(seed)})
 
 
 def run(test, copy, settings, cpu_s, wall_s):

@@ -4,7 +4,7 @@
 //!
 //! The statements come from files in the format of SQLite's sqllogictest collection. `random_sql.rs` writes
 //! some. `SQLLOGICTEST_DIR=` plays all `*.test` files below a directory instead, and `SQLLOGICTEST_NODES=`
-//! sets the number of nodes: see `make sqllogictest`. The results in the files are not used, because they are
+//! sets the number of nodes. The results in the files are not used, because they are
 //! rounded and sorted.
 //!
 //! The crate `sqllogictest` cannot read the collection. It refuses a comment after a condition, and it gives
@@ -305,7 +305,7 @@ fn every_statement_has_the_result_of_plain_sqlite() {
     }
     let directory = tempfile::tempdir().unwrap();
     let number = |name, default| setting(name).map_or(default, |text| text.parse::<u64>().unwrap());
-    let first = number("SQLLOGICTEST_SEED", 1);
+    let first = number("SEED", 1);
     for seed in first..first + number("SQLLOGICTEST_SEEDS", SEEDS) {
         let file = directory.path().join(format!("seed-{seed}.test"));
         std::fs::write(file, random_sql::file(seed, STATEMENTS)).unwrap();

@@ -2,13 +2,13 @@
 //! with faults of all kinds. The seed determines the whole run. Each run is made twice and compared.
 //!
 //! * `SIM_SEED=7` runs one seed and writes its trace, one event per line, to `target/tmp/sim-7.txt`.
-//! * `SIM_RUNS=1000` runs that many seeds, beginning with `SIM_FIRST`, on `SIM_THREADS` threads.
+//! * `SIM_RUNS=1000` runs that many seeds, beginning with `SEED`, on `SIM_THREADS` threads.
 //! * `SIM_SECONDS=60` sets how long faults occur in each run, in simulated time.
 //! * `SIM_ONCE=1` runs each seed only once, and `SIM_TWICE=5` all but the first five.
-//! * `SIM_CONDITIONS_RUNS=1000` runs that many seeds of `world::conditions`, beginning with `SIM_FIRST`. A
+//! * `SIM_CONDITIONS_RUNS=1000` runs that many seeds of `world::conditions`, beginning with `SEED`. A
 //!   single seed prints its trace.
 //!
-//! `make check ALL=1` and `make sim-long` build an optimised simulator, with the settings in
+//! `make check ALL=1` and `make campaign NAME=sim` build an optimised simulator, with the settings in
 //! `optimised.toml`. A seed gives the same run there if both builds have the feature `planted-bugs`, or
 //! neither has it: with this feature, some servers vote like C servers.
 
@@ -65,7 +65,7 @@ impl Simulator for World {
     type Summary = Summary;
     const NAME: &str = "sim";
     const VARIABLES: Variables =
-        Variables { seed: "SIM_SEED", first: "SIM_FIRST", runs: "SIM_RUNS", length: "SIM_SECONDS" };
+        Variables { seed: "SIM_SEED", first: "SEED", runs: "SIM_RUNS", length: "SIM_SECONDS" };
     const TEST: &str = "no_seed_breaks_a_promise";
 
     fn create(seed: u64, length: u64, defect: Option<Defect>, traced: bool) -> World {

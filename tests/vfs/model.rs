@@ -1,4 +1,4 @@
-//! Random histories against simple models. `VFS_MODEL_ROUNDS=n` runs n times as many, `VFS_MODEL_SEED=n`
+//! Random histories against simple models. `VFS_MODEL_ROUNDS=n` runs n times as many, `SEED=n`
 //! starts elsewhere; a failure names its seed.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ fn setting(name: &str, default: u64) -> u64 {
 }
 
 fn seeds(count: u64) -> impl Iterator<Item = u64> {
-    let first = setting("VFS_MODEL_SEED", 1);
+    let first = setting("SEED", 1);
     first..first + count * setting("VFS_MODEL_ROUNDS", 1)
 }
 

@@ -2,7 +2,7 @@
 //! cluster of 3 or 5 in a random order, kills a minority and empties its directories, perhaps kills the
 //! others too, and starts all again in a random order.
 //!
-//! `LOST_DISKS_ROUNDS` sets the number of rounds (2), and `LOST_DISKS_SEED` the seed of the first one (3).
+//! `LOST_DISKS_ROUNDS` sets the number of rounds (2), and `SEED` the seed of the first one (3).
 
 use crate::served::Served;
 use crate::support::*;
@@ -133,7 +133,7 @@ async fn round(seed: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_minority_that_loses_its_disks_bootstraps_no_second_cluster_and_no_write_is_lost() {
     let setting = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
-    let first = setting("LOST_DISKS_SEED", 3);
+    let first = setting("SEED", 3);
     for seed in first..first + setting("LOST_DISKS_ROUNDS", 2) {
         round(seed).await;
     }

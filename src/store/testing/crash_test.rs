@@ -9,7 +9,7 @@
 //!
 //! `fault_test.rs` tests disks on which operations fail, and `repair_test.rs` tests crashes of a repair.
 //!
-//! `CRASH_IMAGES=` sets how many directories are tested, and `CRASH_SEED=` the first seed. The default number
+//! `CRASH_IMAGES=` sets how many directories are tested, and `SEED=` the first seed. The default number
 //! is small, because the tests run after every change; `make check ALL=1` tests many.
 
 #[path = "fault_test.rs"]
@@ -642,7 +642,7 @@ fn setting(name: &str, default: u64) -> u64 {
 #[test]
 fn a_crash_anywhere_leaves_everything_that_was_reported() {
     let mut search = Search::new(None, setting("CRASH_IMAGES", IMAGES_DEFAULT as u64) as usize);
-    for seed in setting("CRASH_SEED", 1).. {
+    for seed in setting("SEED", 1).. {
         if let Err(found) = search.run(seed) {
             panic!("seed {seed}, {found}");
         }

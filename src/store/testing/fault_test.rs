@@ -132,7 +132,7 @@ fn whatever_operation_fails_is_told_and_nothing_reported_is_lost() {
     let mut tried = Tried::default();
     let errors = [(Errno::IO, false), (Errno::IO, true), (Errno::ROFS, true)];
     let effects = [Effect::None, Effect::Half, Effect::All];
-    let first_seed = setting("CRASH_SEED", 1);
+    let first_seed = setting("SEED", 1);
     let end_seed = first_seed + setting("FAULT_LIVES", LIVES_DEFAULT);
     for seed in first_seed..end_seed + ADDED_LIVES_MAX {
         if seed >= end_seed && tried.has_every_kind() {

@@ -91,7 +91,7 @@ fn a_repair_that_is_cut_off_anywhere_is_finished_by_the_next_one_and_loses_nothi
     let mut repairs = 0;
     let mut points = 0;
     let mut directories = 0;
-    let first = setting("CRASH_SEED", 1);
+    let first = setting("SEED", 1);
     let end = first + setting("REPAIR_SEEDS", SEEDS_DEFAULT);
     for seed in first..end + SEEDS_ADDED_MAX {
         // The threads of the store decide how many files a directory has when it is copied. So a busy

@@ -6,7 +6,7 @@
 //! ids while their nodes crash and go back to C dqlite. Afterwards addresses are reused and swapped, and
 //! volumes are lost, copied and brought from the former cluster.
 //!
-//! `SIM_CLUSTERS_RUNS=1000` runs that many seeds, beginning with `SIM_FIRST`.
+//! `SIM_CLUSTERS_RUNS=1000` runs that many seeds, beginning with `SEED`.
 
 mod faults;
 mod node;
@@ -23,7 +23,7 @@ const SEEDS_FOR_DEFECT: u64 = 40;
 
 #[test]
 fn nothing_reaches_another_cluster_and_no_cluster_gets_two_ids() {
-    let first = number("SIM_FIRST", 1);
+    let first = number("SEED", 1);
     let mut refusals = 0;
     for seed in first..first + number("SIM_CLUSTERS_RUNS", 8) {
         let mut world = World::new(seed, None);

@@ -9,12 +9,8 @@ use dqlite::internals::{node::replica, pages::core::ClientDefect, raft::RaftDefe
 impl Simulator for World {
     type Summary = Summary;
     const NAME: &str = "sim-databases";
-    const VARIABLES: Variables = Variables {
-        seed: "SIM_DB_SEED",
-        first: "SIM_DB_FIRST",
-        runs: "SIM_DB_RUNS",
-        length: "SIM_DB_TENTHS",
-    };
+    const VARIABLES: Variables =
+        Variables { seed: "SIM_DB_SEED", first: "SEED", runs: "SIM_DB_RUNS", length: "SIM_DB_TENTHS" };
     const TEST: &str = "databases::campaign::no_seed_breaks_a_promise_of_the_databases";
 
     fn create(seed: u64, length: u64, defect: Option<Defect>, traced: bool) -> World {

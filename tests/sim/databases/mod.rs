@@ -8,7 +8,7 @@
 //! was woken, so the seed determines the whole run here, too.
 //!
 //! `SIM_DB_SEED=7` runs one seed and writes its trace. `SIM_DB_TENTHS=` sets how long faults occur, in tenths
-//! of a simulated second. `SIM_DB_RUNS=`, `SIM_DB_FIRST=` and `SIM_ONCE=1` have the same meaning as in the
+//! of a simulated second. `SIM_DB_RUNS=`, `SEED=` and `SIM_ONCE=1` have the same meaning as in the
 //! simulator of the core.
 
 mod campaign;

@@ -5,7 +5,7 @@
 //! Raft core alone. Meanwhile an administrator changes their roles, the network is partitioned, and any
 //! number of servers lose the ends of their logs, their whole logs, or their votes.
 //!
-//! `SIM_MAJORITY_RUNS=1000` runs that many seeds, beginning with `SIM_MAJORITY_FIRST`. `SIM_MAJORITY_SEED=7`
+//! `SIM_MAJORITY_RUNS=1000` runs that many seeds, beginning with `SEED`. `SIM_MAJORITY_SEED=7`
 //! traces one seed, and `SIM_MAJORITY_SECONDS` sets how long faults occur in each run.
 
 mod faults;
@@ -36,7 +36,7 @@ impl Simulator for MajorityWorld {
     const NAME: &str = "sim-majority";
     const VARIABLES: Variables = Variables {
         seed: "SIM_MAJORITY_SEED",
-        first: "SIM_MAJORITY_FIRST",
+        first: "SEED",
         runs: "SIM_MAJORITY_RUNS",
         length: "SIM_MAJORITY_SECONDS",
     };

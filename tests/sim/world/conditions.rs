@@ -111,7 +111,7 @@ fn run(seed: u64, is_traced: bool) -> (u64, Option<String>) {
     world.draw_conditions();
     let syncs_ms: Vec<u64> =
         world.nodes.iter().map(|node| node.slow_sync_us.unwrap_or(5000) / 1000).collect();
-    let what = format!("SIM_FIRST={seed}, quick failover {is_quick}, syncs of {syncs_ms:?} ms");
+    let what = format!("SEED={seed}, quick failover {is_quick}, syncs of {syncs_ms:?} ms");
     let term = world.highest_term();
     let pause_ms = world.random.between(2000, 3000);
     world.pass(pause_ms);
@@ -146,7 +146,7 @@ fn run(seed: u64, is_traced: bool) -> (u64, Option<String>) {
 
 #[test]
 fn a_healthy_leader_stays_and_a_failed_one_is_soon_replaced() {
-    let first = crate::number("SIM_FIRST", 1);
+    let first = crate::number("SEED", 1);
     let runs = crate::number("SIM_CONDITIONS_RUNS", 60);
     let mut unlucky = Vec::new();
     let mut longest_ms = 0;

@@ -222,7 +222,7 @@ def scene(request, run, stage, work, free_address):
 @pytest.mark.timeout(1800)
 @scenes()
 def test_a_backup_survives_random_accidents(request, scene, setting, seed):
-    draw = random.Random(f"{seed('CONTINUOUS_SEED')} {request.node.name}")
+    draw = random.Random(f"{seed()} {request.node.name}")
     accidents = {
         "wrong clock": lambda: scene.wrong_clock(
             draw.choice(["leader", "backup"]),

@@ -13,7 +13,7 @@ import pytest
 def test_backup_restore_and_load_survive_kills(scenario, stage, setting, seed, nodes, c_library):
     """Each command is interrupted COPIES_KILLS times."""
     kills = setting("COPIES_KILLS", 1, long=6)
-    scenario("copies.py", stage.program, nodes, kills, seed("COPIES_SEED"), seconds=kills * 60 + 300)
+    scenario("copies.py", stage.program, nodes, kills, seed(), seconds=kills * 60 + 300)
 
 
 @pytest.mark.parametrize("leader", ["ours", "C"])
@@ -59,7 +59,7 @@ def test_continuous_backup(scenario, stage, setting, seed):
     """A continuous backup of a busy cluster can be restored, although leaders and the backup are killed."""
     seconds = setting("CONTINUOUS_SECONDS", 20, long=120, campaign=600)
     restores = setting("CONTINUOUS_RESTORES", 4, long=12, campaign=20)
-    arguments = [stage.program, seconds, restores, seed("CONTINUOUS_SEED")]
+    arguments = [stage.program, seconds, restores, seed()]
     scenario("continuous.py", *arguments, seconds=seconds * 3 + 600)
 
 
@@ -67,5 +67,5 @@ def test_continuous_backup(scenario, stage, setting, seed):
 def test_continuous_backup_in_s3(minio, scenario, stage, setting, seed):
     seconds = setting("CONTINUOUS_SECONDS", 15, campaign=600)
     restores = setting("CONTINUOUS_RESTORES", 3, campaign=20)
-    arguments = [stage.program, seconds, restores, seed("CONTINUOUS_SEED"), minio]
+    arguments = [stage.program, seconds, restores, seed(), minio]
     scenario("continuous.py", *arguments, seconds=seconds * 3 + 600)

@@ -27,7 +27,7 @@ def disturb(scenario, setting, seed):
     def play(client, nodes, cancelled, mode="load"):
         kills = setting("CLIENT_ROUNDS", 2, long=10, campaign=50)
         others = (kills * 2 + 4) // 5
-        arguments = [client, nodes, kills, others, others, cancelled, seed("CLIENT_SEED"), mode]
+        arguments = [client, nodes, kills, others, others, cancelled, seed(), mode]
         scenario("rust_client.py", *arguments, seconds=kills * 30 + 300)
 
     return play

@@ -1,6 +1,6 @@
 """Waiting for the next commit, with the clients of others and with a leader that runs C dqlite.
 
-`make waiters` runs these tests at their full size, where their output is the measurement.
+`make bench ONLY=waiters` runs these tests at their full size, where their output is the measurement.
 """
 
 import resource

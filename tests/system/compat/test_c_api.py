@@ -20,9 +20,7 @@ def test_c_programs(script, setting):
 def test_torture(script, setting, seed):
     """The library withstands the random calls of c-tests/torture.c."""
     seconds = setting("TORTURE_SECONDS", 5, long=20)
-    script(
-        "c-tests/torture.sh", TORTURE_TOOL="none", TORTURE_SECONDS=seconds, TORTURE_SEED=seed("TORTURE_SEED")
-    )
+    script("c-tests/torture.sh", TORTURE_TOOL="none", TORTURE_SECONDS=seconds, SEED=seed())
 
 
 @pytest.mark.long
@@ -30,9 +28,7 @@ def test_torture(script, setting, seed):
 @pytest.mark.timeout(400)
 def test_torture_under_valgrind(script, seed):
     """A stop has 10 s, also under valgrind. The first one takes 3 s, while valgrind translates the code."""
-    script(
-        "c-tests/torture.sh", TORTURE_TOOL="valgrind", TORTURE_SECONDS=40, TORTURE_SEED=seed("TORTURE_SEED")
-    )
+    script("c-tests/torture.sh", TORTURE_TOOL="valgrind", TORTURE_SECONDS=40, SEED=seed())
 
 
 @each_release

@@ -52,14 +52,14 @@ def chaos(request, scenario, cc, work, namespaces, loop_disks, setting, builds, 
 @pytest.mark.timeout(600)
 def test_random_faults(chaos, setting, seed):
     """CHAOS_ONLY is a regular expression for the only faults. MEMBER_QUICK_FAILOVER=1 turns that on."""
-    chaos(setting("CHAOS_MINUTES", 1, long=3, campaign=30), seed("CHAOS_SEED"))
+    chaos(setting("MINUTES", 1.0, long=3.0, campaign=30.0), seed())
 
 
 @pytest.mark.long
 @pytest.mark.takes(70)
 def test_wipes(chaos, seed):
     """The only faults are data directories that are wiped or rolled back, which cause amnesia."""
-    chaos(1, seed("CHAOS_SEED"), CHAOS_ONLY="^(wipe|roll back) ")
+    chaos(1, seed(), CHAOS_ONLY="^(wipe|roll back) ")
 
 
 @pytest.mark.long
@@ -67,7 +67,7 @@ def test_wipes(chaos, seed):
 @pytest.mark.timeout(600)
 def test_quick_failover(chaos, seed):
     """Random faults hit nodes that have quick failover turned on."""
-    chaos(2, seed("CHAOS_SEED"), MEMBER_QUICK_FAILOVER=1)
+    chaos(2, seed(), MEMBER_QUICK_FAILOVER=1)
 
 
 @pytest.mark.long
@@ -75,11 +75,11 @@ def test_quick_failover(chaos, seed):
 @pytest.mark.timeout(600)
 def test_served_chaos(chaos, setting, seed):
     """Random faults hit a cluster of `dqlite serve` instead of hosts of the C API."""
-    minutes = setting("CHAOS_MINUTES", 2, campaign=20)
+    minutes = setting("MINUTES", 2.0, campaign=20.0)
     # A server that returns must also get its vote back.
     whole_s = setting("CHAOS_WHOLE_S", 30)
     # The bank has few writers, so that SQLite programs get their turns on a busy machine.
-    chaos(minutes, seed("CHAOS_SEED"), CHAOS_SERVE=1, CHAOS_WHOLE_S=whole_s, CHAOS_WRITERS=6)
+    chaos(minutes, seed(), CHAOS_SERVE=1, CHAOS_WHOLE_S=whole_s, CHAOS_WRITERS=6)
 
 
 @pytest.mark.long
@@ -89,7 +89,7 @@ def test_large_chaos(chaos, setting, seed):
     """A large transaction is stored whole or not at all, and a follower that lags gets the leader's pages."""
     served = {"CHAOS_SERVE": 1, "CHAOS_WHOLE_S": setting("CHAOS_WHOLE_S", 30), "CHAOS_WRITERS": 6}
     # Catch-ups are counted in the logs.
-    chaos(setting("MINUTES", 2, campaign=20), seed(), CHAOS_LARGE=1, LIBDQLITE_TRACE=2, **served)
+    chaos(setting("MINUTES", 2.0, campaign=20.0), seed(), CHAOS_LARGE=1, LIBDQLITE_TRACE=2, **served)
 
 
 @pytest.mark.campaign
@@ -107,13 +107,13 @@ def test_counted_faults(chaos, setting, seed, only):
     kills = setting("FAULT_ROUNDS", 100)
     count = kills if only == "^kill the leader$" else (kills + 1) // 2
     # The time is only a limit, far above what a fault takes.
-    chaos(count + 5, seed("FAULT_SEED"), CHAOS_COUNT=count, CHAOS_ONLY=only)
+    chaos(count + 5, seed(), CHAOS_COUNT=count, CHAOS_ONLY=only)
 
 
 @pytest.mark.campaign
 def test_stalled(scenario, setting):
     """The leader's memory stays bounded while a follower stops reading and writers go on."""
-    seconds = setting("FAULT_STALLED_S", setting("CHAOS_STALLED_S", 60))
+    seconds = setting("FAULT_STALLED_S", 60)
     scenario("stalled.py", seconds, seconds=seconds * 3 + 300)
 
 

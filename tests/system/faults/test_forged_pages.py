@@ -1,7 +1,7 @@
 """A client with the right write-pages commits damaged and crafted pages. SQL, the tables about the nodes and
 backups then use them. No node may crash, stop, hang or differ from the others, and no backup may crash or hang.
 
-FORGED_SEED= repeats a run, and FORGED_FIRST= begins it at a later round.
+SEED= repeats a run, and FORGED_FIRST= begins it at a later round.
 """
 
 import socket
@@ -258,10 +258,10 @@ def play_round(scene, random, name, intact, forged):
 @pytest.mark.takes(15)
 @pytest.mark.timeout(0)
 def test_forged_pages_neither_crash_nor_hang_a_node(run, launch, stage, work, free_address, setting, seed):
-    first_seed = seed("FORGED_SEED")
+    first_seed = seed()
     first = setting("FORGED_FIRST", 0)
     rounds = setting("FORGED_ROUNDS", 18, long=300, campaign=10**9)
-    end = time.monotonic() + 60 * setting("FORGED_MINUTES", 20.0)
+    end = time.monotonic() + 60 * setting("MINUTES", 20.0)
     files = intact_files(work / "scratch.db")
     scene = Scene(run, launch, stage.program, work, [free_address() for _ in range(3)])
     accepted = 0

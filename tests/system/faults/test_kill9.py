@@ -14,7 +14,7 @@ def kill(run, cc, work, libraries, free_address, seed):
     def play(host, rounds):
         if rounds == 0:
             pytest.skip("0 rounds")
-        command = [killer, host, free_address(), work / "data", rounds, seed("KILL9_SEED")]
+        command = [killer, host, free_address(), work / "data", rounds, seed()]
         run("sh", SUPPORT / "with_library.sh", libraries["ours"], *command, seconds=rounds * 20 + 60)
 
     return play

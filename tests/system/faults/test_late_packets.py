@@ -129,10 +129,10 @@ def term(cluster: ServedCluster) -> int:
 @pytest.mark.inside("namespaces")
 def test_late_packets(work, stage, fuse, setting, seed):
     """A lost leader may fail a commit, so elections begin late, unless PACKETS_LATENCY=default."""
-    seconds = 60 * setting("PACKETS_MINUTES", 1.0, campaign=10.0)
+    seconds = 60 * setting("MINUTES", 1.0, campaign=10.0)
     latency = setting("PACKETS_LATENCY", "500ms")
     options = [] if latency == "default" else ["--network-latency", latency]
-    source = random.Random(str(seed("PACKETS_SEED")))
+    source = random.Random(str(seed()))
     switch = Switch(max(MACHINES))
     with contextlib.closing(switch), served_cluster(work, stage.path, switch, options=options) as cluster:
         for database in DATABASES:

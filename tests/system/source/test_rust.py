@@ -69,7 +69,7 @@ def test_rust(request, run, builds, programs, seed):
 
     Their nodes have time limits too, so they do not give way to others as the compilers do.
     """
-    env = builds.rust_env | {"PROPTEST_RNG_SEED": seed("PROPTEST_RNG_SEED")}
+    env = builds.rust_env | {"PROPTEST_RNG_SEED": seed()}
     chosen = f"({programs}) - {NEED_ROOT}"
     if request.config.option.long:
         env |= LONG_SIZES | {"NEXTEST_PROFILE": "long"}

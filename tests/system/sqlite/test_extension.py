@@ -71,7 +71,7 @@ def test_the_libraries_link_no_sqlite_and_export_only_their_entry_points(stage, 
 def test_random_sql(sqlite, request, serve, program, setting, seed):
     """Random SQL gives the same results on a cluster as on a WAL file."""
     python = request.getfixturevalue("apsw_python") if sqlite == "newest" else None
-    servers, first = serve(1).servers, seed("MODEL_SEED")
+    servers, first = serve(1).servers, seed()
     steps = setting("MODEL_STEPS", 600, long=1500)
     for number in range(first, first + setting("MODEL_ROUNDS", 1, long=5, campaign=50)):
         program("model.py", servers, number, steps, f"model{number}", "shrink", python=python)

@@ -57,7 +57,7 @@ def check(launch, local_mounts, vfs, work, free_address, seed, setting, monkeypa
             Connection(":memory:").load_extension(str(vfs))
         node = free_address()
         sweep = Sweep(launch("--listen", node, *SHORT_LOG).address, node, way, local_mounts)
-        chosen = list(cases(size == "long", random.Random(str(seed("FAILING_SEED")))))
+        chosen = list(cases(size == "long", random.Random(str(seed()))))
         if size == "short" and way == "mount" and not os.environ.get("FAILING_ONLY"):
             # A run on a mount takes three times as long.
             chosen = [case for n, case in enumerate(chosen) if n % 3 == 0 or case.subject in MOST_FRAGILE]

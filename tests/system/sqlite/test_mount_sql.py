@@ -61,7 +61,7 @@ def test_random_sql(sqlite, request, mount_host, serve, program, run, work, sett
         env = node_driver(run)
     servers = serve(1).servers
     mount = mount_host.mount(servers, "-p", "cache_size=400kB")
-    first = seed("MODEL_SEED")
+    first = seed()
     steps = setting("MODEL_STEPS", 300, long=1500)
     for number in range(first, first + setting("MODEL_ROUNDS", 2, long=4, campaign=50)):
         # With a busy timeout, some releases take their locks in another order.

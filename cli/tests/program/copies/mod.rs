@@ -1,5 +1,5 @@
 //! Databases on their way into a cluster and out of it: `restore`, `load`, `backup` and `.dump`. Plain SQLite
-//! says whether the content is the same. There are `COPIES_SEEDS` random databases, from `COPIES_SEED` on.
+//! says whether the content is the same. There are `COPIES_SEEDS` random databases, from `SEED` on.
 
 mod databases;
 mod pages;
@@ -94,7 +94,7 @@ fn assert_says(output: &str, expected: &str) {
 #[test]
 fn random_databases_are_the_same_after_each_kind_of_copy() {
     let setting = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
-    let first = setting("COPIES_SEED", 0);
+    let first = setting("SEED", 0);
     for seed in first..first + setting("COPIES_SEEDS", 3) {
         let sandbox = Sandbox::serving(&[]);
         let name = format!("seed-{seed}");

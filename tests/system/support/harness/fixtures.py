@@ -100,11 +100,11 @@ def setting(request: pytest.FixtureRequest) -> Callable:
 
 @pytest.fixture
 def seed(setting: Callable) -> Callable[..., int]:
-    """seed(NAME): the environment variable, or 1, or in a campaign SEED or a new number."""
+    """seed(): the environment variable SEED, or 1, or in a campaign a new number."""
 
-    def choose(name: str = "SEED") -> int:
-        value = setting(name, 1, campaign=int(os.environ.get("SEED") or time.time()))
-        print(f"{name}={value}")
+    def choose() -> int:
+        value = setting("SEED", 1, campaign=int(time.time()))
+        print(f"SEED={value}")
         return value
 
     return choose
