@@ -58,7 +58,6 @@ pub mod clusters {
         ClusterGroup, Electorate, ServerClaim, clusters, entries, server_in, weight,
     };
     pub use crate::cluster_id::{ClusterId, ClusterMatch, compare, guess};
-    pub use crate::member::WAITS;
 }
 
 /// Reading and parsing of TLS certificates and keys.
@@ -130,6 +129,9 @@ pub mod result_codes {
     pub use crate::client::main_file::codes::*;
 }
 
+/// The errors that a node returns to clients, each with its code and text.
+pub use crate::wire::failure;
+
 /// Layout of the databases in which `dqlite run` stores its locks.
 pub use dqlite_protocol::lock_database;
 /// Fencing tokens, which let the cluster refuse writes from a former holder of such a lock.
@@ -142,6 +144,7 @@ pub use dqlite_protocol::token_search;
 pub mod rights {
     pub use crate::net::grants::{read_rights, rights_digest, rights_path};
     pub use crate::node::{Pattern, Right, parse_named};
+    pub use crate::wire::permission::with_needed_right;
 }
 
 /// Rules by which the leader assigns the roles of voter, stand-by and spare.

@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::extensions::load_extension;
 
-use crate::foreign_messages;
 use crate::output::printable;
 
 /// Extensions for all connections of this process.
@@ -37,15 +36,12 @@ impl ExtensionArguments {
         for argument in &self.extensions {
             let (file, entry) = split(argument.trim());
             load_extension(&locate(file), entry).map_err(|problem| {
-                let hint = if foreign_messages::is_missing_entry_point(&problem) { ENTRY_HINT } else { "" };
-                anyhow!(printable(&format!("cannot load the extension {argument}: {problem}{hint}")))
+                anyhow!(printable(&format!("cannot load the extension {argument}: {problem}")))
             })?;
         }
         Ok(())
     }
 }
-
-const ENTRY_HINT: &str = ". If it is an SQLite extension, name its entry point: --extension FILE:ENTRY";
 
 /// Splits `FILE[:ENTRY]` into the path and the entry point. A path may contain colons too, so the last part
 /// counts as an entry point only if it consists of letters, digits and underscores.

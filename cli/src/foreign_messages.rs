@@ -5,13 +5,14 @@
 //! library. For example, SQLite reports a missing table with the generic code `SQLITE_ERROR`, so only the
 //! text "no such table" identifies that case. Matching text is fragile, because a new release of the
 //! component can change the wording. Such matches are therefore collected here as named functions, where they
-//! are easy to find and update. The few functions that edit such a message before it is printed are here too,
-//! because they also depend on its wording.
+//! are easy to find and update. A function that edits such a message before it is printed is here too,
+//! because it also depends on the wording.
 //!
 //! Errors that the `dqlite` command creates itself are never matched by text. Each of them that a caller must
-//! recognise has its own type.
+//! recognise has its own type. The errors that a node creates are compared with their constants in
+//! [`dqlite::tooling::failure`].
 
-use dqlite::tooling::rights::Right;
+use dqlite::tooling::failure::{CHANGE_IN_PROGRESS, with_required_words};
 
 /// Returns whether SQLite has refused a statement because a table is missing.
 pub fn is_missing_table(message: &str) -> bool {
@@ -46,20 +47,10 @@ pub fn is_unsupported_schema(message: &str) -> bool {
         || ["collation", "function", "module", "tokenizer"].into_iter().any(lacks)
 }
 
-/// Returns whether a leader has refused a membership change because another one is in progress. The code of
-/// that refusal is the same as for a locked database.
+/// Returns whether a leader has refused a membership change because another one is in progress. C dqlite
+/// sends the text of [`CHANGE_IN_PROGRESS`] without "database is locked" in front.
 pub fn is_change_in_progress(message: &str) -> bool {
-    message.contains("configuration change")
-}
-
-/// Returns whether a server has accepted the certificate, but the certificate lacks the right for a request.
-pub fn is_not_permitted(message: &str) -> bool {
-    message.contains("does not permit this request")
-}
-
-/// Returns whether a library could be loaded as an SQLite extension, but lacks the entry point.
-pub fn is_missing_entry_point(message: &str) -> bool {
-    message.starts_with("it has no function")
+    with_required_words(CHANGE_IN_PROGRESS.code, message.into()) == CHANGE_IN_PROGRESS.text
 }
 
 /// Returns whether rustls does not trust the certificate of an HTTPS server.
@@ -72,21 +63,20 @@ pub fn is_impossible_day(message: &str) -> bool {
     message.contains("parameter 'day'")
 }
 
-/// Removes the prefix "cannot connect to ADDRESS: " from a message of the client library, for output that
-/// already shows the address.
-pub fn without_address<'a>(message: &'a str, address: &str) -> &'a str {
-    message.strip_prefix(&format!("cannot connect to {address}: ")).unwrap_or(message)
-}
-
-/// Rewrites a server's refusal so that it names `right` as the missing right, in place of `read-only`. The
-/// protocol has no field for the missing right, so the text must be edited.
-pub fn with_needed_right(refusal: &str, right: Right) -> String {
-    let words = |right: Right| format!("needs the right {}", right.name());
-    refusal.replace(&words(Right::ReadOnly), &words(right))
-}
-
 /// Rewrites a message of the library about a node's settings, so that it names the options of `dqlite serve`
 /// in place of the builder's methods.
 pub fn with_option_names(message: &str) -> String {
     message.replace("`join`", "--join").replace("`cluster`", "--cluster").replace("`listen_on`", "--listen")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_in_progress_is_recognised_from_both_implementations() {
+        assert!(is_change_in_progress(CHANGE_IN_PROGRESS.text));
+        assert!(is_change_in_progress("a configuration change is already in progress"));
+        assert!(!is_change_in_progress("database is locked"));
+    }
 }

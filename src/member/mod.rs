@@ -27,7 +27,6 @@ mod start;
 
 use crate::client::Server;
 use crate::raft;
-pub use bootstrap::WAITS;
 
 impl From<raft::ConfiguredServer> for Server {
     fn from(server: raft::ConfiguredServer) -> Server {

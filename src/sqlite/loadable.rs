@@ -34,7 +34,7 @@ thread_local! {
 }
 
 /// Loads the extension in `file` for all later connections, and tests it on an in-memory database. Loading
-/// the same extension again has no effect.
+/// the same extension again has no effect. This implements the option `--extension` of the `dqlite` command.
 ///
 /// As with `sqlite3_load_extension`, the suffix `.so` may be left out, and the name of the entry point is
 /// derived from the file name unless `entry` is given.
@@ -101,7 +101,8 @@ fn find(file: &Path, entries: &[String]) -> Result<ExtensionEntryPoint, String> 
         // SAFETY: the library is open, and the name ends with a NUL.
         unsafe { symbol(vfs, library, entry.as_ptr()) }
     });
-    let found = found.ok_or_else(|| format!("it has no function {}", entries.join(" or ")))?;
+    let advice = "If it is an SQLite extension, name its entry point: --extension FILE:ENTRY";
+    let found = found.ok_or_else(|| format!("it has no function {}. {advice}", entries.join(" or ")))?;
     // SAFETY: the operator who names a function as an entry point vouches for its signature, as with
     // `sqlite3_load_extension`.
     Ok(unsafe { mem::transmute::<*const (), ExtensionEntryPoint>(found as *const ()) })

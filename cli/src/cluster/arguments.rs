@@ -17,13 +17,12 @@ use anyhow::{Context, Result, anyhow};
 use clap::builder::TypedValueParser;
 use dqlite::tooling::data_directory::canonical;
 use dqlite::tooling::result_codes::{AUTH, BUSY};
-use dqlite::tooling::rights::Right;
+use dqlite::tooling::rights::{Right, with_needed_right};
 use dqlite::tooling::units::{duration, positive_duration};
 use dqlite::{Cause, Client, ClientBuilder, Dialer, Error, ReadMode, Role, Server, ServerStore, YamlStore};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cluster::survey::{self, ClusterSurvey, certificate_advice};
-use crate::foreign_messages;
 use crate::subcommand::ClusterOptions;
 
 /// Timeout for one server's response when all servers are asked. It is short, so that a dead machine does not
@@ -284,7 +283,7 @@ pub fn name_needed_right(error: &mut Error, right: Right) {
     if let Error::Sql(refusal) | Error::NotCommitted(Cause::Refused(refusal)) = error
         && refusal.code == AUTH
     {
-        refusal.message = foreign_messages::with_needed_right(&refusal.message, right);
+        refusal.message = with_needed_right(&refusal.message, right);
     }
 }
 

@@ -26,11 +26,10 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
-use dqlite::tooling::clusters::{self, ClusterId, Electorate, ServerClaim, WAITS, certificate, server_in};
+use dqlite::tooling::clusters::{self, ClusterId, Electorate, ServerClaim, certificate, server_in};
+use dqlite::tooling::failure::{NOT_PERMITTED, WAITS_FOR_CLUSTER};
 use dqlite::{Cause, Client, Error, Role, Server, ServerView};
 use tokio::task::JoinSet;
-
-use crate::foreign_messages;
 
 /// Maximum number of servers that are asked at the same time.
 const ASKED_AT_ONCE: usize = 16;
@@ -55,7 +54,7 @@ impl NoAnswer {
     /// Returns the reason, for use at the end of a sentence.
     pub fn text(&self) -> &str {
         match self {
-            NoAnswer::WaitsForCluster => WAITS,
+            NoAnswer::WaitsForCluster => WAITS_FOR_CLUSTER.text,
             NoAnswer::Failed(reason) => reason,
         }
     }
@@ -221,7 +220,7 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Clust
 
 /// Returns the advice for a refused TLS certificate, unless the `refusal` has advice of its own.
 pub fn certificate_advice(refusal: &str) -> Option<&'static str> {
-    let has_advice = certificate::lacks_rights(refusal) || foreign_messages::is_not_permitted(refusal);
+    let has_advice = certificate::lacks_rights(refusal) || refusal.contains(NOT_PERMITTED.text);
     (!has_advice).then_some("Check --cert and --key.")
 }
 
@@ -354,13 +353,10 @@ pub async fn ask(client: &Client, address: &str) -> SurveyResponse {
     };
     match asking.await {
         Ok(answer) => Ok(answer),
-        // The protocol has no code of its own for this refusal, and fixes its text instead.
-        Err(Error::NotCommitted(Cause::Refused(refusal))) if refusal.message == WAITS => {
+        Err(Error::NotCommitted(Cause::Refused(refusal))) if refusal.says(WAITS_FOR_CLUSTER) => {
             Err(NoAnswer::WaitsForCluster)
         }
-        Err(Error::NotCommitted(cause)) => {
-            Err(NoAnswer::Failed(foreign_messages::without_address(&cause.to_string(), address).to_owned()))
-        }
+        Err(Error::NotCommitted(cause)) => Err(NoAnswer::Failed(cause.without_address(address))),
         Err(error) => Err(NoAnswer::Failed(error.to_string())),
     }
 }

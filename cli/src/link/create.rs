@@ -23,7 +23,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use dqlite::tooling::link_files::{
     CLUSTER_PARAMETER, COPIES, PageSession, Uri, UriOptions, is_link, record_path,
 };
-use dqlite::tooling::rights::Right;
+use dqlite::tooling::rights::{Right, with_needed_right};
 use serde::Serialize;
 
 use super::access::FileAccess;
@@ -37,7 +37,6 @@ use crate::cluster::arguments::{ClusterArguments, runtime};
 use crate::cluster::locks::warn_of_holders;
 use crate::error::render;
 use crate::files::{DATABASE_START, beside, link_uri};
-use crate::foreign_messages;
 use crate::output::consent::{self, Consent};
 use crate::output::{CommandOutcome, failed, print_json, print_warning, printable, program_name};
 use crate::restore::content_of;
@@ -202,7 +201,7 @@ impl LinkArguments {
         });
         let right = if has_data { Right::WritePages } else { Right::ReadOnly };
         let (exists, is_empty, cluster) = met.map_err(|error| {
-            let problem = foreign_messages::with_needed_right(&error.message, right);
+            let problem = with_needed_right(&error.message, right);
             anyhow!("{problem}. No link file was written")
         })?;
         if let Some(cluster) = cluster

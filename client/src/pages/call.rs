@@ -152,7 +152,7 @@ impl<'a> PageCall<'a> {
             ) => Ok(response),
             Ok(other) => Err(RoundTripError::unexpected(&other)),
             // The node has not executed the request, and will have room again when other clients disconnect.
-            Err(RoundTripError::Refused(error)) if error.message == TOO_MANY_CLIENTS.text => {
+            Err(RoundTripError::Refused(error)) if error.says(TOO_MANY_CLIENTS) => {
                 Err(RoundTripError::NotSent(Cause::Refused(error)))
             }
             Err(error) => Err(error),

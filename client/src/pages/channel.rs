@@ -86,8 +86,7 @@ pub(super) struct PageChannel {
 impl PageChannel {
     /// Connects to a server. The protocol version is sent with the first request.
     pub(super) fn dial(address: &Arc<str>, deadline: Duration) -> Result<PageChannel, Cause> {
-        let socket = connect(address, deadline)
-            .map_err(|error| Cause::Connection(format!("cannot connect to {address}: {error}")))?;
+        let socket = connect(address, deadline).map_err(|error| Cause::not_connected(address, error))?;
         let mut channel = PageChannel::over(socket, address);
         channel.out.extend_from_slice(&Protocol::Current.encode());
         Ok(channel)

@@ -420,7 +420,7 @@ impl LeaderLocator {
 }
 
 fn not_connected(address: &str, error: &std::io::Error) -> RoundTripError {
-    RoundTripError::not_sent(format!("cannot connect to {address}: {error}"))
+    RoundTripError::NotSent(Cause::not_connected(address, error))
 }
 
 async fn refresh_while_idle(locator: Weak<LeaderLocator>) {

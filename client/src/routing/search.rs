@@ -105,6 +105,7 @@ pub(crate) struct Search {
     changes: JoinSet<Option<(String, SearchReply)>>,
     /// Whether a task in `changes` has delivered a new response.
     has_changed: bool,
+    /// A message for each server that has failed, or belongs to a different cluster.
     problems: Vec<String>,
     /// Number of servers that have reported the id of a different cluster.
     strangers: usize,
@@ -262,7 +263,6 @@ impl Search {
         self.pending.retain(|pending| pending != address);
         // A server's new response replaces its earlier one.
         self.claims.retain(|claim| claim.address != address);
-        self.problems.retain(|problem| !problem.starts_with(&format!("{address} knows no leader")));
         let checked =
             answer.as_ref().map_or(Ok(()), |(_, found)| found.listing.check(self.electorate.cluster));
         match (answer, checked) {
@@ -278,10 +278,7 @@ impl Search {
                         }
                     }
                     Some(leader) => self.add(leader.clone()),
-                    None if claim.servers.is_empty() => {
-                        self.problems.push(format!("{address} knows no leader and no other server"));
-                    }
-                    None => self.problems.push(format!("{address} knows no leader")),
+                    None => {}
                 }
                 match claim.leads() {
                     true => self.leaders.push(found),
@@ -341,6 +338,10 @@ impl Search {
             }
             LeaderVerdict::NoLeader(other) => {
                 self.problems.splice(..0, other);
+                for claim in self.claims.iter().filter(|claim| claim.leader.is_none()) {
+                    let alone = if claim.servers.is_empty() { " and no other server" } else { "" };
+                    self.problems.push(format!("{} knows no leader{alone}", claim.address));
+                }
                 // Servers that answer and know no leader show that there is none to refuse the client.
                 let is_leaderless =
                     !self.claims.is_empty() && self.claims.iter().all(|claim| claim.leader.is_none());

@@ -9,6 +9,9 @@
 //! Certificate errors are recognised by the word "certificate" in their text, because the application may
 //! supply its own connect function with its own error types.
 
+use crate::values::cannot_connect;
+use crate::wire::rights::GIVES_NO_RIGHTS;
+
 /// Separates the certificate errors in a message from the errors with other causes.
 const OTHER_PROBLEMS: &str = ". Other servers: ";
 
@@ -16,7 +19,7 @@ const OTHER_PROBLEMS: &str = ". Other servers: ";
 /// cause is a certificate.
 fn refusal_in(problem: &str) -> Option<(&str, String)> {
     let (address, text) = problem.split_once(": ").filter(|(address, _)| !address.contains(' '))?;
-    let text = text.trim_start_matches(&format!("cannot connect to {address}: "));
+    let text = text.trim_start_matches(&cannot_connect(address));
     let text = text.trim_start_matches("the connection to the server failed: ");
     // Match only the whole word, because a host name may contain "certificate".
     if !text.split([' ', ',', ':']).any(|word| word == "certificate") {
@@ -67,7 +70,7 @@ pub fn is_sole_cause(text: &str) -> bool {
 /// Returns whether a server has accepted the client's certificate, but has no rights on record for it. The
 /// message then has its own remedy, and advice to check the certificate would mislead.
 pub fn lacks_rights(text: &str) -> bool {
-    text.contains("gives no rights to the certificate")
+    text.contains(GIVES_NO_RIGHTS)
 }
 
 #[cfg(test)]

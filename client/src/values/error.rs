@@ -162,7 +162,23 @@ fn begins_with_certificate(text: &str) -> bool {
     text.split_once(" (at ").is_some_and(|(cause, _)| cause.contains("certificate"))
 }
 
+/// Returns the beginning of the text for a failed attempt to connect to `address`.
+pub(crate) fn cannot_connect(address: &str) -> String {
+    format!("cannot connect to {address}: ")
+}
+
 impl Cause {
+    /// Returns the cause for a failed attempt to connect to `address`.
+    pub(crate) fn not_connected(address: &str, error: impl std::fmt::Display) -> Cause {
+        Cause::Connection(format!("{}{error}", cannot_connect(address)))
+    }
+
+    /// Returns the message for output that already shows `address`. Used by the `dqlite` command.
+    #[doc(hidden)]
+    pub fn without_address(&self, address: &str) -> String {
+        self.to_string().trim_start_matches(&cannot_connect(address)).into()
+    }
+
     /// Returns whether the cause is a TLS certificate: the servers refuse the client's certificate, the
     /// client refuses theirs, or only one side uses TLS.
     pub fn is_certificate(&self) -> bool {
@@ -243,8 +259,9 @@ impl SqlError {
         self.code == READONLY
     }
 
-    /// Whether this error is the well-known server failure `failure`.
-    pub(crate) fn says(&self, failure: failure::Failure) -> bool {
+    /// Whether this error is the well-known server failure `failure`. Used by the `dqlite` command too.
+    #[doc(hidden)]
+    pub fn says(&self, failure: failure::Failure) -> bool {
         // The server may append the missing right to the message of NOT_PERMITTED.
         let is_extended = failure == failure::NOT_PERMITTED && self.message.starts_with(failure.text);
         self.code as u64 == failure.code && (self.message == failure.text || is_extended)

@@ -33,7 +33,7 @@ pub use types::json::Json;
 pub use value::{ToValue, Value, WireCell};
 
 pub(crate) use batch::ReceivedResult;
-pub(crate) use error::RoundTripError;
+pub(crate) use error::{RoundTripError, cannot_connect};
 pub(crate) use row::{RowBatch, at_most_one};
 pub(crate) use statement::{BEGIN, OutgoingStatement, StatementOrigin, Want, refuse_nul};
 pub(crate) use value::refuse_nul_values;

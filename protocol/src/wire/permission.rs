@@ -98,8 +98,18 @@ impl RequiredRight<'_> {
             }
             RequiredRight::Everywhere(right) => (right, " without a limit to databases".into()),
         };
-        format!("{}: it needs the right {}{place}", NOT_PERMITTED.text, right.name())
+        format!("{}: {}{place}", NOT_PERMITTED.text, needs(right))
     }
+}
+
+/// Returns the words with which a refusal names the missing right. The protocol has no field for that right.
+fn needs(right: Right) -> String {
+    format!("it needs the right {}", right.name())
+}
+
+/// Rewrites a text of [`RequiredRight::refusal`] so that it names `right` in place of `read-only`.
+pub fn with_needed_right(refusal: &str, right: Right) -> String {
+    refusal.replace(&needs(Right::ReadOnly), &needs(right))
 }
 
 /// Checks a request against a client's rights. Returns the error text if the request is refused, and `None`

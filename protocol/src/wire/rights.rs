@@ -30,6 +30,10 @@ use super::access::Access;
 use crate::config::LIMITS_DATABASE;
 use crate::lock_database::locked_database;
 
+/// The words by which a client's error says that a server has accepted its certificate, but has no rights on
+/// record for it. The server ends the TLS handshake with an alert then, so there is no failure code.
+pub const GIVES_NO_RIGHTS: &str = "gives no rights to the certificate of this side";
+
 /// Text form of the rights of a client that may do nothing, and is refused.
 const NONE: &str = "none";
 

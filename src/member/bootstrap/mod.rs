@@ -74,7 +74,6 @@ use crate::config::{NODE_VOTERS, STOP_TIMEOUT_MS};
 use crate::net::connect::Connect;
 use crate::node::{self, Bootstrap, RawNode, generate_node_id};
 use decision::{BootstrapInputs, BootstrapStep, ClusterPlacement, is_alias, is_running};
-pub use responder::WAITS;
 use responder::WaitingServer;
 use survey::{SurveyReply, expand, survey};
 

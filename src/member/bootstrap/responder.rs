@@ -5,8 +5,8 @@
 //! waiting too, and that all have stored the same first Raft configuration (the *plan*). A waiting server has
 //! no running node that could answer, so this module provides a minimal server for dqlite's client protocol.
 //!
-//! The minimal server refuses every request with the error text [`WAITS`], by which another server recognizes
-//! a waiting server. The one exception lets other servers fetch the plan. It is a CLUSTER request, which
+//! The minimal server refuses every request with [`WAITS_FOR_CLUSTER`], by which another server recognizes a
+//! waiting server. The one exception lets other servers fetch the plan. It is a CLUSTER request, which
 //! normally asks for the list of servers, with the value [`BOOTSTRAP_STATE_FORMAT`] in its `format` field.
 //! The response is encoded as an ordinary list of servers, but its entries mean something else:
 //!
@@ -19,7 +19,7 @@
 //! by that number.
 //!
 //! Canonical's original C implementation does not know `BOOTSTRAP_STATE_FORMAT`. It never receives that
-//! request, because a server sends it only after it has been refused with [`WAITS`].
+//! request, because a server sends it only after it has been refused with [`WAITS_FOR_CLUSTER`].
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -36,14 +36,11 @@ use crate::net::handshakes::Handshakes;
 use crate::net::listen::ListeningSocket;
 use crate::net::stream::Stream;
 use crate::net::tls::Tls;
-use crate::wire::failure::CODE_NOT_LEADER;
+use crate::wire::failure::WAITS_FOR_CLUSTER;
 use crate::wire::handshake::Protocol;
 use crate::wire::request::Request;
 use crate::wire::response::{self, ClusterFormat, ServerEntry};
 
-/// The error text with which a waiting server refuses requests. Servers of other releases compare it
-/// literally, so it must never change.
-pub const WAITS: &str = "this server has no cluster yet and waits for the other servers";
 /// The format value of a CLUSTER request that asks for the state of a waiting server: "founding" in ASCII.
 pub const BOOTSTRAP_STATE_FORMAT: u64 = u64::from_be_bytes(*b"founding");
 
@@ -116,7 +113,7 @@ async fn converse(stream: Stream, own: watch::Receiver<WaitingServer>) -> Option
             // Close the connection.
             Request::Connect(_) | Request::ConnectWithId(..) => return None,
             Request::Cluster { format: BOOTSTRAP_STATE_FORMAT } => encode(&own.borrow(), &mut out),
-            _ => response::failure(&mut out, CODE_NOT_LEADER, WAITS.as_bytes()),
+            _ => response::failure(&mut out, WAITS_FOR_CLUSTER.code, WAITS_FOR_CLUSTER.text.as_bytes()),
         }
         stream.write_all(&out).await.ok()?;
     }

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::task::JoinSet;
 
-use super::responder::{BOOTSTRAP_STATE_FORMAT, WAITS, WaitingServer};
+use super::responder::{BOOTSTRAP_STATE_FORMAT, WaitingServer};
 use crate::client::Server;
 use crate::net::advertised::{begin_lookups, look_up_servers};
 use crate::net::caller::ServerCallError;
@@ -22,6 +22,7 @@ use crate::net::connect::Connect;
 use crate::node::membership::identity::NodeIdentity;
 use crate::node::membership::probe::Probe;
 use crate::raft::Configuration;
+use crate::wire::failure::WAITS_FOR_CLUSTER;
 
 /// Maximum number of servers that one poll contacts in addition to the given addresses.
 const FURTHER_SERVERS_MAX: usize = 32;
@@ -135,12 +136,12 @@ pub async fn survey(connect: &Connect, addresses: &[String]) -> BTreeMap<String,
     }
 }
 
-/// Polls one server. Asks for the leader first, which a waiting server refuses with the text `WAITS`.
+/// Polls one server. Asks for the leader first, which a waiting server refuses with [`WAITS_FOR_CLUSTER`].
 async fn ask(connect: &Connect, address: &str) -> Result<SurveyReply, ServerCallError> {
     let mut probe = Probe::open(connect, address).await?;
     let leader = match probe.leader().await {
         Ok(leader) => leader.map(|leader| leader.address),
-        Err(ServerCallError::Refused { message, .. }) if message == WAITS => {
+        Err(ServerCallError::Refused { message, .. }) if message == WAITS_FOR_CLUSTER.text => {
             let mut plan = for_client(probe.list(BOOTSTRAP_STATE_FORMAT).await?).into_iter();
             let Server { id: nonce, address, .. } = plan.next().ok_or(ServerCallError::Unexpected)?;
             return Ok(SurveyReply::Waits(WaitingServer { nonce, address, plan: plan.collect() }));

@@ -51,6 +51,7 @@ use super::encrypted::Encrypted;
 use super::grants::{ConnectionGrant, Grants, rights_path};
 use super::stream::Stream;
 use crate::config::{PEER_CONNECT_TIMEOUT_MS, TLS_FILES_CHECK_MS};
+use crate::wire::rights::GIVES_NO_RIGHTS;
 use refusals::CertificateWarnings;
 use trust::{DialedServerVerifier, Trust};
 
@@ -378,12 +379,12 @@ pub fn explained(error: io::Error) -> io::Error {
                 "it refuses the certificate of this side, which has expired"
             }
             AlertDescription::UnknownCA => "it refuses the certificate of this side, which it does not know",
-            AlertDescription::AccessDenied => {
-                "it gives no rights to the certificate of this side: for a client, copy cluster.rights to \
-                 every node, beside the node's certificate. That file needs a line NAME=RIGHTS for the \
-                 client, as `dqlite certificate client --database` writes it, and the nodes read it without \
-                 a restart. A node needs the certificate of the cluster, and not that of a client"
-            }
+            AlertDescription::AccessDenied => &format!(
+                "it {GIVES_NO_RIGHTS}: for a client, copy cluster.rights to every node, beside the \
+                     node's certificate. That file needs a line NAME=RIGHTS for the client, as `dqlite \
+                     certificate client --database` writes it, and the nodes read it without a restart. A \
+                     node needs the certificate of the cluster, and not that of a client"
+            ),
             AlertDescription::DecryptError => {
                 "it cannot verify the signature of the certificate of this side: an authority with a key on \
                  a curve must sign with SHA-256 or SHA-384, not with SHA-512 or SHA-1. Sign it again, as \
