@@ -97,9 +97,8 @@ impl MoveArguments {
         if survey.leader.is_none() {
             return self.admit(change, &survey, &server).await;
         }
-        let has_address =
-            |other: &&SurveyedMember| other.server.address == *address && other.server.id != server.id;
-        if let Some(SurveyedMember { server: other, .. }) = survey.members.iter().find(has_address) {
+        let has_address = |other: &&SurveyedMember| other.server.address == *address;
+        if let Some(SurveyedMember { server: other, .. }) = survey.others(server.id).find(has_address) {
             let command = change.command("move", &format!("--force {} ADDRESS", other.id));
             bail!(
                 "server {} has the address {address}. First remove that server, or move that server to its \
@@ -175,7 +174,7 @@ impl MoveArguments {
     async fn admit(&self, change: &ClusterChange<'_>, survey: &ClusterSurvey, server: &Server) -> Result<()> {
         let members = survey.members.iter().filter(|member| member.view().is_some());
         let mut nodes: Vec<&String> = members.map(|member| &member.server.address).collect();
-        nodes.extend(survey.unlisted.iter().chain([&self.address]));
+        nodes.extend(survey.unlisted.iter().map(|(address, _)| address).chain([&self.address]));
         nodes.sort();
         nodes.dedup();
         let id = server.id;

@@ -94,13 +94,8 @@ impl BlockingTransaction {
     }
 
     /// Returns a message that says which client blocks which database, with the command that rolls the
-    /// transaction back.
-    pub fn problem(&self, cluster: &ClusterArguments) -> String {
-        self.problem_with(&cluster.command("end-transaction", ""))
-    }
-
-    /// Like [`Self::problem`], with a `command` line that lacks only the transaction's id.
-    pub fn problem_with(&self, command: &str) -> String {
+    /// transaction back. `command` is that command line without the transaction's id.
+    pub fn problem(&self, command: &str) -> String {
         let seconds = self.blocking_ms / 1000;
         format!("Writes have been blocked for {seconds} s by {self}. To roll it back: {command} {}", self.id)
     }

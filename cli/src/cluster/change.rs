@@ -31,8 +31,7 @@ use crate::cluster::arguments::{ClusterArguments, explain, find, role_name, runt
 use crate::cluster::json::{ServerJson, list_json};
 use crate::cluster::loading::ServerLoading;
 use crate::cluster::readiness;
-use crate::cluster::status::voters;
-use crate::cluster::survey::{ClusterSurvey, SurveyedMember};
+use crate::cluster::survey::{ClusterSurvey, SurveyedMember, has_majority, voters};
 use crate::error::{render, reworded};
 use crate::foreign_messages;
 use crate::interruption::Leftover;
@@ -332,15 +331,14 @@ impl ClusterChange<'_> {
     /// those that are ready and have a low weight first, and succeeds as soon as any other server leads.
     pub async fn lead_elsewhere(&self, survey: &ClusterSurvey, from: &Server) -> Result<()> {
         // A single candidate needs no ranking.
-        let others = survey.members.iter().filter(|member| member.server.id != from.id);
-        let fitness = match voters(others) {
+        let fitness = match voters(survey.others(from.id)) {
             (0 | 1, _) => vec![roles::Fitness::default(); survey.members.len()],
             _ => self.fitness(survey).await,
         };
         let ranked = roles::next_leaders(&for_role_management(survey), &fitness, ServerId(from.id));
         let mut problem = anyhow!("no other voter answers. Start or add one first");
         for (id, _) in ranked {
-            let Some(other) = survey.members.iter().find(|member| member.server.id == id.0) else { continue };
+            let Some(other) = survey.member(id.0) else { continue };
             match self.lead(&other.server).await {
                 Ok(()) => return Ok(()),
                 Err(why) => problem = why,
@@ -387,12 +385,6 @@ pub fn reason(error: &Error) -> String {
     }
 }
 
-/// Returns whether a majority of the voters among `members` responds, so that they could elect a leader.
-pub fn has_majority<'a>(members: impl Iterator<Item = &'a SurveyedMember>) -> bool {
-    let (online, all) = voters(members);
-    online > all / 2
-}
-
 /// Fails if `address` is a wildcard such as `0.0.0.0:9001`, to which other servers cannot connect.
 pub fn refuse_wildcard(address: &str) -> Result<()> {
     if is_wildcard(address) {
@@ -406,9 +398,8 @@ pub fn refuse_wildcard(address: &str) -> Result<()> {
 
 /// Returns the member that `wanted` names by its id or its address.
 pub fn member<'a>(survey: &'a ClusterSurvey, wanted: &str) -> Result<&'a SurveyedMember> {
-    let servers: Vec<Server> = survey.members.iter().map(|member| member.server.clone()).collect();
-    let id = find(&servers, wanted)?.id;
-    survey.members.iter().find(|member| member.server.id == id).with_context(|| format!("no server {id}"))
+    let id = find(&survey.servers(), wanted)?.id;
+    survey.member(id).with_context(|| format!("no server {id}"))
 }
 
 /// Converts the members to the input of the library's rules for role management, which decide which servers

@@ -34,7 +34,7 @@ impl<'a> ServerJson<'a> {
 pub struct MemberJson<'a> {
     #[serde(flatten)]
     server: ServerJson<'a>,
-    error: Option<&'a str>,
+    error: Option<String>,
     leader: Option<&'a str>,
     servers: Option<Vec<ServerJson<'a>>>,
     failure_domain: Option<u64>,
@@ -51,8 +51,8 @@ pub fn list_json(servers: &[Server]) -> Vec<ServerJson<'_>> {
 }
 
 /// Converts a server for JSON output. `view` is the server's response, or the reason why there was none.
-pub fn member_json<'a>(server: &'a Server, view: Result<&'a ServerView, &'a str>) -> MemberJson<'a> {
-    let known = view.ok();
+pub fn member_json<'a>(server: &'a Server, view: Result<&'a ServerView, String>) -> MemberJson<'a> {
+    let known = view.as_ref().ok().copied();
     MemberJson {
         server: server_json(server),
         error: view.err(),

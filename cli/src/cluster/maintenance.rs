@@ -43,13 +43,10 @@ use dqlite::{Role, Server};
 use tokio::time::sleep;
 
 use crate::cluster::arguments::{role_name, runtime};
-use crate::cluster::change::{
-    ChangeArguments, ClusterChange, for_role_management, has_majority, member, reason, run,
-};
+use crate::cluster::change::{ChangeArguments, ClusterChange, for_role_management, member, reason, run};
 use crate::cluster::json::member_json;
 use crate::cluster::readiness::{report_full_candidate, unready_voters};
-use crate::cluster::status::voters;
-use crate::cluster::survey::{ClusterSurvey, SurveyedMember};
+use crate::cluster::survey::{ClusterSurvey, SurveyedMember, has_majority, voters};
 use crate::error::render;
 use crate::interruption::Leftover;
 use crate::output::table::aligned;
@@ -229,7 +226,7 @@ async fn hand_over_roles(
         None => problem,
     })?;
     if let Succession::Promoted(id) = state.succession
-        && let Some(successor) = surveyed(&survey, id).filter(|successor| successor.is_voter())
+        && let Some(successor) = survey.member(id.0).filter(|successor| successor.is_voter())
     {
         change.report_step(format!("{} has a vote now.", successor.server.address));
     }
@@ -287,8 +284,8 @@ fn handover_state(
     leader: &Server,
     succession: Succession,
 ) -> HandoverState {
-    let role = surveyed(survey, ServerId(server.id)).map_or(Role::Spare, |member| member.server.role);
-    let (other_voters_online, other_voters) = voters(others(survey, server));
+    let role = survey.member(server.id).map_or(Role::Spare, |member| member.server.role);
+    let (other_voters_online, other_voters) = voters(survey.others(server.id));
     HandoverState {
         purpose: HandoverPurpose::Drain,
         role: role.into(),
@@ -297,16 +294,6 @@ fn handover_state(
         other_voters_online,
         succession,
     }
-}
-
-fn surveyed(survey: &ClusterSurvey, id: ServerId) -> Option<&SurveyedMember> {
-    survey.members.iter().find(|member| member.server.id == id.0)
-}
-
-/// Returns all members except `server`.
-fn others<'a>(survey: &'a ClusterSurvey, server: &Server) -> impl Iterator<Item = &'a SurveyedMember> {
-    let id = server.id;
-    survey.members.iter().filter(move |member| member.server.id != id)
 }
 
 /// Checks, before anything is changed, that the cluster can do without the voter `server`. Fails if another
@@ -322,14 +309,18 @@ async fn check_others(change: &ClusterChange<'_>, survey: &ClusterSurvey, server
             change.command("status", "")
         );
     }
-    let has_successor = others(survey, server).any(|other| !other.is_voter() && other.view().is_some());
-    if has_successor || has_majority(others(survey, server)) { Ok(()) } else { Err(too_few(survey, server)) }
+    let has_successor = survey.others(server.id).any(|other| !other.is_voter() && other.view().is_some());
+    if has_successor || has_majority(survey.others(server.id)) {
+        Ok(())
+    } else {
+        Err(too_few(survey, server))
+    }
 }
 
 /// Returns the error that the cluster would have no quorum without the voter `server`.
 fn too_few(survey: &ClusterSurvey, server: &Server) -> anyhow::Error {
     let (_, all) = voters(survey.members.iter());
-    let (online, _) = voters(others(survey, server));
+    let (online, _) = voters(survey.others(server.id));
     anyhow!(
         "do not stop {}: the cluster needs {} of its {all} voters, and without this one only {online} would \
          answer. Start the others or add a server first",
@@ -347,7 +338,7 @@ async fn promote_successor(
     let members = for_role_management(survey);
     let fitness = change.fitness(survey).await;
     for (id, condition) in candidates(&members, &fitness, ServerId(server.id), Role::Voter.into()) {
-        let Some(other) = surveyed(survey, id) else { continue };
+        let Some(other) = survey.member(id.0) else { continue };
         if condition == CandidateCondition::FullDisk {
             report_full_candidate(&other.server);
             continue;
@@ -370,7 +361,7 @@ fn report_drain_result(
     was_demoted: bool,
 ) -> Result<()> {
     let address = &server.address;
-    if !surveyed(survey, ServerId(server.id)).is_some_and(SurveyedMember::is_voter) {
+    if !survey.member(server.id).is_some_and(SurveyedMember::is_voter) {
         let command = change.command("assign", &format!("{} voter", server.id));
         change.report_step(format!(
             "{address} can be stopped: it has no vote any more. To give it back later: {command}"
@@ -378,7 +369,7 @@ fn report_drain_result(
         return Ok(());
     }
     let (_, all) = voters(survey.members.iter());
-    let (online, _) = voters(others(survey, server));
+    let (online, _) = voters(survey.others(server.id));
     if (online, all) == (1, 2) {
         bail!(
             "do not stop {address} without a handover: the cluster needs both of its voters. `dqlite serve` \

@@ -19,18 +19,18 @@
 
 use anyhow::{Context, Result, anyhow, bail};
 use dqlite::tooling::clusters::{ClusterMatch, compare};
-use dqlite::tooling::role_management::{RoleChange, Targets, next_change};
+use dqlite::tooling::role_management::{Targets, next_change};
 use dqlite::{Role, Server};
 use tokio::time::sleep;
 
 use crate::cluster::arguments::{address, positive, role_name};
 use crate::cluster::change::{
-    ChangeArguments, ClusterChange, for_role_management, has_majority, member, reason, refuse_wildcard, run,
+    ChangeArguments, ClusterChange, for_role_management, member, reason, refuse_wildcard, run,
 };
 use crate::cluster::maintenance::ROLE_PERIOD;
 use crate::cluster::readiness::report_full_candidate;
-use crate::cluster::status::{REMOVED, belongs_to, voters};
-use crate::cluster::survey::{ClusterSurvey, SurveyedMember, ask};
+use crate::cluster::status::{REMOVED, belongs_to};
+use crate::cluster::survey::{ClusterSurvey, SurveyedMember, ask, has_majority, voters};
 use crate::error::{Reword, reworded};
 use crate::interruption::Leftover;
 use crate::output::consent::{self, Consent};
@@ -313,13 +313,13 @@ impl Assign {
 
 /// Fails if the cluster could not elect a leader once `server` has no vote. With `force`, the other voters
 /// need not respond, but at least one other voter must exist.
-pub fn check_without(
+fn check_without(
     change: &ClusterChange<'_>,
     survey: &ClusterSurvey,
     server: &Server,
     force: bool,
 ) -> Result<()> {
-    let others = || survey.members.iter().filter(|member| member.server.id != server.id);
+    let others = || survey.others(server.id);
     let (online, left) = voters(others());
     if left == 0 {
         let command = change.command("assign", "SERVER voter");
@@ -376,9 +376,8 @@ async fn reconfigure(change: &ClusterChange<'_>, targets: Targets, consent: &Con
         }
         plan.push(next);
     }
-    let server = |next: &RoleChange| survey.members.iter().find(|member| member.server.id == next.id.0);
     let steps: Vec<(&Server, Role)> =
-        plan.iter().filter_map(|next| Some((&server(next)?.server, next.role.into()))).collect();
+        plan.iter().filter_map(|next| Some((&survey.member(next.id.0)?.server, next.role.into()))).collect();
     if steps.is_empty() {
         change.report_step("All servers have the right roles already.".into());
         return Ok(());

@@ -31,8 +31,8 @@ use dqlite::tooling::failure::{NOT_PERMITTED, WAITS_FOR_CLUSTER};
 use dqlite::{Cause, Client, Error, Role, Server, ServerView};
 use tokio::task::JoinSet;
 
-/// Maximum number of servers that are asked at the same time.
-const ASKED_AT_ONCE: usize = 16;
+use crate::cluster::tables::ASKED_AT_ONCE;
+
 /// Maximum number of servers that are asked in total. Without this limit, a server could name any number of
 /// further addresses.
 const ASKED_MAX: usize = 1000;
@@ -43,21 +43,12 @@ type SurveyResponse = Result<(ServerView, Duration), NoAnswer>;
 /// The reason why one server has not responded. A subcommand usually continues, and shows the reason in its
 /// output.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("{}", self.text())]
 pub enum NoAnswer {
     /// The server has a new data directory, and refuses all requests until it has found its cluster.
+    #[error("{}", WAITS_FOR_CLUSTER.text)]
     WaitsForCluster,
+    #[error("{0}")]
     Failed(String),
-}
-
-impl NoAnswer {
-    /// Returns the reason, for use at the end of a sentence.
-    pub fn text(&self) -> &str {
-        match self {
-            NoAnswer::WaitsForCluster => WAITS_FOR_CLUSTER.text,
-            NoAnswer::Failed(reason) => reason,
-        }
-    }
 }
 
 /// The error of a survey that has found no cluster, although no certificate was refused. Nodes that have only
@@ -112,13 +103,9 @@ pub struct ClusterSurvey {
     pub leader: Option<Server>,
     /// The servers in the leader's list. Without a leader, those in the list that most servers report.
     pub members: Vec<SurveyedMember>,
-    /// Responding nodes whose addresses are not among the members, and whose list of servers differs from the
-    /// cluster's. A removed server is an example. Nodes that are known to belong to another cluster are not
-    /// included.
-    pub non_members: Vec<(String, ServerView)>,
-    /// Responding addresses that are not among the members, except for nodes of other clusters. These are the
-    /// addresses of [`ClusterSurvey::non_members`], other names of members, and new addresses of members.
-    pub unlisted: Vec<String>,
+    /// Responding nodes whose addresses are not among the members, except for nodes that are known to belong
+    /// to another cluster. These are removed servers, other names of members, and new addresses of members.
+    pub unlisted: Vec<(String, ServerView)>,
     /// Nodes whose addresses the user has given, that belong to another cluster, and that are not listed in
     /// `members` or in any of the `clusters`.
     pub foreign_nodes: Vec<Foreign>,
@@ -131,6 +118,21 @@ pub struct ClusterSurvey {
 }
 
 impl ClusterSurvey {
+    /// Returns the cluster's list of servers.
+    pub fn servers(&self) -> Vec<Server> {
+        self.members.iter().map(|member| member.server.clone()).collect()
+    }
+
+    /// Returns the member with this `id`.
+    pub fn member(&self, id: u64) -> Option<&SurveyedMember> {
+        self.members.iter().find(|member| member.server.id == id)
+    }
+
+    /// Returns all members except the one with this `id`.
+    pub fn others(&self, id: u64) -> impl Iterator<Item = &SurveyedMember> {
+        self.members.iter().filter(move |member| member.server.id != id)
+    }
+
     /// Returns a sentence that describes the clusters if the survey has found several, and `None` otherwise.
     pub fn split(&self) -> Option<String> {
         let count = match self.clusters.len() {
@@ -170,6 +172,18 @@ impl SurveyedMember {
     }
 }
 
+/// Counts the voters among `members`. Returns the number that respond for this cluster, and the total number.
+pub fn voters<'a>(members: impl Iterator<Item = &'a SurveyedMember>) -> (usize, usize) {
+    let voters: Vec<_> = members.filter(|member| member.is_voter()).collect();
+    (voters.iter().filter(|voter| voter.view().is_some()).count(), voters.len())
+}
+
+/// Returns whether a majority of the voters among `members` responds, so that they could elect a leader.
+pub fn has_majority<'a>(members: impl Iterator<Item = &'a SurveyedMember>) -> bool {
+    let (online, all) = voters(members);
+    online > all / 2
+}
+
 /// Asks the servers at `addresses`, and all servers that their responses mention. The timeout of `client`
 /// applies to each request separately. Fails if no server reports a list of servers.
 pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<ClusterSurvey> {
@@ -191,7 +205,6 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Clust
         return Err(why_no_list(&answers));
     };
     let mut members = Vec::new();
-    let mut non_members = Vec::new();
     for server in &list {
         let position = answers.iter().position(|(address, _)| *address == server.address);
         let answer = position.map(|position| answers.swap_remove(position).1);
@@ -202,20 +215,12 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Clust
         members.push(SurveyedMember { server: server.clone(), answer, foreign });
     }
     answers.retain(|(address, _)| foreign_at(address).is_none());
-    let unlisted = answers.iter().filter(|(_, answer)| answer.is_ok()).map(|(address, _)| address.clone());
+    let unlisted = answers.into_iter().filter_map(|(address, answer)| Some((address, answer.ok()?.0)));
     let unlisted = unlisted.collect();
-    for (address, answer) in answers {
-        // An unlisted address with the cluster's list of servers is taken to be another name of a member.
-        if let Ok((view, _)) = answer
-            && view.servers != list
-        {
-            non_members.push((address, view));
-        }
-    }
     let listed = || clusters.iter().flat_map(|cluster| &cluster.servers).chain(&list);
     let outside = addresses.iter().filter(|address| listed().all(|server| server.address != **address));
     let foreign_nodes = outside.filter_map(|address| foreign_at(address)).cloned().collect();
-    Ok(ClusterSurvey { leader, members, non_members, unlisted, foreign_nodes, clusters })
+    Ok(ClusterSurvey { leader, members, unlisted, foreign_nodes, clusters })
 }
 
 /// Returns the advice for a refused TLS certificate, unless the `refusal` has advice of its own.

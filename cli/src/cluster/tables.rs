@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of servers that are queried at the same time.
-const ASKED_AT_ONCE: usize = 16;
+pub const ASKED_AT_ONCE: usize = 16;
 
 /// A row of a status table.
 pub trait TableRow: DeserializeOwned {

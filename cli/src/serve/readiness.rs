@@ -26,8 +26,7 @@ use tokio::time::sleep;
 use super::ServeArguments;
 use super::notify::notify;
 use crate::cluster::arguments::ANSWER_TIMEOUT;
-use crate::cluster::status::voters;
-use crate::cluster::survey::{ClusterSurvey, survey};
+use crate::cluster::survey::{ClusterSurvey, survey, voters};
 
 /// Time between two checks of the local node.
 const POLL_PERIOD: Duration = Duration::from_millis(10);
@@ -92,8 +91,8 @@ async fn until_waiting_cannot_help(node: &Node, arguments: &ServeArguments) -> O
             }
             continue;
         };
-        let own = found.members.iter().map(|member| &member.server).find(|own| own.id == node.id());
-        let (running, _) = voters(found.members.iter().filter(|other| other.server.id != node.id()));
+        let own = found.member(node.id()).map(|member| &member.server);
+        let (running, _) = voters(found.others(node.id()));
         let (_, all) = voters(found.members.iter());
         let can_elect = running > all / 2;
         let is_late = undecided_since.elapsed() > UNDECIDED_MAX;

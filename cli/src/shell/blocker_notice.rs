@@ -33,7 +33,8 @@ pub async fn report_blocker(
         let client = cluster.with_short_timeout(client);
         loop {
             if let Some(blocker) = other_blocker(&client, database).await {
-                warn(&format!("Waiting for the write lock. {}", blocker.problem(cluster)));
+                let problem = blocker.problem(&cluster.command("end-transaction", ""));
+                warn(&format!("Waiting for the write lock. {problem}"));
                 break;
             }
             tokio::time::sleep(BLOCKER_CHECK_PERIOD).await;

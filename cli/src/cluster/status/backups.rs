@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use dqlite::tooling::lock_database::is_lock_database;
 use serde::Serialize;
 
-use super::snapshot::NodeTables;
+use super::snapshot::ClusterSnapshot;
 use crate::cluster::tables::ConnectionRow;
 
 /// Maximum number of entries of each list in the text output. The JSON output has all entries.
@@ -61,11 +61,11 @@ struct BackupStream {
 }
 
 impl BackupOverview {
-    /// Combines the tables of all `nodes`, one of which may be the `leader`.
-    pub fn of(nodes: &[NodeTables], leader: Option<&NodeTables>) -> BackupOverview {
+    /// Combines the tables of all nodes.
+    pub fn of(snapshot: &ClusterSnapshot) -> BackupOverview {
         let mut overview = BackupOverview::default();
         let mut ages_ms = BTreeMap::new();
-        for node in nodes {
+        for node in &snapshot.nodes {
             for row in node.databases() {
                 let Some(age_ms) = row.backup_age_ms else { continue };
                 let lowest_ms = ages_ms.entry(&row.name).or_insert(age_ms);
@@ -75,9 +75,9 @@ impl BackupOverview {
             overview.backup_streams.extend(streams);
         }
         // A spare may still have a database that was dropped, so the leader's names count if they are known.
-        let lists: Vec<_> = match leader.and_then(|leader| leader.databases.as_ref()) {
+        let lists: Vec<_> = match snapshot.leader_tables().and_then(|leader| leader.databases.as_ref()) {
             Some(list) => vec![list],
-            None => nodes.iter().filter_map(|node| node.databases.as_ref()).collect(),
+            None => snapshot.nodes.iter().filter_map(|node| node.databases.as_ref()).collect(),
         };
         let rows = lists.iter().copied().flatten().filter(|row| !is_lock_database(&row.name));
         let sizes: BTreeMap<_, _> = rows.map(|row| (row.name.clone(), row.size)).collect();

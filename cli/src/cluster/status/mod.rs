@@ -29,7 +29,7 @@ use dqlite::tooling::units::duration;
 use dqlite::{Client, ServerView};
 
 use crate::cluster::arguments::{ClusterArguments, runtime};
-use crate::cluster::survey::{NoCluster, SurveyedMember};
+use crate::cluster::survey::NoCluster;
 use crate::error::render;
 use crate::output::{CommandOutcome, failed, print_json, printable};
 use crate::subcommand::{ClusterUse, Properties, Subcommand};
@@ -169,12 +169,6 @@ async fn diagnose(arguments: &StatusArguments, client: &Client) -> Result<Diagno
     let mut findings = checks::findings(&snapshot);
     let values = required.check(&snapshot, &mut findings);
     Ok(Diagnosis { snapshot, findings, values })
-}
-
-/// Counts the voters among `members`. Returns the number that respond for this cluster, and the total number.
-pub fn voters<'a>(members: impl Iterator<Item = &'a SurveyedMember>) -> (usize, usize) {
-    let voters: Vec<_> = members.filter(|member| member.is_voter()).collect();
-    (voters.iter().filter(|voter| voter.view().is_some()).count(), voters.len())
 }
 
 /// Advice for a node that still runs although its server was removed from the cluster.

@@ -4,14 +4,14 @@
 //! `dqlite status` cannot know by itself whether these are wanted. With the options here, each of them is a
 //! problem. A check that cannot be made, for example because there is no leader, is a problem too.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dqlite::tooling::page_copy::PAGE_SIZE;
 use dqlite::tooling::units::positive_duration;
 use dqlite::{Client, params};
 
-use super::backups::rough_duration;
+use super::backups::{BackupOverview, rough_duration};
 use super::finding::{Finding, FindingCode};
 use super::snapshot::ClusterSnapshot;
 use crate::cluster::arguments::{address, explain_read};
@@ -55,22 +55,14 @@ fn name(text: &str) -> Result<String, &'static str> {
     }
 }
 
-/// The values that the requirements were judged by, for Prometheus. A check that could not be made has none.
+/// The values that the requirements were judged by, for Prometheus. Each field is a metric, with a value for
+/// each database. A check that could not be made has no value.
 #[derive(Default)]
 pub struct CheckedValues {
-    /// For each database of `--require-holder`, whether its lock is held.
-    pub holders: Vec<(String, bool)>,
-    /// For each database of `--require-standby`, the number of checked standbys.
-    pub standbys: Vec<(String, usize)>,
-    pub backups: Vec<BackupCheck>,
-}
-
-/// The result of `--max-backup-age` for one database.
-pub struct BackupCheck {
-    pub database: String,
-    /// `None` if no backup has been reported.
-    pub age_ms: Option<u64>,
-    pub is_recent: bool,
+    pub lock_held: BTreeMap<String, u64>,
+    pub standbys: BTreeMap<String, u64>,
+    pub backup_recent: BTreeMap<String, u64>,
+    pub backup_age_seconds: BTreeMap<String, u64>,
 }
 
 impl CheckArguments {
@@ -85,8 +77,8 @@ impl CheckArguments {
     }
 
     /// Returns the databases whose backups are to be checked.
-    fn backed_up_databases<'a>(&'a self, snapshot: &'a ClusterSnapshot) -> BTreeSet<&'a String> {
-        match &snapshot.backups.sizes {
+    fn backed_up_databases<'a>(&'a self, backups: &'a BackupOverview) -> BTreeSet<&'a String> {
+        match &backups.sizes {
             Some(sizes) if self.max_backup_age.is_some() && self.backup_of.is_empty() => {
                 sizes.keys().collect()
             }
@@ -102,10 +94,11 @@ impl CheckArguments {
         snapshot: &ClusterSnapshot,
     ) -> BTreeSet<String> {
         let mut empty = BTreeSet::new();
-        let Some(sizes) = &snapshot.backups.sizes else { return empty };
-        let ages_ms = snapshot.backups.ages_ms();
+        let backups = BackupOverview::of(snapshot);
+        let Some(sizes) = &backups.sizes else { return empty };
+        let ages_ms = backups.ages_ms();
         let mut with_tables = 0;
-        for database in self.backed_up_databases(snapshot) {
+        for database in self.backed_up_databases(&backups) {
             let Some(&size) = sizes.get(database).filter(|_| !ages_ms.contains_key(&**database)) else {
                 continue;
             };
@@ -128,7 +121,7 @@ impl CheckArguments {
             self.check_lock(snapshot, &database, findings, &mut values);
         }
         if let Some(max_age) = self.max_backup_age {
-            values.backups = self.check_backups(snapshot, max_age, findings);
+            self.check_backups(snapshot, max_age, findings, &mut values);
         }
         findings.retain(|finding| {
             let is_leaving = finding.server.as_ref().is_some_and(|address| self.leaving.contains(address));
@@ -171,7 +164,7 @@ impl CheckArguments {
         };
         if self.require_holder.contains(database) {
             let is_held = lock.live_holder().is_some();
-            values.holders.push((database.clone(), is_held));
+            values.lock_held.insert(database.clone(), is_held.into());
             if !is_held {
                 let text = format!(
                     "Nobody holds the lock of {database:?}, so its application is not running. Read the log \
@@ -181,7 +174,7 @@ impl CheckArguments {
             }
         }
         if self.require_standby.contains(database) {
-            values.standbys.push((database.clone(), lock.checked_standbys()));
+            values.standbys.insert(database.clone(), lock.checked_standbys() as u64);
             if lock.checked_standbys() == 0 {
                 let text = format!(
                     "No checked standby waits for the lock of {database:?}. Start `dqlite run --lock-for` on \
@@ -197,22 +190,23 @@ impl CheckArguments {
         snapshot: &ClusterSnapshot,
         max_age: Duration,
         findings: &mut Vec<Finding>,
-    ) -> Vec<BackupCheck> {
-        let mut checks = Vec::new();
-        let Some(sizes) = &snapshot.backups.sizes else {
+        values: &mut CheckedValues,
+    ) {
+        let backups = BackupOverview::of(snapshot);
+        let Some(sizes) = &backups.sizes else {
             let text = "The backups cannot be checked: no node has listed its databases.";
-            findings.push(Finding::new(FindingCode::CheckIncomplete, text));
-            return checks;
+            return findings.push(Finding::new(FindingCode::CheckIncomplete, text));
         };
-        let ages_ms = snapshot.backups.ages_ms();
+        let ages_ms = backups.ages_ms();
         let mut problems = Vec::new();
-        for database in self.backed_up_databases(snapshot) {
+        for database in self.backed_up_databases(&backups) {
             if snapshot.empty_databases.contains(database) {
                 continue;
             }
             let age_ms = ages_ms.get(&**database).copied();
             let is_recent = age_ms.is_some_and(|age_ms| Duration::from_millis(age_ms) <= max_age);
-            checks.push(BackupCheck { database: database.clone(), age_ms, is_recent });
+            values.backup_recent.insert(database.clone(), is_recent.into());
+            values.backup_age_seconds.extend(age_ms.map(|age_ms| (database.clone(), age_ms / 1000)));
             let advice = "Check that `dqlite backup` runs, and read its output.";
             let (code, text) = match age_ms.map(rough_duration) {
                 _ if is_recent => continue,
@@ -237,7 +231,6 @@ impl CheckArguments {
             let text = format!("{more} more databases have no recent backup.");
             findings.push(Finding::new(FindingCode::NoRecentBackup, text));
         }
-        checks
     }
 }
 

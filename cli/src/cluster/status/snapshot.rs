@@ -11,7 +11,6 @@ use anyhow::Result;
 use dqlite::tooling::rights::{read_rights, rights_digest, rights_path};
 use dqlite::{Client, Error};
 
-use super::backups::BackupOverview;
 use crate::cluster::arguments::ClusterArguments;
 use crate::cluster::blockers::{BlockingTransaction, blockers_of};
 use crate::cluster::loading::ServerLoading;
@@ -72,7 +71,6 @@ pub struct ClusterSnapshot {
     pub end_transaction_command: String,
     /// The locks of `dqlite run`, by the name of the locked database.
     pub locks: BTreeMap<String, Result<RunLockStatus, Error>>,
-    pub backups: BackupOverview,
     /// The databases without tables, among those that `--max-backup-age` would otherwise report.
     pub empty_databases: BTreeSet<String>,
     /// Path and checksum of the rights file next to `--cert`, if that file lists any client.
@@ -101,7 +99,6 @@ impl ClusterSnapshot {
             local_rights: local_rights(cluster),
             ..ClusterSnapshot::default()
         };
-        snapshot.backups = BackupOverview::of(&snapshot.nodes, snapshot.leader_tables());
         if let Some(leader) = snapshot.leader_tables() {
             locked.extend(locked_databases(leader.databases()));
             snapshot.blockers = blockers_of(client, &leader.address).await.unwrap_or_default();
@@ -167,7 +164,7 @@ impl ClusterSnapshot {
 pub fn addresses_to_ask(survey: &ClusterSurvey, is_asked: fn(&&SurveyedMember) -> bool) -> Vec<String> {
     let unlisted = if survey.leader.is_none() { &survey.unlisted[..] } else { &[] };
     let members = survey.members.iter().filter(is_asked).map(|member| &member.server.address);
-    members.chain(unlisted).cloned().collect()
+    members.chain(unlisted.iter().map(|(address, _)| address)).cloned().collect()
 }
 
 /// Reads the locks of `databases`. Stops when the cluster does not answer, because each further lock would

@@ -9,13 +9,12 @@ use super::backups::BackupOverview;
 use super::checks::data::comparison;
 use super::finding::{Finding, Severity, texts};
 use super::snapshot::{ClusterSnapshot, NodeTables};
-use super::voters;
 use crate::cluster::arguments::role_name;
 use crate::cluster::blockers::BlockingTransaction;
 use crate::cluster::json::{MemberJson, ServerJson, list_json, member_json};
 use crate::cluster::loading::ServerLoading;
 use crate::cluster::locks::RunLockStatus;
-use crate::cluster::survey::{NoAnswer, SurveyedMember};
+use crate::cluster::survey::{NoAnswer, SurveyedMember, voters};
 use crate::output::printable;
 use crate::output::table::aligned;
 
@@ -62,7 +61,7 @@ pub fn print(snapshot: &ClusterSnapshot, findings: &[Finding]) {
     for lock in used_locks(snapshot) {
         println!("\n{}", printable(&lock.to_string()));
     }
-    print_section("Backups", &snapshot.backups.lines());
+    print_section("Backups", &BackupOverview::of(snapshot).lines());
     print_section("Problems", &texts(findings, Severity::Problem));
     for warning in texts(findings, Severity::Warning) {
         println!("\n{}", printable(warning));
@@ -118,7 +117,7 @@ pub struct StatusJson<'a> {
     blockers: &'a [BlockingTransaction],
     locks: Vec<&'a RunLockStatus>,
     #[serde(flatten)]
-    backups: &'a BackupOverview,
+    backups: BackupOverview,
     explanations: Vec<NoLeaderExplanation<'a>>,
     two_clusters: bool,
     clusters: Vec<ClusterJson<'a>>,
@@ -178,7 +177,7 @@ pub fn json<'a>(snapshot: &'a ClusterSnapshot, findings: &'a [Finding]) -> Statu
         warnings: texts(findings, Severity::Warning),
         blockers: &snapshot.blockers,
         locks: used_locks(snapshot),
-        backups: &snapshot.backups,
+        backups: BackupOverview::of(snapshot),
         explanations: explanations(snapshot),
         two_clusters: survey.clusters.len() > 1,
         clusters: clusters.collect(),
@@ -194,8 +193,8 @@ fn server_json<'a>(
     let status = snapshot.status_of(member);
     ServerStatusJson {
         member: match foreign {
-            Some(_) => member_json(server, Err("it answers for another cluster")),
-            None => member_json(server, answer.as_ref().map(|(view, _)| view).map_err(NoAnswer::text)),
+            Some(_) => member_json(server, Err("it answers for another cluster".into())),
+            None => member_json(server, answer.as_ref().map(|(view, _)| view).map_err(NoAnswer::to_string)),
         },
         lag: snapshot.lag_of(member),
         loading: snapshot.loading_of(member),

@@ -34,18 +34,16 @@ pub fn render(findings: &[Finding], values: &CheckedValues) -> String {
         pairs.extend(database.as_deref().map(|database| ("database", database)));
         *counts.entry(labels(&pairs)).or_default() += 1;
     }
-    let of = |database: &str| labels(&[("database", database)]);
-    let holders = values.holders.iter().map(|(name, is_held)| (of(name), u64::from(*is_held)));
-    let standbys = values.standbys.iter().map(|(name, count)| (of(name), *count as u64));
-    let recent = values.backups.iter().map(|backup| (of(&backup.database), u64::from(backup.is_recent)));
-    let ages = values.backups.iter().filter_map(|backup| Some((of(&backup.database), backup.age_ms? / 1000)));
+    let [held, standbys, recent, ages] =
+        [&values.lock_held, &values.standbys, &values.backup_recent, &values.backup_age_seconds]
+            .map(|metric| metric.iter().map(|(name, value)| (labels(&[("database", name)]), *value)));
     let single = |value| [(String::new(), value)];
     [
         gauge("timestamp_seconds", "Time at which dqlite status made these checks.", single(now_s)),
         gauge("complete", "Whether all checks could be made.", single(is_complete.into())),
         gauge("problems", "Number of problems that dqlite status has found.", single(problems)),
         gauge("findings", "Number of problems and warnings with these labels.", counts),
-        gauge("lock_held", "Whether an instance holds the application lock.", holders),
+        gauge("lock_held", "Whether an instance holds the application lock.", held),
         gauge("standbys", "Number of checked standbys that wait for the application lock.", standbys),
         gauge("backup_recent", "Whether the newest backup is younger than --max-backup-age.", recent),
         gauge("backup_age_seconds", "Age of the newest backup at the time of the check.", ages),

@@ -9,7 +9,6 @@ use super::findings;
 use crate::cluster::blockers::BlockingTransaction;
 use crate::cluster::locks::RunLockStatus;
 use crate::cluster::readiness::Unready;
-use crate::cluster::status::backups::BackupOverview;
 use crate::cluster::status::finding::Finding;
 use crate::cluster::status::requirements::CheckArguments;
 use crate::cluster::status::snapshot::{ClusterSnapshot, NodeTables};
@@ -77,7 +76,7 @@ fn add_outsider(snapshot: &mut ClusterSnapshot, id: u64, others: &[u64]) {
     let mut outside = view(snapshot, 0).clone();
     outside.servers = others.iter().copied().map(server).collect();
     outside.servers.push(Server { id, address: "x:1".into(), role: Role::Voter });
-    snapshot.survey.non_members.push(("x:1".into(), outside));
+    snapshot.survey.unlisted.push(("x:1".into(), outside));
 }
 
 fn use_heap(snapshot: &mut ClusterSnapshot, size: u64) {
@@ -91,7 +90,6 @@ fn diagnose(options: &str, damage: impl Fn(&mut ClusterSnapshot)) -> Vec<Finding
     let given = CheckArguments::augment_args(command).get_matches_from(options.split_whitespace());
     let mut snapshot = healthy();
     damage(&mut snapshot);
-    snapshot.backups = BackupOverview::of(&snapshot.nodes, snapshot.leader_tables());
     let mut found = findings(&snapshot);
     CheckArguments::from_arg_matches(&given).unwrap().check(&snapshot, &mut found);
     found
@@ -142,6 +140,14 @@ fn each_member_has_at_most_one_finding_and_a_spare_need_not_know_the_cluster() {
                 s.unready.push(Unready { address: "s:2".into(), text: "late".into() });
             },
             "disk_full@s:2",
+        ),
+        (
+            "",
+            |s| {
+                let same = view(s, 1).clone();
+                s.survey.unlisted.push(("alias:1".into(), same));
+            },
+            "",
         ),
         ("", |s| add_outsider(s, 9, &[]), "not_member@x:1"),
         ("", |s| add_outsider(s, 9, &[0]), "not_member@x:1"),

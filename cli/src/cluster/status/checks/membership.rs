@@ -6,8 +6,8 @@ use dqlite::{Role, Server, ServerView};
 use crate::cluster::arguments::role_name;
 use crate::cluster::status::finding::{Finding, FindingCode};
 use crate::cluster::status::snapshot::ClusterSnapshot;
-use crate::cluster::status::{REMOVED, belongs_to, voters};
-use crate::cluster::survey::{Foreign, NoAnswer, SurveyedMember};
+use crate::cluster::status::{REMOVED, belongs_to};
+use crate::cluster::survey::{Foreign, NoAnswer, SurveyedMember, voters};
 use crate::output::program_name;
 
 pub fn several_clusters(snapshot: &ClusterSnapshot, findings: &mut Vec<Finding>) {
@@ -169,7 +169,7 @@ fn full_disk(server: &Server, leader: Option<&Server>) -> Finding {
 
 /// Describes how the `view` of a member with this `role` differs from the cluster's leader and members.
 fn disagreement(snapshot: &ClusterSnapshot, view: &ServerView, role: Role) -> Option<String> {
-    let list: Vec<Server> = snapshot.survey.members.iter().map(|member| member.server.clone()).collect();
+    let list = snapshot.survey.servers();
     if view.servers != list {
         return Some(format!("has another list of servers: {}", differences(&view.servers, &list)));
     }
@@ -205,8 +205,9 @@ fn differences(found: &[Server], expected: &[Server]) -> String {
 pub fn outsiders(snapshot: &ClusterSnapshot, findings: &mut Vec<Finding>) {
     let survey = &snapshot.survey;
     findings.extend(survey.foreign_nodes.iter().map(foreign_node));
-    let member_with = |id| survey.members.iter().map(|member| &member.server).find(|server| server.id == id);
-    for (address, view) in &survey.non_members {
+    let member_with = |id| survey.member(id).map(|member| &member.server);
+    // An unlisted address with the cluster's list of servers is taken to be another name of a member.
+    for (address, view) in survey.unlisted.iter().filter(|(_, view)| view.servers != survey.servers()) {
         let is_member =
             |server: &Server| member_with(server.id).is_some_and(|member| member.address == server.address);
         let own = view.servers.iter().find(|server| server.address == *address);

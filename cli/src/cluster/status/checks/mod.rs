@@ -55,7 +55,7 @@ pub fn findings(snapshot: &ClusterSnapshot) -> Vec<Finding> {
 
 fn blocked_writes(snapshot: &ClusterSnapshot, findings: &mut Vec<Finding>) {
     for blocker in &snapshot.blockers {
-        let text = blocker.problem_with(&snapshot.end_transaction_command);
+        let text = blocker.problem(&snapshot.end_transaction_command);
         let finding = Finding::new(FindingCode::WritesBlocked, text);
         findings.push(finding.at(&blocker.server).in_database(&blocker.database));
     }
