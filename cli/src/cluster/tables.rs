@@ -29,9 +29,12 @@ pub struct StatusRow {
     pub id: Unsigned,
     pub address: String,
     pub state: String,
+    pub term: u64,
     pub last_index: u64,
     pub applied_index: u64,
+    pub snapshot_index: u64,
     pub disk_full: Option<bool>,
+    pub uptime_ms: u64,
     pub version: String,
     pub belief: Option<String>,
     pub asked: Option<String>,
@@ -84,8 +87,10 @@ impl StatusRow {
 pub struct ServerRow {
     pub id: Unsigned,
     pub address: String,
+    pub role: String,
     pub lag: Option<u64>,
     pub lag_ms: Option<u64>,
+    pub library: Option<String>,
     pub failure_domain: Option<Unsigned>,
     pub transfer: Option<String>,
     pub transfer_size: Option<u64>,
@@ -142,6 +147,19 @@ pub struct DigestRow {
 
 impl TableRow for DigestRow {
     const TABLE: &str = "dqlite_digests";
+}
+
+/// A recent event of a server.
+#[derive(Deserialize)]
+pub struct EventRow {
+    /// Serial number. Event 1 is the start of the server.
+    pub number: u64,
+    /// Time by the server's clock, in the format of RFC 3339.
+    pub time: String,
+}
+
+impl TableRow for EventRow {
+    const TABLE: &str = "dqlite_events";
 }
 
 /// A number that uses all 64 bits, such as a server id. SQLite has only signed integers, so a server sends

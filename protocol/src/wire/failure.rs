@@ -274,8 +274,8 @@ failures! {
     EMPTY_BODY = CODE_PARSE, "request body is empty";
     /// A request that only the leader can execute was sent to another server.
     NOT_LEADER = CODE_NOT_LEADER, "not leader";
-    /// A server with a new data directory has not found or bootstrapped its cluster yet. Other servers compare
-    /// the text.
+    /// A server with a new data directory has not found or bootstrapped its cluster yet. Other servers
+    /// compare the text.
     WAITS_FOR_CLUSTER = CODE_NOT_LEADER, "this server has no cluster yet and waits for the other servers";
     /// Raft has refused ADD, ASSIGN, REMOVE or TRANSFER, for example because a leadership transfer is in
     /// progress.

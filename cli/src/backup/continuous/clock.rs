@@ -23,12 +23,13 @@
 
 use std::time::{Duration, Instant};
 
-use dqlite::{Client, Error, Position, Row};
+use dqlite::{Client, Error, Position};
 use parking_lot::Mutex;
 
 use super::context::Context;
 use super::history::LeaderStatus;
 use crate::backup::time::{DAY_MS, is_clearly_after, is_future, milliseconds, now_ms, utc};
+use crate::cluster::tables::{self, EventRow};
 
 /// A reading confirms this machine's clock if it differs by at most this many milliseconds.
 const CONFIRMING_MS: u64 = 60_000;
@@ -111,7 +112,7 @@ impl ClockInquiry {
         }
         if !self.commit.is_some_and(confirms) {
             // A certificate that is limited to some databases may not read this table.
-            let events = client.status_of(&leader.address, "dqlite_events").await?;
+            let events = tables::read(client, &leader.address).await?;
             let times = events.iter().filter_map(|event| time_after_event(event, leader.uptime_ms));
             self.events = times.max().map(ClockReading::new);
         }
@@ -130,9 +131,9 @@ impl ClockInquiry {
 
 /// Returns a time that the leader's clock has reached according to a row of `dqlite_events`. The first event
 /// is the leader's start, so the uptime has passed since.
-fn time_after_event(event: &Row, uptime_ms: u64) -> Option<u64> {
-    let time: jiff::Timestamp = event.get::<String>("time").ok()?.parse().ok()?;
-    let passed_ms = if event.get::<u64>("number").ok()? == 1 { uptime_ms } else { 0 };
+fn time_after_event(event: &EventRow, uptime_ms: u64) -> Option<u64> {
+    let time: jiff::Timestamp = event.time.parse().ok()?;
+    let passed_ms = if event.number == 1 { uptime_ms } else { 0 };
     Some(u64::try_from(time.as_millisecond()).ok()?.saturating_add(passed_ms))
 }
 

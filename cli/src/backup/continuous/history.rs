@@ -44,10 +44,11 @@
 use std::time::SystemTime;
 
 use dqlite::tooling::lock_database::is_lock_database;
-use dqlite::{Change, Changes, Client, Error, Row};
+use dqlite::{Change, Changes, Client, Error};
 
 use crate::backup::archive::{DigestChange, Point, RunningDigest};
 use crate::backup::time::{is_clearly_after, is_future, milliseconds, now_ms};
+use crate::cluster::tables::{self, DigestRow, StatusRow};
 
 /// Time after its start during which a server is assumed to be applying its old log entries again.
 const REPLAY_MS: u64 = 60_000;
@@ -179,14 +180,9 @@ impl LeaderStatus {
     /// Finds the leader, and fetches its status.
     pub async fn ask(client: &Client) -> Result<LeaderStatus, Error> {
         let address = client.leader().await?.address;
-        let rows = client.status_of(&address, "dqlite_status").await?;
-        let index = |name| rows.first().map_or(Ok(0), |row| row.get(name));
-        let applied_index = index("applied_index")?;
-        let last_index = index("last_index")?;
-        let term = index("term")?;
-        let snapshot_index = index("snapshot_index")?;
+        let StatusRow { term, uptime_ms, applied_index, last_index, snapshot_index, .. } =
+            StatusRow::read(client, &address).await?;
         let asked_ms = milliseconds(SystemTime::now());
-        let uptime_ms = index("uptime_ms")?;
         Ok(LeaderStatus { address, term, asked_ms, uptime_ms, applied_index, last_index, snapshot_index })
     }
 
@@ -303,14 +299,12 @@ impl LeaderStatus {
     /// Reads the leader's table `dqlite_digests`, which has the current digest and some earlier digests of
     /// each database. Leaves out the internal databases that hold the locks of `dqlite run`.
     pub async fn periods(&self, client: &Client) -> Result<Vec<(String, DigestRange)>, Error> {
-        let period = |row: &Row| {
-            let first = row.get("first_index").ok()?;
-            let last = row.get("last_index").ok()?;
-            let digest = u64::from_str_radix(&row.get::<String>("digest").ok()?, 16).ok()?;
-            let name = row.get::<String>("database").ok().filter(|name| !is_lock_database(name))?;
-            Some((name, DigestRange { first, last, digest }))
+        let period = |row: DigestRow| {
+            let digest = u64::from_str_radix(&row.digest, 16).ok()?;
+            Some((row.database, DigestRange { first: row.first_index, last: row.last_index, digest }))
         };
-        Ok(client.status_of(&self.address, "dqlite_digests").await?.iter().filter_map(period).collect())
+        let rows: Vec<DigestRow> = tables::read(client, &self.address).await?;
+        Ok(rows.into_iter().filter(|row| !is_lock_database(&row.database)).filter_map(period).collect())
     }
 }
 

@@ -59,6 +59,7 @@ use dqlite::{Client, Database, Error};
 
 use super::source::SourceFile;
 use crate::cluster::arguments::explained;
+use crate::cluster::tables::{self, ServerRow};
 use crate::error::{render, reworded};
 use crate::failure::SqlWorkError;
 use crate::foreign_messages;
@@ -228,12 +229,12 @@ impl PageImport<'_> {
 /// was deleted. Also returns true if the leader cannot be asked.
 pub async fn may_have_c_server(client: &Client) -> bool {
     let Ok(leader) = client.leader().await else { return true };
-    let Ok(servers) = client.status_of(&leader.address, "dqlite_servers").await else { return true };
-    servers.iter().any(|server| match server.get::<Option<String>>("library") {
-        Ok(Some(library)) => library == "C",
+    let Ok(servers) = tables::read::<ServerRow>(client, &leader.address).await else { return true };
+    servers.iter().any(|server| match &server.library {
+        Some(library) => library == "C",
         // The leader does not know this server's implementation. That is normal for a spare, to which the
         // leader replicates nothing. Any other server may be running C dqlite.
-        _ => server.get::<String>("role").ok().is_none_or(|role| role != "spare"),
+        None => server.role != "spare",
     })
 }
 
