@@ -263,7 +263,7 @@ fn an_answer_without_changes_tells_whether_older_ones_may_follow() {
     let mut after = Position { index, term };
     let mut answers = 0;
     while after.index < index + 6 {
-        let request = Request::ChangesWith { after, wait_ms: 0, name: "app".into(), extras };
+        let request = Request::Changes { after, wait_ms: 0, name: "app".into(), extras };
         let Ok(Response::Changes(answer)) = client.call(request) else { panic!("another response") };
         assert!(answer.position.index > after.index);
         after = answer.position;

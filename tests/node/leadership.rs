@@ -48,7 +48,8 @@ fn last(client: &mut RawClient) -> String {
 }
 
 fn changes(index: u64, term: u64) -> Request {
-    Request::Changes { after: Position { index, term }, wait_ms: 0, name: "test.db".into() }
+    let after = Position { index, term };
+    Request::Changes { after, wait_ms: 0, name: "test.db".into(), extras: Default::default() }
 }
 
 /// A client of `address` with a database of its own that has a table `t`.

@@ -154,8 +154,9 @@ fn requests_about_others(ticket: OutcomeRequest) -> Vec<(Request, Answer)> {
         Keep(_) => Keep(keep::Keep { name: name(), versions: vec![held], reserves_lock: true, token: None }),
             needs("read-only");
         BackupStored { .. } => BackupStored { age_ms: 0, name: name() }, needs("dump");
-        ChangesWith { .. } => ChangesWith { after, wait_ms: 0, name: name(), extras }, needs("dump");
-        Changes { .. } => Changes { after: Position::NONE, wait_ms: 0, name: name() }, needs("dump");
+        Changes { after: Position::NONE, .. } =>
+            Changes { after: Position::NONE, wait_ms: 0, name: name(), extras }, needs("dump");
+        Changes { .. } => Changes { after, wait_ms: 0, name: name(), extras }, needs("dump");
         Reads(ReadRequest::Local { .. }) =>
             Reads(ReadRequest::Local { freshness, name: name() }), needs("dump");
         Outcome(_) => Outcome(ticket), Refused(NOT_PERMITTED.text.into());

@@ -467,7 +467,7 @@ impl ServerConnection {
         let extras = ChangesFlags { any_size: true, ..ChangesFlags::default() };
         // A nonzero wait makes the server confirm that it is the leader and has the newest state.
         let with_position =
-            Request::ChangesWith { after: Position::NONE, wait_ms: 1, name: name.clone(), extras };
+            Request::Changes { after: Position::NONE, wait_ms: 1, name: name.clone(), extras };
         let Some(mut files) = self.files(&with_position).await? else {
             let files = self.files(&Request::Dump { name }).await?;
             return Ok((None, files.ok_or_else(|| invalid("there are no files"))?));

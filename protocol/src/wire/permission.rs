@@ -51,7 +51,6 @@ fn need(request: &Request) -> RequiredRight<'_> {
         }
         Request::Dump { name }
         | Request::Changes { name, .. }
-        | Request::ChangesWith { name, .. }
         | Request::Digest { name, .. }
         | Request::BackupStored { name, .. }
         | Request::Reads(ReadRequest::Local { name, .. }) => RequiredRight::On(Right::Dump, name),

@@ -331,16 +331,7 @@ pub enum Request {
         wait_ms: u64,
         /// Name of the database.
         name: Bytes,
-    },
-    /// CHANGES with an additional word of flags.
-    ChangesWith {
-        /// Position up to which the client has everything.
-        after: Position,
-        /// Time to wait for the first change, in milliseconds.
-        wait_ms: u64,
-        /// Name of the database.
-        name: Bytes,
-        /// The flags.
+        /// The flags. None is set if the request ends after the name.
         extras: ChangesFlags,
     },
     /// OPTIONS, which enables optional features; see [`super::options`].
@@ -506,7 +497,6 @@ impl Request {
             Request::Cluster { .. }
             | Request::Members
             | Request::Changes { .. }
-            | Request::ChangesWith { .. }
             | Request::Digest { .. }
             | Request::EndTransaction { .. }
             | Request::BackupStored { .. }
@@ -605,14 +595,12 @@ impl Request {
                 out.put_u64_le(*age_ms);
                 out.put_text(name);
             }
-            Request::Changes { after, wait_ms, name } | Request::ChangesWith { after, wait_ms, name, .. } => {
+            Request::Changes { after, wait_ms, name, extras } => {
                 out.put_u64_le(CHANGES_FORMAT);
                 after.encode(out);
                 out.put_u64_le(*wait_ms);
                 out.put_text(name);
-                if let Request::ChangesWith { extras, .. } = self {
-                    out.put_u64_le(extras.bits());
-                }
+                out.put_u64_le(extras.bits());
             }
             Request::Outcome(ticket) => ticket.encode(out),
             Request::Pages(request) => request.encode_body(out),
@@ -773,12 +761,8 @@ fn decode_changes(body: &mut Reader) -> Result<Request, Truncated> {
     let after = Position::decode(body)?;
     let wait_ms = body.u64()?;
     let name = body.text()?;
-    Ok(match body.u64().map(ChangesFlags::from_bits) {
-        Ok(extras) if after != Position::NONE || extras.any_size => {
-            Request::ChangesWith { after, wait_ms, name, extras }
-        }
-        _ => Request::Changes { after, wait_ms, name },
-    })
+    let extras = ChangesFlags::from_bits(body.u64().unwrap_or(0));
+    Ok(Request::Changes { after, wait_ms, name, extras })
 }
 
 #[cfg(test)]

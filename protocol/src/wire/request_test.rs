@@ -83,7 +83,12 @@ fn samples() -> Vec<Request> {
         Request::Remove { id: 2 },
         Request::Dump { name: "test.db".into() },
         Request::Cluster { format: 1 },
-        Request::Changes { after: Position { index: 7, term: 2 }, wait_ms: 100, name: "test.db".into() },
+        Request::Changes {
+            after: Position { index: 7, term: 2 },
+            wait_ms: 100,
+            name: "test.db".into(),
+            extras: ChangesFlags { any_size: true, all_databases: false, backlog: true },
+        },
         Request::Patience { wait_ms: 19_000 },
         Request::Moves(
             crate::wire::address_change::MoveAction::Move,

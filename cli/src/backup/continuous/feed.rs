@@ -134,7 +134,7 @@ async fn find_start(
     let db = client.database(database);
     if let Some(point) = reached {
         let mut changes = db.changes(point.position);
-        if known(changes.offers_all().await)?.is_some() {
+        if known(changes.check_position().await)?.is_some() {
             return Ok((point.index() <= leader.applied_index).then_some((point, changes)));
         }
     }
@@ -143,7 +143,7 @@ async fn find_start(
     for term in (1..=leader.term).rev().take(TERMS_MAX) {
         let point = Point::new(leader.applied_index, term, leader.asked_ms);
         let mut changes = db.changes(point.position);
-        if known(changes.offers_all().await)?.is_some() {
+        if known(changes.check_position().await)?.is_some() {
             return Ok(Some((point, changes)));
         }
     }

@@ -204,11 +204,11 @@ impl Changes {
         Ok(changes)
     }
 
-    /// Returns whether the leader can send the changes of all databases in one stream. Fails if the leader's
-    /// log does not contain the stream's position.
+    /// Connects to the leader, and fails if its log does not contain the stream's position. The stream does not
+    /// advance. Used by the `dqlite` command.
     #[doc(hidden)]
-    pub async fn offers_all(&mut self) -> Result<bool, Error> {
-        Ok(self.peek_at_all(Duration::ZERO).await?.databases.is_some())
+    pub async fn check_position(&mut self) -> Result<(), Error> {
+        self.peek_at_all(Duration::ZERO).await.map(drop)
     }
 
     async fn peek_at_all(&mut self, wait: Duration) -> Result<changes::ChangesResponse, Error> {
@@ -240,7 +240,7 @@ impl Changes {
             }
         };
         let wait = (*timeout / 2).min(wait);
-        let request = Request::ChangesWith {
+        let request = Request::Changes {
             after: self.end,
             wait_ms: wait.as_millis() as u64,
             name: name.as_bytes().to_vec().into(),

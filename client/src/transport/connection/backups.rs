@@ -40,7 +40,7 @@ impl ServerConnection {
         self.push(request)?;
         self.send(false).await?;
         let header = self.next_header().await?;
-        let may_spool = matches!(request, Request::ChangesWith { extras, .. } if extras.any_size);
+        let may_spool = matches!(request, Request::Changes { extras, .. } if extras.any_size);
         if may_spool && header.kind == ResponseType::Changes as u8 && header.body_size() > SPOOLED_SIZE {
             return Ok(None);
         }

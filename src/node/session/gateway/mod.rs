@@ -630,16 +630,10 @@ impl GatewaySession {
             Request::Interrupt { .. } => response::empty(&mut self.out),
             Request::Pages(request) => Box::pin(self.answer_pages(request)).await?,
             Request::Dump { name } => Box::pin(self.dump(&name, false, false)).await?,
-            Request::Changes { after: Position::NONE, wait_ms, name } => {
-                Box::pin(self.copy(&name, wait_ms != 0, false)).await?;
-            }
-            Request::ChangesWith { after: Position::NONE, wait_ms, name, extras } => {
+            Request::Changes { after: Position::NONE, wait_ms, name, extras } => {
                 Box::pin(self.copy(&name, wait_ms != 0, extras.any_size)).await?;
             }
-            Request::Changes { after, wait_ms, name } => {
-                Box::pin(self.changes(after, wait_ms, &name, Default::default())).await?
-            }
-            Request::ChangesWith { after, wait_ms, name, extras } => {
+            Request::Changes { after, wait_ms, name, extras } => {
                 Box::pin(self.changes(after, wait_ms, &name, extras)).await?
             }
             Request::Cluster { format } => self.cluster(format, false)?,
