@@ -184,30 +184,27 @@ fn every_raft_message_is_in_the_manual() {
 }
 
 /// Failures by the names of their constants: code and text.
-fn failures() -> Vec<(String, Option<u64>, &'static str)> {
+fn failures() -> Vec<(String, u64, &'static str)> {
     let code = code_of("protocol/src/wire/failure.rs");
     let (_, list) = code.split_once("\nfailures! {").unwrap();
     let (list, _) = list.split_once("\n}").unwrap();
     let names = list.lines().filter_map(|line| line.trim().split_once(" = ").map(|(name, _)| name));
-    let mut failures: Vec<_> = names
+    let failures: Vec<_> = names
         .zip(failure::ALL)
-        .map(|(name, failure)| (name.to_owned(), Some(failure.code), failure.text))
+        .map(|(name, failure)| (name.to_owned(), failure.code, failure.text))
         .collect();
     assert_eq!(failures.len(), failure::ALL.len());
-    failures.push(("TEXT_DUMP_OPEN".into(), None, failure::TEXT_DUMP_OPEN));
-    failures.push(("TEXT_DUMP_DATABASE".into(), None, failure::TEXT_DUMP_DATABASE));
-    failures.push(("TEXT_DUMP_WAL".into(), None, failure::TEXT_DUMP_WAL));
     failures
 }
 
 /// The rows of the failure with this code and text, of which two requests may have one each.
-fn rows_of_failure(code: Option<u64>, text: &str) -> Vec<Row> {
+fn rows_of_failure(code: u64, text: &str) -> Vec<Row> {
     let is_it = |row: &Row| {
         let told = row.cell("Code").zip(row.cell("Text"));
         told.is_some_and(|(is, texts)| {
             // A text that has backticks itself stands between double ones.
             let is_told = quoted(texts).any(|told| told == text) || texts == format!("`` {text} ``");
-            is_told && code.is_none_or(|code| code.to_string() == is)
+            is_told && code.to_string() == is
         })
     };
     rows(&read(ERRORS)).into_iter().filter(is_it).collect()
@@ -216,7 +213,7 @@ fn rows_of_failure(code: Option<u64>, text: &str) -> Vec<Row> {
 #[test]
 fn failures_are_in_the_manual_with_code_and_text() {
     for (name, code, text) in failures() {
-        assert!(!rows_of_failure(code, text).is_empty(), "{ERRORS}: no row for {name}: {code:?} {text:?}");
+        assert!(!rows_of_failure(code, text).is_empty(), "{ERRORS}: no row for {name}: {code} {text:?}");
     }
 }
 

@@ -331,13 +331,6 @@ failures! {
     UNKNOWN_ERROR = ERROR, "unknown error";
 }
 
-/// Text for a database that DUMP cannot open. The code of the failure comes from SQLite.
-pub const TEXT_DUMP_OPEN: &str = "failed to open database";
-/// Text for a database that DUMP cannot read. The code of the failure comes from SQLite.
-pub const TEXT_DUMP_DATABASE: &str = "failed to dump main database file";
-/// Text for a WAL that DUMP cannot read. The code of the failure comes from SQLite.
-pub const TEXT_DUMP_WAL: &str = "failed to dump WAL file";
-
 /// Returns the text of [`UNEXPECTED_CHANGES`], followed by the actual and the expected number of rows.
 pub fn unexpected_changes(found: u64, expected: u64) -> String {
     format!("{}: {found} instead of {expected}", UNEXPECTED_CHANGES.text)
