@@ -14,6 +14,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use dqlite::tooling::sql_text::outline;
 use rusqlite::Connection;
+use rusqlite::types::ValueRef;
 
 /// Maximum number of nested `replace()` calls. The parser of SQLite before 3.46 overflows its stack at
 /// about 30.
@@ -30,6 +31,17 @@ pub fn identifier(name: &str) -> String {
 /// restriction.
 pub fn text(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
+}
+
+/// Returns an SQL expression that evaluates to exactly `value`.
+pub fn literal(value: ValueRef<'_>) -> String {
+    match value {
+        ValueRef::Null => "NULL".into(),
+        ValueRef::Integer(number) => number.to_string(),
+        ValueRef::Real(number) => real_literal(number),
+        ValueRef::Blob(bytes) => blob(bytes),
+        ValueRef::Text(bytes) => exact_text(bytes),
+    }
 }
 
 /// Returns `bytes` as an SQL blob literal.

@@ -15,7 +15,7 @@ use dqlite::{Error, Transaction, Value};
 use rusqlite::types::ValueRef;
 
 use crate::failure::SqlWorkError;
-use crate::import::exact_reads::{DatabaseEncoding, one};
+use crate::import::exact_reads::{DatabaseEncoding, SqlReader, one};
 use crate::import::source::SourceTable;
 use crate::quoting::{exact_text, identifier};
 
@@ -108,7 +108,7 @@ impl InsertBatch {
 /// Converts a value of the file to a value of the client protocol.
 ///
 /// The protocol cannot carry a text that contains a NUL byte or is not valid UTF-8. For such a text, the
-/// result is `Err` with a blob of the text's bytes. See [`text_placeholder`].
+/// result is `Err` with a blob of the text's bytes. See [`placeholders`].
 pub fn to_value(value: ValueRef<'_>) -> Result<Value, Value> {
     Ok(match value {
         ValueRef::Null => Value::Null,
@@ -122,19 +122,47 @@ pub fn to_value(value: ValueRef<'_>) -> Result<Value, Value> {
     })
 }
 
-/// Returns the SQL that replaces `?` for a text that is bound as a blob.
+/// Returns the list of rows that follows VALUES, such as `(?,?),(?,?)`, with a parameter for each of `values`.
+///
+/// `is_text` says whether the blob at a position in `values` stands for a text. The SQL turns such a blob back
+/// into the text.
 ///
 /// `can_cast` must be true only for a UTF-8 database, where a cast restores the text. In a UTF-16 database,
 /// newer releases of SQLite would take the bytes of the blob for UTF-16. There the text is written into the
 /// SQL itself. The expression still has an unused `?`, so that the later parameters keep their numbers.
-pub fn text_placeholder(text: &[u8], can_cast: bool) -> String {
-    if can_cast { "CAST(? AS TEXT)".into() } else { format!("coalesce({},?)", exact_text(text)) }
+pub fn placeholders(
+    values: &[Value],
+    columns: usize,
+    is_text: impl Fn(usize) -> bool,
+    can_cast: bool,
+) -> String {
+    let mut sql = String::from("(");
+    for (position, value) in values.iter().enumerate() {
+        if position > 0 {
+            sql += if position % columns == 0 { "),(" } else { "," };
+        }
+        match value {
+            Value::Blob(_) if is_text(position) && can_cast => sql += "CAST(? AS TEXT)",
+            Value::Blob(text) if is_text(position) => sql += &format!("coalesce({},?)", exact_text(text)),
+            _ => sql += "?",
+        }
+    }
+    sql + ")"
 }
 
-/// Returns how many rows of `columns` values fit into one statement. `accepts_many` says whether the leader
-/// accepts more than [`PARAMETERS`] parameters. Fails if not even one row fits.
-pub fn rows_per_statement(table: &str, columns: usize, accepts_many: bool) -> Result<usize, SqlWorkError> {
-    let parameters = if accepts_many { MANY_PARAMETERS } else { PARAMETERS };
+/// Asks the leader how many parameters it accepts, and returns how many rows of `columns` values fit into one
+/// statement. Fails if not even one row fits.
+///
+/// The result must not be kept beyond the transaction, because the next leader may run another release.
+pub async fn rows_per_statement(
+    reader: &mut impl SqlReader,
+    table: &str,
+    columns: usize,
+) -> Result<usize, SqlWorkError> {
+    // C dqlite before 1.12 reads a list of 256 parameters as an empty list, so `?256` is NULL there.
+    let values: Vec<Value> = (1..=256).map(Value::Integer).collect();
+    let last: Option<i64> = one(reader, "SELECT ?256", &values).await?;
+    let parameters = if last == Some(256) { MANY_PARAMETERS } else { PARAMETERS };
     if columns > parameters {
         let text = "has more columns than the leader accepts: update the servers to dqlite 1.12 or later";
         return Err(SqlWorkError::Other(anyhow!("{table} {text}")));
@@ -179,27 +207,20 @@ impl Inserter {
         transaction: &mut Transaction,
         batch: &InsertBatch,
     ) -> Result<(), SqlWorkError> {
-        let rows_max = self.rows_max(transaction).await?;
+        let rows_max = rows_per_statement(transaction, &self.table, self.columns).await?;
         let can_cast =
             batch.texts.is_empty() || DatabaseEncoding::of(transaction).await? == DatabaseEncoding::Utf8;
         let mut next = 0;
         while next < batch.count {
             let rows = self.together(batch, next, rows_max);
             next = rows.end;
-            self.insert_together(transaction, batch, rows, can_cast).await?;
+            let first = rows.start * self.columns;
+            let values = &batch.values[first..rows.end * self.columns];
+            let is_text = |position| batch.texts.binary_search(&(first + position)).is_ok();
+            let list = placeholders(values, self.columns, is_text, can_cast);
+            transaction.execute(&format!("{}{list}{}", self.head, self.tail), values).await?;
         }
         Ok(())
-    }
-
-    /// Asks the leader how many parameters it accepts, and returns the number of rows that fit into a
-    /// statement. The result is not cached, because the next leader may run another release.
-    async fn rows_max(&self, transaction: &mut Transaction) -> Result<usize, SqlWorkError> {
-        // C dqlite before 1.12 reads a list of 256 parameters as an empty list, so the last column is NULL
-        // there.
-        let values: Vec<Value> = (1..=256).map(Value::Integer).collect();
-        let sql = format!("SELECT {}", ["?"; 256].join(","));
-        let last: Option<i64> = transaction.query(&sql, &values).await?[0].get(255)?;
-        rows_per_statement(&self.table, self.columns, last == Some(256))
     }
 
     /// Returns the range of rows for the next statement, which starts at the row `first`. A row with a text
@@ -212,32 +233,5 @@ impl Inserter {
         // Round the number of rows down to a power of two, so that only a few different statements must be
         // prepared.
         first..first + plain.min(rows_max).checked_ilog2().map_or(1, |log| 1 << log)
-    }
-
-    async fn insert_together(
-        &self,
-        transaction: &mut Transaction,
-        batch: &InsertBatch,
-        rows: Range<usize>,
-        can_cast: bool,
-    ) -> Result<(), Error> {
-        let mut sql = self.head.clone();
-        for row in rows.clone() {
-            sql.push_str(if row == rows.start { "(" } else { ",(" });
-            for position in row * self.columns..(row + 1) * self.columns {
-                if position > row * self.columns {
-                    sql.push(',');
-                }
-                let is_text = batch.texts.binary_search(&position).is_ok();
-                match &batch.values[position] {
-                    Value::Blob(text) if is_text => sql.push_str(&text_placeholder(text, can_cast)),
-                    _ => sql.push('?'),
-                }
-            }
-            sql.push(')');
-        }
-        sql.push_str(&self.tail);
-        let values = &batch.values[rows.start * self.columns..rows.end * self.columns];
-        transaction.execute(&sql, values).await.map(drop)
     }
 }

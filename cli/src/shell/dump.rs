@@ -21,7 +21,7 @@ use crate::import::schema::{
     self, CREATE_SEQUENCES, CREATE_STATISTICS, HAS_SEPARATE_ROWID, HEADER, SchemaObject,
 };
 use crate::import::schema::{RELOAD, SEQUENCES, STATISTICS, key};
-use crate::quoting::{blob, exact_text, identifier, real_literal, terminated, text};
+use crate::quoting::{identifier, literal, terminated, text};
 
 impl SqlReader for Connection {
     async fn rows(&mut self, sql: &str, params: &[Value]) -> Result<RowStream<'_>, Error> {
@@ -184,15 +184,4 @@ async fn write_rows(
         Ok(writeln!(out, "{}{});", heads[left_out], values.join(","))?)
     })
     .await
-}
-
-/// Returns an SQL expression that evaluates to exactly `value`.
-fn literal(value: ValueRef<'_>) -> String {
-    match value {
-        ValueRef::Null => "NULL".into(),
-        ValueRef::Integer(number) => number.to_string(),
-        ValueRef::Real(number) => real_literal(number),
-        ValueRef::Blob(bytes) => blob(bytes),
-        ValueRef::Text(bytes) => exact_text(bytes),
-    }
 }

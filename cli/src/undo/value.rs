@@ -67,13 +67,7 @@ impl StoredValue {
 
     /// Returns an SQL expression for exactly this value.
     pub fn literal(&self) -> String {
-        match self.borrowed() {
-            ValueRef::Null => "NULL".into(),
-            ValueRef::Integer(number) => number.to_string(),
-            ValueRef::Real(number) => quoting::real_literal(number),
-            ValueRef::Text(bytes) => quoting::exact_text(bytes),
-            ValueRef::Blob(bytes) => quoting::blob(bytes),
-        }
+        quoting::literal(self.borrowed())
     }
 
     /// Formats the value for one line of a report, and shortens it if it is long.

@@ -21,7 +21,7 @@ use rusqlite::ffi;
 
 use crate::failure::SqlWorkError;
 use crate::import::exact_reads::DatabaseEncoding;
-use crate::import::rows::{rows_per_statement, text_placeholder};
+use crate::import::rows::{placeholders, rows_per_statement};
 use crate::shell::screen::warn;
 
 /// The maximum number of consecutive retries of a transaction that is known not to have committed, for
@@ -198,7 +198,8 @@ impl<'a> ImportWriter<'a> {
     /// Inserts the rows in `range` into the open transaction, and tries to commit unless the transaction is
     /// the user's. Returns the rows that the table has rejected.
     async fn attempt(&mut self, rows: &ImportBatch, range: Range<usize>) -> Result<Vec<RejectedRow>, Stop> {
-        let rows_max = self.rows_max().await?;
+        let rows_max =
+            rows_per_statement(self.connection, self.table, self.columns).await.map_err(Stop::Failed)?;
         let mut refused = Vec::new();
         let mut next = range.start;
         while next < range.end {
@@ -231,16 +232,6 @@ impl<'a> ImportWriter<'a> {
         Ok(refused)
     }
 
-    /// Returns how many rows fit into one statement. This is determined anew for each attempt, because a new
-    /// leader may run a release with a different limit on parameters.
-    async fn rows_max(&mut self) -> Result<usize, Stop> {
-        // Probe whether the leader accepts more than 255 parameters. C dqlite before 1.12 mistakes the start
-        // of a longer parameter list for an empty list, so `?256` is NULL there.
-        let values: Vec<Value> = (1..=256).map(Value::Integer).collect();
-        let last: Vec<Option<i64>> = self.connection.query_as("SELECT ?256", &values).await?;
-        rows_per_statement(self.table, self.columns, last == [Some(256)]).map_err(Stop::Failed)
-    }
-
     /// Inserts the rows in `range` with one statement inside a savepoint, and returns whether the table has
     /// accepted all of them. If not, none of the rows stays. The savepoint is needed because, with the
     /// conflict action `FAIL`, SQLite keeps the rows before the failing row.
@@ -263,17 +254,8 @@ impl<'a> ImportWriter<'a> {
         let values = &rows.values[range.start * self.columns..range.end * self.columns];
         let has_blobs = values.iter().any(|value| matches!(value, Value::Blob(_)));
         let can_cast = !has_blobs || DatabaseEncoding::of(self.connection).await? == DatabaseEncoding::Utf8;
-        let mut sql = format!("INSERT INTO {} VALUES(", self.table);
-        for (position, value) in values.iter().enumerate() {
-            if position > 0 {
-                sql += if position % self.columns == 0 { "),(" } else { "," };
-            }
-            match value {
-                Value::Blob(text) => sql += &text_placeholder(text, can_cast),
-                _ => sql.push('?'),
-            }
-        }
-        sql.push(')');
+        let list = placeholders(values, self.columns, |_| true, can_cast);
+        let sql = format!("INSERT INTO {} VALUES{list}", self.table);
         match self.connection.execute(&sql, values).await {
             Ok(_) => Ok(None),
             Err(Error::Sql(refusal)) if ROW_REFUSALS.contains(&(refusal.code & 0xff)) => {
