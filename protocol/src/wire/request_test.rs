@@ -349,3 +349,15 @@ proptest::proptest! {
         }
     }
 }
+
+#[test]
+fn changes_may_leave_out_its_flags() {
+    let request = decode(
+        "05000000 10000000  007365676e616863  0700000000000000 0200000000000000
+         6400000000000000  6100000000000000",
+    );
+    let Request::Changes { after, wait_ms: 100, name, extras } = request else { panic!("{request:?}") };
+    assert_eq!(after, Position { index: 7, term: 2 });
+    assert_eq!(name, "a");
+    assert_eq!(extras, ChangesFlags::default());
+}
