@@ -122,10 +122,10 @@ pub fn to_value(value: ValueRef<'_>) -> Result<Value, Value> {
     })
 }
 
-/// Returns the list of rows that follows VALUES, such as `(?,?),(?,?)`, with a parameter for each of `values`.
+/// Returns the list of rows that follows VALUES, such as `(?,?),(?,?)`, with one parameter per value.
 ///
-/// `is_text` says whether the blob at a position in `values` stands for a text. The SQL turns such a blob back
-/// into the text.
+/// `is_text` says whether the blob at a position in `values` stands for a text. The SQL turns such a blob
+/// back into the text.
 ///
 /// `can_cast` must be true only for a UTF-8 database, where a cast restores the text. In a UTF-16 database,
 /// newer releases of SQLite would take the bytes of the blob for UTF-16. There the text is written into the

@@ -204,8 +204,8 @@ impl Changes {
         Ok(changes)
     }
 
-    /// Connects to the leader, and fails if its log does not contain the stream's position. The stream does not
-    /// advance. Used by the `dqlite` command.
+    /// Connects to the leader, and fails if its log does not contain the stream's position. The stream does
+    /// not advance. Used by the `dqlite` command.
     #[doc(hidden)]
     pub async fn check_position(&mut self) -> Result<(), Error> {
         self.peek_at_all(Duration::ZERO).await.map(drop)
