@@ -146,8 +146,12 @@ fn every_prefix_of_a_body_is_refused_or_complete_never_a_panic() {
             match Request::decode(header, body.slice(..len)) {
                 Err(DecodeError::EmptyBody) => assert_eq!(len, 0),
                 Err(DecodeError::Malformed(_)) => {}
-                // Missing parts may be optional: the role, the tuple, and values that are decoded later.
+                // Missing parts may be optional: the role, the flags, the tuple, and values decoded later.
                 Ok(Request::Assign { role: None, .. }) => assert_eq!(len, 8),
+                Ok(Request::Changes { extras, .. }) => {
+                    assert!(len >= body.len() - 8, "{len} bytes");
+                    assert_eq!(extras, ChangesFlags::default());
+                }
                 Ok(
                     Request::Exec(PreparedStatementBody { params, .. })
                     | Request::Query(PreparedStatementBody { params, .. }),
