@@ -404,7 +404,11 @@ def choose(kind, name, names):
         print(campaign)
         for each in scenarios:
             print(f"  {each.name:19}{each.takes:14}{each.description}")
-    sys.exit(f"Choose with `make {kind} NAME=...`, or choose indented scenarios with `make {kind} ONLY=...`")
+    advice = f"Choose with `make {kind} NAME=...`, or choose indented scenarios with `make {kind} ONLY=...`"
+    if name:
+        sys.exit(advice)
+    print(advice)
+    sys.exit()
 
 
 def main(kind, name):

@@ -113,7 +113,7 @@ struct Measurement {
 
 impl Subcommand for BenchArguments {
     fn properties(&mut self) -> Properties<'_> {
-        Properties::connecting(&mut self.cluster, ClusterUse::Works)
+        Properties::connecting(&mut self.cluster, ClusterUse::General)
     }
 }
 

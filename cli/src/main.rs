@@ -130,7 +130,8 @@ fn definition() -> clap::Command {
 
 fn main() -> ExitCode {
     let line: Vec<_> = std::env::args_os().collect();
-    // `dqlite run` starts this executable again under another name, to guard an application.
+    // `dqlite run` starts this executable again under another name, as the process that kills an
+    // application whose lock is lost.
     if line.first().is_some_and(|name| name == guard::NAME) {
         return guard::main(&line[1..]);
     }

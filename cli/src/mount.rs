@@ -113,7 +113,7 @@ pub struct MountArguments {
     /// Make --check test only that the mount is running. Normally, --check also fails if the cluster is
     /// unreachable, or if a symbolic link created by --link was replaced. Use this option for liveness
     /// probes. `cat DIR/.health` performs the same check
-    #[arg(long, requires = "check")]
+    #[arg(long)]
     alive: bool,
     #[arg(long = WORKER_OPTION, hide = true)]
     worker: bool,
@@ -138,6 +138,7 @@ impl Subcommand for MountArguments {
         let reason = "--check asks the running mount, which has its own options";
         properties
             .kind(ProcessKind::Service)
+            .unused_if(!self.check, &["alive"], "it needs --check")
             .unused_if(self.check, &["servers", "cert", "key", "parameter", "commit-timeout"], reason)
             .unused_if(self.check, &["owner", "mode", "allow-other", "allow-remove", "link"], reason)
     }

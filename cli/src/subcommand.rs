@@ -3,6 +3,9 @@
 //! Subcommands have much in common, but with exceptions. For example, most may take their cluster from
 //! `client.env`, but `dqlite link` must not. So the arguments of each subcommand implement [`Subcommand`],
 //! and the module `command_line` acts on the [`Properties`] that they return.
+//!
+//! A new subcommand needs a struct of arguments, whose documentation comments are its help text, an
+//! implementation of the trait, and a line in `main.rs`. `bench.rs` is a short example.
 
 use std::path::PathBuf;
 
@@ -62,8 +65,8 @@ pub enum ClusterUse {
     Application,
     /// Only shows the state of the cluster. `client.env` may name it, or else the settings of a local node.
     Inspects,
-    /// Works with the cluster, which `client.env` may name.
-    Works,
+    /// Reads or changes the cluster, which `client.env` may name.
+    General,
     /// Can destroy data. If `client.env` names the cluster, the subcommand first prints which one it is.
     Destroys,
 }

@@ -148,7 +148,7 @@ impl Subcommand for BackupArguments {
         let inspection = self.inspection().map(|(_, depth)| depth);
         let mut properties = match inspection {
             Some(_) => Properties::default(),
-            None => Properties::connecting(&mut self.cluster, ClusterUse::Works),
+            None => Properties::connecting(&mut self.cluster, ClusterUse::General),
         };
         if self.continuous.is_none() {
             properties = properties.activity("working");

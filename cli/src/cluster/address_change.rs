@@ -75,7 +75,7 @@ fn belongs(view: &ServerView, server: &Server, survey: &ClusterSurvey) -> bool {
 
 impl Subcommand for MoveArguments {
     fn properties(&mut self) -> Properties<'_> {
-        Properties::connecting(&mut self.common.cluster, ClusterUse::Works)
+        Properties::connecting(&mut self.common.cluster, ClusterUse::General)
             .activity("waiting for the cluster")
     }
 }

@@ -121,7 +121,7 @@ pub struct Describe {
 
 impl Subcommand for TransferArguments {
     fn properties(&mut self) -> Properties<'_> {
-        Properties::connecting(&mut self.common.cluster, ClusterUse::Works)
+        Properties::connecting(&mut self.common.cluster, ClusterUse::General)
             .activity("waiting for the cluster")
     }
 }
@@ -157,7 +157,7 @@ impl TransferArguments {
 
 impl Subcommand for Drain {
     fn properties(&mut self) -> Properties<'_> {
-        Properties::connecting(&mut self.common.cluster, ClusterUse::Works)
+        Properties::connecting(&mut self.common.cluster, ClusterUse::General)
             .activity("waiting for the cluster")
     }
 }
@@ -394,7 +394,7 @@ fn report_drain_result(
 
 impl Subcommand for Weight {
     fn properties(&mut self) -> Properties<'_> {
-        Properties::connecting(&mut self.common.cluster, ClusterUse::Works)
+        Properties::connecting(&mut self.common.cluster, ClusterUse::General)
     }
 }
 

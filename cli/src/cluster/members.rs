@@ -137,7 +137,7 @@ pub fn parse_role(text: &str) -> Result<Role> {
 
 impl Subcommand for Add {
     fn properties(&mut self) -> Properties<'_> {
-        Properties::connecting(&mut self.common.cluster, ClusterUse::Works)
+        Properties::connecting(&mut self.common.cluster, ClusterUse::General)
             .activity("waiting for the cluster")
     }
 }
@@ -249,7 +249,7 @@ impl Remove {
 
 impl Subcommand for Assign {
     fn properties(&mut self) -> Properties<'_> {
-        Properties::connecting(&mut self.common.cluster, ClusterUse::Works)
+        Properties::connecting(&mut self.common.cluster, ClusterUse::General)
             .activity("waiting for the cluster")
     }
 }
@@ -339,7 +339,7 @@ fn check_without(
 
 impl Subcommand for Reconfigure {
     fn properties(&mut self) -> Properties<'_> {
-        Properties::connecting(&mut self.cluster, ClusterUse::Works)
+        Properties::connecting(&mut self.cluster, ClusterUse::General)
     }
 }
 

@@ -16,6 +16,11 @@ pub struct Invocation<'a> {
     pub matches: &'a ArgMatches,
 }
 
+/// The error for a subcommand that has no addresses. The field says where the variable may be set.
+#[derive(Debug, thiserror::Error)]
+#[error("the addresses of the cluster are missing: give --servers (-s), or set DQLITE_SERVERS{0}")]
+pub struct MissingCluster(&'static str);
+
 /// What remains to be done around a subcommand once its arguments are complete.
 struct Launch {
     process: ProcessProperties,
@@ -62,12 +67,10 @@ impl Invocation<'_> {
             return Ok(Launch { process, settings: None });
         };
         if usage == ClusterUse::Application || given.contains_id("certificate") {
-            bail!("the addresses of the cluster are missing: give --servers (-s), or set DQLITE_SERVERS");
+            bail!(MissingCluster(""));
         }
-        let settings = ClientSettings::find(usage == ClusterUse::Inspects)?.context(
-            "the addresses of the cluster are missing: give --servers (-s), or set DQLITE_SERVERS in the \
-             environment or in ~/.config/dqlite/client.env",
-        )?;
+        let settings = ClientSettings::find(usage == ClusterUse::Inspects)?
+            .ok_or(MissingCluster(" in the environment or in ~/.config/dqlite/client.env"))?;
         if usage == ClusterUse::Destroys {
             print_origin(&settings);
         }

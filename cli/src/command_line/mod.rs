@@ -6,7 +6,7 @@
 //! [`run`] takes these steps:
 //!
 //! 1. `definition` builds clap's description of all subcommands and options.
-//! 2. `environment` lets variables such as `DQLITE_SERVERS` stand for the options that were not typed.
+//! 2. `environment` lets variables such as `DQLITE_SERVERS` stand for the options that are not on the line.
 //! 3. clap parses the line into the arguments of one subcommand.
 //! 4. `launch` acts on the [properties](crate::subcommand) that these arguments declare, and runs the
 //!    subcommand. For example, it has `client_settings` find the cluster in a file if no option names one.
@@ -28,7 +28,7 @@ use crate::error::render;
 use crate::output::{CommandOutcome, failed, printable, program_name};
 use crate::shell::{self, NameDoubts};
 use crate::subcommand::Subcommand;
-use launch::Invocation;
+use launch::{Invocation, MissingCluster};
 
 pub use definition::definition;
 
@@ -73,6 +73,8 @@ pub fn run(groups: &[CommandGroup], line: &[OsString]) -> CommandOutcome {
         Ok(outcome) => return outcome,
         Err(problem) => problem,
     };
+    let may_be_mistyped =
+        subcommand.is_none() && (problem.is::<clap::Error>() || problem.is::<MissingCluster>());
     match problem.downcast::<clap::Error>() {
         // clap reports `--help` and `--version` as errors whose text goes to standard output.
         Ok(text) if !text.use_stderr() => {
@@ -89,9 +91,7 @@ pub fn run(groups: &[CommandGroup], line: &[OsString]) -> CommandOutcome {
         }
         Err(problem) => drop(failed(false, &printable(&render(&problem)))),
     }
-    if subcommand.is_none()
-        && let Some(meant) = meant_command(groups, line)
-    {
+    if may_be_mistyped && let Some(meant) = meant_command(groups, line) {
         eprintln!(
             "\nThe first word is not a command, so the arguments were read as those of the SQL shell. Try: \
              {} {meant}",

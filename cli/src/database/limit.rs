@@ -12,7 +12,7 @@
 //!
 //! [C dqlite]: ../../../docs/internals/glossary.md#c-dqlite
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail};
 use dqlite::tooling::result_codes::{AUTH, READONLY};
 use dqlite::tooling::rights::Pattern;
 use dqlite::tooling::size_limits::LIMITS_DATABASE;
@@ -75,8 +75,11 @@ fn size_limit(text: &str) -> Result<SizeLimit> {
     if text.eq_ignore_ascii_case("none") {
         return Ok(SizeLimit(None));
     }
-    let size = size_in(text, 1).ok().filter(|size| *size >= SIZE_MIN && i64::try_from(*size).is_ok());
-    Ok(SizeLimit(Some(size.context("expected a size of at least 8KiB, as in 500MB or 2GiB, or none")?)))
+    let size = size_in(text, 1).map_err(anyhow::Error::msg)?;
+    if size < SIZE_MIN || i64::try_from(size).is_err() {
+        bail!("expected a size of at least 8KiB, as in 500MB or 2GiB, or none");
+    }
+    Ok(SizeLimit(Some(size)))
 }
 
 impl DatabaseLimitArguments {

@@ -42,8 +42,8 @@ enum Verb {
 impl Subcommand for DatabaseArguments {
     fn properties(&mut self) -> Properties<'_> {
         let (cluster, usage) = match &mut self.verb {
-            Verb::List(list) => (&mut list.cluster, ClusterUse::Works),
-            Verb::Limit(limit) => (&mut limit.cluster, ClusterUse::Works),
+            Verb::List(list) => (&mut list.cluster, ClusterUse::General),
+            Verb::Limit(limit) => (&mut limit.cluster, ClusterUse::General),
             Verb::Copy(copy) => (&mut copy.cluster, ClusterUse::Destroys),
             Verb::Reset(reset) => (&mut reset.common.cluster, ClusterUse::Destroys),
             Verb::Drop(drop) => (&mut drop.common.cluster, ClusterUse::Destroys),

@@ -97,7 +97,8 @@ pub struct LinkArguments {
         ["servers", "certificate", "key", "parameters", "refuse_copies", "moves", "database", "file"])]
     move_back: Option<PathBuf>,
     /// Print the database and the parameters that the link file FILE names, without contacting the cluster.
-    /// If the link file was removed or replaced, print what its hidden copy names
+    /// If the link file was removed or replaced, print what its hidden copy names. The exit status is 0 also
+    /// if there is no link file; with --json, `is_link` is then false
     #[arg(long, value_name = "FILE", conflicts_with_all =
         ["servers", "certificate", "key", "parameters", "refuse_copies", "moves", "database", "file"])]
     #[arg(conflicts_with_all = ["move_back", "timeout", "yes"])]

@@ -127,7 +127,7 @@ impl Subcommand for ShellArguments {
     fn properties(&mut self) -> Properties<'_> {
         let is_dot_command = |line: &str| line.trim_start().starts_with('.');
         let reads_no_file = self.sql.as_ref().is_some_and(|sql| !sql.lines().any(is_dot_command));
-        Properties::connecting(&mut self.cluster, ClusterUse::Works)
+        Properties::connecting(&mut self.cluster, ClusterUse::General)
             // The shell stops by itself when its output fails.
             .ignoring_lost_output()
             .unused_if(reads_no_file, &["encoding"], "it is for scripts and CSV files, not for an argument")
@@ -154,13 +154,12 @@ pub fn run(arguments: &ShellArguments, doubts: &NameDoubts) -> CommandOutcome {
         Some(sql) if sql.trim_start().starts_with(".reconfigure") => session.read_argument(sql),
         sql => session.make_contact().and_then(|leader| {
             hint = doubts.similar_command.and_then(|command| session.command_hint(command));
+            // With SQL in an argument, the name is most likely meant, so the hint waits for a failure.
+            if let Some(hint) = hint.take_if(|_| sql.is_none()) {
+                warn(&hint);
+            }
             match sql {
-                _ if is_terminal => {
-                    if let Some(hint) = hint.take() {
-                        warn(&hint);
-                    }
-                    terminal::run(&mut session, leader)
-                }
+                _ if is_terminal => terminal::run(&mut session, leader),
                 Some(sql) => session.read_argument(sql),
                 None => session.read_standard_input(),
             }

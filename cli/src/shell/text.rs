@@ -29,6 +29,11 @@ const DUMPS: [&[u8]; 2] =
 /// The byte order mark, encoded in UTF-8.
 pub const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
+const HAS_INVALID_BYTES: &str = "it has an invalid byte. Name its encoding, such as --encoding windows-1252 \
+    for Excel and Notepad in western languages";
+const HAS_NUL: &str = "it has a NUL character. For UTF-16 without a byte order mark, use --encoding utf-16le. \
+    Use --encoding bytes only if the values really contain NUL";
+
 /// How the bytes of a file are decoded (`--encoding`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum FileEncoding {
@@ -85,9 +90,9 @@ pub struct TextReader<'a> {
     /// The number of bytes read from the file so far, before decoding. Progress lines use this.
     pub position: u64,
     is_ended: bool,
-    /// Whether decoding has stopped at invalid bytes or at a NUL character. The error is reported once the
-    /// complete lines in `buffer` have been returned.
-    is_malformed: bool,
+    /// Why decoding has stopped before the end of the file. The error is reported once the complete lines in
+    /// `buffer` have been returned.
+    defect: Option<&'static str>,
 }
 
 impl<'a> TextReader<'a> {
@@ -101,7 +106,7 @@ impl<'a> TextReader<'a> {
             line: 1,
             position: 0,
             is_ended: false,
-            is_malformed: false,
+            defect: None,
         };
         // Read more only while the bytes so far could still become one of the known prefixes. Waiting for a
         // fixed number of bytes could deadlock, because the writer of a pipe may wait for the result of its
@@ -153,7 +158,7 @@ impl<'a> TextReader<'a> {
                 // The buffer ends with CR. Read on, because the next byte decides whether the line ending is
                 // CR or CR LF.
                 Some(end) => searched = end,
-                None if self.is_malformed => return Err(self.malformed()),
+                None if let Some(defect) = self.defect => return Err(self.malformed(defect)),
                 None if self.is_ended && rest.is_empty() => return Ok(None),
                 None if self.is_ended || rest.len() >= PIECE_SIZE => break (rest.len(), self.is_ended),
                 None => searched = rest.len(),
@@ -195,17 +200,16 @@ impl<'a> TextReader<'a> {
         let nul = memchr::memchr(0, &self.buffer[end..end + written]);
         self.buffer.truncate(end + nul.unwrap_or(written));
         if result != DecoderResult::InputEmpty || nul.is_some() {
-            self.is_malformed = true;
+            self.defect = Some(if nul.is_some() { HAS_NUL } else { HAS_INVALID_BYTES });
             self.is_ended = true;
         }
     }
 
-    fn malformed(&self) -> LineProblem {
+    fn malformed(&self, defect: &str) -> LineProblem {
         let encoding = self.decoder.as_ref().map_or(UTF_8, Decoder::encoding).name();
         let text = format!(
-            "this is not {encoding} text. Unpack an archive, and save a spreadsheet as CSV. If it is text, \
-             name its encoding: --encoding windows-1252 is that of Excel and Notepad in western languages, \
-             and --encoding bytes stores the bytes as they are"
+            "this is not {encoding} text: {defect}. If it is no text at all: unpack an archive, save a \
+             spreadsheet as CSV, or use `dqlite load` for a SQLite file"
         );
         LineProblem { line: self.line, text }
     }
@@ -252,11 +256,12 @@ mod tests {
             (&b"a\r\nb\rK\xf6ln\n"[..], 3, "--encoding windows-1252"),
             (b"a\r\xf6", 2, "not UTF-8"),
             (b"\xff\xfea\0\n\0b", 2, "not UTF-16LE"),
-            (b"i\0d\0", 1, "not UTF-8"),
+            (b"i\0d\0", 1, "--encoding utf-16le"),
             (b"\xff\xfe\0\0a\0\0\0", 1, "not UTF-16LE"),
             (b"PK\x03\x04\x14\0", 1, "spreadsheet"),
             (b"\x1f\x8b\x08", 1, "archive"),
-            (b"SQLite format 3\0", 1, "not UTF-8"),
+            (b"SQLite format 3\0", 1, "dqlite load"),
+            (b"a\nb\0c\n", 2, "NUL"),
         ] {
             let problem = lines(bytes).unwrap_err();
             assert!(problem.line == line && problem.text.contains(cause), "{problem:?}");

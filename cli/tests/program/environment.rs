@@ -93,6 +93,12 @@ fn an_option_without_effect_is_an_error_but_its_variable_is_not() {
     const CLUSTER: &str = "-s 127.0.0.1:1 -c /dev/null/c -k /dev/null/k";
     for (line, options) in [
         (format!("{CLUSTER} app VACUUM"), "encoding=bytes"),
+        (format!("status {CLUSTER}"), "backup-of=a"),
+        (
+            format!("status {CLUSTER} --table servers"),
+            "require-holder=a require-standby=a max-backup-age=5m require-members=a:1 leaving=a:1",
+        ),
+        (format!("mount {CLUSTER} /dev/null/d"), "alive"),
         (SERVE.into(), "join-timeout=1"),
         (format!("{SERVE} --no-role-management"), "voters=1 standbys=1"),
         (format!("backup {CLUSTER} app file"), "keep=1 copy-every=1 store-every=1 part-size=5MiB"),

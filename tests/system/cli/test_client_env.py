@@ -43,6 +43,7 @@ def test_the_file_supplies_all_three_values_or_none(encrypted, dqlite, client_en
     # From here on, reading the file would fail.
     client_env.write_text("DQLITE_SERVERS: nonsense\n")
     assert f"{client_env}: line 1: expected NAME=VALUE" in dqlite("status", code=2)
+    assert "not a command" not in dqlite("shop", "SELECT 1", code=2)
     assert "the server encrypts" in dqlite("status", "-s", encrypted, code=1)
     assert "--servers" in dqlite("status", *ADMIN, code=2)
     dqlite("backup", "verify", "backup")

@@ -12,6 +12,9 @@ def test_a_misplaced_or_mistyped_command_fails(serve, dqlite, stage):
     for script, code in ("-- nothing\n.quit\n", 2), (".cluster\n", 0), ("PRAGMA user_version=1;", 0), ("", 0):
         done = subprocess.run([stage.program, *servers, "status"], input=script, text=True, check=False)
         assert done.returncode == code, script
+    piped = [stage.program, *servers, "stauts"]
+    done = subprocess.run(piped, input="SELECT 1;", text=True, capture_output=True, check=True)
+    assert done.stdout == "1\n" and "For the command, write: dqlite status" in done.stderr
 
 
 def test_link_names_a_remedy_for_an_empty_database(serve, dqlite, run, work):

@@ -89,6 +89,16 @@ pub struct StatusArguments {
 impl Subcommand for StatusArguments {
     fn properties(&mut self) -> Properties<'_> {
         Properties::connecting(&mut self.cluster, ClusterUse::Inspects)
+            .unused_if(
+                self.table.is_some(),
+                &["require-holder", "require-standby", "max-backup-age", "require-members", "leaving"],
+                "--table checks nothing",
+            )
+            .unused_if(
+                self.table.is_some() || self.checks.max_backup_age.is_none(),
+                &["backup-of"],
+                "it needs --max-backup-age",
+            )
     }
 }
 

@@ -21,7 +21,6 @@ const BACKUP_PROBLEMS_MAX: usize = 10;
 
 /// The options with which the operator states what should be running.
 #[derive(clap::Args)]
-#[group(conflicts_with = "table")]
 pub struct CheckArguments {
     /// Make it a problem if nobody holds the application lock of one of these databases
     #[arg(long, value_name = "DATABASE,...", value_delimiter = ',', value_parser = name)]
@@ -33,10 +32,9 @@ pub struct CheckArguments {
     /// Make it a problem if a database with tables has no backup that is younger than this, for example 5m.
     /// Allow a continuous backup at least 2m. A number without a unit means seconds
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
-    max_backup_age: Option<Duration>,
+    pub max_backup_age: Option<Duration>,
     /// Apply --max-backup-age only to these databases
     #[arg(long, value_name = "DATABASE,...", value_delimiter = ',', value_parser = name)]
-    #[arg(requires = "max_backup_age")]
     backup_of: Vec<String>,
     /// Make it a problem if the members of the cluster are not exactly the nodes with these addresses
     #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = address)]
@@ -79,9 +77,8 @@ impl CheckArguments {
     /// Returns the databases whose backups are to be checked.
     fn backed_up_databases<'a>(&'a self, backups: &'a BackupOverview) -> BTreeSet<&'a String> {
         match &backups.sizes {
-            Some(sizes) if self.max_backup_age.is_some() && self.backup_of.is_empty() => {
-                sizes.keys().collect()
-            }
+            _ if self.max_backup_age.is_none() => BTreeSet::new(),
+            Some(sizes) if self.backup_of.is_empty() => sizes.keys().collect(),
             _ => self.backup_of.iter().collect(),
         }
     }
