@@ -31,8 +31,8 @@ pub const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 const HAS_INVALID_BYTES: &str = "it has an invalid byte. Name its encoding, such as --encoding windows-1252 \
     for Excel and Notepad in western languages";
-const HAS_NUL: &str = "it has a NUL character. For UTF-16 without a byte order mark, use --encoding utf-16le. \
-    Use --encoding bytes only if the values really contain NUL";
+const HAS_NUL: &str = "it has a NUL character. For UTF-16 without a byte order mark, use --encoding \
+    utf-16le. Use --encoding bytes only if the values really contain NUL";
 
 /// How the bytes of a file are decoded (`--encoding`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

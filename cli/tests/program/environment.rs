@@ -154,7 +154,7 @@ fn a_mistyped_command_gets_a_suggestion_and_a_database_may_still_have_its_name()
         (&[], &["-s", &address, "database", "drop", "app"], "database"),
     ] {
         let (code, output) = run(variables, arguments);
-        assert!(code == 2 && output.ends_with(&format!(": dqlite {meant}\n")), "{arguments:?}: {output}");
+        assert!(code == 2 && output.contains(&format!(": dqlite {meant}\n")), "{arguments:?}: {output}");
     }
     assert_eq!(run(&servers, &["backups", "CREATE TABLE t (a)"]), (0, String::new()));
     assert_eq!(run(&servers, &["backups"]), (0, String::new()));

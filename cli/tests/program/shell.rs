@@ -252,7 +252,8 @@ fn endless_input_is_refused_within_a_gigabyte() {
     for (input, argument, cause) in [
         ("cat /dev/zero", None, "NUL"),
         ("(echo \"SELECT '\"; yes $(printf %09999d))", None, "line 1: the statement is too long"),
-        ("cat /dev/zero", Some(".import /dev/stdin t"), "the row is too long"),
+        ("cat /dev/zero", Some(".import /dev/stdin t"), "NUL"),
+        ("cat /dev/zero", Some(".import --encoding bytes /dev/stdin t"), "the row is too long"),
     ] {
         let output = sandbox.shell_after(&format!("ulimit -v 1000000; {input} |"), "app", argument);
         assert_ends(&output, 1, cause);

@@ -129,7 +129,8 @@ class Backup:
 
     def start(self):
         arguments = ["backup", "-s", self.servers, DATABASE, "--continuous", self.storage.location, "--copy-every", "1"]
-        arguments += ["--part-size", f"{PART_MIB}MiB"]
+        if self.storage.location.startswith("s3://"):
+            arguments += ["--part-size", f"{PART_MIB}MiB"]
         with open(self.log, "ab") as log:
             self.process = subprocess.Popen([self.program, *arguments, "--json"], stdout=log, stderr=log)
 

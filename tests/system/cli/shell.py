@@ -70,9 +70,9 @@ def scripts_end_at_the_first_error():
     assert error.startswith("Error: line 1: no such table: missing\nThe open transaction was rolled"), error
     assert run("SELECT count(*) FROM numbers") == "4\n", "the transaction was rolled back"
     assert "no transaction is active" in run("COMMIT", code=1)
-    assert f"The command with this name is: {PROGRAM.rsplit('/')[-1]} remove -s {ADDRESS} ..." in run(
+    assert f"For the command, write: {PROGRAM.rsplit('/')[-1]} remove" in run(
         "7", program=[PROGRAM, "-s", ADDRESS, "remove"], code=1)
-    assert "a database needs a server: -s ADDRESS test" in run("test", program=[PROGRAM], code=2)
+    assert "the addresses of the cluster are missing" in run("test", program=[PROGRAM], code=2)
 
 
 def rows_can_be_read_by_programs():

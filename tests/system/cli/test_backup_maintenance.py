@@ -144,7 +144,7 @@ def test_a_missing_destination_and_a_relative_time_are_explained(servers, dqlite
     dqlite("backup", *servers, "--all", "all")
     (work / "empty").mkdir()
     for place in "empty", "typo", "all/typo":
-        for command in ["backup", "list"], ["backup", "verify", *servers]:
+        for command in ["backup", "list"], ["backup", "verify"]:
             assert "nothing is there" in dqlite(*command, place, code=1)
         for destination in ["--to-file=a"], [*servers, "--all"]:
             assert "nothing is there" in dqlite("restore", "--from-backup", place, "--at=now", *destination, code=1)

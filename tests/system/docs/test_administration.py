@@ -6,7 +6,7 @@ import textwrap
 
 import pytest
 
-from cluster import VOTER
+from cluster import SPARE, VOTER, wait_for
 from harness import ROOT
 
 
@@ -35,6 +35,8 @@ def follow(run, stage, work):
 
 def test_nodes_are_drained_removed_and_replaced(dqlite, follow, serve, stage):
     cluster = serve(4, "--network-latency=1s")
+    # A spare is no problem for the status, but it is one for a moment when it becomes a stand-by and loads.
+    wait_for("all roles", lambda: [role for _, role in cluster.roles().values()].count(SPARE) == 0)
     dqlite("status", "-s", cluster.servers, "--wait=60s")
     output = follow(cluster, "docs/guide/administration.md")
     assert "Leader: 127.0.0.1:" in output and f"{cluster.members[2].address} can be stopped" in output
