@@ -146,6 +146,7 @@ impl Subcommand for BackupArguments {
 
     fn properties(&mut self) -> Properties<'_> {
         let inspection = self.inspection().map(|(_, depth)| depth);
+        let is_local = !self.location().starts_with("s3://");
         let mut properties = match inspection {
             Some(_) => Properties::default(),
             None => Properties::connecting(&mut self.cluster, ClusterUse::General),
@@ -161,7 +162,7 @@ impl Subcommand for BackupArguments {
                 "it needs --continuous",
             )
             .unused_if(
-                self.continuous.as_ref().is_some_and(|place| !place.starts_with("s3://")),
+                is_local,
                 &["part-size"],
                 "it applies only to backups in S3, which are uploaded in parts",
             )
@@ -179,6 +180,11 @@ impl Subcommand for BackupArguments {
 }
 
 impl BackupArguments {
+    /// Returns the directory or S3 URL of a continuous backup. With `--all`, that can be the first argument.
+    fn location(&self) -> &str {
+        self.continuous.as_ref().or(self.database.as_ref()).map_or("", String::as_str)
+    }
+
     /// If the arguments mean `backup list` or `backup verify`, returns the backup's location and which of the
     /// two is meant.
     ///
@@ -226,7 +232,7 @@ fn execute(arguments: &BackupArguments) -> Result<CommandOutcome> {
         key.check_encrypts()?;
     }
     let client = cluster.client()?;
-    let location = arguments.continuous.as_ref().or(database.as_ref()).map_or("", String::as_str);
+    let location = arguments.location();
     if key.is_none() {
         warn_of_plain(file.as_deref().unwrap_or(Path::new(location)), "--encryption-key is missing");
     }

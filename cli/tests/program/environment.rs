@@ -103,6 +103,7 @@ fn an_option_without_effect_is_an_error_but_its_variable_is_not() {
         (format!("{SERVE} --no-role-management"), "voters=1 standbys=1"),
         (format!("backup {CLUSTER} app file"), "keep=1 copy-every=1 store-every=1 part-size=5MiB"),
         (format!("backup {CLUSTER} app --continuous /dev/null/d"), "part-size=5MiB"),
+        (format!("backup {CLUSTER} --all /dev/null/d"), "part-size=5MiB"),
         ("backup verify /dev/null/d".into(), "timeout=1 max-age=1"),
         ("backup list /dev/null/d".into(), "quick extension=/dev/null/e"),
         ("backup list /".into(), "servers=127.0.0.1:1"),
