@@ -82,10 +82,9 @@ def test_a_name_never_has_two_meanings(kind):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["campaign"], "make campaign NAME="),
         (["campaign", "NAME=%"], "make campaign NAME="),
         (["campaign", "NAME=tables"], "make campaign NAME="),
-        (["bench", "NAME="], "make bench NAME="),
+        (["bench", "NAME=chaos"], "make bench NAME="),
         (["campaign", "ONLY=kill9 nothing"], "ONLY=nothing is none"),
         (["campaign", "NAME=sim", "ONLY=kill9"], "ONLY=kill9 is none"),
         (["campaign", "NAME=chaos", "MINUTES=4h"], "MINUTES=4h"),
@@ -96,6 +95,13 @@ def test_a_name_never_has_two_meanings(kind):
 def test_a_wrong_choice_starts_nothing(arguments, message):
     done = make("--dry-run", "MAKE=true", *arguments)
     assert done.returncode == 2 and message in done.stderr
+    assert "deps stage" not in done.stdout and "--campaign" not in done.stdout
+
+
+@pytest.mark.parametrize("arguments", [["campaign"], ["bench", "NAME="]])
+def test_no_choice_lists_the_scenarios_and_starts_nothing(arguments):
+    done = make("--dry-run", "MAKE=true", *arguments)
+    assert done.returncode == 0 and f"make {arguments[0]} NAME=" in done.stdout
     assert "deps stage" not in done.stdout and "--campaign" not in done.stdout
 
 
