@@ -278,14 +278,9 @@ pub const SERVER_JOIN_TIMEOUT_MS: u64 = 10_000;
 /// Default time limit, in milliseconds, for a node of the Rust API to join its cluster at its first start.
 /// The limit is generous because the first server of the cluster may still be starting too.
 pub const NODE_JOIN_TIMEOUT_MS: u64 = 30_000;
-/// Default number of voters in a cluster of the Rust API. This default and [`NODE_STANDBYS`] equal those of
-/// go-dqlite, so that Rust and Go programs in one cluster aim for the same roles.
+/// Default number of voters that role management maintains. It equals that of go-dqlite, so that Rust and Go
+/// programs in one cluster aim for the same roles.
 pub const NODE_VOTERS: u32 = 3;
-/// Default number of stand-bys in a cluster of the Rust API. A stand-by replicates the data without voting.
-pub const NODE_STANDBYS: u32 = 3;
-/// Default busy timeout of the Rust API in milliseconds, the same as in rusqlite. Without a busy timeout,
-/// applications would have to retry every write that collides with a longer transaction.
-pub const NODE_BUSY_TIMEOUT_MS: u64 = 5000;
 
 /// Default for the smallest number of log entries between two snapshots.
 pub const SNAPSHOT_THRESHOLD: u64 = 1024;

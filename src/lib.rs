@@ -61,6 +61,8 @@ mod config;
 #[cfg(feature = "node")]
 mod db;
 #[cfg(feature = "node")]
+mod defaults;
+#[cfg(feature = "node")]
 #[allow(unsafe_code)]
 mod ffi;
 #[cfg(feature = "node")]

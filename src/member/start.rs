@@ -36,6 +36,7 @@ use crate::client::server_list::files::FileError;
 use crate::cluster_id::ClusterId;
 use crate::cluster_id::record::IdRecord;
 use crate::config::{NODE_JOIN_TIMEOUT_MS, SERVER_REFRESH_PERIOD_MS};
+use crate::defaults::Defaults;
 use crate::net::advertised::resolve;
 use crate::net::connect::Connect;
 use crate::node::membership::leader_polling::SuppliedAddresses;
@@ -184,12 +185,12 @@ pub struct Started {
 }
 
 impl Setup {
-    /// Returns the default settings of the C API.
-    pub fn new(connect: Connect) -> Setup {
+    /// Returns the settings of a host application that has changed none of its `defaults`.
+    pub fn new(defaults: Defaults) -> Setup {
         Setup {
-            settings: NodeSettings::default(),
-            live: LiveSettings::default(),
-            connect,
+            settings: NodeSettings::new(defaults),
+            live: LiveSettings::new(defaults),
+            connect: Connect::TcpWithNames,
             tls: None,
             access: Vec::new(),
             metrics_address: None,

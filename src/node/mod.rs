@@ -314,7 +314,9 @@ impl RawNode {
     /// Creates a node for a data directory, and registers the node's SQLite VFS. Neither opens a socket nor
     /// locks the directory.
     pub fn create(id: u64, address: &str, data_dir: &Path) -> Result<RawNode, Error> {
-        RawNode::with_settings(id, address, data_dir, NodeSettings::default(), &LiveSettings::default())
+        let settings = NodeSettings::default();
+        let live = LiveSettings::new(settings.defaults);
+        RawNode::with_settings(id, address, data_dir, settings, &live)
     }
 
     /// Creates a node like [`RawNode::create`], but with the given settings instead of the defaults.

@@ -10,6 +10,7 @@ use super::roles::rules::RoleMetadata;
 use super::{Error, TrailingStrategy};
 use crate::config;
 use crate::db::Timeouts;
+use crate::defaults::Defaults;
 use crate::net::tls::Tls;
 use crate::raft::{Configuration, ConfiguredServer, ServerId};
 use crate::store::AutoRecovery;
@@ -59,6 +60,8 @@ impl Bootstrap {
 /// Options that are read once, when the node starts.
 #[derive(Clone)]
 pub struct NodeSettings {
+    /// The defaults of this kind of host application, for the behaviour that has no setting.
+    pub defaults: Defaults,
     /// Election timeout in milliseconds.
     pub election_timeout_ms: u64,
     /// Time between two heartbeats, in milliseconds.
@@ -91,8 +94,8 @@ pub struct NodeSettings {
     /// Time within which the scrub, which rereads the stored files, finds a damaged file. Zero disables the
     /// scrub.
     pub scrub_period: Duration,
-    /// Whether large transactions are staged, that is, replicated as several log entries. With `None`, they
-    /// are staged only if there is a memory budget.
+    /// Whether large transactions are staged, that is, replicated as several log entries. With `None`,
+    /// [`NodeSettings::has_staging`] decides.
     pub staging: Option<bool>,
     /// Whether pages that no running transaction needs are kept in a scratch file instead of in memory.
     pub disk_mode: bool,
@@ -108,12 +111,21 @@ pub struct NodeSettings {
 }
 
 impl Default for NodeSettings {
+    /// Returns the settings of the C API.
     fn default() -> NodeSettings {
+        NodeSettings::new(Defaults::C_DQLITE)
+    }
+}
+
+impl NodeSettings {
+    /// Returns the settings of a host application that has changed none of its `defaults`.
+    pub fn new(defaults: Defaults) -> NodeSettings {
         NodeSettings {
+            defaults,
             election_timeout_ms: config::ELECTION_TIMEOUT_MS,
             heartbeat_timeout_ms: config::HEARTBEAT_TIMEOUT_MS,
             has_network_latency: false,
-            quick_failover: false,
+            quick_failover: defaults.quick_failover,
             campaigns_at_start: false,
             progress_lines: None,
             snapshot_threshold: config::SNAPSHOT_THRESHOLD,
@@ -158,23 +170,22 @@ pub struct LiveSettings {
     pub hides_sql: bool,
 }
 
-impl Default for LiveSettings {
-    fn default() -> LiveSettings {
+impl LiveSettings {
+    /// Returns the settings of a host application that has changed none of its `defaults`.
+    pub fn new(defaults: Defaults) -> LiveSettings {
         LiveSettings {
-            manages_roles: false,
+            manages_roles: defaults.manages_roles,
             voters: config::NODE_VOTERS,
-            standbys: 0,
+            standbys: defaults.standbys,
             metadata: RoleMetadata::default(),
             compression: true,
-            busy_timeout_ms: 0,
+            busy_timeout_ms: defaults.busy_timeout_ms,
             transaction_timeout_ms: 0,
             slow_request_ms: config::SLOW_REQUEST_MS,
             hides_sql: false,
         }
     }
-}
 
-impl LiveSettings {
     /// Converts the timeouts and `hides_sql` to the shared form that sessions read.
     pub(super) fn timeouts(&self) -> Timeouts {
         let timeouts = Timeouts::default();
@@ -247,10 +258,10 @@ impl NodeSettings {
         Ok(())
     }
 
-    /// Whether large transactions are staged. By default they are staged only if there is a memory budget,
-    /// because the budget relies on staging. C dqlite has no budget and cannot read staged transactions.
+    /// Whether large transactions are staged. A memory budget turns staging on by default, because the budget
+    /// relies on it.
     pub(super) fn has_staging(&self) -> bool {
-        self.staging.unwrap_or(self.memory_budget.is_some())
+        self.staging.unwrap_or(self.defaults.staging || self.memory_budget.is_some())
     }
 
     /// Returns the shortest silence in milliseconds after which followers suspect that the leader has failed,

@@ -29,6 +29,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("cluster_id", &["config"]),
     ("codec", &[]),
     ("config", &[]),
+    ("defaults", &[]),
     ("digest", &["config"]),
     ("histogram", &[]),
     ("host", &[]),
@@ -57,6 +58,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "raft::STAGED_COMMIT_HEAD",
             "codec",
             "config",
+            "defaults",
             "histogram",
             "lock_order",
             "sql_tokens",
@@ -71,6 +73,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "cluster_id",
             "codec",
             "config",
+            "defaults",
             "histogram",
             "host",
             "lock_order",
@@ -85,7 +88,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "db",
         ],
     ),
-    ("member", &["cluster_id", "codec", "config", "raft", "wire", "net", "node", "client"]),
+    ("member", &["cluster_id", "codec", "config", "defaults", "raft", "wire", "net", "node", "client"]),
     (
         "ffi",
         &[

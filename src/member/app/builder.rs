@@ -3,9 +3,7 @@
 //! The builder's methods only record settings. They are validated when the node is started (`start.rs`), so
 //! that the methods can be chained and need not return errors.
 //!
-//! The defaults differ from those of the C API, which must behave like Canonical's original C library. For
-//! example, two features are on by default here and off in the C API: the automatic choice of which servers
-//! vote, and the replacement of an unresponsive leader before the election timeout.
+//! Some defaults differ from those of the C API; see [`crate::defaults`].
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -15,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::{Node, NodeError, on_thread};
-use crate::config::{NODE_BUSY_TIMEOUT_MS, NODE_STANDBYS};
+use crate::defaults::Defaults;
 use crate::member::start::Setup;
 use crate::net::connect::Connect;
 use crate::node::{Access, AutoRecovery, Rights, StartObstacle};
@@ -51,19 +49,13 @@ impl Drop for Canceller {
 
 impl NodeBuilder {
     pub(super) fn new(directory: &Path, address: String) -> NodeBuilder {
-        let mut member = Setup::new(Connect::TcpWithNames);
-        member.settings.quick_failover = true;
-        member.settings.staging = Some(true);
-        member.live.manages_roles = true;
-        member.live.standbys = NODE_STANDBYS;
-        member.live.busy_timeout_ms = whole_ms(Duration::from_millis(NODE_BUSY_TIMEOUT_MS));
         NodeBuilder {
             directory: directory.to_owned(),
             address,
             bind_address: None,
             join: Vec::new(),
             network_latency: None,
-            member,
+            member: Setup::new(Defaults::OWN),
             setup: None,
         }
     }

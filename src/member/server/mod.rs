@@ -39,6 +39,7 @@ use super::start::{self, MemberDirectory, MemberIdentity, Setup};
 use crate::client::server_list::files::FileError;
 use crate::client::{self, Role};
 use crate::config::{BOOTSTRAP_IDS, SERVER_JOIN_TIMEOUT_MS, STOP_TIMEOUT_MS};
+use crate::defaults::Defaults;
 use crate::net::addr::BindAddress;
 use crate::net::advertised::{canonical, is_own, is_wildcard, resolve};
 use crate::net::connect::Connect;
@@ -137,7 +138,7 @@ impl ManagedServer {
     /// Creates a server that will store its files in the existing directory `path`. Does not access the
     /// directory yet.
     pub fn new(path: &Path) -> ManagedServer {
-        let mut member = Setup::new(Connect::TcpWithNames);
+        let mut member = Setup::new(Defaults::C_DQLITE);
         // A start must reach a leader within its timeout, which is too short for an election timeout followed
         // by a split vote. So campaign early.
         member.settings.campaigns_at_start = true;

@@ -1,0 +1,43 @@
+//! Lists the defaults in which the two kinds of host application differ.
+//!
+//! A program that calls the functions of C dqlite expects C dqlite's behaviour, even where we consider
+//! another behaviour safer or quicker. LXD, for example, manages the roles itself. A program that uses the
+//! Rust API or `dqlite serve` has no such expectation. Each difference is a field of [`Defaults`], so the two
+//! constants of this file show all of them side by side. No other code asks which API has created the node.
+
+/// The behaviour of a node until its host application changes a setting. Some fields have no setting.
+#[derive(Debug, Clone, Copy)]
+pub struct Defaults {
+    /// Whether followers replace a silent leader before the election timeout.
+    pub quick_failover: bool,
+    /// Whether large transactions are staged even without a memory budget. C dqlite cannot read them then.
+    pub staging: bool,
+    /// Whether the leader promotes and demotes servers.
+    pub manages_roles: bool,
+    /// Number of stand-bys that role management maintains.
+    pub standbys: u32,
+    /// Time for which a write waits for another client's transaction to finish.
+    pub busy_timeout_ms: u32,
+}
+
+impl Defaults {
+    /// The defaults of the Rust API and of `dqlite serve`.
+    pub const OWN: Defaults = Defaults {
+        quick_failover: true,
+        staging: true,
+        manages_roles: true,
+        // As in go-dqlite, so that Rust and Go programs in one cluster aim for the same roles.
+        standbys: 3,
+        // As in rusqlite. Without it, applications would have to retry every write that meets another.
+        busy_timeout_ms: 5000,
+    };
+
+    /// The defaults of the C API.
+    pub const C_DQLITE: Defaults = Defaults {
+        quick_failover: false,
+        staging: false,
+        manages_roles: false,
+        standbys: 0,
+        busy_timeout_ms: 0,
+    };
+}
