@@ -5,6 +5,8 @@
 #     dqlite certificate client django --database django
 #     kubectl create secret tls django-dqlite --cert django.crt --key django.key
 #     kubectl patch secret dqlite -p "data: {tls.rights: $(base64 -w0 cluster.rights)}"
+#     id=$(kubectl exec dqlite-0 -- dqlite django "SELECT cluster_id FROM dqlite_status")
+#     kubectl create configmap django-dqlite --from-literal=cluster-id=$id
 #     kubectl apply -f kubernetes.yaml
 apiVersion: v1
 kind: Service
@@ -54,8 +56,11 @@ spec:
         - name: link
           image: &image django-dqlite
           imagePullPolicy: IfNotPresent
-          command: [dqlite, link, django, /link/db.sqlite3]
+          command: [dqlite, link, "--parameter=cluster=$(CLUSTER_ID)", django, /link/db.sqlite3]
           env: &env
+            # Each new pod writes a new link. Without the id, it would accept any cluster at these addresses.
+            - name: CLUSTER_ID
+              valueFrom: {configMapKeyRef: {name: django-dqlite, key: cluster-id}}
             - {name: DQLITE_SERVERS, value: "dqlite-0.dqlite:9001,dqlite-1.dqlite:9001,dqlite-2.dqlite:9001"}
             - {name: DQLITE_CERT, value: /tls/tls.crt}
             - {name: DQLITE_KEY, value: /tls/tls.key}

@@ -6,6 +6,8 @@
 #     dqlite certificate client gitea --database gitea
 #     kubectl create secret tls gitea-dqlite --cert gitea.crt --key gitea.key
 #     kubectl patch secret dqlite -p "data: {tls.rights: $(base64 -w0 cluster.rights)}"
+#     id=$(kubectl exec dqlite-0 -- dqlite gitea "SELECT cluster_id FROM dqlite_status")
+#     kubectl create configmap gitea-dqlite --from-literal=cluster-id=$id
 #     kubectl apply -f kubernetes.yaml
 #
 # The single instance of packaging/containers/kubernetes-mount.yaml takes no lock. To come from there, first run
@@ -75,8 +77,11 @@ spec:
             - -c
             - |
               grep -q ' /mnt/dqlite ' /proc/mounts || mkdir -p /mnt/dqlite
-              exec dqlite mount --allow-other --owner=1000:1000 /mnt/dqlite
+              exec dqlite mount --allow-other --owner=1000:1000 --parameter="cluster=$CLUSTER_ID" /mnt/dqlite
           env:
+            # Each new pod starts a new mount. Without the id, it would accept any cluster at these addresses.
+            - name: CLUSTER_ID
+              valueFrom: {configMapKeyRef: {name: gitea-dqlite, key: cluster-id}}
             - &servers {name: DQLITE_SERVERS, value: "dqlite-0.dqlite:9001,dqlite-1.dqlite:9001,dqlite-2.dqlite:9001"}
             - &cert {name: DQLITE_CERT, value: /tls/tls.crt}
             - &key {name: DQLITE_KEY, value: /tls/tls.key}

@@ -21,8 +21,8 @@ dqlite:
     dqlite_packages: ~/dqlite/build/deb
     # The directory on your machine in which the first run creates the certificates and the backup's key.
     dqlite_secrets: ~/dqlite-certs
-    # The nodes' metrics for Prometheus. This port has no authentication, so keep it within your network.
-    dqlite_node_settings: {DQLITE_METRICS: "0.0.0.0:9101"}
+    # Metrics for Prometheus. The port has no authentication, so a node opens it only at its own address.
+    dqlite_node_settings: {DQLITE_METRICS: "{{ dqlite_address }}:9101"}
 
     dqlite_backup:
       # The machine that runs the backup. If the place is a directory, choose a machine that is no node.

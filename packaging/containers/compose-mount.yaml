@@ -2,9 +2,9 @@
 # with MOUNT_DIR=/mnt/gitea/dqlite and DQLITE_OWNER=1000:1000, or by hand:
 #
 #     sudo mkdir -p /mnt/gitea/dqlite
-#     sudo dqlite mount -s SERVERS --allow-other --owner 1000:1000 /mnt/gitea/dqlite
+#     sudo dqlite mount -s SERVERS -c gitea.crt -k gitea.key --allow-other --owner 1000:1000 /mnt/gitea/dqlite
 #
-# With TLS, add -c gitea.crt -k gitea.key, from `dqlite certificate client gitea --database gitea`, and copy
+# `dqlite certificate client gitea --database gitea` makes the certificate and its key. Copy the changed
 # cluster.rights to the nodes. Neither the mount nor the container needs cluster.key.
 #
 # Restart the container if the mount was away for longer than its timeout.

@@ -7,6 +7,8 @@
 #     dqlite certificate client gitea --database gitea
 #     kubectl create secret tls gitea-dqlite --cert gitea.crt --key gitea.key
 #     kubectl patch secret dqlite -p "data: {tls.rights: $(base64 -w0 cluster.rights)}"
+#     id=$(kubectl exec dqlite-0 -- dqlite gitea "SELECT cluster_id FROM dqlite_status")
+#     kubectl create configmap gitea-dqlite --from-literal=cluster-id=$id
 #     kubectl apply -f kubernetes-mount.yaml
 apiVersion: apps/v1
 kind: StatefulSet
@@ -41,8 +43,11 @@ spec:
           image: dqlite
           imagePullPolicy: IfNotPresent
           restartPolicy: Always
-          args: [mount, --allow-other, "--owner=1000:1000", /mnt/dqlite]
+          args: [mount, --allow-other, "--owner=1000:1000", "--parameter=cluster=$(CLUSTER_ID)", /mnt/dqlite]
           env:
+            # Each new pod starts a new mount. Without the id, it would accept any cluster at these addresses.
+            - name: CLUSTER_ID
+              valueFrom: {configMapKeyRef: {name: gitea-dqlite, key: cluster-id}}
             - {name: DQLITE_SERVERS, value: "dqlite-0.dqlite:9001,dqlite-1.dqlite:9001,dqlite-2.dqlite:9001"}
             - {name: DQLITE_CERT, value: /tls/tls.crt}
             - {name: DQLITE_KEY, value: /tls/tls.key}

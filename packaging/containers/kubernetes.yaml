@@ -1,5 +1,6 @@
 # Three nodes with TLS, as packaging/helm/plain.sh prints them from the chart. Push the image of the Containerfile to
 # your registry and name it below. Make the secret `dqlite` as docs/guide/kubernetes.md says, and apply this file.
+# Each node needs a machine of its own. Create the cluster once, with `kubectl exec dqlite-0 -- dqlite init`.
 #
 # A change of this file replaces no pod, because before Kubernetes 1.37 a rolling update goes on while another pod
 # is down. Replace each when the cluster is healthy:
@@ -28,7 +29,7 @@ metadata:
     app.kubernetes.io/name: dqlite
 spec:
   clusterIP: None
-  # A pod is ready only when there is a leader, and to elect one, the pods must find each other.
+  # A pod is ready only when there is a leader. Until then, `dqlite init` and the other pods must find it too.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: dqlite
@@ -67,13 +68,11 @@ spec:
           type: RuntimeDefault
       affinity:
         podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-          - podAffinityTerm:
-              labelSelector:
-                matchLabels:
-                  app.kubernetes.io/name: dqlite
-              topologyKey: kubernetes.io/hostname
-            weight: 100
+          requiredDuringSchedulingIgnoredDuringExecution:
+          - labelSelector:
+              matchLabels:
+                app.kubernetes.io/name: dqlite
+            topologyKey: kubernetes.io/hostname
       # The handover may take 16 s, and the stop 20 s.
       terminationGracePeriodSeconds: 60
       topologySpreadConstraints:
@@ -106,7 +105,6 @@ spec:
             - {name: DOMAIN, value: dqlite.$(NAMESPACE).svc}
             - {name: DQLITE_LISTEN, value: "[::]:9001"}
             - {name: DQLITE_METRICS, value: "[::]:9101"}
-            - {name: DQLITE_TRANSACTION_TIMEOUT, value: "60s"}
             # As variables, these also serve commands such as: kubectl exec dqlite-0 -- dqlite status
             - {name: DQLITE_CERT, value: /tls/tls.crt}
             - {name: DQLITE_KEY, value: /tls/tls.key}
@@ -114,7 +112,7 @@ spec:
           ports:
             - {name: dqlite, containerPort: 9001}
             - {name: metrics, containerPort: 9101}
-          # A new node answers once it has found its cluster. A node that loads its databases is healthy.
+          # A node that waits for its cluster, or loads its databases, is healthy but not ready.
           startupProbe:
             httpGet: {path: /healthz, port: metrics}
             periodSeconds: 2

@@ -7,6 +7,7 @@ nodes=$(helm template dqlite dqlite --show-only templates/nodes.yaml --set updat
 cat << 'END'
 # Three nodes with TLS, as packaging/helm/plain.sh prints them from the chart. Push the image of the Containerfile to
 # your registry and name it below. Make the secret `dqlite` as docs/guide/kubernetes.md says, and apply this file.
+# Each node needs a machine of its own. Create the cluster once, with `kubectl exec dqlite-0 -- dqlite init`.
 #
 # A change of this file replaces no pod, because before Kubernetes 1.37 a rolling update goes on while another pod
 # is down. Replace each when the cluster is healthy:

@@ -11,6 +11,9 @@ image:
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 
+# Creates a new, empty cluster with `dqlite init`. Set it for the installation, and unset it afterwards.
+# Without it, nodes that have no data wait for their cluster.
+newCluster: false
 # 3, 5 or 7. Before you lower it, remove the highest pods from the cluster with `dqlite remove`.
 replicas: 3
 # Secret with tls.crt, tls.key and tls.rights of the cluster. By default NAME.
@@ -23,8 +26,6 @@ resources:
   requests: {cpu: 250m, memory: 256Mi}
 # Variables of the nodes. Each option of `dqlite serve` has one: docs/reference/settings.md. Null removes a default.
 env:
-  # Without a limit, a program that is stopped in a transaction blocks all writers.
-  DQLITE_TRANSACTION_TIMEOUT: 60s
   # These accept IPv6 and IPv4. Remove them if the kernel was started without IPv6.
   DQLITE_LISTEN: "[::]:9001"
   DQLITE_METRICS: "[::]:9101"
@@ -44,11 +45,13 @@ tolerations: []
 affinity: {}
 # By default the nodes spread over zones where they can. A constraint without a labelSelector gets theirs.
 topologySpreadConstraints: []
-# Whether two nodes may share a machine if there is no other place.
-mayShareMachines: true
+# Whether two nodes may share a machine if there is no other place. The loss of that machine can then stop the
+# cluster, and lose acknowledged writes.
+mayShareMachines: false
 # With OnDelete, an upgrade replaces no pod.
 updateStrategy: RollingUpdate
-# The job that checks the cluster before an upgrade. A ResourceQuota needs room for it.
+# The job that checks the cluster before an upgrade, and that of newCluster. A ResourceQuota needs room for
+# one.
 upgradeCheck: {resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {cpu: 100m, memory: 128Mi}}}
 
 # A continuous backup of all databases.
@@ -85,3 +88,6 @@ prometheus:
   alerts: false
   # Labels by which your Prometheus selects both.
   labels: {}
+
+# Do not set this. It is missing if --reuse-values has replaced the defaults of this file with those of 0.4.0.
+defaultsRevision: 2

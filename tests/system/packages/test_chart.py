@@ -89,7 +89,8 @@ def test_subcharts_share_no_name_or_selector_with_the_application_or_each_other(
 
 @pytest.mark.parametrize("length", [49, 50, 52, 53])
 def test_long_names_fit_into_labels_and_stay_apart(render, length):
-    one, other = (render("--set=backup.restoreAt=now", release="a" * (length - 1) + end) for end in "xy")
+    values = "--set=backup.restoreAt=now,newCluster=true"
+    one, other = (render(values, release="a" * (length - 1) + end) for end in "xy")
     assert not one.keys() & other.keys()
     assert all(len(name) <= 63 for name in names(one, "Job"))
     assert [len(name) for name in names(one, "StatefulSet")] == [min(length, 52)]
@@ -121,6 +122,7 @@ def test_the_usual_values_reach_every_object_and_pod(render, work, restore_at):
         podSecurityContext: {fsGroup: null}
         securityContext: {runAsUser: 1000680000}
         priorityClassName: high
+        newCluster: true
         affinity: {nodeAffinity: {preferredDuringSchedulingIgnoredDuringExecution: []}}
         prometheus: {podMonitor: true, alerts: true}
     """)
@@ -128,7 +130,7 @@ def test_the_usual_values_reach_every_object_and_pod(render, work, restore_at):
     for metadata in [each["metadata"] for each in [*objects.values(), *pods(objects)]]:
         assert (metadata["labels"]["team"], metadata["annotations"]["owner"]) == ("a", "b")
         assert metadata["labels"]["app.kubernetes.io/name"].startswith("shop")
-    assert len(pods(objects)) == 3
+    assert len(pods(objects)) == 4
     for pod in pods(objects):
         assert (pod["metadata"]["labels"]["tier"], pod["metadata"]["annotations"]["mesh"]) == ("c", "d")
         spec = pod["spec"]
@@ -140,6 +142,35 @@ def test_the_usual_values_reach_every_object_and_pod(render, work, restore_at):
         assert container["resources"]["requests"].keys() == {"cpu", "memory"}
     # Kubernetes refuses to change this.
     assert objects["StatefulSet", "shop"]["spec"]["volumeClaimTemplates"][0]["metadata"] == {"name": "data"}
+
+
+@pytest.mark.parametrize("options", [[], ["--is-upgrade"]])
+def test_only_new_cluster_creates_a_cluster_and_its_job_is_no_hook(render, options):
+    assert all(pod["spec"]["containers"][0]["args"][0] != "init" for pod in pods(render(*options)))
+    objects = render("--set=newCluster=true", *options)
+    job = objects["Job", "shop-init-1"]
+    assert "annotations" not in job["metadata"]
+    nodes = objects["StatefulSet", "shop"]["spec"]["template"]
+    (cluster,) = [word for word in nodes["spec"]["containers"][0]["args"] if word.startswith("--cluster=")]
+    (container,) = job["spec"]["template"]["spec"]["containers"]
+    assert container["args"][:2] == ["init", cluster.replace("--cluster", "--servers")]
+    # Creating the cluster replaces no pod.
+    assert nodes == render(*options)["StatefulSet", "shop"]["spec"]["template"]
+
+
+@pytest.mark.parametrize(
+    ("values", "rule"),
+    [
+        ("replicas=3", "required"),
+        ("mayShareMachines=true", "preferred"),
+        # These are the defaults of 0.4.0, as --reuse-values keeps them.
+        ("mayShareMachines=true,defaultsRevision=null,newCluster=null", "required"),
+    ],
+)
+def test_nodes_share_machines_only_by_choice(render, values, rule):
+    pod = render("--set", values)["StatefulSet", "shop"]["spec"]["template"]
+    (kind,) = pod["spec"]["affinity"]["podAntiAffinity"]
+    assert kind == f"{rule}DuringSchedulingIgnoredDuringExecution"
 
 
 def test_a_restore_needs_no_running_backup(render):

@@ -138,6 +138,13 @@ class Container:
 def compose(engine, yaml):
     containers = []
     services = yaml.safe_load((FILES / "compose.yaml").read_text())["services"]
+    # `up` leaves out a service with a profile. The operator runs this one first.
+    tool = services.pop("certificate")
+    assert tool["profiles"]
+    ((volume, place),) = [text.split(":") for text in tool["volumes"]]
+    assert place == tool["working_dir"]
+    (engine.work / volume).mkdir()
+    subprocess.run([engine.program, *tool["entrypoint"][1:], "cluster"], cwd=engine.work / volume, check=True)
     for name, service in services.items():
         form, *check = service["healthcheck"]["test"]
         assert form == "CMD" and service["command"] == services["node1"]["command"]
@@ -148,9 +155,8 @@ def compose(engine, yaml):
         def readiness(container, check=check):
             return container.execute(*check).returncode == 0
 
-        containers.append(
-            Container(engine, service["hostname"], name, service["command"], {}, volumes, grace_s, readiness)
-        )
+        program = service["command"], service["environment"]
+        containers.append(Container(engine, service["hostname"], name, *program, volumes, grace_s, readiness))
     return containers, None
 
 
@@ -303,8 +309,15 @@ def test_their_commands_run_a_cluster(engine, yaml, read):
     first.signal(signal.SIGTERM)
     assert first.has_stopped_in_order()
 
-    # Three nodes found their cluster.
+    # Three empty nodes are alive, and wait until the operator creates their cluster.
     engine.start(*engine.nodes)
+    for node in engine.nodes:
+        wait_for("the advice to create the cluster", lambda node=node: "dqlite init" in whole_lines(node.log))
+    if is_alive:
+        wait_for("the probes of liveness", lambda: is_alive(first))
+    assert not any(node.is_ready() for node in engine.nodes)
+    created = first.execute("dqlite", "init")
+    assert created.returncode == 0, created.stderr
     engine.wait_until_whole()
     first.sql("CREATE TABLE t (a)")
     engine.write(first)

@@ -124,3 +124,17 @@ resources:
 {{- fail "S3 over TLS needs CA certificates, and the image has none. Set backup.caConfigMap to a ConfigMap with the entry ca.crt, or backup.env.AWS_CA_BUNDLE to a file in an image of your own. Without TLS, set backup.env.AWS_ENDPOINT_URL to http://HOST:PORT" }}
 {{- end }}
 {{- end -}}
+
+{{/* Refuses to keep the nodes apart while two share a machine: a replaced pod might find no place, and stay down. */}}
+{{- define "dqlite.requireOwnMachines" -}}
+{{- $podsByMachine := dict }}
+{{- range $number := until (int .Values.replicas) }}
+{{- $pod := printf "%s-%d" (include "dqlite.name" $) $number }}
+{{- with $machine := dig "spec" "nodeName" "" (lookup "v1" "Pod" $.Release.Namespace $pod) }}
+{{- with get $podsByMachine $machine }}
+{{- fail (printf "The pods %s and %s share the machine %s, whose loss can stop the cluster, so nothing was changed. Move one of them to another machine, and repeat this command. To accept the risk, upgrade with --reset-then-reuse-values --set mayShareMachines=true, and without --reuse-values" . $pod $machine) }}
+{{- end }}
+{{- $_ := set $podsByMachine $machine $pod }}
+{{- end }}
+{{- end }}
+{{- end -}}

@@ -4,8 +4,11 @@
 {{- $zones := dict "topologyKey" "topology.kubernetes.io/zone" "maxSkew" 1 "whenUnsatisfiable" "ScheduleAnyway" }}
 {{- $machines := merge (dict "topologyKey" "kubernetes.io/hostname") $selector }}
 {{- $apart := dict "requiredDuringSchedulingIgnoredDuringExecution" (list $machines) }}
-{{- if .Values.mayShareMachines }}
+{{- /* The defaults of 0.4.0 allow sharing, so with them the value does not show that anybody has chosen it. */}}
+{{- if and .Values.mayShareMachines .Values.defaultsRevision }}
 {{- $apart = dict "preferredDuringSchedulingIgnoredDuringExecution" (list (dict "weight" 100 "podAffinityTerm" $machines)) }}
+{{- else }}
+{{- include "dqlite.requireOwnMachines" . }}
 {{- end }}
 {{- $affinity := merge (.Values.affinity | default dict | deepCopy) (dict "podAntiAffinity" $apart) -}}
 apiVersion: v1
@@ -13,7 +16,7 @@ kind: Service
 {{ $metadata }}
 spec:
   clusterIP: None
-  # A pod is ready only when there is a leader, and to elect one, the pods must find each other.
+  # A pod is ready only when there is a leader. Until then, `dqlite init` and the other pods must find it too.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: {{ $name }}
@@ -68,7 +71,7 @@ spec:
           ports:
             - {name: dqlite, containerPort: 9001}
             - {name: metrics, containerPort: 9101}
-          # A new node answers once it has found its cluster. A node that loads its databases is healthy.
+          # A node that waits for its cluster, or loads its databases, is healthy but not ready.
           startupProbe:
             httpGet: {path: /healthz, port: metrics}
             periodSeconds: 2

@@ -1,4 +1,10 @@
-{{- if eq .Values.updateStrategy "RollingUpdate" }}
+{{- /* An upgrade that creates the cluster has no healthy cluster to check, and no majority to lose. */}}
+{{- $createsCluster := and .Values.newCluster .Release.IsUpgrade }}
+{{- if $createsCluster }}
+{{- $nodes := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "dqlite.name" .) }}
+{{- $createsCluster = not (dig "status" "readyReplicas" 0 $nodes) }}
+{{- end }}
+{{- if and (eq .Values.updateStrategy "RollingUpdate") (not $createsCluster) }}
 {{- $name := include "dqlite.shorten" (list (printf "%s-upgrade-check" (include "dqlite.name" .)) 63) }}
 {{- $maps := printf "%s-check-" (include "dqlite.name" .) }}
 {{- $hook := dict "helm.sh/hook" "pre-upgrade" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}

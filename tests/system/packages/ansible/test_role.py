@@ -350,6 +350,47 @@ def test_refusals(site, bucket):
     site.verify()
 
 
+def test_secrets_stay_private_and_an_outdated_copy_undoes_no_revocation(site):
+    password = "it's a $ecret"
+    site.shop["service"] = [f'Environment="PASSWORD={password}" UNIT=%n', "Nice=5"]
+    site.settings["dqlite_backup"]["settings"] = {"AWS_SESSION_TOKEN": "a $ecret"}
+    site.settings["dqlite_node_settings"] = {"DQLITE_METRICS": "{{ dqlite_address }}:9101"}
+    assert "$ecret" not in site.play(f"{NEW_CLUSTER} --diff")
+    site.verify()
+    assert site["db1"]("ss -Hltn sport = 9101").split()[3] == "192.0.2.1:9101"
+    process = site["web1"].main_process(APPLICATION)
+    variables = site["web1"](f"cat /proc/{process}/environ").split("\0")
+    assert {f"PASSWORD={password}", f"UNIT={APPLICATION}.service"} <= set(variables)
+    for name, unit in ("web1", APPLICATION), ("db3", "dqlite-backup@all"):
+        search = "grep -rsh ecret /etc/default /etc/dqlite /etc/systemd || true"
+        visible = site[name](f"systemctl show {unit}; {search}", "admin")
+        assert "EnvironmentFiles=" in visible and "$ecret" not in visible
+
+    # A colleague has an earlier copy of the directory, and adds a client to it.
+    site.operator("cp -a dqlite-certs old; echo reports=none >> dqlite-certs/cluster.rights")
+    site.play("--skip-tags applications")
+    site.operator("mv dqlite-certs new; mv old dqlite-certs; echo wiki=dump >> dqlite-certs/cluster.rights")
+    refusal = site.refusal("version of /etc/dqlite/cluster.rights that was not installed from")
+    assert changes(refusal) == 0
+    assert all("reports=none" in site[name]("cat /etc/dqlite/cluster.rights") for name in NODES)
+    site.operator("echo reports=none >> dqlite-certs/cluster.rights")
+    site.operator(re.findall(r"confirm that with: (echo [^\"]*)", refusal)[0])
+    site.play("--skip-tags applications")
+    assert all("wiki=dump\nreports=none" in site[name]("cat /etc/dqlite/cluster.rights") for name in NODES)
+
+    # The nodes start without their disks. They wait, and the role creates no cluster for them.
+    for name in NODES:
+        site[name]("systemctl stop dqlite; mv /var/lib/dqlite /var/lib/disk")
+    for name in NODES:
+        site[name]("timeout 60 systemctl start dqlite")
+    assert changes(site.refusal("No node has data")) == 0
+    for name in NODES:
+        site[name]("systemctl stop dqlite; test ! -e /var/lib/dqlite/info.yaml")
+        site[name]("rm -r /var/lib/dqlite; mv /var/lib/disk /var/lib/dqlite")
+        site[name]("systemctl start --no-block dqlite")
+    site.verify()
+
+
 def test_a_directory_with_a_backup_prevents_a_new_cluster(site):
     site["db3"]("mkdir -p /var/lib/dqlite-backup/all/shop")
     assert changes(site.refusal("is not known to be empty", NEW_CLUSTER)) == 0

@@ -119,6 +119,11 @@ class Kubernetes:
     def wait_until_healthy(self):
         self.wait_until("kubectl exec dqlite-0 -- dqlite status")
 
+    def create_cluster(self):
+        """Runs the manual's command for nodes that wait, as soon as their first pod can run it."""
+        self.wait_until("kubectl exec dqlite-0 -- dqlite init")
+        self.wait_until_healthy()
+
     def get(self, what):
         return json.loads(self(f"kubectl get {what} -o json"))
 

@@ -14,6 +14,8 @@ pytestmark = [pytest.mark.campaign, pytest.mark.inside("own_machine", needs=["im
 
 SECRETS = blocks("Install the chart", "docs/guide/kubernetes.md")["sh"].partition("helm install")[0]
 RESTRICT = "kubectl label namespace default pod-security.kubernetes.io/enforce=restricted"
+# The tests have one machine.
+SHARE = "mayShareMachines=true"
 TABLE = "CREATE TABLE t AS SELECT 42 AS n"
 
 
@@ -37,17 +39,40 @@ def test_the_released_chart_is_upgraded_under_a_quota(kube):
     kube.add_volumes(4)
     make_secrets(kube, "dqlite")
     limits = [f"{part}resources.limits.{it}" for part in ("", "backup.") for it in ("cpu=1", "memory=1Gi")]
-    kube(f"helm install dqlite {released_chart(kube)} --set image=dqlite,{','.join(limits)} --wait")
+    kube(f"helm install dqlite {released_chart(kube)} --set image=dqlite,{','.join(limits)}")
+    kube.create_cluster()
     kube.query("app", TABLE)
 
     before = identities(kube, "dqlite")
-    kube("helm upgrade dqlite $CHART --reset-then-reuse-values --set podAnnotations.revision=second --wait")
+    for values in "--reset-then-reuse-values", "--reuse-values", "--reset-values":
+        assert "share the machine machine" in kube.refusal(f"helm upgrade dqlite $CHART {values}")
+    assert identities(kube, "dqlite") == before
+    assert kube.get("statefulset dqlite")["metadata"]["generation"] == 1
+    kube(f"helm upgrade dqlite $CHART --reset-then-reuse-values --set {SHARE} --wait")
     assert not before & identities(kube, "dqlite")
     assert kube.query("app", "SELECT n FROM t") == ["42"]
     kube.wait_until("kubectl exec deployment/dqlite-backup -- dqlite backup verify /backup/all/app")
 
     kube("helm rollback dqlite 1 --wait")
     assert kube.query("app", "SELECT n FROM t") == ["42"]
+
+
+def test_nodes_wait_for_new_cluster_which_must_then_be_unset(kube):
+    kube.add_volumes(3)
+    make_secrets(kube, "dqlite")
+    assert "--set newCluster=true" in kube(f"helm install dqlite $CHART --set {SHARE},backup.enabled=false")
+    for number in range(3):
+        kube.wait_until(f"kubectl exec dqlite-{number} -- dqlite probe --alive")
+    kube.refusal("kubectl exec dqlite-0 -- dqlite status")
+    assert not kube.ready("dqlite")
+
+    upgrade = "helm upgrade dqlite $CHART --reset-then-reuse-values --wait --wait-for-jobs"
+    assert "--set newCluster=false" in kube(f"{upgrade} --set newCluster=true")
+    kube.query("app", TABLE)
+    before = identities(kube, "dqlite")
+    assert "newCluster is still set" in kube.refusal(upgrade)
+    kube(f"{upgrade} --set newCluster=false")
+    assert identities(kube, "dqlite") == before and not kube.get("jobs")["items"]
 
 
 def application(kube, service):
@@ -68,7 +93,9 @@ def test_a_subchart_leaves_the_names_to_the_application_unless_it_has_them(kube)
     kube.add_volumes(7)
     make_secrets(kube, "dqlite")
     parent = application(kube, "web")
-    kube(f"helm install dqlite {parent} --set dqlite.backup.enabled=false,dqlite.fullnameOverride=dqlite --wait")
+    values = f"dqlite.{SHARE},dqlite.backup.enabled=false,dqlite.fullnameOverride=dqlite"
+    kube(f"helm install dqlite {parent} --set {values}")
+    kube.create_cluster()
     kube.query("app", TABLE)
     for _ in range(2):
         kube(f"helm upgrade dqlite {parent} --reset-then-reuse-values --set dqlite.fullnameOverride= --wait")
@@ -80,8 +107,9 @@ def test_a_subchart_leaves_the_names_to_the_application_unless_it_has_them(kube)
     context = "dqlite.podSecurityContext"
     user = f"--set {context}.runAsUser=1000680000,{context}.runAsGroup=0,{context}.fsGroup=1000680000"
     make_secrets(kube, "shop-dqlite")
-    for verb in "install", "upgrade":
-        kube(f"helm {verb} shop {application(kube, 'shop')} {user} --wait")
+    for verb, is_new in ("install", "true"), ("upgrade", "false"):
+        values = f"dqlite.{SHARE},dqlite.newCluster={is_new}"
+        kube(f"helm {verb} shop {application(kube, 'shop')} {user} --set {values} --wait")
     assert not kube.pods("shop")
     assert kube.get("service shop")["spec"]["ports"][0]["port"] == 80
     kube(f"kubectl exec shop-dqlite-0 -- dqlite app '{TABLE}'")
@@ -93,10 +121,10 @@ def test_a_release_with_the_longest_name_is_restored_twice(kube):
     release = "a" * 53
     kube.add_volumes(4)
     make_secrets(kube, release)
-    kube(f"helm install {release} $CHART --wait")
+    kube(f"helm install {release} $CHART --set {SHARE},newCluster=true --wait")
     nodes = kube("kubectl get statefulsets -o name").strip().partition("/")[2]
     dqlite = f"kubectl exec {nodes}-0 -- dqlite"
-    upgrade = f"helm upgrade {release} $CHART --reset-then-reuse-values --wait --set"
+    upgrade = f"helm upgrade {release} $CHART --reset-then-reuse-values --wait --set newCluster=false --set"
     copy = f"kubectl exec deployment/{nodes}-backup -- dqlite restore --from-backup /backup/all/app"
 
     kube(f"{dqlite} app '{TABLE}'")
@@ -124,7 +152,7 @@ def sync(kube, options="", after_hooks=""):
     It renders each sync as an installation. The hooks pre-install and pre-upgrade both run first, in the order of
     their weights, and each replaces its earlier object.
     """
-    documents = kube(f"helm template dqlite $CHART {options}").split("\n---\n")
+    documents = kube(f"helm template dqlite $CHART --set {SHARE} {options}").split("\n---\n")
     hooks = [text for text in documents if "helm.sh/hook:" in text]
     assert all("helm.sh/hook: pre-" in text and "argocd.argoproj.io/hook" not in text for text in hooks)
     for text in sorted(hooks, key=lambda text: int([*re.findall(r'hook-weight: "(.*)"', text), 0][0])):
@@ -142,7 +170,7 @@ def sync(kube, options="", after_hooks=""):
 def test_argo_cd_installs_the_chart_and_checks_the_cluster_before_later_syncs(kube):
     kube.add_volumes(4)
     # The secrets may be objects of the same application.
-    assert sync(kube, after_hooks=SECRETS)
+    assert sync(kube, "--set newCluster=true", after_hooks=SECRETS)
     kube.wait_until_healthy()
     kube.query("app", TABLE)
     assert sync(kube, "--set podAnnotations.sync=second")

@@ -23,7 +23,7 @@ NODES = {"dqlite-0", "dqlite-1", "dqlite-2"}
 
 
 def install(kube, options=""):
-    kube(INSTALL.replace("--wait", f"{options} --wait"))
+    kube(INSTALL.replace("--wait", f"--set mayShareMachines=true {options} --wait", 1))
 
 
 def identities(kube):
@@ -130,6 +130,19 @@ def test_django_outlives_upgrades_and_losses(kube, load, monkeypatch):
     kube("kubectl exec deployment/dqlite-backup -- dqlite backup verify /backup/all")
 
 
+def test_a_new_pod_of_an_application_refuses_another_cluster(kube):
+    kube.add_volumes(6)
+    kube.load_images("django-dqlite")
+    install(kube, "--set backup.enabled=false")
+    kube.follow_header("examples/django/kubernetes.yaml")
+    kube.active("django")
+    kube("kubectl delete " + " ".join(f"pvc/data-{node} pod/{node}" for node in NODES))
+    kube.create_cluster()
+    kube("kubectl delete pods -l app.kubernetes.io/name=django")
+    kube.wait_until("kubectl logs deployment/django -c link | grep 'another cluster'")
+    assert kube.query("django", "SELECT name FROM sqlite_schema") == []
+
+
 def call_gitea(address, token, path, content):
     """Whether Gitea has created the object."""
     headers = {"Content-Type": "application/json", "Authorization": f"token {token}"}
@@ -145,10 +158,9 @@ def test_released_manifests_move_to_the_chart_and_to_two_instances_of_gitea(kube
     kube.add_volumes(6)
     kube.load_images("gitea-dqlite")
     kube.tag("gitea-dqlite", "gitea/gitea:1.25.5-rootless")
-    secrets, _, from_helm = INSTALL.partition("helm install")
-    kube(secrets)
+    kube(INSTALL.partition("helm install")[0])
     kube(f"git -C {ROOT} show {LAST_RELEASE}:packaging/containers/kubernetes.yaml | kubectl apply -f -")
-    kube.wait_until_healthy()
+    kube.create_cluster()
     # The image that stands in for Gitea's has no wget.
     single = "packaging/containers/kubernetes-mount.yaml"
     kube.follow_header(single, lambda text: text.replace("wget -q -O", "curl -sf -o"))
@@ -163,14 +175,18 @@ def test_released_manifests_move_to_the_chart_and_to_two_instances_of_gitea(kube
     # The name `address` changes below, and the load follows it.
     writes = load(lambda name: call_gitea(address, token, "/repos/ada/notes/issues", {"title": name}))
     before = identities(kube)
-    plain = ROOT / "packaging/containers/kubernetes.yaml"
+    # There is only one machine. It lacks this label, so the rule that keeps the nodes apart does not apply.
+    plain = kube.work / "plain.yaml"
+    manifest = (ROOT / "packaging/containers/kubernetes.yaml").read_text()
+    plain.write_text(manifest.replace("kubernetes.io/hostname", "unused"))
     kube(f"kubectl apply -f {plain}")
     assert identities(kube) == before
     assert writes.during("the loop of the plain manifest", lambda: kube.follow_header(plain)) == 0
     kube.wait_until_healthy()
     kube.wait_for("the readiness of all nodes", lambda: set(kube.ready("dqlite")) == NODES)
     kube.tag("dqlite", "library/dqlite:next")
-    take_over = f"IMAGE=dqlite:next; helm install --take-ownership --force-conflicts {from_helm}"
+    values = "image=dqlite:next,mayShareMachines=true"
+    take_over = f"helm install dqlite $CHART --take-ownership --force-conflicts --set {values} --wait"
     assert writes.during("the chart takes over", lambda: replace_nodes(kube, take_over)) == 0
 
     kube("kubectl delete statefulset gitea; kubectl wait --for=delete pod/gitea-0 --timeout=90s")
@@ -251,7 +267,10 @@ def test_all_nodes_are_lost_and_the_encrypted_backup_brings_them_back(kube, run,
     kube(f"grep -r -q age-encryption.org {files}/all/one")
 
     kube("kubectl delete " + " ".join(f"pvc/data-{node} pod/{node}" for node in NODES))
-    kube.wait_until_healthy()
+    kube.wait_until("kubectl exec dqlite-0 -- dqlite probe --alive")
+    assert "dqlite-upgrade-check" in kube.refusal(f"{UPGRADE} --set backup.restoreAt=now")
+    assert not kube.ready("dqlite")
+    kube.create_cluster()
     kube(f"{UPGRADE} --set backup.restoreAt=now")
     kube("kubectl wait --for=condition=Complete job/dqlite-restore --timeout=0")
     kube(f"{UPGRADE} --set backup.restoreAt=,backup.place={place}/new")

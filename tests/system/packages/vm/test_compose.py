@@ -8,7 +8,7 @@ pytestmark = pytest.mark.campaign
 
 CLUSTER = "/share/docker-compose -f /share/containers/compose.yaml"
 PROGRAM = "/share/docker-compose -f /share/containers/compose-mount.yaml"
-SHELL = f"{CLUSTER} exec -T node1 dqlite -s node1:9001 app"
+SHELL = f"{CLUSTER} exec -T node1 dqlite app"
 
 
 @pytest.fixture
@@ -21,6 +21,9 @@ def guest(boot):
 
 
 def test_three_nodes_keep_their_data(guest):
+    guest(f"{CLUSTER} run --rm -T certificate cluster")
+    guest(f"{CLUSTER} up --detach")
+    guest(f"{CLUSTER} exec -T node1 dqlite init")
     guest(f"{CLUSTER} up --wait")
     guest(f"{SHELL} 'CREATE TABLE t AS SELECT 1 AS a'")
     guest.tell("three containers are healthy")

@@ -18,7 +18,7 @@ NODES = ["dqlite-0", "dqlite-1", "dqlite-2"]
 ADMIN = "-s dqlite-0.dqlite:9001 -c /srv/cluster.crt -k /srv/cluster.key"
 
 
-def static_pod(stateful_set, name):
+def static_pod(stateful_set, name, cluster_id):
     spec = copy.deepcopy(stateful_set["spec"]["template"]["spec"])
     for volume in spec["volumes"]:
         if secret := volume.pop("secret", None):
@@ -27,6 +27,11 @@ def static_pod(stateful_set, name):
     spec["volumes"].append({"name": "hosts", "hostPath": {"path": "/etc/hosts"}})
     for container in spec.get("initContainers", []) + spec["containers"]:
         container["volumeMounts"].append({"name": "hosts", "mountPath": "/etc/hosts"})
+        # A static pod cannot read a ConfigMap.
+        for variable in container.get("env", []):
+            if variable["name"] == "CLUSTER_ID":
+                del variable["valueFrom"]
+                variable["value"] = cluster_id
     if name in NODES:
         variables = spec["containers"][0]["env"]
         # The kubelet appends the name of its machine to that of a static pod.
@@ -56,10 +61,10 @@ def restarts(guest):
 
 
 def test_three_nodes_and_a_program_with_its_sidecar(boot, python_with):
-    def start_pod(file, name):
+    def start_pod(file, name, cluster_id=None):
         python = python_with("pyyaml==6.0.5")
         objects = subprocess.check_output([python, "-c", TO_JSON, f"packaging/containers/{file}"])
-        guest.write("/srv/pod.json", json.dumps(static_pod(json.loads(objects)[-1], name)))
+        guest.write("/srv/pod.json", json.dumps(static_pod(json.loads(objects)[-1], name, cluster_id)))
         guest(f"mkdir -m 777 /srv/{name}; mv /srv/pod.json /srv/pods/{name}.json")
 
     guest = boot("kubelet")
@@ -76,6 +81,7 @@ def test_three_nodes_and_a_program_with_its_sidecar(boot, python_with):
     for name in NODES:
         address = guest.wait_for(f"an address of {name}", lambda name=name: status(guest, name).get("podIP"))
         guest(f"echo {address} {name}.dqlite.default.svc {name}.dqlite >> /etc/hosts")
+    guest(f"dqlite init {ADMIN} --timeout 200s")
     for name in NODES:
         wait_until_ready(guest, name)
     guest.tell("three nodes are ready")
@@ -83,7 +89,8 @@ def test_three_nodes_and_a_program_with_its_sidecar(boot, python_with):
     guest("cd /srv; dqlite certificate client gitea --database gitea")
     guest("cd /srv; for end in crt key; do install -D -m 400 gitea.$end secrets/gitea-dqlite/tls.$end; done")
     guest("cd /srv; install -m 444 cluster.rights secrets/dqlite/tls.rights")
-    start_pod("kubernetes-mount.yaml", "gitea")
+    cluster_id = guest(f"dqlite {ADMIN} gitea 'SELECT cluster_id FROM dqlite_status'")
+    start_pod("kubernetes-mount.yaml", "gitea", cluster_id)
     wait_until_ready(guest, "gitea")
     ledger = Ledger(guest, "/srv/gitea/ledger", f"dqlite {ADMIN} gitea")
     ledger.expect_pause("start of the pod")

@@ -25,7 +25,7 @@ property() {
 [ "$(property UnitFileState)" = enabled ] || act enable "$unit"
 case $(property ActiveState) in
 inactive | failed)
-    # A new node starts only once the other nodes do, so do not wait.
+    # A node may become ready only once the other nodes run, so do not wait.
     act start --no-block "$unit"
     ;;
 *)

@@ -63,15 +63,17 @@ def main() -> None:
     secrets = [SECRETS / name for name in asked["secrets"]]
     place = Path(asked["backup_place"])
     has_program = Path("/usr/bin/dqlite").exists()
+    has_data = Path("/var/lib/dqlite/info.yaml").exists()
     facts = {
         "hostname": os.uname().nodename,
         "architecture": output("dpkg", "--print-architecture"),
         "packages": start_of(STATE / "packages").decode().strip() if has_program else "",
-        "has_data": Path("/var/lib/dqlite/info.yaml").exists(),
+        "has_data": has_data,
         "has_other_directory": bool(
             re.search(rb"(?m)^\s*DQLITE_DIR\s*=", start_of(Path("/etc/default/dqlite")))
         ),
-        "runs_node": unit_property("dqlite.service", "ActiveState") == "active",
+        # An empty node is active while it waits for a cluster, but no quorum depends on it.
+        "runs_node": has_data and unit_property("dqlite.service", "ActiveState") == "active",
         "secrets": {
             path.name: hashlib.sha1(path.read_bytes()).hexdigest() for path in secrets if path.exists()
         },

@@ -8,8 +8,12 @@
     dqlite_link: "{{ dqlite_links[dqlite_name] }}"
     dqlite_script: /etc/dqlite/applications/{{ dqlite_name }}
     dqlite_unit: dqlite-app-{{ dqlite_name }}.service
-    dqlite_unit_files: ["{{ dqlite_script }}", "/etc/systemd/system/{{ dqlite_unit }}"]
-    dqlite_unit_results: ["{{ dqlite_script_file }}", "{{ dqlite_service_file }}"]
+    dqlite_service: "{{ dqlite_app.service | default([]) | dqlite_split_service }}"
+    dqlite_unit_files:
+      - "{{ dqlite_script }}"
+      - "{{ dqlite_script }}.env"
+      - /etc/systemd/system/{{ dqlite_unit }}
+    dqlite_unit_results: ["{{ dqlite_script_file }}", "{{ dqlite_env_file }}", "{{ dqlite_service_file }}"]
     dqlite_as_user: [runuser, --user, "{{ dqlite_app.user }}", --]
     dqlite_options: [-s, "{{ dqlite_servers }}", -c, "/etc/dqlite/{{ dqlite_name }}.crt", -k, "/etc/dqlite/{{ dqlite_name }}.key"]
     dqlite_needs_link: >-

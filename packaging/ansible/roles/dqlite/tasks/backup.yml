@@ -47,11 +47,24 @@
     mode: "0700"
   when: not dqlite_backup.place.startswith('s3://') and not dqlite_machine.backup_has_files
 
+# The settings may have secrets. Ansible's copies of earlier versions keep the mode that the file had.
+- name: Find copies of the backup's settings
+  ansible.builtin.find:
+    paths: [/etc/default]
+    patterns: [dqlite-backup@all*]
+  register: dqlite_backup_copies
+
+- name: Let only root read them
+  ansible.builtin.file:
+    path: "{{ item }}"
+    mode: "0600"
+  loop: "{{ dqlite_backup_copies.files | rejectattr('mode', 'eq', '0600') | map(attribute='path') | list }}"
+
 - name: Write the backup's settings
   ansible.builtin.template:
     src: variables.j2
     dest: /etc/default/dqlite-backup@all
-    mode: "0644"
+    mode: "0600"
     backup: true
   vars:
     dqlite_role_settings:
@@ -64,6 +77,7 @@
       {{ dqlite_backup.settings | default({}) | combine(dqlite_role_settings,
          {'AWS_SHARED_CREDENTIALS_FILE': '/etc/dqlite/s3-credentials'} if dqlite_backup.access_key_id is defined else {}) }}
   register: dqlite_backup_file
+  diff: false
 
 - name: Create the directory for the backup's unit
   ansible.builtin.file:

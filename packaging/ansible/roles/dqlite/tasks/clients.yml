@@ -1,6 +1,14 @@
 ---
 # Sets up the backup, the applications and the monitoring of a healthy cluster, and checks the result.
 
+- name: Record that all nodes have the operator's rights and certificate
+  ansible.builtin.import_tasks: record.yml
+  delegate_to: localhost
+  run_once: true
+  become: false
+  vars:
+    ansible_become: false
+
 - name: Install dqlite for the backup and the applications
   ansible.builtin.include_tasks: packages.yml
   when: inventory_hostname == dqlite_backup.machine or dqlite_own_applications | length > 0

@@ -1,5 +1,5 @@
 ---
-# Writes the script and the unit of the application dqlite_name.
+# Writes the script, the variables and the unit of the application dqlite_name.
 
 - name: Write the script that runs its processes
   ansible.builtin.template:
@@ -9,11 +9,21 @@
     validate: bash -n %s
   register: dqlite_script_file
 
-# The lines of "service" may have secrets.
+# The lines of "service" may have secrets, and `systemctl show` tells every user the variables of a unit.
+- name: Write its variables
+  ansible.builtin.template:
+    src: variables.j2
+    dest: "{{ dqlite_script }}.env"
+    mode: "0600"
+  vars:
+    dqlite_variables: "{{ dqlite_service.variables }}"
+  register: dqlite_env_file
+  diff: false
+
 - name: Write its unit
   ansible.builtin.template:
     src: application.service.j2
     dest: /etc/systemd/system/{{ dqlite_unit }}
-    mode: "0640"
+    mode: "0600"
   register: dqlite_service_file
   diff: false

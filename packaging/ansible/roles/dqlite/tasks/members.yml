@@ -1,5 +1,6 @@
 ---
-# Starts the nodes that do not run, which cannot harm the quorum, and then removes those that are marked.
+# Starts the nodes that do not run, which cannot harm the quorum. Then creates the cluster if the operator has
+# asked for that, and removes the nodes that are marked.
 
 - name: Work on the operator's machine
   ansible.builtin.import_tasks: operator.yml
@@ -23,6 +24,20 @@
 - name: Set up the nodes that do not run
   ansible.builtin.include_tasks: node.yml
   when: dqlite_machine.is_node and not dqlite_machine.runs_node and not dqlite_machine.is_removed
+
+- name: Create the cluster
+  ansible.builtin.command:
+    argv: [dqlite, init, "--timeout={{ dqlite_wait_seconds }}s"]
+    # Without this, --check would not show the step.
+    removes: /
+  environment: "{{ dqlite_operator }}"
+  when: dqlite_new_cluster | bool
+  changed_when: not dqlite_cluster_exists
+  delegate_to: localhost
+  run_once: true
+  become: false
+  vars:
+    ansible_become: false
 
 - name: Check the cluster
   ansible.builtin.import_tasks: status.yml

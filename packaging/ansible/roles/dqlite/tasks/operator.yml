@@ -50,7 +50,8 @@
   ansible.builtin.fail:
     msg: >-
       No node has data, so nothing was changed. To create a new, empty cluster, add -e dqlite_new_cluster=true.
-      If a cluster was lost, follow "Recover from the loss of all nodes" in the manual.
+      If there was a cluster, check that its disks are mounted at /var/lib/dqlite. If it is lost, follow
+      "Recover from the loss of all nodes" in the manual.
   when: not dqlite_cluster_exists and not dqlite_new_cluster | bool
 
 - name: Refuse to replace all nodes at once
@@ -123,6 +124,23 @@
           The reason: {{ (dqlite_trial.stdout | from_json).error }}
       when: dqlite_trial is not skipped and 'error' in dqlite_trial.stdout | from_json
 
+- name: Read the checksums of the rights and the certificate
+  ansible.builtin.import_tasks: checksums.yml
+
+- name: Refuse to undo a change of the rights or of the certificate
+  ansible.builtin.fail:
+    msg: >-
+      {{ item[0].name }} has a version of /etc/dqlite/{{ item[1] }} that was not installed from
+      {{ dqlite_secrets_path }}, so nothing was changed. Your copy may be outdated, and could undo a revocation.
+      Compare the two files, and bring yours up to date. If they must still differ, confirm that with:
+      echo {{ item[0].secrets[item[1]] }} >> {{ dqlite_record_path | quote }}
+  loop: "{{ dqlite_nodes | product(dqlite_access_files) | list }}"
+  loop_control:
+    label: "{{ item[0].name }}: {{ item[1] }}"
+  vars:
+    dqlite_recorded: "{{ lookup('file', dqlite_record_path).split() if dqlite_record_path is file else [] }}"
+  when: item[1] in item[0].secrets and item[0].secrets[item[1]] not in dqlite_own_checksums + dqlite_recorded
+
 - name: Refuse to redirect the operator's commands
   ansible.builtin.fail:
     msg: >-
@@ -156,6 +174,14 @@
   loop: "{{ dqlite_creations | rejectattr('file', 'in', dqlite_known_secrets) | list }}"
   loop_control:
     label: "{{ item.file }}"
+
+# After an interrupted run, each node has either its present files or the operator's.
+- name: Record the versions that the nodes may have from now on
+  ansible.builtin.import_tasks: record.yml
+  vars:
+    dqlite_former_checksums: >-
+      {{ dqlite_nodes | map(attribute='secrets') | map('dict2items') | flatten
+         | selectattr('key', 'in', dqlite_access_files) | map(attribute='value') | list }}
 
 - name: Create the directory of client.env
   ansible.builtin.file:

@@ -18,6 +18,13 @@ dqlite_staying: "{{ dqlite_machines | rejectattr('is_removed') | map(attribute='
 # Whether any node has the data of a cluster.
 dqlite_cluster_exists: "{{ dqlite_machines | selectattr('is_node') | selectattr('has_data') | list | length > 0 }}"
 
+# The files that decide who has access to the nodes. tasks/record.yml explains the record of their checksums.
+dqlite_access_files: [cluster.rights, cluster.crt]
+dqlite_record_path: "{{ dqlite_secrets_path }}/installed-checksums"
+dqlite_own_checksums: >-
+  {{ dqlite_access_stats.results | map(attribute='stat') | selectattr('exists')
+     | map(attribute='checksum') | list }}
+
 # The environment of dqlite on the operator's machine.
 dqlite_operator:
   DQLITE_SERVERS: "{{ dqlite_servers }}"
