@@ -50,8 +50,8 @@ topologySpreadConstraints: []
 mayShareMachines: false
 # With OnDelete, an upgrade replaces no pod.
 updateStrategy: RollingUpdate
-# The job that checks the cluster before an upgrade, and that of newCluster. A ResourceQuota needs room for
-# one.
+# For the job that checks the cluster before an upgrade, and for the job of newCluster. A ResourceQuota needs
+# room for one of them.
 upgradeCheck: {resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {cpu: 100m, memory: 128Mi}}}
 
 # A continuous backup of all databases.

@@ -1,6 +1,5 @@
 ---
-# Runs on the operator's machine, and records which versions of dqlite_access_files the nodes have got from
-# there.
+# Runs on the operator's machine, and records the versions of dqlite_access_files that it has installed.
 #
 # A node's cluster.rights can differ from the operator's for two reasons: the operator has edited the file, or
 # somebody else has changed it on the nodes, perhaps to revoke a client. Only in the first case is the node's
